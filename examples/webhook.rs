@@ -64,11 +64,12 @@ async fn main() -> Result<(), BoxError> {
     let store = RedbResource::open(directory.path().join("orders.redb"))?;
     let consumer = Consumer::new("webhook", WebhookSink { client, url }).topic("orders.placed");
     let outbox = Outbox::builder(&store).consumer(consumer).open().await?;
-    tokio::spawn(outbox.relay().run());
 
     let mut tx = store.begin_local()?;
     tx.put("orders", "order-1", "2 bolts").await?;
-    let message = Message::new("orders.placed", "ada", "2 bolts").header("content-type", "text/plain");
+    let message = Message::new("orders.placed", "2 bolts")
+        .key("ada")
+        .header("content-type", "text/plain");
     outbox.publish(&mut tx, message).await?;
     tx.commit().await?;
 

@@ -144,7 +144,7 @@ impl OrderInitiator {
             .backoff(INITIAL_BACKOFF, MAX_BACKOFF);
         // Runs the closure in a global transaction and commits, retrying after a conflict or an outage. An
         // aborted attempt has no effect, and the unique order id prevents a duplicate row in any case.
-        let result = synod::retry(&self.participant, options, async |txn| {
+        let result = self.participant.transaction_with(options, async |txn| {
             transactions.set(transactions.get() + 1);
             txn.label("order", &order.id);
             let mut orders = txn.client(&self.orders, OrdersClient::new);

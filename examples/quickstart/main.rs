@@ -9,7 +9,7 @@
 //! first coordinator it is used with. `synod dev` without `--data` starts a new coordinator every time, so
 //! delete the files after restarting it.
 
-use synod::{BoxError, Participant, RetryOptions, stores::redb::RedbResource};
+use synod::{BoxError, Participant, stores::redb::RedbResource};
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
@@ -18,17 +18,17 @@ async fn main() -> Result<(), BoxError> {
     let wallets = participant.attach(RedbResource::open("wallets.redb")?).await?;
     let orders = participant.attach(RedbResource::open("orders.redb")?).await?;
 
-    let buying = synod::retry(&participant, RetryOptions::default(), async |txn| {
+    let buying = participant.transaction(async |txn| {
         let (mut order, mut wallet) = (txn.begin(&orders).await?, txn.begin(&wallets).await?);
         order.put("orders", "order-1", "2 bolts").await?;
         let cents = wallet.get_u64_for_update("wallets", "ada").await?.unwrap_or(1000);
         wallet.put_u64("wallets", "ada", cents.checked_sub(450).ok_or("insufficient funds")?).await?;
         order.end(); // Dropping a local transaction without `end` is a vote to abort.
         wallet.end();
-        Ok::<_, BoxError>(())
+        Ok::<_, BoxError>(txn.gtid())
     });
-    let (_, committed) = buying.await?; // Atomic across both databases.
-    println!("committed order-1 and its payment in transaction {}", committed.gtid());
+    let gtid = buying.await?; // Atomic across both databases.
+    println!("committed order-1 and its payment in transaction {gtid}");
     participant.shutdown().await;
     Ok(())
 }

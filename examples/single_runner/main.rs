@@ -235,7 +235,7 @@ fn worker<'a>(workers: &'a mut [Process], name: &str) -> Result<&'a mut Process,
 }
 
 fn lines(database: &Resource<RedbResource>) -> Result<Vec<JournalLine>, BoxError> {
-    let rows = database.manager().snapshot()?.scan(LINES, "")?;
+    let rows = database.snapshot()?.scan(LINES, "")?;
     let lines = rows.iter().map(|(_, line)| serde_json::from_slice(line));
     Ok(lines.collect::<Result<_, _>>()?)
 }

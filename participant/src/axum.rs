@@ -25,24 +25,17 @@
 //! }
 //! ```
 //!
-//! A handler succeeds if it responds with a 2xx status. Any other status rolls back its branches. Respond
-//! with 503 to ask the caller to retry the whole transaction, for example after a deadlock; see
-//! [`Retryable`]. A route that also serves requests outside a transaction extracts `Option<IncomingCall>`.
+//! A handler succeeds if it responds with a 2xx status. Any other status rolls back its branches. Report an
+//! error with its [`http_status`], which after a deadlock, for example, asks the caller to retry the whole
+//! transaction. A route that also serves requests outside a transaction extracts `Option<IncomingCall>`.
 //!
 //! **Do not expose routes under the layer to the public.** The context is not authenticated, so any client
 //! that reaches them can prepare branches and keep their rows locked until the deadline. Routes outside the
 //! layer ignore the header.
 //!
 //! # Rejections
-//! The layer, the extractor and [`Error`] respond with `application/problem+json` (RFC 9457):
-//!
-//! | status | cause |
-//! |---|---|
-//! | 400 | the context is missing, malformed, or requires a newer version of the library |
-//! | 409 | the transaction is aborted, or cannot accept or commit this work |
-//! | 500 | a bug or a faulty deployment, a permanent failure of a database or a nested call, or an unknown outcome |
-//! | 503 | a conflict or an outage; a new transaction may succeed |
-//! | 504 | the transaction's deadline expired |
+//! The layer, the extractor and [`Error`] respond with `application/problem+json` (RFC 9457), and with the status that
+//! [`http_status`] returns.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -51,16 +44,15 @@ use axum_core::extract::{FromRequestParts, OptionalFromRequestParts, Request};
 use axum_core::response::{IntoResponse, Response};
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, TryFutureExt as _};
-use http::StatusCode;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use http::request::Parts;
 use tower::{Layer, Service};
 
 use crate::call::{CONTEXT_HEADER, IncomingCall, VOTES_HEADER};
-use crate::error::ResourceError;
+use crate::error::http_status;
 use crate::error::text::error_message;
 use crate::session::Participant;
-use crate::transaction::{Error, Retryable};
+use crate::transaction::Error;
 
 impl Participant {
     /// Returns the layer for an axum server's transactional routes. See the [module](crate::axum).
@@ -186,17 +178,7 @@ impl<S: Sync> OptionalFromRequestParts<S> for IncomingCall {
 /// See [Rejections](crate::axum#rejections).
 impl IntoResponse for Error {
     fn into_response(self) -> Response {
-        let status = match &self {
-            _ if self.is_retryable() => StatusCode::SERVICE_UNAVAILABLE,
-            Self::InvalidContext(_) => StatusCode::BAD_REQUEST,
-            Self::Closed { .. } | Self::RollbackOnly { .. } | Self::Aborted { .. } => StatusCode::CONFLICT,
-            Self::DeadlineExceeded { .. }
-            | Self::Resource {
-                source: ResourceError::DeadlineExceeded,
-                ..
-            } => StatusCode::GATEWAY_TIMEOUT,
-            _ => StatusCode::INTERNAL_SERVER_ERROR,
-        };
+        let status = http_status(&self);
         let problem = serde_json::json!({
             "title": status.canonical_reason(),
             "status": status.as_u16(),

@@ -15,15 +15,14 @@
 //! | `reqwest` | `TransactionHandle::send`, for HTTP clients |
 //! | `grpc` | the module `grpc`, for tonic clients and servers, and the delivery of messages to an inbox over gRPC |
 //! | `tls` | the module `tls`: mutual TLS to the coordinator, and for the gRPC services of the inbox and the outbox |
-//! | `postgres`, `mysql` | `stores::postgres` and `stores::mysql` |
+//! | `redb`, `postgres`, `mysql` | the modules of the same names in [`stores`] |
 //! | `kafka` | the module `kafka`: an outbox sink and an inbox source for Apache Kafka |
 //! | `rabbitmq` | the module `rabbitmq`: the same for RabbitMQ |
 //! | `prometheus` | the module `metrics`: collectors for a `prometheus_client` registry |
 //! | `opentelemetry` | W3C trace context in calls and messages; see [Tracing](#tracing) |
-//! | `anyhow` | [`Retryable`] for `anyhow::Error` |
 //! | `testing` | the module `testing`: an in-process coordinator |
 //!
-//! None is enabled by default. To support another HTTP framework, use [`call`].
+//! Only `redb` is enabled by default. To support another HTTP framework, use [`call`].
 //!
 //! # Branches and calls
 //! The initiator holds a [`Transaction`], and a handler holds an [`IncomingCall`]. Both dereference to
@@ -41,8 +40,9 @@
 //! the [`Transaction`] without committing aborts it.
 //!
 //! # Error handling
-//! [`retry`] runs the whole transaction again after an error that is [`Retryable`], and resolves a commit that
-//! is in doubt. Without it, handle the errors as follows:
+//! [`Participant::transaction`] runs the whole transaction again after an error that [`is_retryable`], and resolves a
+//! commit that is in doubt. It works with the application's own error type. With [`Participant::begin`], handle the
+//! errors as follows:
 //!
 //! | error | meaning | action |
 //! |---|---|---|
@@ -56,7 +56,11 @@
 //! | [`DeliveryError::Pending`] | committed, but a service is unavailable | continue; the remaining branches will commit |
 //! | [`ConnectError`], [`AttachError`] | the process cannot participate | see the error message |
 //!
-//! The modules `axum` and `grpc` list the status codes with which these errors are reported to callers.
+//! [`http_status`] and `grpc::status` return the status with which a service reports an error to its caller.
+//!
+//! # Background work
+//! Whatever has background work starts it in `open`, and stops it when its last clone is dropped: an outbox, an inbox, a
+//! broker's source, steps and a barrier. Keep them in the service's state. Stopping them at any moment loses nothing.
 //!
 //! # Logging
 //! The library logs through the `tracing` crate, so the application must install a subscriber. With
@@ -141,6 +145,11 @@
 // Rule ids such as T11 in tests refer to `tests/FAILURE_MODES.md`.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
+// Without a built-in database, nothing calls the code that they share.
+#![cfg_attr(
+    not(any(feature = "redb", feature = "postgres", feature = "mysql")),
+    allow(unused)
+)]
 // `println!` blocks on a slow reader and panics on a closed pipe.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
@@ -212,18 +221,20 @@ pub mod metrics;
 #[cfg(feature = "testing")]
 pub mod testing;
 
-// Documentation only. `doctest/` holds the files that documentation examples include.
+// Documentation only.
 pub mod recipes;
 
 pub use call::IncomingCall;
-pub use error::{AbortError, AttachError, BoxError, ConnectError, DeliveryError, OutcomeError};
+pub use error::{
+    AbortError, AsError, AttachError, BoxError, ConnectError, DeliveryError, OutcomeError, http_status,
+    is_retryable,
+};
 pub use session::{Participant, ParticipantBuilder};
-pub use synod_proto::database::{Database, DatabaseName};
 pub use synod_proto::ids::{
     BranchId, CallId, ClusterId, ExecutionId, Gtid, MessageId, ResourceId, Sequence, UnixMillis,
 };
 pub use synod_proto::session::{AbortCause, AbortKind, BranchStatus, DeliveryStatus, TransactionStatus};
 pub use transaction::{
-    BranchTransaction, Committed, Error, InDoubt, Resource, RetryOptions, Retryable, Transaction,
-    TransactionHandle, TransactionOptions, retry,
+    AsDatabase, BranchTransaction, Committed, Error, InDoubt, Resource, RetryOptions, Transaction,
+    TransactionHandle, TransactionOptions,
 };

@@ -17,7 +17,7 @@
 //! | test a service | [Testing](#testing) |
 //!
 //! # Startup and shutdown
-//! Open the store, connect the participant, attach the store, and then start the outbox, the relay, the inbox and
+//! Connect the participant, attach the database, and then open the outbox and the inbox, and start
 //! the server. Attaching recovers the in-doubt branches of earlier processes, and opening the outbox recovers
 //! their unacknowledged messages. Shut down in reverse order.
 //! ```no_run
@@ -31,18 +31,16 @@
 //! use tokio::signal::unix::{SignalKind, signal};
 //!
 //! # async fn run() -> Result<(), BoxError> {
-//! let store = RedbResource::open("orders.redb")?;
 //! let tls = Tls::from_env()?.ok_or("set SYNOD_TLS_DIR")?;
 //! // Until the coordinator is reachable, transactions are rejected and everything else works.
 //! let participant = Participant::from_env()?.connect_lazy()?;
-//! let orders = participant.attach(store.clone()).await?;
+//! let db = participant.attach(RedbResource::open("orders.redb")?).await?;
 //! let billing = InboxSink::with_tls("billing.internal:9100", "billing", tls.clone())?;
-//! let outbox = Outbox::builder(&store)
+//! let outbox = Outbox::builder(&db)
 //!     .consumer(Consumer::new("billing", billing).topic("orders.placed"))
 //!     .open()
 //!     .await?;
-//! let relay = tokio::spawn(outbox.relay().run());
-//! let inbox = Inbox::builder(&store, "orders")
+//! let inbox = Inbox::builder(&db, "orders")
 //!     .handle("orders.cancel", async |delivery, mut tx| Ok(tx.put("orders", &delivery.key, "cancelled").await?))
 //!     .open()
 //!     .await?;
@@ -56,14 +54,13 @@
 //!     .layer(participant.grpc_layer())
 //!     .add_service(inbox.server(InboxAccess::Senders(vec!["spiffe://shop/service/billing".parse()?])))
 //!     // For `synod outbox` and `synod inbox`.
-//!     .add_service(store.admin_server(AdminAccess::Operators(Roles::load("roles.toml")?)))
-//!     // .add_service(OrdersServer::new(OrdersService { orders, outbox }))
+//!     .add_service(db.admin_server(AdminAccess::Operators(Roles::load("roles.toml")?)))
+//!     // .add_service(OrdersServer::new(OrdersService { db, outbox }))
 //!     .serve_with_incoming_shutdown(tls.incoming(listener)?, async move { _ = sigterm.recv().await })
 //!     .await?;
-//! relay.abort();
+//! drop((inbox, outbox));
 //! // Waits for the outcomes of the branches that have voted.
 //! participant.shutdown().await;
-//! # drop(orders);
 //! # Ok(())
 //! # }
 //! ```
@@ -77,10 +74,10 @@
 //! the client choose an id, and insert a row with that key first. Only one transaction can commit the insert.
 //! ```
 //! use synod::stores::redb::{InsertResult, RedbResource};
-//! use synod::{BoxError, Participant, Resource, RetryOptions};
+//! use synod::{BoxError, Participant, Resource};
 //!
 //! async fn place_once(participant: &Participant, orders: &Resource<RedbResource>, id: &str) -> Result<InsertResult, BoxError> {
-//!     let placing = synod::retry(participant, RetryOptions::default(), async |txn| {
+//!     participant.transaction(async |txn| {
 //!         let mut tx = txn.begin(orders).await?;
 //!         // If an earlier attempt is still in progress, this waits for its row lock.
 //!         let inserted = tx.insert("orders", id, "2 bolts").await?;
@@ -88,9 +85,8 @@
 //!         if inserted == InsertResult::Inserted {
 //!             // Call the other services here.
 //!         }
-//!         Ok::<_, BoxError>(inserted)
-//!     });
-//!     Ok(placing.await?.0)
+//!         Ok(inserted)
+//!     }).await
 //! }
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), BoxError> {
@@ -102,7 +98,7 @@
 //! #     Ok(())
 //! # }
 //! ```
-//! [`retry`](crate::retry) may run its closure several times. Perform side effects outside the databases, such
+//! [`transaction`](crate::Participant::transaction) may run its closure several times. Perform side effects outside the databases, such
 //! as sending an email, after the commit, preferably through a [message](#idempotent-consumers).
 //!
 //! # Optional calls
@@ -144,7 +140,7 @@
 //! # Deadlocks
 //! If two transactions lock rows in two databases in opposite orders, each database sees only one wait, and
 //! neither detects the deadlock. It ends after the store's `lock_timeout` (5 s), when one or both transactions
-//! fail with a retryable error. [`retry`](crate::retry) aborts the attempt and runs it again after a random delay.
+//! fail with a retryable error. [`transaction`](crate::Participant::transaction) aborts the attempt and runs it again after a random delay.
 //! To avoid the wait, visit databases and services in a fixed order; to shorten it, lower `lock_timeout`.
 //!
 //! # Long transactions
@@ -156,7 +152,8 @@
 //! use synod::{RetryOptions, TransactionOptions};
 //!
 //! let options = TransactionOptions::default().deadline(Duration::from_secs(120)); // For `Participant::begin_with`.
-//! let retry_options = RetryOptions::default().transaction(options).timeout(Duration::from_secs(300));
+//! // All attempts together have 60 s by default.
+//! let options = RetryOptions::default().transaction(options).timeout(Duration::from_secs(300));
 //! ```
 //! The deadline is also how long rows stay locked if the initiator crashes. Services with shared branches may
 //! need a longer [idle timeout](crate::ParticipantBuilder::shared_branch_idle_timeout) too.
@@ -171,17 +168,17 @@
 //! use synod::outbox::{Message, Outbox};
 //! use synod::stores::redb::RedbResource;
 //!
-//! /// Builds the payment service's inbox. `outbox` belongs to the same store.
-//! async fn payments(store: &RedbResource, outbox: Outbox<RedbResource>) -> Result<Inbox, InboxError> {
+//! /// Builds the payment service's inbox. `outbox` belongs to the same database.
+//! async fn payments(db: &RedbResource, outbox: Outbox<RedbResource>) -> Result<Inbox, InboxError> {
 //!     let first_outbox = outbox.clone();
-//!     Inbox::builder(store, "payments")
+//!     Inbox::builder(db, "payments")
 //!         .handle("orders.reserved", move |order, mut tx| {
 //!             let outbox = first_outbox.clone();
 //!             async move {
 //!                 tx.put("payments", &order.key, "awaited").await?;
 //!                 let day = Duration::from_secs(24 * 60 * 60);
-//!                 let reminder = Message::new("payments.overdue", &order.key, "").delay(day);
-//!                 outbox.publish(&mut tx, Message::new("payments.awaited", &order.key, order.body)).await?;
+//!                 let reminder = Message::new("payments.overdue", "").key(&order.key).delay(day);
+//!                 outbox.publish(&mut tx, Message::new("payments.awaited", order.body).key(&order.key)).await?;
 //!                 outbox.publish(&mut tx, reminder).await?;
 //!                 Ok(())
 //!             }
@@ -192,7 +189,7 @@
 //!                 // If the payment came in time, the row has changed, and there is nothing to do.
 //!                 if tx.get_for_update("payments", &order.key).await?.as_deref() == Some(&b"awaited"[..]) {
 //!                     tx.put("payments", &order.key, "given up").await?;
-//!                     outbox.publish(&mut tx, Message::new("orders.cancel", &order.key, "")).await?;
+//!                     outbox.publish(&mut tx, Message::new("orders.cancel", "").key(&order.key)).await?;
 //!                 }
 //!                 Ok(())
 //!             }
@@ -210,8 +207,8 @@
 //! use synod::inbox::{Inbox, InboxError};
 //! use synod::stores::redb::RedbResource;
 //!
-//! async fn billing(store: &RedbResource) -> Result<Inbox, InboxError> {
-//!     Inbox::builder(store, "billing")
+//! async fn billing(db: &RedbResource) -> Result<Inbox, InboxError> {
+//!     Inbox::builder(db, "billing")
 //!         .handle("orders.placed", async |delivery, mut tx| {
 //!             let owed = tx.get_u64_for_update("accounts", &delivery.key).await?.unwrap_or(0);
 //!             tx.put_u64("accounts", &delivery.key, owed + 450).await?;
@@ -231,20 +228,19 @@
 //! ```
 //! use synod::inbox::{Inbox, InboxError};
 //! use synod::stores::redb::{InsertResult, RedbResource};
-//! use synod::{BoxError, Participant, Resource, RetryOptions};
+//! use synod::{BoxError, Participant, Resource};
 //!
-//! /// `shipments` is the inbox's own store, attached to the participant. `stock` is another database.
+//! /// `shipments` is the inbox's own database. `stock` is another database.
 //! async fn shipping(
-//!     store: &RedbResource,
 //!     participant: Participant,
 //!     shipments: Resource<RedbResource>,
 //!     stock: Resource<RedbResource>,
 //! ) -> Result<Inbox, InboxError> {
-//!     Inbox::builder(store, "shipping")
+//!     Inbox::builder(&shipments, "shipping")
 //!         .handle("orders.paid", move |delivery, _tx| {
 //!             let (participant, shipments, stock) = (participant.clone(), shipments.clone(), stock.clone());
 //!             async move {
-//!                 synod::retry(&participant, RetryOptions::default(), async |txn| {
+//!                 participant.transaction(async |txn| {
 //!                     let mut tx = txn.begin(&shipments).await?;
 //!                     let inserted = tx.insert("shipments", &delivery.id, delivery.key.clone()).await?;
 //!                     tx.end();
@@ -254,10 +250,9 @@
 //!                         tx.put_u64("stock", "bolt", bolts.checked_sub(2).ok_or("out of stock")?).await?;
 //!                         tx.end();
 //!                     }
-//!                     Ok::<_, BoxError>(())
+//!                     Ok(())
 //!                 })
-//!                 .await?;
-//!                 Ok(())
+//!                 .await
 //!             }
 //!         })
 //!         .open()
@@ -278,13 +273,12 @@
 //! #     let mut tx = warehouse.begin_local()?;
 //! #     tx.put_u64("stock", "bolt", 10).await?;
 //! #     tx.commit().await?;
-//! #     let inbox = shipping(&shop, participant.clone(), shipments, stock).await?;
+//! #     let inbox = shipping(participant.clone(), shipments, stock).await?;
 //! #     let shipping = Consumer::new("shipping", inbox).topic("orders.paid");
 //! #     let outbox = Outbox::builder(&orders).consumer(shipping).open().await?;
-//! #     let relay = tokio::spawn(outbox.relay().run());
 //! #     let mut tx = orders.begin_local()?;
 //! #     for order in ["order-1", "order-2"] {
-//! #         outbox.publish(&mut tx, Message::new("orders.paid", order, "")).await?;
+//! #         outbox.publish(&mut tx, Message::new("orders.paid", "").key(order)).await?;
 //! #     }
 //! #     tx.commit().await?;
 //! #     let bolts = || warehouse.snapshot()?.get("stock", "bolt");
@@ -293,7 +287,6 @@
 //! #         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
 //! #     }
 //! #     assert_eq!(shop.snapshot()?.scan("shipments", "")?.len(), 2);
-//! #     relay.abort();
 //! #     participant.shutdown().await;
 //! #     Ok(())
 //! # }
@@ -371,15 +364,15 @@
 //!     let disk = disk.clone();
 //!     RedbOptions::default().open_backend(move || disk.backend())
 //! };
-//! let store = open()?;
-//! let mut tx = store.begin_local()?;
+//! let db = open()?;
+//! let mut tx = db.begin_local()?;
 //! tx.put("orders", "order-1", "2 bolts").await?;
 //! tx.commit().await?;
-//! let mut lost = store.begin_local()?;
+//! let mut lost = db.begin_local()?;
 //! lost.put("orders", "order-2", "3 bolts").await?;
 //!
 //! disk.lose_power(PowerLoss::Lost);
-//! drop((lost, store));
+//! drop((lost, db));
 //! let rows = open()?.snapshot()?.scan("orders", "")?;
 //! assert_eq!(rows.len(), 1);
 //! # Ok::<_, synod::BoxError>(())

@@ -11,7 +11,8 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::call::{OutgoingCall, VOTES_HEADER};
 use crate::error::text::error_message;
-use crate::transaction::{Error, Retryable as _, TransactionHandle, is_retryable_http_status};
+use crate::error::{is_retryable, is_retryable_http_status};
+use crate::transaction::{Error, TransactionHandle};
 
 const TIMED_OUT: &str = "no response before the transaction's deadline";
 
@@ -98,7 +99,7 @@ pub fn call_id(response: &Response) -> Option<CallId> {
 
 fn fail(call: OutgoingCall, error: reqwest::Error, headers: Option<&HeaderMap>) -> Error {
     let error = error.without_url();
-    call.fail(&error_message(&error), error.is_retryable(), headers)
+    call.fail(&error_message(&error), is_retryable(&error), headers)
 }
 
 /// Returns an error response's status, and its message if it is plain text or a problem detail (RFC 9457).

@@ -11,7 +11,7 @@ use crate::support::{
     transactional,
 };
 use prost::Message as _;
-use synod::{AbortKind, ClusterId, Error, Gtid, Retryable as _, TransactionOptions, UnixMillis};
+use synod::{AbortKind, ClusterId, Error, Gtid, TransactionOptions, UnixMillis};
 use synod_proto::v1::CallContext;
 use tonic::metadata::BinaryMetadataValue;
 use tonic::transport::{Channel, Endpoint};
@@ -280,7 +280,7 @@ async fn unreachable_service_prevents_commit() {
     assert!(synod::grpc::call_id(status.metadata()).is_some());
     let error = rollback_only(txn).await;
     assert!(
-        error.is_retryable() && error.to_string().ends_with(expected),
+        synod::is_retryable(&error) && error.to_string().ends_with(expected),
         "{error}"
     );
 }

@@ -8,7 +8,7 @@ use crate::support::shop::{ShopClient, handler, item};
 use crate::support::store::MemoryStore;
 use crate::support::{self, DELIVERY_TIMEOUT, call};
 use synod::stores::redb::RedbResource;
-use synod::{BoxError, ClusterId, IncomingCall, Participant, Resource, RetryOptions, Retryable as _};
+use synod::{BoxError, ClusterId, IncomingCall, Participant, Resource, RetryOptions};
 use tonic::{Code, Response, Status};
 
 /// A service with two databases.
@@ -45,7 +45,7 @@ impl TwoDatabaseService {
 
     fn sums(&self) -> Result<[Option<u64>; 2], BoxError> {
         let sum = |database: &Resource<RedbResource>| {
-            let row = database.manager().snapshot()?.get("t", "sum")?;
+            let row = database.snapshot()?.get("t", "sum")?;
             let row = row.map(|row| <[u8; 8]>::try_from(&row[..])).transpose()?;
             Ok::<_, BoxError>(row.map(u64::from_be_bytes))
         };
@@ -54,8 +54,8 @@ impl TwoDatabaseService {
 
     async fn shutdown(self) -> Result<(), BoxError> {
         self.participant.shutdown().await;
-        self.orders.manager().close().await?;
-        Ok(self.stock.manager().close().await?)
+        self.orders.close().await?;
+        Ok(self.stock.close().await?)
     }
 }
 
@@ -69,7 +69,7 @@ async fn a_service_starts_before_its_coordinator() -> Result<(), BoxError> {
     for sum in 1..=2 {
         replicas.iter().for_each(|id| cluster.kill(*id));
         let service = TwoDatabaseService::start(&cluster, folder.path()).await?;
-        let mut tx = service.orders.manager().begin_local()?;
+        let mut tx = service.orders.begin_local()?;
         tx.put_u64("t", "local", sum).await?;
         tx.commit().await?;
         let txn = service.participant.begin();
@@ -78,7 +78,7 @@ async fn a_service_starts_before_its_coordinator() -> Result<(), BoxError> {
             .await
             .expect_err("the coordinator is unavailable");
         let rejected = *rejected.downcast::<synod::Error>().expect("a branch's error");
-        assert!(rejected.is_retryable(), "{rejected}");
+        assert!(synod::is_retryable(&rejected), "{rejected}");
         assert_eq!(Status::from(rejected).code(), Code::Unavailable);
 
         for id in &replicas {
@@ -86,7 +86,7 @@ async fn a_service_starts_before_its_coordinator() -> Result<(), BoxError> {
         }
         let work = async |txn: std::sync::Arc<synod::Transaction>| service.add_to_both(&txn).await;
         let options = RetryOptions::default().max_attempts(100);
-        let ((), committed) = synod::retry(&service.participant, options, work).await?;
+        let ((), committed) = service.participant.transaction_with(options, work).await?;
         committed.delivered(DELIVERY_TIMEOUT).await?;
         assert_eq!(service.sums()?, [Some(sum); 2]);
         service.shutdown().await?;

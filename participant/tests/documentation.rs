@@ -42,7 +42,7 @@ fn generated_code_matches_the_documented_proto() {
     builder.compile_fds(files).unwrap();
     let made = std::fs::read_to_string(directory.path().join("shop.rs")).unwrap();
     assert!(
-        made == include_str!("../src/doctest/shop.rs"),
-        "participant/src/doctest/shop.rs is out of date; expected:\n{made}"
+        made == include_str!("../examples/support/shop.rs"),
+        "participant/examples/support/shop.rs is out of date; expected:\n{made}"
     );
 }

@@ -8,7 +8,7 @@ use crate::support::coordinator::TestCoordinator;
 use crate::support::{DELIVERY_TIMEOUT, call_in_process, commit, eventually, rollback_only};
 use synod::resource::ResourceError;
 use synod::stores::redb::{RedbFile, RedbOptions, RedbResource};
-use synod::{BoxError, Participant, Resource, RetryOptions, Retryable as _, Transaction, TransactionHandle};
+use synod::{BoxError, Participant, Resource, RetryOptions, Transaction, TransactionHandle};
 
 async fn connect(coordinator: &TestCoordinator) -> Participant {
     let builder = Participant::builder().coordinators([coordinator.address()]);
@@ -39,7 +39,6 @@ async fn add(
 
 fn balance(resource: &Resource<RedbResource>, key: &str) -> Option<u64> {
     let bytes = resource
-        .manager()
         .snapshot()
         .and_then(|snapshot| snapshot.get("accounts", key))
         .unwrap()?;
@@ -66,8 +65,8 @@ async fn two_files_commit_together() {
     assert_eq!((balance(&a, "x"), balance(&b, "x")), (Some(70), Some(130)));
     assert_eq!(participant.in_doubt(), []);
     participant.shutdown().await;
-    a.manager().close().await.unwrap();
-    b.manager().close().await.unwrap();
+    a.close().await.unwrap();
+    b.close().await.unwrap();
     for (path, expected) in [(left, 70u64), (right, 130)] {
         let snapshot = RedbFile::open(path).and_then(|file| file.snapshot()).unwrap();
         let row = snapshot.get("accounts", "x").unwrap().unwrap();
@@ -96,7 +95,7 @@ async fn c9_restarted_service_recovers_in_doubt_branches() {
         .unwrap();
     let gtid = txn.gtid();
     service.shutdown().await;
-    a.manager().close().await.unwrap();
+    a.close().await.unwrap();
     // The initiator has exited with its process. The coordinator records a commit that names the branch.
     assert_eq!(coordinator.proposals_for(gtid), []);
     let found = RedbFile::open(&path)
@@ -126,7 +125,7 @@ async fn concurrent_transfers_conserve_the_sum() {
             // Half of the transactions lock the two rows in reverse order.
             let (first, second) = if n % 2 == 0 { ("x", "y") } else { ("y", "x") };
             let options = RetryOptions::default().max_attempts(100);
-            let moved = synod::retry(&participant, options, async |txn: Arc<Transaction>| {
+            let moved = participant.transaction_with(options, async |txn: Arc<Transaction>| {
                 add(&txn, &a, first, 1).await?;
                 add(&txn, &a, second, -1).await
             });
@@ -138,7 +137,7 @@ async fn concurrent_transfers_conserve_the_sum() {
         task.await.unwrap();
     }
     assert_eq!((balance(&a, "x"), balance(&a, "y")), (Some(100), Some(100)));
-    assert_eq!(a.manager().lock_counts(), (0, 0));
+    assert_eq!(a.lock_counts(), (0, 0));
 }
 
 /// C15: a branch that needs a row locked by another branch of the same transaction fails immediately instead
@@ -166,10 +165,10 @@ async fn a_transaction_does_not_wait_for_itself() {
     });
     conflicting.await.unwrap_err();
     assert!(
-        !rollback_only(txn).await.is_retryable(),
+        !synod::is_retryable(&rollback_only(txn).await),
         "a retry would hit the same conflict"
     );
-    eventually("the locks are released", || a.manager().lock_counts() == (0, 0)).await;
+    eventually("the locks are released", || a.lock_counts() == (0, 0)).await;
 }
 
 /// Dropping a transaction releases the locks of its idle and prepared branches, so the next transaction does

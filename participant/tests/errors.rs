@@ -26,7 +26,7 @@ async fn https_addresses_are_rejected() {
 #[test]
 fn unavailable_cause_is_printed_once() {
     let error = anyhow::Error::from(Error::Unavailable("no replica leads".into()));
-    let expected = "the coordinator is unavailable: no replica leads";
+    let expected = "the coordinator is unavailable: no replica leads: a new transaction may succeed";
     assert_eq!(format!("{error:#}"), expected);
 }
 

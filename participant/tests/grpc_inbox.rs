@@ -392,7 +392,6 @@ async fn unresponsive_consumer_times_out() {
     let consumer = consumer.timeout(Duration::from_millis(300));
     let outbox = Outbox::builder(&orders).consumer(consumer).open().await.unwrap();
     publish_round(&outbox, &orders, 1, 0).await;
-    let relay = tokio::spawn(outbox.relay().run());
     let mut sent_count = 0;
     eventually("the message is sent again", async || {
         sent_count += unresponsive
@@ -403,7 +402,6 @@ async fn unresponsive_consumer_times_out() {
         sent_count > 1
     })
     .await;
-    relay.abort();
     eventually("no request is open", async || {
         Arc::strong_count(&open_requests) == 1
     })
@@ -414,7 +412,9 @@ async fn unresponsive_consumer_times_out() {
 async fn publish_round(outbox: &Outbox<RedbResource>, store: &RedbResource, key_count: usize, round: usize) {
     let mut tx = store.begin_local().unwrap();
     for key in 0..key_count {
-        let message = Message::new(TOPIC, key.to_string(), "").header("text", round.to_string());
+        let message = Message::new(TOPIC, "")
+            .key(key.to_string())
+            .header("text", round.to_string());
         outbox.publish(&mut tx, message).await.unwrap();
     }
     tx.commit().await.unwrap();
@@ -450,7 +450,6 @@ async fn h6_consumer_shuts_down_under_load_with_sender_connected() {
     let (port, orders, billing) = (ReservedPort::new(), memory(), memory());
     let consumer = Consumer::new(INBOX, port.sink()).topic(TOPIC).max_attempts(1);
     let outbox = Outbox::builder(&orders).consumer(consumer).open().await.unwrap();
-    let relay = tokio::spawn(outbox.relay().run());
     let status = async || Admin::outbox(&orders).status().await.unwrap().remove(0);
     publish_round(&outbox, &orders, KEY_COUNT, 0).await;
     eventually("the status names the address", async || {
@@ -478,5 +477,4 @@ async fn h6_consumer_shuts_down_under_load_with_sender_connected() {
         assert_eq!(effects(&billing, &key.to_string()), rounds.join(" "), "key {key}");
     }
     server.shut_down().await;
-    relay.abort();
 }

@@ -20,8 +20,8 @@ use synod::resource::ResourceError;
 use synod::stores::redb::{RedbOptions, RedbResource};
 use synod::testing::Coordinator;
 use synod::{
-    BoxError, BranchTransaction, Error, Gtid, IncomingCall, Participant, Resource, RetryOptions, Retryable,
-    Transaction, TransactionHandle, TransactionOptions, TransactionStatus,
+    BoxError, BranchTransaction, Error, Gtid, IncomingCall, Participant, Resource, RetryOptions, Transaction,
+    TransactionHandle, TransactionOptions, TransactionStatus,
 };
 use synod_proto::v1::admin_client::AdminClient;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
@@ -148,17 +148,17 @@ async fn increment(tx: &mut BranchTransaction<RedbResource>) -> Result<u64, Reso
 
 /// Returns the committed value of the counter.
 fn count(db: &Db) -> u64 {
-    let snapshot = db.manager().snapshot().unwrap();
+    let snapshot = db.snapshot().unwrap();
     snapshot.get_u64("t", "count").unwrap().unwrap_or(0)
 }
 
 fn prepared_count(db: &Db) -> usize {
-    db.manager().snapshot().unwrap().in_doubt().unwrap().len()
+    db.snapshot().unwrap().in_doubt().unwrap().len()
 }
 
 async fn wait_until_idle(participant: &Participant, db: &Db) {
     eventually("no lock is held and no branch is prepared", || {
-        db.manager().lock_counts() == (0, 0) && prepared_count(db) == 0 && participant.in_doubt().is_empty()
+        db.lock_counts() == (0, 0) && prepared_count(db) == 0 && participant.in_doubt().is_empty()
     })
     .await;
 }
@@ -170,44 +170,27 @@ fn assert_mentions(error: impl std::fmt::Display, text: &str) {
 
 // ---- borrowing, error types and spans ----
 
-/// An application's error, which does not implement `std::error::Error`.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 enum OrderError {
+    #[error("the price changed")]
     PriceChanged,
+    #[error("only {left} are left")]
     OutOfStock { left: u32 },
-    Transaction(Error),
+    #[error(transparent)]
+    Transaction(#[from] Error),
 }
 
-impl From<Error> for OrderError {
-    fn from(error: Error) -> Self {
-        Self::Transaction(error)
-    }
-}
-
-impl std::fmt::Display for OrderError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{self:?}")
-    }
-}
-
-impl Retryable for OrderError {
-    fn is_retryable(&self) -> bool {
-        match self {
-            Self::PriceChanged => true,
-            Self::OutOfStock { .. } => false,
-            Self::Transaction(error) => error.is_retryable(),
-        }
-    }
-}
-
-/// The work borrows local variables, and still runs in a spawned task. Its error type decides which attempts are
-/// retried, and is returned unchanged.
+/// The work borrows local variables, and still runs in a spawned task. The application decides which attempts are
+/// retried, and its error is returned unchanged.
 #[tokio::test]
 async fn work_borrows_and_keeps_its_error_type() {
     let task = tokio::spawn(async {
         let shop = Shop::start().await;
         let (sku, attempts) = (String::from("bolt"), AtomicU32::new(0));
-        let (sku, options) = (sku.as_str(), RetryOptions::default());
+        let sku = sku.as_str();
+        let options = RetryOptions::default().retry_if(|error, by_default| {
+            by_default || matches!(error.downcast_ref(), Some(OrderError::PriceChanged))
+        });
         let work = async |txn: Arc<Transaction>| {
             let mut tx = txn.begin(&shop.orders).await?;
             increment(&mut tx).await.map_err(Error::from)?;
@@ -219,11 +202,19 @@ async fn work_borrows_and_keeps_its_error_type() {
             }
             Ok(sku)
         };
-        let (placed, _) = synod::retry(&shop.participant, options, &work).await.unwrap();
+        let (placed, _) = shop.participant.transaction_with(options, &work).await.unwrap();
         assert_eq!((placed, attempts.load(Ordering::Relaxed)), ("bolt", 3));
-        let error = synod::retry(&shop.participant, options, &work).await.unwrap_err();
+        let error = shop
+            .participant
+            .transaction_with(options, &work)
+            .await
+            .unwrap_err();
         assert!(matches!(error, OrderError::OutOfStock { left: 7 }), "{error}");
-        let error = synod::retry(&shop.participant, options, &work).await.unwrap_err();
+        let error = shop
+            .participant
+            .transaction_with(options, &work)
+            .await
+            .unwrap_err();
         assert!(
             matches!(error, OrderError::Transaction(Error::RollbackOnly { .. })),
             "{error}"
@@ -240,18 +231,20 @@ async fn anyhow_errors_and_hidden_conflicts_are_retried() {
     let task = tokio::spawn(async {
         let shop = Shop::start().await;
         let (faulty, attempts) = (shop.faulty().await, AtomicU32::new(0));
-        let tried = synod::retry(&shop.participant, RetryOptions::default(), async |txn| {
-            Mode::Dedicated.increment(&txn, &shop.orders).await?;
-            match attempts.fetch_add(1, Ordering::Relaxed) {
-                0 => Err(deadlock()).context("cannot reserve"),
-                1 => {
-                    faulty.store.fail_next_begin(deadlock());
-                    let _ = txn.begin(&faulty.resource).await.unwrap_err();
-                    anyhow::bail!("something went wrong")
+        let tried = shop
+            .participant
+            .transaction_with(RetryOptions::default(), async |txn| {
+                Mode::Dedicated.increment(&txn, &shop.orders).await?;
+                match attempts.fetch_add(1, Ordering::Relaxed) {
+                    0 => Err(deadlock()).context("cannot reserve"),
+                    1 => {
+                        faulty.store.fail_next_begin(deadlock());
+                        let _ = txn.begin(&faulty.resource).await.unwrap_err();
+                        anyhow::bail!("something went wrong")
+                    }
+                    _ => Err::<(), _>(std::fmt::Error).context("cannot print the invoice"),
                 }
-                _ => Err::<(), _>(std::fmt::Error).context("cannot print the invoice"),
-            }
-        });
+            });
         let error = tried.await.unwrap_err();
         assert!(error.is::<std::fmt::Error>(), "{error}");
         assert_eq!((attempts.load(Ordering::Relaxed), shop.counts()), (3, [0, 0]));
@@ -267,16 +260,18 @@ async fn work_runs_in_the_callers_span() -> TestResult {
     let span = tracing::info_span!("request");
     assert!(span.id().is_some());
     for (role, mode) in cases() {
-        let tried = synod::retry(&shop.participant, RetryOptions::default(), async |txn| {
-            shop.run_as(role, &txn, async |txn| {
-                let tx = mode.begin(txn, &shop.orders).await?;
-                yield_now().await;
-                let current = Span::current().id();
-                tx.end();
-                Ok(current)
-            })
-            .await
-        });
+        let tried = shop
+            .participant
+            .transaction_with(RetryOptions::default(), async |txn| {
+                shop.run_as(role, &txn, async |txn| {
+                    let tx = mode.begin(txn, &shop.orders).await?;
+                    yield_now().await;
+                    let current = Span::current().id();
+                    tx.end();
+                    Ok(current)
+                })
+                .await
+            });
         assert_eq!(tried.instrument(span.clone()).await?.0, span.id());
     }
     Ok(())
@@ -402,7 +397,7 @@ async fn database_of_another_participant_is_rejected() -> TestResult {
         let txn = other.begin();
         let error = mode.begin(&txn, &shop.orders).await.unwrap_err();
         assert_mentions(error, "attached to another `Participant`");
-        assert!(!rollback_only(txn).await.is_retryable());
+        assert!(!synod::is_retryable(&rollback_only(txn).await));
     }
     Ok(())
 }
@@ -418,7 +413,7 @@ async fn discarded_branch_is_rolled_back_and_can_begin_again() -> TestResult {
             txn.discard_branch(&shop.orders)?;
             Mode::Dedicated.increment(txn, &shop.orders).await?;
             txn.discard_branch(&shop.orders)?;
-            assert_eq!(shop.orders.manager().lock_counts(), (0, 0));
+            assert_eq!(shop.orders.lock_counts(), (0, 0));
 
             let mut tx = txn.begin(&shop.orders).await?;
             assert_eq!(increment(&mut tx).await?, 1);
@@ -537,7 +532,7 @@ async fn place_order(
     yield_now().await;
     let mut stock = mode.begin(txn, &shop.stock).await?;
     orders.end();
-    let mut blocker = shop.stock.manager().begin_local()?;
+    let mut blocker = shop.stock.begin_local()?;
     blocker.get_for_update("t", "count").await?;
     let unblock = async move {
         yield_now().await;
@@ -588,7 +583,7 @@ async fn c13_work_dropped_at_every_await_point_votes_to_abort() -> TestResult {
     Ok(())
 }
 
-/// C13, T7: a dropped `retry` aborts if its work was unfinished, and commits otherwise.
+/// C13, T7: a dropped `Participant::transaction` aborts if its work was unfinished, and commits otherwise.
 #[tokio::test]
 async fn c13_retry_dropped_at_every_await_point_is_atomic() -> TestResult {
     for mode in MODES {
@@ -598,11 +593,13 @@ async fn c13_retry_dropped_at_every_await_point_is_atomic() -> TestResult {
         let mut placed_count = 0;
         for limit in 0.. {
             let is_finished = AtomicBool::new(false);
-            let placing = synod::retry(&shop.participant, RetryOptions::default(), async |txn| {
-                place_order(&txn, mode, &shop, &remote).await?;
-                is_finished.store(true, Ordering::Relaxed);
-                Ok::<_, BoxError>(())
-            });
+            let placing = shop
+                .participant
+                .transaction_with(RetryOptions::default(), async |txn| {
+                    place_order(&txn, mode, &shop, &remote).await?;
+                    is_finished.store(true, Ordering::Relaxed);
+                    Ok::<_, BoxError>(())
+                });
             let placed = drop_after(limit, placing).await.transpose()?;
             placed_count += u64::from(is_finished.into_inner());
             shop.wait_until_idle().await;
@@ -638,7 +635,7 @@ async fn live_guard_at_the_end_of_the_work_votes_to_abort() -> TestResult {
             .await;
         assert_eq!(worked.is_ok(), role == Role::Initiator);
         let error = rollback_only(txn).await;
-        assert!(!error.is_retryable());
+        assert!(!synod::is_retryable(&error));
         assert_mentions(error, "still in use when the work finished");
         wait_until_idle(&shop.participant, &shop.stock).await;
         kept.unwrap().end();
@@ -769,7 +766,7 @@ async fn idle_branches_are_rolled_back_after_an_operators_abort() -> TestResult 
 
 // ---- the result of a commit ----
 
-/// T16: the initiator's databases show the changes when `commit` or `retry` returns.
+/// T16: the initiator's databases show the changes when `commit` or `Participant::transaction` returns.
 #[tokio::test]
 async fn t16_initiator_reads_its_own_writes() -> TestResult {
     let shop = Shop::start().await;
@@ -785,7 +782,8 @@ async fn t16_initiator_reads_its_own_writes() -> TestResult {
             txn.commit().await?
         } else {
             let options = RetryOptions::default().transaction(options);
-            synod::retry(&shop.participant, options, async |txn| work(&txn).await)
+            shop.participant
+                .transaction_with(options, async |txn| work(&txn).await)
                 .await?
                 .1
         };
@@ -844,12 +842,12 @@ async fn t5_trivial_work_leaves_no_log_entry() -> TestResult {
     let shop = Shop::start().await;
     for participant in [&shop.participant, &disconnected()] {
         let options = RetryOptions::default();
-        let (value, committed) = synod::retry(participant, options, async |_| Ok::<_, Error>(7)).await?;
+        let (value, committed) = participant
+            .transaction_with(options, async |_| Ok::<_, Error>(7))
+            .await?;
         assert_eq!((value, committed.is_visible()), (7, true));
         committed.delivered(Duration::ZERO).await?;
-        let failing = synod::retry(participant, options, async |_| {
-            Err::<(), BoxError>("sold out".into())
-        });
+        let failing = participant.transaction_with(options, async |_| Err::<(), BoxError>("sold out".into()));
         assert_mentions(failing.await.unwrap_err(), "sold out");
         participant.begin().commit().await?;
         participant.begin().abort("not needed").await?;
@@ -891,8 +889,8 @@ async fn t5_failed_begin_or_required_lock_is_not_trivial() -> TestResult {
             Mode::Dedicated => txn.begin(&faulty.resource).await,
             Mode::Shared => txn.begin_shared(&faulty.resource).await,
         };
-        assert!(begun.unwrap_err().is_retryable(), "{mode:?}");
-        assert!(rollback_only(txn).await.is_retryable(), "{mode:?}");
+        assert!(synod::is_retryable(&begun.unwrap_err()), "{mode:?}");
+        assert!(synod::is_retryable(&rollback_only(txn).await), "{mode:?}");
     }
 
     let lease = shop.participant.lease(Duration::from_secs(60)).await?;

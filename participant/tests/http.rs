@@ -24,8 +24,8 @@ use synod::reqwest::call_id;
 use synod::stores::redb::RedbResource;
 use synod::testing::Coordinator;
 use synod::{
-    BoxError, Error, Gtid, IncomingCall, Participant, Resource, RetryOptions, Retryable as _, Transaction,
-    TransactionHandle, TransactionOptions, TransactionStatus, UnixMillis,
+    BoxError, Error, Gtid, IncomingCall, Participant, Resource, RetryOptions, Transaction, TransactionHandle,
+    TransactionOptions, TransactionStatus, UnixMillis,
 };
 use synod_proto::v1;
 use tempfile::TempDir;
@@ -76,7 +76,7 @@ impl Service {
 
     /// Waits until no branch or lock is left, and checks that exactly these transactions have committed.
     async fn assert_committed(&self, expected: &[Gtid]) {
-        let store = self.database.manager();
+        let store = &*self.database;
         let settled = async {
             while store.lock_counts() != (0, 0) || !self.participant.in_doubt().is_empty() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
@@ -140,11 +140,11 @@ impl Fixture {
         self.callee.assert_committed(&[]).await;
     }
 
-    /// Sends the request in `retry`, with up to three attempts. Returns the result and the attempts' gtids.
+    /// Sends the request in `Participant::transaction`, with up to three attempts. Returns the result and the attempts' gtids.
     async fn retry(&self, request: RequestBuilder) -> (Result<(), BoxError>, Vec<Gtid>) {
         let attempts = Mutex::new(Vec::new());
         let options = RetryOptions::default().max_attempts(3);
-        let result = synod::retry(&self.caller.participant, options, async |txn| {
+        let result = self.caller.participant.transaction_with(options, async |txn| {
             attempts.lock().unwrap().push(txn.gtid());
             txn.send(request.try_clone().unwrap()).await?.error_for_status()?;
             Ok::<_, BoxError>(())
@@ -242,14 +242,7 @@ async fn t2_t3_direct_and_nested_calls_commit_and_abort_atomically() {
             let txn = fixture.begin().await;
             let response = txn.send(fixture.post(&address, path)).await.unwrap();
             assert_eq!(response.text().await.unwrap(), "written");
-            let in_doubt = fixture
-                .callee
-                .database
-                .manager()
-                .snapshot()
-                .unwrap()
-                .in_doubt()
-                .unwrap();
+            let in_doubt = fixture.callee.database.snapshot().unwrap().in_doubt().unwrap();
             assert!(
                 in_doubt
                     .iter()
@@ -518,7 +511,7 @@ async fn t4_timeout_truncated_body_or_unsent_request_prevents_the_commit() {
         let txn = fixture.caller.participant.begin();
         let error = txn.send(request.try_clone().unwrap()).await.unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
-        assert_eq!(error.is_retryable(), is_retryable, "{error}");
+        assert_eq!(synod::is_retryable(&error), is_retryable, "{error}");
         committed.push(fixture.assert_fails_unless_discarded(request, "error").await);
     }
     let txn = fixture.begin().await;
@@ -536,7 +529,10 @@ async fn t4_call_ends_at_the_deadline() {
         let txn = fixture.caller.participant.begin_with(options);
         let error = txn.send(fixture.post(&address, path)).await.unwrap_err();
         let expected = format!("POST {address}/write failed: no response before the transaction's deadline");
-        assert_eq!((error.to_string(), error.is_retryable()), (expected, false));
+        assert_eq!(
+            (error.to_string(), synod::is_retryable(&error)),
+            (expected, false)
+        );
         if is_discarded {
             txn.discard(error.call().unwrap()).unwrap();
             // Discarding does not extend the deadline.

@@ -78,7 +78,7 @@ fn read_sources(folder: &Path, parent: &[String], sources: &mut BTreeMap<Module,
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_stem().unwrap().to_str().unwrap();
-        if ["lib", "doctest", "tests"].contains(&name) {
+        if ["lib", "tests"].contains(&name) {
             continue;
         }
         let mut module = parent.to_vec();

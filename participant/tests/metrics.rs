@@ -50,7 +50,7 @@ async fn every_attempt_and_branch_is_counted_once() {
 
     orders.store.fail_next_prepare(deadlock());
     let work = async |txn: Arc<Transaction>| Ok::<_, BoxError>(orders.add(&txn, "a", 1).await);
-    let retried = synod::retry(&orders.participant, RetryOptions::default(), work);
+    let retried = orders.participant.transaction_with(RetryOptions::default(), work);
     retried.await.unwrap();
     let (aborted, dropped) = (orders.participant.begin(), orders.participant.begin());
     orders.add(&aborted, "b", 1).await;

@@ -6,7 +6,6 @@ use crate::support::store::MemoryStore;
 use crate::support::{
     TestService, adding, call, code_and_message, commit, deadlock, numbers, rollback_only, transactional,
 };
-use synod::Retryable as _;
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -56,7 +55,7 @@ async fn nested_failure_prevents_commit() {
     let status = call(&txn, &front_channel, "bolt", -1).await.unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition);
     assert!(status.message().contains("out of stock"), "{status}");
-    assert!(!rollback_only(txn).await.is_retryable());
+    assert!(!synod::is_retryable(&rollback_only(txn).await));
     assert_eq!((front.store.prepared(), back.store.prepared()), (vec![], vec![]));
 }
 
@@ -72,7 +71,7 @@ async fn a_nested_conflict_stays_retryable() {
     let txn = initiator.participant.begin();
     let status = call(&txn, &front_channel, "bolt", 1).await.unwrap_err();
     assert_eq!(status.code(), Code::Aborted);
-    assert!(rollback_only(txn).await.is_retryable());
+    assert!(synod::is_retryable(&rollback_only(txn).await));
 }
 
 /// A method with branches on two databases returns both votes, each with its own branch id.

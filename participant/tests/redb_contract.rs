@@ -10,7 +10,7 @@
     clippy::cast_possible_truncation,
     clippy::default_trait_access
 )]
-#[path = "../src/doctest/file_store.rs"]
+#[path = "../examples/support/file_store.rs"]
 mod example;
 
 use crate::redb_support::conformance::{RedbDiskHarness, RedbFileHarness};

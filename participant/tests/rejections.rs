@@ -12,7 +12,7 @@ use crate::support::shop::{Handler, ShopClient, handler, item};
 use crate::support::{
     TestService, adding, call, code_and_message, eventually, rollback_only, serve_bare, transactional,
 };
-use synod::{AbortKind, BoxError, RetryOptions, Retryable as _};
+use synod::{AbortKind, BoxError, RetryOptions};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -107,15 +107,17 @@ async fn oversized_rejection_is_truncated_and_keeps_its_code() {
         let passed_on = front.serve(forwarding(front, &direct, false)).await;
         for channel in [&direct, &passed_on] {
             run_count.store(0, Ordering::Relaxed);
-            let tried = synod::retry(&front.participant, RetryOptions::default(), async |txn| {
-                let rejection = rejected(&txn, channel).await;
-                assert_eq!(rejection.code(), Code::OutOfRange, "{index}: {rejection:?}");
-                assert!(rejection.message().starts_with(begin), "{index}: {rejection:?}");
-                assert!(rejection.message().contains("cut]"), "{index}: {rejection:?}");
-                let is_long = |text: &str| text.len() > 16 << 10;
-                assert!(!is_long(rejection.message()));
-                Err::<(), _>(rejection)
-            });
+            let tried = front
+                .participant
+                .transaction_with(RetryOptions::default(), async |txn| {
+                    let rejection = rejected(&txn, channel).await;
+                    assert_eq!(rejection.code(), Code::OutOfRange, "{index}: {rejection:?}");
+                    assert!(rejection.message().starts_with(begin), "{index}: {rejection:?}");
+                    assert!(rejection.message().contains("cut]"), "{index}: {rejection:?}");
+                    let is_long = |text: &str| text.len() > 16 << 10;
+                    assert!(!is_long(rejection.message()));
+                    Err::<(), _>(rejection)
+                });
             tried.await.expect_err("the service rejects the call");
             assert_eq!(run_count.load(Ordering::Relaxed), 1, "{index}");
         }
@@ -130,10 +132,12 @@ async fn lost_rejection_is_not_retried() {
     let plain = handler(async |_| Err(Status::out_of_range("x".repeat(20_000))));
     let channel = serve_bare(plain).await;
     let attempt_count = Cell::new(0);
-    let tried = synod::retry(&service.participant, RetryOptions::default(), async |_txn| {
-        attempt_count.set(attempt_count.get() + 1);
-        ShopClient::new(channel.clone()).call(item("ada", -9)).await
-    });
+    let tried = service
+        .participant
+        .transaction_with(RetryOptions::default(), async |_txn| {
+            attempt_count.set(attempt_count.get() + 1);
+            ShopClient::new(channel.clone()).call(item("ada", -9)).await
+        });
     let error = tried.await.expect_err("the service rejects the call");
     assert_eq!(attempt_count.get(), 1, "{error}");
 }
@@ -184,7 +188,7 @@ async fn response_with_oversized_metadata_is_rejected() {
     let rejection = call(&txn, &channel, "ada", 9).await.unwrap_err();
     assert_eq!(rejection.code(), Code::FailedPrecondition, "{rejection:?}");
     assert!(rejection.message().contains("metadata"), "{rejection:?}");
-    assert!(!rollback_only(txn).await.is_retryable());
+    assert!(!synod::is_retryable(&rollback_only(txn).await));
     service.settled().await;
 }
 
@@ -219,14 +223,16 @@ async fn abort_cause_records_the_rejection_message() {
         assert_eq!(recorded_cause(gtid).await, (AbortKind::VotedAbort, text));
     }
 
-    // The same holds for the initiator's own branch under `retry`.
+    // The same holds for the initiator's own branch under `Participant::transaction`.
     let (logs, _guard) = LogCapture::start();
     let gtid = Cell::new(None);
-    let tried = synod::retry(&front.participant, RetryOptions::default(), async |txn| {
-        gtid.set(Some(txn.gtid()));
-        let _tx = txn.begin(&front.resource).await?;
-        Err::<(), BoxError>(REJECTION_MESSAGE.into())
-    });
+    let tried = front
+        .participant
+        .transaction_with(RetryOptions::default(), async |txn| {
+            gtid.set(Some(txn.gtid()));
+            let _tx = txn.begin(&front.resource).await?;
+            Err::<(), BoxError>(REJECTION_MESSAGE.into())
+        });
     let error = tried.await.map(drop).expect_err("the branch fails");
     assert_eq!(error.to_string(), REJECTION_MESSAGE);
     let gtid = gtid.get().expect("the closure ran");

@@ -1,4 +1,4 @@
-//! Tests of `synod::retry`, which reruns a whole transaction after a retryable error.
+//! Tests of `Participant::transaction`, which reruns a whole transaction after a retryable error.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -9,7 +9,10 @@ use std::time::Duration;
 use crate::support::coordinator::TestCoordinator;
 use crate::support::{DELIVERY_TIMEOUT, TestService, deadlock, eventually, numbers};
 use futures::FutureExt as _;
-use synod::{AbortKind, BoxError, Error, RetryOptions, Retryable};
+use synod::outbox::PublishError;
+use synod::resource::ResourceError;
+use synod::steps::BarrierError;
+use synod::{AbortKind, AsError, BoxError, Error, RetryOptions};
 use synod_proto::v1::StatusRequest;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use tokio::io::AsyncReadExt as _;
@@ -17,22 +20,24 @@ use tokio::net::TcpListener;
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
-/// After a conflict, `retry` reruns the closure under a new gtid and commits when it succeeds.
+/// After a conflict, `Participant::transaction` reruns the closure under a new gtid and commits when it succeeds.
 #[tokio::test]
 async fn retry_after_a_conflict() {
     let coordinator = TestCoordinator::start().await;
     let orders = TestService::start(&coordinator).await;
     let attempts = AtomicU32::new(0);
     let gtids = Mutex::new(std::collections::BTreeSet::new());
-    let (value, committed) = synod::retry(&orders.participant, RetryOptions::default(), async |txn| {
-        gtids.lock().unwrap().insert(txn.gtid());
-        if attempts.fetch_add(1, Ordering::Relaxed) < 2 {
-            orders.store.fail_next_prepare(deadlock());
-        }
-        Ok::<_, Error>(orders.add(&txn, "order", 1).await)
-    })
-    .await
-    .unwrap();
+    let (value, committed) = orders
+        .participant
+        .transaction_with(RetryOptions::default(), async |txn| {
+            gtids.lock().unwrap().insert(txn.gtid());
+            if attempts.fetch_add(1, Ordering::Relaxed) < 2 {
+                orders.store.fail_next_prepare(deadlock());
+            }
+            Ok::<_, Error>(orders.add(&txn, "order", 1).await)
+        })
+        .await
+        .unwrap();
     committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
     assert_eq!(
         (value, gtids.lock().unwrap().len(), orders.store.numbers()),
@@ -63,21 +68,23 @@ async fn retry_after_a_service_crashes_in_mid_call() {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
     let channel = endpoint.connect_lazy();
     let codes = Mutex::new(Vec::new());
-    let ((), committed) = synod::retry(&orders.participant, RetryOptions::default(), async |txn| {
-        if codes.lock().unwrap().len() < 2 {
-            let mut client = txn.client(&channel, CoordinatorClient::new);
-            let died = client
-                .status(StatusRequest {})
-                .await
-                .expect_err("the service is down");
-            codes.lock().unwrap().push(died.code());
-            return Err(died);
-        }
-        orders.add(&txn, "order", 1).await;
-        Ok(())
-    })
-    .await
-    .unwrap();
+    let ((), committed) = orders
+        .participant
+        .transaction_with(RetryOptions::default(), async |txn| {
+            if codes.lock().unwrap().len() < 2 {
+                let mut client = txn.client(&channel, CoordinatorClient::new);
+                let died = client
+                    .status(StatusRequest {})
+                    .await
+                    .expect_err("the service is down");
+                codes.lock().unwrap().push(died.code());
+                return Err(died);
+            }
+            orders.add(&txn, "order", 1).await;
+            Ok(())
+        })
+        .await
+        .unwrap();
     committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
     dying.await.unwrap();
     let codes = codes.into_inner().unwrap();
@@ -85,18 +92,13 @@ async fn retry_after_a_service_crashes_in_mid_call() {
     assert_eq!(codes[1], Code::Unavailable, "not listening: {codes:?}");
 }
 
+/// Hides the wrapped error from the source chain.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
-struct AlwaysRetryable(#[from] Error);
+struct Transparent<E>(#[from] E);
 
-impl Retryable for AlwaysRetryable {
-    fn is_retryable(&self) -> bool {
-        true
-    }
-}
-
-/// T7: an in-doubt commit is resolved first. If it committed, `retry` returns the closure's value. The
-/// closure runs again only after an abort, never while the outcome is unknown, whatever its error type says.
+/// T7: an in-doubt commit is resolved first. If it committed, `Participant::transaction` returns the closure's value. The
+/// closure runs again only after an abort, never while the outcome is unknown, whatever the application says.
 #[tokio::test]
 async fn retry_resolves_a_commit_in_doubt() {
     let coordinator = TestCoordinator::start().await;
@@ -114,7 +116,7 @@ async fn retry_resolves_a_commit_in_doubt() {
             coordinator.abort_first(txn.gtid(), AbortKind::Deadline);
         }
         coordinator.set_silent(true);
-        Ok::<_, AlwaysRetryable>(gtids.len())
+        Ok::<_, Transparent<Error>>(gtids.len())
     };
     // The coordinator resumes responding once this attempt's outcome has been requested.
     let resume_responses = async |attempt: usize| {
@@ -127,8 +129,8 @@ async fn retry_resolves_a_commit_in_doubt() {
         coordinator.set_silent(false);
     };
 
-    let options = RetryOptions::default();
-    let (placed, ()) = tokio::join!(synod::retry(participant, options, &work), resume_responses(1));
+    let options = RetryOptions::default().retry_if(|_, _| true);
+    let (placed, ()) = tokio::join!(participant.transaction_with(options, &work), resume_responses(1));
     let (value, committed) = placed.expect("the outcome is committed");
     committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
     assert_eq!((value, store.numbers()), (1, numbers(&[("order", 1)])));
@@ -137,14 +139,14 @@ async fn retry_resolves_a_commit_in_doubt() {
         resume_responses(2).await;
         resume_responses(3).await;
     };
-    let (placed, ()) = tokio::join!(synod::retry(participant, options, &work), both);
+    let (placed, ()) = tokio::join!(participant.transaction_with(options, &work), both);
     let (value, committed) = placed.unwrap();
     committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
     assert_eq!((value, store.numbers()), (3, numbers(&[("order", 2)])));
 
     let options = options.resolve_timeout(Duration::from_millis(200));
-    match synod::retry(participant, options, &work).await {
-        Err(AlwaysRetryable(Error::InDoubt(in_doubt))) => {
+    match participant.transaction_with(options, &work).await {
+        Err(Transparent(Error::InDoubt(in_doubt))) => {
             assert_eq!(gtids.lock().unwrap().len(), 4);
             coordinator.set_silent(false);
             in_doubt.resolve().await.expect("the outcome is committed");
@@ -161,7 +163,7 @@ async fn retry_stops_on_permanent_errors_and_after_max_attempts() {
     let options = RetryOptions::default().max_attempts(3);
     let attempts = AtomicU32::new(0);
     for (code, attempt_count) in [(Code::ResourceExhausted, 1), (Code::Aborted, 3)] {
-        let failing = synod::retry(&orders.participant, options, async |_txn| {
+        let failing = orders.participant.transaction_with(options, async |_txn| {
             attempts.fetch_add(1, Ordering::Relaxed);
             Err::<(), BoxError>(Status::new(code, "no").into())
         });
@@ -172,13 +174,15 @@ async fn retry_stops_on_permanent_errors_and_after_max_attempts() {
         );
     }
 
-    // A panic is not reported as an application error: it unwinds through `retry`, which aborts.
+    // A panic is not reported as an application error: it unwinds through `Participant::transaction`, which aborts.
     let gtids = Mutex::new(Vec::new());
-    let panicking = synod::retry::<(), Error, _, _>(&orders.participant, options, async |txn| {
-        gtids.lock().unwrap().push(txn.gtid());
-        orders.add_prepared(&txn, "order", 1).await;
-        panic!("a bug")
-    });
+    let panicking = orders
+        .participant
+        .transaction_with::<(), Error, _, _>(options, async |txn| {
+            gtids.lock().unwrap().push(txn.gtid());
+            orders.add_prepared(&txn, "order", 1).await;
+            panic!("a bug")
+        });
     AssertUnwindSafe(panicking).catch_unwind().await.unwrap_err();
     orders.settled().await;
     orders.assert_untouched();
@@ -211,20 +215,104 @@ fn retry_errors_map_to_grpc_status_codes() {
         (Error::Overloaded(String::new()), (Code::Unavailable, true)),
     ] {
         let status = Status::from(error);
-        assert_eq!((status.code(), status.is_retryable()), expected, "{status}");
+        assert_eq!(
+            (status.code(), synod::is_retryable(&status)),
+            expected,
+            "{status}"
+        );
     }
+}
 
-    /// Hides the wrapped error from the source chain, and claims that everything can be retried.
-    #[derive(Debug, thiserror::Error)]
-    #[error(transparent)]
-    struct Transparent(Error);
+/// T7: an error means the same however an application wraps it.
+#[test]
+fn wrapped_errors_keep_their_meaning() {
+    fn check<E: std::error::Error + Send + Sync + 'static>(error: impl Fn() -> E, status: u16) {
+        #[derive(Debug, thiserror::Error)]
+        #[error("cannot place the order")]
+        struct Caused<E>(#[source] E);
 
-    impl Retryable for Transparent {
-        fn is_retryable(&self) -> bool {
-            true
+        fn read<M>(error: impl AsError<M> + Into<BoxError>) -> (u16, bool, bool) {
+            let (status, is_retryable) = (synod::http_status(&error).as_u16(), synod::is_retryable(&error));
+            (
+                status,
+                is_retryable,
+                synod::is_retryable(&synod::grpc::status(error)),
+            )
         }
+        let seen = [
+            read(error()),
+            read(Transparent(error())),
+            read(Transparent(Transparent(error()))),
+            read(Caused(error())),
+            read(Box::new(error())),
+            read(BoxError::from(Transparent(error()))),
+            read(anyhow::Error::from(error())),
+            read(anyhow::Error::from(Transparent(error())).context("cannot place the order")),
+            read(std::io::Error::other(error())),
+        ];
+        assert_eq!(seen, [(status, status == 503, status == 503); 9], "{}", error());
     }
-    let errors = [Error::Mismatch { gtid }, Error::Overloaded(String::new())];
-    let codes = errors.map(|error| synod::grpc::status(Transparent(error)).code());
-    assert_eq!(codes, [Code::Unknown, Code::Aborted]);
+    let (gtid, message) = (synod::Gtid::new(synod::UnixMillis(1), [1; 10]), String::new);
+    let reset = || std::io::Error::from(std::io::ErrorKind::ConnectionReset);
+    let open = || ResourceError::Open {
+        what: message(),
+        source: reset().into(),
+    };
+    check(|| Error::Mismatch { gtid }, 500);
+    check(
+        || Error::Unknown {
+            gtid,
+            message: message(),
+        },
+        500,
+    );
+    check(|| Error::Invalid(message()), 500);
+    check(|| Error::InvalidContext(message()), 400);
+    check(
+        || Error::Closed {
+            gtid,
+            message: message(),
+        },
+        409,
+    );
+    check(|| Error::DeadlineExceeded { gtid }, 504);
+    check(|| Error::Overloaded(message()), 503);
+    check(|| Error::Unavailable("no replica leads".into()), 503);
+    check(|| Error::from(PublishError::from(deadlock())), 503);
+    check(|| Error::from(PublishError::Invalid(message())), 500);
+    check(|| Error::from(BarrierError::Cancelled), 500);
+    check(deadlock, 503);
+    check(|| ResourceError::Unavailable("the disk hangs".into()), 503);
+    check(|| ResourceError::DeadlineExceeded, 504);
+    check(open, 500);
+    check(|| PublishError::from(deadlock()), 503);
+    check(|| BarrierError::from(deadlock()), 503);
+
+    // An outer error that is retryable does not hide a possible commit.
+    let mut unavailable = Status::unavailable("");
+    unavailable.set_source(Arc::new(Transparent(Error::Mismatch { gtid })));
+    let driver = ResourceError::Unavailable(Error::Mismatch { gtid }.into());
+    assert_eq!(
+        [synod::http_status(&unavailable), synod::http_status(&driver)],
+        [500, 500]
+    );
+}
+
+/// T7: the work's error can come from a transaction of its own, which a retry would run again.
+#[tokio::test]
+async fn work_that_may_have_committed_is_never_retried() {
+    let coordinator = TestCoordinator::start().await;
+    let orders = TestService::start(&coordinator).await;
+    let attempts = AtomicU32::new(0);
+    let options = RetryOptions::default().retry_if(|_, _| true);
+    let failing = orders.participant.transaction_with(options, async |txn| {
+        attempts.fetch_add(1, Ordering::Relaxed);
+        orders.store.fail_next_begin(deadlock());
+        txn.begin(&orders.resource).await.map(drop).unwrap_err();
+        Err::<(), _>(anyhow::Error::from(Transparent(Error::Mismatch {
+            gtid: txn.gtid(),
+        })))
+    });
+    failing.await.unwrap_err();
+    assert_eq!(attempts.into_inner(), 1);
 }

@@ -63,7 +63,7 @@ impl StockService {
     }
 
     fn number(&self, key: &str) -> Option<u64> {
-        let snapshot = self.stock.manager().snapshot().unwrap();
+        let snapshot = self.stock.snapshot().unwrap();
         let bytes = snapshot.get("stock", key).unwrap()?;
         Some(u64::from_be_bytes(bytes.as_ref().try_into().unwrap()))
     }
@@ -88,8 +88,7 @@ impl StockService {
     /// Waits until no branch is prepared and no lock is held.
     async fn wait_until_idle(&self) {
         coordinator::eventually("no lock is held", async || {
-            (self.stock.manager().lock_counts().0 == 0 && self.participant.in_doubt().is_empty())
-                .then_some(())
+            (self.stock.lock_counts().0 == 0 && self.participant.in_doubt().is_empty()).then_some(())
         })
         .await;
     }
@@ -349,7 +348,7 @@ async fn restart_loses_unprepared_shared_branches() {
     assert_eq!(add(&txn, &channel, "bolt", -3).await.unwrap(), 7);
     let folder = shop.folder.clone();
     shop.participant.shutdown().await;
-    shop.stock.manager().close().await.unwrap();
+    shop.stock.close().await.unwrap();
     drop(shop);
     let again = StockService::start_in(&cluster, folder).await;
     let (kind, text) = aborted_kind(txn.commit().await);

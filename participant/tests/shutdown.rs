@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use synod::Participant;
 use synod::testing::Coordinator;
-use synod::{Participant, Retryable as _};
 use tokio::sync::Barrier;
 use tokio::task::JoinHandle;
 
@@ -53,7 +53,7 @@ async fn shutdown_rejects_new_work_and_waits_for_the_outcomes_of_its_branches() 
     let branch = stock.participant.begin().begin(&stock.resource).await.map(drop);
     for error in [call.unwrap_err(), branch.unwrap_err()] {
         let is_explained = error.to_string().contains("shutting down");
-        assert!(error.is_retryable() && is_explained, "{error}");
+        assert!(synod::is_retryable(&error) && is_explained, "{error}");
     }
     commit(committed).await;
     aborted.abort("out of stock").await.unwrap();
@@ -92,7 +92,7 @@ async fn t8_after_its_timeout_a_shutdown_names_the_prepared_branches_and_prepare
     stock.participant.shutdown().await;
 
     let error = working.commit().await.unwrap_err();
-    assert!(error.is_retryable(), "{error}");
+    assert!(synod::is_retryable(&error), "{error}");
     let remaining = Vec::from_iter(
         stock
             .participant

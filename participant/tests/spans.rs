@@ -74,16 +74,12 @@ async fn spans_of_a_retried_transaction_form_one_tree_under_the_callers_span() -
     let attach = |name| participant.attach(in_memory(RedbOptions::default().name(name)));
     let (orders, stock) = (attach("orders").await?, attach("stock").await?);
     let steps = Steps::builder(&orders, "orders").step(Payment).open().await?;
-    let inbox = Inbox::builder(stock.manager(), "shipping").handle("placed", async |_, _| Ok(()));
+    let inbox = Inbox::builder(&stock, "shipping").handle("placed", async |_, _| Ok(()));
     let consumer = Consumer::new("shipping", inbox.open().await?).topic("placed");
-    let outbox = Outbox::builder(orders.manager())
-        .consumer(consumer)
-        .open()
-        .await?;
-    tokio::spawn(outbox.relay().run());
+    let outbox = Outbox::builder(&orders).consumer(consumer).open().await?;
 
     let is_first = AtomicBool::new(true);
-    let placing = synod::retry(&participant, RetryOptions::default(), async |txn| {
+    let placing = participant.transaction_with(RetryOptions::default(), async |txn| {
         call_in_process(&txn, &participant, async |call: IncomingCall| {
             let mut tx = call.begin(&stock).await?;
             tx.put("stock", "bolt", "9").await?;
@@ -106,7 +102,7 @@ async fn spans_of_a_retried_transaction_form_one_tree_under_the_callers_span() -
         let (spawned, database) = (txn.clone(), orders.clone());
         let mut tx = tokio::spawn(async move { spawned.begin(&database).await }).await??;
         outbox
-            .publish(&mut tx, Message::new("placed", "secret", "secret"))
+            .publish(&mut tx, Message::new("placed", "secret").key("secret"))
             .await?;
         tx.end();
         steps.run::<Payment>(&txn, &"secret".to_owned()).await

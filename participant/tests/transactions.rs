@@ -13,10 +13,7 @@ use crate::support::{
 use futures::FutureExt as _;
 use synod::grpc::call_id;
 use synod::resource::ResourceError;
-use synod::{
-    AbortCause, AbortKind, ClusterId, Error, RetryOptions, Retryable as _, TransactionOptions,
-    TransactionStatus,
-};
+use synod::{AbortCause, AbortKind, ClusterId, Error, RetryOptions, TransactionOptions, TransactionStatus};
 use synod_proto::command::{BranchRef, Proposal};
 use tonic::Code;
 
@@ -197,7 +194,7 @@ async fn b16_commit_without_response_is_in_doubt_and_resolves() {
     orders.add(&txn, "order", 1).await;
     coordinator.set_silent(true);
     let error = txn.commit().await.expect_err("the coordinator does not respond");
-    assert!(!error.is_retryable(), "the transaction may have committed");
+    assert!(!synod::is_retryable(&error), "the transaction may have committed");
     let Error::InDoubt(in_doubt) = error else {
         panic!("{error}")
     };
@@ -221,7 +218,7 @@ async fn the_first_proposal_wins() {
     match txn.commit().await {
         Err(error @ Error::Aborted { .. }) => {
             assert_eq!(error.to_string(), format!("{gtid} aborted: deadline: first"));
-            assert!(error.is_retryable());
+            assert!(synod::is_retryable(&error));
         }
         other => panic!("{other:?}"),
     }
@@ -300,7 +297,7 @@ async fn failures_of_a_local_branch() {
         ),
         "{error}"
     );
-    assert!(rollback_only(txn).await.is_retryable());
+    assert!(synod::is_retryable(&rollback_only(txn).await));
 
     let txn = orders.participant.begin();
     let panicking = AssertUnwindSafe(async {
@@ -309,7 +306,7 @@ async fn failures_of_a_local_branch() {
         panic!("boom")
     });
     panicking.catch_unwind().await.unwrap_err();
-    assert!(!rollback_only(txn).await.is_retryable());
+    assert!(!synod::is_retryable(&rollback_only(txn).await));
 
     // The other database has prepared by the time that the failure is known.
     let other = TestService::with(orders.participant.clone(), MemoryStore::default()).await;
@@ -341,7 +338,7 @@ async fn work_is_cancelled_at_the_deadline() {
     let orders = TestService::start(&coordinator).await;
     let options = TransactionOptions::default().deadline(Duration::from_millis(50));
     let options = RetryOptions::default().transaction(options);
-    let stuck = synod::retry(&orders.participant, options, async |txn| {
+    let stuck = orders.participant.transaction_with(options, async |txn| {
         let mut tx = txn.begin(&orders.resource).await?;
         tx.add("order", 1);
         std::future::pending::<Result<(), Error>>().await

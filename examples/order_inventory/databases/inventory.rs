@@ -83,7 +83,7 @@ impl Inventory for InventoryService {
     }
 
     async fn fill(&self, request: Request<FillRequest>) -> Result<Response<FillResponse>, Status> {
-        let pool = self.database.manager().pool();
+        let pool = self.database.pool();
         fill_stock(pool, &request.get_ref().items).await.map_err(status)?;
         Ok(Response::new(FillResponse {}))
     }

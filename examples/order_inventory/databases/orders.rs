@@ -86,7 +86,7 @@ impl Orders for OrdersService {
             order_id,
             order: Some(order),
         };
-        let message = Message::new(PLACED, key, placed.encode_to_vec());
+        let message = Message::new(PLACED, placed.encode_to_vec()).key(key);
         self.outbox.publish(&mut tx, message).await?;
         tx.end();
         Ok(Response::new(PlaceResponse {}))
@@ -102,10 +102,9 @@ pub(crate) async fn run(args: OrdersArgs, shutdown: CancellationToken) -> Result
     let store = PostgresResource::open(&url).await?;
     sqlx::raw_sql(TABLES).execute(store.pool()).await?;
     // Attaching also recovers the branches that a previous run left in doubt.
-    let database = participant.attach(store.clone()).await?;
-    let outbox = with_consumers(Outbox::builder(&store), &args)?.open().await?;
+    let database = participant.attach(store).await?;
     // The relay resends messages for which a previous run received no acknowledgement.
-    let relay = tokio::spawn(outbox.relay().run());
+    let outbox = with_consumers(Outbox::builder(&database), &args)?.open().await?;
     let listener = TcpListener::from_std(process::bind(args.participant.service.listen)?)?;
     process::announce(listener.local_addr()?)?;
     Server::builder()
@@ -116,7 +115,6 @@ pub(crate) async fn run(args: OrdersArgs, shutdown: CancellationToken) -> Result
             shutdown.cancelled_owned(),
         )
         .await?;
-    relay.abort();
     participant.shutdown().await;
     Ok(())
 }

@@ -14,7 +14,7 @@ pub(crate) fn consumer(_topic: &KafkaTopic) -> Result<Consumer, OutboxError> {
     Err(OutboxError::Invalid(ABSENT.into()))
 }
 
-pub(crate) async fn spawn_source(_topic: &KafkaTopic, _inbox: &Inbox) -> Result<(), InboxError> {
+pub(crate) async fn open_source(_topic: &KafkaTopic, _inbox: &Inbox) -> Result<(), InboxError> {
     Err(InboxError::Invalid(ABSENT.into()))
 }
 

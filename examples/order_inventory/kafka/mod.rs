@@ -29,8 +29,8 @@ pub(crate) fn consumer(topic: &KafkaTopic) -> Result<Consumer, OutboxError> {
     Ok(Consumer::new("kafka", sink))
 }
 
-/// Consumes the topic into an inbox, until the runtime shuts down.
-pub(crate) async fn spawn_source(topic: &KafkaTopic, inbox: &Inbox) -> Result<(), InboxError> {
+/// Consumes the topic into an inbox, until the result is dropped.
+pub(crate) async fn open_source(topic: &KafkaTopic, inbox: &Inbox) -> Result<KafkaSource, InboxError> {
     let mut config = group_config(topic, inbox.name());
     // With the defaults, a killed consumer would keep its partitions for 45 s, and the driver would learn of a
     // consumer's progress 5 s late.
@@ -38,9 +38,7 @@ pub(crate) async fn spawn_source(topic: &KafkaTopic, inbox: &Inbox) -> Result<()
         .set("session.timeout.ms", "6000")
         .set("heartbeat.interval.ms", "1000")
         .set("auto.commit.interval.ms", "100");
-    let source = KafkaSource::open(&config, inbox, &[&topic.name]).await?;
-    tokio::spawn(source.run());
-    Ok(())
+    KafkaSource::open(&config, inbox, &[&topic.name]).await
 }
 
 /// Creates a topic for this run, so that the consumers receive no orders from earlier runs.

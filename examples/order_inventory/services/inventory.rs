@@ -45,7 +45,7 @@ impl Inventory for InventoryService {
 
     async fn fill(&self, request: Request<FillRequest>) -> Result<Response<FillResponse>, Status> {
         // No other service participates, so a local transaction is enough.
-        let mut tx = self.database.manager().begin_local()?;
+        let mut tx = self.database.begin_local()?;
         for StockItem { sku, quantity } in request.into_inner().items {
             tx.put_u64(STOCK, sku, quantity).await?;
         }

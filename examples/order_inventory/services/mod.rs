@@ -68,9 +68,10 @@ async fn serve_inbox(
     args: &ServiceArgs,
     shutdown: CancellationToken,
 ) -> Result<(), Box<dyn Error>> {
-    if let Some(topic) = &args.kafka {
-        kafka::spawn_source(topic, inbox).await?;
-    }
+    let _source = match &args.kafka {
+        Some(topic) => Some(kafka::open_source(topic, inbox).await?),
+        None => None,
+    };
     let listener = TcpListener::from_std(process::bind(args.listen)?)?;
     process::announce(listener.local_addr()?)?;
     Server::builder()

@@ -5,7 +5,7 @@ use std::error::Error;
 
 use prost::Message as _;
 use synod::grpc::{AdminAccess, InboxSink};
-use synod::outbox::store::OutboxStore;
+use synod::outbox::OutboxStore;
 use synod::outbox::{Consumer, Message, Outbox, OutboxBuilder, OutboxError};
 use synod::stores::redb::{InsertResult, RedbResource};
 use synod::{IncomingCall, Participant, Resource};
@@ -61,7 +61,7 @@ impl Orders for OrdersService {
             order_id,
             order: Some(order),
         };
-        let message = Message::new(PLACED, key, placed.encode_to_vec());
+        let message = Message::new(PLACED, placed.encode_to_vec()).key(key);
         self.outbox.publish(&mut tx, message).await?;
         tx.end();
         Ok(Response::new(PlaceResponse {}))
@@ -89,24 +89,23 @@ pub(crate) async fn run(args: OrdersArgs, shutdown: CancellationToken) -> Result
         .coordinators(&args.participant.coordinators)
         .connect_lazy()?;
     // Attaching also recovers the branches that a previous run left in doubt.
-    let store = RedbResource::open(&args.participant.service.database)?;
-    let database = participant.attach(store.clone()).await?;
-    let outbox = with_consumers(Outbox::builder(&store), &args)?.open().await?;
+    let database = participant
+        .attach(RedbResource::open(&args.participant.service.database)?)
+        .await?;
     // The relay resends messages for which a previous run received no acknowledgement.
-    let relay = tokio::spawn(outbox.relay().run());
+    let outbox = with_consumers(Outbox::builder(&database), &args)?.open().await?;
     let listener = TcpListener::from_std(process::bind(args.participant.service.listen)?)?;
     process::announce(listener.local_addr()?)?;
     Server::builder()
         .layer(participant.grpc_layer())
         // Admin API for inspecting the backlog and dead letters.
-        .add_service(store.admin_server(AdminAccess::Insecure))
+        .add_service(database.admin_server(AdminAccess::Insecure))
         .add_service(OrdersServer::new(OrdersService { database, outbox }))
         .serve_with_incoming_shutdown(
             TcpIncoming::from(listener).with_nodelay(Some(true)),
             shutdown.cancelled_owned(),
         )
         .await?;
-    relay.abort();
     participant.shutdown().await;
     Ok(())
 }

@@ -11,7 +11,7 @@ use axum::{Json, Router, http::StatusCode, routing::get, routing::post};
 use prometheus_client::{encoding::prometheus_text, registry::Registry};
 use serde::Deserialize;
 use synod::stores::mysql::MySqlResource;
-use synod::{BoxError, IncomingCall, Participant, Resource, Retryable};
+use synod::{BoxError, IncomingCall, Participant, Resource};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// One statement, so that only the instance that creates the table fills it.
@@ -32,11 +32,10 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     _ = tracing_subscriber::fmt().with_writer(std::io::stderr).try_init(); // Unless `traces.rs` has set one.
     let env = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
 
-    let store = MySqlResource::open(&env("DATABASE_URL")?).await?;
     let participant = Participant::from_env()?.connect_lazy()?;
     // Attach first: it finishes the branches of a crashed process, whose locks could block a schema change.
-    let db = participant.attach(store.clone()).await?;
-    sqlx::raw_sql(SCHEMA).execute(store.pool()).await?;
+    let db = participant.attach(MySqlResource::open(&env("DATABASE_URL")?).await?).await?;
+    sqlx::raw_sql(SCHEMA).execute(db.pool()).await?;
 
     let mut registry = Registry::default();
     registry.register_collector(participant.metrics());
@@ -69,7 +68,7 @@ async fn reserve(State(db): State<Db>, txn: IncomingCall, Json(item): Json<Reser
 
 async fn show(State(db): State<Db>, Path(sku): Path<String>) -> Result<Json<i32>, AppError> {
     let select = sqlx::query_scalar("SELECT available FROM stock WHERE sku = ?").bind(sku);
-    Ok(Json(select.fetch_optional(db.manager().pool()).await?.unwrap_or(0)))
+    Ok(Json(select.fetch_optional(db.pool()).await?.unwrap_or(0)))
 }
 
 async fn metrics(State(registry): State<Arc<Registry>>) -> Result<impl IntoResponse, StatusCode> {
@@ -90,16 +89,12 @@ enum AppError {
 
 impl IntoResponse for AppError {
     fn into_response(self) -> Response {
-        // 503 asks the caller to run the whole transaction again.
-        let status = match &self {
-            Self::OutOfStock => StatusCode::UNPROCESSABLE_ENTITY,
-            Self::Database(error) if error.is_retryable() => StatusCode::SERVICE_UNAVAILABLE,
-            Self::Transaction(error) if error.is_retryable() => StatusCode::SERVICE_UNAVAILABLE,
-            _ => StatusCode::INTERNAL_SERVER_ERROR,
-        };
-        if status.is_server_error() {
-            tracing::warn!(error = %self, "a request failed");
+        if let Self::OutOfStock = self {
+            // The status is ambiguous: axum also rejects an invalid body with 422.
+            let code = [("error-code", "out-of-stock")];
+            return (StatusCode::UNPROCESSABLE_ENTITY, code, self.to_string()).into_response();
         }
-        (status, self.to_string()).into_response()
+        tracing::warn!(error = %self, "a request failed");
+        (synod::http_status(&self), self.to_string()).into_response()
     }
 }

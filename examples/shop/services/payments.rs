@@ -11,9 +11,9 @@ use axum::response::{IntoResponse, Response};
 use axum::{Json, Router, http::StatusCode, routing::get, routing::post};
 use serde::{Deserialize, Serialize};
 use sqlx::{PgConnection, PgPool};
+use synod::BoxError;
 use synod::steps::{Barrier, BarrierError, StepId};
 use synod::stores::postgres::PostgresResource;
-use synod::{BoxError, Retryable};
 use tokio::signal::unix::{SignalKind, signal};
 
 const SCHEMA: &str = "
@@ -58,9 +58,9 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     _ = tracing_subscriber::fmt().with_writer(std::io::stderr).try_init(); // Unless `traces.rs` has set one.
     let env = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
 
-    let store = PostgresResource::open(&env("DATABASE_URL")?).await?;
-    sqlx::raw_sql(SCHEMA).execute(store.pool()).await?;
-    let barrier = Barrier::builder(&store, "payments").open().await?;
+    let db = PostgresResource::open(&env("DATABASE_URL")?).await?;
+    sqlx::raw_sql(SCHEMA).execute(db.pool()).await?;
+    let barrier = Barrier::builder(&db, "payments").open().await?;
 
     let routes = Router::new()
         .route("/authorize", post(authorize))
@@ -69,7 +69,7 @@ pub(crate) async fn main() -> Result<(), BoxError> {
         .route("/ledger/{reference}", get(show));
     let mut sigterm = signal(SignalKind::terminate())?;
     let listener = tokio::net::TcpListener::bind(env("LISTEN")?).await?;
-    let server = axum::serve(listener, routes.with_state(App { barrier, pool: store.pool().clone() }));
+    let server = axum::serve(listener, routes.with_state(App { barrier, pool: db.pool().clone() }));
     Ok(server.with_graceful_shutdown(async move { _ = sigterm.recv().await }).await?)
 }
 
@@ -126,9 +126,7 @@ impl IntoResponse for AppError {
         let status = match &self {
             Self::Declined => StatusCode::PAYMENT_REQUIRED,
             Self::Barrier(Cancelled | Confirmed | NotTried | Mismatch | Expired) => StatusCode::CONFLICT,
-            Self::Barrier(error) if error.is_retryable() => StatusCode::SERVICE_UNAVAILABLE,
-            Self::Database(error) if error.is_retryable() => StatusCode::SERVICE_UNAVAILABLE,
-            _ => StatusCode::INTERNAL_SERVER_ERROR,
+            _ => synod::http_status(&self),
         };
         if status.is_server_error() {
             tracing::warn!(error = %self, "a request failed");

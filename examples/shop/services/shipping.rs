@@ -55,13 +55,13 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     _ = tracing_subscriber::fmt().with_writer(std::io::stderr).try_init(); // Unless `traces.rs` has set one.
     let env = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
 
-    let store = PostgresResource::open(&env("DATABASE_URL")?).await?;
-    sqlx::raw_sql(SCHEMA).execute(store.pool()).await?;
-    let inbox = Inbox::builder(&store, "shipping").handle("orders.placed", ship).open().await?;
+    let db = PostgresResource::open(&env("DATABASE_URL")?).await?;
+    sqlx::raw_sql(SCHEMA).execute(db.pool()).await?;
+    let inbox = Inbox::builder(&db, "shipping").handle("orders.placed", ship).open().await?;
 
     let routes = Router::new()
         .route("/events", post(receive).with_state(inbox))
-        .route("/shipments/{order_id}", get(show).with_state(store.pool().clone()));
+        .route("/shipments/{order_id}", get(show).with_state(db.pool().clone()));
     let mut sigterm = signal(SignalKind::terminate())?;
     let listener = tokio::net::TcpListener::bind(env("LISTEN")?).await?;
     Ok(axum::serve(listener, routes).with_graceful_shutdown(async move { _ = sigterm.recv().await }).await?)

@@ -9,8 +9,9 @@ use synod_proto::ids::CallId;
 use synod_proto::text::{redact_urls, truncate_text};
 
 use super::headers::{CONTEXT_HEADER, InvalidHeader, ResponseVotes, encode_context, read_votes};
+use crate::error::is_retryable_http_status;
 use crate::trace::{self, PendingSpan, spans};
-use crate::transaction::{Error, PendingCall, TransactionHandle, is_retryable_http_status};
+use crate::transaction::{Error, PendingCall, TransactionHandle};
 
 const NO_VOTE: &str = "the response carries no vote: the handler is not transactional, its server lacks the \
      transaction layer, or a proxy removed the header";

@@ -1,5 +1,8 @@
-//! Error types of the operations outside a running transaction, and of resource managers.
+//! Error types of the operations outside a running transaction, and the classification of all errors.
 
+mod barrier;
+mod class;
+mod publish;
 mod resource;
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 pub(crate) mod sql;
@@ -17,6 +20,10 @@ use tonic::{Code, Status};
 
 use text::impl_debug_as_display;
 
+pub use barrier::BarrierError;
+pub use class::{AsError, http_status, is_retryable};
+pub(crate) use class::{ErrorClass, is_retryable_http_status};
+pub use publish::PublishError;
 pub use resource::{ResourceError, RetryAdvice};
 
 impl_debug_as_display!(ConnectError, AttachError, OutcomeError, AbortError, DeliveryError,);

@@ -1,12 +1,14 @@
 //! Resource manager errors and their retry advice.
 
 use std::error::Error;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use synod_proto::ids::{BranchId, ClusterId, UnixMillis};
 
-use super::text::impl_debug_as_display;
+use super::ErrorClass;
+use super::text::{error_message, impl_debug_as_display};
 
 impl_debug_as_display!(ResourceError);
 
@@ -15,20 +17,14 @@ impl_debug_as_display!(ResourceError);
 ///
 /// An error from `prepare`, `commit` or `abort` says nothing about the *outcome* of the global transaction. A
 /// branch that has voted stays in doubt until it learns the outcome from the coordinator.
-#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum ResourceError {
     /// The branch is currently being prepared, committed or rolled back elsewhere. Retry the call shortly.
-    #[error("branch {branch} is busy; retry the call")]
     Busy {
         /// The busy branch.
         branch: BranchId,
     },
     /// A lock was not granted within the lock timeout. Roll back and retry in a new transaction.
-    #[error(
-        "timed out after {waited:?} waiting for the lock on `{table}`/{key}; its holder may be in \
-         doubt, see `synod txn list --in-doubt`"
-    )]
     LockTimeout {
         /// The table name.
         table: String,
@@ -38,16 +34,11 @@ pub enum ResourceError {
         waited: Duration,
     },
     /// No connection became free in time. Retry in a new transaction.
-    #[error(
-        "timed out after {waited:?} waiting for a free database connection; if this is frequent, raise \
-         `max_connections`, or limit the number of concurrent requests"
-    )]
     AcquireTimeout {
         /// Time spent waiting.
         waited: Duration,
     },
     /// This transaction was chosen as a deadlock victim. Roll back and retry in a new transaction.
-    #[error("deadlock on `{table}`/{key}; this transaction is the victim")]
     Deadlock {
         /// The table name.
         table: String,
@@ -57,10 +48,6 @@ pub enum ResourceError {
     /// Another branch of the *same* global transaction holds the lock. It would hold it until the outcome is
     /// decided, which in turn waits for this branch. Use a shared branch for both calls, or access different
     /// rows.
-    #[error(
-        "`{table}`/{key} is locked by branch {holder} of the same global transaction; use \
-         `begin_shared` in both calls"
-    )]
     LockedBySiblingBranch {
         /// The table name.
         table: String,
@@ -71,7 +58,6 @@ pub enum ResourceError {
     },
     /// An earlier execution of the same call holds the lock, because the request was duplicated in transit.
     /// Retry in a new transaction.
-    #[error("`{table}`/{key} is locked by an earlier execution of the same call: the request was repeated")]
     RepeatedCall {
         /// The table name.
         table: String,
@@ -81,7 +67,6 @@ pub enum ResourceError {
     /// Another transaction modified the row after this one read it and before it locked it, so a write would
     /// cause a lost update. Roll back and retry in a new transaction. Use `get_for_update` to read rows that
     /// will be written.
-    #[error("`{table}`/{key} was changed by another transaction after this one read it")]
     Conflict {
         /// The table name.
         table: String,
@@ -90,32 +75,26 @@ pub enum ResourceError {
     },
     /// The deadline expired before the branch voted, and the branch was rolled back. Retry in a new
     /// transaction with a longer timeout.
-    #[error("the branch's deadline expired before it was prepared")]
     DeadlineExceeded,
     /// The transaction began before the watermark, so it ended long ago. Retry in a new transaction. If a new
     /// transaction gets this error, check the clocks.
-    #[error("the transaction began before the store's watermark ({} ms since the Unix epoch); late work is \
-         rejected", .watermark.0)]
     BelowWatermark {
         /// The store's watermark.
         watermark: UnixMillis,
     },
     /// The branch was aborted before this work arrived (*late work*) and can never commit. No action is
     /// needed.
-    #[error("branch {branch} is already aborted; late work is rejected")]
     Aborted {
         /// The aborted branch.
         branch: BranchId,
     },
     /// The local transaction was already rolled back because of an earlier error.
-    #[error("the local transaction was rolled back earlier: {cause}")]
     RolledBack {
         /// The earlier error's message.
         cause: String,
     },
     /// The caller's cluster id differs from the database's, because the database is a copy or the coordinator
     /// address is wrong. Nothing was modified; fix the configuration.
-    #[error("the database belongs to coordinator {found}, not to {expected}")]
     ForeignClusterId {
         /// The caller's cluster id.
         expected: ClusterId,
@@ -123,7 +102,6 @@ pub enum ResourceError {
         found: ClusterId,
     },
     /// The database rejected a statement.
-    #[error("database error: {source}")]
     Driver {
         /// Retry advice for the database error.
         retry_advice: RetryAdvice,
@@ -131,7 +109,6 @@ pub enum ResourceError {
         source: Box<dyn Error + Send + Sync>,
     },
     /// A documented size limit was exceeded. Nothing was written, and retrying will not help.
-    #[error("{what}: {bytes} bytes, and at most {max_bytes} are allowed")]
     TooLarge {
         /// Description of the oversized item.
         what: &'static str,
@@ -142,17 +119,14 @@ pub enum ResourceError {
     },
     /// The call is invalid, or the database cannot be used for transactions. Fix the code or the
     /// configuration.
-    #[error("{0}")]
     Invalid(String),
     /// The database is already open in another process, or through another handle in this one. Close it there
     /// first.
-    #[error("{what} is already open in another process or through another handle")]
     AlreadyOpen {
         /// The database file.
         what: String,
     },
     /// The database could not be opened.
-    #[error("cannot open {what}: {source}")]
     Open {
         /// The database file.
         what: String,
@@ -161,15 +135,12 @@ pub enum ResourceError {
     },
     /// The database is unreachable or the connection broke. It is **unknown** whether the operation took
     /// effect. Retry the call; all branch operations are idempotent.
-    #[error("the store is unavailable, the operation may or may not have taken effect: {0}")]
-    Unavailable(#[source] Box<dyn Error + Send + Sync>),
+    Unavailable(Box<dyn Error + Send + Sync>),
     /// The store closed itself after a failed disk write. Whether the most recent operations took effect is
     /// unknown until it is reopened. The redb store tries to reopen every second; other stores may need to be
     /// reopened explicitly, or the process restarted.
-    #[error("the store closed itself after a failed write and will reopen when the disk recovers: {0}")]
-    Failed(#[source] Arc<dyn Error + Send + Sync>),
+    Failed(Arc<dyn Error + Send + Sync>),
     /// The store was closed. Either the process is shutting down or this is a bug.
-    #[error("the store is closed")]
     Closed,
 }
 
@@ -187,7 +158,104 @@ pub enum RetryAdvice {
     Permanent,
 }
 
+impl fmt::Display for ResourceError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Busy { branch } => write!(f, "branch {branch} is busy; retry the call"),
+            Self::LockTimeout { table, key, waited } => write!(
+                f,
+                "timed out after {waited:?} waiting for the lock on `{table}`/{key}; its holder may be in doubt, see \
+                 `synod txn list --in-doubt`"
+            ),
+            Self::AcquireTimeout { waited } => write!(
+                f,
+                "timed out after {waited:?} waiting for a free database connection; if this is frequent, raise \
+                 `max_connections`, or limit the number of concurrent requests"
+            ),
+            Self::Deadlock { table, key } => {
+                write!(f, "deadlock on `{table}`/{key}; this transaction is the victim")
+            }
+            Self::LockedBySiblingBranch { table, key, holder } => write!(
+                f,
+                "`{table}`/{key} is locked by branch {holder} of the same global transaction; use `begin_shared` in \
+                 both calls"
+            ),
+            Self::RepeatedCall { table, key } => write!(
+                f,
+                "`{table}`/{key} is locked by an earlier execution of the same call: the request was repeated"
+            ),
+            Self::Conflict { table, key } => write!(
+                f,
+                "`{table}`/{key} was changed by another transaction after this one read it"
+            ),
+            Self::DeadlineExceeded => f.write_str("the branch's deadline expired before it was prepared"),
+            Self::BelowWatermark {
+                watermark: UnixMillis(ms),
+            } => write!(
+                f,
+                "the transaction began before the store's watermark ({ms} ms since the Unix epoch); late work is rejected"
+            ),
+            Self::Aborted { branch } => {
+                write!(f, "branch {branch} is already aborted; late work is rejected")
+            }
+            Self::RolledBack { cause } => write!(f, "the local transaction was rolled back earlier: {cause}"),
+            Self::ForeignClusterId { expected, found } => write!(
+                f,
+                "the database belongs to coordinator {found}, not to {expected}"
+            ),
+            Self::Driver { source, .. } => write!(f, "database error: {source}"),
+            Self::TooLarge {
+                what,
+                bytes,
+                max_bytes,
+            } => write!(f, "{what}: {bytes} bytes, and at most {max_bytes} are allowed"),
+            Self::Invalid(message) => f.write_str(message),
+            Self::AlreadyOpen { what } => write!(
+                f,
+                "{what} is already open in another process or through another handle"
+            ),
+            Self::Open { what, source } => write!(f, "cannot open {what}: {}", error_message(&**source)),
+            Self::Unavailable(source) => write!(
+                f,
+                "the store is unavailable, the operation may or may not have taken effect: {}",
+                error_message(&**source)
+            ),
+            Self::Failed(source) => write!(
+                f,
+                "the store closed itself after a failed write and will reopen when the disk recovers: {}",
+                error_message(&**source)
+            ),
+            Self::Closed => f.write_str("the store is closed"),
+        }
+    }
+}
+
+impl Error for ResourceError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        let cause: &(dyn Error + 'static) = match self {
+            Self::Driver { source, .. } | Self::Open { source, .. } | Self::Unavailable(source) => &**source,
+            Self::Failed(source) => &**source,
+            _ => return self.class().as_source(),
+        };
+        // A transparent wrapper leaves only the source to classify this error by. The message includes the cause anyway.
+        match [self.class(), ErrorClass::MayHaveCommitted].contains(&ErrorClass::of(cause)) {
+            true => Some(cause),
+            false => self.class().as_source(),
+        }
+    }
+}
+
 impl ResourceError {
+    pub(crate) fn class(&self) -> ErrorClass {
+        match self {
+            // The same work would take as long again.
+            Self::DeadlineExceeded => ErrorClass::DeadlineExceeded,
+            // The service is shutting down, and another instance can take over.
+            Self::Closed => ErrorClass::Transient,
+            error => ErrorClass::transient_if(error.retry_advice() != RetryAdvice::Permanent),
+        }
+    }
+
     /// Returns whether and how to retry.
     #[must_use]
     pub fn retry_advice(&self) -> RetryAdvice {

@@ -1,5 +1,7 @@
 //! Classification of sqlx errors.
 
+use sqlx::error::DatabaseError;
+
 use super::{ResourceError, RetryAdvice};
 
 /// PostgreSQL error codes after which a new transaction may succeed: conflicts, deadlocks, timeouts,
@@ -21,17 +23,31 @@ const TRANSIENT_MYSQL_CODES: [u16; 16] = [
 
 /// Returns the retry advice for a database or connection error from sqlx, and `None` for other errors.
 pub(crate) fn retry_advice(error: &sqlx::Error) -> Option<RetryAdvice> {
-    let error = match error {
-        sqlx::Error::Database(error) => error,
+    match error {
+        sqlx::Error::Database(error) if is_transient_at_server(&**error) => {
+            Some(RetryAdvice::RetryTransaction)
+        }
+        sqlx::Error::Database(_) => Some(RetryAdvice::Permanent),
         // An application's own pool reports an unreachable server as a timeout.
         sqlx::Error::Io(_)
         | sqlx::Error::Protocol(_)
         | sqlx::Error::WorkerCrashed
-        | sqlx::Error::PoolTimedOut => {
-            return Some(RetryAdvice::RetryTransaction);
-        }
-        _ => return None,
-    };
+        | sqlx::Error::PoolTimedOut => Some(RetryAdvice::RetryTransaction),
+        _ => None,
+    }
+}
+
+/// Classifies an error of sqlx, or the source that a transparent wrapper leaves of it.
+pub(super) fn is_transient(error: &(dyn std::error::Error + 'static)) -> Option<bool> {
+    match error.downcast_ref() {
+        Some(error) => Some(retry_advice(error) == Some(RetryAdvice::RetryTransaction)),
+        None => Some(is_transient_at_server(
+            &**error.downcast_ref::<Box<dyn DatabaseError>>()?,
+        )),
+    }
+}
+
+fn is_transient_at_server(error: &dyn DatabaseError) -> bool {
     let mut is_transient = false;
     #[cfg(feature = "postgres")]
     if let Some(error) = error.try_downcast_ref::<sqlx::postgres::PgDatabaseError>() {
@@ -43,11 +59,7 @@ pub(crate) fn retry_advice(error: &sqlx::Error) -> Option<RetryAdvice> {
     if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {
         is_transient = TRANSIENT_MYSQL_CODES.contains(&error.number());
     }
-    Some(if is_transient {
-        RetryAdvice::RetryTransaction
-    } else {
-        RetryAdvice::Permanent
-    })
+    is_transient
 }
 
 /// Returns whether an inbox handler that gets this error would probably get it in every attempt, although its retry
@@ -69,9 +81,7 @@ pub(crate) fn is_fault_of_handler(error: &sqlx::Error) -> bool {
 
 /// Returns whether the error is a serialization failure, or a deadlock in MySQL.
 pub(crate) fn is_conflict(error: &sqlx::Error) -> bool {
-    let code = error
-        .as_database_error()
-        .and_then(sqlx::error::DatabaseError::code);
+    let code = error.as_database_error().and_then(DatabaseError::code);
     code.as_deref() == Some("40001")
 }
 

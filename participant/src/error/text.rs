@@ -7,6 +7,8 @@ use std::fmt;
 use synod_proto::text::truncate_text;
 use tonic::Status;
 
+use super::{ErrorClass, chain};
+
 /// Formats an error and its source chain, omitting repeated messages.
 pub(crate) fn error_message(error: &(dyn Error + 'static)) -> String {
     truncate_text(with_causes(own_message(error), error))
@@ -24,13 +26,16 @@ fn own_message(error: &(dyn Error + 'static)) -> String {
 }
 
 fn with_causes(mut text: String, error: &(dyn Error + 'static)) -> String {
-    let mut next = error.source();
-    while let Some(cause) = next {
+    // A class is advice rather than a cause, and only a possible commit must never go unmentioned.
+    let is_advice = |class: &ErrorClass| *class != ErrorClass::MayHaveCommitted;
+    for cause in chain(error)
+        .skip(1)
+        .filter(|cause| !cause.downcast_ref().is_some_and(is_advice))
+    {
         let cause_text = own_message(cause);
         if !text.contains(&cause_text) {
             text = format!("{text}: {cause_text}");
         }
-        next = cause.source();
     }
     text
 }

@@ -15,6 +15,7 @@ use crate::outbox::store::{
     MessageFilter, MessageState, OutboxStore, OutboxTables, QueueStatus, Side, StoredMessage,
 };
 use crate::outbox::{Admin, AdminError};
+use crate::transaction::AsDatabase;
 
 /// The service behind `synod outbox` and `synod inbox`. Only a service with a redb store needs to serve it: see
 /// [`RedbResource::admin_server`](crate::stores::redb::RedbResource::admin_server). For a SQL database, `synod` runs it
@@ -28,9 +29,9 @@ pub struct AdminService {
 impl AdminService {
     /// Creates the service for a store's outbox and inboxes.
     #[must_use]
-    pub fn new(store: &impl OutboxStore, access: AdminAccess) -> Self {
+    pub fn new(database: &impl AsDatabase<Database: OutboxStore>, access: AdminAccess) -> Self {
         Self {
-            tables: store.outbox_tables(),
+            tables: database.as_database().outbox_tables(),
             access,
         }
     }

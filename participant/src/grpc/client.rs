@@ -23,8 +23,8 @@ use tracing::Instrument as _;
 use super::status::{CALL_KEY, write_call};
 use crate::call::{OutgoingCall, VOTES_HEADER};
 use crate::error::text::error_message;
-use crate::error::{BoxError, caused_by};
-use crate::transaction::{Retryable as _, TransactionHandle};
+use crate::error::{BoxError, caused_by, is_retryable};
+use crate::transaction::TransactionHandle;
 
 /// A gRPC channel bound to a global transaction. [`TransactionHandle::client`] creates
 /// it and wraps it in a generated client.
@@ -143,7 +143,7 @@ fn grpc_timeout(remaining: Duration) -> HeaderValue {
 /// Records a failed call, and returns the status with the call's id.
 fn fail(call: OutgoingCall, mut status: Status, votes: Option<&HeaderMap>) -> Status {
     write_call(status.metadata_mut(), call.id());
-    call.fail(&error_message(&status), status.is_retryable(), votes);
+    call.fail(&error_message(&status), is_retryable(&status), votes);
     status
 }
 

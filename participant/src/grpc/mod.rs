@@ -6,7 +6,7 @@
 //! transactional.
 //!
 //! ```no_run
-//! # mod shop { include!("../doctest/shop.rs"); }
+//! # mod shop { include!("../../examples/support/shop.rs"); }
 //! # use shop::{ReserveReply, ReserveRequest};
 //! use synod::{IncomingCall, Resource, stores::redb::RedbResource};
 //! use tonic::{Request, Response, Status};

@@ -8,9 +8,8 @@ use tonic::{Code, Status};
 
 use crate::error::status::{resource_code, resource_status};
 use crate::error::text::error_message;
-use crate::error::{BoxError, ResourceError, caused_by};
-use crate::outbox::PublishError;
-use crate::transaction::{Error, MayHaveCommitted, Retryable};
+use crate::error::{AsError, BoxError, ErrorClass, PublishError, ResourceError, caused_by};
+use crate::transaction::Error;
 
 /// Metadata key under which the caller's channel stores the call id, for `discard`. It is never sent.
 pub(super) const CALL_KEY: &str = "synod-call-bin";
@@ -19,22 +18,23 @@ pub(super) const CALL_KEY: &str = "synod-call-bin";
 /// `query.execute(&mut *tx).await.map_err(synod::grpc::status)?`.
 ///
 /// A `Status` is returned unchanged. An error after which a transaction may have committed becomes `UNKNOWN`,
-/// and a retryable one `ABORTED` or `UNAVAILABLE`. Other errors get the code of the error that caused them, if
+/// and a [retryable](crate::is_retryable) one `ABORTED` or `UNAVAILABLE`. Other errors get the code of the error that caused them, if
 /// it has one, or `FAILED_PRECONDITION`.
-pub fn status(error: impl Retryable + Into<BoxError>) -> Status {
-    let is_retryable = error.is_retryable();
+pub fn status<M>(error: impl AsError<M> + Into<BoxError>) -> Status {
+    // Before the conversion, which hides the outermost error of an `anyhow::Error`.
+    let (class, cause) = (ErrorClass::of(error.as_error()), cause_code(error.as_error()));
     let error = match error.into().downcast::<Status>() {
         Ok(status) => return *status,
         Err(error) => error,
     };
-    let cause = caused_by(&*error).map(error_code);
-    let cause = cause.or_else(|| caused_by(&*error).map(resource_code));
-    let cause = cause.or_else(|| caused_by(&*error).map(Status::code));
-    let code = match cause {
-        _ if caused_by::<MayHaveCommitted>(&*error).is_some() => Code::Unknown,
-        Some(code) if is_retryable == matches!(code, Code::Aborted | Code::Unavailable) => code,
-        _ if is_retryable => Code::Aborted,
-        _ => Code::FailedPrecondition,
+    let is_retryable = class == ErrorClass::Transient;
+    let code = match (class, cause) {
+        (ErrorClass::MayHaveCommitted, _) => Code::Unknown,
+        (_, Some(code)) if is_retryable == matches!(code, Code::Aborted | Code::Unavailable) => code,
+        (ErrorClass::Transient, _) => Code::Aborted,
+        (ErrorClass::DeadlineExceeded, _) => Code::DeadlineExceeded,
+        (ErrorClass::InvalidRequest, _) => Code::InvalidArgument,
+        (ErrorClass::Rejected | ErrorClass::Permanent, _) => Code::FailedPrecondition,
     };
     let mut status = Status::new(code, error_message(&*error));
     status.set_source(Arc::from(error));
@@ -72,15 +72,12 @@ impl From<PublishError> for Status {
     }
 }
 
-fn error_code(error: &Error) -> Code {
-    match error {
-        Error::Resource { source, .. } => resource_code(source),
-        Error::Unavailable(_) | Error::Overloaded(_) => Code::Unavailable,
-        Error::InvalidContext(_) => Code::InvalidArgument,
-        Error::DeadlineExceeded { .. } => Code::DeadlineExceeded,
-        Error::Panicked(_) => Code::Internal,
-        _ if error.is_retryable() => Code::Aborted,
-        _ => Code::FailedPrecondition,
+/// Returns the code of the error's cause, if that is more specific than its class.
+fn cause_code(error: &(dyn std::error::Error + 'static)) -> Option<Code> {
+    match caused_by(error) {
+        Some(Error::Unavailable(_) | Error::Overloaded(_)) => Some(Code::Unavailable),
+        Some(Error::Panicked(_)) => Some(Code::Internal),
+        _ => (caused_by(error).map(resource_code)).or_else(|| caused_by(error).map(Status::code)),
     }
 }
 

@@ -49,7 +49,7 @@ impl Inbox {
         let relay = Relay::subscribe(self.inner.tables.clone(), &[consumer]).await?;
         Ok(Intake {
             inbox: self.clone(),
-            _relay_task: Arc::new(AbortOnDropHandle::new(tokio::spawn(relay.clone().run()))),
+            _relay_task: relay.spawn(),
             relay,
         })
     }

@@ -86,11 +86,13 @@ use crate::error::BoxError;
 use crate::error::text::impl_debug_as_display;
 use crate::outbox::store::OutboxTables;
 use crate::outbox::{DeadLetterPolicy, SendError, Sink, check_name};
+use crate::transaction::AsDatabase;
 use apply::Handler;
-use store::{InboxStore, Retention};
+use store::Retention;
 use worker::{RunSender, TopicWorker};
 
 pub use intake::Intake;
+pub use store::InboxStore;
 pub use synod_participant_core::inbox::DEFECT_HEADER;
 pub use synod_proto::message::Delivery;
 pub use transaction::HandlerTransaction;
@@ -109,6 +111,7 @@ pub(crate) const MAX_DURATION: Duration = DAY.saturating_mul(365 * 50);
 
 /// A consumer's inbox. See the [module documentation](self) for its guarantees. Cheap to clone.
 #[derive(Clone)]
+#[must_use]
 pub struct Inbox {
     inner: Arc<InboxInner>,
 }
@@ -135,9 +138,12 @@ impl std::fmt::Debug for Inbox {
 impl Inbox {
     /// Starts configuring an inbox. Messages are deduplicated per `name`, so all processes of a consumer must use the
     /// same one, and it must never change. A database can hold several inboxes.
-    pub fn builder<S: InboxStore>(store: &S, name: impl Into<String>) -> InboxBuilder<S> {
+    pub fn builder<S: InboxStore>(
+        database: &impl AsDatabase<Database = S>,
+        name: impl Into<String>,
+    ) -> InboxBuilder<S> {
         InboxBuilder {
-            store: store.clone(),
+            store: database.as_database().clone(),
             name: name.into(),
             handlers: BTreeMap::new(),
             handler_timeout: DEFAULT_HANDLER_TIMEOUT,

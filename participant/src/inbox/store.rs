@@ -18,18 +18,24 @@ use super::Delivery;
 use crate::outbox::store::OutboxStore;
 use crate::resource::{Connection, ResourceError};
 
-/// A database that can hold an inbox. Implemented by the built-in stores.
+/// A database that can hold an [`Inbox`](super::Inbox). Use it as a bound in code that works with any of them.
+///
+/// This trait is sealed: only the [built-in databases](crate::stores) implement it, and its members are not part of the
+/// public API.
 pub trait InboxStore: OutboxStore {
     /// A local transaction outside any global one. Rolls back when dropped.
+    #[doc(hidden)]
     type Local: DerefMut<Target = Connection<Self>> + Send + 'static;
 
     /// Maximum number of deliveries in one transaction.
+    #[doc(hidden)]
     const MAX_BATCH_LEN: usize = synod_participant_core::inbox::MAX_BATCH_LEN;
 
     /// Begins a local transaction. After `timeout`, the database or another process may roll it back.
     ///
     /// # Errors
     /// No transaction was begun.
+    #[doc(hidden)]
     fn begin_local_within(
         &self,
         timeout: Duration,
@@ -41,6 +47,7 @@ pub trait InboxStore: OutboxStore {
     ///
     /// # Errors
     /// No transaction was begun.
+    #[doc(hidden)]
     fn begin_deliveries(
         &self,
         inbox: &str,
@@ -53,6 +60,7 @@ pub trait InboxStore: OutboxStore {
     ///
     /// # Errors
     /// The database is unavailable.
+    #[doc(hidden)]
     fn share(tx: &mut Self::Local) -> impl Future<Output = Result<bool, ResourceError>> + Send {
         let _ = tx;
         async { Ok(true) }
@@ -66,6 +74,7 @@ pub trait InboxStore: OutboxStore {
     ///
     /// # Errors
     /// The handler has ended the transaction, or has undone earlier work.
+    #[doc(hidden)]
     fn between_deliveries(tx: &mut Self::Local) -> impl Future<Output = Result<(), ResourceError>> + Send {
         let _ = tx;
         async { Ok(()) }
@@ -75,6 +84,7 @@ pub trait InboxStore: OutboxStore {
     ///
     /// # Errors
     /// It may or may not have committed.
+    #[doc(hidden)]
     fn commit_local(tx: Self::Local) -> impl Future<Output = Result<(), ResourceError>> + Send;
 
     /// Deletes up to a few thousand of the oldest rows that have exceeded their retention, and returns their number.
@@ -84,6 +94,7 @@ pub trait InboxStore: OutboxStore {
     ///
     /// # Errors
     /// Some rows may have been deleted.
+    #[doc(hidden)]
     fn prune(
         &self,
         inbox: &str,

@@ -14,7 +14,6 @@
 //! // In the service that publishes.
 //! let kafka = Consumer::new("kafka", KafkaSink::new(&config)?).topic("orders.placed");
 //! let outbox = Outbox::builder(&orders).consumer(kafka).open().await?;
-//! tokio::spawn(outbox.relay().run());
 //!
 //! // In the service that consumes.
 //! let inbox = Inbox::builder(&billing, "billing")
@@ -25,7 +24,7 @@
 //!     .open()
 //!     .await?;
 //! let source = KafkaSource::open(&config, &inbox, &["orders.placed"]).await?;
-//! tokio::spawn(source.run());
+//! // The outbox and the source work in the background until they are dropped.
 //! # Ok(())
 //! # }
 //! ```

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +12,7 @@ use rdkafka::consumer::{Consumer as _, StreamConsumer};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::client::{KafkaClient, LastError, TopicError, fetch_replica_count};
 use super::settings::consumer_config;
@@ -29,9 +29,17 @@ const RESTART_DELAY: Duration = Duration::from_secs(5);
 type ConsumerClient = Arc<KafkaClient<StreamConsumer<LastError>>>;
 
 /// A member of a consumer group that passes the messages of Kafka topics to an [`Inbox`]. See the [module](super) for
-/// its guarantees. Run one in each instance of a service; the group divides the partitions among them.
-#[must_use = "a source consumes only while `run` is polled"]
+/// its guarantees. Open one in each instance of a service; the group divides the partitions among them.
+///
+/// It consumes in the background until it is dropped, which commits the offsets of the processed messages and leaves the
+/// group. Errors are logged and retried.
+#[derive(Debug)]
+#[must_use = "dropping a source stops it"]
 pub struct KafkaSource {
+    _task: AbortOnDropHandle<Infallible>,
+}
+
+struct GroupMember {
     config: ClientConfig,
     topics: Vec<String>,
     consumer: ConsumerClient,
@@ -50,7 +58,7 @@ struct Batch {
 }
 
 impl KafkaSource {
-    /// Creates a source and checks its topics. If the cluster does not respond within 10 s, it logs a warning and
+    /// Checks the topics, and starts consuming. If the cluster does not respond within 10 s, it logs a warning and
     /// succeeds, so that a service can start during an outage.
     ///
     /// # Errors
@@ -73,19 +81,21 @@ impl KafkaSource {
                 tracing::warn!(inbox = inbox.name(), "{}", last_error.explain(reason));
             }
         }
-        Ok(Self {
+        let member = GroupMember {
             config,
             topics,
             consumer,
             last_error,
             inbox: inbox.clone(),
             intake: inbox.intake().await?,
-        })
+        };
+        let _task = AbortOnDropHandle::new(tokio::spawn(member.run()));
+        Ok(Self { _task })
     }
+}
 
-    /// Consumes until the future is dropped, which commits the offsets of the processed messages and leaves the group.
-    /// Errors are logged and retried.
-    pub async fn run(mut self) -> Infallible {
+impl GroupMember {
+    async fn run(mut self) -> Infallible {
         loop {
             let cause = self.consume().await;
             tracing::warn!(inbox = self.inbox.name(), %cause, "replacing the Kafka consumer after a fatal error");
@@ -160,14 +170,6 @@ impl KafkaSource {
             }
         }
         Ok(batch)
-    }
-}
-
-impl fmt::Debug for KafkaSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("KafkaSource")
-            .field("topics", &self.topics)
-            .finish_non_exhaustive()
     }
 }
 

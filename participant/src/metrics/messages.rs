@@ -17,6 +17,7 @@ use super::encode_family;
 use crate::error::BoxError;
 use crate::outbox::QueueStatus;
 use crate::outbox::store::{INBOX_PREFIX, OutboxStore, Side};
+use crate::transaction::AsDatabase;
 
 /// A sample scans every stored message. The pause after it is this many times as long as the scan, within the bounds
 /// below, so that a large backlog does not keep its database busy.
@@ -71,8 +72,8 @@ impl MessageMetrics {
     /// # Panics
     /// Panics if called outside a tokio runtime.
     #[must_use]
-    pub fn of(store: &impl OutboxStore) -> Box<Self> {
-        let samplers = vec![Sampler::start(store)];
+    pub fn of(database: &impl AsDatabase<Database: OutboxStore>) -> Box<Self> {
+        let samplers = vec![Sampler::start(database.as_database())];
         Box::new(Self { samplers })
     }
 
@@ -81,8 +82,8 @@ impl MessageMetrics {
     /// # Panics
     /// Panics if called outside a tokio runtime.
     #[must_use]
-    pub fn and(mut self: Box<Self>, store: &impl OutboxStore) -> Box<Self> {
-        self.samplers.push(Sampler::start(store));
+    pub fn and(mut self: Box<Self>, database: &impl AsDatabase<Database: OutboxStore>) -> Box<Self> {
+        self.samplers.push(Sampler::start(database.as_database()));
         self
     }
 }

@@ -13,6 +13,7 @@ use super::store::{
 use crate::admin::check_audit_info;
 use crate::error::text::impl_debug_as_display;
 use crate::resource::ResourceError;
+use crate::transaction::AsDatabase;
 
 /// Number of rows that one transaction changes. Keeps it short, since relays may wait for its locks.
 const PAGE_SIZE: usize = 500;
@@ -61,14 +62,14 @@ pub enum AdminError {
 impl Admin {
     /// Administers the messages published in the store.
     #[must_use]
-    pub fn outbox(store: &impl OutboxStore) -> Self {
-        Self::new(store.outbox_tables(), Side::Outbox)
+    pub fn outbox(database: &impl AsDatabase<Database: OutboxStore>) -> Self {
+        Self::new(database.as_database().outbox_tables(), Side::Outbox)
     }
 
     /// Administers the messages that the store's inboxes have parked. A consumer's name is then an inbox's name.
     #[must_use]
-    pub fn inbox(store: &impl OutboxStore) -> Self {
-        Self::new(store.outbox_tables(), Side::Inbox)
+    pub fn inbox(database: &impl AsDatabase<Database: OutboxStore>) -> Self {
+        Self::new(database.as_database().outbox_tables(), Side::Inbox)
     }
 
     pub(crate) fn new(tables: Arc<dyn OutboxTables>, side: Side) -> Self {

@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::Serialize;
 use synod_proto::ids::UnixMillis;
 use synod_proto::limits::{
     MAX_HEADER_BYTES, MAX_HEADERS, MAX_MESSAGE_BODY_BYTES, MAX_MESSAGE_KEY_BYTES, MAX_TOPIC_BYTES,
 };
 use synod_proto::message::header_bytes;
 
-use crate::error::text::impl_debug_as_display;
-use crate::resource::ResourceError;
-use crate::transaction::Retryable;
+use crate::error::PublishError;
 
 /// The end of the year 9998. SQL timestamps and RFC 3339 end a year later.
 const MAX_DUE_TIME: UnixMillis = UnixMillis(253_370_764_799_999);
@@ -42,23 +41,34 @@ pub(crate) enum DueTime {
 }
 
 impl Message {
-    /// Creates a message. Messages with the same topic and key are delivered in the order of their transactions'
-    /// commits. An empty key is the same as [no key](Self::without_key).
+    /// Creates a message without a [key](Self::key).
     #[must_use]
-    pub fn new(topic: impl Into<String>, key: impl AsRef<[u8]>, body: impl Into<Bytes>) -> Self {
+    pub fn new(topic: impl Into<String>, body: impl Into<Bytes>) -> Self {
         Self {
             topic: topic.into(),
-            key: Bytes::copy_from_slice(key.as_ref()),
+            key: Bytes::new(),
             body: body.into(),
             headers: BTreeMap::new(),
             due: None,
         }
     }
 
-    /// Creates a message that has no order. Publishing it takes no lock.
+    /// Creates a message whose body is `value` as JSON, with the `content-type` `application/json`.
+    ///
+    /// # Errors
+    /// [`PublishError::Invalid`] if the value cannot be encoded.
+    pub fn json(topic: impl Into<String>, value: &(impl Serialize + ?Sized)) -> Result<Self, PublishError> {
+        let invalid = |error| PublishError::Invalid(format!("cannot encode the message as JSON: {error}"));
+        let body = serde_json::to_vec(value).map_err(invalid)?;
+        Ok(Self::new(topic, body).header("content-type", "application/json"))
+    }
+
+    /// Sets the key. Messages with the same topic and key are delivered in the order of their transactions' commits. A
+    /// message without a key, or with an empty one, has no order, and publishing it takes no lock.
     #[must_use]
-    pub fn without_key(topic: impl Into<String>, body: impl Into<Bytes>) -> Self {
-        Self::new(topic, [], body)
+    pub fn key(mut self, key: impl AsRef<[u8]>) -> Self {
+        self.key = Bytes::copy_from_slice(key.as_ref());
+        self
     }
 
     /// Sets a header, such as `content-type`. These names are reserved for brokers and for Synod, in any letter case:
@@ -150,41 +160,4 @@ pub(crate) fn check_name(what: &str, name: &str) -> Result<(), String> {
         ));
     }
     Ok(())
-}
-
-impl_debug_as_display!(PublishError);
-
-/// The reason why a message was not published. Except after [`Resource`](Self::Resource), the local transaction can
-/// continue without the message.
-#[derive(thiserror::Error)]
-#[non_exhaustive]
-pub enum PublishError {
-    /// No consumer subscribes to the topic, so the message would be lost.
-    #[error("no consumer subscribes to the topic `{topic}`; add one where the outbox is opened")]
-    NoRoute {
-        /// The topic.
-        topic: String,
-    },
-    /// A part of the message exceeds its limit. Store the content elsewhere, and send a reference to it.
-    #[error("{what}: {bytes} bytes, but the limit is {max_bytes}")]
-    TooLarge {
-        /// The part that is too large.
-        what: &'static str,
-        /// Its size.
-        bytes: usize,
-        /// The limit.
-        max_bytes: usize,
-    },
-    /// The message or the call is invalid, which is a bug in the caller.
-    #[error("{0}")]
-    Invalid(String),
-    /// The database returned an error. Roll the local transaction back, and see [`ResourceError::retry_advice`].
-    #[error("cannot write the message: {0}")]
-    Resource(#[from] ResourceError),
-}
-
-impl Retryable for PublishError {
-    fn is_retryable(&self) -> bool {
-        matches!(self, Self::Resource(error) if error.is_retryable())
-    }
 }

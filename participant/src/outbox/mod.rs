@@ -3,25 +3,25 @@
 //! settings.
 //!
 //! # Quick start
-//! With the feature `postgres` and an existing pool. For MySQL or MariaDB, use the feature `mysql` and `MySqlOptions`.
+//! With the feature `postgres` and an existing pool. For MySQL or MariaDB, use the feature `mysql` and `MySqlResource`.
 //! ```no_run
 //! # #[cfg(feature = "postgres")]
 //! # async fn run(pool: sqlx::PgPool) -> Result<(), synod::BoxError> {
 //! use synod::outbox::{Consumer, Message, Outbox, sink_fn};
-//! use synod::stores::postgres::PostgresOptions;
+//! use synod::stores::postgres::PostgresResource;
 //!
-//! let database = PostgresOptions::default().open_pool(&pool).await?; // Creates the tables.
+//! let db = PostgresResource::open_pool(&pool).await?; // Creates the tables.
 //! let mailer = sink_fn(async |message| Ok(println!("{}: {:?}", message.id, message.body)));
-//! let outbox = Outbox::builder(&database).consumer(Consumer::new("mailer", mailer).topic("orders")).open().await?;
-//! tokio::spawn(outbox.relay().run());
+//! let outbox = Outbox::builder(&db).consumer(Consumer::new("mailer", mailer).topic("orders")).open().await?;
 //!
 //! let mut tx = pool.begin().await?;
 //! sqlx::query("INSERT INTO orders (id) VALUES (17)").execute(&mut *tx).await?;
-//! outbox.publish(&mut tx, Message::new("orders", "customer-7", "order 17 was placed")).await?;
+//! outbox.publish(&mut tx, Message::new("orders", "order 17 was placed").key("customer-7")).await?;
 //! tx.commit().await?;
 //! # Ok(())
 //! # }
 //! ```
+//! The relay runs until the last clone of `outbox` is dropped.
 //! The same call publishes in a branch of a global transaction, or in an inbox's handler. Behind PgBouncer in
 //! transaction mode, open the database with a direct URL, and publish on the pooled connections.
 //!
@@ -70,30 +70,40 @@ pub mod store;
 mod worker;
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::Arc;
 
 use synod_proto::environment::WallClock;
 use synod_proto::ids::{Gtid, MessageId};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::resource::Connection;
 use crate::trace::{self, PendingSpan, spans};
-use store::OutboxStore;
+use crate::transaction::AsDatabase;
 
+pub use crate::error::PublishError;
 pub use admin::{Admin, AdminError};
 pub use consumer::Consumer;
 pub use error::OutboxError;
+pub use message::Message;
 pub(crate) use message::{DueTime, check_name};
-pub use message::{Message, PublishError};
-pub use relay::Relay;
+pub(crate) use relay::Relay;
 pub use sink::{Sink, sink_fn};
-pub use store::{AuditRecord, MessageFilter, MessageState, Queue, QueueStatus, StoredMessage};
+pub use store::{AuditRecord, MessageFilter, MessageState, OutboxStore, Queue, QueueStatus, StoredMessage};
 pub use synod_participant_core::relay::DeadLetterPolicy;
 pub use synod_proto::message::{Delivery, SendError, SendErrorKind};
 
 /// The outbox of one database. See the [module documentation](self) for its guarantees. Cheap to clone.
+///
+/// It relays the messages of its consumers in the background until its last clone is dropped, which loses nothing. Of
+/// the processes that configure a consumer and topic, one relays those messages, and another takes over within about 5 s
+/// if it fails. Errors are logged and retried, and `synod outbox status` shows those that stop a queue.
 #[derive(Clone)]
+#[must_use = "dropping an outbox stops its relay"]
 pub struct Outbox<S> {
     store: S,
     relay: Relay,
+    relay_task: Option<Arc<AbortOnDropHandle<Infallible>>>,
 }
 
 impl<S> std::fmt::Debug for Outbox<S> {
@@ -127,12 +137,25 @@ impl<S: OutboxStore> OutboxBuilder<S> {
         self
     }
 
-    /// Stores the consumers' subscriptions. From then on, every process that publishes to this database keeps messages
-    /// for them.
+    /// Stores the consumers' subscriptions, and starts relaying to them. From then on, every process that publishes to
+    /// this database keeps messages for them.
     ///
     /// # Errors
     /// [`OutboxError::Invalid`] if a consumer has no topic or an invalid name, or is added twice.
     pub async fn open(self) -> Result<Outbox<S>, OutboxError> {
+        let mut outbox = self.subscribe().await?;
+        outbox.relay_task = Some(outbox.relay.spawn());
+        Ok(outbox)
+    }
+
+    /// Lets Synod's own tests start and stop relays with [`Outbox::run_relay`].
+    #[cfg(feature = "simulation")]
+    #[doc(hidden)]
+    pub async fn open_without_relay(self) -> Result<Outbox<S>, OutboxError> {
+        self.subscribe().await
+    }
+
+    async fn subscribe(self) -> Result<Outbox<S>, OutboxError> {
         let mut names = BTreeSet::new();
         for consumer in &self.consumers {
             consumer.check().map_err(OutboxError::Invalid)?;
@@ -145,15 +168,16 @@ impl<S: OutboxStore> OutboxBuilder<S> {
         Ok(Outbox {
             store: self.store,
             relay,
+            relay_task: None,
         })
     }
 }
 
 impl<S: OutboxStore> Outbox<S> {
     /// Starts configuring the outbox of a database.
-    pub fn builder(store: &S) -> OutboxBuilder<S> {
+    pub fn builder(database: &impl AsDatabase<Database = S>) -> OutboxBuilder<S> {
         OutboxBuilder {
-            store: store.clone(),
+            store: database.as_database().clone(),
             consumers: Vec::new(),
         }
     }
@@ -183,10 +207,15 @@ impl<S: OutboxStore> Outbox<S> {
         Ok(id)
     }
 
-    /// Returns the relay for this process's consumers. Nothing is sent unless a relay [runs](Relay::run).
-    #[must_use]
-    pub fn relay(&self) -> Relay {
-        self.relay.clone()
+    /// Runs a relay until the future is dropped.
+    #[cfg(feature = "simulation")]
+    #[doc(hidden)]
+    pub fn run_relay(&self) -> impl Future<Output = Infallible> + use<S> {
+        self.relay.clone().run()
+    }
+
+    pub(crate) fn relay(&self) -> &Relay {
+        &self.relay
     }
 }
 

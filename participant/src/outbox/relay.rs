@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Sends an outbox's messages to its consumers. Cheap to clone.
 #[derive(Clone)]
-pub struct Relay {
+pub(crate) struct Relay {
     tables: Arc<dyn OutboxTables>,
     workers: Arc<BTreeMap<Queue, Arc<QueueWorker>>>,
 }
@@ -61,12 +61,12 @@ impl Relay {
         Ok(relay)
     }
 
-    /// Relays until the future is dropped, which loses nothing. Errors are logged and retried, and those
-    /// that stop a queue are recorded for `synod outbox status`.
-    ///
-    /// Run it in every process. One of the processes that configure a consumer and topic relays those messages, and
-    /// another takes over within about 5 s if it fails.
-    pub async fn run(self) -> Infallible {
+    /// Relays until the last clone of the result is dropped.
+    pub(crate) fn spawn(&self) -> Arc<AbortOnDropHandle<Infallible>> {
+        Arc::new(AbortOnDropHandle::new(tokio::spawn(self.clone().run())))
+    }
+
+    pub(super) async fn run(self) -> Infallible {
         if self.workers.is_empty() {
             return std::future::pending().await;
         }

@@ -23,6 +23,7 @@ use synod_proto::message::SOURCE_PREFIX;
 
 pub use synod_participant_core::relay::{Failure, QueuedMessage, ReadRequest, RowId, Settlement};
 
+use self::sealed::Sealed;
 use super::{DeadLetterPolicy, Delivery, Message, PublishError};
 use crate::resource::{Connection, ResourceError, ResourceManager};
 
@@ -38,9 +39,17 @@ pub fn source_of(resource: ResourceId) -> String {
     format!("{SOURCE_PREFIX}{resource}")
 }
 
-/// A database that can hold an outbox. Implemented by the built-in stores.
-pub trait OutboxStore: ResourceManager + Clone {
+pub(crate) mod sealed {
+    pub trait Sealed {}
+}
+
+/// A database that can hold an [`Outbox`](super::Outbox). Use it as a bound in code that works with any of them.
+///
+/// This trait is sealed: only the [built-in databases](crate::stores) implement it, and its members are not part of the
+/// public API.
+pub trait OutboxStore: ResourceManager + Clone + Sealed {
     /// Returns the outbox's tables.
+    #[doc(hidden)]
     fn outbox_tables(&self) -> Arc<dyn OutboxTables>;
 
     /// Locks the message's key, unless it is empty, and inserts a row for each consumer that subscribes to its topic.
@@ -48,6 +57,7 @@ pub trait OutboxStore: ResourceManager + Clone {
     ///
     /// # Errors
     /// [`PublishError::NoRoute`] if there is no such consumer.
+    #[doc(hidden)]
     fn publish(
         &self,
         tx: &mut Connection<Self>,

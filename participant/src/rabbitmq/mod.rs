@@ -13,7 +13,6 @@
 //! // In the service that publishes. The routing key is the topic.
 //! let rabbitmq = Consumer::new("rabbitmq", RabbitMqSink::new(&options, "events")).topic("orders.placed");
 //! let outbox = Outbox::builder(&orders).consumer(rabbitmq).open().await?;
-//! tokio::spawn(outbox.relay().run());
 //!
 //! // In the service that consumes.
 //! let inbox = Inbox::builder(&billing, "billing")
@@ -24,7 +23,7 @@
 //!     .open()
 //!     .await?;
 //! let source = RabbitMqSource::open(&options, &inbox, "billing").await?;
-//! tokio::spawn(source.run());
+//! // The outbox and the source work in the background until they are dropped.
 //! # Ok(())
 //! # }
 //! ```

@@ -1,6 +1,5 @@
 //! Consumes a queue into an inbox.
 
-use std::fmt;
 use std::io;
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use lapin::protocol::constants::REPLY_SUCCESS;
 use lapin::types::FieldTable;
 use lapin::{Channel, Consumer};
 use tokio::runtime::Handle;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::connection::{ConnectOptions, is_configuration_error, short_string, with_timeout};
 use super::wire;
@@ -32,10 +32,18 @@ const MAX_FRUITLESS_SUBSCRIPTIONS: u32 = 3;
 
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
-/// A consumer that passes the messages of a queue to an [`Inbox`]. See the [module](super) for its guarantees. Run one in
+/// A consumer that passes the messages of a queue to an [`Inbox`]. See the [module](super) for its guarantees. Open one in
 /// each instance of a service.
-#[must_use = "a source consumes only while `run` is polled"]
+///
+/// It consumes in the background until it is dropped, which returns the unacknowledged messages to the queue. Errors are
+/// logged and retried.
+#[derive(Debug)]
+#[must_use = "dropping a source stops it"]
 pub struct RabbitMqSource {
+    _task: AbortOnDropHandle<()>,
+}
+
+struct QueueConsumer {
     options: ConnectOptions,
     queue: String,
     inbox: Inbox,
@@ -60,7 +68,7 @@ struct Progress {
 }
 
 impl RabbitMqSource {
-    /// Creates a source and checks its queue. If the broker is unreachable, it logs a warning and succeeds, so that a
+    /// Checks the queue, and starts consuming. If the broker is unreachable, it logs a warning and succeeds, so that a
     /// service can start during an outage.
     ///
     /// # Errors
@@ -73,17 +81,19 @@ impl RabbitMqSource {
             }
             Err(error) => tracing::warn!(queue, error = options.explain(&error), "cannot check the queue"),
         }
-        Ok(Self {
+        let consumer = QueueConsumer {
             options: options.clone(),
             queue: queue.to_owned(),
             inbox: inbox.clone(),
             intake: inbox.intake().await?,
-        })
+        };
+        let _task = AbortOnDropHandle::new(tokio::spawn(consumer.run()));
+        Ok(Self { _task })
     }
+}
 
-    /// Consumes until the future is dropped, which returns the unacknowledged messages to the queue. Errors are logged
-    /// and retried.
-    pub async fn run(self) {
+impl QueueConsumer {
+    async fn run(self) {
         let mut progress = Progress::default();
         loop {
             if let Err(error) = self.consume(&mut progress).await {
@@ -146,15 +156,6 @@ impl RabbitMqSource {
             .basic_consume(queue, "".into(), options, FieldTable::default())
             .await?;
         Ok(Subscription { channel, consumer })
-    }
-}
-
-impl fmt::Debug for RabbitMqSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RabbitMqSource")
-            .field("options", &self.options)
-            .field("queue", &self.queue)
-            .finish_non_exhaustive()
     }
 }
 

@@ -18,6 +18,7 @@ pub use crate::error::{ResourceError, RetryAdvice};
 pub use synod_participant_core::store::{
     BranchContext, FinishResult, InDoubtBranch, PrepareResult, Watermark,
 };
+pub use synod_proto::database::{Database, DatabaseName};
 pub use synod_proto::session::Outcome;
 
 /// The identity stored in a database.
@@ -128,7 +129,7 @@ pub enum Continuation {
 /// tests run it on this one.
 ///
 /// ```
-#[doc = include_str!("../doctest/file_store.rs")]
+#[doc = include_str!("../../examples/support/file_store.rs")]
 /// ```
 pub trait ResourceManager: Send + Sync + 'static {
     /// An open local transaction, which rolls back when dropped. User code works with its `Deref` target,

@@ -13,14 +13,14 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::barrier_store::{BarrierRow, BarrierStore};
 use super::json;
-use crate::error::text::impl_debug_as_display;
+use crate::error::BarrierError;
 use crate::inbox::{
     DEFAULT_HANDLER_TIMEOUT, DEFAULT_RETENTION, HandlerTransaction, KEPT_TRANSACTION, MAX_DURATION,
     prune_forever,
 };
 use crate::outbox::check_name;
 use crate::resource::ResourceError;
-use crate::transaction::Retryable;
+use crate::transaction::AsDatabase;
 
 /// Maximum number of attempts to lock a step. Each conflict means that another request has made progress.
 #[cfg(any(feature = "postgres", feature = "mysql"))]
@@ -53,9 +53,9 @@ const MAX_LOCK_ATTEMPTS: u32 = 8;
 /// # #[tokio::main]
 /// # async fn main() -> Result<(), BoxError> {
 /// # let directory = tempfile::tempdir()?;
-/// # let store = RedbResource::open(directory.path().join("seats.redb"))?;
+/// # let db = RedbResource::open(directory.path().join("seats.redb"))?;
 /// # let id: StepId = "01234567-89ab-7000-8000-000000000000/1/1/1".parse()?;
-/// let barrier = Barrier::builder(&store, "seats").open().await?;
+/// let barrier = Barrier::builder(&db, "seats").open().await?;
 /// assert_eq!(reserve(&barrier, id, 2).await?, 98);
 /// assert_eq!(reserve(&barrier, id, 2).await?, 98); // A duplicate.
 /// let other = reserve(&barrier, id, 3).await.unwrap_err();
@@ -96,6 +96,7 @@ const MAX_LOCK_ATTEMPTS: u32 = 8;
 ///   amount, read it from what the try has written.
 /// - The barrier does not authenticate the caller.
 #[derive(Clone)]
+#[must_use]
 pub struct Barrier<S: BarrierStore> {
     store: S,
     /// `barrier:NAME`, because the table of horizons is shared with inboxes.
@@ -166,9 +167,9 @@ async fn prune<S: BarrierStore>(store: S, name: Arc<str>, retention: Duration) {
 impl<S: BarrierStore> Barrier<S> {
     /// Starts configuring a barrier. Steps are recorded under `name`, so all processes of a service must use the same
     /// one, and it must never change. A database can hold several barriers.
-    pub fn builder(store: &S, name: impl Into<String>) -> BarrierBuilder<S> {
+    pub fn builder(database: &impl AsDatabase<Database = S>, name: impl Into<String>) -> BarrierBuilder<S> {
         BarrierBuilder {
-            store: store.clone(),
+            store: database.as_database().clone(),
             name: name.into(),
             handler_timeout: DEFAULT_HANDLER_TIMEOUT,
             retention: DEFAULT_RETENTION,
@@ -328,41 +329,6 @@ async fn run<S: BarrierStore, T, E: From<BarrierError>, Fut: Future<Output = Res
     ))
 }
 
-impl_debug_as_display!(BarrierError);
-
-/// The reason why a [`Barrier`] did not handle a request. Except after [`Resource`](Self::Resource), the request had no
-/// effect, and repeating it does not help.
-#[derive(thiserror::Error)]
-#[non_exhaustive]
-pub enum BarrierError {
-    /// A try or confirm arrived after the cancel. For a try that is normal, and its caller has stopped waiting.
-    #[error("the step is already cancelled")]
-    Cancelled,
-    /// A cancel arrived after the confirm. The caller has a bug, or its database has lost data.
-    #[error("the step is already confirmed, and cannot be cancelled")]
-    Confirmed,
-    /// A confirm arrived without a successful try. The caller has a bug, or this database has lost data.
-    #[error("the step cannot be confirmed, because no try has succeeded under this id")]
-    NotTried,
-    /// The same phase of the step has already succeeded with another input. The caller has reused a step id.
-    #[error(
-        "the step has already received this request with another input; use a new step id for a new request"
-    )]
-    Mismatch,
-    /// The step is older than the [retention](BarrierBuilder::retention), so what became of it is unknown.
-    #[error(
-        "the step is older than the barrier's retention, so its state is unknown; check its effect, and complete or undo it manually"
-    )]
-    Expired,
-    /// The configuration, the input or the handler is invalid.
-    #[error("{0}")]
-    Invalid(String),
-    /// The database returned an error. The request may have taken effect, and is safe to repeat.
-    // Not transparent, so that a boxed error has the `ResourceError` in its chain, and stays retryable.
-    #[error("{0}")]
-    Resource(#[from] ResourceError),
-}
-
 impl BarrierError {
     fn of(rejection: Rejection) -> Self {
         match rejection {
@@ -372,11 +338,5 @@ impl BarrierError {
             Rejection::Mismatch => Self::Mismatch,
             Rejection::Expired => Self::Expired,
         }
-    }
-}
-
-impl Retryable for BarrierError {
-    fn is_retryable(&self) -> bool {
-        matches!(self, Self::Resource(error) if error.is_retryable())
     }
 }

@@ -17,13 +17,17 @@ use synod_proto::ids::{Gtid, UnixMillis};
 use crate::inbox::store::InboxStore;
 use crate::resource::ResourceError;
 
-/// A database that can hold a barrier. Implemented by the built-in stores.
+/// A database that can hold a [`Barrier`](super::Barrier). Use it as a bound in code that works with any of them.
+///
+/// This trait is sealed: only the [built-in databases](crate::stores) implement it, and its members are not part of the
+/// public API.
 pub trait BarrierStore: InboxStore {
     /// Begins a local transaction like [`begin_local_within`](InboxStore::begin_local_within), and waits for the lock on
     /// a step. Returns its row and the horizon.
     ///
     /// # Errors
     /// No transaction was begun.
+    #[doc(hidden)]
     fn lock_step(
         &self,
         barrier: &str,
@@ -36,6 +40,7 @@ pub trait BarrierStore: InboxStore {
     ///
     /// # Errors
     /// It may or may not have committed.
+    #[doc(hidden)]
     fn commit_step(
         &self,
         tx: Self::Local,
@@ -51,6 +56,7 @@ pub trait BarrierStore: InboxStore {
     ///
     /// # Errors
     /// Some rows may have been deleted.
+    #[doc(hidden)]
     fn prune_steps(
         &self,
         barrier: &str,

@@ -31,7 +31,7 @@ impl<S: StepStore> IdleBranch for StepBranch<S> {
             steps,
         } = *self;
         Box::pin(async move {
-            let store = database.manager();
+            let store = &*database;
             let mut tx = store.begin(&context).await?;
             // The driver does not probe these statements, so a silent connection would hold them forever.
             let confirming = async {
@@ -47,7 +47,7 @@ impl<S: StepStore> IdleBranch for StepBranch<S> {
             let prepared = database.prepare(&context, tx).await?;
             drop(work);
             for (step, _) in &steps {
-                step.canceller.relay.on_published(&step.canceller.topic);
+                step.canceller.outbox.relay().on_published(&step.canceller.topic);
             }
             Ok(prepared)
         })

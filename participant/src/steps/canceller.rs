@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::intents;
 use super::store::StepStore;
-use crate::outbox::Relay;
+use crate::outbox::Outbox;
 use crate::resource::ResourceError;
 use crate::transaction::Resource;
 
@@ -30,7 +30,7 @@ const MAX_CONCURRENT_CANCELLATIONS: usize = 4;
 pub(super) struct Canceller<S: StepStore> {
     pub(super) database: Resource<S>,
     pub(super) topic: String,
-    pub(super) relay: Relay,
+    pub(super) outbox: Outbox<S>,
     /// See [`plan_cancellations`].
     pub(super) released: Mutex<BTreeSet<StepId>>,
 }
@@ -64,7 +64,7 @@ impl<S: StepStore> Canceller<S> {
     async fn cancel_steps(&self) -> Result<(), ResourceError> {
         // Copied first, so that a step that is missing from the list has ended, and was not merely inserted later.
         let mut released = self.released().clone();
-        let intents = self.database.manager().list_intents(&self.topic).await?;
+        let intents = self.database.list_intents(&self.topic).await?;
         let plan = plan_cancellations(&intents, &released, self.database.participant().now());
         for intent in &intents {
             released.remove(&intent.id);
@@ -79,14 +79,14 @@ impl<S: StepStore> Canceller<S> {
     }
 
     async fn cancel(&self, steps: Vec<StepId>) -> Result<(), ResourceError> {
-        let cancelling = intents::cancel(self.database.manager(), &self.topic, &steps);
+        let cancelling = intents::cancel(&*self.database, &self.topic, &steps);
         let silent = |_| ResourceError::Unavailable("the database did not respond".into());
         if timeout(intents::CANCEL_TIMEOUT * 2, cancelling)
             .await
             .map_err(silent)??
             > 0
         {
-            self.relay.on_published(&self.topic);
+            self.outbox.relay().on_published(&self.topic);
         }
         Ok(())
     }

@@ -22,6 +22,13 @@ use crate::transaction::Error;
 /// The steps of a service, by name.
 pub(super) type Registry = BTreeMap<&'static str, Arc<dyn DynStep>>;
 
+pub(super) struct RegisteredStep<T: Step> {
+    pub(super) step: T,
+    /// Taken at the registration, where the marker of [`AsError`](crate::AsError) is inferred. An associated type cannot
+    /// have a bound with an unknown marker.
+    pub(super) as_error: fn(&T::Error) -> &(dyn std::error::Error + 'static),
+}
+
 /// The body of a message, as JSON, so that an operator can read it. It is stored, so its format must stay readable.
 #[derive(Serialize)]
 struct Body<'a, I, O> {
@@ -140,18 +147,18 @@ pub(super) trait DynStep: Any + Send + Sync {
     fn finish<'a>(&'a self, id: StepId, phase: Phase, body: &'a [u8]) -> BoxFuture<'a, Result<(), BoxError>>;
 }
 
-impl<T: Step> DynStep for T {
+impl<T: Step> DynStep for RegisteredStep<T> {
     fn finish<'a>(&'a self, id: StepId, phase: Phase, body: &'a [u8]) -> BoxFuture<'a, Result<(), BoxError>> {
         Box::pin(async move {
             let context = StepContext::new(id, phase);
             match phase {
                 Phase::Confirm => {
                     let ConfirmArguments { input, output } = decode(body)?;
-                    self.on_confirm(context, input, output).await
+                    self.step.on_confirm(context, input, output).await
                 }
                 Phase::Cancel => {
                     let CancelArguments { input } = decode(body)?;
-                    self.on_cancel(context, input).await
+                    self.step.on_cancel(context, input).await
                 }
                 Phase::Try => Err(SendError::permanent("a try cannot be delivered as a message").into()),
             }

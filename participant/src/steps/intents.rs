@@ -32,8 +32,8 @@ pub async fn confirm<S: StepStore>(
         )));
     }
     // With the gtid as its key, it would wait for another prepared branch of its own transaction.
-    let message = Message::without_key(topic, body);
-    let published = store.publish(tx, id.idempotency_key(Phase::Confirm), with_headers(message));
+    let message = Message::new(topic, body);
+    let published = store.publish(tx, id.message_id(Phase::Confirm), with_headers(message));
     published.await.map_err(not_published)
 }
 
@@ -50,8 +50,8 @@ pub async fn cancel<S: StepStore>(store: &S, topic: &str, steps: &[StepId]) -> R
             break;
         };
         // The key makes the relay send each only after the previous one has succeeded.
-        let message = Message::new(topic, id.branch.gtid.to_string(), body);
-        let published = store.publish(&mut tx, id.idempotency_key(Phase::Cancel), with_headers(message));
+        let message = Message::new(topic, body).key(id.branch.gtid.to_string());
+        let published = store.publish(&mut tx, id.message_id(Phase::Cancel), with_headers(message));
         published.await.map_err(not_published)?;
         count += 1;
     }

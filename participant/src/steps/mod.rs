@@ -84,9 +84,9 @@
 //! - **A step is atomic, but not isolated.** Others see the effect of a try before the outcome, and a confirm or cancel
 //!   takes effect after the transaction has ended. [`Committed::delivered`](crate::Committed::delivered) does not wait
 //!   for it. Prefer a reservation, which others can tell from a final change, to a compensation.
-//! - **The next attempt of [`retry`](crate::retry) does not wait for the previous one's cancel.** A cancel must therefore
+//! - **The next attempt of [`transaction`](crate::Participant::transaction) does not wait for the previous one's cancel.** A cancel must therefore
 //!   undo only the try with its own id, never "the reservation of this order". And a try can be rejected because the
-//!   previous attempt still holds the last seat or the card's limit. So after a step, `retry` makes at most 3 attempts
+//!   previous attempt still holds the last seat or the card's limit. So after a step, `Participant::transaction` makes at most 3 attempts
 //!   by default, at least 1 s apart. It learns of a callee's step from the response, so if that can be lost, set
 //!   [`max_attempts`](crate::RetryOptions::max_attempts).
 //! - A try must end by the transaction's deadline, at most 5 minutes. This is not a workflow engine.
@@ -120,7 +120,6 @@ pub mod simulation {
 
 use std::any::Any;
 use std::convert::Infallible;
-use std::fmt;
 use std::sync::{Arc, Mutex};
 
 use serde::Serialize;
@@ -130,16 +129,19 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
-use crate::error::BoxError;
+use crate::error::text::error_message;
+use crate::error::{AsError, BoxError};
 use crate::outbox::{Consumer, Outbox, OutboxError, check_name};
 use crate::trace::{PendingSpan, spans};
-use crate::transaction::{Error, PendingTry, Resource, Retryable, TransactionHandle};
+use crate::transaction::{Error, PendingTry, Resource, TransactionHandle};
 use branch::StepBranch;
 use canceller::{Canceller, StepGuard};
-use dispatch::Registry;
-use store::StepStore;
+use dispatch::{RegisteredStep, Registry};
 
-pub use barrier::{Barrier, BarrierBuilder, BarrierError};
+pub use crate::error::BarrierError;
+pub use barrier::{Barrier, BarrierBuilder};
+pub use barrier_store::BarrierStore;
+pub use store::StepStore;
 pub use synod_participant_core::step::{ParseStepIdError, Phase, StepId};
 
 /// The name under which operators see the messages of steps.
@@ -165,8 +167,9 @@ pub trait Step: Send + Sync + 'static {
     /// decode to an equal one fails the step, which is cancelled.
     type Output: Serialize + DeserializeOwned + PartialEq + Send;
 
-    /// The error of the try, usually the application's error type.
-    type Error: Retryable + From<Error> + Send;
+    /// The error of the try, usually the application's error type. It is classified like
+    /// [that of a transaction](crate::Participant::transaction).
+    type Error: From<Error> + Send;
 
     /// Makes the reservation, or in a saga does the work. Called at most once per [`StepId`], and dropped at the
     /// transaction's deadline.
@@ -209,7 +212,7 @@ pub struct StepContext {
 
 impl StepContext {
     fn new(id: StepId, phase: Phase) -> Self {
-        let idempotency_key = id.idempotency_key(phase).to_string();
+        let idempotency_key = id.idempotency_key(phase);
         Self { id, idempotency_key }
     }
 }
@@ -217,6 +220,7 @@ impl StepContext {
 /// Runs a service's [steps](Step), and confirms or cancels them in the background until its last clone is dropped. Open
 /// it in every process of the service. Cheap to clone.
 #[derive(Clone)]
+#[must_use]
 pub struct Steps<S: StepStore> {
     registry: Arc<Registry>,
     canceller: Arc<Canceller<S>>,
@@ -253,7 +257,9 @@ impl<S: StepStore> std::fmt::Debug for StepsBuilder<S> {
 
 impl<S: StepStore> StepsBuilder<S> {
     /// Registers a step. Keep it registered until all its confirms and cancels are delivered; they wait otherwise.
-    pub fn step<T: Step>(mut self, step: T) -> Self {
+    pub fn step<T: Step<Error: AsError<M>>, M>(mut self, step: T) -> Self {
+        let as_error = T::Error::as_error;
+        let step = RegisteredStep { step, as_error };
         if self.registry.insert(T::NAME, Arc::new(step)).is_some() {
             self.duplicate = Some(T::NAME);
         }
@@ -278,23 +284,15 @@ impl<S: StepStore> StepsBuilder<S> {
         let (topic, registry) = (format!("{CONSUMER}:{}", self.name), Arc::new(self.registry));
         let consumer =
             (self.configure)(Consumer::new(CONSUMER, dispatch::sink(registry.clone()))).topic(&topic);
-        let outbox = Outbox::builder(self.database.manager())
-            .consumer(consumer)
-            .open()
-            .await?;
+        let outbox = Outbox::builder(&self.database).consumer(consumer).open().await?;
         let canceller = Arc::new(Canceller {
             database: self.database.with(S::for_steps),
             topic,
-            relay: outbox.relay(),
+            outbox,
             released: Mutex::default(),
         });
         let running = canceller.clone();
-        let background = tokio::spawn(async move {
-            tokio::select! {
-                never = running.run() => never,
-                never = running.relay.clone().run() => never,
-            }
-        });
+        let background = tokio::spawn(async move { running.run().await });
         Ok(Steps {
             registry,
             canceller,
@@ -356,14 +354,20 @@ impl<S: StepStore> Steps<S> {
             .span()
             .child(|| spans::step(pending.id(), T::NAME, Phase::Try));
         let mut span = PendingSpan::new(span);
-        let result = self
-            .run_try::<T>(&mut pending, input)
-            .instrument(span.span().clone())
-            .await;
-        match &result {
+        let RegisteredStep { step, as_error } = match self.find::<T>() {
+            Ok(registered) => registered,
+            Err(error) => {
+                span.fail(&error);
+                pending.fail(&error);
+                return Err(error.into());
+            }
+        };
+        let trying = self.run_try(step, &mut pending, input);
+        let result = trying.instrument(span.span().clone()).await;
+        match result.as_ref().map_err(as_error) {
             Ok(_) => span.succeed(),
             Err(error) => {
-                span.fail(&fmt::from_fn(|f| f.write_str(&error.abort_reason())));
+                span.fail(&error_message(error));
                 pending.fail(error);
             }
         }
@@ -372,10 +376,11 @@ impl<S: StepStore> Steps<S> {
 
     async fn run_try<T: Step>(
         &self,
+        step: &T,
         pending: &mut PendingTry,
         input: &T::Input,
     ) -> Result<T::Output, T::Error> {
-        let (step, id) = (self.find::<T>()?, pending.id());
+        let id = pending.id();
         let Canceller { database, topic, .. } = &*self.canceller;
         let deadline = pending.admit(database)?.deadline;
         let cancel = dispatch::encode_cancel::<T>(id, input)?;
@@ -384,9 +389,7 @@ impl<S: StepStore> Steps<S> {
             id,
         };
         let expired = |_| Error::DeadlineExceeded { gtid: id.branch.gtid };
-        let inserting = database
-            .manager()
-            .insert_intent(topic, Intent { id, deadline }, cancel);
+        let inserting = database.insert_intent(topic, Intent { id, deadline }, cancel);
         let inserted = timeout(pending.scope().remaining(), inserting)
             .await
             .map_err(expired)?;
@@ -411,7 +414,7 @@ impl<S: StepStore> Steps<S> {
         Ok(output)
     }
 
-    fn find<T: Step>(&self) -> Result<&T, Error> {
+    fn find<T: Step>(&self) -> Result<&RegisteredStep<T>, Error> {
         let step = self.registry.get(T::NAME);
         step.and_then(|step| (&**step as &dyn Any).downcast_ref())
             .ok_or_else(|| {

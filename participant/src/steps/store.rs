@@ -12,12 +12,16 @@ use synod_participant_core::step::{Intent, StepId};
 use crate::inbox::store::InboxStore;
 use crate::resource::{Connection, ResourceError};
 
-/// A database that can record steps. Implemented by the built-in stores.
+/// A database that can record [`Steps`](super::Steps). Use it as a bound in code that works with any of them.
+///
+/// This trait is sealed: only the [built-in databases](crate::stores) implement it, and its members are not part of the
+/// public API.
 pub trait StepStore: InboxStore {
     /// Returns the handle for the transactions that take rows. They get a connection even if the application's branches
     /// occupy all theirs, since those may be waiting for the step's transaction. They run at `READ COMMITTED`: a
     /// stricter level adds nothing to a row lock, and would cause serialization failures.
     #[must_use]
+    #[doc(hidden)]
     fn for_steps(self) -> Self {
         self
     }
@@ -27,6 +31,7 @@ pub trait StepStore: InboxStore {
     ///
     /// # Errors
     /// The row may or may not have been inserted.
+    #[doc(hidden)]
     fn insert_intent(
         &self,
         topic: &str,
@@ -39,12 +44,14 @@ pub trait StepStore: InboxStore {
     ///
     /// # Errors
     /// Fails if the store is unavailable.
+    #[doc(hidden)]
     fn list_intents(&self, topic: &str) -> impl Future<Output = Result<Vec<Intent>, ResourceError>> + Send;
 
     /// Deletes a row in `tx`, and returns its cancel message. Returns `None` if the row is missing or locked.
     ///
     /// # Errors
     /// Roll `tx` back.
+    #[doc(hidden)]
     fn take_intent(
         &self,
         tx: &mut Connection<Self>,

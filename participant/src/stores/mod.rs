@@ -1,6 +1,6 @@
 //! The built-in [resource managers](crate::resource::ResourceManager).
 //!
-//! [`redb`] is embedded and always available. `postgres` and `mysql` require the features `postgres` and `mysql`. Each of
+//! Each has a feature of the same name. [`redb`] is embedded, and enabled by default. Each of
 //! them also stores an [outbox](crate::outbox), an [inbox](crate::inbox) and fencing tokens.
 
 mod copies;
@@ -9,6 +9,7 @@ pub mod mysql;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 mod rebind;
+#[cfg(feature = "redb")]
 pub mod redb;
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 mod sql;

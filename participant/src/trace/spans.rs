@@ -27,7 +27,7 @@ macro_rules! span {
     };
 }
 
-/// With `retry`, the gtid is that of the last attempt, and is recorded at the end.
+/// With `Participant::transaction`, the gtid is that of the last attempt, and is recorded at the end.
 pub(crate) fn transaction(gtid: Option<Gtid>) -> Span {
     span!("transaction", gtid = gtid.map(field::display))
 }

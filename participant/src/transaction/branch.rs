@@ -121,7 +121,7 @@ async fn begin_local<R: ResourceManager>(
 ) -> Result<(R::Transaction, TransactionOwner<R>), Error> {
     let context = scope.admit(branch, resource.id(), resource.participant())?;
     let work = scope.work_started(branch, resource.id());
-    let tx = resource.manager().begin(&context).await?;
+    let tx = resource.begin(&context).await?;
     let resource = resource.clone();
     let branch = DedicatedBranch {
         resource,
@@ -137,7 +137,7 @@ async fn continue_local<R: ResourceManager>(
 ) -> Result<(R::Transaction, TransactionOwner<R>), Error> {
     let idle = idle.and_then(|idle| (idle as Box<dyn Any>).downcast::<IdleTransaction<R>>().ok());
     let IdleTransaction { mut tx, branch } = *idle.ok_or_else(Error::attached_twice)?;
-    let (manager, begun_with) = (resource.manager(), branch.resource.manager());
+    let (manager, begun_with) = (&*resource, &*branch.resource);
     manager
         .continue_branch(begun_with, &mut tx, Continuation::SameCall)
         .await?;

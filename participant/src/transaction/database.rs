@@ -1,6 +1,7 @@
 //! A database that is attached to the participant.
 
 use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 
 use synod_proto::database::{Database, DatabaseName};
@@ -14,14 +15,51 @@ use crate::resource::{
 use crate::session::Participant;
 use crate::trace::{PendingSpan, spans};
 
-/// Handle to a database attached to the [`Participant`], used to
-/// [begin](crate::TransactionHandle::begin) branches on that database. Cheap to clone.
+/// A database that is [attached](Participant::attach) to the participant, so that branches can
+/// [begin](crate::TransactionHandle::begin) on it. Cheap to clone.
+///
+/// It is the only handle that a service needs. It dereferences to the database, as in `db.pool()`, and the builders of
+/// the outbox, the inbox, steps and the barrier all take it.
 pub struct Resource<R: ResourceManager> {
     participant: Participant,
     manager: Arc<R>,
     id: ResourceId,
     /// Names this database's branches in error messages.
     label: Arc<str>,
+}
+
+/// A database, whether or not it is [attached](Resource). An outbox, an inbox and a barrier take either, since they need no
+/// coordinator.
+pub trait AsDatabase {
+    /// The kind of database.
+    type Database: ResourceManager;
+
+    /// Returns the database.
+    fn as_database(&self) -> &Self::Database;
+}
+
+impl<R: ResourceManager> AsDatabase for R {
+    type Database = R;
+
+    fn as_database(&self) -> &R {
+        self
+    }
+}
+
+impl<R: ResourceManager> AsDatabase for Resource<R> {
+    type Database = R;
+
+    fn as_database(&self) -> &R {
+        self
+    }
+}
+
+impl<R: ResourceManager> Deref for Resource<R> {
+    type Target = R;
+
+    fn deref(&self) -> &R {
+        &self.manager
+    }
 }
 
 impl<R: ResourceManager> Clone for Resource<R> {
@@ -62,8 +100,8 @@ impl Participant {
     /// cannot be detected before the process has reached a leader; in that case transactional calls are
     /// rejected later and the reason is logged. Returns [`AttachError::Resource`] for a
     /// [copy](crate::stores::Identify) that still has its original's identity. See [`AttachError`] for other errors.
-    pub async fn attach<R: ResourceManager>(&self, manager: R) -> Result<Resource<R>, AttachError> {
-        let manager = Arc::new(manager);
+    pub async fn attach<R: ResourceManager>(&self, database: R) -> Result<Resource<R>, AttachError> {
+        let manager = Arc::new(database);
         let id = self.session().attach(manager.clone()).await?;
         manager.enforce_deadlines();
         let name = DatabaseName::new(&manager.name());
@@ -120,12 +158,6 @@ impl<R: ResourceManager> Resource<R> {
             session.branch_prepared(context, self.id, proof);
         }
         Ok(prepared)
-    }
-
-    /// Returns the resource manager, for reads and local transactions outside a global transaction.
-    #[must_use]
-    pub fn manager(&self) -> &R {
-        &self.manager
     }
 
     /// Validates a lock's fencing token in the local transaction that modifies the protected data, inside or

@@ -3,11 +3,11 @@
 use std::fmt;
 
 use synod_proto::ids::{CallId, Gtid};
-use synod_proto::session::AbortCause;
+use synod_proto::session::{AbortCause, AbortKind};
 
 use super::InDoubt;
-use crate::error::text::impl_debug_as_display;
-use crate::error::{BoxError, ResourceError};
+use crate::error::text::{error_message, impl_debug_as_display};
+use crate::error::{BarrierError, BoxError, ErrorClass, PublishError, ResourceError};
 
 impl_debug_as_display!(Error);
 
@@ -16,7 +16,9 @@ impl_debug_as_display!(Error);
 ///
 /// After [`InDoubt`](Self::InDoubt), [`Unknown`](Self::Unknown) and [`Mismatch`](Self::Mismatch) the
 /// transaction may have committed. Any other error from [`commit`](crate::Transaction::commit) means that it
-/// has no effect, and [`is_retryable`](crate::Retryable::is_retryable) says whether a new one may succeed.
+/// has no effect, and [`is_retryable`](crate::is_retryable) says whether a new one may succeed.
+///
+/// The errors of databases, outboxes, steps and barriers convert into it, so that `?` works for all of them.
 #[non_exhaustive]
 pub enum Error {
     /// A database failed to begin or prepare a branch, for example because it is unreachable or a deferred
@@ -103,6 +105,10 @@ pub enum Error {
         /// The global transaction id.
         gtid: Gtid,
     },
+    /// The outbox rejected a message.
+    Publish(PublishError),
+    /// A barrier rejected a request.
+    Barrier(BarrierError),
 }
 
 impl fmt::Display for Error {
@@ -126,7 +132,9 @@ impl fmt::Display for Error {
             Self::Closed { gtid, message } => write!(f, "{gtid} accepts no more work: {message}"),
             Self::Panicked(message) => write!(f, "the work panicked and was rolled back: {message}"),
             Self::InvalidContext(message) | Self::Invalid(message) => f.write_str(message),
-            Self::Unavailable(source) => write!(f, "the coordinator is unavailable: {source}"),
+            Self::Unavailable(source) => {
+                write!(f, "the coordinator is unavailable: {}", error_message(&**source))
+            }
             Self::Overloaded(message) => write!(f, "overloaded: {message}"),
             Self::Aborted { gtid, cause } => write!(f, "{gtid} aborted: {cause}"),
             Self::InDoubt(in_doubt) => write!(f, "{in_doubt}"),
@@ -135,33 +143,62 @@ impl fmt::Display for Error {
                 "the outcome of {gtid} cannot be determined by this process: {message}"
             ),
             Self::Mismatch { gtid } => write!(f, "{gtid} is committed with a different set of branches"),
+            Self::Publish(error) => write!(f, "{error}"),
+            Self::Barrier(error) => write!(f, "{error}"),
         }
     }
 }
 
 impl std::error::Error for Error {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            // Although the message includes it: behind an application's `#[error(transparent)]`, only this
-            // source lets `retry` classify the error.
-            Self::Resource { source, .. } => Some(source),
-            // The message includes the cause, so a chain printer would repeat it.
-            Self::Unavailable(cause) => cause.source(),
-            Self::InDoubt(_) | Self::Unknown { .. } | Self::Mismatch { .. } => Some(&MayHaveCommitted),
-            _ => None,
-        }
+        let class = match self {
+            Self::Resource { source, .. } => return Some(source),
+            Self::InDoubt(_) | Self::Unknown { .. } | Self::Mismatch { .. } => ErrorClass::MayHaveCommitted,
+            Self::Unavailable(_)
+            | Self::Overloaded(_)
+            | Self::RollbackOnly {
+                is_retryable: true, ..
+            } => ErrorClass::Transient,
+            Self::CallFailed { is_retryable, .. } => ErrorClass::transient_if(*is_retryable),
+            Self::Aborted { cause, .. } => match cause.kind {
+                AbortKind::Deadline
+                | AbortKind::VotedAbort
+                | AbortKind::RollbackOnly
+                | AbortKind::InitiatorLost => ErrorClass::Transient,
+                _ => ErrorClass::Rejected,
+            },
+            Self::Closed { .. } | Self::RollbackOnly { .. } => ErrorClass::Rejected,
+            Self::DeadlineExceeded { .. } => ErrorClass::DeadlineExceeded,
+            Self::InvalidContext(_) => ErrorClass::InvalidRequest,
+            Self::Panicked(_) | Self::Invalid(_) | Self::Publish(_) | Self::Barrier(_) => {
+                ErrorClass::Permanent
+            }
+        };
+        class.as_source()
     }
 }
-
-/// The source of every error after which the transaction may have committed. An application's
-/// `#[error(transparent)]` variant removes [`Error`] itself from the source chain, but not this.
-#[derive(Debug, thiserror::Error)]
-#[error("the transaction may have committed")]
-pub(crate) struct MayHaveCommitted;
 
 impl From<ResourceError> for Error {
     fn from(source: ResourceError) -> Self {
         Self::Resource { target: None, source }
+    }
+}
+
+impl From<PublishError> for Error {
+    fn from(error: PublishError) -> Self {
+        match error {
+            PublishError::Resource(source) => source.into(),
+            error => Self::Publish(error),
+        }
+    }
+}
+
+impl From<BarrierError> for Error {
+    fn from(error: BarrierError) -> Self {
+        match error {
+            BarrierError::Resource(source) => source.into(),
+            error => Self::Barrier(error),
+        }
     }
 }
 

@@ -43,7 +43,7 @@ impl TransactionHandle {
     ///
     /// The branch is rolled back if the deadline expires, or if this process learns that the transaction was
     /// decided without it. The coordinator does not know of an unprepared branch, and cannot notify it.
-    /// If the guard is alive at that moment, the handler or the work passed to [`retry`](crate::retry) is
+    /// If the guard is alive at that moment, the handler or the work passed to [`transaction`](crate::Participant::transaction) is
     /// cancelled. Code that runs outside both keeps its locks until it gives up the guard.
     ///
     /// # Errors

@@ -18,7 +18,7 @@ use tracing::Instrument as _;
 use super::scope::PrepareBatch;
 use super::{Error, Scope, TransactionHandle};
 use crate::error::text::impl_debug_as_display;
-use crate::error::{AbortError, BoxError, DeliveryError};
+use crate::error::{AbortError, BoxError, DeliveryError, ErrorClass};
 use crate::locks::{Lock, LockError};
 use crate::panic::panic_message;
 use crate::random::random_u64;
@@ -29,7 +29,7 @@ use crate::trace::{PendingSpan, spans};
 /// Default time that a commit waits for this process's databases. A healthy database needs milliseconds.
 const DEFAULT_VISIBILITY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Options for [`Participant::begin_with`].
+/// Options for [`Participant::begin_with`] and [`Participant::transaction_with`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransactionOptions {
     deadline: Duration,
@@ -85,6 +85,8 @@ impl Participant {
     /// Begins a global transaction with the default options. The gtid is generated locally, so no round trip
     /// is needed. If this process has not yet reached the coordinator or has [lost it](Self::is_ready), the
     /// transaction rejects all branches and calls; begin a new one later.
+    ///
+    /// Prefer [`transaction`](Self::transaction), which also commits, retries and resolves.
     pub fn begin(&self) -> Transaction {
         self.begin_with(TransactionOptions::default())
     }
@@ -110,7 +112,7 @@ impl Participant {
     }
 }
 
-/// A global transaction at its initiator, created by [`Participant::begin`] or [`retry`](crate::retry).
+/// A global transaction at its initiator, created by [`Participant::begin`] or [`transaction`](crate::Participant::transaction).
 ///
 /// It dereferences to [`TransactionHandle`], which adds branches and calls. [`commit`](Self::commit) commits
 /// all of them atomically.
@@ -118,7 +120,7 @@ impl Participant {
 /// Dropping an uncommitted transaction aborts it in the background. If the process exits before the abort is
 /// sent, rows in other services stay locked until the leader considers this process lost, after 2.5 s, or at
 /// most until the deadline. [`abort`](Self::abort),
-/// [`retry`](crate::retry) and [`Participant::shutdown`] wait for the abort.
+/// [`transaction`](crate::Participant::transaction) and [`Participant::shutdown`] wait for the abort.
 #[derive(Debug)]
 #[must_use = "dropping a transaction aborts it"]
 pub struct Transaction {
@@ -137,7 +139,7 @@ impl Deref for Transaction {
 impl Transaction {
     /// Labels the transaction, so that an operator can find it with `synod txn list --label order=o-17` and see
     /// where its time went or why it aborted. A second value for a key replaces the first. In
-    /// [`retry`](crate::retry), the later attempts inherit the label.
+    /// [`transaction`](crate::Participant::transaction), the later attempts inherit the label.
     ///
     /// Labels are kept only in the leader's bounded history, where every operator and read-only client can read
     /// them. A value is truncated to 128 bytes. A key must have 1 to 32 bytes and no `=`, and a transaction can
@@ -510,4 +512,8 @@ impl fmt::Display for InDoubt {
     }
 }
 
-impl std::error::Error for InDoubt {}
+impl std::error::Error for InDoubt {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        ErrorClass::MayHaveCommitted.as_source()
+    }
+}

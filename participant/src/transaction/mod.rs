@@ -10,9 +10,8 @@
 //! | `step.rs` | the try of a [step](crate::steps) |
 //! | `scope.rs` | the calls, branches and votes of one transaction in this process |
 //! | `report.rs` | the labels and the timeline for the leader's history |
-//! | `retry.rs` | [`retry()`], which runs a transaction again after a transient failure |
+//! | `retry.rs` | [`Participant::transaction`](crate::Participant::transaction), which runs a transaction again after a transient failure |
 //! | `error.rs` | [`Error`] |
-//! | `retryable.rs` | [`Retryable`], which tells transient errors from permanent ones |
 
 mod branch;
 mod database;
@@ -21,20 +20,15 @@ mod handle;
 mod initiator;
 mod report;
 mod retry;
-mod retryable;
 mod scope;
 mod shared_branch;
 mod step;
 
 pub use branch::BranchTransaction;
-pub use database::Resource;
+pub use database::{AsDatabase, Resource};
 pub use error::Error;
-#[cfg(feature = "grpc")]
-pub(crate) use error::MayHaveCommitted;
 pub use handle::TransactionHandle;
 pub use initiator::{Committed, InDoubt, Transaction, TransactionOptions};
-pub use retry::{RetryOptions, retry};
-pub use retryable::Retryable;
-pub(crate) use retryable::is_retryable_http_status;
+pub use retry::RetryOptions;
 pub(crate) use scope::{IdleBranch, PendingCall, Scope};
 pub(crate) use step::PendingTry;

@@ -21,7 +21,7 @@ pub(super) struct ReportRecorder {
     attempts: EarlierAttempts,
 }
 
-/// What an attempt of [`retry`](crate::retry) inherits from those before it.
+/// What an attempt of [`transaction`](crate::Participant::transaction) inherits from those before it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct EarlierAttempts {
     count: u32,

@@ -9,13 +9,15 @@ use tokio::time::Instant;
 use tracing::Instrument as _;
 
 use super::report::EarlierAttempts;
-use super::{Committed, Error, Retryable, Transaction, TransactionOptions};
+use super::{Committed, Error, Transaction, TransactionOptions};
+use crate::error::text::error_message;
+use crate::error::{AsError, ErrorClass};
 use crate::random::random_u64;
 use crate::session::Participant;
 use crate::trace::RetrySpan;
 
-/// Time for which [`retry`] waits for an abort even after its timeout, so that other services' rows are
-/// normally free when it returns.
+/// Time for which an abort is awaited even after the timeout, so that other services' rows are
+/// normally free when the error is returned.
 const MIN_ABORT_WAIT: Duration = Duration::from_secs(1);
 
 const DEFAULT_MAX_ATTEMPTS: u32 = 20;
@@ -26,14 +28,15 @@ const DEFAULT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Durati
 const MAX_ATTEMPTS_AFTER_STEP: u32 = 3;
 const MIN_DELAY_AFTER_STEP: Duration = Duration::from_secs(1);
 
-/// Retry limits and backoff for [`retry`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Retry limits and backoff for [`Participant::transaction_with`].
+#[derive(Clone, Copy, Debug)]
 pub struct RetryOptions {
     max_attempts: Option<u32>,
     timeout: Duration,
     /// The initial and the maximum backoff.
     backoff: Option<(Duration, Duration)>,
     resolve_timeout: Duration,
+    retry_if: fn(&(dyn std::error::Error + 'static), bool) -> bool,
     transaction: TransactionOptions,
 }
 
@@ -44,6 +47,7 @@ impl Default for RetryOptions {
             timeout: Duration::from_secs(60),
             backoff: None,
             resolve_timeout: Duration::from_secs(30),
+            retry_if: |_, is_retryable| is_retryable,
             transaction: TransactionOptions::default(),
         }
     }
@@ -88,6 +92,27 @@ impl RetryOptions {
         self
     }
 
+    /// Overrides which errors are retried. `decide` gets an attempt's error, and whether it would be retried by default.
+    /// It is not asked about a transaction that may have committed.
+    ///
+    /// ```
+    /// #[derive(Debug, thiserror::Error)]
+    /// enum AppError {
+    ///     #[error("the price changed")]
+    ///     PriceChanged,
+    ///     #[error(transparent)]
+    ///     Transaction(#[from] synod::Error),
+    /// }
+    ///
+    /// let options = synod::RetryOptions::default()
+    ///     .retry_if(|error, by_default| by_default || matches!(error.downcast_ref(), Some(AppError::PriceChanged)));
+    /// ```
+    #[must_use]
+    pub fn retry_if(mut self, decide: fn(&(dyn std::error::Error + 'static), bool) -> bool) -> Self {
+        self.retry_if = decide;
+        self
+    }
+
     /// Sets the options for each attempt's transaction. A deadline above 60 s also needs a longer
     /// [`timeout`](Self::timeout).
     #[must_use]
@@ -97,111 +122,139 @@ impl RetryOptions {
     }
 }
 
-/// Runs `work` in a new transaction and commits it, retrying after conflicts and outages. Returns the work's
-/// value, or the last attempt's error.
-///
-/// ```
-/// use synod::stores::redb::RedbResource;
-/// use synod::{BoxError, Participant, Resource, RetryOptions};
-///
-/// async fn rename(participant: &Participant, users: &Resource<RedbResource>, name: &str) -> Result<(), BoxError> {
-///     let (_, committed) = synod::retry(participant, RetryOptions::default(), async |txn| {
-///         let mut tx = txn.begin(users).await?;
-///         tx.put("users", "user-1", name).await?;
-///         tx.end();
-///         Ok::<_, BoxError>(())
-///     })
-///     .await?;
-///     println!("renamed in {}", committed.gtid());
-///     Ok(())
-/// }
-/// ```
-///
-/// `work` is called once per attempt, with a new gtid, and can borrow from the caller by shared reference. It
-/// does not commit; `retry` does. Its error type is the application's own: a failed commit is converted with
-/// `From`. Each attempt inherits the [labels](Transaction::label) of the previous one, and `synod txn get` shows
-/// them all.
-///
-/// An attempt is retried if its error is [retryable](Retryable), or if the first call or branch that failed in
-/// it did so because of a conflict or an outage. Attempts are separated by exponential backoff with jitter, so
-/// that conflicting transactions do not collide again. They end after
-/// [`max_attempts`](RetryOptions::max_attempts) or the [`timeout`](RetryOptions::timeout).
-///
-/// Every attempt runs its [steps](crate::steps) again. So once one has run a step, here or in a called service,
-/// the default is at most 3 attempts, at least 1 s apart. A called service reports its steps in its response, so
-/// they go unnoticed if that is lost.
-///
-/// If the response to a commit is lost, the outcome is [resolved](crate::InDoubt::resolve) for up to
-/// [`resolve_timeout`](RetryOptions::resolve_timeout). The work runs again only if the transaction is known
-/// to have aborted, whatever the error type reports.
-///
-/// # Errors
-/// Returns the work's error unchanged, or an [`Error`] from the commit or the deadline. [`Error::InDoubt`]
-/// must be resolved before the work runs again.
-pub async fn retry<T, E, F, Fut>(
-    participant: &Participant,
-    options: RetryOptions,
-    mut work: F,
-) -> Result<(T, Committed), E>
-where
-    // With `AsyncFnMut`, Rust 1.95 cannot prove that the future is `Send` if the work captures a reference.
-    F: FnMut(Arc<Transaction>) -> Fut,
-    Fut: Future<Output = Result<T, E>>,
-    E: From<Error> + Retryable,
-{
-    let mut attempt_count = 1;
-    let mut has_run_step = false;
-    let mut earlier = EarlierAttempts::default();
-    let began_at = Instant::now();
-    let remaining = || options.timeout.saturating_sub(began_at.elapsed());
-    let mut span = RetrySpan::start();
-    loop {
-        let txn = Arc::new(participant.begin_without_span(options.transaction.limit_deadline(remaining())));
-        txn.scope().state().recorder.follow(earlier);
-        let attempt = span.start_attempt(txn.scope().span(), txn.gtid(), attempt_count);
-        let working = attempt.in_scope(|| work(txn.clone())).instrument(attempt.clone());
-        let worked = txn.scope().run(working).await;
-        let (error, is_retryable) = match worked.unwrap_or_else(|interrupted| Err(interrupted.into())) {
-            Ok(value) => match commit_and_resolve(&txn, options.resolve_timeout)
-                .instrument(attempt)
-                .await
-            {
-                Ok(committed) => {
-                    let committed = committed.wait_until_visible().await;
-                    span.succeed(txn.scope().span());
-                    return Ok((value, committed));
-                }
+impl From<TransactionOptions> for RetryOptions {
+    fn from(options: TransactionOptions) -> Self {
+        Self::default().transaction(options)
+    }
+}
+
+impl Participant {
+    /// Runs `work` in a new transaction and commits it, retrying after conflicts and outages. Returns the work's value, or
+    /// the last attempt's error.
+    ///
+    /// ```
+    /// use synod::stores::redb::RedbResource;
+    /// use synod::{BoxError, Participant, Resource};
+    ///
+    /// async fn rename(participant: &Participant, users: &Resource<RedbResource>, name: &str) -> Result<(), BoxError> {
+    ///     participant.transaction(async |txn| {
+    ///         let mut tx = txn.begin(users).await?;
+    ///         tx.put("users", "user-1", name).await?;
+    ///         tx.end();
+    ///         Ok(())
+    ///     }).await
+    /// }
+    /// ```
+    ///
+    /// `work` is called once per attempt, with a new gtid, and does not commit. It borrows what it uses by shared reference,
+    /// so it is not a `move` closure; to spawn it, move the values into the task instead. Each attempt inherits the
+    /// [labels](Transaction::label) of the previous one, and `synod txn get` shows them all.
+    ///
+    /// # Retries
+    /// An attempt is retried if its error [is retryable](crate::is_retryable), or if the first call, branch or step that
+    /// failed in it did so because of a conflict or an outage. [`RetryOptions::retry_if`] overrides that. Attempts are
+    /// separated by exponential backoff with jitter, so that conflicting transactions do not collide again. They end after
+    /// [`max_attempts`](RetryOptions::max_attempts) or the [`timeout`](RetryOptions::timeout).
+    ///
+    /// Every attempt runs its [steps](crate::steps) again. So once one has run a step, here or in a called service,
+    /// the default is at most 3 attempts, at least 1 s apart. A called service reports its steps in its response, so
+    /// they go unnoticed if that is lost.
+    ///
+    /// If the response to a commit is lost, the outcome is [resolved](crate::InDoubt::resolve) for up to
+    /// [`resolve_timeout`](RetryOptions::resolve_timeout). The work runs again only if the transaction is known
+    /// to have aborted.
+    ///
+    /// # Errors
+    /// Returns the work's error unchanged, or an [`Error`] from the commit or the deadline, converted with `From`.
+    /// [`Error::InDoubt`] must be resolved before the work runs again. The type can be an enum that derives
+    /// `thiserror::Error`, `anyhow::Error`, [`BoxError`](crate::BoxError) or [`Error`] itself.
+    ///
+    /// The error's message is recorded as the cause of the abort, where operators can read it. Only the credentials and
+    /// queries of URLs are removed from it.
+    pub async fn transaction<T, E, M, Fut>(&self, work: impl FnMut(Arc<Transaction>) -> Fut) -> Result<T, E>
+    where
+        // With `AsyncFnMut`, Rust 1.95 cannot prove that the future is `Send` if the work captures a reference.
+        Fut: Future<Output = Result<T, E>>,
+        E: From<Error> + AsError<M>,
+    {
+        Ok(self.transaction_with(RetryOptions::default(), work).await?.0)
+    }
+
+    /// Like [`transaction`](Self::transaction), but takes [`RetryOptions`] or [`TransactionOptions`], and also returns the
+    /// committed transaction.
+    ///
+    /// # Errors
+    /// Same as `transaction`.
+    pub async fn transaction_with<T, E, M, Fut>(
+        &self,
+        options: impl Into<RetryOptions>,
+        mut work: impl FnMut(Arc<Transaction>) -> Fut,
+    ) -> Result<(T, Committed), E>
+    where
+        Fut: Future<Output = Result<T, E>>,
+        E: From<Error> + AsError<M>,
+    {
+        let options = options.into();
+        let mut attempt_count = 1;
+        let mut has_run_step = false;
+        let mut earlier = EarlierAttempts::default();
+        let began_at = Instant::now();
+        let remaining = || options.timeout.saturating_sub(began_at.elapsed());
+        let mut span = RetrySpan::start();
+        loop {
+            let txn = Arc::new(self.begin_without_span(options.transaction.limit_deadline(remaining())));
+            txn.scope().state().recorder.follow(earlier);
+            let attempt = span.start_attempt(txn.scope().span(), txn.gtid(), attempt_count);
+            let working = attempt.in_scope(|| work(txn.clone())).instrument(attempt.clone());
+            let worked = txn.scope().run(working).await;
+            let (error, class) = match worked.unwrap_or_else(|interrupted| Err(interrupted.into())) {
+                Ok(value) => match commit_and_resolve(&txn, options.resolve_timeout)
+                    .instrument(attempt)
+                    .await
+                {
+                    Ok(committed) => {
+                        let committed = committed.wait_until_visible().await;
+                        span.succeed(txn.scope().span());
+                        return Ok((value, committed));
+                    }
+                    Err(error) => {
+                        // Classified before the conversion, which may lose the error.
+                        let class = ErrorClass::of(&error);
+                        (error.into(), class)
+                    }
+                },
                 Err(error) => {
-                    let is_retryable = error.is_retryable();
-                    (error.into(), is_retryable)
+                    let mut class = ErrorClass::of(error.as_error());
+                    if class != ErrorClass::MayHaveCommitted && txn.scope().has_retryable_failure() {
+                        class = ErrorClass::Transient;
+                    }
+                    // Abort first, because the next attempt would block on this one's locks.
+                    let reason = redact_urls(&error_message(error.as_error()));
+                    // After a timeout, the abort continues in the background.
+                    let wait = remaining().max(MIN_ABORT_WAIT);
+                    let aborted = tokio::time::timeout(wait, txn.abort_by_ref(&reason)).await;
+                    tracing::debug!(gtid = %txn.gtid(), attempt_count, %reason, ?aborted, "an attempt failed");
+                    (error, class)
                 }
-            },
-            Err(error) => {
-                let is_retryable = error.is_retryable() || txn.scope().has_retryable_failure();
-                // Abort first, because the next attempt would block on this one's locks.
-                let reason = redact_urls(&error.abort_reason());
-                // After a timeout, the abort continues in the background.
-                let wait = remaining().max(MIN_ABORT_WAIT);
-                let aborted = tokio::time::timeout(wait, txn.abort_by_ref(&reason)).await;
-                tracing::debug!(gtid = %txn.gtid(), attempt_count, %reason, ?aborted, "an attempt failed");
-                (error, is_retryable)
+            };
+            span.fail(
+                txn.scope().span(),
+                &fmt::from_fn(|f| f.write_str(&error_message(error.as_error()))),
+            );
+            let is_retryable = class != ErrorClass::MayHaveCommitted
+                && (options.retry_if)(error.as_error(), class == ErrorClass::Transient);
+            has_run_step |= txn.scope().has_run_step();
+            let delay = next_delay(options, attempt_count, has_run_step);
+            let Some(delay) = delay.filter(|&delay| is_retryable && delay < remaining()) else {
+                return Err(error);
+            };
+            tokio::time::sleep(delay).await;
+            if remaining().is_zero() {
+                return Err(error);
             }
-        };
-        span.fail(
-            txn.scope().span(),
-            &fmt::from_fn(|f| f.write_str(&error.abort_reason())),
-        );
-        has_run_step |= txn.scope().has_run_step();
-        let delay = next_delay(options, attempt_count, has_run_step);
-        let Some(delay) = delay.filter(|&delay| is_retryable && delay < remaining()) else {
-            return Err(error);
-        };
-        tokio::time::sleep(delay).await;
-        if remaining().is_zero() {
-            return Err(error);
+            attempt_count += 1;
+            earlier = txn.scope().for_next_attempt();
         }
-        attempt_count += 1;
-        earlier = txn.scope().for_next_attempt();
     }
 }
 

@@ -23,8 +23,9 @@ use synod_proto::text::redact_urls;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
+use super::Error;
 use super::report::{EarlierAttempts, ReportRecorder};
-use super::{Error, Retryable as _};
+use crate::error::is_retryable;
 use crate::error::text::error_message;
 use crate::random::random_u64;
 use crate::resource::{BranchContext, PrepareResult, ResourceError};
@@ -555,7 +556,7 @@ impl ScopeState {
     fn record_branch_failure(&mut self, call: CallId, error: &mut Error) -> String {
         let cause = redact_urls(&error_message(error));
         self.recorder.finish(call, Some(&cause));
-        let branch = &self.record_failure(call, error.is_retryable()).target;
+        let branch = &self.record_failure(call, is_retryable(error)).target;
         if let Error::Resource { target, .. } = error {
             *target = Some(branch.to_string());
         }

@@ -218,12 +218,12 @@ impl<R: ResourceManager> BranchTask<R> {
         } = request;
         let begun = match held {
             Some(mut tx) => {
-                let (manager, begun_with) = (resource.manager(), self.resource.manager());
+                let (manager, begun_with) = (&*resource, &*self.resource);
                 let continuing = manager.continue_branch(begun_with, &mut tx, continuation);
                 self.unless_rolled_back(continuing).await?.map(|()| tx)
             }
             None => {
-                let beginning = self.resource.manager().begin(&self.context);
+                let beginning = self.resource.begin(&self.context);
                 self.unless_rolled_back(beginning).await?
             }
         };

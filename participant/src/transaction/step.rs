@@ -11,7 +11,9 @@ use synod_proto::ids::{ExecutionId, ResourceId};
 use synod_proto::text::redact_urls;
 
 use super::scope::IdleBranch;
-use super::{Error, Resource, Retryable, Scope};
+use super::{Error, Resource, Scope};
+use crate::error::is_retryable;
+use crate::error::text::error_message;
 use crate::random::random_u64;
 use crate::resource::{BranchContext, ResourceManager};
 use crate::session::WorkGuard;
@@ -100,8 +102,8 @@ impl PendingTry {
         Ok(())
     }
 
-    pub(crate) fn fail(mut self, error: &impl Retryable) {
-        self.settle_failure(&redact_urls(&error.abort_reason()), error.is_retryable());
+    pub(crate) fn fail(mut self, error: &(dyn std::error::Error + 'static)) {
+        self.settle_failure(&redact_urls(&error_message(error)), is_retryable(error));
     }
 
     fn settle_failure(&mut self, cause: &str, is_retryable: bool) {

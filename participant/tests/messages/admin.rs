@@ -46,7 +46,11 @@ async fn a20_large_backlog_is_requeued_and_unsubscribed_in_batches() {
     let (orders, relay) = Sender::start(consumer("billing", rejecting_sink()).topic(OTHER_TOPIC)).await;
     let messages = (0..COUNT).map(|key| message(&key.to_string(), "x"));
     orders
-        .publish_all(messages.chain([Message::new(OTHER_TOPIC, "a", "x")]).collect())
+        .publish_all(
+            messages
+                .chain([Message::new(OTHER_TOPIC, "x").key("a")])
+                .collect(),
+        )
         .await;
     sleep(SECOND).await;
     let admin = &orders.admin;

@@ -2,7 +2,7 @@
 
 use synod::inbox::Delivery;
 use synod::inbox::store::{InboxStore, Retention};
-use synod::outbox::store::OutboxStore;
+use synod::outbox::OutboxStore;
 use synod::outbox::{Admin, Consumer, Message, MessageFilter, SendErrorKind, Sink};
 use synod::resource::{FinishResult, ResourceManager};
 use synod::stores::redb::RedbResource;
@@ -242,7 +242,7 @@ async fn power_loss_at_every_operation_while_consumers_are_unsubscribed() {
             Consumer::new("second", sink()).topic(OTHER_TOPIC),
         ];
         let orders = Sender::open(&open(&disk), &consumers).await;
-        let other = || Message::new(OTHER_TOPIC, "a", "x");
+        let other = || Message::new(OTHER_TOPIC, "x").key("a");
         orders
             .publish_all(vec![message("a", "kept"), other(), other()])
             .await;

@@ -96,15 +96,15 @@ async fn h6_invalid_or_unroutable_messages_are_rejected() {
     tx.put("orders", "o1", "2 bolts").await.unwrap();
     let mut cases = vec![
         (
-            Message::new("orders", "a", "x"),
+            Message::new("orders", "x").key("a"),
             "no consumer subscribes to the topic `orders`; add one where the outbox is opened".to_owned(),
         ),
         (
-            Message::new(TOPIC, "a", vec![0; 600 << 10]),
+            Message::new(TOPIC, vec![0; 600 << 10]).key("a"),
             "the message's body: 614400 bytes, but the limit is 524288".to_owned(),
         ),
         (
-            Message::new(TOPIC, [0; 513], "x"),
+            Message::new(TOPIC, "x").key([0; 513]),
             "the message's key: 513 bytes, but the limit is 512".to_owned(),
         ),
     ];
@@ -153,7 +153,7 @@ async fn h2_h3_in_doubt_branch_blocks_only_its_own_keys() {
     let store = bound(on_disk(&disk, options()).unwrap()).await;
     let orders = Sender::open(&store, &[billing.consumer()]).await;
     orders.publish("a", "1").await;
-    let keyless = |body: &'static str| Message::without_key(TOPIC, body);
+    let keyless = |body: &'static str| Message::new(TOPIC, body);
     prepare(&orders, vec![message("a", 2), message("b", 1), keyless("early")]).await;
     store.close().await.unwrap();
 
@@ -220,7 +220,7 @@ async fn h6_subscriptions_persist_and_each_process_relays_its_own() {
     let new_topic = Consumer::new("billing", billing.clone()).topic(OTHER_TOPIC);
     let second = Sender::open(&store, &[new_topic, consumer("mail", mail.clone())]).await;
     let publisher = Sender::open(&store, &[]).await;
-    let other = Message::new(OTHER_TOPIC, "b", "1");
+    let other = Message::new(OTHER_TOPIC, "1").key("b");
     publisher.publish_all(vec![message("a", 2), other]).await;
     let delivered = || {
         [

@@ -79,7 +79,7 @@ async fn messages_without_a_key_do_not_wait_for_each_other() {
     });
     let (orders, _relay) = Sender::start(consumer("billing", sink)).await;
     for body in ["dead", "retried", "hung", "delivered"] {
-        orders.publish_all(vec![Message::without_key(TOPIC, body)]).await;
+        orders.publish_all(vec![Message::new(TOPIC, body)]).await;
     }
     sleep(2 * SECOND).await;
     assert_eq!(
@@ -101,7 +101,7 @@ async fn hung_key_or_topic_delays_no_other() {
         Ok(())
     });
     let (orders, _relay) = Sender::start(consumer("billing", sink).topic(OTHER_TOPIC)).await;
-    let hung = (0..20).flat_map(|key| [Message::new(OTHER_TOPIC, [key], "x"), message("hung", key)]);
+    let hung = (0..20).flat_map(|key| [Message::new(OTHER_TOPIC, "x").key([key]), message("hung", key)]);
     orders.publish_all(hung.collect()).await;
     for _ in 0..3 {
         orders

@@ -52,7 +52,7 @@ pub(crate) fn numbers(last: usize) -> String {
 }
 
 pub(crate) fn message(key: &str, body: impl std::fmt::Display) -> Message {
-    Message::new(TOPIC, key, body.to_string())
+    Message::new(TOPIC, body.to_string()).key(key)
 }
 
 /// Returns a message from another producer, whose id is its key and body.
@@ -95,7 +95,7 @@ impl Sender {
         }
         Ok(Self {
             store: store.clone(),
-            outbox: builder.open().await?,
+            outbox: builder.open_without_relay().await?,
             admin: Admin::outbox(store),
         })
     }
@@ -108,7 +108,7 @@ impl Sender {
     }
 
     pub(crate) fn relay(&self) -> RelayTask {
-        RelayTask(AbortOnDropHandle::new(tokio::spawn(self.outbox.relay().run())))
+        RelayTask(AbortOnDropHandle::new(tokio::spawn(self.outbox.run_relay())))
     }
 
     /// Returns the message's id.

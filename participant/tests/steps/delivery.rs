@@ -162,7 +162,7 @@ async fn services_that_share_a_database_finish_only_their_own_steps() {
 }
 
 fn admin(orders: &Orders) -> Admin {
-    Admin::outbox(orders.database.manager())
+    Admin::outbox(&orders.database)
 }
 
 async fn dead_letter(orders: &Orders) -> StoredMessage {

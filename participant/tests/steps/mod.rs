@@ -66,7 +66,7 @@ impl Orders {
     async fn restart(self) -> Self {
         drop(self.steps);
         self.participant.shutdown().await;
-        self.database.manager().close().await.unwrap();
+        self.database.close().await.unwrap();
         Self::start_on(self.coordinator, self.disk, self.provider).await
     }
 
@@ -102,7 +102,7 @@ impl Orders {
     }
 
     fn order_count(&self) -> usize {
-        crate::redb_support::row_count(self.database.manager(), "orders")
+        crate::redb_support::row_count(&*self.database, "orders")
     }
 
     async fn settled(&self) -> String {

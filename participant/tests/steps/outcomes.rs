@@ -8,7 +8,7 @@ use futures::future::try_join_all;
 use synod::grpc::call_id;
 use synod::outbox::{Consumer, Message, Outbox, sink_fn};
 use synod::steps::{Step, StepContext};
-use synod::{BoxError, RetryOptions, Retryable as _, TransactionOptions};
+use synod::{BoxError, RetryOptions, TransactionOptions};
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -129,7 +129,7 @@ async fn g6_each_attempt_of_retry_has_its_own_step() {
     let orders = &Orders::start().await;
     let options = RetryOptions::default().timeout(DEADLINE);
     let options = options.transaction(TransactionOptions::default().deadline(DEADLINE));
-    let retried = synod::retry(&orders.participant, options, |txn| async move {
+    let retried = orders.participant.transaction_with(options, |txn| async move {
         orders.pay(&txn, "a").await?;
         match orders.provider.requests("try a").len() {
             1 => Err(BoxError::from(deadlock())),
@@ -155,14 +155,14 @@ async fn steps_run_concurrently_with_each_other_and_with_a_dedicated_or_shared_b
     for is_shared in [false, true] {
         let orders = Orders::start().await;
         let consumer = Consumer::new("warehouse", sink_fn(async |_| Ok(()))).topic("orders");
-        let outbox = Outbox::builder(orders.database.manager()).consumer(consumer);
-        let outbox = outbox.open().await.unwrap();
+        let outbox = Outbox::builder(&orders.database).consumer(consumer);
+        let outbox = outbox.open_without_relay().await.unwrap();
         let txn = orders.begin();
         let mut tx = match is_shared {
             true => txn.begin_shared(&orders.database).await.unwrap(),
             false => txn.begin(&orders.database).await.unwrap(),
         };
-        let placed = Message::new("orders", "a", "placed");
+        let placed = Message::new("orders", "placed").key("a");
         outbox.publish(&mut tx, placed).await.unwrap();
         let paying = ["a", "b", "c"].map(|name| orders.pay(&txn, name));
         try_join_all(paying).await.unwrap();
@@ -229,7 +229,7 @@ async fn cancelled_step_makes_its_branch_vote_to_abort() {
     let is_explained = error
         .to_string()
         .contains("was cancelled before its branch was prepared");
-    assert!(is_explained && error.is_retryable(), "{error:?}");
+    assert!(is_explained && synod::is_retryable(&error), "{error:?}");
     assert_eq!(
         (&*orders.settled().await, orders.order_count()),
         ("try a, cancel a", 0)

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use synod::outbox::{Admin, QueueStatus, SendError};
 use synod::resource::ResourceError;
-use synod::steps::store::StepStore;
+use synod::steps::StepStore;
 use synod::steps::{Phase, Step, StepContext, Steps, StepsBuilder};
 use synod::{BoxError, Resource};
 use tokio::time::{sleep, timeout};
@@ -84,7 +84,7 @@ impl Provider {
     /// Waits until the database has no intent and no pending message, so that no request can follow. Returns the
     /// [effects](Self::effects).
     pub(crate) async fn settled<S: StepStore>(&self, database: &Resource<S>) -> String {
-        let store = database.manager();
+        let store = &*database;
         // In this order, because an intent turns into a message.
         let has_no_intent = async || store.list_intents(TOPIC).await.is_ok_and(|all| all.is_empty());
         self.wait_until("no intent", has_no_intent).await;
@@ -111,7 +111,7 @@ impl Provider {
     }
 
     async fn on_request(&self, phase: Phase, step: StepContext, input: &str) -> Result<(), BoxError> {
-        assert_eq!(step.idempotency_key, step.id.idempotency_key(phase).to_string());
+        assert_eq!(step.idempotency_key, step.id.idempotency_key(phase));
         let name = format!("{phase:?} {input}").to_lowercase();
         let fault = self.faults.lock().unwrap().get(&name).copied();
         {

@@ -1,4 +1,4 @@
-//! Every attempt of `retry` runs its steps again.
+//! Every attempt of `Participant::transaction` runs its steps again.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ async fn intervals(
     work: impl AsyncFn(&Orders, &TransactionHandle, usize),
 ) -> Vec<Duration> {
     let (orders, starts) = (Orders::start().await, Mutex::new(Vec::new()));
-    let retrying = synod::retry(&orders.participant, options, async |txn| {
+    let retrying = orders.participant.transaction_with(options, async |txn| {
         let earlier_count = starts.lock().unwrap().len();
         starts.lock().unwrap().push(Instant::now());
         work(&orders, &txn, earlier_count).await;

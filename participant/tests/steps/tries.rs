@@ -6,7 +6,7 @@ use futures::FutureExt as _;
 use serde_json::Value;
 use synod::outbox::OutboxError;
 use synod::steps::{Step, StepContext, Steps};
-use synod::{BoxError, Error, Retryable as _};
+use synod::{BoxError, Error};
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
 
 use super::provider::{Fault, Provider};
@@ -39,7 +39,7 @@ async fn b22_g4_try_that_fails_panics_or_is_dropped_prevents_the_commit_and_is_c
             text.contains("the step `payment`") && text.contains(cause),
             "{text}"
         );
-        assert_eq!(error.is_retryable(), fault == Fault::Retryable, "{text}");
+        assert_eq!(synod::is_retryable(&error), fault == Fault::Retryable, "{text}");
         let expected = "try a, try b, cancel b, cancel a";
         assert_eq!((&*orders.settled().await, orders.order_count()), (expected, 0));
     }

@@ -14,9 +14,7 @@ use std::time::Duration;
 
 use http::{Method, StatusCode};
 use synod::resource::ResourceError;
-use synod::{
-    BoxError, Error, IncomingCall, Participant, Resource, Retryable as _, Transaction, TransactionHandle,
-};
+use synod::{BoxError, Error, IncomingCall, Participant, Resource, Transaction, TransactionHandle};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::{Channel, Endpoint, Server};
@@ -144,7 +142,7 @@ pub async fn call_in_process<T>(
         .await;
     match result.unwrap_or_else(|error| Err(error.into())) {
         Ok(value) => call.complete(StatusCode::OK, &headers).map(|()| value),
-        Err(error) => Err(call.fail(&error.to_string(), error.is_retryable(), Some(&headers))),
+        Err(error) => Err(call.fail(&error.to_string(), synod::is_retryable(&error), Some(&headers))),
     }
 }
 

@@ -170,7 +170,7 @@ async fn t20_process_continues_without_a_database_that_changed_owner() {
     let orders = participant.attach(store()).await.unwrap();
     let stock = participant.attach(store()).await.unwrap();
     let other = coordinator.connect("service/other").await;
-    let error = other.attach(stock.manager().clone()).await.unwrap_err();
+    let error = other.attach((*stock).clone()).await.unwrap_err();
     assert!(matches!(error, AttachError::Rejected(_)), "{error}");
     assert!(
         error
@@ -262,10 +262,7 @@ async fn write(participant: &Participant, database: &Resource<RedbResource>) -> 
     tx.put("rows", &key, "written").await?;
     tx.end();
     txn.commit().await?.delivered(PATIENCE).await.unwrap();
-    eventually("the row", async || {
-        row(database.manager(), "rows", &key).is_some()
-    })
-    .await;
+    eventually("the row", async || row(&*database, "rows", &key).is_some()).await;
     Ok(())
 }
 

@@ -13,7 +13,7 @@ use axum::routing::post;
 use axum::{Json, Router};
 use sqlx::{AssertSqlSafe, MySqlConnection, PgConnection};
 use synod::resource::ResourceManager;
-use synod::steps::store::StepStore;
+use synod::steps::StepStore;
 use synod::steps::{Step, StepContext, Steps};
 use synod::stores::mysql::MySqlResource;
 use synod::stores::postgres::PostgresResource;
@@ -120,7 +120,7 @@ async fn transfer<S: SqlStore>(State(bank): State<Bank<S>>, Json(request): Json<
     let deadline = Duration::from_millis(request["deadline_ms"].parse().unwrap());
     let options = TransactionOptions::default().deadline(deadline);
     let txn = bank.participant.begin_with(options);
-    // Outside `retry`, a statement that outlasts the deadline is the application's to cancel.
+    // Outside `Participant::transaction`, a statement that outlasts the deadline is the application's to cancel.
     match tokio::time::timeout(deadline, book_legs(&bank, &txn, &request)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => return format!("failed: {error}"),

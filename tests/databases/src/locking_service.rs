@@ -37,14 +37,14 @@ macro_rules! serve {
             let consumer = Consumer::new("shop", inbox);
             let outbox = Outbox::builder(&store)
                 .consumer(consumer.topic("sales"))
-                .open()
+                .open_without_relay()
                 .await?;
             let mut tx = store.pool().begin().await?;
             outbox
-                .publish(&mut tx, Message::new("sales", "bolt", "1"))
+                .publish(&mut tx, Message::new("sales", "1").key("bolt"))
                 .await?;
             tx.commit().await?;
-            match outbox.relay().run().await {}
+            match outbox.run_relay().await {}
         } else {
             let coordinator = std::env::var("COORDINATOR")?;
             let participant = Participant::builder()

@@ -196,7 +196,7 @@ async fn transfer(
         let options = RetryOptions::default()
             .max_attempts(300)
             .timeout(Duration::from_secs(300));
-        let done = synod::retry(participant, options, async |txn| {
+        let done = participant.transaction_with(options, async |txn| {
             for (instances, leg) in &moves {
                 let node = &instances[fastrand::usize(..instances.len())];
                 let amount = amount * leg.amount.signum();

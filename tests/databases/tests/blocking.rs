@@ -348,7 +348,7 @@ async fn c15_deadlock_across_two_databases_ends_by_lock_timeout_and_retry() {
     let ((left, left_url), (right, right_url)) = (attach().await, attach().await);
     let (both_hold_a_lock, attempt_count) = (Barrier::new(2), AtomicU32::new(0));
     let sell = async |first: &Resource<Store>, second: &Resource<Store>| {
-        let work = synod::retry(&participant, RetryOptions::default(), async |txn| {
+        let work = participant.transaction_with(RetryOptions::default(), async |txn| {
             let is_first_attempt = attempt_count.fetch_add(1, Ordering::Relaxed) < 2;
             let mut tx = txn.begin(first).await?;
             run(&mut tx, SELL).await?;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use synod::outbox::store::OutboxStore;
+use synod::outbox::OutboxStore;
 use synod::outbox::{Message, Queue};
 use synod::resource::{BranchContext, ResourceManager};
 use synod::stores::mysql::MySqlResource;
@@ -53,7 +53,7 @@ async fn use_database(store: &impl OutboxStore) -> BranchContext {
     for (number, context) in [(1, &committed), (2, &in_doubt)] {
         let mut tx = store.begin(context).await.unwrap();
         store
-            .publish(&mut tx, MessageId([number; 16]), Message::new("sold", "", ""))
+            .publish(&mut tx, MessageId([number; 16]), Message::new("sold", ""))
             .await
             .unwrap();
         store.prepare(context, tx).await.unwrap();
@@ -71,9 +71,9 @@ async fn check_copy<S: OutboxStore>(original: &S, location: &str, open: impl Asy
     identify(location, &["copy"], 0).await;
     let copy = participant.attach(open().await).await.unwrap();
     assert_ne!(copy.id(), first.id());
-    assert_eq!(copy.manager().identity(None).await.unwrap().cluster_id, None);
-    assert_eq!(copy.manager().in_doubt().await.unwrap(), []);
-    for (store, count) in [(copy.manager(), 0), (original, 1)] {
+    assert_eq!(copy.identity(None).await.unwrap().cluster_id, None);
+    assert_eq!(copy.in_doubt().await.unwrap(), []);
+    for (store, count) in [(&*copy, 0), (original, 1)] {
         assert_eq!(
             store.outbox_tables().status().await.unwrap()[0].pending_count,
             count

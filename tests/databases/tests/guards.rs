@@ -9,9 +9,7 @@ use futures::TryStreamExt as _;
 use sqlx::{AssertSqlSafe, Connection as _};
 use synod::resource::ResourceManager as _;
 use synod::testing::Coordinator;
-use synod::{
-    BoxError, Error, Participant, Resource, RetryOptions, Retryable, Transaction, TransactionOptions,
-};
+use synod::{BoxError, Error, Participant, Resource, RetryOptions, Transaction, TransactionOptions};
 use synod_processes::{STEP_TIMEOUT, eventually};
 use tokio::sync::Barrier;
 use tokio::time::timeout;
@@ -100,7 +98,7 @@ impl AttachedShop {
     async fn check_no_leaks(mut self) {
         // One for the branch, one pinned to a prepared branch, two for phase 2, and `admin`.
         const MAX_CONNECTIONS: i64 = 5;
-        assert_eq!(self.database.manager().in_doubt().await.unwrap(), []);
+        assert_eq!(self.database.in_doubt().await.unwrap(), []);
         eventually("the abandoned connections are closed", async || {
             (number(&mut self.admin, dialect::COUNT_CONNECTIONS).await <= MAX_CONNECTIONS).then_some(())
         })
@@ -391,7 +389,7 @@ async fn deferred_constraint_violation_is_returned_by_commit() {
     run(&mut tx, "UPDATE items SET count = 0").await.unwrap();
     tx.end();
     let error = txn.commit().await.expect_err("two items have the same count");
-    assert!(!error.is_retryable(), "{error}");
+    assert!(!synod::is_retryable(&error), "{error}");
     let mut sources = std::iter::successors(error.source(), |&error| error.source());
     let cause = sources.find_map(|source| source.downcast_ref::<sqlx::Error>()?.as_database_error());
     assert!(cause.is_some_and(|cause| cause.is_unique_violation()), "{error}");
@@ -407,15 +405,6 @@ enum ShopError {
     Transaction(#[from] Error),
 }
 
-impl Retryable for ShopError {
-    fn is_retryable(&self) -> bool {
-        match self {
-            Self::Database(error) => error.is_retryable(),
-            Self::Transaction(error) => error.is_retryable(),
-        }
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn deadlock_victim_is_retried_through_the_applications_error_type() {
     let mut shop = AttachedShop::new(2).await;
@@ -423,17 +412,18 @@ async fn deadlock_victim_is_retried_through_the_applications_error_type() {
     let options = TransactionOptions::default().visibility_timeout(STEP_TIMEOUT);
     let sell = async |first: &str, second: &str| {
         let options = RetryOptions::default().transaction(options);
-        synod::retry(&shop.participant, options, async |txn| {
-            let mut tx = txn.begin(&shop.database).await?;
-            run(&mut tx, first).await?;
-            if attempt_count.fetch_add(1, Ordering::Relaxed) < 2 {
-                both_hold_a_lock.wait().await;
-            }
-            run(&mut tx, second).await?;
-            tx.end();
-            Ok::<_, ShopError>(())
-        })
-        .await
+        shop.participant
+            .transaction_with(options, async |txn| {
+                let mut tx = txn.begin(&shop.database).await?;
+                run(&mut tx, first).await?;
+                if attempt_count.fetch_add(1, Ordering::Relaxed) < 2 {
+                    both_hold_a_lock.wait().await;
+                }
+                run(&mut tx, second).await?;
+                tx.end();
+                Ok::<_, ShopError>(())
+            })
+            .await
     };
     tokio::try_join!(sell(SELL, SELL_NUT), sell(SELL_NUT, SELL)).unwrap();
     assert!(attempt_count.swap(2, Ordering::Relaxed) > 2);
@@ -478,7 +468,7 @@ async fn deadlock_on_connections_ends_by_timeout_and_retry() {
         databases.push(participant.attach(store).await.unwrap());
     }
     let (both_begun, attempts) = (Barrier::new(2), AtomicU32::new(0));
-    let options = RetryOptions::default().transaction(TransactionOptions::default().deadline(LONG_TIMEOUT));
+    let options = TransactionOptions::default().deadline(LONG_TIMEOUT);
     let transfer = async |first: usize, second: usize| {
         let work = async |txn: std::sync::Arc<Transaction>| {
             txn.begin(&databases[first]).await?.end();
@@ -488,7 +478,7 @@ async fn deadlock_on_connections_ends_by_timeout_and_retry() {
             txn.begin(&databases[second]).await?.end();
             Ok::<_, Error>(())
         };
-        synod::retry(&participant, options, work).await.unwrap();
+        participant.transaction_with(options, work).await.unwrap();
     };
     let both = async { tokio::join!(transfer(0, 1), transfer(1, 0)) };
     timeout(STEP_TIMEOUT, both)

@@ -93,7 +93,7 @@ impl TwoInstances {
         let query = sqlx::query_scalar("SELECT count FROM items WHERE name = 'bolt' FOR UPDATE");
         let stock = timeout(STEP_TIMEOUT, query.fetch_one(&mut self.admin)).await;
         let stock = stock.expect("the row is released").unwrap();
-        let store = self.instances[0].1.manager();
+        let store = &*self.instances[0].1;
         eventually("no branch is prepared", async || {
             store.in_doubt().await.ok()?.is_empty().then_some(())
         })

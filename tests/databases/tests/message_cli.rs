@@ -78,16 +78,18 @@ async fn check_outbox<S: InboxStore>(
 ) {
     let open = async |consumer: Consumer| {
         let builder = Outbox::builder(store).consumer(consumer.topic(TOPIC));
-        builder.open().await.unwrap()
+        builder.open_without_relay().await.unwrap()
     };
     let accepting = || sink_fn(async |_| Ok(()));
     let failing = open(Consumer::new("billing", UnreachableSink)).await;
     let healthy = open(Consumer::new("mail", accepting())).await;
     let _stopped = open(Consumer::new("search", accepting())).await;
     // One of the two relays of `mail` stands by.
-    let relays = [&failing, &healthy, &healthy].map(|outbox| tokio::spawn(outbox.relay().run()));
-    let waiting = publish(&healthy, Message::new(TOPIC, "a", "now")).await;
-    let later = Message::new(TOPIC, "a", "later").delay(Duration::from_secs(3600));
+    let relays = [&failing, &healthy, &healthy].map(|outbox| tokio::spawn(outbox.run_relay()));
+    let waiting = publish(&healthy, Message::new(TOPIC, "now").key("a")).await;
+    let later = Message::new(TOPIC, "later")
+        .key("a")
+        .delay(Duration::from_secs(3600));
     let later = publish(&healthy, later).await;
 
     let expected = [

@@ -78,11 +78,11 @@ impl<S: InboxStore> Fixture<S> {
 
     async fn check_delete_after_sequence_reuse(&self, reuse_sequences: impl AsyncFn()) {
         let (tables, queue) = (&self.tables, queue("reused"));
-        self.publish([Message::new("reused", "k", "old")]).await;
+        self.publish([Message::new("reused", "old").key("k")]).await;
         let old = self.read(&queue, HoldKey).await[0].row_id();
         self.settle(&queue, &[&old], &[]).await;
         reuse_sequences().await;
-        self.publish([Message::new("reused", "k", "new")]).await;
+        self.publish([Message::new("reused", "new").key("k")]).await;
         let new = self.read(&queue, HoldKey).await;
         assert_eq!(new[0].sequence, old.sequence);
         self.settle(&queue, &[&old], &[(&old, None)]).await;
@@ -99,7 +99,7 @@ impl<S: InboxStore> Fixture<S> {
         for topic in ["Reused", "reused "] {
             let published = self
                 .store
-                .publish(&mut tx, MessageId([0; 16]), Message::new(topic, "k", ""))
+                .publish(&mut tx, MessageId([0; 16]), Message::new(topic, "").key("k"))
                 .await;
             assert!(
                 matches!(published, Err(PublishError::NoRoute { .. })),
@@ -145,9 +145,9 @@ impl<S: InboxStore> Fixture<S> {
             ("", "n2"),
             ("a", "a3"),
         ];
-        self.publish(messages.map(|(key, body)| Message::new("blocked", key, body)))
+        self.publish(messages.map(|(key, body)| Message::new("blocked", body).key(key)))
             .await;
-        let in_doubt = self.prepare([Message::new("blocked", "c", "c1")]).await;
+        let in_doubt = self.prepare([Message::new("blocked", "c1").key("c")]).await;
         let all = self.read(&queue, HoldKey).await;
         assert_eq!(bodies(&all), "a1 b1 n1 a2 b2 n2 a3");
         let rows: Vec<_> = all.iter().map(QueuedMessage::row_id).collect();
@@ -239,7 +239,7 @@ impl<S: InboxStore> Fixture<S> {
 
     async fn check_scheduled_order(&self) {
         let (tables, queue) = (&self.tables, queue("scheduled"));
-        let message = |body: &'static str| Message::new("scheduled", "k", body);
+        let message = |body: &'static str| Message::new("scheduled", body).key("k");
         let at = |body, ms| message(body).deliver_at(UnixMillis(ms));
         let far = UnixMillis(253_370_764_799_999);
         let later = message("later").delay(HOUR);
@@ -253,7 +253,7 @@ impl<S: InboxStore> Fixture<S> {
         ])
         .await;
         let in_doubt = self
-            .prepare([Message::new("other", "k", "").deliver_at(UnixMillis(0))])
+            .prepare([Message::new("other", "").key("k").deliver_at(UnixMillis(0))])
             .await;
         let filter = MessageFilter {
             topic: Some("scheduled".into()),

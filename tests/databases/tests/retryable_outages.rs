@@ -5,7 +5,7 @@ use synod::resource::ResourceManager;
 use synod::stores::mysql::MySqlOptions;
 use synod::stores::postgres::PostgresOptions;
 use synod::testing::Coordinator;
-use synod::{Error, Retryable as _, Transaction};
+use synod::{Error, Transaction};
 use synod_conformance::PrivateServer;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -62,7 +62,7 @@ async fn check_every_path<R: ResourceManager>(
 
     let fail_statement = async {
         let error = query(&mut working).await.unwrap_err();
-        assert!(error.is_retryable(), "{error}");
+        assert!(synod::is_retryable(&error), "{error}");
         drop(working);
     };
     let (waiting, ()) = tokio::join!(biased; begin_in_call(&queued), fail_statement);

@@ -4,7 +4,7 @@ use std::io::{Read as _, Seek as _};
 use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection, Row as _};
-use synod::outbox::store::OutboxStore;
+use synod::outbox::OutboxStore;
 use synod::outbox::{Admin, Consumer, Message, Outbox, sink_fn};
 use synod::resource::{Connection, ResourceManager};
 use synod::stores::mysql::MySqlResource;
@@ -51,12 +51,11 @@ async fn commit_and_relay<S: OutboxStore>(store: &S) {
     store.identity(Some(CLUSTER_ID)).await.unwrap();
     let consumer = Consumer::new("nobody", sink_fn(async |_| Ok(()))).topic("orders");
     let outbox = Outbox::builder(store).consumer(consumer).open().await.unwrap();
-    let relay = tokio::spawn(outbox.relay().run());
     let context = branch(Duration::from_secs(60));
     let mut tx = store.begin(&context).await.unwrap();
     let connection: &mut Connection<S> = &mut tx;
     outbox
-        .publish(connection, Message::new("orders", "1", ""))
+        .publish(connection, Message::new("orders", "").key("1"))
         .await
         .unwrap();
     store.prepare(&context, tx).await.unwrap();
@@ -66,7 +65,6 @@ async fn commit_and_relay<S: OutboxStore>(store: &S) {
         (queues[0].pending_count == 0).then_some(())
     })
     .await;
-    relay.abort();
 
     // After a restore, the coordinator recovers lost outcomes from this evidence.
     let proven = store.committed(&[context.branch.gtid]).await.unwrap();
@@ -173,7 +171,7 @@ async fn restore_recovers_a_commit_from_postgres_with_default_options() -> Resul
     txn.commit().await?;
     let count = async |database: &synod::Resource<PostgresResource>| {
         let count = sqlx::query_scalar::<_, i64>("SELECT count(*) FROM effects");
-        count.fetch_one(database.manager().pool()).await.unwrap()
+        count.fetch_one(database.pool()).await.unwrap()
     };
     eventually("one database has committed", async || {
         (count(&orders).await == 1).then_some(())

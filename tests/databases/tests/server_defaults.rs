@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use synod::inbox::store::InboxStore;
+use synod::inbox::InboxStore;
 use synod::outbox::{Message, Queue};
 use synod::resource::{FinishResult, ResourceError, Watermark};
 use synod::stores::mysql::MySqlResource;
@@ -33,7 +33,7 @@ async fn check_service<S: InboxStore>(open: impl AsyncFn() -> Result<S, Resource
     tables.subscribe(&queues).await.unwrap();
     let context = branch(PATIENCE);
     let mut tx = store.begin(&context).await.unwrap();
-    let message = Message::new("sold", "bolt", "");
+    let message = Message::new("sold", "").key("bolt");
     store.publish(&mut tx, MessageId([1; 16]), message).await.unwrap();
     store.prepare(&context, tx).await.unwrap();
     let committed = retry_until_ok(async || stores[1].commit(&context.branch, 0).await).await;

@@ -25,9 +25,7 @@ async fn http_services_build_without_grpc_and_match_the_transcript() {
     let (inventory, orders) = (ReservedPort::take(), ReservedPort::take());
     let mut page = TUTORIAL.to_owned();
     for (documented, actual) in [
-        ("http://127.0.0.1:7401", coordinator.address()),
-        ("http://127.0.0.1:7402", coordinator.address()),
-        ("http://127.0.0.1:7403", coordinator.address()),
+        ("127.0.0.1:7401", coordinator.address()),
         ("127.0.0.1:5432", server.url().split_once('@').unwrap().1),
         ("127.0.0.1:9001", &inventory.address()),
         ("127.0.0.1:8080", &orders.address()),
@@ -44,7 +42,7 @@ async fn http_services_build_without_grpc_and_match_the_transcript() {
     let binaries = build("tutorial", dependencies, sources).await;
     run_psql_script(server.url(), blocks(&page, "sql").next().unwrap()).await;
     let _inventory = start(&binaries.join("inventory"), &inventory).await;
-    let _orders = start(&binaries.join("orders"), &orders).await;
+    let mut orders = start(&binaries.join("orders"), &orders).await;
 
     let transcript = blocks(&page, "console").next().unwrap();
     let mut replayed = Vec::new();
@@ -52,6 +50,11 @@ async fn http_services_build_without_grpc_and_match_the_transcript() {
         replayed.push(format!("{line}\n{}", curl(line).await));
     }
     assert_eq!(replayed.join("\n"), transcript);
+    let thanks = orders.line("thank you for").await;
+    assert!(
+        TUTORIAL.contains(&format!("`thank you for {thanks}`")),
+        "{thanks}"
+    );
 }
 
 pub(crate) fn blocks<'page>(page: &'page str, language: &str) -> impl Iterator<Item = &'page str> {

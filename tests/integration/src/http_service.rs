@@ -9,7 +9,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::{Router, routing::put};
 use synod::stores::postgres::PostgresResource;
-use synod::{BoxError, IncomingCall, Participant, Resource, Retryable as _};
+use synod::{BoxError, IncomingCall, Participant, Resource};
 use synod_processes::Failpoint;
 
 #[derive(Clone)]
@@ -113,7 +113,7 @@ impl<E: Into<BoxError>> From<E> for ServiceError {
 
 impl IntoResponse for ServiceError {
     fn into_response(self) -> Response {
-        let status = match self.0.is_retryable() {
+        let status = match synod::is_retryable(&self.0) {
             true => StatusCode::SERVICE_UNAVAILABLE,
             false => StatusCode::INTERNAL_SERVER_ERROR,
         };

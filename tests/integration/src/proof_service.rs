@@ -27,11 +27,9 @@ async fn main() -> Result<(), BoxError> {
         #[cfg(feature = "kafka")]
         ("consumer", ["kafka", address]) => {
             let (config, topics) = (kafka_config(address), [synod_integration::proof::TOPIC]);
-            let source = async |inbox| {
-                let source = synod::kafka::KafkaSource::open(&config, &inbox, &topics).await?;
-                Ok::<_, BoxError>(source.run().await)
-            };
-            service.consume(source).await
+            service
+                .consume(async |inbox| synod::kafka::KafkaSource::open(&config, inbox, &topics).await)
+                .await
         }
         #[cfg(feature = "rabbitmq")]
         ("relay", ["rabbitmq", uri, exchange, _]) => {
@@ -43,14 +41,9 @@ async fn main() -> Result<(), BoxError> {
         #[cfg(feature = "rabbitmq")]
         ("consumer", ["rabbitmq", uri, _, queue]) => {
             let options = synod::rabbitmq::ConnectOptions::new(uri)?;
-            let source = async |inbox| {
-                synod::rabbitmq::RabbitMqSource::open(&options, &inbox, queue)
-                    .await?
-                    .run()
-                    .await;
-                Ok::<_, BoxError>(())
-            };
-            service.consume(source).await
+            service
+                .consume(async |inbox| synod::rabbitmq::RabbitMqSource::open(&options, inbox, queue).await)
+                .await
         }
         _ => Err(format!("unknown role or broker: {role} {broker:?}").into()),
     }

@@ -88,7 +88,7 @@ struct CrashReport {
     total: i64,
 }
 
-/// Makes one call in [`synod::retry`], and kills the first instance at the failpoint. Asserts that exactly one
+/// Makes one call in [`Participant::transaction`], and kills the first instance at the failpoint. Asserts that exactly one
 /// write commits, that of the second instance, and that nothing stays prepared.
 async fn crash_during(method: Method, path: &str, failpoint: Failpoint) -> CrashReport {
     let mut fixture = Fixture::start(Some(failpoint)).await;
@@ -101,8 +101,8 @@ async fn crash_during(method: Method, path: &str, failpoint: Failpoint) -> Crash
         prepared
     };
     let errors = Mutex::new(Vec::new());
-    let options = RetryOptions::default().transaction(TransactionOptions::default().deadline(DEADLINE));
-    let work = synod::retry(&fixture.participant, options, async |txn| {
+    let options = TransactionOptions::default().deadline(DEADLINE);
+    let work = fixture.participant.transaction_with(options, async |txn| {
         let called = fixture.call(&txn, method.clone(), path).await;
         called.inspect_err(|error| errors.lock().unwrap().push(error.to_string()))?;
         Ok::<_, BoxError>(fixture.prepared_count().await)
@@ -257,7 +257,7 @@ impl Fixture {
         let response = txn.send(self.http.request(method, url)).await?;
         match response.error_for_status_ref() {
             Ok(_) => Ok(()),
-            // `retry` also sees that the call failed with a retryable status.
+            // `Participant::transaction` also sees that the call failed with a retryable status.
             Err(error) => Err(format!("{error}: {}", response.text().await?).into()),
         }
     }

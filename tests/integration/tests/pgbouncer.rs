@@ -43,7 +43,6 @@ async fn publish_works_in_transaction_mode_while_the_store_uses_the_direct_url()
     });
     let outbox = Outbox::builder(&store).consumer(Consumer::new("billing", sink).topic("orders"));
     let outbox = Arc::new(outbox.open().await.unwrap());
-    tokio::spawn(outbox.relay().run());
 
     let mut writers = JoinSet::new();
     for _ in 0..WRITERS {
@@ -52,7 +51,7 @@ async fn publish_works_in_transaction_mode_while_the_store_uses_the_direct_url()
             for _ in 0..MESSAGES_PER_WRITER {
                 let mut tx = connection.begin().await.unwrap();
                 let id = outbox
-                    .publish(&mut tx, Message::new("orders", "key", ""))
+                    .publish(&mut tx, Message::new("orders", "").key("key"))
                     .await
                     .unwrap();
                 let record = sqlx::query("INSERT INTO commits (id) VALUES ($1)").bind(id.to_string());

@@ -122,11 +122,10 @@ async fn unroutable_message_is_a_dead_letter_that_names_the_cause() {
     let outbox = Outbox::builder(&store).consumer(consumer).open().await.unwrap();
     let mut tx = store.pool().begin().await.unwrap();
     outbox
-        .publish(&mut tx, Message::new("unbound", "key", "body"))
+        .publish(&mut tx, Message::new("unbound", "body").key("key"))
         .await
         .unwrap();
     tx.commit().await.unwrap();
-    let _relay = JoinSet::from_iter([outbox.relay().run()]);
     let stored = wait_for_states(&Admin::outbox(&store), &[MessageState::Dead]).await;
     assert_eq!(
         stored[0].reason,
@@ -551,9 +550,9 @@ impl Receiver {
     }
 
     /// Runs a source until the result is dropped.
-    async fn consume(&self, route: &Route) -> JoinSet<()> {
+    async fn consume(&self, route: &Route) -> RabbitMqSource {
         let source = RabbitMqSource::open(&options(), &self.inbox, route.name).await;
-        JoinSet::from_iter([source.unwrap().run()])
+        source.unwrap()
     }
 
     /// Waits until at least `count` messages are applied, and returns their bodies in order.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use synod::stores::redb::RedbResource;
-use synod::{Error, Participant, Resource, RetryOptions, Retryable as _, Transaction, TransactionOptions};
+use synod::{Error, Participant, Resource, RetryOptions, Transaction, TransactionOptions};
 use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::{STEP_TIMEOUT, eventually};
 use tokio::time::{sleep, timeout};
@@ -79,7 +79,7 @@ async fn kill_all(cluster: &mut Cluster) {
 fn assert_names_the_coordinator(error: &Error) {
     let message = error.to_string();
     assert!(matches!(error, Error::Unavailable(_)), "{message}");
-    assert!(error.is_retryable());
+    assert!(synod::is_retryable(&error));
     assert!(
         message.starts_with("the coordinator is unavailable: no leader") && message.contains("127.0.0.1"),
         "{message}"
@@ -108,8 +108,8 @@ async fn new_work_is_rejected_while_the_coordinator_is_down() {
     assert_names_the_coordinator(&shared.begin_shared(&service.database).await.unwrap_err());
     assert_names_the_coordinator(&calling.start_call(&method, "a service").unwrap_err());
     assert_names_the_coordinator(&participant.accept_call(&method, &call.headers()).unwrap_err());
-    assert_eq!(service.database.manager().lock_counts(), (0, 0));
-    let trivial = synod::retry(participant, RetryOptions::default(), async |_| Ok::<_, Error>(()));
+    assert_eq!(service.database.lock_counts(), (0, 0));
+    let trivial = participant.transaction_with(RetryOptions::default(), async |_| Ok::<_, Error>(()));
     trivial.await.expect("work without branches needs no coordinator");
 
     for id in REPLICAS {
@@ -120,7 +120,7 @@ async fn new_work_is_rejected_while_the_coordinator_is_down() {
     })
     .await;
     let error = calling.commit().await.expect_err("its call was never made");
-    assert!(error.is_retryable(), "{error}");
+    assert!(synod::is_retryable(&error), "{error}");
     let txn = participant.begin();
     service.write(&txn).await.unwrap();
     txn.commit().await.unwrap();
@@ -146,8 +146,10 @@ async fn retry_does_not_wait_for_an_abort_that_cannot_be_sent() {
         txn.begin(&database).await?.end();
         Err::<(), _>(Error::Overloaded("a conflict".to_owned()))
     };
-    let retrying = synod::retry(&participant, RetryOptions::default().max_attempts(3), work);
-    let failed = timeout(STEP_TIMEOUT, retrying).await.expect("`retry` gives up");
+    let retrying = participant.transaction_with(RetryOptions::default().max_attempts(3), work);
+    let failed = timeout(STEP_TIMEOUT, retrying)
+        .await
+        .expect("`Participant::transaction` gives up");
     assert_names_the_coordinator(&failed.unwrap_err());
 }
 
@@ -169,8 +171,14 @@ async fn retry_timeout_ends_the_attempts_and_limits_the_deadline() {
         std::future::pending::<Result<(), Error>>().await
     };
     let (failed, expired) = tokio::join!(
-        timeout(STEP_TIMEOUT, synod::retry(&service.participant, options, failing)),
-        timeout(STEP_TIMEOUT, synod::retry(&service.participant, options, hanging)),
+        timeout(
+            STEP_TIMEOUT,
+            service.participant.transaction_with(options, failing)
+        ),
+        timeout(
+            STEP_TIMEOUT,
+            service.participant.transaction_with(options, hanging)
+        ),
     );
     assert!(
         matches!(

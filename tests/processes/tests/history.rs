@@ -80,7 +80,7 @@ async fn text(cluster: &Cluster, arguments: &[&str]) -> String {
 async fn place([orders, stock, ledger]: &[Service; 3], order: &str) -> Vec<String> {
     let gtids = Mutex::new(Vec::new());
     let options = RetryOptions::default().timeout(STEP_TIMEOUT);
-    let placing = synod::retry(&orders.participant, options, async |txn| {
+    let placing = orders.participant.transaction_with(options, async |txn| {
         let is_first = {
             let mut gtids = gtids.lock().unwrap();
             gtids.push(txn.gtid().to_string());

@@ -144,7 +144,7 @@ async fn stale_lock_holder_is_fenced() {
     );
     let old = first.lock("books").await.unwrap();
     let write = async |token: FencingToken| {
-        let mut tx = books.manager().begin_local().unwrap();
+        let mut tx = books.begin_local().unwrap();
         books.fence(&mut tx, "books", token).await?;
         tx.put("days", "today", "closed").await.unwrap();
         tx.commit().await.unwrap();

@@ -14,10 +14,11 @@ use crate::service::AuditInfoArgs;
 use location::Location;
 use serde_json::json;
 use std::collections::BTreeMap;
+use synod::ClusterId;
+use synod::resource::{Database, DatabaseName};
 use synod::resource::{InDoubtBranch, Outcome, ResourceError, ResourceIdentity, ResourceManager};
 use synod::stores::redb::RedbFile;
 use synod::stores::{Identify, Provenance, Rebind};
-use synod::{ClusterId, Database, DatabaseName};
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum DatabaseSubcommand {

@@ -111,7 +111,7 @@ async fn attach_and_wait(
     while !branches.is_empty() {
         sleep(POLL_INTERVAL).await;
         // The session logs its own failures to list the branches.
-        let Ok(listed) = database.manager().in_doubt().await else {
+        let Ok(listed) = database.in_doubt().await else {
             continue;
         };
         // A branch that the database no longer lists is unfinished while the session has no proof of its commit.

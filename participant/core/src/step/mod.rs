@@ -55,7 +55,14 @@ impl StepId {
     /// as 45 characters, and it never changes, also not between versions of this library. For a confirm or cancel, it
     /// is also the id of the outbox message.
     #[must_use]
-    pub fn idempotency_key(self, phase: Phase) -> MessageId {
+    pub fn idempotency_key(self, phase: Phase) -> String {
+        self.message_id(phase).to_string()
+    }
+
+    /// Returns the idempotency key in its binary form.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn message_id(self, phase: Phase) -> MessageId {
         let BranchId {
             gtid,
             call,

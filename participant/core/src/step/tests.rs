@@ -25,7 +25,7 @@ fn idempotency_keys_are_stable_and_distinct() {
         (1, Phase::Cancel),
         (2, Phase::Try),
     ]
-    .map(|(number, phase)| step(0, number).idempotency_key(phase).to_string());
+    .map(|(number, phase)| step(0, number).idempotency_key(phase));
     let expected = [
         "10326745-ba98-8444-bfff-eeeeddddccc8",
         "10326745-ba98-8444-bfff-eeeeddddccc9",

@@ -11,6 +11,7 @@ use super::message_sql::{MySqlMessageSql, Variables};
 use super::{MySqlResource, MySqlTransaction, row_locks, termination};
 use crate::inbox::Delivery;
 use crate::inbox::store::{DedupState, InboxStore, Retention};
+use crate::outbox::store::sealed::Sealed;
 use crate::outbox::store::{OutboxStore, OutboxTables, Side, lock_name, source_of};
 use crate::outbox::{Message, PublishError};
 use crate::resource::{FencingStore, ResourceError};
@@ -58,6 +59,8 @@ impl FencingStore for MySqlResource {
         Ok(FencingToken(highest.value().map_or(0, SqlValue::integer)))
     }
 }
+
+impl Sealed for MySqlResource {}
 
 impl OutboxStore for MySqlResource {
     fn outbox_tables(&self) -> Arc<dyn OutboxTables> {

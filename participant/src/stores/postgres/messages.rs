@@ -11,6 +11,7 @@ use super::message_sql::{PostgresMessageSql, unnest};
 use super::{Isolation, PostgresResource, PostgresTransaction, termination};
 use crate::inbox::Delivery;
 use crate::inbox::store::{DedupState, InboxStore, Retention};
+use crate::outbox::store::sealed::Sealed;
 use crate::outbox::store::{OutboxStore, OutboxTables, Side, lock_name, source_of};
 use crate::outbox::{Message, PublishError};
 use crate::resource::{FencingStore, ResourceError};
@@ -69,6 +70,8 @@ impl FencingStore for PostgresResource {
         Ok(FencingToken(highest.value().map_or(0, SqlValue::integer)))
     }
 }
+
+impl Sealed for PostgresResource {}
 
 impl OutboxStore for PostgresResource {
     fn outbox_tables(&self) -> Arc<dyn OutboxTables> {

@@ -17,12 +17,15 @@ use super::outbox::tables::{self, MessageRow, QueueReader, RowState};
 use super::outbox::write::{self, PUBLICATIONS, Publication};
 use super::system_tables::{audit_log, millis};
 use super::{RedbResource, RedbTransaction};
+use crate::outbox::store::sealed::Sealed;
 use crate::outbox::store::{
     AdminChange, AuditRecord, Failure, INBOX_PREFIX, MessageFilter, OutboxStore, OutboxTables, Queue,
     QueueStatus, QueuedMessage, ReadRequest, RowId, Settlement, Side, StoredMessage, lock_name, source_of,
 };
 use crate::outbox::{DeadLetterPolicy, Delivery, DueTime, Message, PublishError};
 use crate::resource::{ResourceError, ResourceManager};
+
+impl Sealed for RedbResource {}
 
 impl OutboxStore for RedbResource {
     fn outbox_tables(&self) -> Arc<dyn OutboxTables> {

@@ -103,8 +103,8 @@ impl<D: Destination> Sender<D> {
                 }
             }
             Publisher::Synod(outbox, _) => {
-                let relay = outbox.relay();
-                relays.spawn(async move { match relay.run().await {} });
+                let relay = outbox.run_relay();
+                relays.spawn(async move { match relay.await {} });
             }
         }
         relays
@@ -213,7 +213,10 @@ impl Publisher {
     async fn synod(url: &str, sink: impl Sink) -> Result<Self, ComparisonError> {
         let store = PostgresResource::open(url).await?;
         let consumer = Consumer::new("warehouse", sink).topic(TOPIC);
-        let outbox = Outbox::builder(&store).consumer(consumer).open().await?;
+        let outbox = Outbox::builder(&store)
+            .consumer(consumer)
+            .open_without_relay()
+            .await?;
         Ok(Self::Synod(outbox, Admin::outbox(&store)))
     }
 
@@ -221,7 +224,7 @@ impl Publisher {
         match self {
             Self::Plain => plain::publish(tx, purchase).await?,
             Self::Synod(outbox, _) => {
-                let message = Message::new(TOPIC, purchase.key(), purchase.body().to_vec());
+                let message = Message::new(TOPIC, purchase.body().to_vec()).key(purchase.key());
                 outbox.publish(tx, message).await?;
             }
         }

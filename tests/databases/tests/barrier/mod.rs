@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use synod::inbox::HandlerTransaction;
-use synod::steps::barrier_store::BarrierStore;
+use synod::steps::BarrierStore;
 use synod::steps::{Barrier, BarrierError, Phase, StepId};
 use synod::stores::redb::{RedbOptions, RedbResource};
 use synod::{BoxError, Gtid, UnixMillis};

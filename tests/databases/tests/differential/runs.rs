@@ -308,7 +308,7 @@ impl Subject {
 
     /// Checks that no branch stays prepared, and that later work has not changed the rows of any run.
     async fn finish(mut self) -> Vec<String> {
-        let store = self.database.manager();
+        let store = &*self.database;
         eventually("no branch is in doubt", async || {
             store.in_doubt().await.ok()?.is_empty().then_some(())
         })
@@ -421,7 +421,7 @@ impl Subject {
         let report = report(committing.await);
         // The commit does not wait for the branches of calls.
         eventually("the shared branch is finished", async || {
-            let in_doubt = self.database.manager().in_doubt().await.ok()?;
+            let in_doubt = self.database.in_doubt().await.ok()?;
             let is_own = |listed: &synod::resource::InDoubtBranch| listed.context.branch.gtid == gtid;
             (!in_doubt.iter().any(is_own)).then_some(())
         })

@@ -41,7 +41,7 @@ async fn h2_messages_follow_their_transactions() {
     service.send("a", "1").await;
     let mut connection = connect(&orders.url).await;
     let mut tx = connection.begin().await.unwrap();
-    let message = |body: &'static str| Message::new(TOPIC, "a", body);
+    let message = |body: &'static str| Message::new(TOPIC, body).key("a");
     service.outbox.publish(&mut tx, message("never")).await.unwrap();
     tx.rollback().await.unwrap();
 
@@ -108,8 +108,11 @@ async fn h9_operators_requeue_discard_cancel_and_unsubscribe() {
     let again = admin.discard(&letters[1].id, None, "ops", "no need").await;
     assert!(matches!(again, Err(AdminError::NotFound(_))), "{again:?}");
 
-    let later =
-        |seconds: u64| Message::new(TOPIC, "later", seconds.to_string()).delay(Duration::from_secs(seconds));
+    let later = |seconds: u64| {
+        Message::new(TOPIC, seconds.to_string())
+            .key("later")
+            .delay(Duration::from_secs(seconds))
+    };
     service.publish([later(3600), later(1)]).await;
     billing.wait_for_effects("later", "1").await;
     wait_for_counts(&admin, 0, 1, 0).await;
@@ -205,7 +208,7 @@ async fn h1_a_handler_that_ends_its_transaction_harms_no_other_message() {
         };
         let messages = bodies.iter().enumerate();
         service
-            .publish(messages.map(|(number, body)| Message::new(TOPIC, key(number), *body)))
+            .publish(messages.map(|(number, body)| Message::new(TOPIC, *body).key(key(number))))
             .await;
         wait_until_empty(&service.admin).await;
         assert_eq!(billing.count("effects").await, round * COUNT);
@@ -275,7 +278,7 @@ async fn two_services_and_two_versions_share_a_database() {
     let mail = Instance::start(&orders.url, recording("mail")).await;
     let restarted = Instance::start(&orders.url, recording(BILLING)).await;
     restarted.send("a", "2").await;
-    mail.publish([Message::new(CANCELLED, "a", "3")]).await;
+    mail.publish([Message::new(CANCELLED, "3").key("a")]).await;
     wait_until_empty(&newer.admin).await;
     assert_eq!(
         Vec::from_iter(received.lock().unwrap().clone()),
@@ -358,7 +361,7 @@ async fn h1_many_writers_while_the_relay_is_killed_again_and_again() {
     const SENT_COUNT: u64 = 12;
     let (orders, billing, address) = orders_and_billing().await;
     let outbox = Outbox::builder(&orders.store).consumer(billing_at(&address));
-    let outbox = outbox.open().await.unwrap();
+    let outbox = outbox.open_without_relay().await.unwrap();
     let is_over = AtomicBool::new(false);
     let failed_count = AtomicU64::new(0);
     let write = async |writer: u64| {
@@ -371,7 +374,7 @@ async fn h1_many_writers_while_the_relay_is_killed_again_and_again() {
             let body = format!("{writer}.{number}");
             let work = async |tx: &mut super::Connection| {
                 outbox
-                    .publish(tx, Message::new(TOPIC, &key, body.clone()))
+                    .publish(tx, Message::new(TOPIC, body.clone()).key(&key))
                     .await?;
                 insert(tx, "sent", &key, &body).await?;
                 sleep(pause).await;
@@ -402,13 +405,13 @@ async fn h1_many_writers_while_the_relay_is_killed_again_and_again() {
     };
     let killing = async {
         while !is_over.load(Ordering::SeqCst) {
-            let relay = Task::relay(outbox.relay());
+            let relay = Task::relay(&outbox);
             sleep(Duration::from_millis(700)).await;
             relay.kill().await;
         }
     };
     tokio::join!(writing, killing);
-    let _relay = Task::relay(outbox.relay());
+    let _relay = Task::relay(&outbox);
     wait_until_empty(&Admin::outbox(&orders.store)).await;
     let sent_count = orders.count("sent").await;
     assert!(

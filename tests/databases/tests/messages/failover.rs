@@ -51,7 +51,7 @@ async fn t13_h18_no_committed_message_is_lost_after_failover_to_a_lagging_standb
     idle[0].send("idle", "6 7 8").await;
     billing.wait_for_effects("idle", "1 2 3 4 5 6 7 8").await;
     busy[0]
-        .publish(vec![Message::new(TOPIC, "busy", "lost"); 3])
+        .publish(vec![Message::new(TOPIC, "lost").key("busy"); 3])
         .await;
     eventually_eq(async || *is_held.borrow(), true).await;
 

@@ -27,7 +27,13 @@ const RECOVERY_BOUND: Duration = Duration::from_secs(30);
 async fn t13_h8_a_sender_restored_from_an_old_dump_resumes() {
     let (orders, billing, address) = orders_and_billing().await;
     let without_relay = Outbox::builder(&orders.store).consumer(billing_at(&address));
-    send(&without_relay.open().await.unwrap(), &orders.url, "a", "1 2").await;
+    send(
+        &without_relay.open_without_relay().await.unwrap(),
+        &orders.url,
+        "a",
+        "1 2",
+    )
+    .await;
     let dumps = ["first", "second"].map(|name| format!("{}_{name}", orders.name));
     for name in &dumps {
         dump(&orders.name, name).await;

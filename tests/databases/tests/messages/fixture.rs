@@ -86,9 +86,13 @@ impl Database {
 impl Instance {
     pub(super) async fn start(url: &str, consumer: Consumer) -> Self {
         let store = Store::open(url).await.unwrap();
-        let outbox = Outbox::builder(&store).consumer(consumer).open().await.unwrap();
+        let outbox = Outbox::builder(&store)
+            .consumer(consumer)
+            .open_without_relay()
+            .await
+            .unwrap();
         Self {
-            relay: Task::relay(outbox.relay()),
+            relay: Task::relay(&outbox),
             outbox,
             admin: Admin::outbox(&store),
             url: url.to_owned(),
@@ -136,7 +140,7 @@ pub(super) async fn send(outbox: &Outbox<Store>, url: &str, key: &str, bodies: &
     let mut connection = connect(url).await;
     for body in bodies.split(' ') {
         let mut tx = connection.begin().await.unwrap();
-        let message = Message::new(TOPIC, key, body.to_owned());
+        let message = Message::new(TOPIC, body.to_owned()).key(key);
         outbox.publish(&mut tx, message).await.unwrap();
         tx.commit().await.unwrap();
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use synod::Participant;
 use synod::grpc::{InboxAccess, InboxSink};
 use synod::inbox::Inbox;
-use synod::outbox::{Admin, Consumer, Relay, Sink};
+use synod::outbox::{Admin, Consumer, Outbox, OutboxStore, Sink};
 use synod_processes::cluster::Cluster;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -26,8 +26,9 @@ const BILLING: &str = "billing";
 struct Task(JoinHandle<()>);
 
 impl Task {
-    fn relay(relay: Relay) -> Self {
-        Self(tokio::spawn(async move { match relay.run().await {} }))
+    fn relay(outbox: &Outbox<impl OutboxStore>) -> Self {
+        let relay = outbox.run_relay();
+        Self(tokio::spawn(async move { match relay.await {} }))
     }
 
     async fn kill(mut self) {

@@ -17,20 +17,19 @@ macro_rules! quick_start {
         sqlx::query("CREATE TABLE orders (id INT)").execute(&pool).await?;
         let (mailbox, mut mail) = tokio::sync::mpsc::unbounded_channel();
 
-        let database = <$options>::default().open_pool(&pool).await?;
+        let db = <$options>::default().open_pool(&pool).await?;
         let mailer = sink_fn(move |message| {
             mailbox.send(message).unwrap();
             async { Ok(()) }
         });
         let consumer = Consumer::new("mailer", mailer).topic("orders");
-        let outbox = Outbox::builder(&database).consumer(consumer).open().await?;
-        tokio::spawn(outbox.relay().run());
+        let outbox = Outbox::builder(&db).consumer(consumer).open().await?;
 
         let mut tx = pool.begin().await?;
         sqlx::query("INSERT INTO orders (id) VALUES (17)")
             .execute(&mut *tx)
             .await?;
-        let message = Message::new("orders", "customer-7", "order 17 was placed");
+        let message = Message::new("orders", "order 17 was placed").key("customer-7");
         let id = outbox.publish(&mut tx, message).await?;
         tx.commit().await?;
 

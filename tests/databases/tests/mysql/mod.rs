@@ -23,11 +23,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, Row as _};
+use synod::BranchId;
 use synod::resource::{
     BranchContext, FinishResult, PrepareResult, ResourceError, ResourceManager as _, RetryAdvice, Watermark,
 };
 use synod::stores::mysql::{MySqlOptions, MySqlResource, MySqlTransaction};
-use synod::{BranchId, Retryable as _};
 use synod_conformance::PrivateServer;
 
 use crate::{CLUSTER_ID, COUNT, branch, retry_until_ok, savepoints};
@@ -338,7 +338,7 @@ async fn e8_deadlock_advises_new_transaction() {
         .err()
         .or(both.1.err())
         .expect("one transaction is the deadlock victim");
-    assert!(victim.is_retryable(), "{victim}");
+    assert!(synod::is_retryable(&victim), "{victim}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -355,7 +355,7 @@ async fn transient_errors_advise_new_transaction() {
         let signal = format!("SIGNAL SQLSTATE '45000' SET MYSQL_ERRNO = {number}");
         let error = run(&mut tx, &signal).await.expect_err("SIGNAL raises an error");
         assert_eq!(
-            error.is_retryable(),
+            synod::is_retryable(&error),
             advice == RetryAdvice::RetryTransaction,
             "{number}"
         );

@@ -156,14 +156,17 @@ async fn restart_preserves_message_order_and_recovery_spares_other_connections()
     let mut shop = MySqlShop::new(&server).await;
     let consumer = Consumer::new("billing", sink_fn(async |_| Ok(()))).topic("sold");
     let open_outbox = async |store: &MySqlResource| {
-        let outbox = Outbox::builder(store).consumer(consumer.clone()).open().await;
+        let outbox = Outbox::builder(store)
+            .consumer(consumer.clone())
+            .open_without_relay()
+            .await;
         outbox.unwrap()
     };
     let outbox = open_outbox(&shop.store).await;
     let (context, mut tx) = shop.begin().await;
     run(&mut tx, "SELECT * FROM items FOR UPDATE").await.unwrap();
     outbox
-        .publish(&mut tx, Message::new("sold", "bolt", "1"))
+        .publish(&mut tx, Message::new("sold", "1").key("bolt"))
         .await
         .unwrap();
     shop.store.prepare(&context, tx).await.unwrap();
@@ -177,7 +180,9 @@ async fn restart_preserves_message_order_and_recovery_spares_other_connections()
     shop.admin = connect(&shop.url).await;
     run(&mut shop.admin, &blocked).await.unwrap();
     let mut tx = shop.admin.begin().await.unwrap();
-    let second = outbox.publish(&mut tx, Message::new("sold", "bolt", "2")).await;
+    let second = outbox
+        .publish(&mut tx, Message::new("sold", "2").key("bolt"))
+        .await;
     second.expect_err("the first message's transaction is still in doubt");
     drop(tx);
 

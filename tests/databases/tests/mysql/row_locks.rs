@@ -6,12 +6,12 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use sqlx::Row as _;
 use synod::MessageId;
-use synod::inbox::store::InboxStore as _;
-use synod::outbox::store::OutboxStore as _;
+use synod::inbox::InboxStore as _;
+use synod::outbox::OutboxStore as _;
 use synod::outbox::{Message, Queue};
 use synod::resource::FencingStore as _;
+use synod::steps::BarrierStore as _;
 use synod::steps::StepId;
-use synod::steps::barrier_store::BarrierStore as _;
 use synod::stores::mysql::{MySqlOptions, MySqlResource, MySqlTransaction};
 use synod_processes::eventually;
 use synod_proto::ids::FencingToken;
@@ -64,7 +64,7 @@ async fn check_rollback_of_holder(lock: impl AsyncFn(&MySqlResource, u8) -> MySq
 
 async fn publish(store: &MySqlResource, key: Vec<u8>) -> MySqlTransaction {
     let mut tx = store.begin_local_within(PATIENCE).await.unwrap();
-    let message = Message::new("sold", key, "");
+    let message = Message::new("sold", "").key(key);
     store.publish(&mut tx, MessageId([0; 16]), message).await.unwrap();
     tx
 }

@@ -151,7 +151,7 @@ async fn conflict_in_one_database_retries_both() {
     let one = attach(&orders.url).await.unwrap();
     let other = attach(&stock.url).await.unwrap();
     let attempt_count = AtomicU32::new(0);
-    let done = synod::retry(&participant, RetryOptions::default(), async |txn| {
+    let done = participant.transaction_with(RetryOptions::default(), async |txn| {
         let is_first = attempt_count.fetch_add(1, Ordering::Relaxed) == 0;
         let conflict = "DO $$ BEGIN RAISE EXCEPTION USING ERRCODE = '40001'; END $$";
         for (database, work) in [(&one, SELL), (&other, if is_first { conflict } else { SELL })] {
@@ -176,10 +176,13 @@ async fn conflict_in_one_database_retries_both() {
 async fn publish_to_in_doubt_key_obeys_lock_timeout() {
     let mut shop = PostgresShop::new(&SERVER).await;
     let consumer = Consumer::new("billing", sink_fn(async |_| Ok(()))).topic("sold");
-    let outbox = Outbox::builder(&shop.store).consumer(consumer).open().await;
+    let outbox = Outbox::builder(&shop.store)
+        .consumer(consumer)
+        .open_without_relay()
+        .await;
     let outbox = outbox.unwrap();
     let (context, mut tx) = shop.begin().await;
-    let message = |body: &'static str| Message::new("sold", "bolt", body);
+    let message = |body: &'static str| Message::new("sold", body).key("bolt");
     outbox.publish(&mut tx, message("1")).await.unwrap();
     shop.store.prepare(&context, tx).await.unwrap();
     // PostgreSQL's default.

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use synod::Retryable as _;
 use synod::locks::FencingToken;
 use synod::outbox::{Consumer, Message, Outbox, PublishError, sink_fn};
 use synod::resource::{
@@ -378,10 +377,7 @@ async fn t23_response_to_an_abandoned_copy_is_not_taken_for_a_vote() {
     for last_call in ["prepare", "publish", "fence"] {
         // Caches the statements, so that each takes one round trip.
         let (context, mut tx) = shop.begin().await;
-        outbox
-            .publish(&mut tx, Message::new("sales", "", ""))
-            .await
-            .unwrap();
+        outbox.publish(&mut tx, Message::new("sales", "")).await.unwrap();
         shop.store
             .record_token(&mut tx, "lock", FencingToken(1))
             .await
@@ -393,7 +389,7 @@ async fn t23_response_to_an_abandoned_copy_is_not_taken_for_a_vote() {
         let is_ok = match last_call {
             "prepare" => shop.store.prepare(&context, tx).await.is_ok(),
             "publish" => !matches!(
-                outbox.publish(&mut tx, Message::new("sales", "", "")).await,
+                outbox.publish(&mut tx, Message::new("sales", "")).await,
                 Err(PublishError::Resource(_))
             ),
             _ => shop
@@ -410,7 +406,7 @@ async fn outbox(shop: &PostgresShop) -> Outbox<PostgresResource> {
     let consumer = Consumer::new("billing", sink_fn(async |_| Ok(()))).topic("sales");
     Outbox::builder(&shop.store)
         .consumer(consumer)
-        .open()
+        .open_without_relay()
         .await
         .unwrap()
 }
@@ -424,7 +420,11 @@ async fn publish_and_fence_under_another_role_name_the_grants_that_they_need() {
             let (_, mut tx) = shop.begin().await;
             run(&mut tx, "SET LOCAL ROLE pg_monitor").await?;
             match is_publish {
-                true => drop(outbox.publish(&mut tx, Message::new("sales", "key", "")).await?),
+                true => drop(
+                    outbox
+                        .publish(&mut tx, Message::new("sales", "").key("key"))
+                        .await?,
+                ),
                 false => drop(shop.store.record_token(&mut tx, "lock", FencingToken(1)).await?),
             }
             Ok(())
@@ -456,7 +456,7 @@ async fn t15_every_branch_is_prepared_and_keeps_its_locks() {
         if lock != "KEY SHARE" {
             let (_, mut tx) = shop.begin().await;
             let rejection = run(&mut tx, SELL).await.expect_err("the row is locked");
-            assert!(rejection.is_retryable(), "{rejection}");
+            assert!(synod::is_retryable(&rejection), "{rejection}");
         }
         shop.store.abort(&branch).await.unwrap();
     }
@@ -480,7 +480,7 @@ async fn transient_errors_advise_new_transaction() {
         let raise = format!("DO $$ BEGIN RAISE EXCEPTION USING ERRCODE = '{code}'; END $$");
         let error = run(&mut tx, &raise).await.expect_err(code);
         assert_eq!(
-            error.is_retryable(),
+            synod::is_retryable(&error),
             advice == RetryAdvice::RetryTransaction,
             "{code}"
         );

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use synod::{Retryable as _, TransactionHandle, TransactionStatus};
+use synod::{TransactionHandle, TransactionStatus};
 use synod_conformance::PrivateServer;
 use synod_processes::STEP_TIMEOUT;
 
@@ -148,7 +148,7 @@ async fn t18_b21_step_is_confirmed_if_and_only_if_its_branch_wins_against_the_ca
     let is_explained = error
         .to_string()
         .contains("was cancelled before its branch was prepared");
-    assert!(is_explained && error.is_retryable(), "{error:?}");
+    assert!(is_explained && synod::is_retryable(&error), "{error:?}");
     assert_eq!(shop.stock().await, 100);
 
     let racing = (0..16).map(async |number| {

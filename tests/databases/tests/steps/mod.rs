@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use synod::steps::StepStore;
 use synod::steps::Steps;
-use synod::steps::store::StepStore;
 use synod::{Participant, Resource, Transaction, TransactionHandle, TransactionOptions};
 use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::connection_limit::ConnectionLimiter;

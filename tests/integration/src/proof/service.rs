@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use synod::BoxError;
-use synod::inbox::Inbox;
+use synod::inbox::{Inbox, InboxError};
 use synod::outbox::{Consumer, Delivery, Outbox, SendError, Sink};
 use synod::stores::postgres::PostgresResource;
 use tokio::time::sleep;
@@ -49,14 +49,13 @@ impl Service {
     pub async fn relay(self, sink: impl Sink) -> Result<(), BoxError> {
         let announcements = self.announcements;
         let consumer = Consumer::new("broker", PausingSink { sink, announcements }).topic(TOPIC);
-        let outbox = Outbox::builder(&self.store).consumer(consumer).open().await?;
-        serve(outbox.relay().run()).await
+        serve(Outbox::builder(&self.store).consumer(consumer).open().await?).await
     }
 
-    /// Opens the inbox and runs `source`, which feeds it, until stdin is closed.
-    pub async fn consume<T: std::fmt::Debug>(
+    /// Opens the inbox and the source, which feeds it, until stdin is closed.
+    pub async fn consume<T>(
         self,
-        source: impl AsyncFnOnce(Inbox) -> T,
+        open_source: impl AsyncFnOnce(&Inbox) -> Result<T, InboxError>,
     ) -> Result<(), BoxError> {
         let announcements = self.announcements;
         let inbox = Inbox::builder(&self.store, "proof").handle(TOPIC, move |delivery, mut tx| {
@@ -74,7 +73,7 @@ impl Service {
                 Ok(())
             }
         });
-        serve(source(inbox.open().await?)).await
+        serve(open_source(&inbox.open().await?).await?).await
     }
 }
 
@@ -100,15 +99,13 @@ impl<S: Sink> Sink for PausingSink<S> {
     }
 }
 
-/// Runs `work` until stdin is closed.
-async fn serve(work: impl Future<Output: std::fmt::Debug>) -> Result<(), BoxError> {
+/// Keeps an outbox or a source running until stdin is closed.
+async fn serve<T>(running: T) -> Result<(), BoxError> {
     let (close, closed) = tokio::sync::oneshot::channel();
     std::thread::spawn(|| close.send(std::io::stdin().lines().count()));
     println!("ready");
-    tokio::select! {
-        result = work => return Err(format!("the service stopped: {result:?}").into()),
-        _ = closed => {}
-    }
+    closed.await?;
+    drop(running);
     // Lets the client leave the broker in the background.
     sleep(Duration::from_millis(500)).await;
     Ok(())

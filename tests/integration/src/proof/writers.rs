@@ -205,7 +205,7 @@ impl SharedState {
         sleep(plan.pauses[0]).await;
         for (key, number) in &plan.messages {
             self.outbox
-                .publish(tx, Message::new(TOPIC, key, number.to_string()))
+                .publish(tx, Message::new(TOPIC, number.to_string()).key(key))
                 .await?;
             let insert = sqlx::query("INSERT INTO published (key, number) VALUES ($1, $2)");
             insert.bind(key).bind(number).execute(&mut *tx).await?;

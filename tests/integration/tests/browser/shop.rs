@@ -1,6 +1,5 @@
 //! A cluster and a console with something to show on every page.
 
-use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -8,7 +7,7 @@ use synod::locks::{Lease, LeaseOptions, Lock};
 use synod::outbox::{Consumer, Message, Outbox, SendError, sink_fn};
 use synod::stores::postgres::PostgresResource;
 use synod::stores::redb::RedbResource;
-use synod::{Error, Gtid, Participant, Resource, RetryOptions, Retryable, Transaction};
+use synod::{BoxError, Gtid, Participant, Resource, RetryOptions, Transaction};
 use synod_conformance::PrivateServer;
 use synod_processes::cluster::Cluster;
 use synod_processes::process::ChildProcess;
@@ -32,98 +31,6 @@ pub(crate) struct Shop {
     _directory: TempDir,
 }
 
-/// An error after which an order is retried.
-#[derive(Debug)]
-struct Conflict(String);
-
-impl Shop {
-    pub(crate) async fn start() -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        let mut cluster = Cluster::new("shop", directory.path()).with_stable_leader();
-        cluster.start_all().await;
-        cluster.leader().await;
-        let server = PrivateServer::postgres().unwrap();
-        let database_url = server.create_database("orders").unwrap();
-        publish_dead_letter(&database_url).await;
-        let command = cluster.cli_command(None, &["console", "--port", "0", "--database", &database_url]);
-        let mut console = ChildProcess::start("console", command, directory.path());
-        let url = console.line("console").await;
-
-        let participant = cluster.participant().await;
-        let open = |file: &str| RedbResource::open(directory.path().join(file)).unwrap();
-        let databases = [
-            participant.attach(open("stock.redb")).await.unwrap(),
-            participant.attach(open("ledger<i>.redb")).await.unwrap(),
-        ];
-        let is_first_attempt = AtomicBool::new(true);
-        let retried = synod::retry(&participant, RetryOptions::default(), async |txn| {
-            order(&txn, &databases, "o-16", Duration::ZERO).await;
-            if is_first_attempt.swap(false, Ordering::Relaxed) {
-                return Err(Conflict(format!("the price of {MARKUP} changed")));
-            }
-            Ok(())
-        });
-        let retried = retried.await.unwrap().1.gtid();
-        let txn = participant.begin();
-        order(&txn, &databases, "o-17", Duration::from_millis(1200)).await;
-        let slow = txn.commit().await.unwrap().gtid();
-        let txn = participant.begin();
-        order(&txn, &databases, MARKUP, Duration::ZERO).await;
-        let aborted = txn.gtid();
-        txn.abort(&format!("the card {MARKUP} was declined"))
-            .await
-            .unwrap();
-
-        let options = LeaseOptions::new(Duration::from_secs(60)).holder(format!("worker {MARKUP}"));
-        let lease = participant.lease_with(options).await.unwrap();
-        let lock = lease.lock(format!("closing/{MARKUP}")).await.unwrap();
-        let _revoked = lease.lock("export").await.unwrap();
-        let reason = format!("the export {MARKUP} hangs");
-        let release = [
-            "lock", "release", "export", "--force", "--author", "ada", "--reason", &reason,
-        ];
-        assert_eq!(cluster.cli(&release).await.0, Some(0));
-        Self {
-            cluster,
-            console,
-            url,
-            retried,
-            slow,
-            aborted,
-            participant,
-            databases,
-            _lease: lease,
-            _lock: lock,
-            _server: server,
-            _directory: directory,
-        }
-    }
-
-    pub(crate) async fn commit(&self, id: &str) {
-        let txn = self.participant.begin();
-        order(&txn, &self.databases, id, Duration::ZERO).await;
-        txn.commit().await.unwrap();
-    }
-}
-
-impl fmt::Display for Conflict {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl From<Error> for Conflict {
-    fn from(error: Error) -> Self {
-        Self(error.to_string())
-    }
-}
-
-impl Retryable for Conflict {
-    fn is_retryable(&self) -> bool {
-        true
-    }
-}
-
 /// Writes an order to each database. The first branch takes at least `delay`.
 async fn order(txn: &Transaction, databases: &[Resource<RedbResource>], id: &str, mut delay: Duration) {
     txn.label("order", id);
@@ -142,10 +49,10 @@ async fn publish_dead_letter(url: &str) {
     let outbox = Outbox::builder(&store)
         .consumer(Consumer::new("billing", rejecting).topic("orders.placed"))
         .consumer(Consumer::new("shipping", sink_fn(|_| async { Ok(()) })).topic("orders.placed"));
-    let outbox = outbox.open().await.unwrap();
-    tokio::spawn(outbox.relay().run());
+    let outbox = outbox.open_without_relay().await.unwrap();
+    tokio::spawn(outbox.run_relay());
     let mut tx = store.pool().begin().await.unwrap();
-    let message = Message::new("orders.placed", MARKUP, "");
+    let message = Message::new("orders.placed", "").key(MARKUP);
     outbox.publish(&mut tx, message).await.unwrap();
     tx.commit().await.unwrap();
 }

@@ -76,7 +76,7 @@ impl Fixture {
         let consumer = Consumer::new("kafka", sink).topic(self.topic).max_attempts(1);
         let outbox = Outbox::builder(&self.store)
             .consumer(consumer)
-            .open()
+            .open_without_relay()
             .await
             .unwrap();
         let mut tx = self.store.pool().begin().await.unwrap();
@@ -85,7 +85,7 @@ impl Fixture {
             ids.push(outbox.publish(&mut tx, message).await.unwrap().to_string());
         }
         tx.commit().await.unwrap();
-        tokio::spawn(outbox.relay().run());
+        tokio::spawn(outbox.run_relay());
         ids
     }
 
@@ -124,10 +124,10 @@ impl Fixture {
         })
     }
 
-    pub(crate) async fn consume(&self, inbox: InboxBuilder<PostgresResource>) -> JoinHandle<Infallible> {
+    pub(crate) async fn consume(&self, inbox: InboxBuilder<PostgresResource>) -> KafkaSource {
         let inbox = inbox.open().await.unwrap();
         let source = KafkaSource::open(&self.config, &inbox, &[self.topic]).await;
-        tokio::spawn(source.unwrap().run())
+        source.unwrap()
     }
 
     pub(crate) async fn execute(&self, sql: &'static str) {

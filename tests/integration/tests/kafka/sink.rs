@@ -43,8 +43,10 @@ async fn java_consumer_reads_cloudevents_from_the_templated_topic() {
     let fixture = Fixture::without_topic("wire").await;
     create_topic("outbox.event.wire", 1, &[]).await;
     let messages = [
-        Message::new("wire", "alice", "{}").header("content-type", "application/json"),
-        Message::without_key("wire", ""),
+        Message::new("wire", "{}")
+            .key("alice")
+            .header("content-type", "application/json"),
+        Message::new("wire", ""),
     ];
     let ids = fixture
         .relay(fixture.sink().topic_template("outbox.event.{topic}"), messages)
@@ -142,9 +144,9 @@ async fn oversized_message_is_a_dead_letter_that_holds_only_its_key() {
     create_topic("oversized", 1, &[("max.message.bytes", "10000")]).await;
     let large = "x".repeat(20_000);
     let messages = [("a", "a1"), ("b", &large), ("b", "b2"), ("c", "c1"), ("a", "a2")];
-    let messages = messages.map(|(key, body)| Message::new("oversized", key, body.to_owned()));
+    let messages = messages.map(|(key, body)| Message::new("oversized", body.to_owned()).key(key));
     let ids = fixture.relay(fixture.sink(), messages).await;
-    fixture.consume(fixture.inbox()).await;
+    let _source = fixture.consume(fixture.inbox()).await;
 
     let admin = Admin::outbox(&fixture.store);
     await_eq(1, async || list(&admin, MessageState::Dead).await.len()).await;
@@ -177,7 +179,7 @@ async fn unknown_topic_is_named_and_its_messages_wait_for_it() {
     );
 
     fixture
-        .relay(fixture.sink(), [Message::new("unknown", "a", "a1")])
+        .relay(fixture.sink(), [Message::new("unknown", "a1").key("a")])
         .await;
     let admin = Admin::outbox(&fixture.store);
     await_eq(true, async || {
@@ -185,7 +187,7 @@ async fn unknown_topic_is_named_and_its_messages_wait_for_it() {
     })
     .await;
     create_topic("unknown", 1, &[]).await;
-    fixture.consume(fixture.inbox()).await;
+    let _source = fixture.consume(fixture.inbox()).await;
     await_eq(["a1"], async || fixture.applied().await).await;
 }
 
@@ -222,9 +224,9 @@ async fn wrong_password_is_named() {
 
     fixture.config.set("sasl.password", PASSWORD);
     fixture
-        .relay(fixture.sink(), [Message::new("sasl", "a", "a1")])
+        .relay(fixture.sink(), [Message::new("sasl", "a1").key("a")])
         .await;
-    fixture.consume(fixture.inbox()).await;
+    let _source = fixture.consume(fixture.inbox()).await;
     await_eq(["a1"], async || fixture.applied().await).await;
 }
 

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use futures::FutureExt as _;
+use synod::inbox::Inbox;
 use synod::inbox::Inbox;
 use synod::kafka::KafkaSource;
 use synod::kafka::rdkafka::Offset;
 use synod::kafka::rdkafka::consumer::{CommitMode, Consumer as _};
 use synod::outbox::{Admin, Message, MessageFilter, MessageState};
+use synod::stores::redb::RedbResource;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, block_in_place};
 use tokio::time::{sleep, timeout};
@@ -16,7 +17,7 @@ use crate::fixture::{BROKER, Fixture, TIMEOUT, await_eq, list, log_count};
 
 /// Stops a source, and sets its group's offset. The latter succeeds only when the source has left the group.
 async fn stop_and_rewind<T>(fixture: &Fixture, source: JoinHandle<T>) {
-    source.abort();
+    drop(source);
     let (consumer, start) = fixture.group(Offset::Offset(0));
     await_eq(Ok(()), async || {
         block_in_place(|| consumer.commit(&start, CommitMode::Sync))
@@ -37,7 +38,7 @@ async fn inbox_reads_the_java_producer_and_parks_a_message_without_an_id() {
                      --reader-property parse.key=true --reader-property parse.headers=true";
     let arguments: Vec<_> = arguments.split(' ').collect();
     block_in_place(|| BROKER.run_tool("ConsoleProducer", &arguments, records));
-    fixture.consume(fixture.inbox()).await;
+    let _source = fixture.consume(fixture.inbox()).await;
 
     await_eq(Some(6), async || fixture.committed_offset()).await;
     await_eq(["a1", "a2", "c1"], async || fixture.applied().await).await;
@@ -57,7 +58,7 @@ async fn poison_message_is_parked_with_its_key_before_its_offset_is_committed() 
     let fixture = Fixture::start("poison").await;
     fixture.execute("INSERT INTO poison VALUES ('a2')").await;
     fixture.produce(&[("a", "a1")]).await;
-    fixture.consume(fixture.inbox().max_attempts(2)).await;
+    let _source = fixture.consume(fixture.inbox().max_attempts(2)).await;
     await_eq(Some(1), async || fixture.committed_offset()).await;
 
     let mut lock = fixture.store.pool().begin().await.unwrap();
@@ -99,7 +100,7 @@ async fn poison_message_is_parked_with_its_key_before_its_offset_is_committed() 
 #[tokio::test(flavor = "multi_thread")]
 async fn t13_rewound_group_applies_nothing_twice_even_after_pruning() {
     let fixture = Fixture::start("rewind").await;
-    let messages = ["a1", "a2"].map(|body| Message::new("rewind", "a", body));
+    let messages = ["a1", "a2"].map(|body| Message::new("rewind", body).key("a"));
     let ids = fixture.relay(fixture.sink(), messages).await;
     for _ in 0..2 {
         let source = fixture.consume(fixture.inbox()).await;
@@ -118,7 +119,7 @@ async fn t13_rewound_group_applies_nothing_twice_even_after_pruning() {
         fixture.number("SELECT count(*) FROM synod_inbox").await
     })
     .await;
-    fixture.consume(fixture.inbox()).await;
+    let _source = fixture.consume(fixture.inbox()).await;
     await_eq(Some(2), async || fixture.committed_offset()).await;
     let admin = Admin::inbox(&fixture.store);
     let [dead] = list(&admin, MessageState::Dead).await.try_into().unwrap();
@@ -162,9 +163,9 @@ async fn h19_dropped_source_commits_no_unprocessed_message() {
         .consume(stuck.handler_timeout(Duration::from_secs(3)))
         .await;
     timeout(TIMEOUT, has_started.recv()).await.unwrap();
-    source.abort();
+    drop(source);
 
-    fixture.consume(fixture.inbox()).await;
+    let _source = fixture.consume(fixture.inbox()).await;
     await_eq(5000, async || {
         fixture.number("SELECT count(*) FROM applied").await
     })
@@ -181,19 +182,33 @@ async fn source_continues_after_a_fatal_error() {
         .set("group.instance.id", "one")
         .set("heartbeat.interval.ms", "300");
     fixture.produce(&[("a", "a1")]).await;
-    fixture.consume(fixture.inbox()).await;
+    let _source = fixture.consume(fixture.inbox()).await;
     await_eq(["a1"], async || fixture.applied().await).await;
 
-    let inbox = fixture.inbox().open().await.unwrap();
-    let intruder = KafkaSource::open(&fixture.config, &inbox, &["fenced"]).await;
-    // One poll subscribes. The assignment stays pending, which must not block the runtime's shutdown.
-    let mut intruder = Box::pin(intruder.unwrap().run());
-    assert!((&mut intruder).now_or_never().is_none());
+    // The intruder's runtime runs only until the source has subscribed. The assignment stays pending, which must not
+    // block that runtime's shutdown.
+    let (config, (stop, stopped)) = (fixture.config.clone(), std::sync::mpsc::channel::<()>());
+    let intruder = tokio::task::spawn_blocking(move || {
+        let directory = tempfile::tempdir().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
+        let _source = runtime.block_on(async {
+            let db = RedbResource::open(directory.path().join("intruder.redb")).unwrap();
+            let inbox = Inbox::builder(&db, "fenced").open().await.unwrap();
+            let source = KafkaSource::open(&config, &inbox, &["fenced"]).await.unwrap();
+            tokio::task::yield_now().await;
+            source
+        });
+        stopped.recv().unwrap_err();
+    });
     await_eq(true, async || {
         log_count(&["replacing the Kafka consumer", "inbox=\"fenced\""]) > 0
     })
     .await;
-    drop(intruder);
+    drop(stop);
+    intruder.await.unwrap();
     fixture.produce(&[("a", "a2")]).await;
     await_eq(["a1", "a2"], async || fixture.applied().await).await;
 }

@@ -175,7 +175,6 @@ async fn message_continues_the_trace_within_its_limits(exported: &SpanCollector)
     );
     let consumer = Consumer::new("billing", InboxSink::new(url, "billing").unwrap()).topic("orders");
     let outbox = Outbox::builder(&store).consumer(consumer).open().await.unwrap();
-    tokio::spawn(outbox.relay().run());
     let deliver = async |message| {
         let mut tx = store.begin_local().unwrap();
         outbox
@@ -188,7 +187,7 @@ async fn message_continues_the_trace_within_its_limits(exported: &SpanCollector)
         let processed = exported.take("process orders").await;
         (published, processed, received.lock().unwrap().clone())
     };
-    let message = || Message::without_key("orders", "");
+    let message = || Message::new("orders", "");
 
     let (published, processed, headers) = deliver(message()).await;
     assert_eq!(parent(&processed), (TRACE_ID, published));

@@ -124,10 +124,13 @@ impl Deployment {
     }
 
     pub(crate) async fn try_order(&self, id: &str, sku: &str) -> Result<Gtid, BoxError> {
-        let ordering = synod::retry(&self.checkout.participant, RetryOptions::default(), async |txn| {
-            txn.label("order", id);
-            self.reserve_and_invoice(&txn, sku).await
-        });
+        let ordering = self
+            .checkout
+            .participant
+            .transaction_with(RetryOptions::default(), async |txn| {
+                txn.label("order", id);
+                self.reserve_and_invoice(&txn, sku).await
+            });
         Ok(ordering.await?.1.gtid())
     }
 
@@ -159,7 +162,7 @@ impl Deployment {
 
     /// Publishes an invoice, which the consumer's table rejects if the amount is negative.
     pub(crate) async fn publish_invoice(&self, cents: i64) -> MessageId {
-        let mut tx = self.checkout.database.manager().pool().begin().await.unwrap();
+        let mut tx = self.checkout.database.pool().begin().await.unwrap();
         let id = self
             .checkout
             .outbox
@@ -205,7 +208,6 @@ impl Checkout {
             .max_attempts(3)
             .backoff(Duration::from_millis(20), Duration::from_millis(100));
         let outbox = Outbox::builder(&store).consumer(billing).open().await?;
-        tokio::spawn(outbox.relay().run());
         let _intake = inbox.intake().await?;
 
         let mut registry = Registry::default();
@@ -259,7 +261,7 @@ impl ShopService {
 }
 
 fn invoice(cents: i64) -> Message {
-    Message::new(TOPIC, "", cents.to_string())
+    Message::new(TOPIC, cents.to_string())
 }
 
 async fn bill(invoice: Delivery, mut tx: HandlerTransaction<PostgresResource>) -> Result<(), BoxError> {

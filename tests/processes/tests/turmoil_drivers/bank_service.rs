@@ -178,7 +178,7 @@ impl Bank for SimulatedBankHandler {
             .transaction(TransactionOptions::default().deadline(deadline));
         let latest = Mutex::new(None);
         let work = |txn| self.work(txn, &request, amount, &latest);
-        let (verdict, text, was_in_doubt) = match synod::retry(&self.participant, options, work).await {
+        let (verdict, text, was_in_doubt) = match self.participant.transaction_with(options, work).await {
             Ok(((), _committed)) => (Verdict::Committed, String::new(), false),
             Err(error) => self.final_result(error).await,
         };

@@ -1,7 +1,7 @@
 //! Runs the production drivers on turmoil's simulated network and clock: three replicas (driver, peer
 //! transport, gRPC services), two bank services (session, tower layer, redb) and clients. Resends, redirects,
 //! deadlines, keep-alives and streams all use production code. The initiator retries whole transactions
-//! ([`synod::retry`]), and clients retry their requests under the same transfer name. One transfer in three
+//! ([`Participant::transaction`]), and clients retry their requests under the same transfer name. One transfer in three
 //! uses a shared branch in the other service. Messaging is covered by the process tests instead.
 //!
 //! | module | provides |

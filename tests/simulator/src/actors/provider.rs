@@ -76,7 +76,7 @@ impl Provider {
         let mut history = self.history.borrow_mut();
         let step = history.step(id).clone();
         let state = context.databases.state(step.resource, id.branch);
-        let violation = if delivery.id != id.idempotency_key(phase).to_string() {
+        let violation = if delivery.id != id.idempotency_key(phase) {
             Some("has a message whose id is not its idempotency key")
         } else if phase == Phase::Confirm && state != Some(RowState::Committed) {
             Some("was confirmed before its branch committed")

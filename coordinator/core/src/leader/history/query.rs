@@ -22,7 +22,7 @@ use synod_proto::ids::Gtid;
 const MAX_PAGE_RECORDS: usize = 256;
 const MAX_PAGE_ITEMS: usize = 8_192;
 
-/// Maximum number of attempts that are returned for one gtid. `retry` makes 20 by default.
+/// Maximum number of attempts that are returned for one gtid. `Participant::transaction` makes 20 by default.
 const MAX_ATTEMPTS: usize = 64;
 
 /// A transaction's entries with a report, by reporter, and its entry without one.

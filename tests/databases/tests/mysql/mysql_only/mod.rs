@@ -4,8 +4,8 @@ mod preflight;
 mod replication;
 
 use sqlx::Connection as _;
+use synod::BoxError;
 use synod::resource::{FinishResult, ResourceManager as _};
-use synod::{BoxError, Retryable as _};
 use synod_conformance::PrivateServer;
 
 use super::{MySqlShop, SELL, SERVER, connect, open, run};
@@ -94,7 +94,7 @@ async fn e8_branch_that_ignores_a_deadlock_fails_with_a_retryable_error() -> Res
         .prepare(&context, victim)
         .await
         .expect_err("the branch was rolled back");
-    assert!(error.is_retryable(), "{error}");
+    assert!(synod::is_retryable(&error), "{error}");
     assert_eq!(shop.store.in_doubt().await?, []);
     Ok(survivor.ping().await?)
 }

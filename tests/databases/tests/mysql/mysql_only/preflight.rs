@@ -19,9 +19,14 @@ async fn assert_only_messages_work(url: &str, expected: &[&str]) -> Result<(), B
     let rejection = store.identity(Some(CLUSTER_ID)).await.expect_err(expected[0]);
     assert_mentions(&rejection.to_string(), expected);
     let consumer = Consumer::new("billing", sink_fn(async |_| Ok(()))).topic("sold");
-    let outbox = Outbox::builder(&store).consumer(consumer).open().await?;
+    let outbox = Outbox::builder(&store)
+        .consumer(consumer)
+        .open_without_relay()
+        .await?;
     let mut tx = store.pool().begin().await?;
-    outbox.publish(&mut tx, Message::new("sold", "bolt", "1")).await?;
+    outbox
+        .publish(&mut tx, Message::new("sold", "1").key("bolt"))
+        .await?;
     Ok(tx.commit().await?)
 }
 

@@ -75,7 +75,7 @@ impl BankHandler {
         self.failpoints
             .pause_at(Failpoint::BeforeInitiatorPrepare, gtid)
             .await;
-        let requested = self.database.manager().commit_requested(gtid);
+        let requested = self.database.commit_requested(gtid);
         let mut commit = pin!(txn.commit());
         let result = tokio::select! {
             biased;

@@ -90,7 +90,9 @@ impl MessageSender for SenderHandler {
         let mut tx = self.store.begin_local()?;
         append(&mut tx, SENT, &journal_key(&self.name, &key), &text).await?;
         let is_late = text.starts_with(DELAYED_PREFIX);
-        let mut message = Message::new(TOPIC, &key, text).header(SENDER_HEADER, &self.name);
+        let mut message = Message::new(TOPIC, text)
+            .key(&key)
+            .header(SENDER_HEADER, &self.name);
         if is_late {
             message = message.delay(Duration::from_secs(3600));
         }
@@ -138,11 +140,14 @@ pub(crate) async fn send(args: &SenderArgs) -> Result<(), Box<dyn Error>> {
         .topic(TOPIC)
         .max_attempts(args.attempts)
         .backoff(Duration::from_millis(20), Duration::from_millis(400));
-    let outbox = Outbox::builder(&store).consumer(consumer).open().await?;
+    let outbox = Outbox::builder(&store)
+        .consumer(consumer)
+        .open_without_relay()
+        .await?;
     // Announce the address first, because an in-process handler may crash this process at once.
     let incoming = listen(args.listen).await?;
     for _ in 0..args.relays {
-        tokio::spawn(outbox.relay().run());
+        tokio::spawn(outbox.run_relay());
     }
     let sender = SenderHandler {
         name: args.name.clone(),

@@ -23,7 +23,7 @@ use checker::{AppliedMessage, Subscription};
 use futures::FutureExt as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use synod::outbox::store::OutboxStore as _;
+use synod::outbox::OutboxStore as _;
 use synod::resource::ResourceError;
 use synod::stores::redb::RedbResource;
 use synod_coordinator_core::random::Random;

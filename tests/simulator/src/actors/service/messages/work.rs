@@ -119,7 +119,7 @@ impl Messaging {
             let at = process.clock.true_wall().0 + delay_ms;
             UnixMillis(at - at % DUE_STEP_MS)
         });
-        let mut message = Message::new(topic, key, id.clone());
+        let mut message = Message::new(topic, id.clone()).key(key);
         if let Some(at) = due_at {
             message = message.deliver_at(at);
         }

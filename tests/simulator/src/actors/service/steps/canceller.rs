@@ -7,8 +7,8 @@ use crate::schedule::Micros;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use synod::resource::{BranchState, ResourceError, ResourceManager as _};
+use synod::steps::StepStore as _;
 use synod::steps::simulation;
-use synod::steps::store::StepStore as _;
 use synod_participant_core::step::{StepId, plan_cancellations};
 
 /// The interval between two rounds is drawn up to this, so that rounds coincide with every stage of a step.
