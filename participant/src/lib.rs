@@ -133,8 +133,8 @@
 //! A *branch* ([`BranchId`]) is one service's part of a global transaction, which is identified by a *gtid*
 //! ([`Gtid`]). A *participant* is a process that takes part in transactions; the *initiator* is the
 //! participant that begins one. A *resource manager* ([`resource::ResourceManager`]), or *store*, is the
-//! library's adapter for a database. Steps 1 to 7 of a transaction are begin, branch work, prepare, decision,
-//! delivery, outbox relay and inbox. A transaction's *deadline*, 30 s by default and at most 5 minutes,
+//! library's adapter for a database. The *phases* of a transaction are begin, work, prepare, decision and
+//! completion. A transaction's *deadline*, 30 s by default and at most 5 minutes,
 //! limits the work of its branches but not the wait for its outcome. Timestamps are milliseconds since the
 //! Unix epoch ([`UnixMillis`]).
 

@@ -1,4 +1,4 @@
-//! What an outbox relay passes to a sink, and what the sink reports (steps 6 and 7 of a transaction).
+//! What an outbox relay passes to a sink, and what the sink reports.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};

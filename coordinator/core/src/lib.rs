@@ -5,9 +5,8 @@
 //! [`Effects`](effects::Effects): records to write, messages to send and responses to clients. It uses no
 //! clock, file or thread, and all randomness comes from a seed. `no_std` lets the compiler enforce this.
 //!
-//! Steps 1 to 7 in this documentation are the steps of a transaction: begin, branch work, prepare, outcome,
-//! delivery, relay and inbox. *Prepare* and *vote* refer to two-phase commit; the Paxos messages are in
-//! [`paxos`].
+//! The phases of a transaction are begin, work, prepare, decision and completion. *Prepare* and *vote* refer
+//! to two-phase commit; the Paxos messages are in [`paxos`].
 //!
 //! # Module map
 //!

@@ -1,4 +1,4 @@
-//! The prepare phase of a branch (step 3). The types ensure that only the result of the resource manager's
+//! The prepare phase of a branch. The types ensure that only the result of the resource manager's
 //! `prepare` can become a vote to commit.
 //!
 //! ```text

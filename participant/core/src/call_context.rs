@@ -1,4 +1,4 @@
-//! Admission checks for an incoming call under a global transaction (step 2).
+//! Admission checks for an incoming call under a global transaction (the work phase).
 
 use core::fmt;
 use synod_proto::ids::{CallId, ClusterId, Gtid, UnixMillis};

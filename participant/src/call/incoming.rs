@@ -1,4 +1,4 @@
-//! The server's side of a transactional call (steps 2 and 3 of a transaction).
+//! The server's side of a transactional call (the work and prepare phases).
 
 use std::ops::Deref;
 use std::sync::Arc;

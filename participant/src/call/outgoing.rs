@@ -1,4 +1,4 @@
-//! The caller's side of a transactional call (step 2 of a transaction).
+//! The caller's side of a transactional call (the work phase).
 
 use std::sync::Arc;
 use std::time::Duration;

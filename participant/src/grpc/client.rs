@@ -1,4 +1,4 @@
-//! Client side of a transactional call (step 2 of a transaction): a tower service that wraps the user's
+//! Client side of a transactional call (the work phase): a tower service that wraps the user's
 //! channel, adds the transaction context to every request and collects the votes from every response.
 //!
 //! Votes arrive in the response headers, but a call is complete only when the whole response has arrived. A

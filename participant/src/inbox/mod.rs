@@ -1,4 +1,4 @@
-//! The inbox, or idempotent consumer: applies each message exactly once (step 7 of a transaction).
+//! The inbox, or idempotent consumer: applies each message exactly once.
 //!
 //! A handler's writes and a deduplication row for its message commit in one local transaction, so a redelivery is
 //! detected whoever crashes.

@@ -1,6 +1,5 @@
 //! The transactional outbox, or local message table: a message is stored in the transaction that makes the change it
-//! reports, and a relay then delivers it (step 6 of a transaction). It needs no coordinator and no two-phase commit
-//! settings.
+//! reports, and a relay then delivers it. It needs no coordinator and no two-phase commit settings.
 //!
 //! # Quick start
 //! With the feature `postgres` and an existing pool. For MySQL or MariaDB, use the feature `mysql` and `MySqlOptions`.

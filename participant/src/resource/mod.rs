@@ -1,5 +1,4 @@
-//! Resource managers: the adapters through which databases take part in global transactions (steps 2, 3 and
-//! 5).
+//! Resource managers: the adapters through which databases take part in global transactions.
 //!
 //! To support a new database, implement [`ResourceManager`]. The trait's documentation specifies the
 //! contract, and the `synod-conformance` crate tests an implementation against it.

@@ -1,5 +1,6 @@
-//! The process's session with the coordinator (steps 4 and 5). One task owns a bidirectional gRPC stream and
-//! provides I/O and time to `synod_participant_core::session`, which makes all protocol decisions.
+//! The process's session with the coordinator (the decision and completion phases). One task owns a
+//! bidirectional gRPC stream and provides I/O and time to `synod_participant_core::session`, which makes all
+//! protocol decisions.
 //!
 //! | file | contents |
 //! |---|---|

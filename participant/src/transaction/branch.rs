@@ -1,4 +1,4 @@
-//! The local transaction of a branch (steps 2 and 3 of a transaction). The application holds it in a guard
+//! The local transaction of a branch (the work and prepare phases). The application holds it in a guard
 //! while it works. Between guards, and from the last guard until the prepare, the scope holds it.
 
 use std::any::Any;

@@ -1,4 +1,4 @@
-//! The initiator's side of a global transaction, from begin (step 1) to delivery of the outcome (step 5).
+//! The initiator's side of a global transaction, from the begin phase to the completion phase.
 
 use std::fmt;
 use std::ops::Deref;

@@ -153,7 +153,7 @@ impl Scope {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    // ---- step 2: work ----
+    // ---- work ----
 
     pub(crate) fn begin_call(self: &Arc<Self>, target: Arc<str>) -> Result<PendingCall, Error> {
         let mut state = self.state();
@@ -319,7 +319,7 @@ impl Scope {
         }
     }
 
-    // ---- step 3: prepare ----
+    // ---- prepare ----
 
     /// Closes the scope after successful work. See [`TransactionScope::close`].
     pub(crate) fn close(&self) -> PrepareBatch {

@@ -1,4 +1,4 @@
-//! Shared branches (steps 2 and 3 of a transaction): several calls of one global transaction share a local
+//! Shared branches (the work and prepare phases): several calls of one global transaction share a local
 //! transaction, which is prepared when the commit is requested.
 //!
 //! A dedicated task owns the local transaction and lends it to the calls in arrival order. The core,

@@ -1,4 +1,4 @@
-//! Runs one transaction with two branches (steps 2 to 5), injecting one fault before each of its events in
+//! Runs one transaction with two branches from work to completion, injecting one fault before each event in
 //! turn. Whatever is interrupted, there is one outcome, every branch follows it, and nothing is left
 //! unfinished. The deadline is distant, so a leader change aborts nothing (T1). Every replica uses the real
 //! log, and a crash can preserve any part of a write.

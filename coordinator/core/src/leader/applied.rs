@@ -1,5 +1,5 @@
 //! The leader's work after an entry is applied: responding to proposers and delivering outcomes to branches
-//! (steps 4 and 5). The leader starts serving once its own first entry is applied.
+//! (the decision and completion phases). The leader starts serving once its own first entry is applied.
 
 use super::deliveries::CompletionSource;
 use super::history::DecisionEvent;

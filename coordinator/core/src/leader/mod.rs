@@ -9,12 +9,12 @@
 //! | `ownership` | checks that a database or lease is the sender's |
 //! | `queue` | commands queued for the log and their proposers; parked requests |
 //! | `reads` | linearizable reads, served once a quorum has confirmed leadership |
-//! | `voting` | commits whose shared branches are asked to prepare (step 3) |
+//! | `voting` | commits whose shared branches are asked to prepare |
 //! | `initiators` | initiators that have lost their session |
 //! | `inquiries` | in-doubt branches that query their outcome |
 //! | `restore_recovery` | recovery of lost outcomes from commit markers after a restore |
 //! | `bulk_abort` | transactions to abort while the outcome table is full |
-//! | `deliveries` | delivery of outcomes to branches until they are acknowledged (step 5) |
+//! | `deliveries` | delivery of outcomes to branches until they are acknowledged |
 //! | `history` | recent transactions and their initiators' reports, for operators |
 //! | `locks` | lease timers, and requests waiting for a lock or a change |
 //!

@@ -1,4 +1,4 @@
-//! Validation and admission control for proposed outcomes (step 4).
+//! Validation and admission control for proposed outcomes (the decision phase).
 
 use super::history::{DecisionEvent, PendingReport};
 use super::ownership::check_required_locks;

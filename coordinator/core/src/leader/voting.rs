@@ -1,5 +1,5 @@
-//! Vote collection for shared branches (step 3, phase 1 of two-phase commit). Their local transactions are
-//! still open at commit, so the leader asks them to prepare.
+//! Vote collection for shared branches (the prepare phase of two-phase commit). Their local transactions
+//! are still open at commit, so the leader asks them to prepare.
 //!
 //! The leader sends all requests in parallel, each to the branch's *instance*: the process that holds the
 //! local transaction. It proposes commit when all branches have voted, and abort as soon as a branch votes

@@ -1,4 +1,4 @@
-//! The inbox's decisions (step 7 of a transaction): whether a delivery is applied, and which deliveries of a topic
+//! The inbox's decisions: whether a delivery is applied, and which deliveries of a topic
 //! share a local transaction.
 //!
 //! A commit costs more than most handlers, so the [`Scheduler`] combines runs into batches, each of which is applied

@@ -1,4 +1,4 @@
-//! The relay of one queue, which holds the messages of one consumer and topic (step 6 of a transaction).
+//! The relay of one queue, which holds the messages of one consumer and topic.
 //!
 //! The relay works in rounds. It reads the first messages that may be sent, passes them to the sink in runs of one key,
 //! and writes the results. Rounds let the database and the sink work in batches. A key that is still in flight after

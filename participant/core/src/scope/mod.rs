@@ -1,5 +1,5 @@
-//! One process's scope within a global transaction (steps 2 and 3): its outgoing calls, its local branches
-//! and, unless it is the initiator, the incoming call.
+//! One process's scope within a global transaction (the work and prepare phases): its outgoing calls, its
+//! local branches and, unless it is the initiator, the incoming call.
 //!
 //! A scope has at most one branch per database. The application works on it through a guard, and may take the
 //! guard several times:
@@ -165,7 +165,7 @@ impl TransactionScope {
         self.branches.values().any(|branch| branch.id.call == call)
     }
 
-    // ---- step 2: work ----
+    // ---- work ----
 
     /// Registers an outgoing call to another service.
     ///
@@ -359,7 +359,7 @@ impl TransactionScope {
         }
     }
 
-    // ---- step 3: prepare ----
+    // ---- prepare ----
 
     /// Closes the scope after successful work: the handler has returned, or the initiator commits. Returns
     /// the branches to prepare, each of which must be followed by [`on_vote`](Self::on_vote). The driver must
@@ -435,7 +435,7 @@ impl TransactionScope {
         Some(reply)
     }
 
-    // ---- step 4: the outcome ----
+    // ---- decision ----
 
     /// Closes the initiator's scope without a commit, and returns the abort to propose, if any. `cause` is
     /// `None` if the transaction was dropped. The driver must drop all local transactions.

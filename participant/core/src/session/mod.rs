@@ -1,4 +1,4 @@
-//! The participant's side of the coordinator session (steps 4 and 5).
+//! The participant's side of the coordinator session (the decision and completion phases).
 //!
 //! Invariants:
 //! - A request is resent to each new leader with the same id and content until one responds. If it times out

@@ -1,4 +1,4 @@
-//! The shared branches of one process (steps 2 and 3). A shared branch is a local transaction that spans
+//! The shared branches of one process. A shared branch is a local transaction that spans
 //! several calls and is prepared only when the commit is requested.
 //!
 //! ```text
@@ -210,7 +210,7 @@ impl SharedBranches {
         }
     }
 
-    // ---- calls (step 2) ----
+    // ---- work ----
 
     /// Handles an incoming call. Admitted calls run serially in admission order, and each must be completed
     /// with [`on_call_ended`](Self::on_call_ended).
@@ -310,7 +310,7 @@ impl SharedBranches {
         }
     }
 
-    // ---- prepare (step 3) ----
+    // ---- prepare ----
 
     /// Handles the coordinator's Prepare. Any mismatch with the commit request results in a vote to abort.
     pub fn on_prepare(

@@ -1,4 +1,4 @@
-//! Vote tracking for one global transaction, at its initiator or at a nested caller (steps 1, 2 and 4).
+//! Vote tracking for one global transaction, at its initiator or at a nested caller.
 //!
 //! A vote set records the calls that were made and their votes, and from these derives whether the
 //! transaction may commit and which branches the commit includes. Invariants: a commit includes one execution
@@ -95,7 +95,7 @@ impl VoteSet {
         &self.state
     }
 
-    // ---- step 2: calls and votes ----
+    // ---- work: calls and votes ----
 
     /// Registers a call, which must complete or be discarded before the commit. A local branch also counts as
     /// a call.
@@ -270,7 +270,7 @@ impl VoteSet {
         reply
     }
 
-    // ---- step 4: the outcome ----
+    // ---- decision ----
 
     /// Adds locks that must be held at commit. Returns `false` if the transaction is no longer open or would
     /// exceed the limit on guards.

@@ -1,8 +1,8 @@
 //! A scripted participant: it prepares branches, votes, applies outcomes and inquires about those that do not
 //! arrive.
 //!
-//! Implements steps 2, 3 and 5 of a transaction, following T8 (a branch that voted waits and inquires), T11
-//! (cluster id) and T14 (work past its deadline or too far in the future is rejected).
+//! Implements the work, prepare and completion phases, following T8 (a branch that voted waits and inquires),
+//! T11 (cluster id) and T14 (work past its deadline or too far in the future is rejected).
 
 use super::databases::{RowState, proof_of};
 use super::leader_session::{LeaderSession, LeaderSessionEvent};

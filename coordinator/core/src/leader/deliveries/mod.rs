@@ -1,5 +1,5 @@
-//! Outcome delivery (step 5, phase 2 of two-phase commit): the leader sends a commit to each branch and
-//! retries until it is acknowledged.
+//! Outcome delivery (the completion phase of two-phase commit): the leader sends a commit to each branch
+//! and retries until it is acknowledged.
 //!
 //! The outcome goes to the instance that voted, if its routing hint is known and it has a session. Otherwise,
 //! and for retries, any session attached to the branch's database may receive it, since any instance that

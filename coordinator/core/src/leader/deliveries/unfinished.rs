@@ -1,5 +1,5 @@
 //! Commits with unacknowledged branches: their retry schedule, and the requests that await their last
-//! acknowledgement. Part of outcome delivery (step 5).
+//! acknowledgement. Part of outcome delivery.
 
 use super::window::{DeliveryState, DeliveryWindow};
 use crate::effects::{Effects, Unsynced};

@@ -1,4 +1,4 @@
-//! Outcome delivery (step 5): session selection, retries and completion.
+//! Outcome delivery: session selection, retries and completion.
 
 use super::*;
 use crate::replica::DatabaseStatus;

@@ -1,5 +1,5 @@
-//! Delivery of an outcome and its acknowledgement (step 5): handles each commit or abort result from the
-//! resource manager.
+//! Delivery of an outcome and its acknowledgement (the completion phase): handles each commit or abort result
+//! from the resource manager.
 
 use super::{KnownOutcome, MIN_ABSENT_LISTINGS, SuspectedHazard, TrackedBranch, range_of};
 use crate::session::{CallerReply, Session, SessionEffect, SessionIgnoreReason, SessionNotice, SessionTimer};

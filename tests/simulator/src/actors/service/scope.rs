@@ -101,7 +101,7 @@ impl SimScope {
             .saturating_mul(1_000)
     }
 
-    // ---- step 2: work ----
+    // ---- work ----
 
     /// Calls another service, retrying under the same call id. The id is returned even if the call fails.
     /// Dropping the future leaves the call pending, like one that runs in a task that is never awaited.
@@ -253,7 +253,7 @@ impl SimScope {
         }
     }
 
-    // ---- step 3: prepare ----
+    // ---- prepare ----
 
     /// Closes the scope after successful work, and prepares its branches. Returns the scope's first failure, if
     /// any. The future must not be dropped.

@@ -117,7 +117,7 @@ impl ModelParticipant {
         )
     }
 
-    /// Steps 2 and 3: the work runs as a new execution (T2), the branch prepares when the handler returns, and
+    /// The work runs as a new execution (T2), the branch prepares when the handler returns, and
     /// its vote is returned with the response.
     fn on_call(&mut self, call: CallId, sent: &mut Vec<TransactionEvent>) -> Result<(), String> {
         if self.execution_count >= self.max_executions {
