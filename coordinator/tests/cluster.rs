@@ -9,7 +9,7 @@ use synod_proto::history::EncodedReport;
 use synod_proto::ids::{ClusterId, Gtid, RequestId};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{
-    AbortCause, AbortKind, BranchStatus, Decision, DeliveryStatus, Rejection, SessionRequest,
+    AbortCause, AbortKind, BranchStatus, CompletionStatus, Decision, Rejection, SessionRequest,
     SessionResponse, TransactionStatus, TransactionSummary,
 };
 use synod_proto::v1;
@@ -76,7 +76,7 @@ async fn b8_unary_calls_decide_once() {
         let pending = |named: &synod_proto::command::BranchRef| BranchStatus {
             id: Some((named.call, named.execution)),
             resource: named.resource.into(),
-            delivery: DeliveryStatus::Pending,
+            completion: CompletionStatus::Pending,
         };
         let committed = TransactionStatus::Committed {
             branches: branches.iter().map(pending).collect(),
@@ -177,7 +177,7 @@ async fn a_session_decides_delivers_and_acknowledges() {
             let TransactionStatus::Committed { branches, .. } = status else {
                 panic!("{status:?}")
             };
-            (branches[0].delivery == DeliveryStatus::Acknowledged).then_some(())
+            (branches[0].completion == CompletionStatus::Acknowledged).then_some(())
         })
         .await;
     })

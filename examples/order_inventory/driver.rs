@@ -138,7 +138,7 @@ struct RunObservations {
     kills: Vec<KillRecord>,
     delivered: usize,
     undelivered_messages: Vec<String>,
-    settled: Duration,
+    drained: Duration,
     caught_up: Result<(), ClusterError>,
     unfinished: u64,
 }
@@ -218,13 +218,13 @@ async fn run_workload(
         async { Ok::<_, DriverError>(kills::run(&schedule, victims, cluster, services, &outbox).await?) };
     let (workload, kills) = tokio::try_join!(place, kill)?;
     let placed_at = Instant::now();
-    let settle = async { (shop.await_delivery(&workload).await, outbox.await_drained().await) };
+    let drain = async { (shop.await_delivery(&workload).await, outbox.await_drained().await) };
     let (delivered, mut undelivered_messages) = tokio::select! {
-        settled = settle => settled,
+        drained = drain => drained,
         error = services.unexpected_exit() => return Err(error.into()),
     };
     undelivered_messages.extend(services.await_consumed().await);
-    let settled = placed_at.elapsed();
+    let drained = placed_at.elapsed();
     let mut caught_up = Ok(());
     for failover in kills.iter().filter_map(|killed| killed.failover) {
         caught_up = caught_up.and(cluster.await_caught_up(failover.replica).await);
@@ -236,7 +236,7 @@ async fn run_workload(
         kills,
         delivered,
         undelivered_messages,
-        settled,
+        drained,
         caught_up,
         unfinished,
     })
@@ -255,7 +255,7 @@ fn summarize(
         kills,
         delivered,
         undelivered_messages,
-        settled,
+        drained,
         caught_up,
         unfinished,
     } = observations;
@@ -302,7 +302,7 @@ fn summarize(
         elapsed_ms: millis(elapsed),
         orders_per_second: per_second(orders, elapsed),
         latency_ms: latency(workload.latencies()),
-        settled_ms: millis(settled),
+        drained_ms: millis(drained),
         longest_gap_ms: longest_gap(&commits, None, None).map(millis),
         kills: shown,
         audit,

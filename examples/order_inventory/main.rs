@@ -75,7 +75,7 @@
 //! | `elapsed_ms` | number | time from the first begin to the last outcome |
 //! | `orders_per_second` | number | `orders` divided by the elapsed time |
 //! | `latency_ms` | object | `p50`, `p99`, `max`: time from an order's first begin to its outcome, including retries |
-//! | `settled_ms` | number | time from the last outcome until all commits and messages were acknowledged |
+//! | `drained_ms` | number | time from the last outcome until all commits and messages were acknowledged |
 //! | `longest_gap_ms` | number or null | longest time between two consecutive commits; null with fewer than two |
 //! | `order_rows` | integer | rows in the orders database |
 //! | `stock_before`, `stock_after` | integer | items in the stock file, and in the inventory database at the end |

@@ -23,7 +23,7 @@ pub(crate) struct RunSummary {
     pub(crate) elapsed_ms: f64,
     pub(crate) orders_per_second: f64,
     pub(crate) latency_ms: LatencyPercentiles,
-    pub(crate) settled_ms: f64,
+    pub(crate) drained_ms: f64,
     pub(crate) longest_gap_ms: Option<f64>,
     pub(crate) kills: Vec<KillSummary>,
     #[serde(flatten)]

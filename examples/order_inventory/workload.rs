@@ -189,7 +189,7 @@ impl OrderInitiator {
     pub(crate) async fn await_delivery(&self, workload: &WorkloadResults) -> usize {
         let deadline = Instant::now() + DELIVERY_TIMEOUT;
         let delivered = stream::iter(workload.0.iter().filter_map(|placing| placing.committed.as_ref()))
-            .map(|committed| committed.delivered(deadline.saturating_duration_since(Instant::now())))
+            .map(|committed| committed.completed(deadline.saturating_duration_since(Instant::now())))
             .buffer_unordered(DELIVERY_CONCURRENCY);
         delivered
             .filter(|delivered| std::future::ready(delivered.is_ok()))

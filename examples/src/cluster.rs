@@ -187,12 +187,12 @@ impl Cluster {
     /// Callers learn of an acknowledgement before it is logged, so this first waits for the count to reach
     /// zero.
     pub async fn unfinished(&self) -> Result<u64, ClusterError> {
-        let settled = self.poll("all deliveries to be acknowledged", async || {
+        let acknowledged = self.poll("all deliveries to be acknowledged", async || {
             self.leader(None)
                 .await
                 .filter(|(_, status)| status.unfinished_count == 0)
         });
-        match settled.await {
+        match acknowledged.await {
             Ok(_) => Ok(0),
             Err(_) => Ok(self.await_leader(None).await?.1.unfinished_count),
         }

@@ -55,7 +55,7 @@ fn forty_and_ten() -> String {
 /// Removes the statistics that vary between runs, after checking that they are plausible.
 fn without_stats(mut summary: Value) -> Value {
     let object = summary.as_object_mut().unwrap();
-    for field in ["elapsed_ms", "orders_per_second", "settled_ms", "longest_gap_ms"] {
+    for field in ["elapsed_ms", "orders_per_second", "drained_ms", "longest_gap_ms"] {
         assert!(
             object
                 .remove(field)

@@ -53,7 +53,7 @@
 //! | [`Error::InDoubt`] | the response was lost; the transaction may have committed | call [`InDoubt::resolve`] before running the work again |
 //! | [`Error::Unknown`] | the transaction may have committed, and this process can no longer find out | inspect the databases |
 //! | [`Error::Invalid`], [`Error::Mismatch`] | a bug or a wrong clock | fix the cause |
-//! | [`DeliveryError::Pending`] | committed, but a service is unavailable | continue; the remaining branches will commit |
+//! | [`CompletionError::Pending`] | committed, but a service is unavailable | continue; the remaining branches will commit |
 //! | [`ConnectError`], [`AttachError`] | the process cannot participate | see the error message |
 //!
 //! The modules `axum` and `grpc` list the status codes with which these errors are reported to callers.
@@ -119,7 +119,7 @@
 //!
 //! # Limitations
 //! - There is no isolation across databases: a reader of two databases may briefly see one change without the
-//!   other. [`Committed::delivered`] waits until all changes are visible. Data that a business invariant
+//!   other. [`Committed::completed`] waits until all changes are visible. Data that a business invariant
 //!   depends on must be [read for update](stores::redb).
 //! - Separate calls have separate branches, which cannot lock the same rows. Use a [shared
 //!   branch](recipes#shared-branches).
@@ -216,13 +216,13 @@ pub mod testing;
 pub mod recipes;
 
 pub use call::IncomingCall;
-pub use error::{AbortError, AttachError, BoxError, ConnectError, DeliveryError, OutcomeError};
+pub use error::{AbortError, AttachError, BoxError, CompletionError, ConnectError, OutcomeError};
 pub use session::{Participant, ParticipantBuilder};
 pub use synod_proto::database::{Database, DatabaseName};
 pub use synod_proto::ids::{
     BranchId, CallId, ClusterId, ExecutionId, Gtid, MessageId, ResourceId, Sequence, UnixMillis,
 };
-pub use synod_proto::session::{AbortCause, AbortKind, BranchStatus, DeliveryStatus, TransactionStatus};
+pub use synod_proto::session::{AbortCause, AbortKind, BranchStatus, CompletionStatus, TransactionStatus};
 pub use transaction::{
     BranchTransaction, Committed, Error, InDoubt, Resource, RetryOptions, Retryable, Transaction,
     TransactionHandle, TransactionOptions, retry,

@@ -201,7 +201,7 @@ async fn c3_late_work_is_rejected() {
     let gtid = txn.gtid();
     call(&txn, &channel, "bolt", 1).await.unwrap();
     txn.abort("not needed").await.expect("the outcome is aborted");
-    service.settled().await;
+    service.idle().await;
     let context = wire_context(1, gtid, gtid.began_at().plus(30_000)).encode_to_vec();
     let status = rejected(&channel, &context).await;
     let expected = format!("{gtid} accepts no more work: it was decided before the call arrived");
@@ -228,7 +228,7 @@ async fn streaming_response_is_rejected() {
     assert_eq!(status.code(), Code::FailedPrecondition);
     assert!(status.message().contains("stream"), "{status}");
     rollback_only(txn).await;
-    service.settled().await;
+    service.idle().await;
     assert_eq!(service.store.numbers(), numbers(&[]));
 }
 

@@ -197,7 +197,7 @@ found!(
 
 found!(
     heuristic_abort_at_the_deadline,
-    SettlesAtTheDeadline,
+    AbortsAtTheDeadline,
     NoHeuristicDecisions,
     ContractRule::Must(5),
     "past its deadline",

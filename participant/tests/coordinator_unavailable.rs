@@ -87,7 +87,7 @@ async fn a_service_starts_before_its_coordinator() -> Result<(), BoxError> {
         let work = async |txn: std::sync::Arc<synod::Transaction>| service.add_to_both(&txn).await;
         let options = RetryOptions::default().max_attempts(100);
         let ((), committed) = synod::retry(&service.participant, options, work).await?;
-        committed.delivered(DELIVERY_TIMEOUT).await?;
+        committed.completed(DELIVERY_TIMEOUT).await?;
         assert_eq!(service.sums()?, [Some(sum); 2]);
         service.shutdown().await?;
     }

@@ -131,7 +131,7 @@ async fn concurrent_transfers_conserve_the_sum() {
                 add(&txn, &a, second, -1).await
             });
             let (_, committed) = moved.await.expect("eventually commits");
-            committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
+            committed.completed(DELIVERY_TIMEOUT).await.unwrap();
         })
     });
     for task in tasks.collect::<Vec<_>>() {

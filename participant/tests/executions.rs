@@ -65,7 +65,7 @@ async fn b18_duplicated_request_is_applied_exactly_once() {
     assert_eq!(prepared.len(), 2);
     assert_eq!(prepared[0].call, prepared[1].call);
     commit(txn).await;
-    service.settled().await;
+    service.idle().await;
     assert_eq!(
         (service.store.committed().len(), service.store.numbers()),
         (1, numbers(&[("bolt", 1)]))

@@ -503,7 +503,7 @@ async fn c13_parallel_prepares_survive_a_disconnected_caller() {
     .await;
     rollback_only(txn).await;
     for service in &services {
-        service.settled().await;
+        service.idle().await;
         service.assert_untouched();
     }
 }
@@ -705,7 +705,7 @@ async fn b3_begin_after_the_end_of_the_work_is_an_error() -> TestResult {
         ] {
             assert!(matches!(error, Error::Closed { .. }), "{error}");
         }
-        committing.await?.delivered(DELIVERY_TIMEOUT).await?;
+        committing.await?.completed(DELIVERY_TIMEOUT).await?;
         assert_eq!(shop.counts(), [1, 0], "{role:?}, {mode:?}");
     }
     Ok(())
@@ -824,7 +824,7 @@ async fn t16_commit_succeeds_although_a_database_hangs() -> TestResult {
             (is_visible, numbers(&[]))
         );
         barrier.wait().await;
-        committed.delivered(DELIVERY_TIMEOUT).await?;
+        committed.completed(DELIVERY_TIMEOUT).await?;
         assert_eq!(service.store.numbers(), numbers(&[("order", 1)]));
     }
     Ok(())
@@ -846,7 +846,7 @@ async fn t5_trivial_work_leaves_no_log_entry() -> TestResult {
         let options = RetryOptions::default();
         let (value, committed) = synod::retry(participant, options, async |_| Ok::<_, Error>(7)).await?;
         assert_eq!((value, committed.is_visible()), (7, true));
-        committed.delivered(Duration::ZERO).await?;
+        committed.completed(Duration::ZERO).await?;
         let failing = synod::retry(participant, options, async |_| {
             Err::<(), BoxError>("sold out".into())
         });

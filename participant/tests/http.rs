@@ -77,12 +77,12 @@ impl Service {
     /// Waits until no branch or lock is left, and checks that exactly these transactions have committed.
     async fn assert_committed(&self, expected: &[Gtid]) {
         let store = self.database.manager();
-        let settled = async {
+        let idle = async {
             while store.lock_counts() != (0, 0) || !self.participant.in_doubt().is_empty() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(TIMEOUT, settled)
+        tokio::time::timeout(TIMEOUT, idle)
             .await
             .expect("all branches finish");
         let rows = store.snapshot().unwrap().scan("rows", "").unwrap();
@@ -208,7 +208,7 @@ fn forward_route(next: String) -> Router<Database> {
 
 async fn commit(txn: Transaction) -> Gtid {
     let committed = txn.commit().await.unwrap();
-    committed.delivered(TIMEOUT).await.unwrap();
+    committed.completed(TIMEOUT).await.unwrap();
     committed.gtid()
 }
 

@@ -12,11 +12,11 @@ use synod::{BoxError, ClusterId, Participant, UnixMillis};
 
 const NEXT: ClusterId = ClusterId([8; 16]);
 
-fn rebind(settled: impl IntoIterator<Item = (synod::BranchId, Outcome)>) -> Rebind {
+fn rebind(outcomes: impl IntoIterator<Item = (synod::BranchId, Outcome)>) -> Rebind {
     Rebind {
         from: CLUSTER_ID,
         to: NEXT,
-        settled: settled.into_iter().collect(),
+        outcomes: outcomes.into_iter().collect(),
         author: "ann".to_owned(),
         reason: "a new cluster".to_owned(),
     }
@@ -41,7 +41,7 @@ async fn place(coordinator: &TestCoordinator, file: &std::path::Path, order: &st
     let mut tx = txn.begin(&orders).await?;
     tx.put("orders", order, "placed").await?;
     tx.end();
-    txn.commit().await?.delivered(DELIVERY_TIMEOUT).await?;
+    txn.commit().await?.completed(DELIVERY_TIMEOUT).await?;
     participant.shutdown().await;
     Ok(())
 }
@@ -88,12 +88,12 @@ async fn rebind_requires_an_outcome_for_each_in_doubt_branch() {
     let (commit, abort) = ((branch(1), Outcome::Committed), (branch(2), Outcome::Aborted));
     let unknown = (branch(3), Outcome::Aborted);
 
-    for (settled, expected) in [
+    for (outcomes, expected) in [
         (vec![], "has in-doubt branches"),
         (vec![commit], "has in-doubt branches"),
         (vec![commit, abort, unknown], "no in-doubt branch"),
     ] {
-        let rejected = store.rebind(rebind(settled)).await.expect_err(expected);
+        let rejected = store.rebind(rebind(outcomes)).await.expect_err(expected);
         assert!(rejected.to_string().contains(expected), "{rejected}");
         assert!(
             rejected

@@ -185,7 +185,7 @@ async fn response_with_oversized_metadata_is_rejected() {
     assert_eq!(rejection.code(), Code::FailedPrecondition, "{rejection:?}");
     assert!(rejection.message().contains("metadata"), "{rejection:?}");
     assert!(!rollback_only(txn).await.is_retryable());
-    service.settled().await;
+    service.idle().await;
 }
 
 const REJECTION_MESSAGE: &str = "ada has only 5 cents";

@@ -33,7 +33,7 @@ async fn retry_after_a_conflict() {
     })
     .await
     .unwrap();
-    committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
+    committed.completed(DELIVERY_TIMEOUT).await.unwrap();
     assert_eq!(
         (value, gtids.lock().unwrap().len(), orders.store.numbers()),
         (1, 3, numbers(&[("order", 1)]))
@@ -78,7 +78,7 @@ async fn retry_after_a_service_crashes_in_mid_call() {
     })
     .await
     .unwrap();
-    committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
+    committed.completed(DELIVERY_TIMEOUT).await.unwrap();
     dying.await.unwrap();
     let codes = codes.into_inner().unwrap();
     assert!(codes[0] != Code::Unavailable, "crashed in mid-call: {codes:?}");
@@ -130,7 +130,7 @@ async fn retry_resolves_a_commit_in_doubt() {
     let options = RetryOptions::default();
     let (placed, ()) = tokio::join!(synod::retry(participant, options, &work), resume_responses(1));
     let (value, committed) = placed.expect("the outcome is committed");
-    committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
+    committed.completed(DELIVERY_TIMEOUT).await.unwrap();
     assert_eq!((value, store.numbers()), (1, numbers(&[("order", 1)])));
 
     let both = async {
@@ -139,7 +139,7 @@ async fn retry_resolves_a_commit_in_doubt() {
     };
     let (placed, ()) = tokio::join!(synod::retry(participant, options, &work), both);
     let (value, committed) = placed.unwrap();
-    committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
+    committed.completed(DELIVERY_TIMEOUT).await.unwrap();
     assert_eq!((value, store.numbers()), (3, numbers(&[("order", 2)])));
 
     let options = options.resolve_timeout(Duration::from_millis(200));
@@ -180,7 +180,7 @@ async fn retry_stops_on_permanent_errors_and_after_max_attempts() {
         panic!("a bug")
     });
     AssertUnwindSafe(panicking).catch_unwind().await.unwrap_err();
-    orders.settled().await;
+    orders.idle().await;
     orders.assert_untouched();
     assert_eq!(gtids.lock().unwrap().len(), 1);
 }

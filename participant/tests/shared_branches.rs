@@ -430,7 +430,7 @@ async fn money_is_conserved_over_many_shared_branches_and_a_killed_leader() {
                 if let Some(committed) = committed {
                     *moved.entry(name).or_default() += 1;
                     committed_count.send_modify(|count| *count += 1);
-                    committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
+                    committed.completed(DELIVERY_TIMEOUT).await.unwrap();
                 }
             }
             moved

@@ -39,7 +39,7 @@ async fn two_branches_commit_together() {
 
     let committed = txn.commit().await.unwrap();
     assert_eq!(committed.gtid(), gtid);
-    committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
+    committed.completed(DELIVERY_TIMEOUT).await.unwrap();
     assert_eq!(
         (orders.store.numbers(), inventory.store.numbers()),
         (numbers(&[("order", 1)]), numbers(&[("bolt", 5)]))
@@ -97,7 +97,7 @@ async fn rejected_call_prevents_commit() {
         }
         other => panic!("{other:?}"),
     }
-    orders.settled().await;
+    orders.idle().await;
     assert_eq!(
         (orders.store.numbers(), inventory.store.numbers()),
         (numbers(&[]), numbers(&[]))
@@ -130,7 +130,7 @@ async fn discarded_call_does_not_prevent_commit() {
         (numbers(&[("order", 1)]), numbers(&[]))
     );
     // The discarded branch inquires and receives `Aborted` (T5).
-    inventory.settled().await;
+    inventory.idle().await;
     assert_eq!(inventory.store.numbers(), numbers(&[]));
 }
 
@@ -144,7 +144,7 @@ async fn dropping_aborts() {
     orders.add_prepared(&txn, "order", 1).await;
     assert_eq!(orders.store.prepared().len(), 1);
     drop(txn);
-    orders.settled().await;
+    orders.idle().await;
     assert_eq!(orders.store.numbers(), numbers(&[]));
     let kinds = coordinator.abort_causes(gtid).into_iter().map(|cause| cause.kind);
     assert_eq!(kinds.collect::<Vec<_>>(), [AbortKind::Dropped]);
@@ -164,7 +164,7 @@ async fn abort_waits_for_the_log() {
         .expect("the outcome is aborted");
     let cause = AbortCause::new(AbortKind::Requested, "changed my mind");
     assert_eq!(coordinator.abort_causes(gtid), [cause]);
-    orders.settled().await;
+    orders.idle().await;
 }
 
 /// T7: the commit request is in flight from the first poll, and dropping the future does not cancel it.
@@ -204,7 +204,7 @@ async fn b16_commit_without_response_is_in_doubt_and_resolves() {
     assert_eq!(in_doubt.gtid(), gtid);
     coordinator.set_silent(false);
     let committed = in_doubt.resolve().await.expect("the outcome is committed");
-    committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
+    committed.completed(DELIVERY_TIMEOUT).await.unwrap();
     assert_eq!(orders.store.numbers(), numbers(&[("order", 1)]));
     assert_eq!(coordinator.abort_causes(gtid), []);
 }
@@ -225,7 +225,7 @@ async fn the_first_proposal_wins() {
         }
         other => panic!("{other:?}"),
     }
-    orders.settled().await;
+    orders.idle().await;
     assert_eq!(orders.store.numbers(), numbers(&[]));
 }
 
@@ -328,7 +328,7 @@ async fn failures_of_a_local_branch() {
         ),
         "{error}"
     );
-    other.settled().await;
+    other.idle().await;
     assert_eq!(other.store.prepare_count(), 1);
     orders.assert_untouched();
     other.assert_untouched();

@@ -13,7 +13,7 @@ use crate::ids::{
     UnixMillis,
 };
 use crate::limits::{
-    MAX_BRANCHES, MAX_COMMAND_BYTES, MAX_GUARDS, MAX_NAME_BYTES, MAX_RESOURCES, MAX_TEXT_BYTES,
+    MAX_BRANCHES, MAX_COMMAND_BYTES, MAX_NAME_BYTES, MAX_REQUIRED_LOCKS, MAX_RESOURCES, MAX_TEXT_BYTES,
 };
 use crate::locks::{ForceRelease, LockCommand, LockName};
 use crate::session::{AbortCause, AbortKind};
@@ -74,7 +74,7 @@ pub struct Decide {
     pub deadline: UnixMillis,
     pub proposal: Proposal,
     /// Locks that must be held when the commit enters the log; otherwise the transaction aborts.
-    pub guards: Vec<RequiredLock>,
+    pub required_locks: Vec<RequiredLock>,
 }
 
 /// The outcome that a [`Decide`] proposes.
@@ -467,10 +467,10 @@ impl Decide {
             }
         };
         put_branches(&mut out, branches);
-        put_count(&mut out, self.guards.len());
-        for guard in &self.guards {
-            put_bytes(&mut out, guard.name.as_str().as_bytes());
-            out.put_u64(guard.token.0);
+        put_count(&mut out, self.required_locks.len());
+        for lock in &self.required_locks {
+            put_bytes(&mut out, lock.name.as_str().as_bytes());
+            out.put_u64(lock.token.0);
         }
         out.freeze()
     }
@@ -734,8 +734,8 @@ impl<'a> CommandReader<'a> {
             }
             tag => return Err(unknown("verdict", tag)),
         };
-        let guard_count = self.count("guards", MAX_GUARDS)?;
-        let guards = self.list(guard_count, |reader| {
+        let lock_count = self.count("required locks", MAX_REQUIRED_LOCKS)?;
+        let required_locks = self.list(lock_count, |reader| {
             let name = reader.sized("bytes in a lock name", MAX_NAME_BYTES)?;
             let name = core::str::from_utf8(name).ok().and_then(|name| name.parse().ok());
             Ok(RequiredLock {
@@ -748,7 +748,7 @@ impl<'a> CommandReader<'a> {
             gtid,
             deadline,
             proposal,
-            guards,
+            required_locks,
         })
     }
 

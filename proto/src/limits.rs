@@ -14,7 +14,7 @@ pub const MAX_TEXT_BYTES: usize = 512;
 pub const MAX_IDENTITY_BYTES: usize = 255;
 
 /// Maximum number of locks that one transaction may require.
-pub const MAX_GUARDS: usize = 16;
+pub const MAX_REQUIRED_LOCKS: usize = 16;
 
 /// Maximum length of a lock or value name, in bytes.
 pub const MAX_NAME_BYTES: usize = 1024;
@@ -117,6 +117,7 @@ const _: () = assert!(MAX_COMMAND_BYTES < MAX_MESSAGE_BYTES);
 const _: () = assert!(MAX_PROVE_GTIDS * 18 < MAX_MESSAGE_BYTES);
 const _: () = assert!(MAX_RESOURCES * (MAX_DATABASE_NAME_BYTES + 18) < MAX_COMMAND_BYTES);
 const _: () = assert!(
-    MAX_BRANCHES * 40 + MAX_GUARDS * (16 + MAX_NAME_BYTES) + 2 * MAX_TEXT_BYTES + 256 < MAX_COMMAND_BYTES
+    MAX_BRANCHES * 40 + MAX_REQUIRED_LOCKS * (16 + MAX_NAME_BYTES) + 2 * MAX_TEXT_BYTES + 256
+        < MAX_COMMAND_BYTES
 );
 const _: () = assert!(MAX_VALUE_BYTES + MAX_CLAIM_NAMES * (MAX_NAME_BYTES + 8) + 128 < MAX_COMMAND_BYTES);

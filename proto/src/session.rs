@@ -548,19 +548,19 @@ pub enum TransactionStatus {
     Expired,
 }
 
-/// A branch of a commit record and its delivery status.
+/// A branch of a commit record and how far it has completed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct BranchStatus {
     /// `None` once every branch of the transaction has acknowledged, because the outcome table then drops the
     /// ids.
     pub id: Option<(CallId, ExecutionId)>,
     pub resource: Database,
-    pub delivery: DeliveryStatus,
+    pub completion: CompletionStatus,
 }
 
-/// The progress of delivering a commit to one branch.
+/// The progress of one branch of a committed transaction in the completion phase.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum DeliveryStatus {
+pub enum CompletionStatus {
     /// Not acknowledged yet, as far as this replica knows.
     Pending,
     Acknowledged,

@@ -13,7 +13,9 @@ use synod_proto::ids::{
     CallId, ClaimId, ClusterId, ExecutionId, FencingToken, Gtid, Incarnation, LeaseId, ReplicaId, ResourceId,
     UnixMillis, Version,
 };
-use synod_proto::limits::{MAX_BRANCHES, MAX_COMMAND_BYTES, MAX_GUARDS, MAX_NAME_BYTES, MAX_TEXT_BYTES};
+use synod_proto::limits::{
+    MAX_BRANCHES, MAX_COMMAND_BYTES, MAX_NAME_BYTES, MAX_REQUIRED_LOCKS, MAX_TEXT_BYTES,
+};
 use synod_proto::locks::{ForceRelease, LeaseGrant, LockClaim, LockCommand, LockMode, LockName, PutValue};
 use synod_proto::session::{AbortCause, AbortKind};
 use synod_proto::text::AuditInfo;
@@ -42,7 +44,7 @@ fn decide(proposal: Proposal) -> Decide {
         gtid: gtid(),
         deadline: gtid().began_at().plus(30_000),
         proposal,
-        guards: Vec::new(),
+        required_locks: Vec::new(),
     }
 }
 
@@ -135,8 +137,8 @@ fn commands() -> BTreeMap<&'static str, Command> {
         branches: vec![with_proof, branch(8, 1, 0x33)],
         read_only_count: 3,
     };
-    let guarded = Decide {
-        guards: vec![RequiredLock {
+    let with_lock = Decide {
+        required_locks: vec![RequiredLock {
             name: name("stock"),
             token: FencingToken(42),
         }],
@@ -155,7 +157,7 @@ fn commands() -> BTreeMap<&'static str, Command> {
         ("noop", Command::Noop),
         ("establish", Command::Establish(ClusterId([0x11; 16]))),
         ("commit", Command::Decide(decide(commit))),
-        ("commit with guards", Command::Decide(guarded)),
+        ("commit with a required lock", Command::Decide(with_lock)),
         ("abort by a branch", Command::Decide(decide(voted))),
         ("abort requested", abort(AbortKind::Requested)),
         ("abort rollback-only", abort(AbortKind::RollbackOnly)),
@@ -428,12 +430,12 @@ fn the_largest_commit_fits() {
     };
     let count = u64::try_from(MAX_BRANCHES).expect("small");
     let largest = Decide {
-        guards: vec![
+        required_locks: vec![
             RequiredLock {
                 name: name(&"x".repeat(MAX_NAME_BYTES)),
                 token: FencingToken(u64::MAX)
             };
-            MAX_GUARDS
+            MAX_REQUIRED_LOCKS
         ],
         deadline: UnixMillis(u64::MAX),
         ..decide(Proposal::Commit {

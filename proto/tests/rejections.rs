@@ -8,7 +8,7 @@ use synod_proto::limits::{
     MAX_BRANCHES, MAX_COMMAND_BYTES, MAX_DATABASE_NAME_BYTES, MAX_PAGE_SIZE, MAX_RESOURCES, MAX_TEXT_BYTES,
 };
 use synod_proto::session::{
-    BranchStatus, DeliveryStatus, Rejection, SessionRequest, SessionResponse, TransactionStatus,
+    BranchStatus, CompletionStatus, Rejection, SessionRequest, SessionResponse, TransactionStatus,
     TransactionSummary,
 };
 use synod_proto::text::truncate_text;
@@ -325,7 +325,7 @@ fn long_messages_are_truncated() {
     let status = |text: &String| BranchStatus {
         id: Some((CallId(1), ExecutionId(2))),
         resource: ResourceId([0x42; 16]).into(),
-        delivery: DeliveryStatus::Hazard(text.clone()),
+        completion: CompletionStatus::Hazard(text.clone()),
     };
     let wire = v1::BranchStatus::from(status(&long));
     assert_eq!(BranchStatus::try_from(wire), Ok(status(&cut)));

@@ -47,10 +47,10 @@ where
     Ok(())
 }
 
-fn required(guard: &RequiredLock) -> v1::RequiredLock {
+fn required(lock: &RequiredLock) -> v1::RequiredLock {
     v1::RequiredLock {
-        name: guard.name.to_string(),
-        token: guard.token.0,
+        name: lock.name.to_string(),
+        token: lock.token.0,
     }
 }
 
@@ -151,7 +151,7 @@ proptest! {
     /// encode, so a retry is not a mismatch (T5).
     #[test]
     fn unary_proposals(decide in decide(), rotation in any::<prop::sample::Index>()) {
-        let Decide { cluster_id, gtid, deadline, proposal, mut guards } = decide;
+        let Decide { cluster_id, gtid, deadline, proposal, mut required_locks } = decide;
         let mut branches: Vec<v1::BranchRef> = match &proposal {
             Proposal::Commit { branches, .. } | Proposal::Abort { branches, .. } => {
                 branches.iter().cloned().map(Into::into).collect()
@@ -173,12 +173,12 @@ proptest! {
                     deadline_unix_ms: deadline.0,
                     branches,
                     read_only_count,
-                    locks: guards.iter().map(required).collect(),
+                    locks: required_locks.iter().map(required).collect(),
                 };
                 (Decide::try_from(over_the_wire(&wire)), Proposal::Commit { branches: named, read_only_count })
             }
             Proposal::Abort { mut cause, branches: named } => {
-                guards.clear();
+                required_locks.clear();
                 cause.kind = AbortKind::Requested;
                 cause.branch = None;
                 let wire = v1::AbortRequest {
@@ -191,7 +191,7 @@ proptest! {
                 (Decide::try_from(over_the_wire(&wire)), Proposal::Abort { cause, branches: named })
             }
         };
-        let expected = Decide { cluster_id, gtid, deadline, proposal: expected, guards };
+        let expected = Decide { cluster_id, gtid, deadline, proposal: expected, required_locks };
         prop_assert_eq!(read.as_ref(), Ok(&expected));
         prop_assert_eq!(Decide::decode(&expected.encode()), Ok(expected));
     }
@@ -322,7 +322,7 @@ fn long_cause_is_truncated_in_both_encodings() {
             cause,
             branches: Vec::new(),
         },
-        guards: Vec::new(),
+        required_locks: Vec::new(),
     };
     assert_eq!(Decide::decode(&decide(long).encode()), Ok(decide(cut)));
 }

@@ -148,7 +148,7 @@ bugs! {
     WaiterOutlivesLease: "I2", "a waiter stays queued and acquires the lock after its lease has expired", Seeds(200);
     ExpiryByWallClock: "I5", "leases expire by the wall clock", Scenario("lease-during-clock-jump");
     DeposedLeaderConfirms: "I4", "a leader confirms a lease without checking that it is still the leader", Seeds(20);
-    GuardWithoutPin: "I14", "a lock that guards a commit is released before the commit is delivered", Seeds(100);
+    RequiredLockNotPinned: "I14", "a lock that a commit requires is released before the commit is delivered", Seeds(100);
     // Authorization.
     ServiceListsTransactions: "T19", "a service may list transactions", Seeds(40);
     ProposalNotAuthorized: "T19", "the role is not checked against a decoded proposal, such as an operator's abort", Seeds(40);

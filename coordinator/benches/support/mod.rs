@@ -35,7 +35,7 @@ pub(crate) fn decide(number: u64) -> Decide {
             branches: vec![branch(0), branch(1)],
             read_only_count: 0,
         },
-        guards: Vec::new(),
+        required_locks: Vec::new(),
     }
 }
 

@@ -133,7 +133,7 @@ impl Console {
                 asset("image/svg+xml", include_str!("../assets/icon.svg")),
             )
             .fallback(pages::not_found)
-            .layer(middleware::from_fn(guard))
+            .layer(middleware::from_fn(check_request))
             .with_state(console.clone());
         // Neither future completes: axum retries when it cannot accept a connection.
         tokio::select! {
@@ -145,7 +145,7 @@ impl Console {
 
 /// Rejects requests for other hosts, from other sites and with other methods than GET and HEAD. Adds the
 /// [`SECURITY_HEADERS`].
-async fn guard(request: Request, next: Next) -> Response {
+async fn check_request(request: Request, next: Next) -> Response {
     let mut response = if !request.headers().get(header::HOST).is_some_and(is_loopback) {
         let text = "the console serves only loopback hosts; open it as 127.0.0.1 or localhost\n";
         (StatusCode::FORBIDDEN, text).into_response()

@@ -112,7 +112,7 @@ impl SingleReplica {
             gtid,
             deadline: gtid.began_at().plus(1_000),
             proposal,
-            guards: Vec::new(),
+            required_locks: Vec::new(),
         };
         let command: Bytes = decide.encode();
         let request = SessionRequest::Decide {

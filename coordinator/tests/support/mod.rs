@@ -446,7 +446,7 @@ pub fn commit(gtid: Gtid, cluster_id: ClusterId, branches: &[BranchRef]) -> Deci
             branches: branches.to_vec(),
             read_only_count: 0,
         },
-        guards: Vec::new(),
+        required_locks: Vec::new(),
     }
 }
 

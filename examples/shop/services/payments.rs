@@ -89,19 +89,19 @@ async fn authorize(State(app): State<App>, Json(payment): Json<NewPayment>) -> R
 }
 
 async fn capture(State(app): State<App>, Json(Payment { id }): Json<Payment>) -> Result<(), AppError> {
-    app.barrier.on_confirm(id, &(), async |mut tx| settle(&mut tx, id, "capture").await).await
+    app.barrier.on_confirm(id, &(), async |mut tx| finish(&mut tx, id, "capture").await).await
 }
 
 async fn void(State(app): State<App>, Json(Payment { id }): Json<Payment>) -> Result<(), AppError> {
-    app.barrier.on_cancel(id, &(), async |mut tx| settle(&mut tx, id, "void").await).await
+    app.barrier.on_cancel(id, &(), async |mut tx| finish(&mut tx, id, "void").await).await
 }
 
 /// Captures or voids the authorized amount. The barrier guarantees that the authorization is the payment's only entry.
-async fn settle(tx: &mut PgConnection, id: StepId, operation: &str) -> Result<(), AppError> {
+async fn finish(tx: &mut PgConnection, id: StepId, operation: &str) -> Result<(), AppError> {
     let sql = "INSERT INTO ledger (payment_id, reference, operation, cents)
                SELECT payment_id, reference, $2, cents FROM ledger WHERE payment_id = $1";
     sqlx::query(sql).bind(id.to_string()).bind(operation).execute(tx).await?;
-    tracing::info!(%id, operation, "settling a payment");
+    tracing::info!(%id, operation, "finishing a payment");
     Ok(())
 }
 

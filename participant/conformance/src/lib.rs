@@ -217,7 +217,7 @@ pub trait Harness {
 /// claimed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Claims {
-    /// Branches on different items do not block each other. False if a single lock guards the whole database.
+    /// Branches on different items do not block each other. False if a single lock covers the whole database.
     pub items_are_independent: bool,
     /// Within a transaction, [`Harness::read`] returns the same value again even if another transaction has
     /// changed the item.

@@ -19,7 +19,13 @@ use text::impl_debug_as_display;
 
 pub use resource::{ResourceError, RetryAdvice};
 
-impl_debug_as_display!(ConnectError, AttachError, OutcomeError, AbortError, DeliveryError,);
+impl_debug_as_display!(
+    ConnectError,
+    AttachError,
+    OutcomeError,
+    AbortError,
+    CompletionError,
+);
 
 /// A type-erased error. `?` converts any error type into it.
 pub type BoxError = Box<dyn Error + Send + Sync + 'static>;
@@ -125,11 +131,11 @@ pub enum AbortError {
     },
 }
 
-/// Error returned when [`Committed::delivered`](crate::Committed::delivered) times out. The transaction
+/// Error returned when [`Committed::completed`](crate::Committed::completed) times out. The transaction
 /// remains committed, and every branch will eventually commit.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
-pub enum DeliveryError {
+pub enum CompletionError {
     /// At least one database has not yet acknowledged the commit.
     #[error(
         "{gtid} is committed, but not every database acknowledged it within {waited:?}; check that all \

@@ -218,8 +218,8 @@ impl Lock {
         self.held.lease.lost_error()
     }
 
-    /// Returns the guards that a commit request must carry to require this lock.
-    pub(crate) fn guards(&self) -> impl Iterator<Item = RequiredLock> + '_ {
+    /// Returns the names and tokens that a commit request must carry to require this lock.
+    pub(crate) fn required_locks(&self) -> impl Iterator<Item = RequiredLock> + '_ {
         let token = self.held.token;
         let names = self.held.names.iter().cloned();
         names.map(move |name| RequiredLock { name, token })

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use synod_proto::ids::{MessageId, ResourceId, Sequence, UnixMillis};
 use synod_proto::message::SOURCE_PREFIX;
 
-pub use synod_participant_core::relay::{Failure, QueuedMessage, ReadRequest, RowId, Settlement};
+pub use synod_participant_core::relay::{Failure, QueuedMessage, ReadRequest, RelayResults, RowId};
 
 use super::{DeadLetterPolicy, Delivery, Message, PublishError};
 use crate::resource::{Connection, ResourceError, ResourceManager};
@@ -97,7 +97,7 @@ pub trait OutboxTables: Send + Sync {
     async fn read(&self, queue: &Queue, request: &ReadRequest) -> Result<Vec<QueuedMessage>, ResourceError>;
 
     /// Writes a relay's results durably, but not necessarily atomically.
-    async fn settle(&self, queue: &Queue, settlement: &Settlement) -> Result<(), ResourceError>;
+    async fn write_results(&self, queue: &Queue, results: &RelayResults) -> Result<(), ResourceError>;
 
     /// Appends messages from a broker to an inbox's queue, durably and in order, even if it has no subscription. Skips
     /// a message that the queue already holds with the same source, id and key.

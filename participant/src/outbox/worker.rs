@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, Fuse, FutureExt as _};
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use synod_participant_core::relay::{self, Operation, QueuedMessage, RelayOptions, RunId, Settlement};
+use synod_participant_core::relay::{self, Operation, QueuedMessage, RelayOptions, RelayResults, RunId};
 use synod_proto::text::{redact_urls, truncate_text};
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -38,7 +38,7 @@ pub(super) struct QueueWorker {
 enum Completion {
     SinkReady,
     Read(Vec<QueuedMessage>),
-    Settled,
+    Written,
 }
 
 /// The error that is recorded for operators.
@@ -94,7 +94,7 @@ impl QueueWorker {
                     match completion {
                         Some(Completion::SinkReady) => core.on_sink_ready(),
                         Some(Completion::Read(messages)) => core.on_read(clock.now(), messages),
-                        Some(Completion::Settled) => core.on_settled(clock.now()),
+                        Some(Completion::Written) => core.on_written(clock.now()),
                         None => core.on_operation_failed(clock.now()),
                     }
                 }
@@ -155,19 +155,19 @@ impl QueueWorker {
                     read.map_err(|error| format!("cannot read the outbox: {error}"))?,
                 ))
             }
-            Operation::Settle(settlement) => {
-                let settled = self.tables.settle(&self.queue, &settlement).await;
-                settled.map_err(|error| format!("cannot update the outbox: {error}"))?;
-                self.log_failures(&settlement);
-                Ok(Completion::Settled)
+            Operation::Write(results) => {
+                let written = self.tables.write_results(&self.queue, &results).await;
+                written.map_err(|error| format!("cannot update the outbox: {error}"))?;
+                self.log_failures(&results);
+                Ok(Completion::Written)
             }
         }
     }
 
     /// Logs each dead letter, and one of the messages that keep failing.
-    fn log_failures(&self, settlement: &Settlement) {
+    fn log_failures(&self, results: &RelayResults) {
         let Queue { consumer, topic } = &self.queue;
-        let (dead, retried): (Vec<_>, Vec<_>) = settlement
+        let (dead, retried): (Vec<_>, Vec<_>) = results
             .failed
             .iter()
             .partition(|(_, failure)| failure.retry_after.is_none());

@@ -82,7 +82,7 @@
 //!
 //! # Limitations
 //! - **A step is atomic, but not isolated.** Others see the effect of a try before the outcome, and a confirm or cancel
-//!   takes effect after the transaction has ended. [`Committed::delivered`](crate::Committed::delivered) does not wait
+//!   takes effect after the transaction has ended. [`Committed::completed`](crate::Committed::completed) does not wait
 //!   for it. Prefer a reservation, which others can tell from a final change, to a compensation.
 //! - **The next attempt of [`retry`](crate::retry) does not wait for the previous one's cancel.** A cancel must therefore
 //!   undo only the try with its own id, never "the reservation of this order". And a try can be rejected because the

@@ -27,7 +27,7 @@ pub struct Rebind {
     /// Cluster id to bind it to.
     pub to: ClusterId,
     /// The outcome to apply to each in-doubt branch.
-    pub settled: BTreeMap<BranchId, Outcome>,
+    pub outcomes: BTreeMap<BranchId, Outcome>,
     /// The operator's name, for the audit log.
     pub author: String,
     /// The reason, for the audit log.
@@ -40,15 +40,15 @@ impl Rebind {
         crate::admin::check_audit_info(&self.author, &self.reason).map_err(ResourceError::Invalid)
     }
 
-    /// Returns an error unless `settled` lists exactly the in-doubt branches.
-    pub(super) fn settlement_error(&self, in_doubt: &[BranchId]) -> Option<ResourceError> {
-        if let Some(unknown) = self.settled.keys().find(|branch| !in_doubt.contains(branch)) {
+    /// Returns an error unless `outcomes` lists exactly the in-doubt branches.
+    pub(super) fn outcomes_error(&self, in_doubt: &[BranchId]) -> Option<ResourceError> {
+        if let Some(unknown) = self.outcomes.keys().find(|branch| !in_doubt.contains(branch)) {
             let text = format!("the database has no in-doubt branch {unknown}");
             return Some(ResourceError::Invalid(text));
         }
         let open: Vec<_> = in_doubt
             .iter()
-            .filter(|branch| !self.settled.contains_key(branch))
+            .filter(|branch| !self.outcomes.contains_key(branch))
             .collect();
         if open.is_empty() {
             return None;
@@ -75,7 +75,7 @@ impl Rebind {
             "{} bound the database to coordinator {}, previously {}",
             self.author, self.to, self.from
         );
-        for (branch, outcome) in &self.settled {
+        for (branch, outcome) in &self.outcomes {
             text.push_str(&format!(", with branch {branch} {outcome}"));
         }
         format!("{text}: {}", self.reason)

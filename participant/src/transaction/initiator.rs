@@ -9,7 +9,7 @@ use synod_participant_core::session::RequestError;
 use synod_participant_core::transaction::CommitSubmission;
 use synod_proto::history::{Label, MAX_LABELS};
 use synod_proto::ids::Gtid;
-use synod_proto::limits::{DEFAULT_DEADLINE_MS, MAX_DEADLINE_MS, MAX_GUARDS};
+use synod_proto::limits::{DEFAULT_DEADLINE_MS, MAX_DEADLINE_MS, MAX_REQUIRED_LOCKS};
 use synod_proto::random::Random;
 use synod_proto::session::{Decision, Rejection};
 use tokio::time::Instant;
@@ -18,7 +18,7 @@ use tracing::Instrument as _;
 use super::scope::PrepareBatch;
 use super::{Error, Scope, TransactionHandle};
 use crate::error::text::impl_debug_as_display;
-use crate::error::{AbortError, BoxError, DeliveryError};
+use crate::error::{AbortError, BoxError, CompletionError};
 use crate::locks::{Lock, LockError};
 use crate::panic::panic_message;
 use crate::random::random_u64;
@@ -162,10 +162,10 @@ impl Transaction {
         if !lock.is_held() {
             return Err(LockError::Lost(lock.lost_error()));
         }
-        match self.scope().require(lock.guards()) {
+        match self.scope().require(lock.required_locks()) {
             true => Ok(()),
             false => Err(LockError::Invalid(format!(
-                "a transaction can require at most {MAX_GUARDS} locks, and only before it is \
+                "a transaction can require at most {MAX_REQUIRED_LOCKS} locks, and only before it is \
                  committed"
             ))),
         }
@@ -176,7 +176,7 @@ impl Transaction {
     ///
     /// Before returning, this waits [up to 1 s](TransactionOptions::visibility_timeout) until the branches of
     /// this process are visible, so that the service can read its own writes.
-    /// [`Committed::is_visible`] says whether they do. [`Committed::delivered`] also waits for other services.
+    /// [`Committed::is_visible`] says whether they do. [`Committed::completed`] also waits for other services.
     ///
     /// A transaction that began no branch, made no call and required no lock succeeds without contacting the
     /// coordinator, which therefore has no record of it.
@@ -403,11 +403,11 @@ impl Committed {
     ///
     /// # Errors
     /// Fails if not every branch acknowledges within `timeout`. The transaction remains committed.
-    pub async fn delivered(&self, timeout: Duration) -> Result<(), DeliveryError> {
+    pub async fn completed(&self, timeout: Duration) -> Result<(), CompletionError> {
         if self.branch_count == 0 {
             return Ok(());
         }
-        let pending = |source| DeliveryError::Pending {
+        let pending = |source| CompletionError::Pending {
             gtid: self.gtid,
             waited: timeout,
             source,

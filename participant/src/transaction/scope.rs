@@ -167,7 +167,7 @@ impl Scope {
             context: state.core.votes.context(id),
             timeline: Timeline::default(),
             scope: self.clone(),
-            is_settled: false,
+            is_finished: false,
         };
         drop(state);
         // The callee may still reach the coordinator, and would prepare a branch that this process cannot commit.
@@ -200,7 +200,7 @@ impl Scope {
         let pending = PendingBranch {
             scope: self.clone(),
             id,
-            is_settled: false,
+            is_finished: false,
         };
         Ok((pending, start, state.idle.remove(&id.call)))
     }
@@ -272,9 +272,9 @@ impl Scope {
     }
 
     /// See [`VoteSet::require`](synod_participant_core::transaction::VoteSet::require).
-    pub(super) fn require(&self, guards: impl Iterator<Item = RequiredLock>) -> bool {
+    pub(super) fn require(&self, locks: impl Iterator<Item = RequiredLock>) -> bool {
         let core = &mut self.state().core;
-        !core.is_closed() && core.votes.require(guards)
+        !core.is_closed() && core.votes.require(locks)
     }
 
     // ---- expiry ----
@@ -575,7 +575,7 @@ impl ScopeState {
 pub(super) struct PendingBranch {
     scope: Arc<Scope>,
     id: BranchId,
-    is_settled: bool,
+    is_finished: bool,
 }
 
 impl PendingBranch {
@@ -585,7 +585,7 @@ impl PendingBranch {
 
     /// Returns a dedicated branch's local transaction to the scope.
     pub(super) fn end(mut self, tx: Box<dyn IdleBranch>) {
-        self.is_settled = true;
+        self.is_finished = true;
         let mut state = self.scope.state();
         state.recorder.finish(self.id.call, None);
         if state.core.end(self.id) {
@@ -595,7 +595,7 @@ impl PendingBranch {
 
     /// Records a completed call in a shared branch. Returns `false` if the scope no longer counts the call.
     pub(super) fn end_shared(mut self, calls: SharedBranchCalls) -> bool {
-        self.is_settled = true;
+        self.is_finished = true;
         let mut state = self.scope.state();
         state.recorder.finish(self.id.call, None);
         state.core.end_shared(self.id, calls)
@@ -603,7 +603,7 @@ impl PendingBranch {
 
     /// Votes to abort because the branch could not begin.
     pub(super) fn fail(mut self, mut error: Error) -> Error {
-        self.is_settled = true;
+        self.is_finished = true;
         let mut state = self.scope.state();
         let cause = state.record_branch_failure(self.id.call, &mut error);
         state.core.roll_back(self.id, &cause);
@@ -613,7 +613,7 @@ impl PendingBranch {
 
 impl Drop for PendingBranch {
     fn drop(&mut self) {
-        if !self.is_settled {
+        if !self.is_finished {
             let mut state = self.scope.state();
             state.recorder.finish(self.id.call, Some(NOT_ENDED));
             state.core.roll_back(self.id, NOT_ENDED);
@@ -628,7 +628,7 @@ pub(crate) struct PendingCall {
     context: CallContext,
     /// The callee's timeline, once its response has been read.
     pub(crate) timeline: Timeline,
-    is_settled: bool,
+    is_finished: bool,
 }
 
 impl PendingCall {
@@ -643,25 +643,25 @@ impl PendingCall {
 
     /// Records a complete, successful response.
     pub(crate) fn complete(mut self, votes: CallVotes) {
-        self.settle(None, false, |core, id| core.votes.on_reply(id, votes));
+        self.finish(None, false, |core, id| core.votes.on_reply(id, votes));
     }
 
     /// Records a failed call. Votes that came with the response are kept, because they identify the branch
     /// that voted to abort and the branches to notify.
     pub(crate) fn fail(mut self, message: &str, is_retryable: bool, votes: Option<CallVotes>) {
-        self.settle(Some(message), is_retryable, |core, id| match votes {
+        self.finish(Some(message), is_retryable, |core, id| match votes {
             Some(votes) => core.votes.on_failed_reply(id, votes, message),
             None => core.votes.on_failure(id, message),
         });
     }
 
-    fn settle(
+    fn finish(
         &mut self,
         error: Option<&str>,
         is_retryable: bool,
         record: impl FnOnce(&mut TransactionScope, CallId) -> Result<(), VoteIgnoreReason>,
     ) {
-        self.is_settled = true;
+        self.is_finished = true;
         let CallContext { gtid, call, .. } = self.context;
         let mut state = self.scope.state();
         let nested = std::mem::take(&mut self.timeline);
@@ -675,9 +675,9 @@ impl PendingCall {
 
 impl Drop for PendingCall {
     fn drop(&mut self) {
-        if !self.is_settled {
+        if !self.is_finished {
             let text = "the call was dropped before its response arrived";
-            self.settle(Some(text), false, |core, id| core.votes.on_failure(id, text));
+            self.finish(Some(text), false, |core, id| core.votes.on_failure(id, text));
         }
     }
 }

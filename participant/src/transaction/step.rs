@@ -23,7 +23,7 @@ pub(crate) struct PendingTry {
     resource: ResourceId,
     /// Whether a failure prevents the commit.
     is_required: bool,
-    is_settled: bool,
+    is_finished: bool,
 }
 
 impl PendingTry {
@@ -45,7 +45,7 @@ impl PendingTry {
             start,
             resource: database.id(),
             is_required,
-            is_settled: false,
+            is_finished: false,
         })
     }
 
@@ -90,7 +90,7 @@ impl PendingTry {
         }
         let ended = state.core.end_step(self.start);
         ended.map_err(|rejected| scope.branch_rejection_error(state, rejected))?;
-        self.is_settled = true;
+        self.is_finished = true;
         state.recorder.finish(self.start.call, None);
         let idle = state.idle.entry(branch.call);
         let idle = idle.or_insert_with(|| Box::new(new(scope.work_started(branch, self.resource))));
@@ -101,11 +101,11 @@ impl PendingTry {
     }
 
     pub(crate) fn fail(mut self, error: &impl Retryable) {
-        self.settle_failure(&redact_urls(&error.abort_reason()), error.is_retryable());
+        self.finish_with_failure(&redact_urls(&error.abort_reason()), error.is_retryable());
     }
 
-    fn settle_failure(&mut self, cause: &str, is_retryable: bool) {
-        self.is_settled = true;
+    fn finish_with_failure(&mut self, cause: &str, is_retryable: bool) {
+        self.is_finished = true;
         let mut state = self.scope.state();
         state.record_failure(self.start.call, is_retryable);
         state.recorder.finish(self.start.call, Some(cause));
@@ -115,8 +115,8 @@ impl PendingTry {
 
 impl Drop for PendingTry {
     fn drop(&mut self) {
-        if !self.is_settled {
-            self.settle_failure("the try was dropped before it completed", false);
+        if !self.is_finished {
+            self.finish_with_failure("the try was dropped before it completed", false);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use synod::UnixMillis;
 use synod::inbox::Inbox;
-use synod::outbox::store::{Failure, OutboxStore, Queue, ReadRequest, RowId, Settlement};
+use synod::outbox::store::{Failure, OutboxStore, Queue, ReadRequest, RelayResults, RowId};
 use synod::outbox::{DeadLetterPolicy, Sink, sink_fn};
 use synod::stores::redb::{RedbOptions, RedbResource};
 use tokio::sync::{Barrier, Semaphore};
@@ -113,11 +113,11 @@ async fn late_failure_does_not_undo_a_forced_requeue() {
             retry_after: None,
             was_forced,
         };
-        let settlement = Settlement {
+        let results = RelayResults {
             failed: vec![(row.clone(), failure)],
-            ..Settlement::default()
+            ..RelayResults::default()
         };
-        tables.settle(&queue, &settlement).await.unwrap();
+        tables.write_results(&queue, &results).await.unwrap();
         Counts::of(&orders.admin).await
     };
     assert_eq!(fail(false).await, Some(Counts::dead(1)));
@@ -159,11 +159,11 @@ async fn h18_result_for_a_reused_sequence_number_deletes_nothing() {
         sequence: stored[index].sequence,
         id: id.into(),
     });
-    let settlement = Settlement {
+    let results = RelayResults {
         delivered: delivered.into(),
         failed: Vec::new(),
     };
-    tables.settle(&billing_queue(), &settlement).await.unwrap();
+    tables.write_results(&billing_queue(), &results).await.unwrap();
     let request = ReadRequest {
         max_count: 10,
         policy: DeadLetterPolicy::HoldKey,

@@ -44,7 +44,7 @@ pub enum StoreFault {
     ReadersThatWriteAreReadOnly,
     LocksAreReadOnly,
     /// A prepared branch is aborted after its deadline.
-    SettlesAtTheDeadline,
+    AbortsAtTheDeadline,
     /// Only the process that committed a branch can prove the commit.
     ProofIsInMemory,
     /// A commit whose future is dropped leaves the branch busy forever.
@@ -155,7 +155,7 @@ impl FaultyStore {
     }
 
     async fn abort_expired(&self) -> Result<(), ResourceError> {
-        if self.has(StoreFault::SettlesAtTheDeadline) {
+        if self.has(StoreFault::AbortsAtTheDeadline) {
             for listed in self.store.in_doubt().await? {
                 if listed.context.deadline < now() {
                     self.store.abort(&listed.context.branch).await?;

@@ -30,7 +30,7 @@ async fn b22_steps_are_cancelled_in_reverse_order_across_calls_and_each_after_th
     orders.provider.wait_for_requests("cancel other", 1).await;
     orders.provider.repair();
     assert_eq!(
-        orders.settled().await,
+        orders.idle().await,
         "try a, try b, try c, try d, try e, cancel e, try other, cancel other, cancel d, cancel c, cancel b, cancel a"
     );
 }
@@ -60,7 +60,7 @@ async fn g4_confirm_that_fails_or_hangs_is_retried_without_limit_and_with_one_ke
     assert_eq!(reason, "404 from https://provider/pay");
     orders.provider.wait_for_requests("confirm c", 1).await;
     orders.provider.repair();
-    let effects = orders.settled().await;
+    let effects = orders.idle().await;
     let rest = effects.strip_prefix("try a, try b, try c, confirm c, ");
     assert!(
         matches!(rest, Some("confirm a, confirm b" | "confirm b, confirm a")),
@@ -93,9 +93,9 @@ async fn g3_g4_rejected_confirm_becomes_a_dead_letter_and_never_a_cancel() {
         assert_eq!(content.body, body);
 
         orders.pass_deadlines();
-        assert_eq!(orders.settled().await, "try a");
+        assert_eq!(orders.idle().await, "try a");
         repair_and_requeue(&orders).await;
-        assert_eq!(orders.settled().await, "try a, confirm a");
+        assert_eq!(orders.idle().await, "try a, confirm a");
     }
 }
 
@@ -108,7 +108,7 @@ async fn b22_cancel_that_panics_becomes_a_dead_letter_and_blocks_the_earlier_ste
     drop(txn);
     dead_letter(&orders).await;
     repair_and_requeue(&orders).await;
-    assert_eq!(orders.settled().await, "try a, try b, cancel b, cancel a");
+    assert_eq!(orders.idle().await, "try a, try b, cancel b, cancel a");
 }
 
 #[tokio::test]
@@ -130,7 +130,7 @@ async fn g5_messages_of_a_step_that_a_deployment_removed_wait_for_its_return() {
     .await;
 
     orders.steps = orders.provider.open(&orders.database).await;
-    let effects = orders.settled().await;
+    let effects = orders.idle().await;
     let rest = effects.strip_prefix("try a, try b, ");
     assert!(
         matches!(rest, Some("confirm a, cancel b" | "cancel b, confirm a")),
@@ -151,12 +151,12 @@ async fn services_that_share_a_database_finish_only_their_own_steps() {
             "a" => commit(txn).await,
             _ => drop(txn),
         }
-        orders.settled().await;
+        orders.idle().await;
         other.wait_for_requests("confirm a", 1).await;
     }
     other.wait_for_requests("cancel b", 1).await;
     assert_eq!(
-        [orders.settled().await, other.effects()],
+        [orders.idle().await, other.effects()],
         ["try a, confirm a, try b, cancel b"; 2]
     );
 }

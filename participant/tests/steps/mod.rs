@@ -105,8 +105,8 @@ impl Orders {
         crate::redb_support::row_count(self.database.manager(), "orders")
     }
 
-    async fn settled(&self) -> String {
-        self.provider.settled(&self.database).await
+    async fn idle(&self) -> String {
+        self.provider.idle(&self.database).await
     }
 }
 

@@ -31,10 +31,10 @@ async fn step_is_confirmed_after_a_commit_and_cancelled_after_an_abort_or_a_drop
             "b" => txn.abort("out of stock").await.unwrap(),
             _ => drop(txn),
         }
-        orders.settled().await;
+        orders.idle().await;
     }
     let expected = "try a, confirm a, try b, cancel b, try c, cancel c";
-    assert_eq!((&*orders.settled().await, orders.order_count()), (expected, 1));
+    assert_eq!((&*orders.idle().await, orders.order_count()), (expected, 1));
 }
 
 /// A step without a confirm.
@@ -69,7 +69,7 @@ async fn saga_step_is_compensated_only_after_an_abort() {
     orders.steps.run::<Booking>(&aborted, &"b".into()).await.unwrap();
     commit(committed).await;
     drop(aborted);
-    assert_eq!(orders.settled().await, "try a, try b, cancel b");
+    assert_eq!(orders.idle().await, "try a, try b, cancel b");
 }
 
 /// Serves a handler that runs the step that the item names, and then fails if the amount is negative.
@@ -93,7 +93,7 @@ async fn b18_step_of_a_duplicated_call_is_confirmed_in_one_execution_and_cancell
     let txn = begin(&orders.coordinator.participant().await.unwrap());
     let response = txn.client(&channel, ShopClient::new).call(item("a", 1)).await;
     commit(txn).await;
-    orders.settled().await;
+    orders.idle().await;
 
     let ids = |name| BTreeSet::from_iter(orders.provider.requests(name).iter().map(|step| step.id));
     let (mut tried, answered) = (ids("try a"), response.unwrap().into_inner().name.parse().unwrap());
@@ -109,18 +109,18 @@ async fn step_of_a_failed_or_discarded_call_is_cancelled() {
     let txn = begin(&initiator);
     call(&txn, &channel, "a", -1).await.unwrap_err();
     rollback_only(txn).await;
-    assert_eq!(orders.settled().await, "try a, cancel a");
+    assert_eq!(orders.idle().await, "try a, cancel a");
 
     let txn = begin(&initiator);
     let failed = call(&txn, &channel, "b", -1).await.unwrap_err();
     txn.discard(call_id(failed.metadata()).unwrap()).unwrap();
-    orders.settled().await;
+    orders.idle().await;
     let prepared = call(&txn, &channel, "c", 1).await.unwrap();
     txn.discard(call_id(prepared.metadata()).unwrap()).unwrap();
     call(&txn, &channel, "d", 1).await.unwrap();
     commit(txn).await;
     let expected = "try a, cancel a, try b, cancel b, try c, try d, confirm d, cancel c";
-    assert_eq!(sorted(&orders.settled().await), sorted(expected));
+    assert_eq!(sorted(&orders.idle().await), sorted(expected));
 }
 
 /// G6: nothing of the first attempt is replayed or reused.
@@ -138,7 +138,7 @@ async fn g6_each_attempt_of_retry_has_its_own_step() {
     });
     retried.await.unwrap();
     assert_eq!(
-        sorted(&orders.settled().await),
+        sorted(&orders.idle().await),
         ["cancel a", "confirm a", "try a", "try a"]
     );
 
@@ -171,7 +171,7 @@ async fn steps_run_concurrently_with_each_other_and_with_a_dedicated_or_shared_b
         commit(txn).await;
         let expected = sorted("try a, try b, try c, confirm a, confirm b, confirm c");
         assert_eq!(
-            (sorted(&orders.settled().await), orders.order_count()),
+            (sorted(&orders.idle().await), orders.order_count()),
             (expected, 1)
         );
     }
@@ -186,7 +186,7 @@ async fn discarding_the_applications_branch_keeps_the_step() {
     txn.discard_branch(&orders.database).unwrap();
     commit(txn).await;
     assert_eq!(
-        (&*orders.settled().await, orders.order_count()),
+        (&*orders.idle().await, orders.order_count()),
         ("try a, confirm a", 0)
     );
 }
@@ -207,7 +207,7 @@ async fn after_a_restart_an_intent_is_cancelled_at_its_deadline_unless_it_is_in_
     orders.provider.wait_for_requests("confirm a", 1).await;
     aborted.abort("out of stock").await.unwrap();
     assert_eq!(
-        orders.settled().await,
+        orders.idle().await,
         "try a, try b, try c, cancel c, confirm a, cancel b"
     );
 }
@@ -222,7 +222,7 @@ async fn cancelled_step_makes_its_branch_vote_to_abort() {
     // Lets the transaction's watchdog start its timer, for which it reads the clock.
     tokio::time::sleep(Duration::from_millis(1)).await;
     orders.pass_deadlines();
-    assert_eq!(orders.settled().await, "try a, cancel a");
+    assert_eq!(orders.idle().await, "try a, cancel a");
     orders.skew_ms.store(0, Ordering::SeqCst);
 
     let error = txn.commit().await.unwrap_err();
@@ -231,7 +231,7 @@ async fn cancelled_step_makes_its_branch_vote_to_abort() {
         .contains("was cancelled before its branch was prepared");
     assert!(is_explained && error.is_retryable(), "{error:?}");
     assert_eq!(
-        (&*orders.settled().await, orders.order_count()),
+        (&*orders.idle().await, orders.order_count()),
         ("try a, cancel a", 0)
     );
 }

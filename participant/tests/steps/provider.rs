@@ -83,7 +83,7 @@ impl Provider {
 
     /// Waits until the database has no intent and no pending message, so that no request can follow. Returns the
     /// [effects](Self::effects).
-    pub(crate) async fn settled<S: StepStore>(&self, database: &Resource<S>) -> String {
+    pub(crate) async fn idle<S: StepStore>(&self, database: &Resource<S>) -> String {
         let store = database.manager();
         // In this order, because an intent turns into a message.
         let has_no_intent = async || store.list_intents(TOPIC).await.is_ok_and(|all| all.is_empty());

@@ -41,7 +41,7 @@ async fn b22_g4_try_that_fails_panics_or_is_dropped_prevents_the_commit_and_is_c
         );
         assert_eq!(error.is_retryable(), fault == Fault::Retryable, "{text}");
         let expected = "try a, try b, cancel b, cancel a";
-        assert_eq!((&*orders.settled().await, orders.order_count()), (expected, 0));
+        assert_eq!((&*orders.idle().await, orders.order_count()), (expected, 0));
     }
 }
 
@@ -61,7 +61,7 @@ async fn b22_try_is_dropped_and_cancelled_at_the_deadline() {
         matches!(error.downcast_ref(), Some(Error::DeadlineExceeded { .. })),
         "{error:?}"
     );
-    assert_eq!(orders.settled().await, "try a, cancel a");
+    assert_eq!(orders.idle().await, "try a, cancel a");
     txn.commit().await.unwrap_err();
 }
 
@@ -85,7 +85,7 @@ async fn running_try_prevents_the_commit_and_delays_the_cancels_of_its_transacti
     }
     orders.pay(&handle, "late").await.unwrap_err();
     let expected = "try a, try b, try other, cancel other, cancel b, cancel a";
-    assert_eq!(orders.settled().await, expected);
+    assert_eq!(orders.idle().await, expected);
 }
 
 #[tokio::test]
@@ -99,14 +99,14 @@ async fn failed_optional_step_is_cancelled_while_the_rest_commits() {
         .run_optional::<Provider>(&txn, card)
         .await
         .unwrap_err();
-    assert_eq!(orders.settled().await, "try card, cancel card");
+    assert_eq!(orders.idle().await, "try card, cancel card");
     orders
         .steps
         .run_optional::<Provider>(&txn, &"invoice".into())
         .await
         .unwrap();
     commit(txn).await;
-    orders.settled().await;
+    orders.idle().await;
 
     // The call's id goes to a step branch that stays empty.
     let txn = orders.begin();
@@ -121,7 +121,7 @@ async fn failed_optional_step_is_cancelled_while_the_rest_commits() {
     });
     called.await.unwrap();
     commit(txn).await;
-    orders.settled().await;
+    orders.idle().await;
 
     // Nothing is left to commit.
     let txn = orders.begin();
@@ -133,7 +133,7 @@ async fn failed_optional_step_is_cancelled_while_the_rest_commits() {
     commit(txn).await;
     let expected =
         "try card, cancel card, try invoice, confirm invoice, try card, cancel card, try card, cancel card";
-    assert_eq!((&*orders.settled().await, orders.order_count()), (expected, 1));
+    assert_eq!((&*orders.idle().await, orders.order_count()), (expected, 1));
 }
 
 /// A step whose output is the second part of its input.
@@ -163,7 +163,7 @@ async fn step_that_is_unregistered_or_cannot_be_stored_prevents_the_commit() {
         let error = orders.steps.run::<Echo>(&txn, &input).await.unwrap_err();
         assert!(error.to_string().contains::<&str>(cause), "{error}");
         rollback_only(txn).await;
-        orders.settled().await
+        orders.idle().await
     };
     assert_eq!(
         run(&orders, (1.0, Value::Null), "`echo` is not registered").await,

@@ -60,7 +60,7 @@ async fn run<I: Value, O: Value>(input: I, output: O) -> Result<(I, O), String> 
         Ok(_) => commit(txn).await,
         Err(_) => drop(rollback_only(txn).await),
     }
-    let effects = orders.settled().await;
+    let effects = orders.idle().await;
     step.confirmed.lock().unwrap().take().ok_or(effects)
 }
 

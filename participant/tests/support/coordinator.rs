@@ -14,7 +14,7 @@ use synod::{ClusterId, Gtid};
 use synod_proto::command::{BranchRef, Decide, Proposal};
 use synod_proto::ids::{BranchId, RequestId, ResourceId, UnixMillis};
 use synod_proto::session::{
-    AbortCause, AbortKind, BranchStatus, Decision, DeliveryStatus, InquiryResult, Outcome, SessionRequest,
+    AbortCause, AbortKind, BranchStatus, CompletionStatus, Decision, InquiryResult, Outcome, SessionRequest,
     SessionResponse, TransactionStatus,
 };
 use synod_proto::{v1, wire};
@@ -296,10 +296,10 @@ impl TestCoordinatorState {
                 let status = |named: &BranchRef| BranchStatus {
                     id: Some((named.call, named.execution)),
                     resource: named.resource.into(),
-                    delivery: if acknowledged.contains(&named.id(gtid)) {
-                        DeliveryStatus::Acknowledged
+                    completion: if acknowledged.contains(&named.id(gtid)) {
+                        CompletionStatus::Acknowledged
                     } else {
-                        DeliveryStatus::Pending
+                        CompletionStatus::Pending
                     },
                 };
                 let branches = branches.iter().map(status).collect();

@@ -92,7 +92,7 @@ impl TestService {
     }
 
     /// Waits until no branch is prepared.
-    pub async fn settled(&self) {
+    pub async fn idle(&self) {
         eventually("nothing is prepared", || self.store.prepared().is_empty()).await;
     }
 
@@ -153,7 +153,7 @@ pub const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn commit(txn: Transaction) {
     let committed = txn.commit().await.unwrap();
-    committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
+    committed.completed(DELIVERY_TIMEOUT).await.unwrap();
 }
 
 /// Commits, and returns the `RollbackOnly` error that a failed call must cause.

@@ -261,7 +261,7 @@ async fn write(participant: &Participant, database: &Resource<RedbResource>) -> 
     let mut tx = txn.begin(database).await?;
     tx.put("rows", &key, "written").await?;
     tx.end();
-    txn.commit().await?.delivered(PATIENCE).await.unwrap();
+    txn.commit().await?.completed(PATIENCE).await.unwrap();
     eventually("the row", async || {
         row(database.manager(), "rows", &key).is_some()
     })

@@ -4,7 +4,7 @@
 use super::{EMPTY, MalformedMessage, branches, cluster_id, database, gtid, present, replica, text, unknown};
 use crate::ids::{CallId, ExecutionId, ReplicaId, UnixMillis};
 use crate::session::{
-    AbortCause, AbortKind, BranchStatus, Decision, DeliveryStatus, Rejection, TransactionStatus,
+    AbortCause, AbortKind, BranchStatus, CompletionStatus, Decision, Rejection, TransactionStatus,
     TransactionSummary,
 };
 use crate::text::truncate_text;
@@ -195,11 +195,11 @@ impl From<BranchStatus> for v1::BranchStatus {
             execution: branch.id.map(|(_, execution)| execution.0),
             resource: branch.resource.id.into(),
             resource_name: branch.resource.name.to_string(),
-            delivery: Some(match branch.delivery {
-                DeliveryStatus::Pending => WireDelivery::Pending(EMPTY),
-                DeliveryStatus::Acknowledged => WireDelivery::Acknowledged(EMPTY),
-                DeliveryStatus::Hazard(text) => WireDelivery::Hazard(truncate_text(text)),
-                DeliveryStatus::Settled => WireDelivery::Settled(EMPTY),
+            delivery: Some(match branch.completion {
+                CompletionStatus::Pending => WireDelivery::Pending(EMPTY),
+                CompletionStatus::Acknowledged => WireDelivery::Acknowledged(EMPTY),
+                CompletionStatus::Hazard(text) => WireDelivery::Hazard(truncate_text(text)),
+                CompletionStatus::Settled => WireDelivery::Settled(EMPTY),
             }),
         }
     }
@@ -216,11 +216,11 @@ impl TryFrom<v1::BranchStatus> for BranchStatus {
                 wire.execution,
             )?,
             resource: database("BranchStatus.resource", &wire.resource, wire.resource_name)?,
-            delivery: match present("BranchStatus.delivery", wire.delivery)? {
-                WireDelivery::Pending(_) => DeliveryStatus::Pending,
-                WireDelivery::Acknowledged(_) => DeliveryStatus::Acknowledged,
-                WireDelivery::Hazard(found) => DeliveryStatus::Hazard(text("BranchStatus.hazard", found)?),
-                WireDelivery::Settled(_) => DeliveryStatus::Settled,
+            completion: match present("BranchStatus.delivery", wire.delivery)? {
+                WireDelivery::Pending(_) => CompletionStatus::Pending,
+                WireDelivery::Acknowledged(_) => CompletionStatus::Acknowledged,
+                WireDelivery::Hazard(found) => CompletionStatus::Hazard(text("BranchStatus.hazard", found)?),
+                WireDelivery::Settled(_) => CompletionStatus::Settled,
             },
         })
     }

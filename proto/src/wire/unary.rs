@@ -8,7 +8,7 @@ use super::{
 use crate::command::{BranchRef, Decide, Proposal, RequiredLock};
 use crate::history::EncodedReport;
 use crate::ids::{CallId, ClusterId, ExecutionId, FencingToken, Gtid, InstanceId, RequestId, UnixMillis};
-use crate::limits::{DEFAULT_DEADLINE_MS, MAX_BRANCHES, MAX_GUARDS, MAX_PAGE_SIZE, MAX_TEXT_BYTES};
+use crate::limits::{DEFAULT_DEADLINE_MS, MAX_BRANCHES, MAX_PAGE_SIZE, MAX_REQUIRED_LOCKS, MAX_TEXT_BYTES};
 use crate::locks::LockName;
 use crate::routing::{RoutedBranch, RoutingHints};
 use crate::session::{
@@ -45,20 +45,23 @@ impl TryFrom<v1::CommitRequest> for Decide {
                 branches,
                 read_only_count: wire.read_only_count,
             },
-            guards: guards("CommitRequest.locks", wire.locks)?,
+            required_locks: required_locks("CommitRequest.locks", wire.locks)?,
         })
     }
 }
 
-fn guards(field: &'static str, wire: Vec<v1::RequiredLock>) -> Result<Vec<RequiredLock>, MalformedMessage> {
-    limited(field, "locks", wire.len(), MAX_GUARDS)?;
-    let guards = wire.into_iter().map(|one| {
+fn required_locks(
+    field: &'static str,
+    wire: Vec<v1::RequiredLock>,
+) -> Result<Vec<RequiredLock>, MalformedMessage> {
+    limited(field, "locks", wire.len(), MAX_REQUIRED_LOCKS)?;
+    let required_locks = wire.into_iter().map(|one| {
         let name =
             LockName::try_from(one.name).map_err(|_| malformed(field, MalformedReason::InvalidName))?;
         let token = FencingToken(one.token);
         Ok(RequiredLock { name, token })
     });
-    guards.collect()
+    required_locks.collect()
 }
 
 /// Like a commit, except that two executions of one call may be listed, so that both are notified.
@@ -79,7 +82,7 @@ impl TryFrom<v1::AbortRequest> for Decide {
                 },
                 branches: branch_refs("AbortRequest.branches", wire.branches)?,
             },
-            guards: Vec::new(),
+            required_locks: Vec::new(),
         })
     }
 }
@@ -193,7 +196,7 @@ pub fn resolve(
                     cause: AbortCause::new(AbortKind::Operator, text),
                     branches: Vec::new(),
                 },
-                guards: Vec::new(),
+                required_locks: Vec::new(),
             };
             let command = decide.encode();
             return Ok(SessionRequest::Decide {

@@ -15,9 +15,9 @@ use synod_proto::ids::{
     ReplicaId, RequestId, ResourceId, SharedBranchToken, UnixMillis, Version,
 };
 use synod_proto::limits::{
-    MAX_BRANCHES, MAX_CLAIM_NAMES, MAX_COMMAND_BYTES, MAX_GUARDS, MAX_HEADERS, MAX_LEASE_TTL_MS,
-    MAX_MESSAGE_KEY_BYTES, MAX_MESSAGE_TIME_MS, MAX_NAME_BYTES, MAX_RESOURCES, MAX_TEXT_BYTES,
-    MAX_TOPIC_BYTES, MAX_VALUE_BYTES, MIN_LEASE_TTL_MS,
+    MAX_BRANCHES, MAX_CLAIM_NAMES, MAX_COMMAND_BYTES, MAX_HEADERS, MAX_LEASE_TTL_MS, MAX_MESSAGE_KEY_BYTES,
+    MAX_MESSAGE_TIME_MS, MAX_NAME_BYTES, MAX_REQUIRED_LOCKS, MAX_RESOURCES, MAX_TEXT_BYTES, MAX_TOPIC_BYTES,
+    MAX_VALUE_BYTES, MIN_LEASE_TTL_MS,
 };
 use synod_proto::locks::{
     self, ForceRelease, LeaseGrant, ListKind, LockClaim, LockCommand, LockMode, LockName, LockServiceRequest,
@@ -26,7 +26,7 @@ use synod_proto::locks::{
 use synod_proto::message::{Delivery, SendError, SendErrorKind};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{
-    AbortCause, AbortKind, BranchStatus, BranchVote, Decision, DeliveryStatus, InDoubtPage, InDoubtState,
+    AbortCause, AbortKind, BranchStatus, BranchVote, CompletionStatus, Decision, InDoubtPage, InDoubtState,
     InDoubtTransaction, InquiringBranch, InquiryResult, Outcome, PendingRestore, Rejection, SessionRequest,
     SessionResponse, SharedBranch, TransactionStatus, TransactionSummary, UnreportedDatabase, Vote,
 };
@@ -251,7 +251,7 @@ fn lock_response() -> impl Strategy<Value = locks::LockServiceResponse> {
     ]
 }
 
-fn guard() -> impl Strategy<Value = RequiredLock> {
+fn required_lock() -> impl Strategy<Value = RequiredLock> {
     (lock_name(), any::<u64>()).prop_map(|(name, token)| RequiredLock {
         name,
         token: FencingToken(token),
@@ -264,14 +264,14 @@ pub(crate) fn decide() -> impl Strategy<Value = Decide> {
         gtid(),
         millis(),
         proposal(),
-        vec(guard(), 0..=MAX_GUARDS),
+        vec(required_lock(), 0..=MAX_REQUIRED_LOCKS),
     )
-        .prop_map(|(cluster_id, gtid, deadline, proposal, guards)| Decide {
+        .prop_map(|(cluster_id, gtid, deadline, proposal, required_locks)| Decide {
             cluster_id,
             gtid,
             deadline,
             proposal,
-            guards,
+            required_locks,
         })
 }
 
@@ -463,17 +463,17 @@ pub(crate) fn rejection() -> impl Strategy<Value = Rejection> {
 }
 
 fn branch_status() -> impl Strategy<Value = BranchStatus> {
-    let delivery = prop_oneof![
-        Just(DeliveryStatus::Pending),
-        Just(DeliveryStatus::Acknowledged),
-        text().prop_map(DeliveryStatus::Hazard),
-        Just(DeliveryStatus::Settled),
+    let completion = prop_oneof![
+        Just(CompletionStatus::Pending),
+        Just(CompletionStatus::Acknowledged),
+        text().prop_map(CompletionStatus::Hazard),
+        Just(CompletionStatus::Settled),
     ];
-    (option::of((call(), execution())), database(), delivery).prop_map(|(id, resource, delivery)| {
+    (option::of((call(), execution())), database(), completion).prop_map(|(id, resource, completion)| {
         BranchStatus {
             id,
             resource,
-            delivery,
+            completion,
         }
     })
 }

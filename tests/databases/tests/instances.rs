@@ -89,7 +89,7 @@ impl TwoInstances {
     }
 
     /// Waits until no branch is prepared or locks the row, and returns the number of bolts.
-    pub(super) async fn settled_stock(&mut self) -> i64 {
+    pub(super) async fn final_stock(&mut self) -> i64 {
         let query = sqlx::query_scalar("SELECT count FROM items WHERE name = 'bolt' FOR UPDATE");
         let stock = timeout(STEP_TIMEOUT, query.fetch_one(&mut self.admin)).await;
         let stock = stock.expect("the row is released").unwrap();
@@ -127,9 +127,9 @@ async fn b23_aborted_shared_branch_of_the_second_instance_releases_its_rows() {
     let mut shop = TwoInstances::start(&super::SERVER, "aborted_shared").await;
     let txn = shop.sell_remotely(BranchKind::Shared).await;
     txn.abort("the order was cancelled").await.unwrap();
-    assert_eq!(shop.settled_stock().await, 100);
+    assert_eq!(shop.final_stock().await, 100);
     drop(shop.sell_remotely(BranchKind::Shared).await);
-    assert_eq!(shop.settled_stock().await, 100);
+    assert_eq!(shop.final_stock().await, 100);
 }
 
 /// B23: the hint names an instance that no longer has a session.
@@ -139,12 +139,12 @@ async fn b23_other_instance_commits_the_branch_of_a_stopped_one() {
     let txn = shop.sell_remotely(BranchKind::Dedicated).await;
     shop.instances[1].0.shutdown().await;
     txn.commit().await.unwrap();
-    assert_eq!(shop.settled_stock().await, 99);
+    assert_eq!(shop.final_stock().await, 99);
     shop.instances.swap(0, 1);
     shop.sell_locally(BranchKind::Dedicated)
         .await
         .commit()
         .await
         .unwrap();
-    assert_eq!(shop.settled_stock().await, 98);
+    assert_eq!(shop.final_stock().await, 98);
 }

@@ -8,7 +8,7 @@ use sqlx::AssertSqlSafe;
 use synod::inbox::store::{DedupState, InboxStore, Retention};
 use synod::outbox::DeadLetterPolicy::{self, HoldKey, Skip};
 use synod::outbox::store::{
-    AdminChange, Failure, MAX_READ_BYTES, OutboxTables, QueuedMessage, ReadRequest, RowId, Settlement, Side,
+    AdminChange, Failure, MAX_READ_BYTES, OutboxTables, QueuedMessage, ReadRequest, RelayResults, RowId, Side,
 };
 use synod::outbox::{Delivery, Message, MessageFilter, MessageState, PublishError, Queue};
 use synod::resource::{BranchContext, RetryAdvice};
@@ -80,12 +80,12 @@ impl<S: InboxStore> Fixture<S> {
         let (tables, queue) = (&self.tables, queue("reused"));
         self.publish([Message::new("reused", "k", "old")]).await;
         let old = self.read(&queue, HoldKey).await[0].row_id();
-        self.settle(&queue, &[&old], &[]).await;
+        self.write_results(&queue, &[&old], &[]).await;
         reuse_sequences().await;
         self.publish([Message::new("reused", "k", "new")]).await;
         let new = self.read(&queue, HoldKey).await;
         assert_eq!(new[0].sequence, old.sequence);
-        self.settle(&queue, &[&old], &[(&old, None)]).await;
+        self.write_results(&queue, &[&old], &[(&old, None)]).await;
         assert_eq!(self.read(&queue, HoldKey).await, new);
         assert_eq!(tables.content(&old).await.unwrap(), None);
         assert_eq!(
@@ -165,9 +165,9 @@ impl<S: InboxStore> Fixture<S> {
             (&rows[3], None),
             (&rows[5], Some(Duration::ZERO)),
         ];
-        self.settle(&queue, &[], &failed).await;
+        self.write_results(&queue, &[], &failed).await;
         // A dead letter ignores a further failure.
-        self.settle(&queue, &[], &[(&rows[3], Some(Duration::ZERO))])
+        self.write_results(&queue, &[], &[(&rows[3], Some(Duration::ZERO))])
             .await;
         let sendable = self.read(&queue, HoldKey).await;
         assert_eq!(bodies(&sendable), "a1 n2");
@@ -196,7 +196,7 @@ impl<S: InboxStore> Fixture<S> {
         assert_eq!(dead, [(&rows[3].id, 2, 3, all[3].delivery.time)]);
 
         assert_eq!(tables.poll("a").await.unwrap(), BTreeSet::from([queue.clone()]));
-        self.settle(&queue, &[&rows[0], &rows[4], &rows[5], &rows[6]], &[])
+        self.write_results(&queue, &[&rows[0], &rows[4], &rows[5], &rows[6]], &[])
             .await;
         assert_eq!(tables.poll("a").await.unwrap(), BTreeSet::new());
         let (requeued, force) = (rows[3..].to_vec(), true);
@@ -211,7 +211,7 @@ impl<S: InboxStore> Fixture<S> {
         let state = MessageState::Dead;
         assert_eq!(self.change(AdminChange::Delete { rows, state }).await, 1);
         // A second relay reports its attempt from before the requeue.
-        self.settle(&queue, &[], &[(&all[3].row_id(), None)]).await;
+        self.write_results(&queue, &[], &[(&all[3].row_id(), None)]).await;
         let mut forced = all[3].clone();
         forced.delivery.is_forced = true;
         assert_eq!(self.read(&queue, HoldKey).await, [forced]);
@@ -221,11 +221,11 @@ impl<S: InboxStore> Fixture<S> {
             was_forced: true,
             ..failure(None)
         };
-        let settlement = Settlement {
+        let results = RelayResults {
             failed: vec![(all[3].row_id(), failure)],
-            ..Settlement::default()
+            ..RelayResults::default()
         };
-        tables.settle(&queue, &settlement).await.unwrap();
+        tables.write_results(&queue, &results).await.unwrap();
         assert_eq!(bodies(&self.read(&queue, HoldKey).await), "c1");
 
         let newest = tables.audit_log(None, 2).await.unwrap();
@@ -364,8 +364,13 @@ impl<S: InboxStore> Fixture<S> {
         self.tables.read(queue, &request).await.unwrap()
     }
 
-    async fn settle(&self, queue: &Queue, delivered: &[&RowId], failed: &[(&RowId, Option<Duration>)]) {
-        let settlement = Settlement {
+    async fn write_results(
+        &self,
+        queue: &Queue,
+        delivered: &[&RowId],
+        failed: &[(&RowId, Option<Duration>)],
+    ) {
+        let results = RelayResults {
             delivered: delivered.iter().copied().cloned().collect(),
             failed: Vec::from_iter(
                 failed
@@ -373,7 +378,7 @@ impl<S: InboxStore> Fixture<S> {
                     .map(|&(row, retry_after)| (row.clone(), failure(retry_after))),
             ),
         };
-        self.tables.settle(queue, &settlement).await.unwrap();
+        self.tables.write_results(queue, &results).await.unwrap();
     }
 
     async fn change(&self, change: AdminChange) -> u64 {

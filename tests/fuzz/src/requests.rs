@@ -266,7 +266,7 @@ pub(crate) fn send_history(cluster: &mut Cluster) -> Vec<SessionRequest> {
     let machine = cluster.replica(leader).machine();
     let cluster_id = machine.cluster_id().expect("a leader establishes the cluster id");
     let token = machine.locks().token_of(lease, ClaimId(1));
-    let guards = Vec::from_iter(token.map(|token| RequiredLock {
+    let required_locks = Vec::from_iter(token.map(|token| RequiredLock {
         name: name.clone(),
         token,
     }));
@@ -285,13 +285,13 @@ pub(crate) fn send_history(cluster: &mut Cluster) -> Vec<SessionRequest> {
     let cause =
         AbortCause::new(AbortKind::RollbackOnly, "out of stock").with_branch(CallId(7), ExecutionId(9));
     let deadline = START.plus(30_000);
-    let decide = |number, proposal, guards| {
+    let decide = |number, proposal, required_locks| {
         propose(&Decide {
             cluster_id,
             gtid: gtid(number),
             deadline,
             proposal,
-            guards,
+            required_locks,
         })
     };
     let rest = [
@@ -300,7 +300,7 @@ pub(crate) fn send_history(cluster: &mut Cluster) -> Vec<SessionRequest> {
             branch: branch(1),
             resource: DATABASE,
         },
-        decide(2, commit, guards),
+        decide(2, commit, required_locks),
         decide(3, Proposal::Abort { cause, branches }, Vec::new()),
         SessionRequest::Inquire {
             branch: branch(4),

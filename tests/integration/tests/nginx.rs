@@ -272,7 +272,7 @@ impl Fixture {
         let committed = txn.commit().await;
         assert_eq!(called.is_ok(), committed.is_ok(), "{called:?}, {committed:?}");
         if let Ok(committed) = &committed {
-            committed.delivered(STEP_TIMEOUT).await.unwrap();
+            committed.completed(STEP_TIMEOUT).await.unwrap();
         }
         let expected = if committed.is_ok() { count } else { 0 };
         assert_eq!(self.take_writes().await.len(), expected, "{committed:?}");

@@ -104,7 +104,7 @@ async fn place([orders, stock, ledger]: &[Service; 3], order: &str) -> Vec<Strin
         }
         Ok::<_, BoxError>(())
     });
-    placing.await.unwrap().1.delivered(STEP_TIMEOUT).await.unwrap();
+    placing.await.unwrap().1.completed(STEP_TIMEOUT).await.unwrap();
     gtids.into_inner().unwrap()
 }
 

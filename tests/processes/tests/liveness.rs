@@ -135,7 +135,7 @@ async fn commit_after_clocks_were_ahead(days_at_start: u32) -> synod_proto::v1::
 
     let shop = SingleDatabaseService::open(&cluster).await;
     let committed = shop.sell().await.expect("a new transaction has not expired");
-    committed.delivered(UNLOCK_TIMEOUT).await.unwrap();
+    committed.completed(UNLOCK_TIMEOUT).await.unwrap();
     status
 }
 

@@ -151,8 +151,8 @@ async fn stale_lock_holder_is_fenced() {
         Ok::<_, FenceError>(())
     };
     write(old.token()).await.expect("the token is current");
-    let guarded = participant.begin();
-    guarded.require(&old).expect("the lock is still held");
+    let with_lock = participant.begin();
+    with_lock.require(&old).expect("the lock is still held");
 
     let audit_args = ["--author", "ann", "--reason", "it hangs"];
     let taken = cluster
@@ -172,7 +172,7 @@ async fn stale_lock_holder_is_fenced() {
         tx.end();
         txn.commit().await
     };
-    let rejected = reopen(guarded).await.expect_err("another lease holds the lock");
+    let rejected = reopen(with_lock).await.expect_err("another lease holds the lock");
     assert!(
         matches!(&rejected, Error::Aborted { cause, .. } if cause.kind == AbortKind::LockLost),
         "{rejected}"

@@ -104,12 +104,12 @@ async fn h9_message_that_crashes_its_own_relay_becomes_a_dead_letter() {
     loop {
         sender.start().await;
         let mut admin = sender.admin_client();
-        let is_settled = eventually("a crash or a dead letter", async || {
+        let is_done = eventually("a crash or a dead letter", async || {
             let queues = admin.list_queues(ListQueuesRequest::default()).await.ok()?;
             (queues.get_ref().queues[0].pending_count == 0).then_some(())
         });
         tokio::select! {
-            () = is_settled => break,
+            () = is_done => break,
             () = sender.wait_for_exit() => crash_count += 1,
         }
         assert!(crash_count < 50, "the message never becomes a dead letter");

@@ -22,21 +22,21 @@ use synod_proto::session::{AbortCause, AbortKind, Decision, SessionRequest, Sess
 pub const ELECTION_US: Micros = 2_500_000;
 
 /// Returns a world with a serving leader to which `participant_count` participants are attached.
-pub fn settled(setup: WorldSetup, participant_count: u32) -> Result<(World, Vec<ActorId>), Violation> {
-    settled_with(setup, participant_count, |_| {})
+pub fn started(setup: WorldSetup, participant_count: u32) -> Result<(World, Vec<ActorId>), Violation> {
+    started_with(setup, participant_count, |_| {})
 }
 
-/// Like [`settled`], but with an adapted replica configuration.
-pub fn settled_with(
+/// Like [`started`], but with an adapted replica configuration.
+pub fn started_with(
     setup: WorldSetup,
     participant_count: u32,
     adapt: impl Fn(&mut Config),
 ) -> Result<(World, Vec<ActorId>), Violation> {
-    settle(World::with_config(setup, adapt)?, participant_count)
+    start(World::with_config(setup, adapt)?, participant_count)
 }
 
 /// Waits for a leader, and attaches `participant_count` participants to it.
-pub(crate) fn settle(mut world: World, participant_count: u32) -> Result<(World, Vec<ActorId>), Violation> {
+pub(crate) fn start(mut world: World, participant_count: u32) -> Result<(World, Vec<ActorId>), Violation> {
     world.wait_until(ELECTION_US, "an initial leader", |world| {
         world.serving().is_some()
     })?;
@@ -62,15 +62,15 @@ pub(crate) fn settle(mut world: World, participant_count: u32) -> Result<(World,
     Ok((world, participants))
 }
 
-/// Like [`settled`], but every replica uses the real log, with this segment size.
-pub fn settled_on_logs(
+/// Like [`started`], but every replica uses the real log, with this segment size.
+pub fn started_on_logs(
     setup: WorldSetup,
     participant_count: u32,
     segment_bytes: u64,
 ) -> Result<(World, Vec<ActorId>), Violation> {
     let mut world = World::new(setup)?;
     world.attach_logs(segment_bytes);
-    settle(world, participant_count)
+    start(world, participant_count)
 }
 
 /// A session that the test itself drives.
@@ -236,7 +236,7 @@ pub fn propose(world: &World, gtid: Gtid, proposal: Proposal) -> Decide {
         gtid,
         deadline,
         proposal,
-        guards: Vec::new(),
+        required_locks: Vec::new(),
     }
 }
 

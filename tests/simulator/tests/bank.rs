@@ -5,7 +5,7 @@ use crate::transactions::status;
 use std::collections::BTreeMap;
 use synod_coordinator_core::replica::Limits;
 use synod_proto::ids::{ReplicaId, ResourceId};
-use synod_proto::session::{Decision, DeliveryStatus, OperatorAction, SessionRequest, TransactionStatus};
+use synod_proto::session::{CompletionStatus, Decision, OperatorAction, SessionRequest, TransactionStatus};
 use synod_proto::text::AuditInfo;
 use synod_simulator::actors::ActorId;
 use synod_simulator::actors::service::{
@@ -14,7 +14,7 @@ use synod_simulator::actors::service::{
 use synod_simulator::checkers::CheckKind;
 use synod_simulator::faults::Fault;
 use synod_simulator::run::{RunSpec, resource, simulate_with};
-use synod_simulator::script::{TestSession, branch, commit, gtid, named, settled};
+use synod_simulator::script::{TestSession, branch, commit, gtid, named, started};
 use synod_simulator::trace::TraceDetail;
 use synod_simulator::workloads::WorkloadSizes;
 use synod_simulator::workloads::bank::BankWorkload;
@@ -123,7 +123,7 @@ fn manually_rolled_back_branch_is_a_hazard() {
 /// that none is acknowledged.
 #[test]
 fn b24_t8_made_up_branches_are_retried_slowly_until_an_operator_settles_them() -> CheckKind {
-    let (mut world, _) = settled(WorldSetup::scripted(1, 3), 0)?;
+    let (mut world, _) = started(WorldSetup::scripted(1, 3), 0)?;
     let history = add_service(&mut world, resource(0), 20);
     let count = |what| history.borrow().counts.get(what).copied().unwrap_or(0);
     let attempts_within = |world: &mut World, length_us| {
@@ -157,8 +157,8 @@ fn b24_t8_made_up_branches_are_retried_slowly_until_an_operator_settles_them() -
         let TransactionStatus::Committed { branches, .. } = status(&mut world, &mut client, *gtid) else {
             panic!("{gtid} is not committed")
         };
-        let mut deliveries = branches.iter().map(|one| &one.delivery);
-        assert!(deliveries.all(|one| matches!(one, DeliveryStatus::Hazard(_))));
+        let mut deliveries = branches.iter().map(|one| &one.completion);
+        assert!(deliveries.all(|one| matches!(one, CompletionStatus::Hazard(_))));
     }
     for id in made_up() {
         world.databases.note_settled(id);

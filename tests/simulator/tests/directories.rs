@@ -14,11 +14,11 @@ use synod_simulator::checkers::CheckKind;
 use synod_simulator::disk_model::UnsyncedWrite;
 use synod_simulator::faults::{Fault, topology};
 use synod_simulator::run::{converge_after, resource};
-use synod_simulator::script::{ELECTION_US, TestSession, prepared_commit, settled, settled_on_logs};
+use synod_simulator::script::{ELECTION_US, TestSession, prepared_commit, started, started_on_logs};
 use synod_simulator::world::{World, WorldSetup};
 
 fn fixture(seed: u64) -> (World, Vec<ActorId>, ReplicaId, Vec<ReplicaId>) {
-    let (mut world, participants) = settled(WorldSetup::scripted(seed, 3), 2).expect("settles");
+    let (mut world, participants) = started(WorldSetup::scripted(seed, 3), 2).expect("starts");
     let replicas = world.replicas();
     let leader = world.serving().expect("a leader");
     world.add_actor(Initiator::new(
@@ -239,7 +239,7 @@ fn l3_an_unreadable_decided_slot_is_repaired_from_a_peer() -> CheckKind {
 /// detected and repaired from a peer, and the replica remains a voter.
 #[test]
 fn a10_bit_flip_in_log_is_detected_and_repaired() -> CheckKind {
-    let (mut world, participants) = settled_on_logs(WorldSetup::scripted(9, 3), 2, 32 << 10)?;
+    let (mut world, participants) = started_on_logs(WorldSetup::scripted(9, 3), 2, 32 << 10)?;
     let replicas = world.replicas();
     let leader = world.serving().expect("a leader");
     let victim = replicas

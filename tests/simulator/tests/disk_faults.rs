@@ -14,13 +14,13 @@ use synod_simulator::faults::Fault;
 use synod_simulator::log_disk::corruption::{CorruptionKind, CorruptionTarget};
 use synod_simulator::log_disk::{CrashPoint, LogDisk, OperationFault, Termination};
 use synod_simulator::run::converge_after;
-use synod_simulator::script::settled_on_logs;
+use synod_simulator::script::started_on_logs;
 use synod_simulator::world::{World, WorldSetup};
 
 /// Returns a stable world with real logs and a running workload, and one follower.
 fn fixture(seed: u64, segment_bytes: u64) -> (World, ReplicaId) {
     let (mut world, participants) =
-        settled_on_logs(WorldSetup::scripted(seed, 3), 2, segment_bytes).expect("settles");
+        started_on_logs(WorldSetup::scripted(seed, 3), 2, segment_bytes).expect("starts");
     let replicas = world.replicas();
     let leader = world.serving().expect("a leader");
     let profile = InitiatorProfile {

@@ -54,7 +54,7 @@ fn h7_h8_h17_h18_messages_take_effect_once_under_faults() {
         "message sent by two relays at once",
         "run arrived late",
         "sender restored from a backup",
-        "settlement named a reused sequence number",
+        "results named a reused sequence number",
     ] {
         assert!(
             runs.iter().any(|count| count(point) > 0),

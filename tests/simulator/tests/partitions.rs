@@ -11,7 +11,7 @@ use synod_simulator::disk_model::UnsyncedWrite;
 use synod_simulator::faults::client_links::LinkDirection;
 use synod_simulator::faults::{Fault, topology};
 use synod_simulator::run::{MAX_BALLOTS_PER_MINUTE, converge_after};
-use synod_simulator::script::{ELECTION_US, settled, settled_with};
+use synod_simulator::script::{ELECTION_US, started, started_with};
 use synod_simulator::world::{World, WorldSetup};
 
 /// Adds an initiator that runs twenty to thirty transactions per second indefinitely.
@@ -70,7 +70,7 @@ fn check_stable_progress(world: &mut World) -> CheckKind {
 /// quorum but still reaches the hub, the only replica that could replace it.
 #[test]
 fn quorum_loss_hub_replaces_reachable_leader() -> CheckKind {
-    let (mut world, participants) = settled(WorldSetup::scripted(1, 5), 2)?;
+    let (mut world, participants) = started(WorldSetup::scripted(1, 5), 2)?;
     add_load(&mut world, &participants);
     let leader = world.serving().expect("a leader");
     let hub = other_than(&world, leader);
@@ -89,7 +89,7 @@ fn quorum_loss_hub_replaces_reachable_leader() -> CheckKind {
 /// candidates to have an up-to-date log elects no leader. Here that replica wins and catches up first (L5).
 #[test]
 fn constrained_election_a_lagging_replica_wins_and_catches_up() -> CheckKind {
-    let (mut world, participants) = settled(WorldSetup::scripted(2, 5), 2)?;
+    let (mut world, participants) = started(WorldSetup::scripted(2, 5), 2)?;
     add_load(&mut world, &participants);
     let leader = world.serving().expect("a leader");
     let hub = other_than(&world, leader);
@@ -111,7 +111,7 @@ fn constrained_election_a_lagging_replica_wins_and_catches_up() -> CheckKind {
 /// both. The end that cannot reach the leader must not repeatedly depose it.
 #[test]
 fn chain_disconnected_end_does_not_depose_leader() -> CheckKind {
-    let (mut world, participants) = settled(WorldSetup::scripted(3, 3), 2)?;
+    let (mut world, participants) = started(WorldSetup::scripted(3, 3), 2)?;
     add_load(&mut world, &participants);
     let leader = world.serving().expect("a leader");
     let middle = other_than(&world, leader);
@@ -134,7 +134,7 @@ fn chain_disconnected_end_does_not_depose_leader() -> CheckKind {
 /// One-way links: a follower that receives nothing requests pre-votes, is denied and causes no disruption.
 #[test]
 fn send_only_follower_starts_no_ballots() -> CheckKind {
-    let (mut world, participants) = settled(WorldSetup::scripted(4, 5), 2)?;
+    let (mut world, participants) = started(WorldSetup::scripted(4, 5), 2)?;
     add_load(&mut world, &participants);
     let leader = world.serving().expect("a leader");
     let send_only = other_than(&world, leader);
@@ -157,7 +157,7 @@ fn send_only_follower_starts_no_ballots() -> CheckKind {
 /// sessions.
 #[test]
 fn a_leader_without_a_quorum_steps_down_and_ends_its_sessions() -> CheckKind {
-    let (mut world, _) = settled(WorldSetup::scripted(5, 3), 2)?;
+    let (mut world, _) = started(WorldSetup::scripted(5, 3), 2)?;
     let leader = world.serving().expect("a leader");
     let others: Vec<ReplicaId> = world
         .replicas()
@@ -185,7 +185,7 @@ fn a_leader_without_a_quorum_steps_down_and_ends_its_sessions() -> CheckKind {
 fn lagging_replica_catches_up_from_disk() -> CheckKind {
     let setup = WorldSetup::scripted(6, 3);
     let (mut world, participants) =
-        settled_with(setup, 2, |config| config.limits.max_retained_bytes = 2_000)?;
+        started_with(setup, 2, |config| config.limits.max_retained_bytes = 2_000)?;
     add_load(&mut world, &participants);
     let leader = world.serving().expect("a leader");
     let lagging = other_than(&world, leader);
@@ -206,7 +206,7 @@ fn lagging_replica_catches_up_from_disk() -> CheckKind {
 /// ballot. They are stale and change no vote.
 #[test]
 fn stalled_messages_from_previous_leader_are_ignored() -> CheckKind {
-    let (mut world, participants) = settled(WorldSetup::scripted(6, 3), 2)?;
+    let (mut world, participants) = started(WorldSetup::scripted(6, 3), 2)?;
     add_load(&mut world, &participants);
     world.run_for(500_000)?;
     let leader = world.serving().expect("a leader");
@@ -227,7 +227,7 @@ fn stalled_messages_from_previous_leader_are_ignored() -> CheckKind {
 fn majority_makes_progress_with_any_faulty_minority() -> CheckKind {
     for seed in 0..8 {
         let count = if seed % 2 == 0 { 3 } else { 5 };
-        let (mut world, participants) = settled(WorldSetup::scripted(7, count), 2)?;
+        let (mut world, participants) = started(WorldSetup::scripted(7, count), 2)?;
         add_load(&mut world, &participants);
         world.run_for(500_000)?;
         world.heal_majority(seed)?;
@@ -244,7 +244,7 @@ fn majority_makes_progress_with_any_faulty_minority() -> CheckKind {
 /// outcomes again afterwards. The replicas are unaffected.
 #[test]
 fn service_recovers_from_link_failure_to_leader() -> CheckKind {
-    let (mut world, participants) = settled(WorldSetup::scripted(8, 3), 2)?;
+    let (mut world, participants) = started(WorldSetup::scripted(8, 3), 2)?;
     add_load(&mut world, &participants);
     world.run_for(500_000)?;
     let service = ActorId(world.actor_count() - 1);

@@ -6,7 +6,7 @@ use synod_simulator::checkers::CheckKind;
 use synod_simulator::disk_model::UnsyncedWrite;
 use synod_simulator::faults::{Fault, topology};
 use synod_simulator::run::{converge_after, resource};
-use synod_simulator::script::{ELECTION_US, TestSession, abort, commit, gtid, named, prepare, settled};
+use synod_simulator::script::{ELECTION_US, TestSession, abort, commit, gtid, named, prepare, started};
 use synod_simulator::world::WorldSetup;
 
 /// A6: duplicates are detected by gtid, not by the highest sequence number seen. Transactions that are
@@ -14,7 +14,7 @@ use synod_simulator::world::WorldSetup;
 /// retry of any of them gets the original response, although later ones are in the log.
 #[test]
 fn a6_later_transaction_does_not_mask_earlier_one() -> CheckKind {
-    let (mut world, _) = settled(WorldSetup::scripted(21, 3), 2)?;
+    let (mut world, _) = started(WorldSetup::scripted(21, 3), 2)?;
     let mut client = TestSession::at_leader(&mut world);
     let proposals: Vec<Decide> = (1..=6)
         .map(|number| {
@@ -50,7 +50,7 @@ fn a6_later_transaction_does_not_mask_earlier_one() -> CheckKind {
 /// different outcome, which stands when the old record becomes reachable again.
 #[test]
 fn a7_proposal_to_isolated_leader_is_neither_acknowledged_nor_decided() -> CheckKind {
-    let (mut world, _) = settled(WorldSetup::scripted(23, 3), 1)?;
+    let (mut world, _) = started(WorldSetup::scripted(23, 3), 1)?;
     let old = world.serving().expect("a leader");
     let others: Vec<_> = world.replicas().into_iter().filter(|one| *one != old).collect();
     let mut client = TestSession::open(&mut world, old);
@@ -98,7 +98,7 @@ fn a7_proposal_to_isolated_leader_is_neither_acknowledged_nor_decided() -> Check
 /// for a long time through its own fault. Neither deposes a leader that the others still reach.
 #[test]
 fn a16_paused_or_restarted_follower_does_not_depose_leader() -> CheckKind {
-    let (mut world, _) = settled(WorldSetup::scripted(22, 3), 1)?;
+    let (mut world, _) = started(WorldSetup::scripted(22, 3), 1)?;
     let leader = world.serving().expect("a leader");
     let followers: Vec<_> = world
         .replicas()

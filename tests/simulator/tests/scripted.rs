@@ -12,7 +12,7 @@ use synod_simulator::disk_model::UnsyncedWrite;
 use synod_simulator::faults::Fault;
 use synod_simulator::network::MessageFault;
 use synod_simulator::run::converge_after;
-use synod_simulator::script::settled_on_logs;
+use synod_simulator::script::started_on_logs;
 use synod_simulator::world::{World, WorldSetup};
 
 const SEED: u64 = 42;
@@ -23,7 +23,7 @@ const SEGMENT_BYTES: u64 = 16 << 10;
 /// Returns a stable world in which one initiator is about to begin a transaction.
 fn fixture(replica_count: u8) -> Result<(World, Vec<ActorId>), Violation> {
     let (mut world, participants) =
-        settled_on_logs(WorldSetup::scripted(SEED, replica_count), 2, SEGMENT_BYTES)?;
+        started_on_logs(WorldSetup::scripted(SEED, replica_count), 2, SEGMENT_BYTES)?;
     let replicas = world.replicas();
     world.add_actor(Initiator::new(
         replicas,
@@ -41,7 +41,7 @@ fn is_finished(world: &World) -> bool {
 
 /// Returns the numbers of events and of messages in the fault-free run.
 fn fault_free_run() -> (u64, u64) {
-    let (mut world, _) = fixture(3).expect("settles");
+    let (mut world, _) = fixture(3).expect("starts");
     let (events, envelopes) = (world.event_count(), world.network.sent_count());
     world
         .wait_until(3_000_000, "the transaction finishes", is_finished)
@@ -200,7 +200,7 @@ fn each_message_is_lost_or_duplicated() {
 
 #[test]
 fn all_messages_are_duplicated() {
-    let (mut world, _) = fixture(3).expect("settles");
+    let (mut world, _) = fixture(3).expect("starts");
     (0..10_000).for_each(|number| {
         world
             .network
@@ -237,7 +237,7 @@ fn b2_participants_and_initiators_crash_before_every_event() {
 
 #[test]
 fn fault_free_run_commits() {
-    let (mut world, _) = fixture(3).expect("settles");
+    let (mut world, _) = fixture(3).expect("starts");
     world
         .wait_until(3_000_000, "the transaction finishes", is_finished)
         .expect("ends");

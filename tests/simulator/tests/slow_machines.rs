@@ -7,7 +7,7 @@ use synod_simulator::checkers::{CheckKind, Violation};
 use synod_simulator::disk_model::UnsyncedWrite;
 use synod_simulator::faults::Fault;
 use synod_simulator::run::{converge_after, resource};
-use synod_simulator::script::{ELECTION_US, settled};
+use synod_simulator::script::{ELECTION_US, started};
 use synod_simulator::world::{World, WorldSetup};
 
 const MINUTE_US: u64 = 60_000_000;
@@ -50,7 +50,7 @@ fn stall(world: &mut World, length_us: u64, pause_us: u64, is_shared: bool) -> R
 #[test]
 fn a21_l11_elections_stop_on_slow_machines_and_the_timeouts_decay_afterwards() -> CheckKind {
     for (seed, pause_us, is_shared) in [(1, 700_000, false), (2, 700_000, true), (3, 1_500_000, false)] {
-        let (mut world, _) = settled(WorldSetup::scripted(seed, 3), 1)?;
+        let (mut world, _) = started(WorldSetup::scripted(seed, 3), 1)?;
         assert_ne!(stall(&mut world, MINUTE_US, pause_us, is_shared)?, 0);
         let ballots = stall(&mut world, 4 * MINUTE_US, pause_us, is_shared)?;
         assert_eq!(ballots, 0, "seed {seed}");
@@ -64,7 +64,7 @@ fn a21_l11_elections_stop_on_slow_machines_and_the_timeouts_decay_afterwards() -
 /// Phase 1 takes two syncs, which together exceed the configured election timeout.
 #[test]
 fn l11_leader_is_elected_on_slow_disks() -> CheckKind {
-    let (mut world, _) = settled(WorldSetup::scripted(4, 3), 1)?;
+    let (mut world, _) = started(WorldSetup::scripted(4, 3), 1)?;
     for replica in world.replicas() {
         world.on_fault(Fault::SlowDisk(replica, 600_000))?;
     }
@@ -74,7 +74,7 @@ fn l11_leader_is_elected_on_slow_disks() -> CheckKind {
 
 #[test]
 fn l11_timeouts_are_capped() -> CheckKind {
-    let (mut world, _) = settled(WorldSetup::scripted(5, 3), 1)?;
+    let (mut world, _) = started(WorldSetup::scripted(5, 3), 1)?;
     for _ in 0..10 {
         world.on_fault(Fault::Pause(world.serving().expect("a leader"), 5_000_000))?;
         world.run_for(7_000_000)?;
@@ -86,7 +86,7 @@ fn l11_timeouts_are_capped() -> CheckKind {
 
 #[test]
 fn l11_crashes_do_not_slow_down_failovers() -> CheckKind {
-    let (mut world, _) = settled(WorldSetup::scripted(6, 3), 1)?;
+    let (mut world, _) = started(WorldSetup::scripted(6, 3), 1)?;
     (0..30).try_for_each(|_| assert_fast_failover(&mut world))
 }
 

@@ -224,7 +224,7 @@ impl LoadGenerator {
                 SessionResponse::Recorded {
                     request,
                     decision: Decision::Aborted(_),
-                } => self.aborted_count += u64::from(self.settle(request.0, u64::MAX, now)),
+                } => self.aborted_count += u64::from(self.mark_received(request.0, u64::MAX, now)),
                 SessionResponse::Recorded { decision, .. } => {
                     return Err(format!("unexpected response to a commit request: {decision:?}"));
                 }
@@ -244,13 +244,13 @@ impl LoadGenerator {
             }
         }
         for number in message.committed {
-            self.settle(number, DECISION, now);
+            self.mark_received(number, DECISION, now);
         }
         for delivered in message.delivered {
             let (_, branches) =
                 wire::unpack_branches(&delivered).map_err(|malformed| malformed.to_string())?;
             for branch in branches {
-                self.settle(branch.execution.0, 1 << (branch.call.0 % 64), now);
+                self.mark_received(branch.execution.0, 1 << (branch.call.0 % 64), now);
             }
             self.message(session).acknowledged.push(delivered);
         }
@@ -299,7 +299,7 @@ impl LoadGenerator {
                 read_only_count: u32::from(branches.is_empty()),
                 branches,
             },
-            guards: Vec::new(),
+            required_locks: Vec::new(),
         };
         self.transactions[lane] = BenchTransaction {
             number,
@@ -327,7 +327,7 @@ impl LoadGenerator {
 
     /// Marks an event that a transaction awaits as received. Returns whether that completed the transaction.
     /// Ignores duplicates from a new leader.
-    fn settle(&mut self, number: u64, what: u64, now: Instant) -> bool {
+    fn mark_received(&mut self, number: u64, what: u64, now: Instant) -> bool {
         let lane_count = self.transactions.len() as u64;
         let lane = usize::try_from(number % lane_count).expect("the lane count is a usize");
         let transaction = &mut self.transactions[lane];

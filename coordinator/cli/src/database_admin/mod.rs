@@ -172,7 +172,7 @@ impl RebindArgs {
     /// Builds the request, resolving branch names against the database's in-doubt branches.
     async fn request(&self, store: &impl ResourceManager) -> Result<Rebind, CliError> {
         let in_doubt = store.in_doubt().await?;
-        let mut settled = BTreeMap::new();
+        let mut outcomes = BTreeMap::new();
         for (names, outcome) in [
             (&self.commit, Outcome::Committed),
             (&self.abort, Outcome::Aborted),
@@ -184,7 +184,7 @@ impl RebindArgs {
                         format!("no in-doubt branch is named {name}; `synod database in-doubt` lists them");
                     return Err(CliError::new(ExitKind::Failed, text));
                 };
-                if settled.insert(branch, outcome).is_some() {
+                if outcomes.insert(branch, outcome).is_some() {
                     let text = format!("branch {name} is specified more than once");
                     return Err(CliError::new(ExitKind::Usage, text));
                 }
@@ -193,7 +193,7 @@ impl RebindArgs {
         Ok(Rebind {
             from: self.from,
             to: self.to,
-            settled,
+            outcomes,
             author: self.audit.author(false)?,
             reason: self.audit.reason.clone(),
         })

@@ -185,9 +185,10 @@ fn decide(decide: &Decide) -> Value {
         }
     };
     fields["proposal"] = json!(proposal);
-    if !decide.guards.is_empty() {
-        let guards = decide.guards.iter();
-        fields["locks"] = texts(guards.map(|guard| format!("{} with token {}", guard.name, guard.token)));
+    if !decide.required_locks.is_empty() {
+        let required_locks = decide.required_locks.iter();
+        fields["locks"] =
+            texts(required_locks.map(|lock| format!("{} with token {}", lock.name, lock.token)));
     }
     fields["branches"] = branches.iter().map(branch).collect();
     fields

@@ -11,7 +11,7 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use synod_coordinator::stderr;
 use synod_proto::ids::{CallId, ExecutionId, Gtid};
-use synod_proto::session::{Decision, DeliveryStatus, InDoubtState};
+use synod_proto::session::{CompletionStatus, Decision, InDoubtState};
 use synod_proto::v1;
 use synod_proto::v1::resolve_request::Action;
 
@@ -33,7 +33,7 @@ async fn unacknowledged(
         for branch in branches {
             let id = branch.resource.id.to_string();
             if id == database || branch.resource.name.to_string() == database {
-                if !only_hazards || matches!(branch.delivery, DeliveryStatus::Hazard(_)) {
+                if !only_hazards || matches!(branch.completion, CompletionStatus::Hazard(_)) {
                     unacknowledged.extend(branch.id.map(|(call, execution)| (one.gtid, call, execution)));
                 }
                 ids.insert(id);

@@ -10,7 +10,7 @@ use serde_json::json;
 use synod_coordinator::stderr;
 use synod_proto::ids::Gtid;
 use synod_proto::session::{
-    BranchStatus, DeliveryStatus, InDoubtPage, InDoubtState, InDoubtTransaction, InquiringBranch,
+    BranchStatus, CompletionStatus, InDoubtPage, InDoubtState, InDoubtTransaction, InquiringBranch,
 };
 use synod_proto::v1;
 
@@ -110,8 +110,8 @@ fn transaction(in_doubt: &InDoubtTransaction) -> InDoubtRow {
                 id: branch.id.into(),
                 database: branch.resource.clone().into(),
                 waits_for: "acknowledgement",
-                hazard: match &branch.delivery {
-                    DeliveryStatus::Hazard(text) => Some(text.clone()),
+                hazard: match &branch.completion {
+                    CompletionStatus::Hazard(text) => Some(text.clone()),
                     _ => None,
                 },
             };
@@ -187,7 +187,7 @@ mod tests {
             branches: vec![BranchStatus {
                 id: Some((call, execution)),
                 resource: resource.clone(),
-                delivery: DeliveryStatus::Hazard("lost".to_owned()),
+                completion: CompletionStatus::Hazard("lost".to_owned()),
             }],
         };
         let undecided = InDoubtState::Undecided {

@@ -17,7 +17,7 @@ use std::fmt;
 use synod_proto::history::{HistoryFilter, Label};
 use synod_proto::ids::{CallId, ExecutionId, Gtid};
 use synod_proto::session::{
-    AbortCause, BranchStatus, Decision, DeliveryStatus, Outcome, TransactionStatus, TransactionSummary,
+    AbortCause, BranchStatus, CompletionStatus, Decision, Outcome, TransactionStatus, TransactionSummary,
 };
 use synod_proto::v1;
 use synod_proto::v1::resolve_request::Action;
@@ -387,11 +387,11 @@ fn transaction(gtid: Gtid, status: TransactionStatus, recorded_at_unix_ms: Optio
 }
 
 fn branch(status: BranchStatus) -> TxnBranchRow {
-    let (delivery, hazard) = match status.delivery {
-        DeliveryStatus::Pending => ("pending", None),
-        DeliveryStatus::Acknowledged => ("acknowledged", None),
-        DeliveryStatus::Hazard(text) => ("hazard", Some(text)),
-        DeliveryStatus::Settled => ("settled", None),
+    let (delivery, hazard) = match status.completion {
+        CompletionStatus::Pending => ("pending", None),
+        CompletionStatus::Acknowledged => ("acknowledged", None),
+        CompletionStatus::Hazard(text) => ("hazard", Some(text)),
+        CompletionStatus::Settled => ("settled", None),
     };
     TxnBranchRow {
         id: status.id.into(),

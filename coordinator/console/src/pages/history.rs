@@ -5,7 +5,7 @@ use synod_proto::database::Database;
 use synod_proto::history::{HistoryCoverage, HistoryPage, HistoryQuery, HistoryRecord};
 use synod_proto::ids::Gtid;
 use synod_proto::session::{
-    AbortCause, AbortKind, BranchStatus, DeliveryStatus, InDoubtPage, TransactionStatus,
+    AbortCause, AbortKind, BranchStatus, CompletionStatus, InDoubtPage, TransactionStatus,
 };
 use synod_proto::v1;
 use synod_proto::wire::MalformedMessage;
@@ -63,13 +63,13 @@ pub(super) fn status_badge(status: Option<&TransactionStatus>, record: Option<&H
 
 /// Renders the state of a commit's delivery.
 pub(super) fn delivery_badge(branches: &[BranchStatus]) -> Markup {
-    let mut deliveries = branches.iter().map(|branch| &branch.delivery);
+    let mut deliveries = branches.iter().map(|branch| &branch.completion);
     if deliveries
         .clone()
-        .any(|delivery| matches!(delivery, DeliveryStatus::Hazard(_)))
+        .any(|delivery| matches!(delivery, CompletionStatus::Hazard(_)))
     {
         badge(Tone::Critical, "Hazard")
-    } else if deliveries.any(|delivery| *delivery == DeliveryStatus::Pending) {
+    } else if deliveries.any(|delivery| *delivery == CompletionStatus::Pending) {
         badge(Tone::Accent, "Delivering")
     } else {
         badge(Tone::Good, "Committed")

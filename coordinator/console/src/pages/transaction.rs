@@ -7,7 +7,7 @@ use axum::response::Response;
 use maud::{Markup, html};
 use synod_proto::history::{HistoryQuery, HistoryRecord};
 use synod_proto::ids::Gtid;
-use synod_proto::session::{BranchStatus, DeliveryStatus, InDoubtState, TransactionStatus};
+use synod_proto::session::{BranchStatus, CompletionStatus, InDoubtState, TransactionStatus};
 
 use super::{history, not_found, respond, timeline};
 use crate::commands::{ConnectionFlags, action};
@@ -151,11 +151,11 @@ fn deliveries(
         cells: [
             html! { strong { (branch.resource.name_or_id()) } },
             html! { code.muted { (branch.resource.id.to_string()) } },
-            match branch.delivery {
-                DeliveryStatus::Pending => badge(Tone::Warning, "Pending"),
-                DeliveryStatus::Acknowledged => badge(Tone::Good, "Acknowledged"),
-                DeliveryStatus::Hazard(_) => badge(Tone::Critical, "Hazard"),
-                DeliveryStatus::Settled => badge(Tone::Neutral, "Settled by an operator"),
+            match branch.completion {
+                CompletionStatus::Pending => badge(Tone::Warning, "Pending"),
+                CompletionStatus::Acknowledged => badge(Tone::Good, "Acknowledged"),
+                CompletionStatus::Hazard(_) => badge(Tone::Critical, "Hazard"),
+                CompletionStatus::Settled => badge(Tone::Neutral, "Settled by an operator"),
             },
         ],
         detail: html! {
@@ -201,17 +201,17 @@ pub(super) fn waiting_reason(cluster: &ClusterView, branch: &BranchStatus) -> Op
         .databases
         .iter()
         .find(|one| one.resource[..] == branch.resource.id.0);
-    match &branch.delivery {
-        DeliveryStatus::Hazard(text) => {
+    match &branch.completion {
+        CompletionStatus::Hazard(text) => {
             Some(format!("The database {name} reported a heuristic hazard: {text}"))
         }
-        DeliveryStatus::Pending if database.is_some_and(is_stalled) => Some(format!(
+        CompletionStatus::Pending if database.is_some_and(is_stalled) => Some(format!(
             "No service is connected to the database {name}. The commit is delivered when one starts."
         )),
-        DeliveryStatus::Pending => Some(format!(
+        CompletionStatus::Pending => Some(format!(
             "The database {name} has not acknowledged the commit yet."
         )),
-        DeliveryStatus::Acknowledged | DeliveryStatus::Settled => None,
+        CompletionStatus::Acknowledged | CompletionStatus::Settled => None,
     }
 }
 

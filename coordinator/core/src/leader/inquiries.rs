@@ -80,7 +80,7 @@ impl LeaderState {
         // a far-future gtid, which the watermark would not free for years.
         let began_at = branch.gtid.began_at();
         let deadline = deadline.clamp(began_at, began_at.plus(MAX_DEADLINE_MS));
-        let watermark = cx.machine.outcomes().settled_before();
+        let watermark = cx.machine.outcomes().finished_before();
         // Before a restore, another branch may have received an outcome that is now lost. An operator must
         // resolve it.
         let may_be_lost = cx.machine.outcomes().may_be_lost(branch.gtid);
@@ -174,7 +174,7 @@ impl LeaderState {
                     cause,
                     branches: Vec::new(),
                 },
-                guards: Vec::new(),
+                required_locks: Vec::new(),
             };
             let pushed = self
                 .queue

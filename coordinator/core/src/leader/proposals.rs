@@ -117,7 +117,7 @@ impl LeaderState {
         let decided_at = record.as_ref().map_or(cx.now.wall, |record| record.recorded_at);
         let known = record.map(|record| record.decision_for(&decide.proposal, shared));
         self.check_decide(cx, decide, shared, known.as_ref())?;
-        if let Err(denial) = check_required_locks(cx.machine.locks(), principal, &decide.guards) {
+        if let Err(denial) = check_required_locks(cx.machine.locks(), principal, &decide.required_locks) {
             self.deny(cx, requester.0, Some(requester.1), denial);
             return Ok(true);
         }

@@ -16,7 +16,7 @@ use synod_proto::ids::{Gtid, SessionId};
 use synod_proto::locks::LockServiceRequest;
 use synod_proto::routing::RoutedBranch;
 use synod_proto::session::{
-    Decision, DeliveryStatus, InDoubtPage, InDoubtState, InDoubtTransaction, Rejection, SessionResponse,
+    CompletionStatus, Decision, InDoubtPage, InDoubtState, InDoubtTransaction, Rejection, SessionResponse,
     TransactionFilter, TransactionStatus,
 };
 
@@ -263,7 +263,12 @@ impl LeaderState {
         else {
             return None;
         };
-        branches.retain(|one| matches!(one.delivery, DeliveryStatus::Pending | DeliveryStatus::Hazard(_)));
+        branches.retain(|one| {
+            matches!(
+                one.completion,
+                CompletionStatus::Pending | CompletionStatus::Hazard(_)
+            )
+        });
         (!branches.is_empty()).then_some(InDoubtState::Unfinished {
             recorded_at: record.recorded_at,
             branches,

@@ -19,7 +19,7 @@ use synod_proto::database::Database;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, RequestId, ResourceId, SessionId};
 use synod_proto::limits::MAX_RESOURCES;
 use synod_proto::session::{
-    AbortCause, DeliveryStatus, OperatorAction, Rejection, SessionRequest, SessionResponse,
+    AbortCause, CompletionStatus, OperatorAction, Rejection, SessionRequest, SessionResponse,
 };
 use synod_proto::text::{AuditInfo, truncate_text};
 
@@ -194,7 +194,7 @@ impl LeaderState {
             OperatorAction::Settle(branch) => {
                 // The leader forgets a settled branch, so append its database's hazard report to the
                 // operator's reason in the log, truncated to fit.
-                if let DeliveryStatus::Hazard(text) = self.delivery(branch) {
+                if let CompletionStatus::Hazard(text) = self.delivery(branch) {
                     let reason = format!("{}; its database reported: {text}", audit_info.reason);
                     audit_info.reason = truncate_text(reason);
                 }
@@ -362,10 +362,10 @@ impl LeaderState {
     }
 
     /// Returns the delivery status of a branch, as known to this leader.
-    pub(super) fn delivery(&self, branch: BranchId) -> DeliveryStatus {
+    pub(super) fn delivery(&self, branch: BranchId) -> CompletionStatus {
         match self.is_serving {
             true => self.deliveries.status(branch),
-            false => DeliveryStatus::Pending,
+            false => CompletionStatus::Pending,
         }
     }
 

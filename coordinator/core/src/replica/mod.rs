@@ -54,7 +54,7 @@ use bytes::Bytes;
 use synod_proto::auth::Principal;
 use synod_proto::command::Command;
 use synod_proto::ids::{ProcessNonce, ReplicaId, SessionId};
-use synod_proto::session::{DeliveryStatus, MemberAction, OperatorAction, Rejection, SessionRequest};
+use synod_proto::session::{CompletionStatus, MemberAction, OperatorAction, Rejection, SessionRequest};
 use synod_proto::version::ProtocolVersion;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -520,7 +520,7 @@ impl Replica {
             if check_database(&self.machine, principal, Action::Inquire, *resource, || false).is_err());
         if !self.has_diverged
             && !is_foreign
-            && let Some(response) = self.machine.query(&request, &|_| DeliveryStatus::Pending)
+            && let Some(response) = self.machine.query(&request, &|_| CompletionStatus::Pending)
         {
             return effects.respond(session, response);
         }

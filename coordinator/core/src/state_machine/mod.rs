@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | [`outcomes`] | the outcome of each transaction | `Decide`, `Delivered`, `Settle`, `AbortBefore`, `CommitLost`, `EndRestore`, the watermark |
 //! | [`databases`] | the databases that may take part, and their owners | `Attach`, `SetOwner` |
-//! | [`locks`] | leases, locks and values | `Locks`; a commit guarded by locks, and its `Delivered` |
+//! | [`locks`] | leases, locks and values | `Locks`; a commit that requires locks, and its `Delivered` |
 //! | [`members`](crate::paxos::members) | cluster membership | `ChangeMembers` |
 //! | [`audit`] | the audit log | operator commands |
 //!
@@ -316,11 +316,11 @@ impl StateMachine {
             Command::Decide(decide) if Some(decide.cluster_id) != self.cluster_id => {
                 ApplyResult::ForeignClusterId
             }
-            Command::Decide(decide) if decide.guards.is_empty() => {
+            Command::Decide(decide) if decide.required_locks.is_empty() => {
                 self.outcomes
                     .apply_decide(decide.gtid, decide.proposal, self.timestamp)
             }
-            Command::Decide(decide) => self.apply_guarded(decide),
+            Command::Decide(decide) => self.apply_with_locks(decide),
             Command::Delivered(gtids) => {
                 gtids.iter().for_each(|gtid| self.locks.unpin(*gtid));
                 self.outcomes.apply_delivered(&gtids)
@@ -350,14 +350,14 @@ impl StateMachine {
         }
     }
 
-    /// Applies a guarded proposal. A commit becomes an abort if a guard lock is not held; otherwise it pins
-    /// its locks until it is fully delivered.
-    fn apply_guarded(&mut self, mut decide: Decide) -> ApplyResult {
-        let guards = core::mem::take(&mut decide.guards);
+    /// Applies a proposal that requires locks. A commit becomes an abort if one is not held; otherwise it
+    /// pins its locks until it is fully delivered.
+    fn apply_with_locks(&mut self, mut decide: Decide) -> ApplyResult {
+        let required_locks = core::mem::take(&mut decide.required_locks);
         // A duplicate commit gets the recorded outcome.
         if self.outcomes.record(decide.gtid).is_none()
             && let Proposal::Commit { branches, .. } = &mut decide.proposal
-            && let Some(text) = self.locks.check_guards(&guards)
+            && let Some(text) = self.locks.check_required(&required_locks)
         {
             decide.proposal = Proposal::Abort {
                 cause: AbortCause::new(AbortKind::LockLost, text),
@@ -367,7 +367,7 @@ impl StateMachine {
         let gtid = decide.gtid;
         let applied = self.outcomes.apply_decide(gtid, decide.proposal, self.timestamp);
         if self.outcomes.is_unfinished(gtid) && matches!(applied, ApplyResult::Outcome { first: true, .. }) {
-            self.locks.pin(gtid, guards);
+            self.locks.pin(gtid, required_locks);
         }
         applied
     }

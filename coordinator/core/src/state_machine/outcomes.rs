@@ -339,7 +339,7 @@ impl OutcomeState {
     }
 
     /// Returns the time before which transactions are finished or expired, even if a restore lost outcomes.
-    pub(crate) fn settled_before(&self) -> UnixMillis {
+    pub(crate) fn finished_before(&self) -> UnixMillis {
         self.lost.map_or(self.watermark, |lost| lost.from)
     }
 
@@ -431,7 +431,7 @@ mod tests {
         let without_record = |began_at| outcomes.outcome_without_record(gtid(began_at));
         assert_eq!(without_record(50_000), None);
         assert_eq!(without_record(101_000), Some(Decision::Expired));
-        assert_eq!(outcomes.settled_before(), UnixMillis(10_000));
+        assert_eq!(outcomes.finished_before(), UnixMillis(10_000));
         outcomes.apply_end_restore();
         outcomes.drop_expired();
         assert_eq!(

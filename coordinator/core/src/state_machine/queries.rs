@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 use synod_proto::ids::{BranchId, Gtid};
 use synod_proto::limits::{DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE};
 use synod_proto::session::{
-    BranchStatus, Decision, DeliveryStatus, InquiryResult, SessionRequest, SessionResponse,
+    BranchStatus, CompletionStatus, Decision, InquiryResult, SessionRequest, SessionResponse,
     TransactionFilter, TransactionStatus, TransactionSummary,
 };
 
@@ -18,7 +18,7 @@ use synod_proto::session::{
 /// message even if every branch has a 512-byte hazard report.
 pub(crate) const MAX_LIST_BRANCHES: usize = 1024;
 
-type DeliveryLookup<'a> = &'a dyn Fn(BranchId) -> DeliveryStatus;
+type DeliveryLookup<'a> = &'a dyn Fn(BranchId) -> CompletionStatus;
 
 impl StateMachine {
     /// Serves a request from an outcome record. Returns `None` if there is none.
@@ -117,10 +117,10 @@ impl StateMachine {
                 let branches = branches.iter().map(|named| BranchStatus {
                     id: Some((named.call, named.execution)),
                     resource: self.databases.get(named.resource),
-                    delivery: match is_unfinished {
-                        _ if settled.contains(&(named.call, named.execution)) => DeliveryStatus::Settled,
+                    completion: match is_unfinished {
+                        _ if settled.contains(&(named.call, named.execution)) => CompletionStatus::Settled,
                         true => delivery(named.id(gtid)),
-                        false => DeliveryStatus::Acknowledged,
+                        false => CompletionStatus::Acknowledged,
                     },
                 });
                 (branches.collect(), *read_only_count)
@@ -132,7 +132,7 @@ impl StateMachine {
                 let branches = branches.iter().map(|branch| BranchStatus {
                     id: None,
                     resource: self.databases.get(branch.resource),
-                    delivery: DeliveryStatus::Acknowledged,
+                    completion: CompletionStatus::Acknowledged,
                 });
                 (branches.collect(), *read_only_count)
             }

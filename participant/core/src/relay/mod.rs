@@ -32,7 +32,8 @@ use synod_proto::random::Random;
 use synod_proto::time::Timestamp;
 
 pub use types::{
-    DeadLetterPolicy, Failure, Operation, QueuedMessage, ReadRequest, RelayOptions, RowId, RunId, Settlement,
+    DeadLetterPolicy, Failure, Operation, QueuedMessage, ReadRequest, RelayOptions, RelayResults, RowId,
+    RunId,
 };
 
 /// Maximum number of messages in one read.
@@ -94,7 +95,7 @@ pub struct Relay {
     buffered_count: usize,
     buffered_bytes: usize,
     /// Results that have not been handed to the driver yet.
-    settlement: Settlement,
+    results: RelayResults,
 
     operation: Option<ActiveOperation>,
     /// Number of consecutive failed operations, and the end of their backoff.
@@ -143,7 +144,7 @@ struct Round {
 enum ReadAhead {
     Off,
     /// Write the previous round's results.
-    Settle,
+    Write,
     Read,
     Reading,
     /// These messages may be sent once the whole round is delivered.
@@ -157,7 +158,7 @@ enum ReadAhead {
 enum ActiveOperation {
     CheckSink,
     Read { started_at: Timestamp, max_count: usize },
-    Settle(Settlement),
+    Write(RelayResults),
 }
 
 impl Relay {
@@ -173,7 +174,7 @@ impl Relay {
             last_run: RunId(0),
             buffered_count: 0,
             buffered_bytes: 0,
-            settlement: Settlement::default(),
+            results: RelayResults::default(),
             operation: None,
             failure_count: 0,
             retry_at: now,
@@ -229,16 +230,13 @@ impl Relay {
         self.next_timeout().filter(|at| *at <= now)?;
         self.read_ahead = match self.read_ahead {
             _ if !self.is_ahead_step_due() => ReadAhead::Off,
-            ReadAhead::Settle if !self.settlement.is_empty() => ReadAhead::Read,
+            ReadAhead::Write if !self.results.is_empty() => ReadAhead::Read,
             _ => ReadAhead::Reading,
         };
         let (active, operation) =
-            if !self.settlement.is_empty() && !matches!(self.read_ahead, ReadAhead::Reading) {
-                let settlement = core::mem::take(&mut self.settlement);
-                (
-                    ActiveOperation::Settle(settlement.clone()),
-                    Operation::Settle(settlement),
-                )
+            if !self.results.is_empty() && !matches!(self.read_ahead, ReadAhead::Reading) {
+                let results = core::mem::take(&mut self.results);
+                (ActiveOperation::Write(results.clone()), Operation::Write(results))
             } else if core::mem::take(&mut self.needs_check) {
                 (ActiveOperation::CheckSink, Operation::CheckSink)
             } else {
@@ -267,7 +265,7 @@ impl Relay {
             at = at.max(self.round.ends_at);
         }
         // Results are written before the next read, which would otherwise return their messages again.
-        if !self.settlement.is_empty() || self.needs_check {
+        if !self.results.is_empty() || self.needs_check {
             return Some(at);
         }
         let read_at = self
@@ -279,8 +277,8 @@ impl Relay {
     /// Returns whether no message is in memory and no result is unwritten.
     #[must_use]
     pub fn is_drained(&self) -> bool {
-        let is_settling = matches!(self.operation, Some(ActiveOperation::Settle(_)));
-        self.buffered_count == 0 && self.settlement.is_empty() && !is_settling
+        let is_writing = matches!(self.operation, Some(ActiveOperation::Write(_)));
+        self.buffered_count == 0 && self.results.is_empty() && !is_writing
     }
 
     /// A transaction has published to the queue, and may commit soon.
@@ -362,7 +360,7 @@ impl Relay {
             .map_or_else(|error| error.delivered_count.min(len - 1), |()| len);
         for message in lane.messages.drain(..delivered_count) {
             self.release(&message);
-            self.settlement.delivered.push(RowId {
+            self.results.delivered.push(RowId {
                 sequence: message.sequence,
                 id: message.delivery.id,
             });
@@ -375,8 +373,8 @@ impl Relay {
         self.end_lane(&lane);
     }
 
-    /// Completes [`Operation::Settle`].
-    pub fn on_settled(&mut self, now: Timestamp) {
+    /// Completes [`Operation::Write`].
+    pub fn on_written(&mut self, now: Timestamp) {
         self.end_operation();
         self.waiting.extend(self.probe.take());
         self.poll_interval = MIN_POLL_INTERVAL;
@@ -392,9 +390,9 @@ impl Relay {
         match self.operation.take().expect("an operation is in progress") {
             ActiveOperation::CheckSink => self.needs_check = true,
             ActiveOperation::Read { .. } => self.read_by(now),
-            ActiveOperation::Settle(unwritten) => {
-                self.settlement.delivered.extend(unwritten.delivered);
-                self.settlement.failed.extend(unwritten.failed);
+            ActiveOperation::Write(unwritten) => {
+                self.results.delivered.extend(unwritten.delivered);
+                self.results.failed.extend(unwritten.failed);
             }
         }
         let backoff = self.random.backoff(
@@ -412,14 +410,14 @@ impl Relay {
     }
 
     fn is_ahead_step_due(&self) -> bool {
-        matches!(self.read_ahead, ReadAhead::Settle | ReadAhead::Read)
+        matches!(self.read_ahead, ReadAhead::Write | ReadAhead::Read)
             && !self.has_failure()
             && self.has_capacity()
     }
 
     /// Returns whether a run has failed and the store does not reflect that yet.
     fn has_failure(&self) -> bool {
-        self.needs_check || !self.settlement.failed.is_empty()
+        self.needs_check || !self.results.failed.is_empty()
     }
 
     fn has_capacity(&self) -> bool {
@@ -431,7 +429,7 @@ impl Relay {
             max_count: self.window,
             policy: self.options.policy,
             excluded_keys: Vec::new(),
-            excluded_rows: self.settlement.delivered.clone(),
+            excluded_rows: self.results.delivered.clone(),
         };
         let is_ahead = matches!(self.read_ahead, ReadAhead::Reading);
         for lane in self.in_flight.values().map(|run| &run.lane).chain(&self.waiting) {
@@ -462,7 +460,7 @@ impl Relay {
             ends_at: now.plus_duration(ROUND_TIMEOUT),
         };
         if is_full && !is_probe {
-            self.read_ahead = ReadAhead::Settle;
+            self.read_ahead = ReadAhead::Write;
         }
         for lane in group_by_key(messages, self.round.number, is_probe) {
             self.add_lane(lane);
@@ -479,7 +477,7 @@ impl Relay {
                 retry_after: None,
                 was_forced: head.delivery.is_forced,
             };
-            return self.settlement.failed.push((head.row_id(), failure));
+            return self.results.failed.push((head.row_id(), failure));
         }
         self.round.unfinished_lanes += 1;
         self.buffered_count += lane.messages.len();
@@ -551,7 +549,7 @@ impl Relay {
             retry_after: (!is_dead).then(|| self.random.backoff(attempt_count.saturating_sub(1), first, max)),
             was_forced: message.delivery.is_forced,
         };
-        self.settlement.failed.push((message.row_id(), failure));
+        self.results.failed.push((message.row_id(), failure));
     }
 
     fn adjust_run_len(&mut self, len: usize, duration: Duration) {

@@ -86,18 +86,18 @@ impl Driver {
         request
     }
 
-    /// Completes a settlement and describes it. A failure shows the attempts and how many of them count.
+    /// Completes a write and describes it. A failure shows the attempts and how many of them count.
     #[track_caller]
-    fn settle(&mut self) -> String {
-        let Operation::Settle(settlement) = self.operation() else {
-            panic!("expected a settlement");
+    fn write_results(&mut self) -> String {
+        let Operation::Write(results) = self.operation() else {
+            panic!("expected a write");
         };
-        self.relay.on_settled(self.now);
-        let delivered = settlement
+        self.relay.on_written(self.now);
+        let delivered = results
             .delivered
             .iter()
             .map(|row| format!("{} delivered", row.id));
-        let failed = settlement.failed.iter().map(|(row, failure)| {
+        let failed = results.failed.iter().map(|(row, failure)| {
             let state = failure.retry_after.map_or("dead", |_| "retried");
             format!(
                 "{} {state} {}/{}",
@@ -166,7 +166,7 @@ fn h6_only_the_delivered_prefix_of_a_run_is_deleted() {
         driver.runs();
         driver.finish(1, result);
         assert!(driver.runs().is_empty() && !driver.relay.is_drained());
-        assert_eq!(driver.settle(), expected);
+        assert_eq!(driver.write_results(), expected);
         assert!(driver.relay.is_drained());
     }
 }
@@ -187,7 +187,7 @@ fn h9_only_rejections_count_towards_a_dead_letter() {
         assert_eq!(driver.runs(), [[1]], "a message that has failed is retried alone");
         driver.finish(1, error(kind, 0));
         assert!(driver.runs().is_empty(), "its successor waits");
-        assert_eq!(driver.settle(), expected);
+        assert_eq!(driver.write_results(), expected);
     }
 }
 
@@ -198,14 +198,14 @@ fn h9_slow_key_is_excluded_from_reads_instead_of_awaited() {
     let read_at = driver.now;
     driver.runs();
     driver.finish(3, Ok(()));
-    assert_eq!(driver.settle(), "3 delivered");
+    assert_eq!(driver.write_results(), "3 delivered");
     assert_eq!(driver.now.duration_since(read_at), ROUND_TIMEOUT);
     let request = driver.read(vec![message(4, "fast")]);
     assert_eq!(request.excluded_keys, ["slow"]);
     assert_eq!(request.excluded_rows, [message(2, "").row_id()]);
     assert_eq!(driver.runs(), [[4]]);
     driver.finish(4, Ok(()));
-    assert_eq!(driver.settle(), "4 delivered");
+    assert_eq!(driver.write_results(), "4 delivered");
     assert_eq!(
         driver.now.duration_since(read_at),
         ROUND_TIMEOUT,
@@ -233,23 +233,23 @@ fn h10_messages_that_were_read_ahead_are_sent_only_if_the_round_before_has_succe
         assert!(ahead.excluded_keys.is_empty() && driver.runs().is_empty());
         driver.finish(1, result);
         assert_eq!(driver.runs(), expected);
-        driver.settle();
+        driver.write_results();
         assert!(driver.runs().is_empty());
     }
 }
 
 #[test]
-fn failed_settlement_is_repeated_after_a_backoff_and_before_any_read() {
+fn failed_write_is_repeated_after_a_backoff_and_before_any_read() {
     let mut driver = warm();
     driver.read(messages(&["a", "b"]));
     driver.runs();
     driver.finish(1, Ok(()));
-    assert!(matches!(driver.operation(), Operation::Settle(_)));
+    assert!(matches!(driver.operation(), Operation::Write(_)));
     driver.finish(2, error(Rejected, 0));
     driver.relay.on_operation_failed(driver.now);
     driver.relay.on_ready(driver.now);
     assert_eq!(driver.relay.poll_operation(driver.now), None);
-    assert_eq!(driver.settle(), "1 delivered, 2 retried 1/1");
+    assert_eq!(driver.write_results(), "1 delivered, 2 retried 1/1");
 }
 
 #[test]
@@ -258,7 +258,7 @@ fn h15_nothing_is_read_for_an_unavailable_sink_until_a_check_succeeds() {
     driver.read(messages(&["a"]));
     driver.runs();
     driver.finish(1, error(Unavailable, 0));
-    assert_eq!(driver.settle(), "1 retried 0/1");
+    assert_eq!(driver.write_results(), "1 retried 0/1");
     for _ in 0..40 {
         let failed_at = driver.now;
         assert_eq!(driver.operation(), Operation::CheckSink);
@@ -274,10 +274,10 @@ fn h9_probe_is_recorded_as_failed_before_it_is_sent() {
     let mut driver = Driver::started(RelayOptions::default());
     assert_eq!(driver.read(messages(&["a"])).max_count, 1);
     assert!(driver.runs().is_empty());
-    assert_eq!(driver.settle(), "1 retried 1/1");
+    assert_eq!(driver.write_results(), "1 retried 1/1");
     assert_eq!(driver.runs(), [[1]]);
     driver.finish(1, error(Unavailable, 0));
-    assert_eq!(driver.settle(), "1 retried 0/1", "the result replaces the record");
+    assert_eq!(driver.write_results(), "1 retried 0/1", "replaces the record");
     driver.check_sink();
     assert_eq!([(); 3].map(|()| driver.read(vec![]).max_count), [2, 4, 8]);
 }
@@ -287,11 +287,11 @@ fn h9_probe_is_recorded_as_failed_before_it_is_sent() {
 fn h9_backoff_of_an_interrupted_probe_restarts_when_the_sink_has_recovered() {
     let mut driver = Driver::started(RelayOptions::default());
     driver.read(messages(&["a"]));
-    assert_eq!(driver.settle(), "1 retried 1/1");
+    assert_eq!(driver.write_results(), "1 retried 1/1");
     driver.runs();
     driver.finish(1, error(Interrupted, 0));
     driver.check_sink();
-    assert_eq!(driver.settle(), "1 retried 1/1");
+    assert_eq!(driver.write_results(), "1 retried 1/1");
     assert_eq!(driver.read(vec![]).max_count, 1);
 }
 
@@ -381,15 +381,15 @@ fn relay_all(sink: impl Fn(&[u64], u64) -> Option<Result<(), SendError>>) -> (Ve
                 let found = ready.take(request.max_count).map(|row| row.0.clone());
                 driver.relay.on_read(now, found.collect());
             }
-            Operation::Settle(settlement) => {
-                rows.retain(|_, (message, _)| !settlement.delivered.contains(&message.row_id()));
-                for (id, failure) in settlement.failed {
+            Operation::Write(results) => {
+                rows.retain(|_, (message, _)| !results.delivered.contains(&message.row_id()));
+                for (id, failure) in results.failed {
                     let (message, ready_at) = rows.get_mut(&id.sequence.0).unwrap();
                     message.delivery.attempt = failure.attempt_count + 1;
                     message.failed_count = failure.failed_count;
                     *ready_at = failure.retry_after.map(|delay| now.plus_duration(delay));
                 }
-                driver.relay.on_settled(now);
+                driver.relay.on_written(now);
             }
         }
         let in_flight = driver.runs().concat();

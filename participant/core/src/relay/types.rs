@@ -103,7 +103,7 @@ pub struct Failure {
 
 /// Results to be written to the queue. Writing them again is harmless.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Settlement {
+pub struct RelayResults {
     /// Rows to delete.
     pub delivered: Vec<RowId>,
     /// At most one entry per row. An entry for a missing row or a dead letter is ignored, and so is one whose
@@ -111,7 +111,7 @@ pub struct Settlement {
     pub failed: Vec<(RowId, Failure)>,
 }
 
-impl Settlement {
+impl RelayResults {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.delivered.is_empty() && self.failed.is_empty()
@@ -130,6 +130,6 @@ pub enum Operation {
     CheckSink,
     /// Read from the queue, then call `on_read`.
     Read(ReadRequest),
-    /// Write to the queue, then call `on_settled`.
-    Settle(Settlement),
+    /// Write to the queue, then call `on_written`.
+    Write(RelayResults),
 }

@@ -30,7 +30,7 @@ use alloc::vec::Vec;
 use synod_proto::command::{BranchRef, Decide, Proposal, RequiredLock};
 use synod_proto::history::EncodedReport;
 use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid, InstanceId, UnixMillis};
-use synod_proto::limits::{MAX_BRANCHES, MAX_GUARDS};
+use synod_proto::limits::{MAX_BRANCHES, MAX_REQUIRED_LOCKS};
 use synod_proto::random::Random;
 use synod_proto::routing::{RoutedBranch, RoutingHints};
 use synod_proto::session::{AbortCause, AbortKind, BranchVote, Decision, SharedBranch, Vote};
@@ -58,7 +58,7 @@ pub struct VoteSet {
     /// Set if a call could not be registered. It has no id by which it could be discarded.
     rejected: Option<CallRejection>,
     /// Locks that must be held for the commit to succeed.
-    guards: BTreeSet<RequiredLock>,
+    required_locks: BTreeSet<RequiredLock>,
     state: TransactionState,
 }
 
@@ -75,7 +75,7 @@ impl VoteSet {
             calls: BTreeMap::new(),
             failed: Vec::new(),
             rejected: None,
-            guards: BTreeSet::new(),
+            required_locks: BTreeSet::new(),
             state: TransactionState::Open,
         }
     }
@@ -149,7 +149,7 @@ impl VoteSet {
     /// decide, and the transaction succeeds without a log entry.
     #[must_use]
     pub fn is_trivial(&self) -> bool {
-        self.is_empty() && self.rejected.is_none() && self.guards.is_empty()
+        self.is_empty() && self.rejected.is_none() && self.required_locks.is_empty()
     }
 
     /// Records a call's reply. Only the votes in it matter here, not whether the call itself succeeded. The
@@ -273,13 +273,13 @@ impl VoteSet {
     // ---- decision ----
 
     /// Adds locks that must be held at commit. Returns `false` if the transaction is no longer open or would
-    /// exceed the limit on guards.
-    pub fn require(&mut self, guards: impl Iterator<Item = RequiredLock>) -> bool {
-        let mut all = self.guards.clone();
-        all.extend(guards);
-        let may = self.state == TransactionState::Open && all.len() <= MAX_GUARDS;
+    /// exceed the limit on required locks.
+    pub fn require(&mut self, required_locks: impl Iterator<Item = RequiredLock>) -> bool {
+        let mut all = self.required_locks.clone();
+        all.extend(required_locks);
+        let may = self.state == TransactionState::Open && all.len() <= MAX_REQUIRED_LOCKS;
         if may {
-            self.guards = all;
+            self.required_locks = all;
         }
         may
     }
@@ -474,8 +474,8 @@ impl VoteSet {
 
     fn decide(&self, proposal: Proposal) -> Decide {
         let Self { gtid, deadline, .. } = *self;
-        let guards = match &proposal {
-            Proposal::Commit { .. } => self.guards.iter().cloned().collect(),
+        let required_locks = match &proposal {
+            Proposal::Commit { .. } => self.required_locks.iter().cloned().collect(),
             Proposal::Abort { .. } => Vec::new(),
         };
         Decide {
@@ -483,7 +483,7 @@ impl VoteSet {
             gtid,
             deadline,
             proposal,
-            guards,
+            required_locks,
         }
     }
 

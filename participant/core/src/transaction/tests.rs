@@ -104,7 +104,7 @@ fn decide(proposal: Proposal) -> Decide {
         gtid: gtid(),
         deadline: DEADLINE,
         proposal,
-        guards: vec![],
+        required_locks: vec![],
     }
 }
 
@@ -419,10 +419,10 @@ fn transaction_is_trivial_until_it_attempts_anything() {
     discarded.discard(call).unwrap();
     assert!(!discarded.is_trivial());
 
-    let mut guarded = vote_set(9);
+    let mut with_lock = vote_set(9);
     let (name, token) = ("stock".parse().unwrap(), FencingToken(1));
-    assert!(guarded.require([RequiredLock { name, token }].into_iter()));
-    assert!(!guarded.is_trivial());
+    assert!(with_lock.require([RequiredLock { name, token }].into_iter()));
+    assert!(!with_lock.is_trivial());
 
     let mut rejected = VoteSet::new(None, gtid(), DEADLINE, 1);
     assert!(rejected.is_trivial());

@@ -69,7 +69,7 @@ pub(super) fn decide(number: u8) -> AbortSubmission {
         gtid: gtid(number),
         deadline: UnixMillis(60_000),
         proposal,
-        guards: vec![],
+        required_locks: vec![],
     };
     AbortSubmission {
         decide,

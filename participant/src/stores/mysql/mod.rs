@@ -315,10 +315,10 @@ impl MySqlResource {
     ///
     /// # Errors
     /// - [`ResourceError::ForeignClusterId`] if the database is not bound to [`Rebind::from`].
-    /// - [`ResourceError::Invalid`] if `settled` does not list exactly the in-doubt branches, or another
+    /// - [`ResourceError::Invalid`] if `outcomes` does not list exactly the in-doubt branches, or another
     ///   process is connected.
     ///
-    /// In these cases nothing was modified. After any other error, some branches may already be settled;
+    /// In these cases nothing was modified. After any other error, some branches may already be resolved;
     /// [`in_doubt`](ResourceManager::in_doubt) lists the remaining ones.
     pub async fn rebind(&self, rebind: Rebind) -> Result<(), ResourceError> {
         sql::rebind(self, &*self.inner.sql_store, &rebind).await

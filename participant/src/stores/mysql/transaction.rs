@@ -1,4 +1,4 @@
-//! The transaction handle passed to user code, and the guards around that code (T23).
+//! The transaction handle passed to user code, and the checks around that code (T23).
 
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};

@@ -278,10 +278,10 @@ impl PostgresResource {
     ///
     /// # Errors
     /// - [`ResourceError::ForeignClusterId`] if the database is not bound to [`Rebind::from`].
-    /// - [`ResourceError::Invalid`] if `settled` does not list exactly the in-doubt branches, or another
+    /// - [`ResourceError::Invalid`] if `outcomes` does not list exactly the in-doubt branches, or another
     ///   process is connected.
     ///
-    /// In these cases nothing was modified. After any other error, some branches may already be settled;
+    /// In these cases nothing was modified. After any other error, some branches may already be resolved;
     /// [`in_doubt`](ResourceManager::in_doubt) lists the remaining ones.
     pub async fn rebind(&self, rebind: Rebind) -> Result<(), ResourceError> {
         sql::rebind(self, &*self.inner.sql_store, &rebind).await
@@ -312,7 +312,7 @@ impl ResourceManager for PostgresResource {
 
     async fn begin(&self, context: &BranchContext) -> Result<PostgresTransaction, ResourceError> {
         let left_ms = self.inner.sql_store.admit(context)?;
-        let beginning = self.begin_guarded(|| sql::remaining_ms(context));
+        let beginning = self.begin_protected(|| sql::remaining_ms(context));
         let begun = tokio::time::timeout(Duration::from_millis(left_ms), beginning).await;
         let Ok(begun) = begun else {
             self.inner.sql_store.connections.close_idle();

@@ -1,4 +1,4 @@
-//! The PostgreSQL transaction handle passed to user code, and the guards around that code (T23).
+//! The PostgreSQL transaction handle passed to user code, and the checks around that code (T23).
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -69,7 +69,7 @@ impl std::fmt::Debug for PostgresTransaction {
 impl PostgresResource {
     /// Begins a local transaction that the application's code can neither commit nor continue after a rollback.
     /// `left_ms` is called after the wait for a connection.
-    pub(super) async fn begin_guarded(
+    pub(super) async fn begin_protected(
         &self,
         left_ms: impl Fn() -> u64,
     ) -> Result<PostgresTransaction, ResourceError> {

@@ -76,12 +76,12 @@ impl RedbResource {
             FileOrigin::CopyOf(original) => Err(copy_error(&original)),
             FileOrigin::Moved => {
                 let work = |rows: &mut RedbWriteBatch<'_>| rows.record_path().map(Ok);
-                let settle = |state: &mut RedbState, result: &Result<(), _>| {
+                let update_state = |state: &mut RedbState, result: &Result<(), _>| {
                     if result.is_ok() {
                         state.origin = FileOrigin::Here;
                     }
                 };
-                self.inner.change(0, work, settle).await
+                self.inner.change(0, work, update_state).await
             }
         }
     }

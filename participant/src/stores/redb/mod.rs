@@ -134,7 +134,7 @@ struct RedbInner {
 }
 
 impl RedbInner {
-    /// Queues `work` for the writer. Once the change is durable, `settle` updates the in-memory state. Both
+    /// Queues `work` for the writer. Once the change is durable, `update_state` updates the in-memory state. Both
     /// run even if this future is dropped.
     async fn change<T: Send + 'static>(
         &self,
@@ -142,13 +142,13 @@ impl RedbInner {
         work: impl FnOnce(&mut RedbWriteBatch<'_>) -> Result<Result<T, ResourceError>, AccessError>
         + Send
         + 'static,
-        settle: impl FnOnce(&mut RedbState, &Result<T, ResourceError>) + Send + 'static,
+        update_state: impl FnOnce(&mut RedbState, &Result<T, ResourceError>) + Send + 'static,
     ) -> Result<T, ResourceError> {
         let job = |reply: ResultSender<T>| {
             WriterRequest::WriteJob(Box::new(ClosureJob {
                 byte_count,
                 work: Some(work),
-                settle: Some(settle),
+                update_state: Some(update_state),
                 result: None,
                 reply,
             }))
@@ -157,12 +157,13 @@ impl RedbInner {
     }
 
     async fn finish(&self, branch: BranchId, finish: PhaseTwoFn) -> Result<FinishResult, ResourceError> {
-        let settle = move |state: &mut RedbState, effect: &Result<FinishResult, _>| {
+        let update_state = move |state: &mut RedbState, effect: &Result<FinishResult, _>| {
             if let Ok(FinishResult::Applied) = effect {
                 state.on_finished(&branch);
             }
         };
-        self.change(0, move |rows| finish(rows, &branch), settle).await
+        self.change(0, move |rows| finish(rows, &branch), update_state)
+            .await
     }
 
     async fn call<T>(
@@ -225,16 +226,16 @@ impl RedbResource {
     ///
     /// # Errors
     /// - [`ResourceError::ForeignClusterId`] if the database is not bound to [`Rebind::from`].
-    /// - [`ResourceError::Invalid`] if `settled` does not list exactly the in-doubt branches.
+    /// - [`ResourceError::Invalid`] if `outcomes` does not list exactly the in-doubt branches.
     ///
     /// In these cases nothing was modified.
     pub async fn rebind(&self, rebind: Rebind) -> Result<(), ResourceError> {
         rebind.check()?;
         let (request, applied) = (rebind.clone(), rebind.clone());
-        let settle = move |state: &mut RedbState, bound: &Result<ResourceIdentity, _>| {
+        let update_state = move |state: &mut RedbState, bound: &Result<ResourceIdentity, _>| {
             if let Ok(identity) = bound {
                 applied
-                    .settled
+                    .outcomes
                     .keys()
                     .for_each(|branch| state.on_finished(branch));
                 state.identity = Some(identity.clone());
@@ -242,7 +243,7 @@ impl RedbResource {
             }
         };
         self.inner
-            .change(0, move |rows| rows.rebind(&request), settle)
+            .change(0, move |rows| rows.rebind(&request), update_state)
             .await?;
         rebind.log();
         Ok(())
@@ -374,12 +375,12 @@ impl ResourceManager for RedbResource {
             intents,
         };
         let context = context.clone();
-        let settle = move |state: &mut RedbState, prepared: &Result<(), _>| match prepared {
+        let update_state = move |state: &mut RedbState, prepared: &Result<(), _>| match prepared {
             Ok(()) => state.on_prepared(owner, context, prepared_at),
             Err(_) => state.roll_back(owner, Some(&context.branch)),
         };
         let prepare = move |rows: &mut RedbWriteBatch<'_>| rows.prepare(owner, &row);
-        self.inner.change(byte_count, prepare, settle).await?;
+        self.inner.change(byte_count, prepare, update_state).await?;
         Ok(PrepareResult::Durable { proof: 0 })
     }
 
@@ -432,13 +433,13 @@ impl ResourceManager for RedbResource {
             (None, _) => Ok(identity),
             (Some(cluster_id), Some(found)) if cluster_id == found => Ok(identity),
             (Some(cluster_id), _) => {
-                let settle = |state: &mut RedbState, bound: &Result<ResourceIdentity, _>| {
+                let update_state = |state: &mut RedbState, bound: &Result<ResourceIdentity, _>| {
                     if let Ok(identity) = bound {
                         state.identity = Some(identity.clone());
                     }
                 };
                 self.inner
-                    .change(0, move |rows| rows.bind(cluster_id), settle)
+                    .change(0, move |rows| rows.bind(cluster_id), update_state)
                     .await
             }
         }
@@ -456,10 +457,10 @@ impl ResourceManager for RedbResource {
 
     async fn forget(&self, watermark: &Watermark) -> Result<u64, ResourceError> {
         let (watermark, up_to) = (watermark.clone(), watermark.up_to);
-        let settle =
+        let update_state =
             move |state: &mut RedbState, _: &_| state.watermark = next_watermark(state.watermark, up_to);
         let forget = move |rows: &mut RedbWriteBatch<'_>| rows.forget(&watermark).map(Ok);
-        self.inner.change(0, forget, settle).await
+        self.inner.change(0, forget, update_state).await
     }
 
     async fn committed(&self, gtids: &[Gtid]) -> Result<Vec<BranchId>, ResourceError> {

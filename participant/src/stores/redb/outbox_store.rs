@@ -19,7 +19,7 @@ use super::system_tables::{audit_log, millis};
 use super::{RedbResource, RedbTransaction};
 use crate::outbox::store::{
     AdminChange, AuditRecord, Failure, INBOX_PREFIX, MessageFilter, OutboxStore, OutboxTables, Queue,
-    QueueStatus, QueuedMessage, ReadRequest, RowId, Settlement, Side, StoredMessage, lock_name, source_of,
+    QueueStatus, QueuedMessage, ReadRequest, RelayResults, RowId, Side, StoredMessage, lock_name, source_of,
 };
 use crate::outbox::{DeadLetterPolicy, Delivery, DueTime, Message, PublishError};
 use crate::resource::{ResourceError, ResourceManager};
@@ -190,10 +190,10 @@ impl OutboxTables for RedbOutboxTables {
             .await
     }
 
-    async fn settle(&self, queue: &Queue, settlement: &Settlement) -> Result<(), ResourceError> {
-        let (queue, settlement) = (queue.clone(), settlement.clone());
+    async fn write_results(&self, queue: &Queue, results: &RelayResults) -> Result<(), ResourceError> {
+        let (queue, results) = (queue.clone(), results.clone());
         self.0
-            .write_system_tables(move |tx, now| write::settle(tx, &queue, settlement, now))
+            .write_system_tables(move |tx, now| write::apply_results(tx, &queue, results, now))
             .await
     }
 

@@ -222,15 +222,15 @@ impl<'tx> RedbWriteBatch<'tx> {
         for row in self.prepared.iter()? {
             in_doubt.push(format::parse_branch_key("synod:prepared", row?.0.value())?);
         }
-        if let Some(rejected) = rebind.settlement_error(&in_doubt) {
+        if let Some(rejected) = rebind.outcomes_error(&in_doubt) {
             return Ok(Err(rejected));
         }
-        for (branch, outcome) in &rebind.settled {
-            let settled = match outcome {
+        for (branch, outcome) in &rebind.outcomes {
+            let finished = match outcome {
                 Outcome::Committed => self.commit(branch)?,
                 Outcome::Aborted => self.abort(branch)?,
             };
-            assert!(matches!(settled, Ok(FinishResult::Applied)), "it was prepared");
+            assert!(matches!(finished, Ok(FinishResult::Applied)), "it was prepared");
         }
         self.identity.insert(NAME_CLUSTER_ID, &rebind.to.0[..])?;
         // The watermark and fencing tokens belong to the old coordinator.

@@ -37,7 +37,7 @@ pub(super) trait WriteJob: Send {
     fn byte_count(&self) -> usize;
     fn apply(&mut self, rows: &mut RedbWriteBatch<'_>) -> Result<(), AccessError>;
     /// Updates the in-memory state after the batch is durable.
-    fn settle(&mut self, state: &mut RedbState);
+    fn update_state(&mut self, state: &mut RedbState);
     fn respond(self: Box<Self>);
     fn reject(self: Box<Self>, error: ResourceError);
 }
@@ -45,9 +45,9 @@ pub(super) trait WriteJob: Send {
 /// A [`WriteJob`] built from two closures.
 pub(super) struct ClosureJob<T, W, S> {
     pub(super) byte_count: usize,
-    /// `None` once it has run, as is `settle`.
+    /// `None` once it has run, as is `update_state`.
     pub(super) work: Option<W>,
-    pub(super) settle: Option<S>,
+    pub(super) update_state: Option<S>,
     /// The result of `work`, held until the batch is durable.
     pub(super) result: Option<Result<T, ResourceError>>,
     pub(super) reply: ResultSender<T>,
@@ -69,9 +69,9 @@ where
         Ok(())
     }
 
-    fn settle(&mut self, state: &mut RedbState) {
-        if let (Some(settle), Some(result)) = (self.settle.take(), &self.result) {
-            settle(state, result);
+    fn update_state(&mut self, state: &mut RedbState) {
+        if let (Some(update_state), Some(result)) = (self.update_state.take(), &self.result) {
+            update_state(state, result);
         }
     }
 
@@ -251,7 +251,7 @@ fn process(core: &RedbCore, mut batch: Vec<Box<dyn WriteJob>>) {
         return reject_all(core, batch);
     }
     let mut state = core.state();
-    batch.iter_mut().for_each(|job| job.settle(&mut state));
+    batch.iter_mut().for_each(|job| job.update_state(&mut state));
     drop(state);
     batch.into_iter().for_each(|job| job.respond());
 }

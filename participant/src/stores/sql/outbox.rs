@@ -15,7 +15,7 @@ use super::statement::{duration_value, unindexed};
 use super::{MessageSql, QueryResult, SqlValue, Statement, SystemDatabase, audit_log, statement};
 use crate::outbox::store::{
     AdminChange, AuditRecord, Failure, MessageFilter, MessageState, OutboxTables, Queue, QueueStatus,
-    QueuedMessage, ReadRequest, RowId, Settlement, Side, StoredMessage,
+    QueuedMessage, ReadRequest, RelayResults, RowId, Side, StoredMessage,
 };
 use crate::outbox::{DeadLetterPolicy, Delivery};
 use crate::resource::ResourceError;
@@ -261,12 +261,12 @@ impl OutboxTables for SqlOutboxTables {
         Ok(messages)
     }
 
-    async fn settle(&self, queue: &Queue, settlement: &Settlement) -> Result<(), ResourceError> {
-        for rows in settlement.delivered.chunks(MAX_STATEMENT_ROWS) {
+    async fn write_results(&self, queue: &Queue, results: &RelayResults) -> Result<(), ResourceError> {
+        for rows in results.delivered.chunks(MAX_STATEMENT_ROWS) {
             let is_delivered = is_one_of(self.sql, rows, in_queue(queue));
             self.run(self.sql.delete("synod_outbox", is_delivered)).await?;
         }
-        for failed in settlement.failed.chunks(MAX_STATEMENT_ROWS) {
+        for failed in results.failed.chunks(MAX_STATEMENT_ROWS) {
             let is_pending = statement!("? AND ?", in_queue(queue), in_state(MessageState::Pending));
             let record = self.sql.record_failures(failed, unindexed(is_pending));
             self.database.run_messaging(record).await?;

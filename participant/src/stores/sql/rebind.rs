@@ -21,7 +21,7 @@ pub(in crate::stores) async fn rebind(
     rebind: &Rebind,
 ) -> Result<(), ResourceError> {
     rebind.check()?;
-    // A copy on MySQL would settle its original's branches.
+    // A copy on MySQL would resolve its original's branches.
     store.location().await?;
     check_cluster_id(store.identity(None).await?.cluster_id, rebind.from)?;
     // Checks that this role can finish the branches.
@@ -29,17 +29,17 @@ pub(in crate::stores) async fn rebind(
     check_no_other_connections(database).await?;
     let in_doubt = store.in_doubt().await?;
     let branches: Vec<BranchId> = in_doubt.iter().map(|one| one.context.branch).collect();
-    if let Some(rejected) = rebind.settlement_error(&branches) {
+    if let Some(rejected) = rebind.outcomes_error(&branches) {
         return Err(rejected);
     }
     for one in &in_doubt {
         let branch = &one.context.branch;
-        let effect = match rebind.settled[branch] {
+        let effect = match rebind.outcomes[branch] {
             Outcome::Committed => store.commit(branch, one.proof).await?,
             Outcome::Aborted => store.abort(branch).await?,
         };
         if let FinishResult::Unknown(detail) = effect {
-            let text = format!("cannot settle branch {branch}: {detail}");
+            let text = format!("cannot resolve branch {branch}: {detail}");
             return Err(ResourceError::Invalid(text));
         }
     }

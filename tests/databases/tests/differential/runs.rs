@@ -496,7 +496,7 @@ fn report(result: Result<(), BoxError>) -> Report {
     result.map_or_else(|error| Report::Failure(error.to_string()), |()| Report::Success)
 }
 
-/// Whether the request is recorded as applied must agree with its result, and settles one that is unknown.
+/// Whether the request is recorded as applied must agree with its result, and resolves one that is unknown.
 fn report_with_record(result: Result<(), BoxError>, is_unknown: bool, is_recorded: bool) -> Report {
     match (result.is_ok(), is_recorded) {
         (false, true) if is_unknown => Report::Success,

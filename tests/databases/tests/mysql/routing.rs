@@ -14,7 +14,7 @@ async fn b23_branches_of_the_second_instance_cause_no_kill() {
     }
     let txn = shop.sell_remotely(BranchKind::Dedicated).await;
     txn.abort("the order was cancelled").await.unwrap();
-    assert_eq!(shop.settled_stock().await, 96);
+    assert_eq!(shop.final_stock().await, 96);
     let query = sqlx::query_as("SHOW GLOBAL STATUS LIKE 'Com_kill'");
     let (_, kill_count): (String, String) = query.fetch_one(&mut shop.admin).await.unwrap();
     assert_eq!(kill_count, "0");

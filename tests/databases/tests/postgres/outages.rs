@@ -162,7 +162,7 @@ async fn conflict_in_one_database_retries_both() {
         Ok::<_, BoxError>(())
     });
     let ((), committed) = done.await.unwrap();
-    committed.delivered(Duration::from_secs(10)).await.unwrap();
+    committed.completed(Duration::from_secs(10)).await.unwrap();
     participant.shutdown().await;
     assert_eq!(attempt_count.into_inner(), 2);
     for shop in [&mut orders, &mut stock] {

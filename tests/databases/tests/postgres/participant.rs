@@ -67,7 +67,7 @@ async fn shared_branch_works_with_user_supplied_pool() {
         tx.end();
     }
     let committed = txn.commit().await.unwrap();
-    committed.delivered(Duration::from_secs(10)).await.unwrap();
+    committed.completed(Duration::from_secs(10)).await.unwrap();
     let count: i64 = sqlx::query_scalar("SELECT count FROM items")
         .fetch_one(&pool)
         .await

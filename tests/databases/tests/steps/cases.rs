@@ -76,15 +76,12 @@ async fn steps_work_at_every_isolation_level() {
         let txn = begin(&instance.participant);
         sell(&instance, &txn, "a").await;
         txn.commit().await.unwrap();
-        assert_eq!(
-            shop.provider.settled(&instance.database).await,
-            "try a, confirm a"
-        );
+        assert_eq!(shop.provider.idle(&instance.database).await, "try a, confirm a");
 
         let txn = begin(&instance.participant);
         sell(&instance, &txn, "b").await;
         txn.abort("the order was cancelled").await.unwrap();
-        let effects = shop.provider.settled(&instance.database).await;
+        let effects = shop.provider.idle(&instance.database).await;
         assert_eq!(
             (&*effects, shop.stock().await),
             ("try a, confirm a, try b, cancel b", 99)
@@ -103,11 +100,11 @@ async fn steps_are_confirmed_and_cancelled_while_branches_occupy_all_connections
     let mut tx = txn.begin_shared(&instance.database).await.unwrap();
     run(&mut tx, SELL).await.unwrap();
     instance.pay(&begin(&instance.participant), "a").await;
-    assert_eq!(shop.provider.settled(&instance.database).await, "try a, cancel a");
+    assert_eq!(shop.provider.idle(&instance.database).await, "try a, cancel a");
     instance.pay(&txn, "b").await;
     tx.end();
     txn.commit().await.unwrap();
-    let effects = shop.provider.settled(&instance.database).await;
+    let effects = shop.provider.idle(&instance.database).await;
     assert_eq!(
         (&*effects, shop.stock().await),
         ("try a, cancel a, try b, confirm b", 99)
@@ -129,7 +126,7 @@ async fn b22_steps_of_two_instances_are_cancelled_in_reverse_order() {
     }
     txn.abort("out of stock").await.unwrap();
     assert_eq!(
-        shop.provider.settled(&first.database).await,
+        shop.provider.idle(&first.database).await,
         "try a, try b, try c, try d, cancel d, cancel c, cancel b, cancel a"
     );
 }
@@ -158,7 +155,7 @@ async fn t18_b21_step_is_confirmed_if_and_only_if_its_branch_wins_against_the_ca
         txn.commit().await.is_ok()
     });
     let committed = futures::future::join_all(racing).await;
-    shop.provider.settled(&instance.database).await;
+    shop.provider.idle(&instance.database).await;
     for (number, is_committed) in committed.into_iter().enumerate() {
         let has_run = |phase| !shop.provider.requests(&format!("{phase} {number}")).is_empty();
         assert_eq!(
@@ -199,7 +196,7 @@ async fn t18_step_in_doubt_outlasts_its_deadline_and_a_server_restart_and_delays
     shop.provider.wait_for_requests("confirm a", 1).await;
     aborted.abort("out of stock").await.unwrap();
     assert_eq!(
-        shop.provider.settled(&restarted.database).await,
+        shop.provider.idle(&restarted.database).await,
         "try a, try b, try c, cancel c, try d, cancel d, confirm a, cancel b"
     );
 }
@@ -218,7 +215,7 @@ async fn b22_try_of_a_killed_process_is_cancelled_at_the_deadline_by_another() {
     shop.provider.wait_for_requests("cancel other", 1).await;
     assert_eq!(shop.provider.effects(), "try other, cancel other");
     survivor.pass_deadlines();
-    let effects = shop.provider.settled(&survivor.database).await;
+    let effects = shop.provider.idle(&survivor.database).await;
     assert_eq!(effects, "try other, cancel other, cancel interrupted");
 }
 
@@ -232,7 +229,7 @@ async fn t13_service_that_is_down_until_outcomes_are_forgotten_finishes_its_step
     let gtids = [&delivered, &committed, &aborted, &interrupted].map(|txn| txn.gtid());
     child.pay(&delivered, "delivered").await;
     let delivered = delivered.commit().await.unwrap();
-    delivered.delivered(STEP_TIMEOUT).await.unwrap();
+    delivered.completed(STEP_TIMEOUT).await.unwrap();
     child.pay(&committed, "committed").await;
     child.pay(&aborted, "aborted").await;
     child.kill_during_try(&interrupted).await;
@@ -250,7 +247,7 @@ async fn t13_service_that_is_down_until_outcomes_are_forgotten_finishes_its_step
     assert_eq!(are_forgotten, [true, false, true, true]);
 
     let restarted = shop.instance().await;
-    let effects = shop.provider.settled(&restarted.database).await;
+    let effects = shop.provider.idle(&restarted.database).await;
     let mut effects = Vec::from_iter(effects.split(", "));
     effects.sort_unstable();
     let expected = [

@@ -100,7 +100,7 @@ async fn explain_a_stopped_service(shop: &mut Deployment) {
     explain_calls_to_the_stopped_service(shop).await;
 
     shop.start_inventory();
-    committed.delivered(Duration::from_secs(30)).await.unwrap();
+    committed.completed(Duration::from_secs(30)).await.unwrap();
     eventually("SynodServiceDown resolves", async || {
         shop.prometheus.alert(alert).await.is_none().then_some(())
     })

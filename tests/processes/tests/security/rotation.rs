@@ -91,7 +91,7 @@ async fn certificates_expire_and_the_ca_rotates_under_load_without_an_abort() {
     let spanning = spanning.await.unwrap().unwrap();
     assert_eq!(spanning.verdict(), Verdict::Committed, "{}", spanning.text);
 
-    let ballot = deployment.settled_ballot().await;
+    let ballot = deployment.stable_ballot().await;
     let (sessions_lost, peers_lost) = deployment.losses();
     deployment.renew_all().await;
     wait_for_commits().await;
@@ -110,7 +110,7 @@ async fn certificates_expire_and_the_ca_rotates_under_load_without_an_abort() {
     let (sessions, peers) = deployment.losses();
     assert_eq!(peers, peers_lost, "no peer connection was dropped");
     // An overloaded machine can cause an election, which ends the sessions whatever their certificates.
-    if deployment.settled_ballot().await == ballot {
+    if deployment.stable_ballot().await == ballot {
         assert_eq!(sessions, sessions_lost, "no session was dropped");
     }
 
@@ -130,7 +130,7 @@ async fn certificates_expire_and_the_ca_rotates_under_load_without_an_abort() {
     let leader = cluster.busy_leader().await;
     cluster.terminate(leader).await;
     cluster.start_replica(leader).await;
-    deployment.settled_ballot().await;
+    deployment.stable_ballot().await;
     wait_for_commits().await;
 
     let mut committed_count = 1;
@@ -213,7 +213,7 @@ impl Deployment {
     }
 
     /// Waits until all replicas and services are connected, and returns the leader's ballot.
-    async fn settled_ballot(&self) -> synod_proto::v1::Ballot {
+    async fn stable_ballot(&self) -> synod_proto::v1::Ballot {
         let cluster = &self.fixture.cluster;
         eventually("all processes are connected", async || {
             let mut ballot = None;

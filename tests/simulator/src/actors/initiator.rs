@@ -279,7 +279,7 @@ impl Initiator {
             gtid,
             deadline,
             proposal,
-            guards: Vec::new(),
+            required_locks: Vec::new(),
         }
         .encode();
         transaction.phase = InitiatorPhase::Deciding {

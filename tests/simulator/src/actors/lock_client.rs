@@ -257,7 +257,7 @@ impl LockClient {
         }
     }
 
-    /// Commits a transaction that is guarded by the lock. The participant that owns the database receives the
+    /// Commits a transaction that requires the lock. The participant that owns the database receives the
     /// branch's outcome.
     fn commit(&mut self, context: &mut ActorContext<'_>, claim: &LockClaim, token: FencingToken) {
         let known = context.databases.cluster_id(self.resource);
@@ -285,7 +285,7 @@ impl LockClient {
             resource: self.resource,
             proof: proof_of(execution),
         };
-        let guards = claim.names.iter().map(|name| RequiredLock {
+        let required_locks = claim.names.iter().map(|name| RequiredLock {
             name: name.clone(),
             token,
         });
@@ -297,7 +297,7 @@ impl LockClient {
                 branches: vec![named],
                 read_only_count: 0,
             },
-            guards: guards.collect(),
+            required_locks: required_locks.collect(),
         };
         let request = self.link.next_request_id(context.now);
         let command = decide.encode();
@@ -310,7 +310,7 @@ impl LockClient {
                 report: EncodedReport::NONE,
             },
         );
-        self.history.borrow_mut().count("commit guarded by a lock");
+        self.history.borrow_mut().count("commit that requires a lock");
     }
 
     fn on_lock_response(

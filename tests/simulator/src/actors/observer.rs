@@ -121,7 +121,7 @@ impl ObserverActor {
             gtid,
             deadline: row.deadline,
             proposal,
-            guards: Vec::new(),
+            required_locks: Vec::new(),
         };
         let request = self.next_request_id();
         let command = decide.encode();

@@ -12,8 +12,8 @@ use synod_proto::history::EncodedReport;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, ReplicaId, SessionId};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{
-    AbortCause, AbortKind, DeliveryStatus, InDoubtState, InDoubtTransaction, OperatorAction, SessionRequest,
-    SessionResponse, TransactionFilter, TransactionStatus,
+    AbortCause, AbortKind, CompletionStatus, InDoubtState, InDoubtTransaction, OperatorAction,
+    SessionRequest, SessionResponse, TransactionFilter, TransactionStatus,
 };
 use synod_proto::text::AuditInfo;
 
@@ -92,7 +92,7 @@ impl OperatorActor {
                 cause,
                 branches: Vec::new(),
             },
-            guards: Vec::new(),
+            required_locks: Vec::new(),
         };
         let request = self.link.next_request_id(context.now);
         let command = decide.encode();
@@ -159,8 +159,8 @@ impl Actor for OperatorActor {
                 continue;
             };
             for status in branches {
-                if let (DeliveryStatus::Hazard(found), Some((call, execution))) =
-                    (&status.delivery, status.id)
+                if let (CompletionStatus::Hazard(found), Some((call, execution))) =
+                    (&status.completion, status.id)
                 {
                     let gtid = one.gtid;
                     let branch = BranchId {

@@ -80,7 +80,7 @@ impl LockChecker {
                         hold.pinned_by.retain(|gtid| !gtids.contains(gtid));
                     }
                 }
-                Command::Decide(decide) if !decide.guards.is_empty() => {
+                Command::Decide(decide) if !decide.required_locks.is_empty() => {
                     self.on_decided(&decide, applied)?;
                 }
                 _ => continue,
@@ -158,10 +158,10 @@ impl LockChecker {
         }
     }
 
-    /// Checks that a transaction commits if and only if the locks that guard it are held. It then pins them
+    /// Checks that a transaction commits if and only if the locks that it requires are held. It then pins them
     /// until it is delivered.
     fn on_decided(&mut self, decide: &Decide, applied: &ApplyResult) -> CheckKind {
-        let (gtid, guards) = (decide.gtid, &decide.guards);
+        let (gtid, required_locks) = (decide.gtid, &decide.required_locks);
         let ApplyResult::Outcome {
             decision,
             first: true,
@@ -171,22 +171,22 @@ impl LockChecker {
             return Ok(());
         };
         let leases = &self.leases;
-        let is_held = |hold: &ExpectedHolder, guard: &RequiredLock| {
+        let is_held = |hold: &ExpectedHolder, lock: &RequiredLock| {
             let is_live = hold
                 .owner
                 .is_some_and(|owner| leases.get(&owner.0).is_some_and(|lease| !lease.is_over));
-            is_live && hold.name == guard.name && hold.token == Some(guard.token)
+            is_live && hold.name == lock.name && hold.token == Some(lock.token)
         };
-        let holds = guards
+        let holds = required_locks
             .iter()
-            .all(|guard| self.holds.iter().any(|hold| is_held(hold, guard)));
+            .all(|lock| self.holds.iter().any(|hold| is_held(hold, lock)));
         require(holds == (*decision == Decision::Committed), || {
-            format!("{gtid} required {guards:?} (held: {holds}), but its outcome is {decision:?}")
+            format!("{gtid} required {required_locks:?} (held: {holds}), but its outcome is {decision:?}")
         })?;
         if holds && !decide.branches().is_empty() {
             for hold in &mut self.holds {
-                let names = |guard: &RequiredLock| hold.name == guard.name && hold.token == Some(guard.token);
-                if guards.iter().any(names) {
+                let names = |lock: &RequiredLock| hold.name == lock.name && hold.token == Some(lock.token);
+                if required_locks.iter().any(names) {
                     hold.pinned_by.insert(gtid);
                 }
             }

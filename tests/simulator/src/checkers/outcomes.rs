@@ -16,8 +16,8 @@ use synod_coordinator_core::state_machine::outcomes::{OutcomeRecord, RecordedOut
 use synod_proto::command::{BranchRef, Decide, Proposal};
 use synod_proto::ids::{BranchId, Gtid, RequestId, ResourceId, SessionId, UnixMillis};
 use synod_proto::session::{
-    BranchStatus, Decision, DeliveryStatus, InDoubtState, InDoubtTransaction, InquiryResult, OperatorAction,
-    Outcome, Rejection, SessionRequest, SessionResponse, SharedBranch, TransactionStatus,
+    BranchStatus, CompletionStatus, Decision, InDoubtState, InDoubtTransaction, InquiryResult,
+    OperatorAction, Outcome, Rejection, SessionRequest, SessionResponse, SharedBranch, TransactionStatus,
 };
 
 /// Checks responses and database effects against the log's outcomes, which it retains longer than the outcome
@@ -359,34 +359,33 @@ impl OutcomeChecker {
         reference: &StateMachine,
     ) -> CheckKind {
         let record = self.records.get(&gtid);
-        let is_valid = match (status, record.map(|record| &record.verdict)) {
-            // T10: no outcome had been reported when the request was sent.
-            (TransactionStatus::Undecided, _) => self
-                .reported_at
-                .get(&gtid)
-                .is_none_or(|reported_at| *reported_at > requested_at),
-            (TransactionStatus::Aborted(sent), Some(RecordedOutcome::Aborted(cause))) => sent == cause,
-            (TransactionStatus::Aborted(_), None) => self.is_aborted_without_record(gtid),
-            (TransactionStatus::Expired, _) => is_expired(gtid, reference),
-            (
-                TransactionStatus::Committed {
-                    branches: sent,
-                    read_only_count: sent_read_only_count,
-                },
-                Some(RecordedOutcome::Committed {
-                    branches,
-                    read_only_count,
-                    ..
-                }),
-            ) => {
-                shows(sent, branches)
+        let is_valid =
+            match (status, record.map(|record| &record.verdict)) {
+                // T10: no outcome had been reported when the request was sent.
+                (TransactionStatus::Undecided, _) => self
+                    .reported_at
+                    .get(&gtid)
+                    .is_none_or(|reported_at| *reported_at > requested_at),
+                (TransactionStatus::Aborted(sent), Some(RecordedOutcome::Aborted(cause))) => sent == cause,
+                (TransactionStatus::Aborted(_), None) => self.is_aborted_without_record(gtid),
+                (TransactionStatus::Expired, _) => is_expired(gtid, reference),
+                (
+                    TransactionStatus::Committed {
+                        branches: sent,
+                        read_only_count: sent_read_only_count,
+                    },
+                    Some(RecordedOutcome::Committed {
+                        branches,
+                        read_only_count,
+                        ..
+                    }),
+                ) => shows(sent, branches)
                     && sent_read_only_count == read_only_count
-                    && sent
-                        .iter()
-                        .all(|one| !matches!(&one.delivery, DeliveryStatus::Hazard(text) if text.is_empty()))
-            }
-            _ => false,
-        };
+                    && sent.iter().all(
+                        |one| !matches!(&one.completion, CompletionStatus::Hazard(text) if text.is_empty()),
+                    ),
+                _ => false,
+            };
         if *status != TransactionStatus::Undecided {
             self.reported_at.entry(gtid).or_insert(now);
         }
@@ -570,7 +569,7 @@ fn shows(sent: &[BranchStatus], branches: &[BranchRef]) -> bool {
     if sent.iter().map(|one| (one.id, one.resource.id)).eq(whole) {
         return true;
     }
-    let is_left = |one: &BranchStatus| one.id.is_none() && one.delivery == DeliveryStatus::Acknowledged;
+    let is_left = |one: &BranchStatus| one.id.is_none() && one.completion == CompletionStatus::Acknowledged;
     let mut shown: Vec<ResourceId> = sent.iter().map(|one| one.resource.id).collect();
     let mut named: Vec<ResourceId> = branches.iter().map(|one| one.resource).collect();
     shown.sort_unstable();
@@ -616,7 +615,7 @@ mod tests {
                 gtid,
                 deadline: BEGAN_AT.plus(1),
                 proposal,
-                guards: Vec::new(),
+                required_locks: Vec::new(),
             };
             Command::Decide(decide).encode()
         };

@@ -5,7 +5,7 @@ use crate::clocks::true_wall;
 use crate::disk_model::UnsyncedWrite;
 use crate::faults::Fault;
 use crate::run::converge_after;
-use crate::script::{ELECTION_US, TestSession, abort, gtid, settled};
+use crate::script::{ELECTION_US, TestSession, abort, gtid, started};
 use crate::world::{World, WorldSetup};
 use synod_proto::ids::{LeaseId, ReplicaId};
 use synod_proto::locks::{LeaseGrant, LockCommand, LockServiceRequest, LockServiceResponse};
@@ -43,7 +43,7 @@ fn decide_now(world: &mut World, number: u8, when: &str) -> CheckKind {
 /// or the watermark. After a restart with such clocks, the replicas do not trust them until an operator
 /// confirms them.
 pub(super) fn clocks_temporarily_ahead() -> CheckKind {
-    let (mut world, _) = settled(WorldSetup::scripted(34, 3), 1)?;
+    let (mut world, _) = started(WorldSetup::scripted(34, 3), 1)?;
     decide_now(&mut world, 1, "initially")?;
     for (ahead_ms, seconds) in [(YEAR_MS, 2), (HOUR_MS, 1_500)] {
         skew_majority(&mut world, ahead_ms)?;
@@ -94,14 +94,14 @@ fn confirm(world: &mut World) -> CheckKind {
         action: OperatorAction::ConfirmClocks,
         audit_info: AuditInfo::new("ada", "the test"),
     })?;
-    let is_settled = matches!(
+    let is_expected = matches!(
         &confirmed,
         SessionResponse::Recorded {
             decision: Decision::Done,
             ..
         }
     );
-    require(is_settled, || {
+    require(is_expected, || {
         format!("an operator's confirmation got the response {confirmed:?}")
     })
 }
@@ -109,7 +109,7 @@ fn confirm(world: &mut World) -> CheckKind {
 /// T14: an operator confirmed clocks that were a year ahead, and log time followed them. Once the clocks are
 /// corrected, an operator can set log time back, and the coordinator continues normally.
 pub(super) fn log_time_set_back() -> CheckKind {
-    let (mut world, _) = settled(WorldSetup::scripted(35, 3), 1)?;
+    let (mut world, _) = started(WorldSetup::scripted(35, 3), 1)?;
     skew_majority(&mut world, YEAR_MS)?;
     for id in world.replicas() {
         world.on_fault(Fault::Crash(id, UnsyncedWrite::Kept))?;
@@ -149,8 +149,8 @@ pub(super) fn log_time_set_back() -> CheckKind {
 
 /// I5: a lease lasts exactly as long as its holder was promised, regardless of the leader's wall clock.
 pub(super) fn lease_during_clock_jump() -> CheckKind {
-    let (mut world, _) = settled(WorldSetup::scripted(38, 3), 1)?;
-    let leader = world.serving().expect("a settled world has a leader");
+    let (mut world, _) = started(WorldSetup::scripted(38, 3), 1)?;
+    let leader = world.serving().expect("a started world has a leader");
     let mut client = TestSession::open(&mut world, leader);
     let mut expect = |world: &mut World, lock_request: LockServiceRequest, expected: LockServiceResponse| {
         let body = client.call(world, |request| SessionRequest::Locks {

@@ -6,7 +6,7 @@ use crate::disk_model::UnsyncedWrite;
 use crate::faults::{Fault, topology};
 use crate::run::{converge_after, resource};
 use crate::schedule::Micros;
-use crate::script::{ELECTION_US, TestSession, prepared_commit, settled_with};
+use crate::script::{ELECTION_US, TestSession, prepared_commit, started_with};
 use crate::world::{World, WorldSetup};
 use synod_coordinator_core::paxos::{Ballot, Slot};
 use synod_coordinator_core::replica::{AdmissionState, Config, RoleName, WriteFailure};
@@ -34,9 +34,9 @@ pub(super) fn fixture_with(
     seed: u64,
     adapt: impl Fn(&mut Config),
 ) -> Result<(World, ReplicaId, [ReplicaId; 2]), Violation> {
-    let (mut world, participants) = settled_with(WorldSetup::scripted(seed, 3), 2, adapt)?;
+    let (mut world, participants) = started_with(WorldSetup::scripted(seed, 3), 2, adapt)?;
     let replicas = world.replicas();
-    let leader = world.serving().expect("a settled world has a leader");
+    let leader = world.serving().expect("a started world has a leader");
     world.add_actor(Initiator::new(
         replicas.clone(),
         participants,
@@ -186,8 +186,8 @@ pub(super) fn each_lacks_a_record() -> CheckKind {
 /// then loses that record. It has promised no ballot above the previous leader's. That leader's own proposal
 /// for the slot arrives only now, and must not be taken as the decided value.
 pub(super) fn late_accept_over_lost_record() -> CheckKind {
-    let (mut world, _) = settled_with(WorldSetup::scripted(11, 5), 2, |_| {})?;
-    let old = world.serving().expect("a settled world has a leader");
+    let (mut world, _) = started_with(WorldSetup::scripted(11, 5), 2, |_| {})?;
+    let old = world.serving().expect("a started world has a leader");
     let others = world.replicas().into_iter().filter(|one| *one != old);
     let [lagging, one, two, three] = others.collect::<Vec<_>>()[..] else {
         return Err(Violation("expected five replicas".to_string()));

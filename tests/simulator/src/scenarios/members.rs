@@ -29,7 +29,7 @@ const SPARE_COUNT: u8 = 3;
 const CHECKPOINT_BYTES: u64 = 256 << 10;
 
 /// Time within which a healthy world decides everything in flight.
-const SETTLE_US: Micros = 5_000_000;
+const RECOVERY_US: Micros = 5_000_000;
 
 /// L6, L10: no slot is decided twice, and the cluster stays live through membership changes.
 pub(super) fn membership_churn() -> CheckKind {
@@ -95,12 +95,12 @@ fn run_seed(seed: u64) -> CheckKind {
         }
     }
     world.heal()?;
-    world.run_for(2 * SETTLE_US)?;
+    world.run_for(2 * RECOVERY_US)?;
     // Replicas that were removed or are waiting to be added keep running, and must not disrupt the members.
     let begun = world
         .checkers
         .ballots
-        .begun_between(world.now() - SETTLE_US, world.now());
+        .begun_between(world.now() - RECOVERY_US, world.now());
     require(begun == 0 && world.serving().is_some(), || {
         format!("{begun} ballots were started in a cluster that should have a stable leader")
     })?;
@@ -129,7 +129,7 @@ fn wipe(world: &mut World, id: ReplicaId, wiped: &mut Option<ReplicaId>) -> Chec
         world.on_fault(Fault::Start(one))?;
     }
     world.on_fault(Fault::Heal)?;
-    world.run_for(SETTLE_US)?;
+    world.run_for(RECOVERY_US)?;
     let members = world.checkers.log.members();
     let is_whole = |one: &ReplicaId| {
         let decided_up_to = world

@@ -5,7 +5,7 @@ use crate::disk_model::UnsyncedWrite;
 use crate::faults::Fault;
 use crate::run::{converge_after, resource};
 use crate::script::{
-    ELECTION_US, TestSession, abort, branch, cluster_id, gtid, prepared_commit, settled, settled_with,
+    ELECTION_US, TestSession, abort, branch, cluster_id, gtid, prepared_commit, started, started_with,
 };
 use crate::world::{World, WorldSetup};
 use synod_proto::ids::ResourceId;
@@ -36,7 +36,7 @@ fn attached(world: &mut World) -> Result<TestSession, Violation> {
 /// cut off from the coordinator have had time to ask for it; they would otherwise get `Expired`. If the first
 /// leader fails early, its successor must keep the commit too.
 pub(super) fn commit_retried_after_long_outage() -> CheckKind {
-    let (mut world, _) = settled(WorldSetup::scripted(32, 3), 1)?;
+    let (mut world, _) = started(WorldSetup::scripted(32, 3), 1)?;
     let mut client = attached(&mut world)?;
     let (named, decide) = prepared_commit(&mut world, 1, ABSENT_RESOURCE);
     let gtid = decide.gtid;
@@ -77,7 +77,7 @@ pub(super) fn commit_retried_after_long_outage() -> CheckKind {
 /// watermark is checked. The branch is unavailable until the watermark has passed its transaction, and still
 /// receives `Committed`.
 pub(super) fn branch_returns_after_watermark() -> CheckKind {
-    let (mut world, _) = settled(WorldSetup::scripted(31, 3), 1)?;
+    let (mut world, _) = started(WorldSetup::scripted(31, 3), 1)?;
     let mut client = attached(&mut world)?;
     let (named, decide) = prepared_commit(&mut world, 1, ABSENT_RESOURCE);
     let gtid = decide.gtid;
@@ -138,7 +138,7 @@ pub(super) fn branch_returns_after_watermark() -> CheckKind {
 /// The abort needs no capacity, and still holds once capacity is available.
 pub(super) fn full_outcome_table() -> CheckKind {
     const OUTCOME_COUNT: u8 = 8;
-    let (mut world, _) = settled_with(WorldSetup::scripted(33, 3), 1, |config| {
+    let (mut world, _) = started_with(WorldSetup::scripted(33, 3), 1, |config| {
         config.limits.max_outcomes = usize::from(OUTCOME_COUNT);
     })?;
     for number in 1..=OUTCOME_COUNT {

@@ -7,7 +7,7 @@ use crate::disk_model::UnsyncedWrite;
 use crate::faults::{Fault, topology};
 use crate::run::converge_after;
 use crate::schedule::Micros;
-use crate::script::{ELECTION_US, TestSession, settled_with};
+use crate::script::{ELECTION_US, TestSession, started_with};
 use crate::world::{World, WorldSetup};
 use synod_coordinator_core::replica::{AdmissionState, RoleName, Timing};
 use synod_proto::ids::ReplicaId;
@@ -111,12 +111,12 @@ pub(super) fn hello_from_previous_incarnation() -> CheckKind {
 /// previous membership that is unaware of later decisions.
 pub(super) fn promise_from_previous_incarnation() -> CheckKind {
     let candidate = ReplicaId(5);
-    let (mut world, _) = settled_with(WorldSetup::scripted(16, 5), 2, |config| {
+    let (mut world, _) = started_with(WorldSetup::scripted(16, 5), 2, |config| {
         if config.replica == candidate {
             config.timing = CANDIDATE_TIMING;
         }
     })?;
-    let previous = world.serving().expect("a settled world has a leader");
+    let previous = world.serving().expect("a started world has a leader");
     let others = world.replicas().into_iter();
     let others: Vec<ReplicaId> = others
         .filter(|one| ![previous, candidate].contains(one))

@@ -9,7 +9,7 @@ use crate::disk_model::{DiskModel, UnsyncedWrite};
 use crate::faults::Fault;
 use crate::identities::{intruder, service_of, successor};
 use crate::run::{converge_after, populate, resource};
-use crate::script::{ELECTION_US, TestSession, abort, branch, commit, gtid, named, prepare, settle, settled};
+use crate::script::{ELECTION_US, TestSession, abort, branch, commit, gtid, named, prepare, start, started};
 use crate::world::{World, WorldSetup};
 use synod_proto::auth::Role;
 use synod_proto::ids::{BranchId, Gtid, ReplicaId, RequestId, ResourceId};
@@ -79,7 +79,7 @@ fn check_held_back(world: &mut World, lost: Gtid, when: &str) -> CheckKind {
 
 /// A cluster is restored from a month-old backup, and services ask for outcomes that it has lost.
 pub(super) fn restored_after_a_month() -> CheckKind {
-    let (old, _) = settled(WorldSetup::scripted(36, 3), 2)?;
+    let (old, _) = started(WorldSetup::scripted(36, 3), 2)?;
     let backup = old.checkers.log.reference().clone();
     let mut world = World::new(WorldSetup::scripted(37, 3))?;
     world.restore(&backup, 30 * DAY_MS)?;
@@ -129,7 +129,7 @@ pub(super) fn restored_after_a_month() -> CheckKind {
 /// A replica of the lost cluster runs alongside the restored replicas, twice. Neither side rejects the
 /// other's data directories.
 pub(super) fn restored_with_stale_replica() -> CheckKind {
-    let (old, _) = settled(WorldSetup::scripted(40, 3), 2)?;
+    let (old, _) = started(WorldSetup::scripted(40, 3), 2)?;
     let backup = old.checkers.log.reference().clone();
     let mut world = World::new(WorldSetup::scripted(41, 3))?;
     world.restore(&backup, 0)?;
@@ -160,7 +160,7 @@ pub(super) fn restored_with_stale_replica() -> CheckKind {
 /// A commit was delivered to one database, and the cluster was lost before it reached the other. The first
 /// database proves the commit to the restored cluster. A second transaction has no proof of commit.
 pub(super) fn restored_with_proofs() -> CheckKind {
-    let (old, _) = settled(WorldSetup::scripted(38, 3), 2)?;
+    let (old, _) = started(WorldSetup::scripted(38, 3), 2)?;
     let backup = old.checkers.log.reference().clone();
     let mut world = World::new(WorldSetup::scripted(39, 3))?;
     world.restore(&backup, 0)?;
@@ -222,7 +222,7 @@ pub(super) fn restored_with_intruder() -> CheckKind {
     old.authenticate(AuthorizationChecker::default());
     // Once the world is healed, the intruder no longer races first attaches.
     old.heal()?;
-    let (old, _) = settle(old, 2)?;
+    let (old, _) = start(old, 2)?;
     let mut world = World::new(WorldSetup::scripted(43, 3))?;
     world.restore(old.checkers.log.reference(), 0)?;
     world.authenticate(old.authorization().restored());

@@ -23,7 +23,7 @@ const CHANGE_COUNT: u64 = 4;
 
 /// Fault-free period after each change; longer than a leader waits before it raises the log's protocol
 /// version.
-const SETTLE_US: Micros = 70_000_000;
+const RECOVERY_US: Micros = 70_000_000;
 
 /// Log growth that triggers a checkpoint, which the next binary then has to read.
 const CHECKPOINT_BYTES: u64 = 128 << 10;
@@ -117,5 +117,5 @@ fn replace_binary(
     }
     world.run_for(2_000_000)?;
     world.heal()?;
-    world.run_for(SETTLE_US)
+    world.run_for(RECOVERY_US)
 }

@@ -21,7 +21,7 @@ const MAX_TOLERATED_DRIFT_PPM: u32 = 50_000;
 
 /// The coverage points that any thousand seeds must reach.
 pub(super) const REQUIRED: &[&str] = &[
-    "commit guarded by a lock",
+    "commit that requires a lock",
     "lease expired by its holder's clock",
     "lease ended",
     "lease id taken",

@@ -5,7 +5,7 @@ use super::{attach_silent, decide, fixture, status, two_branches};
 use synod_proto::command::Proposal;
 use synod_proto::ids::ExecutionId;
 use synod_proto::session::{
-    Decision, DeliveryStatus, OperatorAction, Outcome, Rejection, SessionRequest, SessionResponse,
+    CompletionStatus, Decision, OperatorAction, Outcome, Rejection, SessionRequest, SessionResponse,
     TransactionStatus,
 };
 use synod_proto::text::AuditInfo;
@@ -90,8 +90,8 @@ fn j7_an_operator_settles_a_branch_that_never_acknowledges() -> CheckKind {
         panic!("committed")
     };
     assert_eq!(
-        branches[0].delivery,
-        DeliveryStatus::Hazard("row lock lost".to_string())
+        branches[0].completion,
+        CompletionStatus::Hazard("row lock lost".to_string())
     );
 
     let settle = |author: &str, branch| {
@@ -159,7 +159,7 @@ fn j7_an_operator_settles_a_branch_that_never_acknowledges() -> CheckKind {
     let TransactionStatus::Committed { branches, .. } = status(&mut world, &mut client, gtid) else {
         panic!("committed")
     };
-    assert_eq!(branches[0].delivery, DeliveryStatus::Settled);
+    assert_eq!(branches[0].completion, CompletionStatus::Settled);
     converge_after(&mut world, 500_000)
 }
 

@@ -12,11 +12,11 @@ use synod_proto::session::{
     Decision, InquiryResult, Rejection, SessionRequest, SessionResponse, TransactionStatus,
 };
 use synod_simulator::run::resource;
-use synod_simulator::script::{TestSession, branch, cluster_id, named, prepare, settled};
+use synod_simulator::script::{TestSession, branch, cluster_id, named, prepare, started};
 use synod_simulator::world::{World, WorldSetup};
 
 pub(crate) fn fixture(seed: u64) -> (World, TestSession) {
-    let (mut world, _) = settled(WorldSetup::scripted(seed, 3), 2).expect("settles");
+    let (mut world, _) = started(WorldSetup::scripted(seed, 3), 2).expect("starts");
     let client = TestSession::at_leader(&mut world);
     (world, client)
 }

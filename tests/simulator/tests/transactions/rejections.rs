@@ -9,7 +9,7 @@ use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Decision, Rejection, SessionRequest, SessionResponse};
 use synod_simulator::checkers::CheckKind;
 use synod_simulator::run::resource;
-use synod_simulator::script::{TestSession, abort, cluster_id, commit, gtid, named, propose, settled_with};
+use synod_simulator::script::{TestSession, abort, cluster_id, commit, gtid, named, propose, started_with};
 use synod_simulator::world::WorldSetup;
 
 /// T11, T14 and the limits of a proposal: each violation gets its own rejection, and nothing is written to
@@ -114,7 +114,7 @@ fn invalid_requests_are_rejected_and_not_logged() {
 #[test]
 fn t14_full_outcome_table_rejects_new_gtids_as_overloaded() -> CheckKind {
     let adapt = |config: &mut synod_coordinator_core::replica::Config| config.limits.max_outcomes = 3;
-    let (mut world, _) = settled_with(WorldSetup::scripted(6, 3), 1, adapt)?;
+    let (mut world, _) = started_with(WorldSetup::scripted(6, 3), 1, adapt)?;
     let mut client = TestSession::at_leader(&mut world);
     let proposals: Vec<Decide> = (1..=4)
         .map(|number| abort(&world, gtid(&world, number, 0)))
@@ -145,7 +145,7 @@ fn a_full_queue_rejects_as_overloaded() -> CheckKind {
         config.limits.max_queued_commands = 1;
         config.limits.pipeline_depth = 1;
     };
-    let (mut world, _) = settled_with(WorldSetup::scripted(7, 3), 1, adapt)?;
+    let (mut world, _) = started_with(WorldSetup::scripted(7, 3), 1, adapt)?;
     let mut client = TestSession::at_leader(&mut world);
     for number in 1..=3 {
         let command = abort(&world, gtid(&world, number, 0)).encode();

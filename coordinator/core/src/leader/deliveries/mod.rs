@@ -30,7 +30,7 @@ use synod_proto::auth::Identity;
 use synod_proto::database::Database;
 use synod_proto::ids::{BranchId, Gtid, InstanceId, RequestId, ResourceId, SessionId};
 use synod_proto::routing::RoutedBranch;
-use synod_proto::session::{DeliveryStatus, Outcome, SessionResponse};
+use synod_proto::session::{CompletionStatus, Outcome, SessionResponse};
 use unfinished::{CommitDelivery, DeliveryTarget, DeliveryWaiters, RetrySchedule};
 use watermark::WatermarkScan;
 pub use window::MAX_DELIVERY_BURST;
@@ -438,17 +438,17 @@ impl Deliveries {
             .collect()
     }
 
-    pub(super) fn status(&self, branch: BranchId) -> DeliveryStatus {
+    pub(super) fn status(&self, branch: BranchId) -> CompletionStatus {
         let Some(target) = self.target(branch) else {
             return match self.is_in_backlog(branch.gtid) {
-                true => DeliveryStatus::Pending,
-                false => DeliveryStatus::Acknowledged,
+                true => CompletionStatus::Pending,
+                false => CompletionStatus::Acknowledged,
             };
         };
         let resource = self.resources.get(&target.resource);
         let hazard = resource.and_then(|resource| resource.hazards.get(&branch));
-        hazard.map_or(DeliveryStatus::Pending, |text| {
-            DeliveryStatus::Hazard(text.clone())
+        hazard.map_or(CompletionStatus::Pending, |text| {
+            CompletionStatus::Hazard(text.clone())
         })
     }
 

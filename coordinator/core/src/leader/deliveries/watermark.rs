@@ -49,7 +49,7 @@ impl LeaderState {
     /// Continues the scan of unfinished commits below the watermark, and notifies the databases when it
     /// completes.
     pub(in crate::leader) fn send_watermark(&mut self, cx: &mut LeaderContext<'_>) {
-        let (now, watermark) = (cx.now.monotonic, cx.machine.outcomes().settled_before());
+        let (now, watermark) = (cx.now.monotonic, cx.machine.outcomes().finished_before());
         let is_due = self.is_serving && now.since(self.watermark_sent_at) >= WATERMARK_US;
         // An operator may have moved the watermark back, so there may be new commits below the previous one.
         let begun = self.deliveries.watermark_scan.take();

@@ -232,7 +232,7 @@ fn any_request(random: &mut Random) -> SessionRequest {
                 gtid,
                 deadline,
                 proposal,
-                guards: vec![],
+                required_locks: vec![],
             };
             SessionRequest::Decide {
                 request,

@@ -10,7 +10,7 @@ use synod_proto::command::RequiredLock;
 use synod_proto::database::DatabaseName;
 use synod_proto::ids::{ClaimId, FencingToken, Version};
 use synod_proto::locks::{ForceRelease, LeaseGrant, LockCommand, LockServiceRequest, PutValue};
-use synod_proto::session::{DeliveryStatus, MemberAction, TransactionFilter};
+use synod_proto::session::{CompletionStatus, MemberAction, TransactionFilter};
 
 /// A session with the role and identity of its certificate.
 #[derive(Clone, Copy)]
@@ -99,9 +99,9 @@ impl ReplicaFixture {
             .map(Identity::as_str)
     }
 
-    fn delivery_of_first_branch(&mut self) -> DeliveryStatus {
+    fn delivery_of_first_branch(&mut self) -> CompletionStatus {
         let out = StepOutput::responses(self.permits(VIEWER, query_outcome(99)));
-        reported_branches(&out)[0].delivery.clone()
+        reported_branches(&out)[0].completion.clone()
     }
 
     fn latest_audit_record(&self) -> Option<String> {
@@ -183,11 +183,11 @@ fn put_under(token: FencingToken) -> SessionRequest {
 
 fn commit_under(token: FencingToken) -> SessionRequest {
     let name = "a".parse().expect("a name");
-    let guards = vec![RequiredLock { name, token }];
+    let required_locks = vec![RequiredLock { name, token }];
     propose_as(
         4,
         &Decide {
-            guards,
+            required_locks,
             ..commit(&[1])
         },
     )
@@ -329,9 +329,9 @@ fn t20_only_the_owner_acts_for_a_database() {
         bench.permits(STOCK, SessionRequest::Acknowledge { branch, resource }),
         []
     );
-    assert_eq!(bench.delivery_of_first_branch(), DeliveryStatus::Pending);
+    assert_eq!(bench.delivery_of_first_branch(), CompletionStatus::Pending);
     bench.permits(ORDERS, acknowledge(branch));
-    assert_eq!(bench.delivery_of_first_branch(), DeliveryStatus::Acknowledged);
+    assert_eq!(bench.delivery_of_first_branch(), CompletionStatus::Acknowledged);
 }
 
 #[test]
@@ -386,7 +386,7 @@ fn t20_recovery_and_operators_claim_nothing() {
     bench.denies(STOCK, Action::Acknowledge, acknowledge(branch(1)));
     bench.permits(OPERATOR, attach(2, DATABASE));
     bench.permits(OPERATOR, acknowledge(branch(1)));
-    assert_eq!(bench.delivery_of_first_branch(), DeliveryStatus::Acknowledged);
+    assert_eq!(bench.delivery_of_first_branch(), CompletionStatus::Acknowledged);
     bench.request_and_sync(SessionId(20), attach(1, DATABASE));
     assert_eq!(
         bench.owner(DATABASE),

@@ -4,7 +4,7 @@ use super::*;
 use crate::replica::DatabaseStatus;
 use synod_proto::database::DatabaseName;
 use synod_proto::limits::MAX_BRANCHES;
-use synod_proto::session::{BranchStatus, DeliveryStatus};
+use synod_proto::session::{BranchStatus, CompletionStatus};
 
 const LATER: SessionId = SessionId(6);
 const OTHER_DATABASE: ResourceId = ResourceId([4; 16]);
@@ -108,14 +108,14 @@ fn b6_a_hazard_after_the_commit_changes_no_outcome() {
     let inquiry = inquire(branch(1), WALL.plus(30_000));
     let response = inquiry_response(branch(1), InquiryResult::Committed);
     assert_eq!(bench.send_request(inquiry).responses, vec![response]);
-    let status = |call: u64, delivery| BranchStatus {
+    let status = |call: u64, completion| BranchStatus {
         id: Some((CallId(call), named(call).execution)),
         resource: DATABASE.into(),
-        delivery,
+        completion,
     };
     let branches = [
-        status(1, DeliveryStatus::Hazard("rolled back by hand".to_string())),
-        status(2, DeliveryStatus::Pending),
+        status(1, CompletionStatus::Hazard("rolled back by hand".to_string())),
+        status(2, CompletionStatus::Pending),
     ];
     assert_eq!(reported_branches(&bench.send_request(query_outcome(2))), branches);
 }

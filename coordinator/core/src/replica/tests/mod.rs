@@ -609,7 +609,7 @@ fn propose(proposal: Proposal) -> Decide {
         gtid: gtid(),
         deadline: WALL.plus(30_000),
         proposal,
-        guards: vec![],
+        required_locks: vec![],
     }
 }
 

@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::leader::RESUME_BATCH_SIZE;
-use synod_proto::session::DeliveryStatus;
+use synod_proto::session::CompletionStatus;
 
 /// Returns the gtid of one of many commits from an hour ago, ordered by number.
 fn old(number: usize) -> Gtid {
@@ -66,7 +66,7 @@ fn b20_new_leader_resumes_the_backlog_in_batches() {
 
     let (request, gtid) = (RequestId(2), old(0));
     let out = bench.send_request(SessionRequest::Outcome { request, gtid });
-    assert_eq!(reported_branches(&out)[0].delivery, DeliveryStatus::Pending);
+    assert_eq!(reported_branches(&out)[0].completion, CompletionStatus::Pending);
     assert_eq!(
         bench
             .send_request(SessionRequest::AwaitDelivery { request, gtid })

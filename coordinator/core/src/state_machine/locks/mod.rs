@@ -2,8 +2,8 @@
 //!
 //! Invariants: fencing tokens increase strictly across grants. A claim is granted only while its lease is
 //! alive and it heads the queues of all its names, in the same `apply` that made the locks available. A lock
-//! that guards a committed transaction stays pinned until that transaction is fully delivered, regardless of
-//! its holder.
+//! that a committed transaction required stays pinned until that transaction is fully delivered, regardless
+//! of its holder.
 //!
 //! This module reads no clock; the leader runs the lease timers. An expiry command names the lease's version,
 //! and has no effect if the lease has changed since.
@@ -61,7 +61,7 @@ pub struct LockTable {
     changes: VecDeque<ValueChange>,
     change_bytes: usize,
     compacted_up_to: Version,
-    /// Locks that guard committed transactions, pinned until those are fully delivered.
+    /// Locks that committed transactions required, pinned until those are fully delivered.
     pins: BTreeMap<Gtid, Vec<RequiredLock>>,
     /// Events from the last entry, for the leader.
     events: Vec<LockEvent>,
@@ -704,28 +704,28 @@ impl LockTable {
         }
     }
 
-    // ---- transactions guarded by locks ----
+    // ---- transactions that require locks ----
 
-    /// Returns the reason why a transaction with these guards cannot commit, or `None` if it can.
-    pub(crate) fn check_guards(&self, guards: &[RequiredLock]) -> Option<String> {
-        let missing = guards
+    /// Returns the reason why a transaction that requires these locks cannot commit, or `None` if it can.
+    pub(crate) fn check_required(&self, required_locks: &[RequiredLock]) -> Option<String> {
+        let missing = required_locks
             .iter()
-            .find(|guard| !self.is_held(&guard.name, guard.token))?;
+            .find(|lock| !self.is_held(&lock.name, lock.token))?;
         let RequiredLock { name, token } = missing;
         Some(format!("the lock `{name}` is no longer held under token {token}"))
     }
 
-    /// Pins the guard locks of a committed transaction until it is fully delivered.
-    pub(super) fn pin(&mut self, gtid: Gtid, guards: Vec<RequiredLock>) {
-        for RequiredLock { name, token } in &guards {
+    /// Pins the required locks of a committed transaction until it is fully delivered.
+    pub(super) fn pin(&mut self, gtid: Gtid, required_locks: Vec<RequiredLock>) {
+        for RequiredLock { name, token } in &required_locks {
             if let Some(hold) = self.hold(name, *token) {
                 hold.pin_count += 1;
             }
         }
-        self.pins.insert(gtid, guards);
+        self.pins.insert(gtid, required_locks);
     }
 
-    /// Unpins the guard locks of a fully delivered transaction.
+    /// Unpins the required locks of a fully delivered transaction.
     pub(super) fn unpin(&mut self, gtid: Gtid) {
         if self.pins.is_empty() {
             return;

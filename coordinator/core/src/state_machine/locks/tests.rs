@@ -299,7 +299,7 @@ fn shared_locks_and_semaphores_do_not_starve_writers() {
     );
 }
 
-fn guarded(number: u8, token: FencingToken) -> Decide {
+fn with_lock(number: u8, token: FencingToken) -> Decide {
     let branch = BranchRef {
         call: CallId(1),
         execution: ExecutionId(2),
@@ -314,7 +314,7 @@ fn guarded(number: u8, token: FencingToken) -> Decide {
             branches: vec![branch],
             read_only_count: 0,
         },
-        guards: vec![RequiredLock {
+        required_locks: vec![RequiredLock {
             name: name("a"),
             token,
         }],
@@ -330,11 +330,11 @@ fn decision(applied: &[ApplyResult]) -> &Decision {
 
 /// I14: regardless of the holder, the lock is not granted again until the transaction is fully delivered.
 #[test]
-fn i14_committed_transaction_pins_its_guard_lock() {
+fn i14_committed_transaction_pins_its_required_lock() {
     let mut log = LockFixture::new(2);
     let token = log.claim(claim(1, &["a"])).expect("free");
     log.claim(claim(2, &["a"]));
-    let decide = guarded(1, token);
+    let decide = with_lock(1, token);
     let applied = log.entry(&[Command::Decide(decide.clone())]);
     assert_eq!(decision(&applied), &Decision::Committed);
     log.expire(1);
@@ -347,12 +347,12 @@ fn i14_committed_transaction_pins_its_guard_lock() {
 }
 
 #[test]
-fn commit_guarded_by_a_lost_lock_aborts() {
+fn commit_that_requires_a_lost_lock_aborts() {
     let mut log = LockFixture::new(2);
     let token = log.claim(claim(1, &["a"])).expect("free");
     log.release(1);
     log.claim(claim(2, &["a"]));
-    let applied = log.entry(&[Command::Decide(guarded(1, token))]);
+    let applied = log.entry(&[Command::Decide(with_lock(1, token))]);
     let Decision::Aborted(cause) = decision(&applied) else {
         panic!("{applied:?}")
     };
@@ -482,7 +482,11 @@ fn a20_altered_checkpoint_is_rejected_or_usable() {
         value,
         ..claim(2, &["a"])
     });
-    let [pinned, delivered, aborted] = [guarded(1, token), guarded(2, token), guarded(3, FencingToken(0))];
+    let [pinned, delivered, aborted] = [
+        with_lock(1, token),
+        with_lock(2, token),
+        with_lock(3, FencingToken(0)),
+    ];
     let finish = Command::Delivered(vec![pinned.gtid]);
     let acknowledge = Command::Delivered(vec![delivered.gtid]);
     log.entry(&[pinned, delivered, aborted].map(Command::Decide));

@@ -40,8 +40,8 @@ impl LockTable {
 
     fn holds_cover_pins(&self) -> bool {
         let mut pin_counts = BTreeMap::new();
-        for guard in self.pins.values().flatten() {
-            *pin_counts.entry((&guard.name, guard.token)).or_insert(0) += 1;
+        for lock in self.pins.values().flatten() {
+            *pin_counts.entry((&lock.name, lock.token)).or_insert(0) += 1;
         }
         let are_counted = self.locks.iter().all(|(name, lock)| {
             lock.holds.iter().all(|(token, hold)| {

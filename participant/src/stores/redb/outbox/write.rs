@@ -7,7 +7,7 @@ use synod_proto::ids::{Sequence, UnixMillis};
 
 use super::tables::{MessageContent, MessageRow, QueueWriter, RowState};
 use crate::outbox::Delivery;
-use crate::outbox::store::{AdminChange, Failure, MessageState, Queue, Settlement};
+use crate::outbox::store::{AdminChange, Failure, MessageState, Queue, RelayResults};
 use crate::stores::redb::format::{AccessError, read_row};
 use crate::stores::redb::system_tables::{MAX_SWEEP_ROWS, append_audit_record, millis};
 
@@ -52,21 +52,21 @@ pub(crate) fn release_due(tx: &WriteTransaction, queue: &Queue, now: UnixMillis)
         .try_for_each(|sequence| tables.release(tx, sequence))
 }
 
-pub(crate) fn settle(
+pub(crate) fn apply_results(
     tx: &WriteTransaction,
     queue: &Queue,
-    settlement: Settlement,
+    results: RelayResults,
     now: UnixMillis,
 ) -> Result<(), AccessError> {
     let mut tables = QueueWriter::for_writing(tx)?;
     let is_in_queue = |row: &MessageRow| row.consumer == queue.consumer && row.topic == queue.topic;
     // In reverse, a run's head is deleted last, so the index of heads changes once per run.
-    for id in settlement.delivered.iter().rev() {
+    for id in results.delivered.iter().rev() {
         if let Some(row) = tables.find(id)?.filter(is_in_queue) {
             tables.delete(id.sequence, &row)?;
         }
     }
-    for (id, failure) in settlement.failed {
+    for (id, failure) in results.failed {
         if let Some(mut row) = tables.find(&id)?.filter(is_in_queue)
             && row.message_state() == MessageState::Pending
             && row.is_forced == failure.was_forced

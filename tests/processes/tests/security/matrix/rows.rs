@@ -302,7 +302,7 @@ fn proposals() -> Vec<Row> {
             |target| {
                 let mut commit = target.commit(target.undecided, 1);
                 let (name, token) = (target.name("held").parse().unwrap(), FencingToken(target.token));
-                commit.guards.push(RequiredLock { name, token });
+                commit.required_locks.push(RequiredLock { name, token });
                 decide(commit.encode())
             },
         ),

@@ -298,7 +298,7 @@ impl Target {
                 branches: (1..=branch_count).map(branch).collect(),
                 read_only_count: 1,
             },
-            guards: Vec::new(),
+            required_locks: Vec::new(),
         }
     }
 

@@ -38,7 +38,7 @@ pub(super) struct SimIdleBranch {
 struct GuardReservation {
     scope: Rc<SimScope>,
     id: BranchId,
-    is_settled: bool,
+    is_finished: bool,
 }
 
 impl SimBranchGuard {
@@ -54,7 +54,7 @@ impl SimBranchGuard {
         let reservation = GuardReservation {
             scope: scope.clone(),
             id,
-            is_settled: false,
+            is_finished: false,
         };
         let idle = scope.idle.take();
         let (tx, owner) = match start {
@@ -100,7 +100,7 @@ impl SimBranchGuard {
             owner,
             mut reservation,
         } = self;
-        reservation.is_settled = true;
+        reservation.is_finished = true;
         let (scope, id) = (&reservation.scope, reservation.id);
         match owner {
             SimOwner::Scope(context, work) => {
@@ -115,7 +115,7 @@ impl SimBranchGuard {
 
 impl Drop for GuardReservation {
     fn drop(&mut self) {
-        if !self.is_settled {
+        if !self.is_finished {
             self.scope.part.borrow_mut().roll_back(self.id, NOT_ENDED);
         }
     }

@@ -90,8 +90,8 @@ pub(super) fn lease_of_command(change: &LockCommand) -> Option<LeaseId> {
 pub(super) fn tokens(request: &SessionRequest) -> Vec<FencingToken> {
     match request {
         SessionRequest::Decide { command, .. } | SessionRequest::PrepareAndDecide { command, .. } => {
-            let guards = Decide::decode(command).map(|decide| decide.guards);
-            guards.iter().flatten().map(|guard| guard.token).collect()
+            let required_locks = Decide::decode(command).map(|decide| decide.required_locks);
+            required_locks.iter().flatten().map(|lock| lock.token).collect()
         }
         SessionRequest::Locks {
             body: LockServiceRequest::Command(LockCommand::Put(put)),

@@ -124,7 +124,7 @@ impl PaxosHost {
         let mut output = PaxosStepOutput::default();
         let effects = host.replica.start(host.read_clocks());
         host.route(effects, &mut output);
-        host.settle(&mut output);
+        host.run_until_idle(&mut output);
         (host, output.sent)
     }
 
@@ -141,7 +141,7 @@ impl PaxosHost {
     }
 
     /// Steps the replica until it is idle.
-    fn settle(&mut self, output: &mut PaxosStepOutput) {
+    fn run_until_idle(&mut self, output: &mut PaxosStepOutput) {
         loop {
             while let Some(input) = output.inputs.pop_front() {
                 let effects = self.replica.step(self.read_clocks(), input);
@@ -416,7 +416,7 @@ impl ModelProcess for PaxosHost {
                 output.inputs.extend(input);
             }
         }
-        self.settle(&mut output);
+        self.run_until_idle(&mut output);
         self.note_decided()?;
         let promised = self.store.meta().promised;
         if promised < promised_before {

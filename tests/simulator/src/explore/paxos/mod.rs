@@ -326,7 +326,7 @@ impl PaxosModel {
                 gtid,
                 deadline: WALL.plus(30_000),
                 proposal,
-                guards: Vec::new(),
+                required_locks: Vec::new(),
             }
             .encode()
         };

@@ -105,7 +105,7 @@ impl ModelCluster {
             let effects = cluster.hosts[index].replica.start(clocks);
             cluster.route(index, effects, &mut output);
         }
-        cluster.settle(&mut output);
+        cluster.run_until_idle(&mut output);
         cluster.elect(&mut output);
         cluster
     }
@@ -301,7 +301,7 @@ impl ModelCluster {
         }
         let effects = host.replica.start(clocks);
         self.route(index, effects, output);
-        self.settle(output);
+        self.run_until_idle(output);
     }
 
     /// Advances time until one replica is serving and all running replicas have applied the same slot.
@@ -338,7 +338,7 @@ impl ModelCluster {
             let Some((at, index)) = next else { return };
             self.now = self.now.max(at);
             self.step(index, ReplicaInput::Tick, output);
-            self.settle(output);
+            self.run_until_idle(output);
         }
     }
 
@@ -352,11 +352,11 @@ impl ModelCluster {
     fn step_leader(&mut self, input: ReplicaInput, output: &mut ClusterOutput) {
         if let Some(leader) = self.leader() {
             self.step(leader, input, output);
-            self.settle(output);
+            self.run_until_idle(output);
         }
     }
 
-    fn settle(&mut self, output: &mut ClusterOutput) {
+    fn run_until_idle(&mut self, output: &mut ClusterOutput) {
         while let Some(envelope) = output.envelopes.pop_front() {
             self.step(
                 usize::from(envelope.to.0) - 1,

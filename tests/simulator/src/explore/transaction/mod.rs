@@ -267,7 +267,7 @@ impl TransactionModel {
         Ok(())
     }
 
-    fn is_settled(&self, locals: &[u32], with_initiator: bool) -> bool {
+    fn is_quiescent(&self, locals: &[u32], with_initiator: bool) -> bool {
         let is_quiet = |role| {
             self.rows(locals, role)
                 .iter()
@@ -314,7 +314,7 @@ impl TransactionModel {
                 self.check_invariants(&locals)
                     .map_err(|text| format!("while converging: {text}"))?;
             }
-            if self.is_settled(&locals, with_initiator) {
+            if self.is_quiescent(&locals, with_initiator) {
                 return self.check_money(&locals);
             }
             for role in [ProcessRole::Debit, ProcessRole::Credit, ProcessRole::Initiator] {

@@ -79,8 +79,8 @@ pub(super) const REQUIRED: &[&str] = &[
     "scheduled message delivered",
     "sender failed over under its relays",
     "sender restored from a backup",
-    "settlement failed",
-    "settlement named a reused sequence number",
+    "writing results failed",
+    "results named a reused sequence number",
 ];
 
 pub(super) fn are_drawn(seed: u64) -> bool {

@@ -153,7 +153,7 @@ impl<'a> Forger<'a> {
             if let Some(token) = locks.token_of(lease, claim) {
                 let (name, value) = (name.clone(), Some(Bytes::from_static(FORGED.as_bytes())));
                 let mut commit = self.own_commit();
-                commit.guards.push(RequiredLock {
+                commit.required_locks.push(RequiredLock {
                     name: name.clone(),
                     token,
                 });

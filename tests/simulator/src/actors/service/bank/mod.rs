@@ -320,9 +320,9 @@ pub(super) fn serve(
     let checked = match cluster_id {
         None => Err("the service is not ready yet".to_string()),
         Some(cluster_id) => {
-            let is_settled = state.core.borrow().is_decided(context.gtid);
+            let is_decided = state.core.borrow().is_decided(context.gtid);
             context
-                .check(cluster_id, state.clock.wall(), is_settled)
+                .check(cluster_id, state.clock.wall(), is_decided)
                 .map_err(|rejected| rejected.to_string())
                 .and_then(|()| state.check_available())
         }

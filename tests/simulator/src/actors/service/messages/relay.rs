@@ -15,7 +15,7 @@ use synod::outbox::store::{MessageFilter, OutboxStore as _, Queue, Side};
 use synod::outbox::{Delivery, SendError, SendErrorKind};
 use synod_coordinator_core::random::Random;
 use synod_participant_core::Timestamp;
-use synod_participant_core::relay::{Operation, Relay, RunId, Settlement};
+use synod_participant_core::relay::{Operation, Relay, RelayResults, RunId};
 use synod_proto::ids::Sequence;
 
 /// Share of the runs that arrive again much later, as from a relay that was paused, in parts per million.
@@ -175,27 +175,27 @@ impl SimRelay {
                 }
                 self.core.borrow_mut().on_read(process.now(), found);
             }
-            Operation::Settle(settlement) => {
+            Operation::Write(results) => {
                 process.disk_latency().await;
-                self.inspect(messages, &settlement).await;
-                let settled = messages
+                self.inspect(messages, &results).await;
+                let written = messages
                     .store()
                     .outbox_tables()
-                    .settle(&self.queue, &settlement)
+                    .write_results(&self.queue, &results)
                     .await;
-                settled
-                    .inspect_err(|_| messages.count("settlement failed"))
+                written
+                    .inspect_err(|_| messages.count("writing results failed"))
                     .ok()?;
                 process.disk_latency().await;
-                self.core.borrow_mut().on_settled(process.now());
+                self.core.borrow_mut().on_written(process.now());
             }
         }
         Some(())
     }
 
-    /// Records a settlement in the history, and checks that each failure is charged to the message that caused it (H9).
-    async fn inspect(&self, messages: &Messaging, settlement: &Settlement) {
-        for (row, failure) in &settlement.failed {
+    /// Records the results in the history, and checks that each failure is charged to the message that caused it (H9).
+    async fn inspect(&self, messages: &Messaging, results: &RelayResults) {
+        for (row, failure) in &results.failed {
             let mut history = messages.history();
             let culprit = failure.reason.strip_prefix(INJECTED_FAILURE);
             if let Some(culprit) = culprit.filter(|id| *id != row.id) {
@@ -213,7 +213,7 @@ impl SimRelay {
         if !messages.has_failed_over.get() {
             return;
         }
-        for row in &settlement.delivered {
+        for row in &results.delivered {
             let filter = MessageFilter {
                 after: Sequence(row.sequence.0 - 1),
                 max_count: 1,
@@ -224,7 +224,7 @@ impl SimRelay {
                 && (stored.sequence, &stored.queue) == (row.sequence, &self.queue)
                 && stored.id != row.id
             {
-                messages.count("settlement named a reused sequence number");
+                messages.count("results named a reused sequence number");
             }
         }
     }
