@@ -53,7 +53,7 @@
 //! | [`Error::InDoubt`] | the response was lost; the transaction may have committed | call [`InDoubt::resolve`] before running the work again |
 //! | [`Error::Unknown`] | the transaction may have committed, and this process can no longer find out | inspect the databases |
 //! | [`Error::Invalid`], [`Error::Mismatch`] | a bug or a wrong clock | fix the cause |
-//! | [`DeliveryError::Pending`] | committed, but a service is unavailable | continue; the remaining branches will commit |
+//! | [`CompletionError::Pending`] | committed, but a service is unavailable | continue; the remaining branches will commit |
 //! | [`ConnectError`], [`AttachError`] | the process cannot participate | see the error message |
 //!
 //! [`http_status`] and `grpc::status` return the status with which a service reports an error to its caller.
@@ -123,7 +123,7 @@
 //!
 //! # Limitations
 //! - There is no isolation across databases: a reader of two databases may briefly see one change without the
-//!   other. [`Committed::delivered`] waits until all changes are visible. Data that a business invariant
+//!   other. [`Committed::completed`] waits until all changes are visible. Data that a business invariant
 //!   depends on must be [read for update](stores::redb).
 //! - Separate calls have separate branches, which cannot lock the same rows. Use a [shared
 //!   branch](recipes#shared-branches).
@@ -137,8 +137,8 @@
 //! A *branch* ([`BranchId`]) is one service's part of a global transaction, which is identified by a *gtid*
 //! ([`Gtid`]). A *participant* is a process that takes part in transactions; the *initiator* is the
 //! participant that begins one. A *resource manager* ([`resource::ResourceManager`]), or *store*, is the
-//! library's adapter for a database. Steps 1 to 7 of a transaction are begin, branch work, prepare, decision,
-//! delivery, outbox relay and inbox. A transaction's *deadline*, 30 s by default and at most 5 minutes,
+//! library's adapter for a database. The *phases* of a transaction are begin, work, prepare, decision and
+//! completion. A transaction's *deadline*, 30 s by default and at most 5 minutes,
 //! limits the work of its branches but not the wait for its outcome. Timestamps are milliseconds since the
 //! Unix epoch ([`UnixMillis`]).
 
@@ -226,14 +226,14 @@ pub mod recipes;
 
 pub use call::IncomingCall;
 pub use error::{
-    AbortError, AsError, AttachError, BoxError, ConnectError, DeliveryError, OutcomeError, http_status,
+    AbortError, AsError, AttachError, BoxError, CompletionError, ConnectError, OutcomeError, http_status,
     is_retryable,
 };
 pub use session::{Participant, ParticipantBuilder};
 pub use synod_proto::ids::{
     BranchId, CallId, ClusterId, ExecutionId, Gtid, MessageId, ResourceId, Sequence, UnixMillis,
 };
-pub use synod_proto::session::{AbortCause, AbortKind, BranchStatus, DeliveryStatus, TransactionStatus};
+pub use synod_proto::session::{AbortCause, AbortKind, BranchStatus, CompletionStatus, TransactionStatus};
 pub use transaction::{
     AsDatabase, BranchTransaction, Committed, Error, InDoubt, Resource, RetryOptions, Transaction,
     TransactionHandle, TransactionOptions,

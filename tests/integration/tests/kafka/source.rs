@@ -10,13 +10,13 @@ use synod::kafka::rdkafka::consumer::{CommitMode, Consumer as _};
 use synod::outbox::{Admin, Message, MessageFilter, MessageState};
 use synod::stores::redb::RedbResource;
 use tokio::sync::mpsc;
-use tokio::task::{JoinHandle, block_in_place};
+use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
 
 use crate::fixture::{BROKER, Fixture, TIMEOUT, await_eq, list, log_count};
 
 /// Stops a source, and sets its group's offset. The latter succeeds only when the source has left the group.
-async fn stop_and_rewind<T>(fixture: &Fixture, source: JoinHandle<T>) {
+async fn stop_and_rewind(fixture: &Fixture, source: KafkaSource) {
     drop(source);
     let (consumer, start) = fixture.group(Offset::Offset(0));
     await_eq(Ok(()), async || {
