@@ -244,7 +244,8 @@ impl Participant {
     /// Returns whether this process can take part in global transactions, as far as the coordinator is
     /// concerned. It is `false` until a leader is first reached, while the coordinator has not accepted every
     /// [attached](Self::attach) database, during an outage, and once a [`shutdown`](Self::shutdown) has begun. A
-    /// leader change does not affect it, and neither does the health of a database.
+    /// leader change does not affect it, and neither does the health of a database. A process may have no database, so
+    /// attach all of them before serving a probe.
     ///
     /// An outage begins after about 5 s without a leader, and is logged as a warning. Until it ends, new
     /// transactions, branches and calls fail with [`Error::Unavailable`](crate::Error::Unavailable) before
