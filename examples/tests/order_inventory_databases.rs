@@ -55,6 +55,7 @@ fn assert_consistent((code, summary): (Option<i32>, Value), killed: &[&str]) {
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL and MariaDB"]
 async fn survives_database_server_kills() {
     let directory = tempfile::tempdir().unwrap();
     let input = input(directory.path());
@@ -67,6 +68,7 @@ async fn survives_database_server_kills() {
 }
 
 #[tokio::test]
+#[ignore = "needs PostgreSQL and MariaDB"]
 async fn external_databases_must_be_empty() {
     let (postgres, mariadb) = (PrivateServer::postgres(), PrivateServer::mariadb());
     let (postgres, mariadb) = (postgres.unwrap(), mariadb.unwrap());

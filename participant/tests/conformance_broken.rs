@@ -42,6 +42,7 @@ async fn assert_detected(fault: StoreFault, expected: ExpectedFailure) {
 macro_rules! found {
     ($name:ident, $fault:ident, $check:ident, $rule:expr, $step:literal, $found:literal, [$($also:ident),*] $(, perhaps [$($perhaps:ident),*])?) => {
         #[tokio::test]
+        #[ignore = "long"]
         async fn $name() {
             let found = ExpectedFailure {
                 check: Check::$check,

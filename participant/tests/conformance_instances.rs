@@ -187,6 +187,7 @@ impl Harness for ServerHarness {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn server_that_lets_any_connection_finish_passes() {
     synod_conformance::run(&ServerHarness(AttachedBranchBehavior::Finishes))
         .await
@@ -194,6 +195,7 @@ async fn server_that_lets_any_connection_finish_passes() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_server_that_is_busy_while_the_preparing_session_is_attached_passes() {
     synod_conformance::run(&ServerHarness(AttachedBranchBehavior::IsBusy))
         .await
@@ -201,6 +203,7 @@ async fn a_server_that_is_busy_while_the_preparing_session_is_attached_passes() 
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn processes_without_local_state_pass() {
     synod_conformance::run(&CachingClientHarness(CachedState::Nothing))
         .await
@@ -208,6 +211,7 @@ async fn processes_without_local_state_pass() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn server_without_outcome_rows_passes() {
     synod_conformance::run(&CachingClientHarness(CachedState::NoOutcomes))
         .await
@@ -231,6 +235,7 @@ async fn assert_detected<H: Harness>(harness: H, check: Check, rule: ContractRul
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn unknown_while_preparing_connection_is_open_is_detected() {
     let (server, check) = (
         ServerHarness(AttachedBranchBehavior::ReturnsUnknown),
@@ -241,6 +246,7 @@ async fn unknown_while_preparing_connection_is_open_is_detected() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn branch_listed_only_on_its_own_connection_is_detected() {
     let (server, check) = (
         ServerHarness(AttachedBranchBehavior::ListsNothing),
@@ -251,6 +257,7 @@ async fn branch_listed_only_on_its_own_connection_is_detected() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn process_local_locks_are_detected() {
     let (processes, check) = (
         CachingClientHarness(CachedState::Locks),
@@ -269,6 +276,7 @@ async fn process_local_locks_are_detected() {
 
 /// Failure mode C9.
 #[tokio::test]
+#[ignore = "long"]
 async fn process_local_aborts_are_detected() {
     let (processes, check) = (
         CachingClientHarness(CachedState::Aborts),
@@ -280,6 +288,7 @@ async fn process_local_aborts_are_detected() {
 
 /// T13.
 #[tokio::test]
+#[ignore = "long"]
 async fn process_local_watermark_is_detected() {
     let (processes, check) = (
         CachingClientHarness(CachedState::Watermark),

@@ -126,6 +126,7 @@ mod tests {
     use synod_processes::process::binary;
 
     #[tokio::test]
+    #[ignore = "needs PostgreSQL"]
     async fn t17_other_instance_releases_the_rows_of_a_killed_initiator() -> Result<(), ComparisonError> {
         let data = tempfile::tempdir()?;
         let arguments = [

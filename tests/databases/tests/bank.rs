@@ -409,8 +409,8 @@ async fn total_balance_is_conserved() {
     check_bank(1_500, 9).await.unwrap();
 }
 
-/// The long variant, run by `./tests/run --long`.
 #[tokio::test]
+#[ignore = "long"]
 async fn total_balance_is_conserved_in_long_run() {
     check_bank(20_000, 40).await.unwrap();
 }

@@ -206,6 +206,7 @@ async fn postgres_conforms() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn postgres_conforms_when_killed_at_every_step() {
     let server = CrashableServer::new(PrivateServer::postgres(), 1);
     run(&PostgresHarness(server, PostgresOptions::default()))
@@ -221,6 +222,7 @@ async fn e2_mysql_conforms() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn mysql_conforms_when_killed_at_every_step() {
     let server = CrashableServer::new(crate::start_mysql(), 1);
     run(&MySqlHarness(server)).await.assert_passed();

@@ -141,6 +141,7 @@ async fn commit_after_clocks_were_ahead(days_at_start: u32) -> synod_proto::v1::
 
 /// T14: log time does not follow the clock jump, and `synod status` warns about the clocks.
 #[tokio::test]
+#[ignore = "needs libfaketime"]
 async fn t14_cluster_recovers_from_clock_jump_under_load() {
     let status = commit_after_clocks_were_ahead(0).await;
     assert!(status.warnings.concat().contains("400 days"), "{status:?}");
@@ -149,6 +150,7 @@ async fn t14_cluster_recovers_from_clock_jump_under_load() {
 /// T14: a new cluster has no log time to check its clocks against, so it trusts them. Its watermark still
 /// lags far enough behind.
 #[tokio::test]
+#[ignore = "needs libfaketime"]
 async fn t14_cluster_recovers_from_clocks_ahead_at_bootstrap() {
     let status = commit_after_clocks_were_ahead(400).await;
     let now = synod_proto::environment::WallClock::system().now();

@@ -112,7 +112,7 @@ fn only_prefixes_of_tests_that_run_count() {
     let source = [
         "#[test]\nfn a1_b12_two_prefixes_and_c3_in_the_middle() {}",
         "#[tokio::test(flavor = \"multi_thread\")]\n// A comment.\nasync fn d4_asynchronous() {}",
-        "#[test]\n#[ignore = \"slow\"]\nfn e5_ignored() {}",
+        "#[test]\n#[ignore = \"run by `d4_asynchronous`\"]\nfn e5_ignored() {}",
         "fn f5_helper() {}",
     ]
     .join("\n");

@@ -27,7 +27,7 @@ pub(crate) fn files(directory: &Path, extension: &str) -> Vec<PathBuf> {
     found
 }
 
-/// Returns the names of the functions in Rust source code that have a test attribute and are not ignored.
+/// Returns the names of the functions in Rust source code that have a test attribute and belong to a tier.
 /// Tests that a macro generates are not found.
 pub(crate) fn test_names(source: &str) -> Vec<&str> {
     let mut names = Vec::new();
@@ -35,8 +35,8 @@ pub(crate) fn test_names(source: &str) -> Vec<&str> {
     for line in source.lines().map(str::trim) {
         if line.starts_with("#[") || line.starts_with("//") {
             is_test |= line.starts_with("#[test]") || line.starts_with("#[tokio::test");
-            // `./tests/run --integration` runs the tests that need MySQL.
-            is_ignored |= line.starts_with("#[ignore") && !line.contains("needs MySQL");
+            // Any other reason names a tier, or `./tests/run` rejects it.
+            is_ignored |= line.starts_with("#[ignore = \"run by");
             continue;
         }
         if is_test && !is_ignored {

@@ -176,6 +176,7 @@ fn l10_swapped_directories_do_not_open() -> CheckKind {
 
 /// L7, C1, F2, F5: a sample of the full sweep, which is `cargo run --profile test --bin crash_points`.
 #[test]
+#[ignore = "long"]
 fn l7_sample_of_crash_points_and_corruption_sites() -> CheckKind {
     let reference = baseline(1)?;
     let all = crashes(&reference);

@@ -104,6 +104,7 @@ fn shrinking_keeps_only_necessary_faults() {
 /// A real failure: among irrelevant faults, two of three data directories are wiped, which no replicated log
 /// survives. L10 keeps such a cluster from deciding anything, so it does not converge.
 #[test]
+#[ignore = "long"]
 fn a_real_failure_is_shrunk_to_its_cause() {
     let mut plan = small_plan(vec![
         (400_000, Fault::BreakSessions),

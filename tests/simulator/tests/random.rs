@@ -1,7 +1,7 @@
 //! Randomized simulation of whole clusters: no invariant may be violated, and all work must eventually
 //! complete.
 //!
-//! `cargo test` runs only these few seeds; `cargo sim` runs any number.
+//! These tests run only a few seeds; `cargo sim` runs any number.
 
 use std::collections::BTreeSet;
 use synod_proto::limits::DEFAULT_WATERMARK_LAG_MS;
@@ -21,6 +21,7 @@ const FIRST_SEED: u64 = 1_000_001;
 const SEED_COUNT: u64 = 24;
 
 #[test]
+#[ignore = "long"]
 fn random_faults_preserve_safety_and_healed_clusters_converge() {
     let (mut stats, mut failures) = (SimStats::default(), Vec::new());
     for seed in FIRST_SEED..FIRST_SEED + SEED_COUNT {

@@ -73,6 +73,7 @@ fn assert_drop_cleans_up(server: PrivateServer) {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
 fn postgres_restarts_and_cleans_up() {
     let server = PrivateServer::postgres().expect("starts");
     assert_commits_survive_crash(&server, "postgres");
@@ -80,6 +81,7 @@ fn postgres_restarts_and_cleans_up() {
 }
 
 #[test]
+#[ignore = "needs MariaDB"]
 fn mariadb_restarts_and_cleans_up() {
     let server = PrivateServer::mariadb().expect("starts");
     assert_commits_survive_crash(&server, "mariadbd");
@@ -100,6 +102,7 @@ fn exiting_process() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL and MariaDB"]
 fn servers_are_killed_when_process_exits() {
     let output = Command::new(env::current_exe().expect("path of the test binary"))
         .args([

@@ -50,13 +50,14 @@ const FAULTS: [Fault; 4] = [Fault::Kill, Fault::Pause, Fault::Silence, Fault::Bl
 const PARTIAL_CUTS: [Fault; 2] = [Fault::CutFromDatabase, Fault::CutFromCoordinator];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "quiet"]
 async fn rows_are_freed_under_every_fault() {
     // The seed is fixed, so that a failure is caused by the change under test.
     run(1, 0).await.unwrap();
 }
 
-/// The long variant, run by `./tests/run --long`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "long, quiet"]
 async fn rows_are_freed_under_combined_faults() {
     run(fastrand::u64(..), 30).await.unwrap();
 }

@@ -42,6 +42,7 @@ async fn programs_behave_as_in_a_plain_transaction() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn programs_behave_as_plain_in_long_run() {
     check_seeds(48..304).await;
 }

@@ -47,6 +47,7 @@ async fn shop_adds_up_after_every_process_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn shop_adds_up_in_long_run() {
     run(10).await;
 }

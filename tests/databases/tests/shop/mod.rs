@@ -52,6 +52,7 @@ async fn launcher_matches_the_transcript_and_stops_on_ctrl_c() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn shop_services_build_alone_with_the_documented_dependencies() {
     let sources = [
         (

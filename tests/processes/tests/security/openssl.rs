@@ -41,6 +41,7 @@ operator = ["ada.ops.example"]
 "#;
 
 #[tokio::test]
+#[ignore = "needs openssl"]
 async fn certificates_from_openssl_work() {
     let directory = LogDirectory::create();
     let mut bash = Command::new("bash");

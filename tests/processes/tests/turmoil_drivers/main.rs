@@ -77,6 +77,7 @@ fn seeds() -> Range<u64> {
 /// T2, T4, T6, T7, T8: under any network and process faults, each transaction has one outcome, every response
 /// agrees with it, and each database ends up with exactly the committed effects.
 #[test]
+#[ignore = "long"]
 fn seeds_hold() {
     check_seeds(seeds());
 }
@@ -110,8 +111,7 @@ fn check_seeds(seeds: Range<u64>) {
                         Ok(report) => total.lock().unwrap().add(&report),
                         Err(text) => {
                             print_uncaptured(&format!(
-                                "seed {seed}: {text}\nreplay: SYNOD_TURMOIL_SEED={seed} cargo test --test \
-                                 turmoil_drivers seeds_hold"
+                                "seed {seed}: {text}\nreplay: SYNOD_TURMOIL_SEED={seed} ./tests/run seeds_hold"
                             ));
                             failures.lock().unwrap().push(seed);
                         }
@@ -163,6 +163,7 @@ fn seed_determines_plan() {
 }
 
 #[test]
+#[ignore = "long"]
 fn ignored_fsync_is_detected() {
     assert_detected(
         InjectedBug::ServiceDiskIgnoresFsync,
@@ -172,11 +173,13 @@ fn ignored_fsync_is_detected() {
 }
 
 #[test]
+#[ignore = "long"]
 fn rolled_back_replica_is_detected() {
     assert_detected(InjectedBug::ReplicaDiskRollsBack, 2, &["admission rejected"]);
 }
 
 #[test]
+#[ignore = "long"]
 fn guessed_outcome_is_detected() {
     assert_detected(InjectedBug::InitiatorGuesses, 5, &["received Committed"]);
 }
