@@ -407,7 +407,7 @@ impl LogScan {
                 segment: number,
                 offset: offset as u64,
             };
-            if block.iter().all(|byte| *byte == 0) {
+            if block == [0; BLOCK_BYTES] {
                 offset += BLOCK_BYTES;
             } else if let Some(header) = decode_batch_header(&bytes[offset..], salt, at)
                 .filter(|header| header.sequence > self.sequence())

@@ -183,7 +183,7 @@ impl MemoryDiskState {
     }
 
     fn set_length(&mut self, length: usize) {
-        self.current.resize(length, 0);
+        resize(&mut self.current, length);
         self.unsynced.push(UnsyncedChange::Length(length));
     }
 
@@ -206,7 +206,7 @@ impl UnsyncedChange {
     /// writes survive according to `power_loss`.
     fn survive(&self, bytes: &mut Vec<u8>, power_loss: PowerLoss, number: u64) {
         let (at, data) = match self {
-            Self::Length(length) => return bytes.resize(*length, 0),
+            Self::Length(length) => return resize(bytes, *length),
             Self::Write { at, data } => (*at, data),
         };
         for (index, sector) in data.chunks(SECTOR_BYTES).enumerate() {
@@ -224,6 +224,12 @@ impl UnsyncedChange {
             }
         }
     }
+}
+
+/// Truncates, or pads with zeros. Without optimization, `Vec::resize` would take most of the time of a crash test.
+fn resize(bytes: &mut Vec<u8>, length: usize) {
+    bytes.truncate(length);
+    bytes.append(&mut vec![0; length - bytes.len()]);
 }
 
 /// Returns a deterministic pseudorandom bit (SplitMix64), so that the same seed loses the same writes.
