@@ -73,10 +73,12 @@ async fn b8_unary_calls_decide_once() {
             Decision::Committed,
             "the commit came first"
         );
-        let pending = |named: &synod_proto::command::BranchRef| BranchStatus {
-            id: Some((named.call, named.execution)),
-            resource: named.resource.into(),
-            completion: CompletionStatus::Pending,
+        let pending = |named: &synod_proto::command::BranchRef| {
+            BranchStatus::new(
+                Some((named.call, named.execution)),
+                named.resource.into(),
+                CompletionStatus::Pending,
+            )
         };
         let committed = TransactionStatus::Committed {
             branches: branches.iter().map(pending).collect(),

@@ -173,19 +173,12 @@ async fn serve_inbox(port: &ReservedPort, store: &RedbResource) -> GrpcServer {
 }
 
 fn message(key: &str, id: impl std::fmt::Display) -> Delivery {
-    Delivery {
-        source: "test".into(),
-        id: id.to_string(),
-        topic: TOPIC.into(),
-        key: key.to_owned().into(),
-        attempt: 1,
-        ..Delivery::default()
-    }
+    Delivery::new("test", id.to_string(), TOPIC).with_key(key.to_owned())
 }
 
 fn with_body(message: Delivery, byte_count: usize) -> Delivery {
     let body = vec![0; byte_count].into();
-    Delivery { body, ..message }
+    message.with_body(body)
 }
 
 #[test]

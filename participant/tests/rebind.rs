@@ -13,13 +13,9 @@ use synod::{BoxError, ClusterId, Participant, UnixMillis};
 const NEXT: ClusterId = ClusterId([8; 16]);
 
 fn rebind(outcomes: impl IntoIterator<Item = (synod::BranchId, Outcome)>) -> Rebind {
-    Rebind {
-        from: CLUSTER_ID,
-        to: NEXT,
-        outcomes: outcomes.into_iter().collect(),
-        author: "ann".to_owned(),
-        reason: "a new cluster".to_owned(),
-    }
+    let mut request = Rebind::new(CLUSTER_ID, NEXT, "ann", "a new cluster");
+    request.outcomes.extend(outcomes);
+    request
 }
 
 /// Opens the file, waiting until the service that had it open has released it.
@@ -101,10 +97,8 @@ async fn rebind_requires_an_outcome_for_each_in_doubt_branch() {
                 .contains(&branch(if expected == "no in-doubt branch" { 3 } else { 2 }).to_string())
         );
     }
-    let elsewhere = Rebind {
-        from: NEXT,
-        ..rebind([commit, abort])
-    };
+    let mut elsewhere = rebind([commit, abort]);
+    elsewhere.from = NEXT;
     let rejected = store
         .rebind(elsewhere)
         .await
@@ -119,10 +113,8 @@ async fn rebind_requires_an_outcome_for_each_in_doubt_branch() {
         ),
         "{rejected}"
     );
-    let without_author = Rebind {
-        author: " ".to_owned(),
-        ..rebind([commit, abort])
-    };
+    let mut without_author = rebind([commit, abort]);
+    without_author.author = " ".to_owned();
     store
         .rebind(without_author)
         .await

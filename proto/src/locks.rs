@@ -273,6 +273,7 @@ pub enum LockServiceResponse {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct VersionedValue {
     pub name: LockName,
     /// Increases with every change, even across a deletion.
@@ -282,12 +283,32 @@ pub struct VersionedValue {
     pub token: Option<FencingToken>,
 }
 
+impl VersionedValue {
+    #[must_use]
+    pub fn new(name: LockName, version: Version, bytes: Bytes, token: Option<FencingToken>) -> Self {
+        Self {
+            name,
+            version,
+            bytes,
+            token,
+        }
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct ValueChange {
     pub name: LockName,
     pub version: Version,
     /// The new value; `None` if it was deleted or its lock was released.
     pub value: Option<Bytes>,
+}
+
+impl ValueChange {
+    #[must_use]
+    pub fn new(name: LockName, version: Version, value: Option<Bytes>) -> Self {
+        Self { name, version, value }
+    }
 }
 
 /// The status of a lock that is held or has waiters.

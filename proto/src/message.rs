@@ -13,6 +13,7 @@ pub const SOURCE_PREFIX: &str = "urn:synod:";
 
 /// A message in flight to a sink or a handler. `source` and `id` together identify it, as in CloudEvents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Delivery {
     /// The producer. For an outbox, `urn:synod:` followed by the resource id of its database.
     pub source: String,
@@ -36,6 +37,60 @@ pub struct Delivery {
 }
 
 impl Delivery {
+    /// Creates the first attempt of an empty message without a key or a time.
+    #[must_use]
+    pub fn new(source: impl Into<String>, id: impl Into<String>, topic: impl Into<String>) -> Self {
+        Self {
+            source: source.into(),
+            id: id.into(),
+            topic: topic.into(),
+            attempt: 1,
+            ..Self::default()
+        }
+    }
+
+    /// Sets [`key`](Self::key).
+    #[must_use]
+    pub fn with_key(mut self, key: impl Into<Bytes>) -> Self {
+        self.key = key.into();
+        self
+    }
+
+    /// Sets [`headers`](Self::headers).
+    #[must_use]
+    pub fn with_headers(mut self, headers: BTreeMap<String, String>) -> Self {
+        self.headers = headers;
+        self
+    }
+
+    /// Sets [`body`](Self::body).
+    #[must_use]
+    pub fn with_body(mut self, body: impl Into<Bytes>) -> Self {
+        self.body = body.into();
+        self
+    }
+
+    /// Sets [`time`](Self::time).
+    #[must_use]
+    pub fn with_time(mut self, time: Option<UnixMillis>) -> Self {
+        self.time = time;
+        self
+    }
+
+    /// Sets [`attempt`](Self::attempt).
+    #[must_use]
+    pub fn with_attempt(mut self, attempt: u32) -> Self {
+        self.attempt = attempt;
+        self
+    }
+
+    /// Sets [`is_forced`](Self::is_forced).
+    #[must_use]
+    pub fn with_forced(mut self, is_forced: bool) -> Self {
+        self.is_forced = is_forced;
+        self
+    }
+
     /// Returns the total size of the variable-length fields, in bytes.
     #[must_use]
     pub fn byte_count(&self) -> usize {
@@ -53,6 +108,7 @@ pub fn header_bytes(headers: &BTreeMap<String, String>) -> usize {
 /// The reason why a sink stopped before the end of a run. It concerns the first undelivered message, which may have
 /// taken effect nevertheless. The messages after it must not have been sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct SendError {
     /// Length of the prefix of the run that was delivered.
     pub delivered_count: usize,

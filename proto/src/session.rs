@@ -89,6 +89,7 @@ pub enum InquiryResult {
 /// The cause of an abort, taken from the first abort proposal. It is stored in the outcome record, so every
 /// observer sees the same cause.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct AbortCause {
     pub kind: AbortKind,
     /// The branch that caused the abort, if any.
@@ -100,6 +101,7 @@ pub struct AbortCause {
 /// The category of an [`AbortCause`]. The discriminants are used in the log and on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[repr(u8)]
+#[non_exhaustive]
 pub enum AbortKind {
     /// The initiator requested the abort.
     Requested = 1,
@@ -134,6 +136,21 @@ impl AbortKind {
     #[must_use]
     pub fn from_u8(number: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| *kind as u8 == number)
+    }
+
+    /// Returns a short sentence for display, without a final period.
+    #[must_use]
+    pub fn summary(self) -> &'static str {
+        match self {
+            Self::Requested => "The initiator aborted",
+            Self::VotedAbort => "A branch voted to abort",
+            Self::RollbackOnly => "A call failed",
+            Self::Dropped => "The initiator dropped the transaction",
+            Self::Deadline => "The deadline passed",
+            Self::Operator => "An operator aborted",
+            Self::LockLost => "A required lock was lost",
+            Self::InitiatorLost => "The initiator was lost",
+        }
     }
 }
 
@@ -550,12 +567,24 @@ pub enum TransactionStatus {
 
 /// A branch of a commit record and how far it has completed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub struct BranchStatus {
     /// `None` once every branch of the transaction has acknowledged, because the outcome table then drops the
     /// ids.
     pub id: Option<(CallId, ExecutionId)>,
     pub resource: Database,
     pub completion: CompletionStatus,
+}
+
+impl BranchStatus {
+    #[must_use]
+    pub fn new(id: Option<(CallId, ExecutionId)>, resource: Database, completion: CompletionStatus) -> Self {
+        Self {
+            id,
+            resource,
+            completion,
+        }
+    }
 }
 
 /// The progress of one branch of a committed transaction in the completion phase.

@@ -59,24 +59,14 @@ const RESOURCE: ResourceId = ResourceId([0x22; 16]);
 
 /// Returns the expected values of the relay and inbox fixtures.
 fn messages() -> Vec<(&'static str, GoldenFrame)> {
-    let minimal = |id: &str| Delivery {
-        source: "s".into(),
-        id: id.into(),
-        topic: "orders".into(),
-        ..Delivery::default()
-    };
-    let keyed = |id| Delivery {
-        key: Bytes::from_static(b"a"),
-        ..minimal(id)
-    };
-    let full = Delivery {
-        headers: [("n".to_owned(), "v".to_owned())].into(),
-        body: Bytes::from_static(b"hi"),
-        time: Some(gtid().began_at()),
-        attempt: 2,
-        is_forced: true,
-        ..keyed("1")
-    };
+    let minimal = |id: &str| Delivery::new("s", id, "orders").with_attempt(0);
+    let keyed = |id| minimal(id).with_key(Bytes::from_static(b"a"));
+    let full = keyed("1")
+        .with_headers([("n".to_owned(), "v".to_owned())].into())
+        .with_body(Bytes::from_static(b"hi"))
+        .with_time(Some(gtid().began_at()))
+        .with_attempt(2)
+        .with_forced(true);
     let request = |runs| {
         GoldenFrame::Relay(DeliverRequest {
             inbox: "billing".into(),

@@ -322,10 +322,12 @@ fn long_messages_are_truncated() {
     let wire = v1::SessionRequest::from(found(&long));
     assert_eq!(SessionRequest::try_from(wire), Ok(found(&cut)));
 
-    let status = |text: &String| BranchStatus {
-        id: Some((CallId(1), ExecutionId(2))),
-        resource: ResourceId([0x42; 16]).into(),
-        completion: CompletionStatus::Hazard(text.clone()),
+    let status = |text: &String| {
+        BranchStatus::new(
+            Some((CallId(1), ExecutionId(2))),
+            ResourceId([0x42; 16]).into(),
+            CompletionStatus::Hazard(text.clone()),
+        )
     };
     let wire = v1::BranchStatus::from(status(&long));
     assert_eq!(BranchStatus::try_from(wire), Ok(status(&cut)));

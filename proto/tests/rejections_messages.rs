@@ -159,10 +159,9 @@ fn long_reason_is_truncated_at_a_char_boundary() {
             result: Err(error),
         }],
     };
-    let wire = v1::DeliverResponse::from(response(SendError {
-        reason,
-        ..truncated.clone()
-    }));
+    let mut long = truncated.clone();
+    long.reason = reason;
+    let wire = v1::DeliverResponse::from(response(long));
     assert_eq!(DeliverResponse::try_from(wire), Ok(response(truncated)));
 }
 

@@ -302,16 +302,10 @@ fn long_cause_is_truncated_in_both_encodings() {
     let branch = Some((CallId(1), ExecutionId(2)));
     // 511 bytes followed by two-byte characters, exceeding the 65,535 bytes that the length field can hold.
     let text = format!("{}{}", "x".repeat(511), "ä".repeat(40_000));
-    let long = AbortCause {
-        kind: AbortKind::VotedAbort,
-        branch,
-        text: text.clone(),
-    };
-    let cut = AbortCause {
-        kind: AbortKind::VotedAbort,
-        branch,
-        text: truncate_text(text),
-    };
+    let mut long = AbortCause::new(AbortKind::VotedAbort, "");
+    (long.branch, long.text) = (branch, text.clone());
+    let mut cut = long.clone();
+    cut.text = truncate_text(text);
 
     assert_eq!(round_trip::<v1::AbortCause, _>(long.clone()), Ok(cut.clone()));
     let decide = |cause| Decide {

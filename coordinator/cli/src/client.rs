@@ -317,6 +317,7 @@ async fn explain(endpoints: &Endpoints, error: LeaderError) -> CliError {
             ),
             _ => (ExitKind::Failed, errors::format_status(&status)),
         },
+        _ => (ExitKind::Failed, error.to_string()),
     };
     CliError::new(exit, endpoints.adapt_commands(&text))
 }

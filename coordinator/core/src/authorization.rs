@@ -175,7 +175,8 @@ impl Action {
                 | AbortKind::RollbackOnly
                 | AbortKind::Dropped => Self::Abort,
                 AbortKind::Operator => Self::Resolve,
-                AbortKind::Deadline | AbortKind::LockLost | AbortKind::InitiatorLost => Self::ActAsLeader,
+                // The kinds that the leader reports. A new kind is denied to clients until it is listed above.
+                _ => Self::ActAsLeader,
             },
         }
     }

@@ -170,17 +170,11 @@ pub(crate) fn decode(prefix: &str, message: BrokerMessage, has_handler: impl Fn(
     if message.body.is_none() {
         headers.insert(TOMBSTONE_HEADER.into(), "true".into());
     }
-    Delivery {
-        source,
-        id,
-        topic,
-        key,
-        headers,
-        body: message.body.unwrap_or_default(),
-        time,
-        attempt: 1,
-        is_forced: false,
-    }
+    Delivery::new(source, id, topic)
+        .with_key(key)
+        .with_headers(headers)
+        .with_body(message.body.unwrap_or_default())
+        .with_time(time)
 }
 
 /// Renames a header that would pass for one of Synod's own, and replaces NUL, which PostgreSQL cannot store in text.

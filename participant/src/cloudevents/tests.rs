@@ -25,15 +25,9 @@ fn pairs<'a>(headers: impl IntoIterator<Item = (&'a String, &'a String)>) -> Vec
 }
 
 fn delivery(key: &'static [u8]) -> Delivery {
-    Delivery {
-        source: "urn:synod:1".into(),
-        id: "7".into(),
-        topic: "orders.placed".into(),
-        key: key.into(),
-        time: Some(UnixMillis(1_700_000_000_120)),
-        attempt: 1,
-        ..Delivery::default()
-    }
+    Delivery::new("urn:synod:1", "7", "orders.placed")
+        .with_key(key)
+        .with_time(Some(UnixMillis(1_700_000_000_120)))
 }
 
 #[test]

@@ -103,6 +103,7 @@ pub(crate) fn is_security_failure(error: &(dyn Error + 'static)) -> bool {
 /// respond. The query can be retried.
 #[derive(thiserror::Error)]
 #[error("cannot get the outcome of {gtid}: {source}")]
+#[non_exhaustive]
 pub struct OutcomeError {
     /// The global transaction id.
     pub gtid: Gtid,

@@ -59,6 +59,7 @@ pub struct LeaderConnection {
 
 /// Error returned by a [`LeaderClient`].
 #[derive(thiserror::Error)]
+#[non_exhaustive]
 pub enum LeaderError {
     /// Neither a leader nor the replica that it redirected to responded in time. The message has the last result of
     /// each replica. A call that was sent may have taken effect.

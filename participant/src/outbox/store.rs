@@ -159,6 +159,7 @@ pub enum MessageState {
 
 /// Selects stored messages. A field that is `None` matches all.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct MessageFilter {
     /// The consumer's name.
     pub consumer: Option<String>,
@@ -172,6 +173,50 @@ pub struct MessageFilter {
     pub after: Sequence,
     /// Page size.
     pub max_count: usize,
+}
+
+impl MessageFilter {
+    /// Selects the messages of one consumer.
+    #[must_use]
+    pub fn consumer(mut self, consumer: impl Into<String>) -> Self {
+        self.consumer = Some(consumer.into());
+        self
+    }
+
+    /// Selects the messages of one topic.
+    #[must_use]
+    pub fn topic(mut self, topic: impl Into<String>) -> Self {
+        self.topic = Some(topic.into());
+        self
+    }
+
+    /// Selects the messages with this id.
+    #[must_use]
+    pub fn id(mut self, id: impl Into<String>) -> Self {
+        self.id = Some(id.into());
+        self
+    }
+
+    /// Selects the messages in this state.
+    #[must_use]
+    pub fn state(mut self, state: MessageState) -> Self {
+        self.state = Some(state);
+        self
+    }
+
+    /// Starts the page after this sequence number.
+    #[must_use]
+    pub fn after(mut self, sequence: Sequence) -> Self {
+        self.after = sequence;
+        self
+    }
+
+    /// Sets the page size.
+    #[must_use]
+    pub fn max_count(mut self, max_count: usize) -> Self {
+        self.max_count = max_count;
+        self
+    }
 }
 
 impl Default for MessageFilter {
@@ -189,6 +234,7 @@ impl Default for MessageFilter {
 
 /// A message that one consumer has not received yet, without its headers and body.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct StoredMessage {
     /// The row's number, unique among all queues of the database.
     pub sequence: Sequence,
@@ -214,6 +260,7 @@ pub struct StoredMessage {
 
 /// The state of one queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct QueueStatus {
     /// Its consumer and topic.
     pub queue: Queue,
@@ -258,6 +305,7 @@ pub enum AdminChange {
 
 /// An entry of a database's audit log.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct AuditRecord {
     /// Increases with each record.
     pub number: u64,

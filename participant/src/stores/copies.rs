@@ -4,6 +4,7 @@ use crate::resource::ResourceError;
 
 /// An operator's statement that a database is a copy, or that it is not. `synod database identify` makes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Identify {
     /// What the database is.
     pub provenance: Provenance,
@@ -27,6 +28,16 @@ pub enum Provenance {
 }
 
 impl Identify {
+    /// Creates a request. The author and the reason are recorded in the audit log.
+    #[must_use]
+    pub fn new(provenance: Provenance, author: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self {
+            provenance,
+            author: author.into(),
+            reason: reason.into(),
+        }
+    }
+
     /// Validates the request, and returns the message for the audit log. `is_known_copy` is the store's own finding.
     pub(super) fn check(&self, is_known_copy: bool) -> Result<String, ResourceError> {
         let Self { author, reason, .. } = self;

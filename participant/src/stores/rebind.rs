@@ -21,6 +21,7 @@ const MAX_LISTED_BRANCHES: usize = 20;
 /// an outcome for each of them. Choosing a different outcome than the transaction's other branches violates
 /// atomicity.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Rebind {
     /// Cluster id that the database is currently bound to.
     pub from: ClusterId,
@@ -35,6 +36,18 @@ pub struct Rebind {
 }
 
 impl Rebind {
+    /// Creates a request without outcomes, which suffices if the database has no in-doubt branch.
+    #[must_use]
+    pub fn new(from: ClusterId, to: ClusterId, author: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self {
+            from,
+            to,
+            outcomes: BTreeMap::new(),
+            author: author.into(),
+            reason: reason.into(),
+        }
+    }
+
     /// Validates the author and reason.
     pub(super) fn check(&self) -> Result<(), ResourceError> {
         crate::admin::check_audit_info(&self.author, &self.reason).map_err(ResourceError::Invalid)

@@ -58,10 +58,7 @@ async fn a20_large_backlog_is_requeued_and_unsubscribed_in_batches() {
     );
     relay.kill().await;
 
-    let filter = MessageFilter {
-        topic: Some(TOPIC.into()),
-        ..MessageFilter::default()
-    };
+    let filter = MessageFilter::default().topic(TOPIC);
     assert_eq!(
         admin.requeue(&filter, false, "ops", "repaired").await.unwrap(),
         COUNT

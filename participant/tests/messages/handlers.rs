@@ -77,12 +77,9 @@ async fn g1_messages_are_deduplicated_by_inbox_source_and_id() {
     tokio::join!(send(run()), send(run()));
     send(vec![delivery("a", "2"), delivery("a", "3"), delivery("a", "3")]).await;
     assert_eq!(billing.effects("a"), "1 2 3");
-    let source = "another shop".into();
-    send(vec![Delivery {
-        source,
-        ..delivery("a", "1")
-    }])
-    .await;
+    let mut foreign = delivery("a", "1");
+    foreign.source = "another shop".into();
+    send(vec![foreign]).await;
     let mail = Inbox::builder(&billing.store, "mail").handle(TOPIC, faulty_handler);
     mail.open().await.unwrap().send(run()).await.unwrap();
     assert_eq!(billing.effects("a"), "1 2 3 1 1 2");

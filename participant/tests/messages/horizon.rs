@@ -21,10 +21,7 @@ fn short_retention(builder: InboxBuilder<RedbResource>) -> InboxBuilder<RedbReso
 }
 
 fn timed(body: &str, time: UnixMillis) -> Delivery {
-    Delivery {
-        time: Some(time),
-        ..delivery("a", body)
-    }
+    delivery("a", body).with_time(Some(time))
 }
 
 async fn wait_for_pruning(billing: &Receiver) {
@@ -68,10 +65,7 @@ async fn t13_dead_letter_requeued_after_the_horizon_is_applied_only_by_force() {
 #[tokio::test(start_paused = true)]
 async fn t13_forced_message_is_still_deduplicated() {
     let billing = Receiver::open(&memory(), short_retention).await;
-    let forced = Delivery {
-        is_forced: true,
-        ..timed("1", UnixMillis(1))
-    };
+    let forced = timed("1", UnixMillis(1)).with_forced(true);
     billing.inbox.send(vec![forced.clone()]).await.unwrap();
     sleep(RETENTION - SECOND).await;
     billing.inbox.send(vec![forced]).await.unwrap();

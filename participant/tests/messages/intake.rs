@@ -110,12 +110,7 @@ async fn t13_replayed_message_from_before_the_horizon_is_parked() {
     let intake = billing.inbox.intake().await.unwrap();
     let time = Some(now());
     for _ in 0..2 {
-        intake
-            .accept(vec![Delivery {
-                time,
-                ..delivery("a", "1")
-            }])
-            .await;
+        intake.accept(vec![delivery("a", "1").with_time(time)]).await;
         sleep(2 * SECOND).await;
     }
     let parked = list(&Admin::inbox(&billing.store)).await.remove(0);

@@ -358,10 +358,7 @@ async fn power_loss_at_every_operation_while_messages_are_parked() {
 async fn t13_power_loss_at_every_operation_while_pruning() {
     at_every_operation(4, async |operation| {
         let disk = formatted();
-        let old = vec![Delivery {
-            time: Some(UnixMillis(1)),
-            ..delivery("a", "1")
-        }];
+        let old = vec![delivery("a", "1").with_time(Some(UnixMillis(1)))];
         let billing = Receiver::open(&open(&disk), |builder| builder).await;
         billing.inbox.send(old.clone()).await.unwrap();
         fail_after(&disk, operation);

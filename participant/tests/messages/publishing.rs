@@ -48,20 +48,18 @@ async fn sink_receives_the_message_as_published() {
         .publish_all(vec![message("a", 1).header("trace", "7")])
         .await;
     orders.wait_until_empty().await;
-    let expected = Delivery {
-        source: format!(
+    let expected = Delivery::new(
+        format!(
             "urn:synod:{}",
             orders.store.identity(None).await.unwrap().resource
         ),
-        id: ids[0].clone(),
-        topic: TOPIC.into(),
-        key: "a".into(),
-        headers: [("trace".into(), "7".into())].into(),
-        body: "1".into(),
-        time: Some(time),
-        attempt: 1,
-        is_forced: false,
-    };
+        ids[0].clone(),
+        TOPIC,
+    )
+    .with_key("a")
+    .with_headers([("trace".into(), "7".into())].into())
+    .with_body("1")
+    .with_time(Some(time));
     assert_eq!(sink.attempts(), [(expected, true)]);
 }
 

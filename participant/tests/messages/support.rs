@@ -57,15 +57,9 @@ pub(crate) fn message(key: &str, body: impl std::fmt::Display) -> Message {
 
 /// Returns a message from another producer, whose id is its key and body.
 pub(crate) fn delivery(key: &str, body: &str) -> Delivery {
-    Delivery {
-        source: "shop".into(),
-        id: format!("{key}/{body}"),
-        topic: TOPIC.into(),
-        key: key.to_owned().into(),
-        body: body.to_owned().into(),
-        attempt: 1,
-        ..Delivery::default()
-    }
+    Delivery::new("shop", format!("{key}/{body}"), TOPIC)
+        .with_key(key.to_owned())
+        .with_body(body.to_owned())
 }
 
 /// Returns a consumer of [`TOPIC`] with a short backoff.

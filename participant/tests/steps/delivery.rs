@@ -166,10 +166,7 @@ fn admin(orders: &Orders) -> Admin {
 }
 
 async fn dead_letter(orders: &Orders) -> StoredMessage {
-    let dead = MessageFilter {
-        state: Some(MessageState::Dead),
-        ..MessageFilter::default()
-    };
+    let dead = MessageFilter::default().state(MessageState::Dead);
     eventually("there is a dead letter", async || {
         admin(orders).list(&dead).await.unwrap().pop()
     })

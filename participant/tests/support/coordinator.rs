@@ -293,14 +293,16 @@ impl TestCoordinatorState {
                 read_only_count,
                 acknowledged,
             }) => {
-                let status = |named: &BranchRef| BranchStatus {
-                    id: Some((named.call, named.execution)),
-                    resource: named.resource.into(),
-                    completion: if acknowledged.contains(&named.id(gtid)) {
-                        CompletionStatus::Acknowledged
-                    } else {
-                        CompletionStatus::Pending
-                    },
+                let status = |named: &BranchRef| {
+                    BranchStatus::new(
+                        Some((named.call, named.execution)),
+                        named.resource.into(),
+                        if acknowledged.contains(&named.id(gtid)) {
+                            CompletionStatus::Acknowledged
+                        } else {
+                            CompletionStatus::Pending
+                        },
+                    )
                 };
                 let branches = branches.iter().map(status).collect();
                 TransactionStatus::Committed {

@@ -105,10 +105,10 @@ pub(crate) fn abort_kind() -> impl Strategy<Value = AbortKind> {
 }
 
 pub(crate) fn cause() -> impl Strategy<Value = AbortCause> {
-    (abort_kind(), option::of((call(), execution())), text()).prop_map(|(kind, branch, text)| AbortCause {
-        kind,
-        branch,
-        text,
+    (abort_kind(), option::of((call(), execution())), text()).prop_map(|(kind, branch, text)| {
+        let mut cause = AbortCause::new(kind, text);
+        cause.branch = branch;
+        cause
     })
 }
 
@@ -469,13 +469,8 @@ fn branch_status() -> impl Strategy<Value = BranchStatus> {
         text().prop_map(CompletionStatus::Hazard),
         Just(CompletionStatus::Settled),
     ];
-    (option::of((call(), execution())), database(), completion).prop_map(|(id, resource, completion)| {
-        BranchStatus {
-            id,
-            resource,
-            completion,
-        }
-    })
+    (option::of((call(), execution())), database(), completion)
+        .prop_map(|(id, resource, completion)| BranchStatus::new(id, resource, completion))
 }
 
 pub(crate) fn status() -> impl Strategy<Value = TransactionStatus> {
@@ -638,18 +633,14 @@ fn delivery() -> impl Strategy<Value = Delivery> {
     ];
     let content = (name(), name(), headers, vec(any::<u8>(), 0..200));
     let metadata = (option::of(0..=MAX_MESSAGE_TIME_MS), any::<u32>(), any::<bool>());
-    (content, metadata).prop_map(
-        |((source, id, headers, body), (time, attempt, is_forced))| Delivery {
-            source,
-            id,
-            headers,
-            body: body.into(),
-            time: time.map(UnixMillis),
-            attempt,
-            is_forced,
-            ..Delivery::default()
-        },
-    )
+    (content, metadata).prop_map(|((source, id, headers, body), (time, attempt, is_forced))| {
+        Delivery::new(source, id, "")
+            .with_headers(headers)
+            .with_body(body)
+            .with_time(time.map(UnixMillis))
+            .with_attempt(attempt)
+            .with_forced(is_forced)
+    })
 }
 
 pub(crate) fn deliver_request() -> impl Strategy<Value = DeliverRequest> {

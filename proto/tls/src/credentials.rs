@@ -23,6 +23,7 @@ pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
 
 /// The locations of a process's PEM files.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct TlsFiles {
     /// The process's certificate, followed by any intermediates.
     pub cert: PathBuf,
@@ -33,6 +34,16 @@ pub struct TlsFiles {
 }
 
 impl TlsFiles {
+    /// Names the three files individually.
+    #[must_use]
+    pub fn new(cert: impl Into<PathBuf>, key: impl Into<PathBuf>, ca: impl Into<PathBuf>) -> Self {
+        Self {
+            cert: cert.into(),
+            key: key.into(),
+            ca: ca.into(),
+        }
+    }
+
     /// Returns `tls.crt`, `tls.key` and `ca.crt` in a directory. This is the layout of a Kubernetes TLS secret,
     /// and of the directories that `synod cert` writes.
     #[must_use]

@@ -193,7 +193,7 @@ impl BenchCluster {
         ]);
         command.args(["--initial-cluster", &members.join(",")]);
         command.arg(format!("--listen-metrics-urls=http://{}", self.metrics[index]));
-        if let Some(TlsFiles { cert, key, ca }) = self.tls_dir(REPLICA).map(TlsFiles::in_dir) {
+        if let Some(TlsFiles { cert, key, ca, .. }) = self.tls_dir(REPLICA).map(TlsFiles::in_dir) {
             for prefix in ["--", "--peer-"] {
                 command.arg(format!("{prefix}client-cert-auth"));
                 command.arg(format!("{prefix}cert-file")).arg(&cert);

@@ -150,14 +150,7 @@ async fn check_inbox<S: InboxStore>(cli: &Cli<'_>, store: &S) {
     });
     let inbox = builder.open().await.unwrap();
     let intake = inbox.intake().await.unwrap();
-    let message = |source: &str, time| Delivery {
-        source: source.to_owned(),
-        id: "7".to_owned(),
-        topic: TOPIC.to_owned(),
-        time: Some(UnixMillis(time)),
-        attempt: 1,
-        ..Delivery::default()
-    };
+    let message = |source: &str, time| Delivery::new(source, "7", TOPIC).with_time(Some(UnixMillis(time)));
     intake.accept(vec![message("first", 2_000)]).await;
     let retention = Retention {
         timed: Duration::from_secs(3600),

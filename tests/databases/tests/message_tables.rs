@@ -183,11 +183,9 @@ impl<S: InboxStore> Fixture<S> {
             Some((rows[1].id.clone(), failure(None).reason))
         );
         assert!(status.oldest_pending_age.unwrap() < HOUR);
-        let dead = MessageFilter {
-            state: Some(MessageState::Dead),
-            after: rows[2].sequence,
-            ..MessageFilter::default()
-        };
+        let dead = MessageFilter::default()
+            .state(MessageState::Dead)
+            .after(rows[2].sequence);
         let dead = tables.list(Side::Outbox, &dead).await.unwrap();
         let dead: Vec<_> = dead
             .iter()
@@ -255,11 +253,9 @@ impl<S: InboxStore> Fixture<S> {
         let in_doubt = self
             .prepare([Message::new("other", "k", "").deliver_at(UnixMillis(0))])
             .await;
-        let filter = MessageFilter {
-            topic: Some("scheduled".into()),
-            state: Some(MessageState::Scheduled),
-            ..MessageFilter::default()
-        };
+        let filter = MessageFilter::default()
+            .topic("scheduled")
+            .state(MessageState::Scheduled);
         let scheduled = tables.list(Side::Outbox, &filter).await.unwrap();
         assert_eq!(scheduled[1].time, Some(far));
         assert_eq!(bodies(&self.read(&queue, HoldKey).await), "0");
@@ -298,11 +294,11 @@ impl<S: InboxStore> Fixture<S> {
             consumer: "inbox:ledger".into(),
             topic: "foreign".into(),
         };
-        let parked = |id: &str, key: &'static str, body_bytes| Delivery {
-            key: key.into(),
-            headers: [("a\0".into(), "\"\0␀".into())].into(),
-            body: vec![0; body_bytes].into(),
-            ..delivery(id, None)
+        let parked = |id: &str, key: &'static str, body_bytes| {
+            delivery(id, None)
+                .with_key(key)
+                .with_headers([("a\0".into(), "\"\0␀".into())].into())
+                .with_body(vec![0; body_bytes])
         };
         let mut messages = vec![(parked("dead", "d", 0), Some(failure(None)))];
         messages.extend((0..20).map(|number| (parked(&format!("{number}\0"), "k", 0), None)));
@@ -387,10 +383,7 @@ impl<S: InboxStore> Fixture<S> {
 }
 
 async fn check_deduplication<S: InboxStore>(store: &S) {
-    let forced = Delivery {
-        is_forced: true,
-        ..delivery("forced", Some(5))
-    };
+    let forced = delivery("forced", Some(5)).with_forced(true);
     let all = [
         delivery("a\0", Some(10)),
         delivery("a?", Some(20)),
@@ -472,14 +465,7 @@ fn queue(topic: &str) -> Queue {
 }
 
 pub(crate) fn delivery(id: &str, time: Option<u64>) -> Delivery {
-    Delivery {
-        source: "warehouse".into(),
-        id: id.into(),
-        topic: "foreign".into(),
-        time: time.map(UnixMillis),
-        attempt: 1,
-        ..Delivery::default()
-    }
+    Delivery::new("warehouse", id, "foreign").with_time(time.map(UnixMillis))
 }
 
 fn failure(retry_after: Option<Duration>) -> Failure {

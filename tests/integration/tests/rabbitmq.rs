@@ -296,20 +296,16 @@ async fn messages_of_other_producers_are_applied_once_and_need_an_id() {
     let mut applied = receiver.wait_for_bodies(2).await;
     applied.sort();
     assert_eq!(applied, ["first", "second"]);
-    let expected = Delivery {
-        source: "foreign".into(),
-        id: "1".into(),
-        topic: "foreign".into(),
-        headers: [
-            ("routing-key".into(), TOPIC.into()),
-            ("correlation-id".into(), "c".into()),
-            ("priority".into(), "7".into()),
-        ]
-        .into(),
-        body: "first".into(),
-        attempt: 1,
-        ..Delivery::default()
-    };
+    let expected = Delivery::new("foreign", "1", "foreign")
+        .with_headers(
+            [
+                ("routing-key".into(), TOPIC.into()),
+                ("correlation-id".into(), "c".into()),
+                ("priority".into(), "7".into()),
+            ]
+            .into(),
+        )
+        .with_body("first");
     let handled = receiver.handled.lock().unwrap();
     assert!(handled.contains(&expected), "{handled:?}");
 }
@@ -331,10 +327,7 @@ async fn h9_poison_message_is_parked_with_the_later_messages_of_its_key() {
     assert_eq!(receiver.wait_for_bodies(1).await, ["other"]);
 
     receiver.accepts_poison.store(true, Ordering::SeqCst);
-    let dead = MessageFilter {
-        id: Some("poison".into()),
-        ..MessageFilter::default()
-    };
+    let dead = MessageFilter::default().id("poison");
     receiver
         .admin
         .requeue(&dead, false, "test", "fixed")
@@ -595,15 +588,10 @@ async fn wait_for_states(admin: &Admin, states: &[MessageState]) -> Vec<StoredMe
 }
 
 fn delivery(id: &str, body: &str) -> Delivery {
-    Delivery {
-        source: "urn:test".into(),
-        id: id.into(),
-        topic: TOPIC.into(),
-        key: format!("key-{id}").into(),
-        body: body.to_owned().into(),
-        time: Some(UnixMillis(1_700_000_000_120)),
-        ..Delivery::default()
-    }
+    Delivery::new("urn:test", id, TOPIC)
+        .with_key(format!("key-{id}"))
+        .with_body(body.to_owned())
+        .with_time(Some(UnixMillis(1_700_000_000_120)))
 }
 
 fn with_id(id: &str) -> BasicProperties {

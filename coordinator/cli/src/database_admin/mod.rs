@@ -142,11 +142,7 @@ async fn identify(args: &IdentifyArgs) -> Result<ExitKind, CliError> {
         ),
         _ => (Provenance::Original, "the database keeps its identity\n"),
     };
-    let request = Identify {
-        provenance,
-        author: args.audit.author(false)?,
-        reason: args.audit.reason.clone(),
-    };
+    let request = Identify::new(provenance, args.audit.author(false)?, &args.audit.reason);
     match args.location.open().await? {
         Store::Postgres(store) => store.identify(request).await?,
         Store::MySql(store) => store.identify(request).await?,
@@ -190,13 +186,9 @@ impl RebindArgs {
                 }
             }
         }
-        Ok(Rebind {
-            from: self.from,
-            to: self.to,
-            outcomes,
-            author: self.audit.author(false)?,
-            reason: self.audit.reason.clone(),
-        })
+        let mut request = Rebind::new(self.from, self.to, self.audit.author(false)?, &self.audit.reason);
+        request.outcomes = outcomes;
+        Ok(request)
     }
 }
 

@@ -184,11 +184,11 @@ mod tests {
         let (call, execution) = (CallId(1), ExecutionId(2));
         let unfinished = InDoubtState::Unfinished {
             recorded_at: UnixMillis(1_000),
-            branches: vec![BranchStatus {
-                id: Some((call, execution)),
-                resource: resource.clone(),
-                completion: CompletionStatus::Hazard("lost".to_owned()),
-            }],
+            branches: vec![BranchStatus::new(
+                Some((call, execution)),
+                resource.clone(),
+                CompletionStatus::Hazard("lost".to_owned()),
+            )],
         };
         let undecided = InDoubtState::Undecided {
             inquired_since: UnixMillis(60_000),

@@ -4,9 +4,7 @@ use maud::{Markup, html};
 use synod_proto::database::Database;
 use synod_proto::history::{HistoryCoverage, HistoryPage, HistoryQuery, HistoryRecord};
 use synod_proto::ids::Gtid;
-use synod_proto::session::{
-    AbortCause, AbortKind, BranchStatus, CompletionStatus, InDoubtPage, TransactionStatus,
-};
+use synod_proto::session::{AbortCause, BranchStatus, CompletionStatus, InDoubtPage, TransactionStatus};
 use synod_proto::v1;
 use synod_proto::wire::MalformedMessage;
 
@@ -89,16 +87,7 @@ pub(super) fn abort_cause<'a>(
 
 /// Describes who or what aborted a transaction.
 pub(super) fn abort_summary(cause: &AbortCause, record: Option<&HistoryRecord>) -> String {
-    let summary = match cause.kind {
-        AbortKind::Requested => "The initiator aborted",
-        AbortKind::VotedAbort => "A branch voted to abort",
-        AbortKind::RollbackOnly => "A call failed",
-        AbortKind::Dropped => "The initiator dropped the transaction",
-        AbortKind::Deadline => "The deadline passed",
-        AbortKind::Operator => "An operator aborted",
-        AbortKind::LockLost => "A required lock was lost",
-        AbortKind::InitiatorLost => "The initiator was lost",
-    };
+    let summary = cause.kind.summary();
     match record.and_then(|record| record.cause_database.as_ref()) {
         Some(database) => format!("{summary} in {}", database.name_or_id()),
         None => summary.to_owned(),

@@ -342,12 +342,12 @@ impl CompressedRecords {
                     read_only_count,
                 }
             }
-            Some(kind) => RecordedOutcome::Aborted(AbortCause {
-                kind,
-                branch: (!rest.is_empty())
-                    .then(|| (CallId(rest.get_u64_le()), ExecutionId(rest.get_u64_le()))),
-                text: String::from_utf8_lossy(common).into_owned(),
-            }),
+            Some(kind) => {
+                let mut cause = AbortCause::new(kind, String::from_utf8_lossy(common));
+                cause.branch =
+                    (!rest.is_empty()).then(|| (CallId(rest.get_u64_le()), ExecutionId(rest.get_u64_le())));
+                RecordedOutcome::Aborted(cause)
+            }
         };
         OutcomeRecord {
             verdict,

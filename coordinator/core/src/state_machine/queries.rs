@@ -114,14 +114,18 @@ impl StateMachine {
                 settled,
             } => {
                 let is_unfinished = self.outcomes.is_unfinished(gtid);
-                let branches = branches.iter().map(|named| BranchStatus {
-                    id: Some((named.call, named.execution)),
-                    resource: self.databases.get(named.resource),
-                    completion: match is_unfinished {
-                        _ if settled.contains(&(named.call, named.execution)) => CompletionStatus::Settled,
-                        true => delivery(named.id(gtid)),
-                        false => CompletionStatus::Acknowledged,
-                    },
+                let branches = branches.iter().map(|named| {
+                    BranchStatus::new(
+                        Some((named.call, named.execution)),
+                        self.databases.get(named.resource),
+                        match is_unfinished {
+                            _ if settled.contains(&(named.call, named.execution)) => {
+                                CompletionStatus::Settled
+                            }
+                            true => delivery(named.id(gtid)),
+                            false => CompletionStatus::Acknowledged,
+                        },
+                    )
                 });
                 (branches.collect(), *read_only_count)
             }
@@ -129,10 +133,12 @@ impl StateMachine {
                 branches,
                 read_only_count,
             } => {
-                let branches = branches.iter().map(|branch| BranchStatus {
-                    id: None,
-                    resource: self.databases.get(branch.resource),
-                    completion: CompletionStatus::Acknowledged,
+                let branches = branches.iter().map(|branch| {
+                    BranchStatus::new(
+                        None,
+                        self.databases.get(branch.resource),
+                        CompletionStatus::Acknowledged,
+                    )
                 });
                 (branches.collect(), *read_only_count)
             }

@@ -292,12 +292,9 @@ impl<T> Scheduler<T> {
         }
     }
 
-    fn fail(&mut self, run: Run<T>, error: SendError) {
+    fn fail(&mut self, run: Run<T>, mut error: SendError) {
         run.messages.iter().for_each(|entry| self.release(entry));
-        let error = SendError {
-            delivered_count: run.applied_count,
-            ..error
-        };
+        error.delivered_count = run.applied_count;
         self.finished.push_back((run.handle, Err(error)));
     }
 

@@ -7,11 +7,7 @@ use alloc::vec;
 
 /// Returns one message per letter, which is its id.
 fn run(ids: &str) -> Vec<Delivery> {
-    let message = |id: char| Delivery {
-        id: id.to_string(),
-        attempt: 1,
-        ..Delivery::default()
-    };
+    let message = |id: char| Delivery::new("", id.to_string(), "");
     ids.chars().map(message).collect()
 }
 
@@ -90,14 +86,14 @@ fn h8_message_from_before_the_horizon_or_with_a_defect_is_applied_only_if_forced
         (Some(99), None, Some("before the inbox's deduplication horizon")),
         (Some(100), Some("it has no id"), Some("it has no id")),
     ] {
-        let mut delivery = Delivery {
-            time: time.map(UnixMillis),
-            headers: defect
-                .iter()
-                .map(|text| (DEFECT_HEADER.into(), text.to_string()))
-                .collect(),
-            ..Delivery::default()
-        };
+        let mut delivery = Delivery::new("", "", "")
+            .with_time(time.map(UnixMillis))
+            .with_headers(
+                defect
+                    .iter()
+                    .map(|text| (DEFECT_HEADER.into(), text.to_string()))
+                    .collect(),
+            );
         match (admit(&delivery, UnixMillis(100)), cause) {
             (Ok(()), None) => {}
             (Err(error), Some(cause)) if error.kind == Permanent && error.reason.contains(cause) => {}

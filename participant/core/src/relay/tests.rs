@@ -10,12 +10,8 @@ use synod_proto::ids::Sequence;
 fn message(sequence: u64, key: &str) -> QueuedMessage {
     QueuedMessage {
         sequence: Sequence(sequence),
-        delivery: Delivery {
-            id: sequence.to_string(),
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            attempt: 1,
-            ..Delivery::default()
-        },
+        delivery: Delivery::new("", sequence.to_string(), "")
+            .with_key(Bytes::copy_from_slice(key.as_bytes())),
         failed_count: 0,
     }
 }

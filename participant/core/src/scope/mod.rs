@@ -423,11 +423,9 @@ impl TransactionScope {
             // The handler's error explains more than a guard that it dropped.
             let first = reply.failure.take();
             let kind = first.as_ref().map_or(AbortKind::RollbackOnly, |first| first.kind);
-            let branch = first.and_then(|first| first.branch);
-            reply.fail(AbortCause {
-                branch,
-                ..AbortCause::new(kind, text.as_str())
-            });
+            let mut cause = AbortCause::new(kind, text.as_str());
+            cause.branch = first.and_then(|first| first.branch);
+            reply.fail(cause);
         }
         if reply.failure.is_none() && reply.branch_count() == 0 {
             reply.read_only.push((incoming.call, incoming.execution));

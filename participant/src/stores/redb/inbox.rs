@@ -187,12 +187,7 @@ mod tests {
     /// J9: increment `FORMAT` when these bytes change.
     #[test]
     fn row_encoding_is_stable() {
-        let delivery = Delivery {
-            source: "s".into(),
-            id: "i".into(),
-            time: Some(UnixMillis(258)),
-            ..Delivery::default()
-        };
+        let delivery = Delivery::new("s", "i", "").with_time(Some(UnixMillis(258)));
         assert_eq!(row_key("n", &delivery)[..], b"\x01n\x01s\x01i"[..]);
         let key = time_key("n", &delivery, UnixMillis(0));
         assert_eq!(key, b"\x01n\x01\0\0\0\0\0\0\x01\x02\x01s\x01i");

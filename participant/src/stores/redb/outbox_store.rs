@@ -69,15 +69,11 @@ fn encode_publication(
         DueTime::After(delay) => now.plus(millis(delay)),
         DueTime::At(at) => at,
     });
-    let delivery = Delivery {
-        source,
-        id: id.to_string(),
-        key: message.key,
-        headers: message.headers,
-        body: message.body,
-        time: due_at.max(Some(now)),
-        ..Delivery::default()
-    };
+    let delivery = Delivery::new(source, id.to_string(), "")
+        .with_key(message.key)
+        .with_headers(message.headers)
+        .with_body(message.body)
+        .with_time(due_at.max(Some(now)));
     let (row, content) = write::split(&queues[0], delivery);
     let rows = queues.into_iter().map(|queue| MessageRow {
         consumer: queue.consumer,

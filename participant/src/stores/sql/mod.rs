@@ -60,6 +60,7 @@ use crate::resource::ResourceError;
 
 /// Transaction isolation level of a branch, ordered from the weakest to the strictest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
 pub enum Isolation {
     /// Each statement sees the data committed before it began.
     #[default]

@@ -107,17 +107,13 @@ pub(super) fn queued_message(row: [SqlValue; 11]) -> Result<QueuedMessage, Resou
     })?;
     Ok(QueuedMessage {
         sequence,
-        delivery: Delivery {
-            source: source.into_text(),
-            id: id.into_text(),
-            topic: topic.into_text(),
-            key: key.into_bytes().into(),
-            headers,
-            body: body.into_bytes().into(),
-            time: decode_time(&time),
-            attempt: decode_count(&attempt_count).saturating_add(1),
-            is_forced: is_forced.integer() == 1,
-        },
+        delivery: Delivery::new(source.into_text(), id.into_text(), topic.into_text())
+            .with_key(key.into_bytes())
+            .with_headers(headers)
+            .with_body(body.into_bytes())
+            .with_time(decode_time(&time))
+            .with_attempt(decode_count(&attempt_count).saturating_add(1))
+            .with_forced(is_forced.integer() == 1),
         failed_count: decode_count(&failed_count),
     })
 }

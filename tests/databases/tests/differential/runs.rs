@@ -433,13 +433,7 @@ impl Subject {
         let deliver = |id: String, run: Option<Run>| {
             self.handlers.lock().unwrap().insert(id.clone(), run);
             let (source, topic) = ("test".to_owned(), TOPIC.to_owned());
-            Delivery {
-                source,
-                id,
-                topic,
-                attempt: 1,
-                ..Delivery::default()
-            }
+            Delivery::new(source, id, topic)
         };
         // The inbox doubles its batches with each one that succeeds.
         let empty = (0..2 * GROUP_LEN).map(|number| deliver(format!("{}.{number}", runs[0].id), None));
@@ -449,23 +443,10 @@ impl Subject {
             let mut result = self.inbox.send(vec![delivery.clone()]).await;
             // Batches can deadlock, and a relay then sends the message again.
             if is_unavailable(&result) && !run.program.has_forbidden_construct() {
-                result = self
-                    .inbox
-                    .send(vec![Delivery {
-                        attempt: 2,
-                        ..delivery.clone()
-                    }])
-                    .await;
+                result = self.inbox.send(vec![delivery.clone().with_attempt(2)]).await;
             }
             self.handlers.lock().unwrap().remove(&delivery.id);
-            let is_recorded = self
-                .inbox
-                .send(vec![Delivery {
-                    attempt: 2,
-                    ..delivery
-                }])
-                .await
-                .is_ok();
+            let is_recorded = self.inbox.send(vec![delivery.with_attempt(2)]).await.is_ok();
             let is_unknown = is_unavailable(&result);
             report_with_record(result.map_err(BoxError::from), is_unknown, is_recorded)
         };

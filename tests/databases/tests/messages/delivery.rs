@@ -26,10 +26,7 @@ use crate::messages::{
 use crate::{branch, poll_at_most};
 
 fn in_state(state: MessageState) -> MessageFilter {
-    MessageFilter {
-        state: Some(state),
-        ..MessageFilter::default()
-    }
+    MessageFilter::default().state(state)
 }
 
 /// H1, H2, H3, H4: both local transactions and branches can publish. An in-doubt branch blocks only its own key, and
@@ -94,10 +91,7 @@ async fn h9_operators_requeue_discard_cancel_and_unsubscribe() {
     let content = admin.content(&letters[0].id).await.unwrap().unwrap();
     assert_eq!(content.body, "poison");
     is_repaired.store(true, Ordering::SeqCst);
-    let first = MessageFilter {
-        id: Some(letters[0].id.clone()),
-        ..MessageFilter::default()
-    };
+    let first = MessageFilter::default().id(letters[0].id.clone());
     admin.requeue(&first, false, "ops", "repaired").await.unwrap();
     admin
         .discard(&letters[1].id, None, "ops", "no need")
@@ -233,8 +227,7 @@ async fn t23_a_dropped_nested_commit_undoes_no_other_message() {
     });
     let inbox = inbox.open().await.unwrap();
     let send = async |attempt| {
-        let runs =
-            numbered_deliveries(100).map(|delivery| inbox.send(vec![Delivery { attempt, ..delivery }]));
+        let runs = numbered_deliveries(100).map(|delivery| inbox.send(vec![delivery.with_attempt(attempt)]));
         join_all(runs).await.into_iter().filter(Result::is_ok).count()
     };
     assert_eq!(send(1).await, 90);
@@ -244,12 +237,7 @@ async fn t23_a_dropped_nested_commit_undoes_no_other_message() {
 }
 
 fn numbered_deliveries(count: usize) -> impl Iterator<Item = Delivery> {
-    (0..count).map(|number| Delivery {
-        id: number.to_string(),
-        topic: TOPIC.to_owned(),
-        attempt: 1,
-        ..Delivery::default()
-    })
+    (0..count).map(|number| Delivery::new("", number.to_string(), TOPIC))
 }
 
 /// Two services share a database, and one of them is in a rolling upgrade that adds a topic. Each queue is relayed by a

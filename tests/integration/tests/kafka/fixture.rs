@@ -190,10 +190,7 @@ pub(crate) async fn create_topic(name: &str, partition_count: i32, settings: &[(
 }
 
 pub(crate) async fn list(admin: &Admin, state: MessageState) -> Vec<StoredMessage> {
-    let filter = MessageFilter {
-        state: Some(state),
-        ..MessageFilter::default()
-    };
+    let filter = MessageFilter::default().state(state);
     admin.list(&filter).await.unwrap()
 }
 

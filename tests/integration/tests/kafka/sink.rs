@@ -13,14 +13,9 @@ use tokio::task::block_in_place;
 use crate::fixture::{BROKER, Fixture, await_eq, config, create_topic, list, log_count};
 
 fn delivery(topic: &str, key: &str, body: &str) -> Delivery {
-    Delivery {
-        source: "test".into(),
-        id: format!("{key}-{}", body.len()),
-        topic: topic.into(),
-        key: key.to_owned().into(),
-        body: body.to_owned().into(),
-        ..Delivery::default()
-    }
+    Delivery::new("test", format!("{key}-{}", body.len()), topic)
+        .with_key(key.to_owned())
+        .with_body(body.to_owned())
 }
 
 /// Runs Java's console consumer, and returns the tab-separated fields of each record.

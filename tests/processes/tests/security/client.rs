@@ -29,7 +29,7 @@ use tonic::{Status, Streaming};
 
 /// Returns a configuration that trusts the bundle in `dir`, and presents its certificate if `has_certificate`.
 pub(super) fn config(dir: &Path, has_certificate: bool) -> Arc<ClientConfig> {
-    let TlsFiles { cert, key, ca } = TlsFiles::in_dir(dir);
+    let TlsFiles { cert, key, ca, .. } = TlsFiles::in_dir(dir);
     let certificates = |file| CertificateDer::pem_file_iter(file).unwrap().map(Result::unwrap);
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates(ca));

@@ -210,11 +210,7 @@ mod tests {
 
     #[test]
     fn every_kind_of_violation_is_detected() {
-        let aborted = TransactionStatus::Aborted(AbortCause {
-            kind: AbortKind::Deadline,
-            branch: None,
-            text: String::new(),
-        });
+        let aborted = TransactionStatus::Aborted(AbortCause::new(AbortKind::Deadline, ""));
         let (entries, _, databases) = consistent_state();
         let found = violations(&entries, &[(gtid(1), aborted)].into(), &databases);
         assert!(

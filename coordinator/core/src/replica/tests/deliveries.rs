@@ -108,10 +108,12 @@ fn b6_a_hazard_after_the_commit_changes_no_outcome() {
     let inquiry = inquire(branch(1), WALL.plus(30_000));
     let response = inquiry_response(branch(1), InquiryResult::Committed);
     assert_eq!(bench.send_request(inquiry).responses, vec![response]);
-    let status = |call: u64, completion| BranchStatus {
-        id: Some((CallId(call), named(call).execution)),
-        resource: DATABASE.into(),
-        completion,
+    let status = |call: u64, completion| {
+        BranchStatus::new(
+            Some((CallId(call), named(call).execution)),
+            DATABASE.into(),
+            completion,
+        )
     };
     let branches = [
         status(1, CompletionStatus::Hazard("rolled back by hand".to_string())),

@@ -663,11 +663,7 @@ impl LockTable {
 
     fn store(&mut self, name: LockName, value: Option<Bytes>, token: Option<FencingToken>) -> Version {
         let version = Version(self.next());
-        let changed = ValueChange {
-            name: name.clone(),
-            version,
-            value: value.clone(),
-        };
+        let changed = ValueChange::new(name.clone(), version, value.clone());
         let size = |name: &LockName, stored: &StoredValue| name.as_str().len() + stored.bytes.len();
         if let Some(previous) = self.values.remove(&name) {
             self.value_bytes -= size(&name, &previous);
@@ -745,12 +741,7 @@ fn bytes_of(changed: &ValueChange) -> usize {
 }
 
 fn value(name: &LockName, stored: &StoredValue) -> VersionedValue {
-    VersionedValue {
-        name: name.clone(),
-        version: stored.version,
-        bytes: stored.bytes.clone(),
-        token: stored.token,
-    }
+    VersionedValue::new(name.clone(), stored.version, stored.bytes.clone(), stored.token)
 }
 
 /// Returns the entries with `prefix` that sort after `after`, in name order.

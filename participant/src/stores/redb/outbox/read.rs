@@ -163,17 +163,13 @@ impl QueueReader {
 
     pub(crate) fn delivery(&self, row: MessageRow) -> Result<Delivery, AccessError> {
         let content = self.content(&row)?;
-        Ok(Delivery {
-            source: row.source,
-            id: row.id,
-            topic: row.topic,
-            key: row.key,
-            headers: content.headers,
-            body: content.body,
-            time: row.time,
-            attempt: row.attempt_count.saturating_add(1),
-            is_forced: row.is_forced,
-        })
+        Ok(Delivery::new(row.source, row.id, row.topic)
+            .with_key(row.key)
+            .with_headers(content.headers)
+            .with_body(content.body)
+            .with_time(row.time)
+            .with_attempt(row.attempt_count.saturating_add(1))
+            .with_forced(row.is_forced))
     }
 }
 

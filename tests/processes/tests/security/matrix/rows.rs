@@ -327,6 +327,7 @@ fn proposals() -> Vec<Row> {
             }
             AbortKind::Operator => (OPERATOR, Effect::Audited),
             AbortKind::Deadline | AbortKind::LockLost | AbortKind::InitiatorLost => (NOBODY, Effect::None),
+            _ => panic!("no row for the abort kind {kind}"),
         };
         rows.push(Row {
             payload: Box::new(move |target| decide(abort(target, kind).encode())),

@@ -17,10 +17,7 @@ impl Messaging {
             return;
         }
         self.spawn(process, async |own, process| {
-            let dead = MessageFilter {
-                state: Some(MessageState::Dead),
-                ..MessageFilter::default()
-            };
+            let dead = MessageFilter::default().state(MessageState::Dead);
             while let Ok(letters) = Admin::outbox(&own.store()).list(&dead).await
                 && !letters.is_empty()
             {
@@ -53,11 +50,7 @@ impl Messaging {
             });
             self.history().delivery(&consumer, &id).was_forced |= force;
             self.history().delivery(&consumer, &id).is_fixed |= process.happens(700_000);
-            let filter = MessageFilter {
-                consumer: Some(consumer),
-                id: Some(id),
-                ..MessageFilter::default()
-            };
+            let filter = MessageFilter::default().consumer(consumer).id(id);
             let requeued = admin.requeue(&filter, force, AUTHOR, "retry").await;
             (
                 requeued,

@@ -214,11 +214,9 @@ impl SimRelay {
             return;
         }
         for row in &results.delivered {
-            let filter = MessageFilter {
-                after: Sequence(row.sequence.0 - 1),
-                max_count: 1,
-                ..MessageFilter::default()
-            };
+            let filter = MessageFilter::default()
+                .after(Sequence(row.sequence.0 - 1))
+                .max_count(1);
             let found = messages.store().outbox_tables().list(Side::Outbox, &filter).await;
             if let Ok([stored]) = found.as_deref()
                 && (stored.sequence, &stored.queue) == (row.sequence, &self.queue)
