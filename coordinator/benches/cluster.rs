@@ -64,6 +64,7 @@ impl InProcessCluster {
                 peer,
                 process: process(peer),
                 version: ProtocolVersion::NEWEST,
+                address: String::new(),
             });
             BenchReplica {
                 replica: Replica::new(config, RecoveredState::default(), process(id), id.0.into()),

@@ -112,7 +112,6 @@ fn deliveries(criterion: &mut Criterion) {
                 branch: *branch,
                 resource: *resource,
                 outcome: Outcome::Committed,
-                proof: 0,
             };
             black_box(wire::responses(branches.iter().map(deliver), |_| None).encode_to_vec())
         });

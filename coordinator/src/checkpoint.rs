@@ -27,8 +27,9 @@ pub enum CheckpointError {
     #[error("not a Synod checkpoint or backup")]
     BadMagic,
     #[error(
-        "unsupported format {found} (this binary reads formats up to {FORMAT}); use the version that \
-         wrote it"
+        "unsupported format {found} (this binary reads formats {} to {FORMAT}); use the version that \
+         wrote it",
+        ProtocolVersion::FIRST
     )]
     UnknownFormat { found: u32 },
     #[error("the data is corrupt")]

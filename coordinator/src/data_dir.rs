@@ -34,7 +34,7 @@ use std::sync::Arc;
 use synod_coordinator_core::state_machine::StateMachine;
 use synod_proto::ids::{ClusterName, Incarnation, ReplicaId};
 
-pub const FORMAT: u32 = 1;
+pub const FORMAT: u32 = 2;
 
 const IDENTITY: &str = "identity";
 const IDENTITY_NEW: &str = "identity.new";

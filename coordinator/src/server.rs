@@ -248,6 +248,7 @@ pub fn load<D: Disk>(
         initial_members.clone(),
         log.identity().incarnation,
     );
+    config.addresses = settings.peers.clone();
     config.timing.heartbeat_us = settings.heartbeat_ms * 1_000;
     config.timing.min_election_timeout_us = settings.min_election_timeout_ms * 1_000;
     config.timing.max_election_timeout_us = settings.max_election_timeout_ms * 1_000;
@@ -310,6 +311,7 @@ where
     let (health, health_changes) = watch::channel(ReplicaHealth::NotServing);
 
     let registry = PeerRegistry::new(&settings.peers);
+    registry.set_members(replica.member_addresses());
     let transport = PeerTransport {
         identity,
         peers: registry.clone(),
@@ -334,7 +336,7 @@ where
         settings.cluster.clone(),
         settings.replica,
         incarnation,
-        registry,
+        registry.clone(),
         security.clone(),
         session_events.clone(),
         stopping.clone(),
@@ -358,7 +360,7 @@ where
     );
     let mut server = AbortOnDropHandle::new(tokio::spawn(server));
 
-    let mut driver = Driver::new(settings.replica, replica, storage, clock, health);
+    let mut driver = Driver::new(settings.replica, replica, storage, clock, health, registry);
     let mut events = DriverChannels { peers, sessions };
     let mut result = tokio::select! {
         result = driver.run(&mut events, &stopping) => result.map_err(storage_error),

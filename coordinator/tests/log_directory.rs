@@ -254,17 +254,17 @@ fn another_format_or_a_corrupt_identity_is_rejected() {
         fs::write(path.join("identity"), text).expect("writes");
         open(&path).expect_err("rejected")
     };
-    let later = text.replace("format = 1", "format = 2\nnovelty = true");
-    assert!(matches!(rejected(&later), DataDirError::UnknownFormat(2)));
+    let later = text.replace("format = 2", "format = 3\nnovelty = true");
+    assert!(matches!(rejected(&later), DataDirError::UnknownFormat(3)));
     // An unknown format is reported as such, even if it lacks a key.
     let earlier = text
-        .replace("format = 1", "format = 0")
+        .replace("format = 2", "format = 1")
         .replace("replicas = [1, 2, 3]\n", "");
-    assert!(matches!(rejected(&earlier), DataDirError::UnknownFormat(0)));
+    assert!(matches!(rejected(&earlier), DataDirError::UnknownFormat(1)));
     let corrupt = [
         String::new(),
         "format = ".to_owned(),
-        text.replace("format = 1", ""),
+        text.replace("format = 2", ""),
         text.replace("replicas = ", "others = "),
         text.replace("replica = 1", "replica = 1000"),
         text.replace("cluster = \"test\"", "cluster = \"Not A Name\""),

@@ -394,15 +394,20 @@ async fn invalid_handshakes_are_rejected() {
         let other = if own == 1 { 2 } else { 1 };
         let cases = [
             (
-                handshake(1, "staging", [other, own], &[1, 2, 3]),
+                handshake(2, "staging", [other, own], &[1, 2, 3]),
                 "wrong cluster: the other replica belongs to `staging`, this one to `test`",
+            ),
+            // A build from before 0.1.0.
+            (
+                handshake(1, "test", [other, own], &[1, 2, 3]),
+                "uses protocol version 1, but this one supports 2 to 2",
             ),
             (
                 handshake(99, "test", [other, own], &[1, 2, 3]),
                 "uses protocol version 99,",
             ),
             (
-                handshake(1, "test", [other, other], &[1, 2, 3]),
+                handshake(2, "test", [other, other], &[1, 2, 3]),
                 "check the addresses in `peers`",
             ),
             (codec::encode(&(KEEP_ALIVE,)), "no handshake received"),
@@ -425,7 +430,7 @@ async fn invalid_handshakes_are_rejected() {
         let rejection = loop {
             let mut connection = RawPeerConnection::open(address).await;
             connection
-                .send(&handshake(1, "test", [other, own], &[1, 2, 3]))
+                .send(&handshake(2, "test", [other, own], &[1, 2, 3]))
                 .await;
             connection.send(b"what?").await;
             if let Some(reason) = connection.receive_rejection().await {

@@ -89,10 +89,10 @@ impl ResourceManager for FakeConnection {
         Ok(prepared)
     }
 
-    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<FinishResult, ResourceError> {
+    async fn commit(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         match self.override_result(branch) {
             Some(override_result) => override_result,
-            None => self.store.commit(branch, proof).await,
+            None => self.store.commit(branch).await,
         }
     }
 

@@ -40,12 +40,9 @@ async fn script(store: &RedbResource, confirmed: &mut LastConfirmedStep) -> Resu
     let mut tx = store.begin(&first).await?;
     tx.put("stock", "bolt", "7").await?;
     tx.put("orders", "o1", "3 bolts").await?;
-    assert_eq!(
-        store.prepare(&first, tx).await?,
-        PrepareResult::Durable { proof: 0 }
-    );
+    assert_eq!(store.prepare(&first, tx).await?, PrepareResult::Durable);
     *confirmed = LastConfirmedStep::FirstPrepared;
-    assert_eq!(store.commit(&first.branch, 0).await?, FinishResult::Applied);
+    assert_eq!(store.commit(&first.branch).await?, FinishResult::Applied);
     *confirmed = LastConfirmedStep::FirstCommitted;
     let second = context(branch(2));
     let mut tx = store.begin(&second).await?;
@@ -92,10 +89,7 @@ async fn check_and_finish(store: &RedbResource, confirmed: LastConfirmedStep) {
             );
             assert_eq!((prepared, orders(store)), (vec![], expected("10", None)));
             assert!(
-                matches!(
-                    store.commit(&first, 0).await.unwrap(),
-                    FinishResult::Unknown { .. }
-                ),
+                matches!(store.commit(&first).await.unwrap(), FinishResult::Unknown { .. }),
                 "C5"
             );
             return;
@@ -114,11 +108,11 @@ async fn check_and_finish(store: &RedbResource, confirmed: LastConfirmedStep) {
                 "{rejected}"
             );
             drop(tx);
-            assert_eq!(store.commit(&first, 0).await.unwrap(), FinishResult::Applied);
+            assert_eq!(store.commit(&first).await.unwrap(), FinishResult::Applied);
         }
         BranchState::Committed => {
             assert_eq!(
-                store.commit(&first, 0).await.unwrap(),
+                store.commit(&first).await.unwrap(),
                 FinishResult::AlreadyApplied,
                 "F5"
             );
@@ -209,7 +203,7 @@ async fn c12_f4_failed_write_disables_the_store_until_reopen() {
         }
         let branch = branch(1);
         let failed = |result: Result<(), ResourceError>| matches!(result, Err(ResourceError::Failed(_)));
-        assert!(failed(store.commit(&branch, 0).await.map(drop)));
+        assert!(failed(store.commit(&branch).await.map(drop)));
         assert!(failed(store.abort(&branch).await.map(drop)));
         assert!(failed(store.status(&branch).await.map(drop)));
         assert!(

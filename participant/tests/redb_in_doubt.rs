@@ -37,10 +37,7 @@ async fn f1_in_doubt_branch_blocks_only_its_own_rows() {
     ];
     assert_eq!(states, [BranchState::Prepared, BranchState::Working]);
     assert_eq!(store.lock_counts(), (2, 0), "two row locks and no waiters");
-    assert_eq!(
-        store.prepare(&working, tx).await.unwrap(),
-        PrepareResult::Durable { proof: 0 }
-    );
+    assert_eq!(store.prepare(&working, tx).await.unwrap(), PrepareResult::Durable);
     for number in [1, 2] {
         assert_eq!(
             store.commit(&branch(number), 0).await.unwrap(),
@@ -72,7 +69,7 @@ async fn c6_aborts_racing_with_prepare_agree() {
             .collect();
         match store.prepare(&context, tx).await {
             Ok(prepared) => {
-                assert_eq!(prepared, PrepareResult::Durable { proof: 0 });
+                assert_eq!(prepared, PrepareResult::Durable);
                 prepared_count += 1;
             }
             Err(ResourceError::Aborted { branch: aborted }) => assert_eq!(aborted, branch(number)),

@@ -27,7 +27,7 @@ async fn add_one(store: &RedbResource, number: u64) -> Result<(), ResourceError>
     let count = tx.get_u64_for_update("counts", "a").await?.unwrap_or(0);
     tx.put_u64("counts", "a", count + 1).await?;
     store.prepare(&context, tx).await?;
-    assert_eq!(store.commit(&context.branch, 0).await?, FinishResult::Applied);
+    assert_eq!(store.commit(&context.branch).await?, FinishResult::Applied);
     Ok(())
 }
 
@@ -61,7 +61,7 @@ async fn a_lost_update_is_a_conflict() {
     assert_eq!(two.get("t", "k").await.unwrap(), Some("10".into()));
     one.put("t", "k", "11").await.unwrap();
     store.prepare(&first, one).await.unwrap();
-    store.commit(&first.branch, 0).await.unwrap();
+    store.commit(&first.branch).await.unwrap();
     // The second transaction's read is repeatable, but it cannot write the row.
     assert_eq!(two.get("t", "k").await.unwrap(), Some("10".into()));
     let rejected = two.put("t", "k", "11").await.unwrap_err();
@@ -224,11 +224,8 @@ async fn deadlock_aborts_one_victim() {
     // The victim's locks are released when it gets the error, not when it is dropped.
     let one = waiter.await.unwrap();
     assert!(started.elapsed() < LOCK_TIMEOUT);
-    assert_eq!(
-        store.prepare(&first, one).await.unwrap(),
-        PrepareResult::Durable { proof: 0 }
-    );
-    store.commit(&first.branch, 0).await.unwrap();
+    assert_eq!(store.prepare(&first, one).await.unwrap(), PrepareResult::Durable);
+    store.commit(&first.branch).await.unwrap();
     assert!(store.prepare(&second, two).await.is_err());
     assert_eq!(
         (row(&store, "t", "x"), row(&store, "t", "y")),
@@ -296,12 +293,9 @@ async fn c16_t15_a_locking_read_is_not_read_only() {
     let reader = context(branch(1));
     let mut tx = store.begin(&reader).await.unwrap();
     assert_eq!(tx.get_for_update("t", "k").await.unwrap(), None);
-    assert_eq!(
-        store.prepare(&reader, tx).await.unwrap(),
-        PrepareResult::Durable { proof: 0 }
-    );
+    assert_eq!(store.prepare(&reader, tx).await.unwrap(), PrepareResult::Durable);
     assert_eq!(store.lock_counts(), (1, 0));
-    store.commit(&reader.branch, 0).await.unwrap();
+    store.commit(&reader.branch).await.unwrap();
     assert_eq!((store.lock_counts(), row(&store, "t", "k")), ((0, 0), None));
     let plain = context(branch(2));
     let tx = store.begin(&plain).await.unwrap();

@@ -67,9 +67,9 @@ async fn c14_invalid_file_is_rejected_and_left_unchanged() {
     let other = directory.path().join("other.redb");
     drop(RedbResource::open(&other).unwrap());
     for (version, advice) in [
-        (2u32, "upgrade the application"),
+        (3u32, "upgrade the application"),
         (
-            0,
+            1,
             "finish its branches and messages with the version that wrote it, then start with a new file",
         ),
     ] {
@@ -86,7 +86,7 @@ async fn c14_invalid_file_is_rejected_and_left_unchanged() {
         let rejected = RedbResource::open(&other).unwrap_err();
         assert_eq!(
             rejected.to_string(),
-            format!("the database has format {version}, but this build supports only format 1; {advice}")
+            format!("the database has format {version}, but this build supports only format 2; {advice}")
         );
     }
 }
@@ -134,7 +134,6 @@ async fn file_can_be_read_after_its_process_exits() {
             [InDoubtBranch {
                 context: context(branch(1)),
                 prepared_at: Some(NOW),
-                proof: 0
             }]
         );
         assert_eq!(snapshot.identity().unwrap(), identity);
@@ -280,7 +279,7 @@ async fn c8_limits_are_errors_and_roll_back() {
     tx.put(&long[1..], vec![0; MAX_KEY_BYTES], &value).await.unwrap();
     store.prepare(&largest, tx).await.unwrap();
     assert_eq!(
-        store.commit(&largest.branch, 0).await.unwrap(),
+        store.commit(&largest.branch).await.unwrap(),
         FinishResult::Applied
     );
     assert_eq!(

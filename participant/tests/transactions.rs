@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::support::coordinator::TestCoordinator;
 use crate::support::shop::{ShopClient, item};
-use crate::support::store::{MemoryStore, PROOF};
+use crate::support::store::MemoryStore;
 use crate::support::{
     DELIVERY_TIMEOUT, TestService, adding, call, code_and_message, commit, eventually, numbers, rollback_only,
 };
@@ -52,7 +52,6 @@ async fn two_branches_commit_together() {
             call: branch.call,
             execution: branch.execution,
             resource: service.resource.id(),
-            proof: PROOF,
         }
     });
     branches.sort();

@@ -19,7 +19,7 @@ use crate::locks::{ForceRelease, LockCommand, LockName};
 use crate::session::{AbortCause, AbortKind};
 use crate::text::{AuditInfo, truncate_text};
 use crate::version::ProtocolVersion;
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
@@ -101,9 +101,6 @@ pub struct BranchRef {
     /// The execution of the call that the record refers to.
     pub execution: ExecutionId,
     pub resource: ResourceId,
-    /// A number that identifies the branch's local transaction to the database, such as PostgreSQL's
-    /// transaction id; 0 if none is needed.
-    pub proof: u64,
 }
 
 impl BranchRef {
@@ -132,6 +129,9 @@ pub struct MembershipChange {
     pub voters: BTreeSet<ReplicaId>,
     /// The new set of non-voting learners.
     pub learners: BTreeSet<ReplicaId>,
+    /// The `host:port` of each member that the leader knows, at most [`MAX_TEXT_BYTES`] long. A peer's certificate must
+    /// be valid for the host of the replica that it claims to be.
+    pub addresses: BTreeMap<ReplicaId, String>,
 }
 
 /// Error returned when a command cannot be decoded.
@@ -181,7 +181,7 @@ const TAG_COMMIT_LOST: u8 = 11;
 const TAG_RAISE_VERSION: u8 = 12;
 const TAG_LEAD: u8 = 13;
 const TAG_SET_OWNER: u8 = 14;
-const DECIDE_VERSION: u8 = 1;
+const DECIDE_VERSION: u8 = 2;
 const VERDICT_COMMIT: u8 = 1;
 const VERDICT_ABORT: u8 = 2;
 
@@ -309,7 +309,8 @@ impl Command {
             }
             Self::ChangeMembers(change, audit_info) => {
                 assert!(
-                    !change.voters.is_empty(),
+                    !change.voters.is_empty()
+                        && change.addresses.values().all(|one| one.len() <= MAX_TEXT_BYTES),
                     "cannot encode a command that replicas could not decode"
                 );
                 out.put_u8(TAG_CHANGE_MEMBERS);
@@ -323,6 +324,11 @@ impl Command {
                 );
                 put_replicas(&mut out, &change.voters);
                 put_replicas(&mut out, &change.learners);
+                put_count(&mut out, change.addresses.len());
+                for (replica, address) in &change.addresses {
+                    out.put_u8(replica.0);
+                    put_bytes(&mut out, address.as_bytes());
+                }
                 put_audit_info(&mut out, audit_info);
             }
             Self::Locks(change) => {
@@ -410,6 +416,7 @@ impl Command {
                         .filter(|voters| !voters.is_empty())
                         .ok_or(CommandError::Malformed { what: "voters" })?,
                     learners: reader.replicas()?,
+                    addresses: reader.addresses()?,
                 };
                 Self::ChangeMembers(change, reader.audit_info()?)
             }
@@ -504,7 +511,6 @@ fn put_branches(out: &mut BytesMut, branches: &[BranchRef]) {
         out.put_u64(branch.call.0);
         out.put_u64(branch.execution.0);
         out.put_slice(&branch.resource.0);
-        out.put_u64(branch.proof);
     }
 }
 
@@ -664,6 +670,18 @@ impl<'a> CommandReader<'a> {
         }
     }
 
+    /// Reads the addresses of replicas, whose ids must be strictly ascending.
+    fn addresses(&mut self) -> Result<BTreeMap<ReplicaId, String>, CommandError> {
+        let count = self.count("addresses", u8::MAX.into())?;
+        let addresses = self.list(count, |reader| {
+            Ok((ReplicaId(reader.u8()?), reader.text("address")?))
+        })?;
+        match addresses.is_sorted_by(|left, right| left.0 < right.0) {
+            true => Ok(addresses.into_iter().collect()),
+            false => Err(CommandError::Malformed { what: "addresses" }),
+        }
+    }
+
     fn database_name(&mut self) -> Result<DatabaseName, CommandError> {
         DatabaseName::read(self.text("database name")?).ok_or(CommandError::Malformed {
             what: "database name",
@@ -764,7 +782,7 @@ impl<'a> CommandReader<'a> {
     }
 
     fn branches(&mut self) -> Result<Vec<BranchRef>, CommandError> {
-        let all = self.chunks::<{ 8 + 8 + 16 + 8 }>("branches", MAX_BRANCHES)?;
+        let all = self.chunks::<{ 8 + 8 + 16 }>("branches", MAX_BRANCHES)?;
         // A branch starts with its call and execution, big-endian.
         if !all.is_sorted_by(|one, next| (&one[..]).get_u128() < (&next[..]).get_u128()) {
             return Err(CommandError::Order);
@@ -775,7 +793,6 @@ impl<'a> CommandReader<'a> {
                 call: CallId(fixed.get_u64()),
                 execution: ExecutionId(fixed.get_u64()),
                 resource: ResourceId(fixed.get_u128().to_be_bytes()),
-                proof: fixed.get_u64(),
             }
         });
         Ok(branches.collect())

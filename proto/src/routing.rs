@@ -23,14 +23,12 @@ pub struct RoutedBranch {
     pub instance: Option<InstanceId>,
 }
 
-/// Refers to a shared branch before it has voted, so there is no proof.
 impl From<&SharedBranch> for RoutedBranch {
     fn from(shared: &SharedBranch) -> Self {
         let branch = BranchRef {
             call: shared.call,
             execution: shared.execution,
             resource: shared.resource,
-            proof: 0,
         };
         let instance = Some(shared.instance);
         Self { branch, instance }

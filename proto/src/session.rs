@@ -21,10 +21,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Vote {
     /// The branch is durable and can commit despite any crash.
-    Commit {
-        /// See [`BranchRef::proof`](crate::command::BranchRef::proof). It is passed back with the commit.
-        proof: u64,
-    },
+    Commit,
     /// The branch made no writes and no locking reads, so it needs no outcome.
     ReadOnly,
     /// The branch was rolled back and can never commit.
@@ -376,8 +373,6 @@ pub enum SessionResponse {
         branch: BranchId,
         resource: ResourceId,
         outcome: Outcome,
-        /// For a commit, the proof from the branch's vote; otherwise 0.
-        proof: u64,
     },
     /// Pushed by the leader: prepare this branch if the token and call count match, and respond with `Voted`.
     /// Resent until the vote arrives.

@@ -1,7 +1,7 @@
 //! The protocol version: a single number that covers peer messages, log commands and persisted state.
 //!
-//! Version 1 is that of release 0.1.0. Version 2 exists only in tests of the upgrade mechanism, which configure it as a
-//! replica's newest version.
+//! Version 2 is that of release 0.1.0, and version 1 that of earlier builds, which are rejected. Version 3 exists only
+//! in tests of the upgrade mechanism, which configure it as a replica's newest version.
 //!
 //! During a rolling upgrade two binaries run in one cluster, and either may replace the other. A new version
 //! is therefore purely additive:
@@ -24,11 +24,11 @@ pub struct ProtocolVersion(pub u32);
 
 impl ProtocolVersion {
     /// The version of a log that has never been raised.
-    pub const FIRST: Self = Self(1);
+    pub const FIRST: Self = Self(2);
     /// The oldest version that this binary can use with its peers.
     pub const OLDEST: Self = Self::FIRST;
     /// The newest version that this binary supports.
-    pub const NEWEST: Self = Self(1);
+    pub const NEWEST: Self = Self(2);
 
     #[must_use]
     pub const fn before(self) -> Self {

@@ -145,7 +145,7 @@ fn session() -> Vec<(&'static str, GoldenFrame)> {
                 report: EncodedReport::NONE,
             }),
         ),
-        ("request: voted commit", voted(Vote::Commit { proof: 762 })),
+        ("request: voted commit", voted(Vote::Commit)),
         ("request: voted read-only", voted(Vote::ReadOnly)),
         ("request: voted abort", voted(abort)),
         (
@@ -154,7 +154,6 @@ fn session() -> Vec<(&'static str, GoldenFrame)> {
                 branch,
                 resource: RESOURCE,
                 outcome: Outcome::Committed,
-                proof: 762,
             }),
         ),
         (

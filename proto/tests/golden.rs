@@ -32,7 +32,6 @@ fn branch(call: u64, execution: u64, resource: u8) -> BranchRef {
         call: CallId(call),
         execution: ExecutionId(execution),
         resource: ResourceId([resource; 16]),
-        proof: 0,
     }
 }
 
@@ -114,6 +113,11 @@ fn change(
         incarnation,
         voters: voters.into_iter().map(ReplicaId).collect(),
         learners: learners.into_iter().map(ReplicaId).collect(),
+        addresses: incarnation
+            .iter()
+            .flat_map(|_| [1, replica])
+            .map(|id| (ReplicaId(id), format!("r{id}:1")))
+            .collect(),
     };
     Command::ChangeMembers(change, AuditInfo::new("ann", reason))
 }
@@ -127,12 +131,8 @@ fn abort(kind: AbortKind) -> Command {
 
 /// Returns the expected values of the fixtures.
 fn commands() -> BTreeMap<&'static str, Command> {
-    let with_proof = BranchRef {
-        proof: 0x0123_4567_89ab_cdef,
-        ..branch(7, u64::MAX, 0x22)
-    };
     let commit = Proposal::Commit {
-        branches: vec![with_proof, branch(8, 1, 0x33)],
+        branches: vec![branch(7, u64::MAX, 0x22), branch(8, 1, 0x33)],
         read_only_count: 3,
     };
     let guarded = Decide {
@@ -311,8 +311,8 @@ fn i13_invalid_commands_are_rejected_with_specific_errors() {
         CommandError::Malformed { what: "identity" }
     );
     assert_eq!(
-        decode(patched("commit", 1, &[2])),
-        unknown("version of Decide", 2)
+        decode(patched("commit", 1, &[1])),
+        unknown("version of Decide", 1)
     );
     // Byte 24 holds the UUID version: it follows 2 header bytes, 16 of cluster id and 6 of timestamp.
     assert_eq!(
@@ -326,7 +326,7 @@ fn i13_invalid_commands_are_rejected_with_specific_errors() {
     );
     // Make the second branch's call id smaller than the first one's.
     assert_eq!(
-        decode(patched("commit", 89, &6u64.to_be_bytes())),
+        decode(patched("commit", 81, &6u64.to_be_bytes())),
         CommandError::Order
     );
     assert_eq!(
@@ -363,6 +363,11 @@ fn i13_invalid_commands_are_rejected_with_specific_errors() {
     assert_eq!(
         decode(patched("remove", 3, &[0, 0])),
         CommandError::Malformed { what: "voters" }
+    );
+    // Give both addresses the same replica id.
+    assert_eq!(
+        decode(patched("readmit", 28, &[3])),
+        CommandError::Malformed { what: "addresses" }
     );
     // A zero TTL, a trailing byte, and a non-minimal varint.
     let change = CommandError::Malformed {
@@ -422,10 +427,7 @@ fn branches_must_be_sorted_and_unique() {
 /// The largest commit record fits within the command size limit (A20).
 #[test]
 fn the_largest_commit_fits() {
-    let widest = |call| BranchRef {
-        proof: u64::MAX,
-        ..branch(call, u64::MAX, 0xff)
-    };
+    let widest = |call| branch(call, u64::MAX, 0xff);
     let count = u64::try_from(MAX_BRANCHES).expect("small");
     let largest = Decide {
         guards: vec![

@@ -22,7 +22,6 @@ fn deliver(resource: ResourceId, branch: BranchId, outcome: Outcome) -> SessionR
         branch,
         resource,
         outcome,
-        proof: 0,
     }
 }
 
@@ -62,7 +61,7 @@ fn packed_messages_encode_to_the_fixtures() {
     assert_eq!(message.encode_to_vec(), fixtures["requests"]);
 }
 
-/// Only commits without a proof are packed. Everything else keeps its regular encoding and order.
+/// Only commits are packed. Everything else keeps its regular encoding and order.
 #[test]
 fn infrequent_responses_are_not_packed() {
     let aborted = deliver(RESOURCE, branch(7, 9), Outcome::Aborted);
@@ -70,15 +69,9 @@ fn infrequent_responses_are_not_packed() {
         request: RequestId(6),
         decision: Decision::Mismatch,
     };
-    let proven = SessionResponse::Deliver {
-        branch: branch(7, 9),
-        resource: RESOURCE,
-        outcome: Outcome::Committed,
-        proof: 762,
-    };
-    let batch = [aborted.clone(), committed(5), mismatch.clone(), proven.clone()];
+    let batch = [aborted.clone(), committed(5), mismatch.clone()];
     let message = responses(batch, |_| None);
-    let alone = [aborted, mismatch, proven].map(|response| wire::response(response, |_| None));
+    let alone = [aborted, mismatch].map(|response| wire::response(response, |_| None));
     assert_eq!(message.responses, alone);
     assert_eq!((message.committed, message.delivered), (vec![5], vec![]));
 }

@@ -55,6 +55,7 @@ fn ids_are_sixteen_bytes_and_gtids_are_uuids_of_version_7() {
 
     let attach = |cluster_id, resources| {
         rejected(WireRequest::Attach(v1::Attach {
+            api_version: 1,
             request: 1,
             cluster_id,
             instance: None,
@@ -112,11 +113,21 @@ fn request_with_missing_fields_is_rejected() {
     );
 }
 
+/// J9: a build from before 0.1.0 encodes votes and commit records differently.
+#[test]
+fn j9_client_without_api_version_cannot_attach() {
+    assert_eq!(
+        rejected(WireRequest::Attach(v1::Attach::default())),
+        malformed("Attach.api_version", MalformedReason::Unversioned)
+    );
+}
+
 #[test]
 fn lists_and_strings_are_limited() {
     let resources = vec![id(); MAX_RESOURCES + 1];
     assert_eq!(
         rejected(WireRequest::Attach(v1::Attach {
+            api_version: 1,
             request: 1,
             cluster_id: None,
             instance: None,
@@ -128,6 +139,7 @@ fn lists_and_strings_are_limited() {
     );
     let named = |names| {
         rejected(WireRequest::Attach(v1::Attach {
+            api_version: 1,
             request: 1,
             cluster_id: None,
             instance: None,
@@ -214,7 +226,6 @@ fn unknown_outcomes_are_rejected() {
             branch: branch(),
             resource: id(),
             outcome: value,
-            proof: 0,
         };
         let expected = unknown("Deliver.outcome", value.into());
         assert_eq!(rejected_response(WireResponse::Deliver(deliver)), expected);

@@ -13,7 +13,6 @@ fn named(call: u64, execution: u64) -> v1::BranchRef {
         call,
         execution,
         resource: id(),
-        proof: 0,
         instance: None,
     }
 }

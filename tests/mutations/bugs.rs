@@ -141,7 +141,6 @@ bugs! {
     ServesBeforeBarrier: "A4", "a new leader serves requests before it has applied all earlier decided slots", Seeds(250);
     DeliveryForgottenEarly: "B10", "a delivery is dropped once one branch has acknowledged it", Seeds(20);
     DeliveryNotRetried: "T8", "a delivery is not retried", Seeds(20);
-    ProofNotDelivered: "C5", "a commit is delivered without the proof that was in its branch's vote", Seeds(20);
     // Locks.
     TokensBeginAgain: "I1", "a fencing token ignores grants made before this entry", Seeds(20);
     TokensTied: "I1", "two grants in one entry have the same fencing token", Seeds(500);
@@ -167,7 +166,6 @@ bugs! {
     AcknowledgedBeforeEffect: "T8", "a commit is acknowledged before the local commit", Seeds(20);
     RecoveryRollsBack: "C2", "a restarted process rolls back the prepared branches that it finds", Seeds(20);
     UndecidedTakenAsAborted: "T6", "a branch rolls back when its inquiry returns undecided", Seeds(20);
-    ProofForgotten: "C5", "an in-doubt branch forgets the proof that was in its vote", Exploration("retries");
     RolledBackAtDeadline: "T8", "an in-doubt branch rolls back at its deadline", Seeds(20);
     CommitWithCallUnanswered: "T4", "a commit is proposed while a call has no response", Seeds(100);
     LiveGuardIgnored: "T4", "a scope closes without the branch whose guard is still alive", Seeds(60);

@@ -25,7 +25,6 @@ pub(crate) fn decide(number: u64) -> Decide {
         call: CallId(index as u64),
         execution: ExecutionId(number),
         resource: RESOURCES[index],
-        proof: 0,
     };
     Decide {
         cluster_id: CLUSTER_ID,

@@ -23,7 +23,7 @@ pub(super) struct ConsoleArgs {
     /// [env: SYNOD_DATABASE_URL].
     #[arg(long, value_name = "URL")]
     database: Vec<String>,
-    /// The schema of Synod's tables in the PostgreSQL databases [default: the first in the role's `search_path`].
+    /// The schema of Synod's tables in the PostgreSQL databases [default: synod].
     #[arg(long, value_name = "NAME")]
     schema: Option<String>,
     /// Show the messages of a service whose store is redb, at HOST:PORT. Can be repeated [env: SYNOD_SERVICE].

@@ -1,4 +1,4 @@
-//! J9: `fixtures/directory-1` is a data directory in format 1. It belongs to a one-replica cluster that was restored
+//! J9: `fixtures/directory-2` is a data directory in format 2. It belongs to a one-replica cluster that was restored
 //! from a backup, and holds outcomes and a value from before and after the restore.
 //!
 //! Add a directory for each new format, and remove none: start the cluster `before`, abort a transaction and set the
@@ -31,9 +31,9 @@ fn copy_of(name: &str, to: &Path) -> PathBuf {
 }
 
 #[tokio::test]
-async fn j9_a_data_directory_of_format_1_is_read() {
+async fn j9_a_data_directory_of_format_2_is_read() {
     let temporary = directory();
-    let data = copy_of("directory-1", temporary.path());
+    let data = copy_of("directory-2", temporary.path());
     let data = data.to_str().expect("UTF-8");
     let dump = json(&run(&["dump", "--data", data, "--json"]).await);
     let held = ["checkpoint_up_to", "applied_up_to", "applied_hash"].map(|name| &dump[name]);
@@ -59,4 +59,31 @@ async fn j9_a_data_directory_of_format_1_is_read() {
     let colour = run(&["value", "get", "colour", "--endpoints", &address]).await;
     assert_eq!(String::from_utf8_lossy(&colour.stdout).trim(), "green");
     assert_eq!(replica.terminate().await, Some(0));
+}
+
+/// Builds before 0.1.0 wrote format 1. A checkpoint has the format of a backup.
+#[tokio::test]
+async fn j9_a_data_directory_or_backup_of_format_1_is_rejected() {
+    let temporary = directory();
+    let (old, new) = (
+        copy_of("directory-1", temporary.path()),
+        temporary.path().join("new"),
+    );
+    let backup = old.join("checkpoint-0000000001-0000100000000003-0000100000000003-0000000001.state");
+    let [old, new, backup] = [&old, &new, &backup].map(|path| path.to_str().expect("UTF-8"));
+    let own = ["--cluster", "before", "--replica", "1", "--peer", "1=127.0.0.1:0"];
+    for (command, expected) in [
+        (
+            &["start", "--data", old][..],
+            "has directory format 1, but this binary reads format 2",
+        ),
+        (
+            &["restore", "directory", "--data", new, "--from", backup],
+            "unsupported format 1",
+        ),
+    ] {
+        let output = run(&[command, &own].concat()).await;
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && error.contains(expected), "{error}");
+    }
 }

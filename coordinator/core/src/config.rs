@@ -2,7 +2,8 @@
 
 use crate::paxos::acceptor::MAX_PIPELINE_DEPTH;
 use crate::paxos::election::Timing;
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
 use synod_proto::ids::{Incarnation, ReplicaId};
 use synod_proto::limits;
 use synod_proto::version::ProtocolVersion;
@@ -14,6 +15,8 @@ pub struct Config {
     /// The initial members that this data directory was created for, including this replica. They are the
     /// voters until the log changes the membership.
     pub initial_members: BTreeSet<ReplicaId>,
+    /// The addresses that the operator has configured. A membership change that this replica proposes records them.
+    pub addresses: BTreeMap<ReplicaId, String>,
     pub incarnation: Incarnation,
     pub timing: Timing,
     pub limits: Limits,
@@ -72,6 +75,7 @@ impl Config {
         Self {
             replica,
             initial_members,
+            addresses: BTreeMap::new(),
             incarnation,
             timing: Timing::default(),
             limits: Limits::default(),

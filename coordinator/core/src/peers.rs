@@ -5,6 +5,7 @@ use crate::paxos::durable::PeerIdentity;
 use crate::paxos::members::Membership;
 use crate::paxos::{Ballot, HandshakeResult, Slot};
 use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
 use synod_proto::ids::{ProcessNonce, ReplicaId};
 use synod_proto::version::ProtocolVersion;
 
@@ -18,8 +19,8 @@ pub(crate) struct PeerAck {
 
 #[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct PeerTable {
-    /// Connected processes, by claimed replica id, with the connection's protocol version.
-    connected: BTreeMap<(ReplicaId, ProcessNonce), ProtocolVersion>,
+    /// Connected processes, by claimed replica id, with the connection's protocol version and the address.
+    connected: BTreeMap<(ReplicaId, ProcessNonce), (ProtocolVersion, String)>,
     acknowledged: BTreeMap<ReplicaId, PeerAck>,
     /// Connected processes that presented this cluster's id.
     same_cluster: BTreeSet<(ReplicaId, ProcessNonce)>,
@@ -32,8 +33,14 @@ pub(crate) struct PeerTable {
 }
 
 impl PeerTable {
-    pub(crate) fn connect(&mut self, peer: ReplicaId, process: ProcessNonce, version: ProtocolVersion) {
-        self.connected.insert((peer, process), version);
+    pub(crate) fn connect(
+        &mut self,
+        peer: ReplicaId,
+        process: ProcessNonce,
+        version: ProtocolVersion,
+        address: String,
+    ) {
+        self.connected.insert((peer, process), (version, address));
     }
 
     pub(crate) fn disconnect(&mut self, peer: ReplicaId, process: ProcessNonce) {
@@ -81,7 +88,7 @@ impl PeerTable {
     /// peer, the lower one applies.
     pub(crate) fn version(&self, peer: ReplicaId) -> Option<ProtocolVersion> {
         let connections = self.connected.iter().filter(|((replica, _), _)| *replica == peer);
-        connections.map(|(_, version)| *version).min()
+        connections.map(|(_, (version, _))| *version).min()
     }
 
     pub(crate) fn acknowledge(&mut self, peer: ReplicaId, ballot: Ballot, slot: Slot) {
@@ -127,6 +134,12 @@ impl PeerTable {
     pub(crate) fn applicant(&self, replica: ReplicaId) -> Option<PeerIdentity> {
         let applicant = self.applicants.get(&replica).copied();
         applicant.filter(|one| self.is_connected(replica, one.process))
+    }
+
+    /// Returns the address of the [applicant](Self::applicant).
+    pub(crate) fn applicant_address(&self, replica: ReplicaId) -> Option<&str> {
+        let (_, address) = self.connected.get(&(replica, self.applicant(replica)?.process))?;
+        Some(address)
     }
 
     /// Records that a process was rejected. Returns whether this differs from the last rejection.

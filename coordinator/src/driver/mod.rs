@@ -13,7 +13,7 @@ mod writes;
 
 use crate::error_text::format_error;
 use crate::log::Storage;
-use crate::peer_transport::{PeerEvent, PeerProcess, PeerSender, SendResult};
+use crate::peer_transport::{PeerEvent, PeerProcess, PeerRegistry, PeerSender, SendResult};
 use crate::sessions::{SessionEvent, SessionRegistry, shutting_down};
 use crate::status::{self, DriverStats, ReplicaStatus};
 use futures::stream::FuturesUnordered;
@@ -24,7 +24,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::time::Duration;
 use synod_coordinator_core::effects::{Effects, GroupCommit, Notice, Synced, Unsynced};
-use synod_coordinator_core::paxos::Envelope;
+use synod_coordinator_core::paxos::{Envelope, Slot};
 use synod_coordinator_core::replica::{Replica, ReplicaInput, RoleName};
 use synod_coordinator_core::stats::LatencyHistogram;
 use synod_proto::denials::DenialLog;
@@ -80,6 +80,9 @@ pub(crate) struct Driver {
     log_state: LogState,
     clock: Clocks,
     peer_connections: BTreeMap<PeerProcess, PeerSender>,
+    registry: PeerRegistry,
+    /// The slot of the last membership change that `registry` was given.
+    members_changed_at: Slot,
     sessions: SessionRegistry,
     /// The clients' addresses, for logging denials. An entry remains until the step that closes its session has
     /// run, so that a client cannot hide its address by disconnecting right after a request.
@@ -101,8 +104,11 @@ impl Driver {
         storage: Storage,
         wall: WallClock,
         health: watch::Sender<ReplicaHealth>,
+        registry: PeerRegistry,
     ) -> Self {
         Self {
+            registry,
+            members_changed_at: replica.machine().members().changed_at(),
             id,
             replica,
             group: GroupCommit::default(),
@@ -214,7 +220,7 @@ impl Driver {
             PeerEvent::Envelopes(envelopes) => self
                 .inputs
                 .extend(envelopes.into_iter().map(ReplicaInput::Envelope)),
-            PeerEvent::Connected(peer, sender) => {
+            PeerEvent::Connected(peer, sender, address) => {
                 let PeerProcess { replica, process } = peer;
                 if let Some(old) = self.peer_connections.remove(&peer) {
                     old.replace();
@@ -232,6 +238,7 @@ impl Driver {
                     peer: replica,
                     process,
                     version,
+                    address,
                 });
             }
             PeerEvent::Disconnected(peer, sender) => {
@@ -316,6 +323,11 @@ impl Driver {
         }
         for session in self.closing_sessions.drain(..) {
             self.client_addresses.remove(&session);
+        }
+        let changed_at = self.replica.machine().members().changed_at();
+        if changed_at != self.members_changed_at {
+            self.members_changed_at = changed_at;
+            self.registry.set_members(self.replica.member_addresses());
         }
         let leader = self.replica.leader();
         if leader != self.leader {

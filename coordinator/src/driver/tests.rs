@@ -55,7 +55,14 @@ impl SingleReplica {
         let shutdown = CancellationToken::new();
         let stop = shutdown.clone();
         let running = tokio::spawn(async move {
-            let mut driver = Driver::new(own, replica, storage, WallClock::system(), published);
+            let mut driver = Driver::new(
+                own,
+                replica,
+                storage,
+                WallClock::system(),
+                published,
+                PeerRegistry::default(),
+            );
             let mut events = DriverChannels { peers, sessions };
             let result = driver.run(&mut events, &stop).await;
             result.and(driver.close().await)

@@ -5,7 +5,8 @@
 
 use super::frames::{FrameReader, MAX_RETAINED_BYTES, put_frame};
 use super::message::TransportMessage;
-use super::{HandshakeInfo, MAX_PEER_MESSAGE_BYTES, PeerEvent, PeerProcess, PeerTransport};
+use super::{HandshakeError, HandshakeInfo, MAX_PEER_MESSAGE_BYTES, PeerEvent, PeerProcess, PeerTransport};
+use crate::security::Client;
 use bytes::{Buf as _, BytesMut};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,7 +22,7 @@ use synod_proto::environment::Io;
 use synod_proto::ids::ReplicaId;
 use synod_proto::version::ProtocolVersion;
 use tokio::io::{AsyncWrite as _, ReadHalf, WriteHalf};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 /// Maximum bytes queued for one peer. A peer that falls further behind recovers through catch-up.
@@ -194,13 +195,17 @@ pub(super) enum CloseReason {
     Local,
     /// The connection failed, or the peer closed it, possibly with a reason.
     Peer(String),
-    /// The peer violated the wire protocol.
+    /// The peer violated the wire protocol, or is no longer authorized.
     Malformed(String),
 }
 
 /// Addresses and connection state of the replicas that are configured or have connected.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct PeerRegistry(Arc<Mutex<BTreeMap<ReplicaId, PeerEntry>>>);
+pub(crate) struct PeerRegistry {
+    entries: Arc<Mutex<BTreeMap<ReplicaId, PeerEntry>>>,
+    /// The members, with their addresses in the log.
+    members: watch::Sender<BTreeMap<ReplicaId, Option<String>>>,
+}
 
 #[derive(Clone, Debug, Default)]
 struct PeerEntry {
@@ -225,7 +230,20 @@ impl PeerRegistry {
             };
             (*replica, known)
         };
-        Self(Arc::new(Mutex::new(peers.iter().map(known).collect())))
+        Self {
+            entries: Arc::new(Mutex::new(peers.iter().map(known).collect())),
+            members: watch::Sender::default(),
+        }
+    }
+
+    /// Replaces the members. Every open connection is then authorized again.
+    pub(crate) fn set_members(&self, members: BTreeMap<ReplicaId, Option<String>>) {
+        self.members.send_replace(members);
+    }
+
+    /// Returns the address in the log, which may be missing, if the replica is a member.
+    pub(super) fn member_address(&self, replica: ReplicaId) -> Option<Option<String>> {
+        self.members.borrow().get(&replica).cloned()
     }
 
     /// Returns the address at which clients and other replicas reach `replica`.
@@ -266,7 +284,7 @@ impl PeerRegistry {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<ReplicaId, PeerEntry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -283,6 +301,7 @@ impl Drop for ConnectionGuard {
 /// A peer connection that has completed its handshake.
 pub(super) struct PeerConnection {
     pub(super) handshake: HandshakeInfo,
+    pub(super) client: Client,
     pub(super) frames: FrameReader<ReadHalf<Box<dyn Io>>>,
     pub(super) socket: WriteHalf<Box<dyn Io>>,
 }
@@ -293,20 +312,22 @@ impl PeerTransport {
     pub(super) async fn run_connection(&self, connection: PeerConnection) -> CloseReason {
         let PeerConnection {
             handshake,
+            client,
             mut frames,
             socket,
         } = connection;
         let peer = handshake.peer;
         let _guard = self.peers.register(&handshake);
         let sender = PeerSender::new(socket, handshake.version);
-        let connected = PeerEvent::Connected(peer, sender.clone());
+        let connected = PeerEvent::Connected(peer, sender.clone(), handshake.address.clone());
         if self.events.send(connected).await.is_err() {
             return CloseReason::Local;
         }
         let received_data = frames.received_data.clone();
         let end = tokio::select! {
             biased;
-            // Read first: a peer that rejects the connection sends its reason and then stops reading.
+            error = self.revoked(&handshake, &client) => CloseReason::Malformed(error.to_string()),
+            // Read before writing: a peer that rejects the connection sends its reason and then stops reading.
             end = self.read(peer, &mut frames) => end,
             error = sender.send_rest() => CloseReason::Peer(error.to_string()),
             () = sender.0.is_replaced.notified() => CloseReason::Peer("replaced by another connection to the peer".to_owned()),
@@ -320,6 +341,21 @@ impl PeerTransport {
         match self.events.send(PeerEvent::Disconnected(peer, sender)).await {
             Ok(()) => end,
             Err(_) => CloseReason::Local,
+        }
+    }
+
+    /// Returns once the membership no longer authorizes the peer, which may have claimed an id before the log admitted
+    /// another replica under it.
+    async fn revoked(&self, handshake: &HandshakeInfo, client: &Client) -> HandshakeError {
+        let (replica, mut members) = (handshake.peer.replica, self.peers.members.subscribe());
+        loop {
+            if let Err(error) = self
+                .identity
+                .authorize(replica, &handshake.address, client, &self.peers)
+            {
+                return error;
+            }
+            members.changed().await.expect("the registry holds the sender");
         }
     }
 

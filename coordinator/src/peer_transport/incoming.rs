@@ -37,6 +37,7 @@ impl PeerTransport {
         match checked {
             Ok(handshake) => Some(PeerConnection {
                 handshake,
+                client: client.clone(),
                 frames,
                 socket,
             }),

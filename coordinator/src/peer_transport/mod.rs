@@ -48,9 +48,9 @@ pub(crate) struct PeerProcess {
 pub(crate) enum PeerEvent {
     /// Messages from one peer, in the order sent.
     Envelopes(Vec<Envelope>),
-    /// A new connection to a peer. It replaces any earlier one to the same process, whose failure may have
-    /// gone undetected.
-    Connected(PeerProcess, PeerSender),
+    /// A new connection to a peer, with its address. It replaces any earlier one to the same process, whose failure
+    /// may have gone undetected.
+    Connected(PeerProcess, PeerSender, String),
     Disconnected(PeerProcess, PeerSender),
 }
 
@@ -109,17 +109,8 @@ impl LocalIdentity {
             peers,
             address,
         } = handshake;
-        // Comes first, since the other errors reveal this replica's configuration. The address of a replica that
-        // is not configured here is only its own claim, but it cannot displace one that is connected.
-        let configured = self.peers.get(&from).cloned();
-        let expected_address = configured.clone().or_else(|| registry.connected_address(from));
-        let unauthorized = |reason| HandshakeError::Unauthorized {
-            replica: from,
-            reason,
-        };
-        client
-            .check_replica(expected_address.as_ref().unwrap_or(&address))
-            .map_err(unauthorized)?;
+        // Comes first, since the other errors reveal this replica's configuration.
+        self.authorize(from, &address, client, registry)?;
         if !(ProtocolVersion::OLDEST..=self.newest_version).contains(&version) {
             return Err(HandshakeError::UnsupportedVersion {
                 theirs: version,
@@ -153,8 +144,31 @@ impl LocalIdentity {
             peer: PeerProcess { replica, process },
             dials: peers.contains(&self.replica),
             version,
-            address: configured.unwrap_or(address),
+            address: self.peers.get(&from).cloned().unwrap_or(address),
         })
+    }
+
+    /// Checks that `client` may be `replica`. The configuration takes precedence over the log, so that an operator
+    /// can move replicas without a quorum.
+    fn authorize(
+        &self,
+        replica: ReplicaId,
+        advertised: &str,
+        client: &Client,
+        registry: &PeerRegistry,
+    ) -> Result<(), HandshakeError> {
+        let checked = match (self.peers.get(&replica), registry.member_address(replica)) {
+            (Some(configured), _) => client.check_replica(Some(configured)),
+            (None, Some(recorded)) => client
+                .check_replica(recorded.as_deref())
+                .map_err(|reason| format!("{reason}; if the replica has another address, add it to `peers`")),
+            // The address of a non-member is only its own claim, but it cannot displace one that is connected.
+            (None, None) => {
+                let connected = registry.connected_address(replica);
+                client.check_replica(Some(connected.as_deref().unwrap_or(advertised)))
+            }
+        };
+        checked.map_err(|reason| HandshakeError::Unauthorized { replica, reason })
     }
 }
 
@@ -341,7 +355,7 @@ mod tests {
             let caller = tokio::spawn(caller);
             let mut negotiated = Vec::new();
             while negotiated.len() < 2 {
-                if let Some(PeerEvent::Connected(_, connection)) = received.recv().await {
+                if let Some(PeerEvent::Connected(_, connection, _)) = received.recv().await {
                     negotiated.push(connection.version());
                 }
             }

@@ -139,6 +139,7 @@ impl PeerTransport {
         }
         Ok(PeerConnection {
             handshake: self.identity.check(response, Some(peer), &client, &self.peers)?,
+            client,
             frames,
             socket,
         })

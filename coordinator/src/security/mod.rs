@@ -113,7 +113,7 @@ impl Security {
     ) -> Result<Self, synod_tls::TlsError> {
         let own_roles = roles.clone();
         tls.require_peer(move |certificate| {
-            tls::own_client(certificate, &own_roles)?.check_replica(&address)
+            tls::own_client(certificate, &own_roles)?.check_replica(Some(&address))
         })?;
         Ok(Self::Tls { tls, roles })
     }
@@ -139,9 +139,9 @@ impl Client {
         }
     }
 
-    /// Checks that the other side may be the replica whose advertised address is `address`. Returns the reason
-    /// if it may not.
-    pub(crate) fn check_replica(&self, address: &str) -> Result<(), String> {
+    /// Checks that the other side may be the replica whose advertised address is `address`, if that is known.
+    /// Returns the reason if it may not.
+    pub(crate) fn check_replica(&self, address: Option<&str>) -> Result<(), String> {
         let Principal::Authenticated(subject) = &self.principal else {
             return Ok(());
         };
@@ -149,6 +149,7 @@ impl Client {
         if role != Role::Replica {
             return Err(format!("{identity} has the role {role}, not replica"));
         }
+        let address = address.ok_or("no address of this member is known")?;
         #[cfg(feature = "tls")]
         if self.certificate.as_ref().is_some_and(|one| one.covers(address)) {
             return Ok(());

@@ -392,7 +392,6 @@ fn unpack_responses(message: v1::SessionResponses) -> Vec<v1::SessionResponse> {
                 branch,
                 resource,
                 outcome: Outcome::Committed,
-                proof: 0,
             })
         }));
     }
@@ -422,8 +421,6 @@ pub fn named(n: u64, resource: ResourceId) -> BranchRef {
         call: CallId(n),
         execution: ExecutionId(n + 1_000),
         resource,
-        // Deliveries with and without a proof are encoded differently.
-        proof: n % 2 * 762,
     }
 }
 
@@ -433,7 +430,6 @@ pub fn deliver(gtid: Gtid, named: &BranchRef) -> SessionResponse {
         branch: named.id(gtid),
         resource: named.resource,
         outcome: Outcome::Committed,
-        proof: named.proof,
     }
 }
 

@@ -142,9 +142,11 @@ async fn start(
 
 async fn tables_in_postgres(url: &str) -> sqlx::Result<i64> {
     let mut db = PgConnection::connect(url).await?;
-    sqlx::query_scalar("SELECT count(*) FROM information_schema.tables WHERE table_schema = current_schema()")
-        .fetch_one(&mut db)
-        .await
+    sqlx::query_scalar(
+        "SELECT count(*) FROM information_schema.tables WHERE table_schema IN (current_schema(), 'synod')",
+    )
+    .fetch_one(&mut db)
+    .await
 }
 
 async fn tables_in_mariadb(url: &str) -> sqlx::Result<i64> {

@@ -77,7 +77,7 @@ pub(super) fn expect_equal<T: PartialEq + Debug>(
 
 pub(super) fn expect_durable(rule: ContractRule, step: &str, prepared: PrepareResult) -> CheckResult {
     match prepared {
-        PrepareResult::Durable { .. } => Ok(()),
+        PrepareResult::Durable => Ok(()),
         PrepareResult::ReadOnly => Err(violation(rule, step, "Durable", format!("{prepared:?}"))),
     }
 }
@@ -146,8 +146,6 @@ pub(super) struct CheckFixture<'harness, H: Harness> {
     store: Option<H::Store>,
     /// Begin time of transaction 0.
     base: UnixMillis,
-    /// The proofs from the branches' votes, which the coordinator would store.
-    proofs: Rc<RefCell<BTreeMap<BranchId, u64>>>,
     aborted: Rc<RefCell<BTreeSet<BranchId>>>,
 }
 
@@ -168,7 +166,6 @@ impl<'harness, H: Harness> CheckFixture<'harness, H> {
             database: Rc::new(database),
             store: None,
             base: now().minus(BASE_AGE_MS),
-            proofs: Rc::default(),
             aborted: Rc::default(),
         };
         fixture.open().await?;
@@ -182,7 +179,6 @@ impl<'harness, H: Harness> CheckFixture<'harness, H> {
             database: Rc::clone(&self.database),
             store: None,
             base: self.base,
-            proofs: Rc::clone(&self.proofs),
             aborted: Rc::clone(&self.aborted),
         };
         fixture.open().await?;
@@ -328,22 +324,12 @@ impl<'harness, H: Harness> CheckFixture<'harness, H> {
         self.vote(context, tx).await
     }
 
-    /// Prepares the branch and records its proof.
     pub(super) async fn vote(
         &self,
         context: &BranchContext,
         tx: OpenTransaction<H>,
     ) -> Result<PrepareResult, ResourceError> {
-        let prepared = self.store().prepare(context, tx).await?;
-        if let PrepareResult::Durable { proof } = prepared {
-            self.proofs.borrow_mut().insert(context.branch, proof);
-        }
-        Ok(prepared)
-    }
-
-    /// Returns the proof from the branch's vote, or 0 if no vote was received.
-    pub(super) fn proof(&self, branch: &BranchId) -> u64 {
-        self.proofs.borrow().get(branch).copied().unwrap_or(0)
+        self.store().prepare(context, tx).await
     }
 
     /// Commits or aborts, retrying while the resource manager advises it.
@@ -355,7 +341,7 @@ impl<'harness, H: Harness> CheckFixture<'harness, H> {
         let begun = Instant::now();
         loop {
             let result = match finish {
-                FinishAction::Commit => self.store().commit(branch, self.proof(branch)).await,
+                FinishAction::Commit => self.store().commit(branch).await,
                 FinishAction::Abort => self.store().abort(branch).await,
             };
             match result {
@@ -480,11 +466,6 @@ impl<'harness, H: Harness> CheckFixture<'harness, H> {
     async fn in_doubt(&self, rule: ContractRule, step: &str) -> Result<Vec<BranchContext>, EarlyExit> {
         let found = self.store().in_doubt().await;
         let found = found.map_err(|error| violation(rule, step, "a list of in-doubt branches", error))?;
-        for one in &found {
-            let mut proofs = self.proofs.borrow_mut();
-            let voted = *proofs.entry(one.context.branch).or_insert(one.proof);
-            expect_equal(rule, &format!("{step}: a proof in in_doubt"), &voted, &one.proof)?;
-        }
         Ok(found.into_iter().map(|branch| branch.context).collect())
     }
 

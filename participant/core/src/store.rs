@@ -22,11 +22,7 @@ pub struct BranchContext {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PrepareResult {
     /// The branch is durable and can commit despite any crash.
-    Durable {
-        /// A number that identifies the branch's local transaction to the database, such as PostgreSQL's
-        /// transaction id, or 0 if none is needed. It is passed back to `commit`.
-        proof: u64,
-    },
+    Durable,
     /// The branch wrote nothing and has ended. No outcome is delivered to it.
     ReadOnly,
 }
@@ -34,7 +30,7 @@ pub enum PrepareResult {
 impl From<PrepareResult> for Vote {
     fn from(prepared: PrepareResult) -> Self {
         match prepared {
-            PrepareResult::Durable { proof } => Self::Commit { proof },
+            PrepareResult::Durable => Self::Commit,
             PrepareResult::ReadOnly => Self::ReadOnly,
         }
     }
@@ -47,8 +43,6 @@ pub struct InDoubtBranch {
     pub context: BranchContext,
     /// Time of the prepare on the preparing process's clock; `None` if the database does not record it.
     pub prepared_at: Option<UnixMillis>,
-    /// The same proof as in [`PrepareResult::Durable`], which this process may never have received.
-    pub proof: u64,
 }
 
 /// The result of `commit` or `abort`.

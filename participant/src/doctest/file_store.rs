@@ -257,13 +257,13 @@ impl ResourceManager for FileStore {
             next.check(&context)?;
             next.prepared = Some((context, now(), std::mem::take(&mut tx.writes)));
             state.held = tx.permit.take();
-            Ok((tx, PrepareResult::Durable { proof: 0 }))
+            Ok((tx, PrepareResult::Durable))
         })
         .await
         .map(|(_tx, vote)| vote)
     }
 
-    async fn commit(&self, branch: &BranchId, _proof: u64) -> Result<FinishResult, ResourceError> {
+    async fn commit(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         let (branch, store) = (*branch, self.clone());
         self.change(move |_, next| {
             // Contract 9: without proof of commit, return `Unknown`.
@@ -327,7 +327,6 @@ impl ResourceManager for FileStore {
             .map(|(context, prepared_at, _)| InDoubtBranch {
                 context,
                 prepared_at: Some(prepared_at),
-                proof: 0,
             })
             .collect())
     }

@@ -169,7 +169,7 @@ impl Intake {
             failed_count,
             reason: error.reason,
             retry_after: (!is_dead).then_some(retries.initial_backoff),
-            was_forced: false,
+            requeue_count: 0,
         }
     }
 

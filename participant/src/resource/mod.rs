@@ -96,16 +96,15 @@ pub enum Continuation {
 /// 9. `commit` and `abort` MUST be idempotent: at any later time, from any process that can reach the
 ///    database, and concurrently with another call for the same branch. A repeated commit returns
 ///    [`FinishResult::AlreadyApplied`] based on proof of commit: a commit marker written in the branch's own local
-///    transaction, or the database's status for the transaction identified by `proof`. "No such prepared
-///    transaction" is **not** proof; without proof, return [`FinishResult::Unknown`]. A repeated abort may return
-///    [`FinishResult::Applied`] each time.
+///    transaction. "No such prepared transaction" is **not** proof; without proof, return
+///    [`FinishResult::Unknown`]. A repeated abort may return [`FinishResult::Applied`] each time.
 /// 10. While the branch's `prepare` is running, `commit` MUST wait for it or return [`ResourceError::Busy`],
 ///     never `Unknown`. `commit` and `abort` MUST NOT wait for a resource that active branches hold, such as
 ///     the last connection, because those branches may be waiting for a lock that this call would release.
 ///     `abort` may return `Busy` while the branch is active in another process.
 /// 11. Proof of commit MUST be kept until `forget` allows its deletion. It is never deleted by age.
-/// 12. `in_doubt` MUST list all of this database's prepared branches that Synod created, and no others, each
-///     with its proof. If the list would be incomplete, it MUST return an error.
+/// 12. `in_doubt` MUST list all of this database's prepared branches that Synod created, and no others. If
+///     the list would be incomplete, it MUST return an error.
 ///
 /// **Identity**
 /// 13. The id returned by `identity` MUST be random, be stored in the database itself, and never change.
@@ -171,16 +170,12 @@ pub trait ResourceManager: Send + Sync + 'static {
         tx: Self::Transaction,
     ) -> impl Future<Output = Result<PrepareResult, ResourceError>> + Send;
 
-    /// Commits a prepared branch (phase 2). The commit is durable when this returns. `proof` is the value
-    /// returned by `prepare`, possibly in another process.
+    /// Commits a prepared branch (phase 2). The commit is durable when this returns. Another process may have
+    /// prepared the branch.
     ///
     /// # Errors
     /// After an error it is unknown whether the commit took effect; retry the call.
-    fn commit(
-        &self,
-        branch: &BranchId,
-        proof: u64,
-    ) -> impl Future<Output = Result<FinishResult, ResourceError>> + Send;
+    fn commit(&self, branch: &BranchId) -> impl Future<Output = Result<FinishResult, ResourceError>> + Send;
 
     /// Rolls back a prepared or active branch. A dropped transaction rolls back automatically and does not
     /// need this call.

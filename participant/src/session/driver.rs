@@ -417,8 +417,7 @@ impl SessionDriver {
                 branch,
                 resource,
                 outcome,
-                proof,
-            } => self.finish(branch, resource, outcome, proof),
+            } => self.finish(branch, resource, outcome),
             SessionEffect::Prepare {
                 branch,
                 resource,
@@ -555,13 +554,13 @@ impl SessionDriver {
         });
     }
 
-    fn finish(&mut self, branch: BranchId, resource: ResourceId, outcome: Outcome, proof: u64) {
+    fn finish(&mut self, branch: BranchId, resource: ResourceId, outcome: Outcome) {
         self.finishing_count += 1;
         let shared = self.shared.clone();
         let database = fmt::from_fn(|f| write!(f, "{}", self.shared.database(resource).name));
         let span = shared.prepare_spans.start_delivery(branch, &database, outcome);
         self.spawn_store_call(resource, move |store| async move {
-            let finishing = crate::panic::catch(span.run(store.finish(branch, outcome, proof)));
+            let finishing = crate::panic::catch(span.run(store.finish(branch, outcome)));
             let panicked = |_| Err("the resource manager panicked".to_owned());
             let finished = finishing.await.unwrap_or_else(panicked);
             if finished.is_ok() {

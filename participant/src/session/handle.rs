@@ -310,11 +310,10 @@ impl SessionHandle {
     }
 
     /// Registers a durably prepared branch, whose outcome the session then obtains.
-    pub(crate) fn branch_prepared(&self, context: &BranchContext, resource: ResourceId, proof: u64) {
+    pub(crate) fn branch_prepared(&self, context: &BranchContext, resource: ResourceId) {
         self.send(SessionCommand::Input(SessionInput::Prepared {
             resource,
             context: context.clone(),
-            proof,
         }));
     }
 

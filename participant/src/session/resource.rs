@@ -12,12 +12,7 @@ use synod_proto::session::Outcome;
 /// The resource manager operations that the session needs, with the transaction type erased.
 pub(crate) trait ErasedResource: Send + Sync + 'static {
     /// Commits or rolls back a prepared branch. The core decides how to handle an error.
-    fn finish(
-        &self,
-        branch: BranchId,
-        outcome: Outcome,
-        proof: u64,
-    ) -> BoxFuture<'_, Result<FinishResult, String>>;
+    fn finish(&self, branch: BranchId, outcome: Outcome) -> BoxFuture<'_, Result<FinishResult, String>>;
 
     /// Lists the database's prepared branches from all processes.
     fn list(&self) -> BoxFuture<'_, Result<Vec<InDoubtBranch>, ResourceError>>;
@@ -45,15 +40,10 @@ pub(crate) trait ErasedResource: Send + Sync + 'static {
 }
 
 impl<R: ResourceManager> ErasedResource for R {
-    fn finish(
-        &self,
-        branch: BranchId,
-        outcome: Outcome,
-        proof: u64,
-    ) -> BoxFuture<'_, Result<FinishResult, String>> {
+    fn finish(&self, branch: BranchId, outcome: Outcome) -> BoxFuture<'_, Result<FinishResult, String>> {
         Box::pin(async move {
             let finished = match outcome {
-                Outcome::Committed => self.commit(&branch, proof).await,
+                Outcome::Committed => self.commit(&branch).await,
                 Outcome::Aborted => self.abort(&branch).await,
             };
             finished.map_err(|error| error_message(&error))

@@ -171,7 +171,6 @@ fn read_all(
                     branch,
                     resource,
                     outcome: Outcome::Committed,
-                    proof: 0,
                 };
                 inputs.extend(branches.into_iter().map(deliver).map(received));
             }

@@ -114,10 +114,10 @@ impl<R: ResourceManager> Resource<R> {
         let prepared = PendingSpan::new(span.clone())
             .run(self.manager.prepare(context, tx))
             .await?;
-        if let PrepareResult::Durable { proof } = prepared {
+        if let PrepareResult::Durable = prepared {
             let session = self.participant.session();
             session.prepare_spans().insert(context.branch, &span);
-            session.branch_prepared(context, self.id, proof);
+            session.branch_prepared(context, self.id);
         }
         Ok(prepared)
     }

@@ -48,7 +48,7 @@ async fn publish_three(orders: &Sender, confirmed_count: &mut usize) -> Result<(
     outbox.publish(&mut tx, message("a", 2)).await?;
     store.prepare(&context, tx).await?;
     *confirmed_count = 2;
-    store.commit(&context.branch, 0).await?;
+    store.commit(&context.branch).await?;
     let mut tx = store.begin_local()?;
     tx.put("orders", "3", "").await?;
     outbox
@@ -62,7 +62,7 @@ async fn publish_three(orders: &Sender, confirmed_count: &mut usize) -> Result<(
 /// Commits the in-doubt branch, and returns the bodies of the messages that the store must hold.
 async fn recover_published(store: &RedbResource, confirmed_count: usize) -> String {
     for in_doubt in store.in_doubt().await.unwrap() {
-        let committed = store.commit(&in_doubt.context.branch, 0).await;
+        let committed = store.commit(&in_doubt.context.branch).await;
         assert_eq!(committed.unwrap(), FinishResult::Applied);
     }
     let rows = store.snapshot().unwrap().scan("orders", "").unwrap();

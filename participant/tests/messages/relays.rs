@@ -94,7 +94,7 @@ async fn h7_redelivery_after_a_relay_kill_is_deduplicated() {
 
 /// Two relays run at once for a moment after a restore, so each may report the same message.
 #[tokio::test(start_paused = true)]
-async fn late_failure_does_not_undo_a_forced_requeue() {
+async fn late_failure_does_not_undo_a_requeue() {
     let orders = Sender::open(&memory(), &[consumer("billing", RecordingSink::accepting())]).await;
     orders.publish("a", "1").await;
     let (tables, queue) = (orders.store.outbox_tables(), billing_queue());
@@ -105,13 +105,13 @@ async fn late_failure_does_not_undo_a_forced_requeue() {
         excluded_rows: Vec::new(),
     };
     let row = tables.read(&queue, &request).await.unwrap()[0].row_id();
-    let fail = async |was_forced| {
+    let fail = async |requeue_count| {
         let failure = Failure {
             attempt_count: 1,
             failed_count: 1,
             reason: "rejected".into(),
             retry_after: None,
-            was_forced,
+            requeue_count,
         };
         let settlement = Settlement {
             failed: vec![(row.clone(), failure)],
@@ -120,10 +120,12 @@ async fn late_failure_does_not_undo_a_forced_requeue() {
         tables.settle(&queue, &settlement).await.unwrap();
         Counts::of(&orders.admin).await
     };
-    assert_eq!(fail(false).await, Some(Counts::dead(1)));
-    assert_eq!(requeue(&orders.admin, true).await, 1);
-    assert_eq!(fail(false).await, Some(Counts::pending(1)));
-    assert_eq!(fail(true).await, Some(Counts::dead(1)));
+    assert_eq!(fail(0).await, Some(Counts::dead(1)));
+    for (requeue_count, force) in (1..).zip([false, true, true]) {
+        assert_eq!(requeue(&orders.admin, force).await, 1);
+        assert_eq!(fail(requeue_count - 1).await, Some(Counts::pending(1)));
+        assert_eq!(fail(requeue_count).await, Some(Counts::dead(1)));
+    }
 }
 
 /// H10: both relays have the first message in flight at the same time.

@@ -203,7 +203,7 @@ impl ResourceManager for FaultyStore {
             }
         }
         if self.has(StoreFault::VotesWithNothingPrepared) && tx.has_failed {
-            return Ok(PrepareResult::Durable { proof: 0 });
+            return Ok(PrepareResult::Durable);
         }
         let is_taken_for_reader = match self.fault {
             StoreFault::ReadersThatWriteAreReadOnly => tx.has_looked_first,
@@ -215,7 +215,7 @@ impl ResourceManager for FaultyStore {
         }
         let _guard = self.skip_syncs_if(StoreFault::VotesBeforeItIsDurable);
         let prepared = self.store.prepare(&context, tx.tx).await?;
-        if let PrepareResult::Durable { .. } = prepared {
+        if let PrepareResult::Durable = prepared {
             let mut memory = self.memory();
             if self.has(StoreFault::ReadsAreDirty) {
                 memory.dirty.insert(context.branch, tx.items.clone());
@@ -225,7 +225,7 @@ impl ResourceManager for FaultyStore {
         Ok(prepared)
     }
 
-    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<FinishResult, ResourceError> {
+    async fn commit(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         if self.has(StoreFault::DroppedCommitsStayBusy) {
             if !self.memory().busy.insert(*branch) {
                 return Err(ResourceError::Busy { branch: *branch });
@@ -238,7 +238,7 @@ impl ResourceManager for FaultyStore {
             return Ok(FinishResult::Unknown("not prepared".into()));
         }
         let _guard = self.skip_syncs_if(StoreFault::CommitsBeforeItIsDurable);
-        let mut effect = self.store.commit(branch, proof).await?;
+        let mut effect = self.store.commit(branch).await?;
         match (self.fault, &effect) {
             (StoreFault::UnknownIsAcknowledged, FinishResult::Unknown { .. }) => {
                 effect = FinishResult::AlreadyApplied;

@@ -19,8 +19,8 @@ use synod_conformance::{Claims, Harness, InstanceSupport};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CachedState {
     Nothing,
-    /// Nothing is cached. In addition, the database keeps no outcome rows, only the ids of committed local
-    /// transactions, as PostgreSQL does.
+    /// Nothing is cached. In addition, the database keeps no outcome rows, only commit markers, as the SQL stores
+    /// do.
     NoOutcomes,
     Locks,
     Aborts,
@@ -38,9 +38,7 @@ struct DatabaseState {
     prepared: BTreeMap<BranchId, (InDoubtBranch, BTreeMap<String, u64>)>,
     /// Whether each finished branch committed; `None` if the database keeps no outcome rows.
     markers: Option<BTreeMap<BranchId, bool>>,
-    /// Number of local transactions prepared, which is also the id of the latest.
-    transaction_count: u64,
-    committed: BTreeSet<u64>,
+    committed: BTreeSet<BranchId>,
 }
 
 impl DatabaseState {
@@ -58,15 +56,15 @@ impl DatabaseState {
         }
     }
 
-    fn commit(&mut self, branch: &BranchId, proof: u64) -> FinishResult {
+    fn commit(&mut self, branch: &BranchId) -> FinishResult {
         match self.prepared.remove(branch) {
-            Some((listed, writes)) => {
+            Some((_, writes)) => {
                 self.numbers.extend(writes);
-                self.committed.insert(listed.proof);
+                self.committed.insert(*branch);
                 self.mark(branch, true);
                 FinishResult::Applied
             }
-            None if self.committed.contains(&proof) => FinishResult::AlreadyApplied,
+            None if self.committed.contains(branch) => FinishResult::AlreadyApplied,
             None => unknown("not prepared"),
         }
     }
@@ -215,24 +213,19 @@ impl ResourceManager for ClientProcess {
         if tx.writes.is_empty() {
             return Ok(PrepareResult::ReadOnly);
         }
-        let proof = self.change(|content| {
-            content.transaction_count += 1;
-            content.transaction_count
-        });
         let listed = InDoubtBranch {
             context: context.clone(),
             prepared_at: Some(now()),
-            proof,
         };
         self.change(|content| {
             let prepared = (listed.clone(), tx.writes.clone());
             content.prepared.insert(context.branch, prepared);
         });
-        Ok(PrepareResult::Durable { proof })
+        Ok(PrepareResult::Durable)
     }
 
-    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<FinishResult, ResourceError> {
-        Ok(self.change(|content| content.commit(branch, proof)))
+    async fn commit(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
+        Ok(self.change(|content| content.commit(branch)))
     }
 
     async fn abort(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
@@ -307,7 +300,6 @@ impl Harness for CachingClientHarness {
             working: BTreeSet::new(),
             prepared: BTreeMap::new(),
             markers: (self.0 != CachedState::NoOutcomes).then(BTreeMap::new),
-            transaction_count: 0,
             committed: BTreeSet::new(),
         })))))
     }

@@ -7,7 +7,6 @@ use std::future::{Ready, ready};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 
-use super::store::PROOF;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use synod::{ClusterId, Gtid};
@@ -120,7 +119,6 @@ impl TestCoordinator {
             call: branch.call,
             execution: branch.execution,
             resource,
-            proof: PROOF,
         };
         let committed = TestOutcomeRecord::Committed {
             branches: vec![named],
@@ -257,7 +255,6 @@ impl TestCoordinatorState {
                 branch: named.id(gtid),
                 resource: named.resource,
                 outcome,
-                proof: named.proof,
             };
             let has_it = |session: &&TestCoordinatorSession| session.resources.contains(&named.resource);
             for session in self.sessions.iter().filter(has_it) {

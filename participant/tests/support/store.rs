@@ -10,9 +10,6 @@ use synod::resource::{
 use synod::{BranchId, ClusterId, ResourceId};
 use tokio::sync::Barrier;
 
-/// Proof value carried by every vote.
-pub const PROOF: u64 = 7;
-
 #[derive(Clone)]
 pub struct MemoryStore {
     state: Arc<Mutex<MemoryStoreState>>,
@@ -167,11 +164,10 @@ impl ResourceManager for MemoryStore {
         }
         let prepared = (context.clone(), tx.writes);
         state.prepared.insert(context.branch, prepared);
-        Ok(PrepareResult::Durable { proof: PROOF })
+        Ok(PrepareResult::Durable)
     }
 
-    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<FinishResult, ResourceError> {
-        assert_eq!(proof, PROOF, "the commit carries the vote's proof");
+    async fn commit(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         let barrier = self.state().commit_barrier.take();
         if let Some(barrier) = barrier {
             barrier.wait().await;
@@ -215,7 +211,6 @@ impl ResourceManager for MemoryStore {
         let in_doubt = |(context, _): &(BranchContext, _)| InDoubtBranch {
             context: context.clone(),
             prepared_at: None,
-            proof: PROOF,
         };
         Ok(self.state().prepared.values().map(in_doubt).collect())
     }

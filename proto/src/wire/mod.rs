@@ -57,6 +57,8 @@ pub struct MalformedMessage {
 pub enum MalformedReason {
     /// The field is absent, empty, or a variant added in a later version.
     Missing,
+    /// The client states no API version, as builds before the first release did not.
+    Unversioned,
     /// An id has the wrong length.
     Length { expected: usize, actual: usize },
     /// The 16 bytes are not a version 7 UUID.
@@ -95,6 +97,7 @@ impl fmt::Display for MalformedReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
             Self::Missing => f.write_str("is missing or has a type unknown to this version"),
+            Self::Unversioned => f.write_str("is missing; upgrade the client to Synod 0.1.0 or later"),
             Self::Length { expected, actual } => write!(f, "has {actual} bytes instead of {expected}"),
             Self::InvalidName => f.write_str("has a name that is too long or contains control characters"),
             Self::InvalidIdentity => f.write_str("is neither a SPIFFE ID nor a DNS name"),

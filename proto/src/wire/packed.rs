@@ -71,7 +71,7 @@ pub fn unpack_branches(packed: &v1::PackedBranches) -> Result<(ResourceId, Vec<B
 }
 
 /// Encodes a batch of responses. For `address`, see [`response`]. The receiver sees them reordered: committed
-/// decisions follow the other responses, and deliveries without a proof come last.
+/// decisions follow the other responses, and deliveries of commits come last.
 #[must_use]
 pub fn responses(
     responses: impl IntoIterator<Item = SessionResponse>,
@@ -89,7 +89,6 @@ pub fn responses(
                 branch,
                 resource,
                 outcome: Outcome::Committed,
-                proof: 0,
             } => delivered.push(resource, branch),
             other => message.responses.push(response(other, &address)),
         }

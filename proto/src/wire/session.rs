@@ -2,8 +2,8 @@
 
 use super::shared_branch::shared_branches;
 use super::{
-    MalformedMessage, bytes_limited, cluster_id, database, gtid, gtids, limited, optional_cluster_id,
-    optional_instance, present, resource, status, text, unknown,
+    MalformedMessage, MalformedReason, bytes_limited, cluster_id, database, gtid, gtids, limited, malformed,
+    optional_cluster_id, optional_instance, present, resource, status, text, unknown,
 };
 use crate::codec;
 use crate::ids::{
@@ -20,6 +20,9 @@ use crate::v1;
 use crate::v1::session_request::Request as WireRequest;
 use crate::v1::session_response::Response as WireResponse;
 use bytes::Bytes;
+
+/// The version of the API `synod.v1` that this binary implements.
+const API_VERSION: u32 = 1;
 
 /// Returns a request's id without validating it, so that a malformed request can be rejected individually
 /// instead of closing the session. Returns `None` for request types without an id.
@@ -53,6 +56,7 @@ impl From<SessionRequest> for v1::SessionRequest {
                 instance,
                 for_recovery,
             } => WireRequest::Attach(v1::Attach {
+                api_version: API_VERSION,
                 for_recovery,
                 instance: instance.map(Into::into),
                 request: request.0,
@@ -157,6 +161,9 @@ impl TryFrom<v1::SessionRequest> for SessionRequest {
         Ok(match present("SessionRequest.request", wire.request)? {
             WireRequest::Attach(wire) => {
                 const RESOURCES: &str = "Attach.resources";
+                if wire.api_version == 0 {
+                    return Err(malformed("Attach.api_version", MalformedReason::Unversioned));
+                }
                 limited(RESOURCES, "resources", wire.resources.len(), MAX_RESOURCES)?;
                 limited("Attach.names", "names", wire.names.len(), wire.resources.len())?;
                 let names = wire.names.into_iter().chain(core::iter::repeat(String::new()));
@@ -267,12 +274,10 @@ pub fn response(
             branch,
             resource,
             outcome,
-            proof,
         } => WireResponse::Deliver(v1::Deliver {
             branch: Some(branch.into()),
             resource: resource.into(),
             outcome: v1::Outcome::from(outcome).into(),
-            proof,
         }),
         SessionResponse::Prepare {
             branch,
@@ -369,7 +374,6 @@ impl TryFrom<v1::SessionResponse> for SessionResponse {
                 branch: branch("Deliver.branch", wire.branch)?,
                 resource: resource("Deliver.resource", &wire.resource)?,
                 outcome: outcome("Deliver.outcome", wire.outcome)?,
-                proof: wire.proof,
             },
             WireResponse::Prepare(wire) => Self::Prepare {
                 branch: branch("PrepareBranch.branch", wire.branch)?,

@@ -73,7 +73,7 @@ pub(super) fn shared_branches(
 impl From<Vote> for WireVote {
     fn from(vote: Vote) -> Self {
         match vote {
-            Vote::Commit { proof } => Self::Commit(proof),
+            Vote::Commit => Self::Commit(EMPTY),
             Vote::ReadOnly => Self::ReadOnly(EMPTY),
             Vote::Abort { cause } => Self::Abort(truncate_text(cause)),
         }
@@ -85,7 +85,7 @@ impl TryFrom<WireVote> for Vote {
 
     fn try_from(wire: WireVote) -> Result<Self, MalformedMessage> {
         Ok(match wire {
-            WireVote::Commit(proof) => Self::Commit { proof },
+            WireVote::Commit(_) => Self::Commit,
             WireVote::ReadOnly(_) => Self::ReadOnly,
             WireVote::Abort(cause) => Self::Abort {
                 cause: text("BranchVote.abort", cause)?,

@@ -19,7 +19,7 @@ use crate::v1;
 use crate::v1::resolve_request::Action as WireAction;
 use bytes::Bytes;
 
-/// Sorts the branches, which may arrive in any order. A duplicate is rejected because its proofs may differ.
+/// Sorts the branches, which may arrive in any order. A duplicate is rejected because its databases may differ.
 ///
 /// A commit without branches must have read-only votes: an empty commit is never a success.
 impl TryFrom<v1::CommitRequest> for Decide {
@@ -90,7 +90,6 @@ impl From<BranchRef> for v1::BranchRef {
             call: branch.call.0,
             execution: branch.execution.0,
             resource: branch.resource.into(),
-            proof: branch.proof,
             instance: None,
         }
     }
@@ -104,7 +103,6 @@ impl TryFrom<v1::BranchRef> for BranchRef {
             call: CallId(wire.call),
             execution: ExecutionId(wire.execution),
             resource: resource("BranchRef.resource", &wire.resource)?,
-            proof: wire.proof,
         })
     }
 }

@@ -123,12 +123,11 @@ fn branches_of_commit() -> impl Strategy<Value = Vec<BranchRef>> {
 /// Generates the branches of an abort, which may include several executions of one call.
 fn branches_of_abort() -> impl Strategy<Value = Vec<BranchRef>> {
     let call = prop_oneof![call(), (0..3u64).prop_map(CallId)];
-    btree_map((call, execution()), (resource(), any::<u64>()), 0..=MAX_BRANCHES).prop_map(|branches| {
-        let named = |((call, execution), (resource, proof))| BranchRef {
+    btree_map((call, execution()), resource(), 0..=MAX_BRANCHES).prop_map(|branches| {
+        let named = |((call, execution), resource)| BranchRef {
             call,
             execution,
             resource,
-            proof,
         };
         branches.into_iter().map(named).collect()
     })
@@ -282,12 +281,14 @@ pub(crate) fn command() -> impl Strategy<Value = Command> {
         option::of(any::<[u8; 16]>()),
         replicas(1),
         replicas(0),
+        btree_map(any::<u8>().prop_map(ReplicaId), text(), 0..7),
     );
-    let change = change.prop_map(|(replica, id, voters, learners)| MembershipChange {
+    let change = change.prop_map(|(replica, id, voters, learners, addresses)| MembershipChange {
         replica: ReplicaId(replica),
         incarnation: id.map(Incarnation),
         voters,
         learners,
+        addresses,
     });
     prop_oneof![
         1 => Just(Command::Noop),
@@ -431,7 +432,7 @@ fn shared_branches() -> impl Strategy<Value = Vec<SharedBranch>> {
 
 fn vote() -> impl Strategy<Value = Vote> {
     prop_oneof![
-        any::<u64>().prop_map(|proof| Vote::Commit { proof }),
+        Just(Vote::Commit),
         Just(Vote::ReadOnly),
         text().prop_map(|cause| Vote::Abort { cause }),
     ]
@@ -578,12 +579,11 @@ pub(crate) fn response() -> impl Strategy<Value = SessionResponse> {
         (request_id(), decision())
             .prop_map(|(request, decision)| SessionResponse::Recorded { request, decision }),
         (branch(), result).prop_map(|(branch, result)| SessionResponse::InquiryResponse { branch, result }),
-        (branch(), resource(), outcome, any::<u64>()).prop_map(|(branch, resource, outcome, proof)| {
+        (branch(), resource(), outcome).prop_map(|(branch, resource, outcome)| {
             SessionResponse::Deliver {
                 branch,
                 resource,
                 outcome,
-                proof,
             }
         }),
         (branch(), resource(), any::<u64>(), any::<u32>()).prop_map(

@@ -36,8 +36,8 @@ async fn create_shop(server: &PrivateServer) -> String {
     Store::open(&url).await.unwrap();
     let role = match is_postgres() {
         true => format!(
-            "CREATE ROLE {name} LOGIN; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {name}; \
-             GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO {name}"
+            "CREATE ROLE {name} LOGIN; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public, synod TO {name}; \
+             GRANT USAGE ON ALL SEQUENCES IN SCHEMA public, synod TO {name}; GRANT USAGE ON SCHEMA synod TO {name}"
         ),
         false => format!("CREATE USER {name}; {}", crate::mysql_grant(&name, "*")),
     };
@@ -194,7 +194,7 @@ async fn deadline_spares_prepared_branches_and_reused_connections() {
     let mut tx = preparing.begin(&context).await.unwrap();
     run(&mut tx, SELL).await.unwrap();
     let mut ids = vec![connection_id(&mut tx).await];
-    let Ok(PrepareResult::Durable { proof }) = preparing.prepare(&context, tx).await else {
+    let Ok(PrepareResult::Durable) = preparing.prepare(&context, tx).await else {
         panic!("the branch was not prepared");
     };
     for store in [&idle, &reused] {
@@ -216,7 +216,7 @@ async fn deadline_spares_prepared_branches_and_reused_connections() {
     for id in connected {
         assert!(is_connected(&url, id).await);
     }
-    preparing.commit(&context.branch, proof).await.unwrap();
+    preparing.commit(&context.branch).await.unwrap();
     assert_eq!(number(&mut next, "SELECT count FROM items").await.unwrap(), 2);
 }
 
@@ -230,8 +230,8 @@ async fn fence(store: &Store, url: &str, token: u64) -> Result<Connection, Resou
     Ok(connection)
 }
 
-/// Prepares a branch that has recorded a fencing token. Returns it with its proof and its connection's id.
-async fn prepare_fenced(store: &Store, token: u64) -> (BranchId, u64, i64) {
+/// Prepares a branch that has recorded a fencing token. Returns it with its connection's id.
+async fn prepare_fenced(store: &Store, token: u64) -> (BranchId, i64) {
     let context = branch(LONG_TIMEOUT);
     let mut tx = store.begin(&context).await.unwrap();
     store
@@ -241,7 +241,7 @@ async fn prepare_fenced(store: &Store, token: u64) -> (BranchId, u64, i64) {
     run(&mut tx, SELL).await.unwrap();
     let id = connection_id(&mut tx).await;
     match store.prepare(&context, tx).await {
-        Ok(PrepareResult::Durable { proof }) => (context.branch, proof, id),
+        Ok(PrepareResult::Durable) => (context.branch, id),
         vote => panic!("{vote:?}"),
     }
 }
@@ -286,13 +286,13 @@ async fn i1_token_waits_for_a_transaction_with_an_equal_or_newer_token() {
 async fn i1_newer_token_waits_for_a_prepared_branch() {
     let url = create_shop(&SERVER).await;
     let store = open(&url).await;
-    let (prepared, proof, id) = prepare_fenced(&store, 1).await;
+    let (prepared, id) = prepare_fenced(&store, 1).await;
     let mut successor = std::pin::pin!(fence(&store, &url, 2));
     timeout(OBSERVATION, &mut successor)
         .await
         .expect_err("the successor is blocked");
     assert!(is_connected(&url, id).await);
-    store.commit(&prepared, proof).await.unwrap();
+    store.commit(&prepared).await.unwrap();
     let mut successor = successor.await.unwrap();
     assert_eq!(
         number(&mut successor, "SELECT count FROM items").await.unwrap(),
@@ -311,9 +311,9 @@ async fn i1_prepared_branch_that_repeated_its_token_blocks_a_newer_one_after_a_r
     let server = server.unwrap();
     let url = create_shop(&server).await;
     let store = open(&url).await;
-    let (first, proof, _) = prepare_fenced(&store, 1).await;
-    store.commit(&first, proof).await.unwrap();
-    let (second, proof, _) = prepare_fenced(&store, 1).await;
+    let (first, _) = prepare_fenced(&store, 1).await;
+    store.commit(&first).await.unwrap();
+    let (second, _) = prepare_fenced(&store, 1).await;
     server.stop().unwrap();
     server.start().unwrap();
 
@@ -321,7 +321,7 @@ async fn i1_prepared_branch_that_repeated_its_token_blocks_a_newer_one_after_a_r
     timeout(OBSERVATION, &mut successor)
         .await
         .expect_err("the successor is blocked");
-    retry_until_ok(async || store.commit(&second, proof).await).await;
+    retry_until_ok(async || store.commit(&second).await).await;
     let mut successor = successor.await.unwrap();
     assert_eq!(
         number(&mut successor, "SELECT count FROM items").await.unwrap(),

@@ -50,7 +50,8 @@ impl Database {
         let id = format!("{:_<16}", name.rsplit_once('_').unwrap().1);
         let setup = format!(
             "CREATE TABLE items (name VARCHAR(40) PRIMARY KEY, count BIGINT); \
-             INSERT INTO items VALUES ('bolt', {STOCK}); UPDATE synod_resource SET id = '{id}'; {}",
+             INSERT INTO items VALUES ('bolt', {STOCK}); UPDATE {}synod_resource SET id = '{id}'; {}",
+            admin::SCHEMA,
             admin::create_role(&name)
         );
         run(&mut admin, &setup).await.unwrap();
@@ -82,17 +83,17 @@ async fn begin_sale(
     Ok((context, tx))
 }
 
-async fn prepare_sale(store: &Store) -> Result<(BranchContext, u64), ResourceError> {
+async fn prepare_sale(store: &Store) -> Result<BranchContext, ResourceError> {
     let (context, tx) = begin_sale(store).await?;
     match store.prepare(&context, tx).await? {
-        PrepareResult::Durable { proof } => Ok((context, proof)),
+        PrepareResult::Durable => Ok(context),
         vote => panic!("{vote:?}"),
     }
 }
 
 async fn sell(store: &Store) -> Result<FinishResult, ResourceError> {
-    let (context, proof) = prepare_sale(store).await?;
-    store.commit(&context.branch, proof).await
+    let context = prepare_sale(store).await?;
+    store.commit(&context.branch).await
 }
 
 /// Retries an operation until it succeeds. Every failure must be retryable.
@@ -144,13 +145,13 @@ async fn behind_gateway() -> (Database, Gateway, Store) {
 async fn d12_outcomes_are_applied_after_connections_go_silent() {
     let (mut database, gateway, store) = behind_gateway().await;
     let _bystander = start_bystander(&database.url).await;
-    let (context, proof) = prepare_sale(&store).await.unwrap();
+    let context = prepare_sale(&store).await.unwrap();
     gateway.silence();
     let since = std::time::Instant::now();
-    recover(async || store.commit(&context.branch, proof).await).await;
+    recover(async || store.commit(&context.branch).await).await;
     println!("committed after {:?}", since.elapsed());
 
-    let (context, _) = prepare_sale(&store).await.unwrap();
+    let context = prepare_sale(&store).await.unwrap();
     gateway.silence();
     recover(async || store.abort(&context.branch).await).await;
     assert_eq!(store.in_doubt().await.unwrap(), []);
@@ -275,7 +276,10 @@ async fn d13_other_database_under_the_same_name_is_rejected() {
     for (column, message) in [("id", "resource id"), ("cluster_id", "cluster id")] {
         let mut database = Database::new(&SERVER).await;
         let store = open(&database.url).await;
-        let replace = format!("UPDATE synod_resource SET {column} = 'another database'");
+        let replace = format!(
+            "UPDATE {}synod_resource SET {column} = 'another database'",
+            admin::SCHEMA
+        );
         run(&mut database.admin, &replace).await.unwrap();
         expect_rejection(&store, message).await;
         recover(async || match store.in_doubt().await {
@@ -293,13 +297,13 @@ async fn changed_password_reaches_the_connections_for_outcomes() {
     let pool = admin::Pool::connect_lazy(&database.url).unwrap();
     let store = Options::default().open_pool(&pool).await.unwrap();
     store.identity(Some(CLUSTER_ID)).await.unwrap();
-    let (context, proof) = prepare_sale(&store).await.unwrap();
+    let context = prepare_sale(&store).await.unwrap();
 
     pool.set_connect_options((*pool.connect_options()).clone().password("second"));
     admin::change_password(&mut database.admin, &database.name).await;
     let old_login = Connection::connect(&database.url).await;
     old_login.expect_err("the password has changed");
-    recover(async || store.commit(&context.branch, proof).await).await;
+    recover(async || store.commit(&context.branch).await).await;
     assert_eq!(database.sold().await, 1);
 }
 
@@ -322,7 +326,7 @@ async fn d14_all_transactions_commit_under_a_connection_limit() {
 #[tokio::test(flavor = "multi_thread")]
 async fn d14_outcome_is_applied_while_branches_and_other_clients_hold_all_connections() {
     let mut database = Database::new(&SERVER).await;
-    let (context, proof) = prepare_sale(&open(&database.url).await).await.unwrap();
+    let context = prepare_sale(&open(&database.url).await).await.unwrap();
     let limit = admin::limit_connections(&database.name);
     run(&mut database.admin, &limit).await.unwrap();
     let store = open(&database.url).await;
@@ -334,7 +338,7 @@ async fn d14_outcome_is_applied_while_branches_and_other_clients_hold_all_connec
     while let Ok(other) = Connection::connect(&database.url).await {
         others.push(other);
     }
-    recover(async || store.commit(&context.branch, proof).await).await;
+    recover(async || store.commit(&context.branch).await).await;
     assert_eq!(database.sold().await, 1);
 }
 

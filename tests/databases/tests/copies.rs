@@ -58,7 +58,7 @@ async fn use_database(store: &impl OutboxStore) -> BranchContext {
             .unwrap();
         store.prepare(context, tx).await.unwrap();
     }
-    store.commit(&committed.branch, 0).await.unwrap();
+    store.commit(&committed.branch).await.unwrap();
     in_doubt
 }
 

@@ -45,6 +45,14 @@ pub(crate) async fn sql(url: &str, script: &str) -> Vec<String> {
     }
 }
 
+/// Returns the name of the table `synod_resource` for a statement.
+fn resource_table(url: &str) -> &'static str {
+    match url.starts_with("postgres:") {
+        true => "synod.synod_resource",
+        false => "synod_resource",
+    }
+}
+
 async fn synod_tables(url: &str) -> Vec<String> {
     sql(
         url,
@@ -196,11 +204,32 @@ async fn check_recipe(server: &PrivateServer, waiting: &str) {
     check_newer_schema(&url).await;
 }
 
+/// J9: in those tables, the column `schema_version` was named `version`.
+#[tokio::test(flavor = "multi_thread")]
+async fn j9_tables_from_before_the_first_release_are_rejected() {
+    for server in [&crate::postgres::SERVER, &crate::mysql::SERVER] {
+        let url = server.create_database("before_release").unwrap();
+        let (ddl, _) = database(&["schema", &url], 0).await;
+        sql(&url, &ddl.replace("schema_version", "version")).await;
+        let opened = match url.starts_with("postgres:") {
+            true => PostgresResource::open(&url).await.map(drop),
+            false => MySqlResource::open(&url).await.map(drop),
+        };
+        for error in [
+            opened.unwrap_err().to_string(),
+            database(&["in-doubt", &url], 1).await.1,
+        ] {
+            assert!(error.contains("created by a build before Synod 0.1.0"), "{error}");
+        }
+    }
+}
+
 /// The CLI can use tables that a newer library has migrated, unless that migration is incompatible.
 async fn check_newer_schema(url: &str) {
-    sql(url, "UPDATE synod_resource SET version = 99").await;
+    let table = resource_table(url);
+    sql(url, &format!("UPDATE {table} SET schema_version = 99")).await;
     database(&["in-doubt", url], 0).await;
-    sql(url, "UPDATE synod_resource SET oldest_compatible_version = 99").await;
+    sql(url, &format!("UPDATE {table} SET oldest_compatible_version = 99")).await;
     let (_, error) = database(&["in-doubt", url], 1).await;
     assert!(error.contains("require schema version 99"), "{error}");
 }
@@ -287,7 +316,11 @@ async fn check_wrong_database_and_rebind<S: ResourceManager>(
     sql(url, &format!("CREATE TABLE orders (sku VARCHAR(40)); {ddl}")).await;
     assert_all_reject("no service has opened").await;
     assert_eq!(
-        sql(url, "SELECT 'unused' FROM synod_resource WHERE id = ''").await,
+        sql(
+            url,
+            &format!("SELECT 'unused' FROM {} WHERE id = ''", resource_table(url))
+        )
+        .await,
         ["unused"]
     );
 
@@ -363,7 +396,7 @@ async fn postgres_with_tls_and_a_schema_is_recovered() {
     std::fs::write(&certificate, sql(&admin, &setup).await.concat()).unwrap();
     let (ddl, _) = database(&["schema", "postgres://", "--schema", SCHEMA], 0).await;
     let tables = format!(
-        "CREATE ROLE shop LOGIN PASSWORD 'hunter2'; CREATE TABLE orders (sku TEXT); CREATE SCHEMA \"{SCHEMA}\"; {ddl}
+        "CREATE ROLE shop LOGIN PASSWORD 'hunter2'; CREATE TABLE orders (sku TEXT); {ddl}
          GRANT USAGE ON SCHEMA \"{SCHEMA}\" TO shop; GRANT USAGE ON ALL SEQUENCES IN SCHEMA \"{SCHEMA}\" TO shop;
          GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public, \"{SCHEMA}\" TO shop"
     );
@@ -474,5 +507,5 @@ fn released_migrations_are_unchanged() {
     let postgres = include_str!("../../../participant/src/stores/postgres/migrations/0001_initial.sql");
     let mysql = include_str!("../../../participant/src/stores/mysql/migrations/0001_initial.sql");
     let digests = [postgres, mysql].map(|text| format!("{:.16x}", Sha256::digest(text)));
-    assert_eq!(digests, ["5bd43e4a371cd57b", "76c786b8da3157b3"]);
+    assert_eq!(digests, ["fb22b3af0230a4bc", "fdf7df694bcb6a59"]);
 }

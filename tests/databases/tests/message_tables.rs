@@ -50,7 +50,7 @@ macro_rules! check_contract {
 async fn postgres_keeps_the_storage_contracts() {
     let url = crate::postgres::SERVER.create_database("message_tables").unwrap();
     let store = PostgresResource::open(&url).await.unwrap();
-    check_contract!(store, "ALTER SEQUENCE synod_outbox_sequence_seq RESTART");
+    check_contract!(store, "ALTER SEQUENCE synod.synod_outbox_sequence_seq RESTART");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -213,12 +213,12 @@ impl<S: InboxStore> Fixture<S> {
         // A second relay reports its attempt from before the requeue.
         self.settle(&queue, &[], &[(&all[3].row_id(), None)]).await;
         let mut forced = all[3].clone();
-        forced.delivery.is_forced = true;
+        (forced.delivery.is_forced, forced.requeue_count) = (true, 1);
         assert_eq!(self.read(&queue, HoldKey).await, [forced]);
-        self.store.commit(&in_doubt.branch, 0).await.unwrap();
+        self.store.commit(&in_doubt.branch).await.unwrap();
         assert_eq!(bodies(&self.read(&queue, HoldKey).await), "a2 c1");
         let failure = Failure {
-            was_forced: true,
+            requeue_count: 1,
             ..failure(None)
         };
         let settlement = Settlement {
@@ -351,7 +351,7 @@ impl<S: InboxStore> Fixture<S> {
 
     async fn publish(&self, messages: impl IntoIterator<Item = Message>) {
         let context = self.prepare(messages).await;
-        self.store.commit(&context.branch, 0).await.unwrap();
+        self.store.commit(&context.branch).await.unwrap();
     }
 
     async fn read(&self, queue: &Queue, policy: DeadLetterPolicy) -> Vec<QueuedMessage> {
@@ -483,7 +483,7 @@ fn failure(retry_after: Option<Duration>) -> Failure {
         failed_count: 2,
         reason: "it's \0 broken?".into(),
         retry_after,
-        was_forced: false,
+        requeue_count: 0,
     }
 }
 

@@ -148,8 +148,8 @@ pub(crate) async fn disconnect_at_every_message<R: ResourceManager>(
                 work(&mut tx).await.ok()?;
                 proxied.prepare(&context, tx).await.ok()
             };
-            if let Some(PrepareResult::Durable { proof }) = vote.await {
-                let effect = retry_until_ok(async || proxied.commit(&context.branch, proof).await).await;
+            if let Some(PrepareResult::Durable) = vote.await {
+                let effect = retry_until_ok(async || proxied.commit(&context.branch).await).await;
                 let is_done = matches!(effect, FinishResult::Applied | FinishResult::AlreadyApplied);
                 assert!(is_done, "{lost:?} {message}: {effect:?}");
                 committed_count += 1;

@@ -60,7 +60,7 @@ async fn commit_and_relay<S: OutboxStore>(store: &S) {
         .await
         .unwrap();
     store.prepare(&context, tx).await.unwrap();
-    store.commit(&context.branch, 0).await.unwrap();
+    store.commit(&context.branch).await.unwrap();
     eventually("the relay has deleted the message", async || {
         let queues = Admin::outbox(store).status().await.ok()?;
         (queues[0].pending_count == 0).then_some(())

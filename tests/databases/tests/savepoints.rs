@@ -27,11 +27,11 @@ where
     inner.execute(AssertSqlSafe(SELL)).await.unwrap();
     inner.rollback().await.unwrap();
     let vote = store.prepare(&context, tx).await.unwrap();
-    let PrepareResult::Durable { proof } = vote else {
+    let PrepareResult::Durable = vote else {
         panic!("{vote:?}")
     };
     assert_eq!(
-        store.commit(&context.branch, proof).await.unwrap(),
+        store.commit(&context.branch).await.unwrap(),
         FinishResult::Applied
     );
 }

@@ -36,7 +36,7 @@ async fn check_service<S: InboxStore>(open: impl AsyncFn() -> Result<S, Resource
     let message = Message::new("sold", "bolt", "");
     store.publish(&mut tx, MessageId([1; 16]), message).await.unwrap();
     store.prepare(&context, tx).await.unwrap();
-    let committed = retry_until_ok(async || stores[1].commit(&context.branch, 0).await).await;
+    let committed = retry_until_ok(async || stores[1].commit(&context.branch).await).await;
     assert_eq!(committed, FinishResult::Applied);
     assert_eq!(
         store.committed(&[context.branch.gtid]).await.unwrap(),
@@ -159,7 +159,7 @@ async fn postgres_schema_without_rows_is_a_new_database() {
     let original = check_service(async || PostgresResource::open(&url).await).await;
     let tables = sql(
         &url,
-        "SELECT tablename::text FROM pg_tables WHERE schemaname = 'public'",
+        "SELECT schemaname || '.' || tablename FROM pg_tables WHERE schemaname IN ('public', 'synod')",
     )
     .await;
     sql(&url, &format!("TRUNCATE {}", tables.join(", "))).await;

@@ -276,7 +276,6 @@ pub(crate) fn send_history(cluster: &mut Cluster) -> Vec<SessionRequest> {
         call: CallId(7),
         execution: ExecutionId(9),
         resource: DATABASE,
-        proof: 0,
     }];
     let commit = Proposal::Commit {
         branches: branches.clone(),

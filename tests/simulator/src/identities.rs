@@ -2,7 +2,7 @@
 //! subject that the transport would have derived from one.
 
 use synod_proto::auth::{Identity, Role, Subject};
-use synod_proto::ids::ResourceId;
+use synod_proto::ids::{ReplicaId, ResourceId};
 
 /// Returns the subject with this role and name.
 pub fn subject(role: Role, name: &str) -> Subject {
@@ -20,6 +20,11 @@ pub fn service_of(resource: ResourceId) -> Subject {
 /// Returns the subject of a second service that can reach a scripted database, and sometimes owns it.
 pub fn successor() -> Subject {
     subject(Role::Service, "successor")
+}
+
+/// Returns the address at which a replica's peers know it.
+pub fn peer_address(replica: ReplicaId) -> String {
+    format!("replica-{replica}:1")
 }
 
 pub fn intruder(role: Role) -> Subject {

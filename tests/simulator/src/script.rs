@@ -1,6 +1,5 @@
 //! Helpers for scripted tests: a stable world, test-owned sessions and proposals.
 
-use crate::actors::databases::proof_of;
 use crate::actors::{ActorId, SessionTransport, participant};
 use crate::checkers::Violation;
 use crate::clocks::true_wall;
@@ -183,7 +182,6 @@ pub fn named(number: u64, resource: ResourceId) -> BranchRef {
         call: CallId(number),
         execution,
         resource,
-        proof: proof_of(execution),
     }
 }
 

@@ -286,7 +286,6 @@ impl LoadGenerator {
             call: CallId(index as u64),
             execution: ExecutionId(number),
             resource: self.sessions[(lane + index) % self.sessions.len()].database,
-            proof: 0,
         };
         let branches: Vec<_> = (0..self.branch_count).map(branch).collect();
         let unix_now = UnixMillis(now_unix_ms());

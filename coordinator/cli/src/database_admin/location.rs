@@ -19,7 +19,7 @@ pub(crate) struct LocationArgs {
     /// file. Other local users can see a password on the command line.
     #[arg(value_name = "URL", env = "SYNOD_DATABASE_URL", hide_env_values = true)]
     database: String,
-    /// The PostgreSQL schema of Synod's tables [default: the first in the role's `search_path`].
+    /// The PostgreSQL schema of Synod's tables [default: synod].
     #[arg(long, value_name = "NAME")]
     schema: Option<String>,
 }

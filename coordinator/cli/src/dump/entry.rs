@@ -105,6 +105,7 @@ fn command(command: &Command) -> Value {
             "incarnation": change.incarnation,
             "voters": change.voters,
             "learners": change.learners,
+            "addresses": change.addresses,
         }),
         Command::Locks(change) => locks(change),
         Command::CommitLost(gtid, branches, _) => json!({
@@ -198,7 +199,6 @@ fn branch(branch: &BranchRef) -> Value {
         "call": number(branch.call.0),
         "execution": number(branch.execution.0),
         "resource": branch.resource,
-        "proof": number(branch.proof),
     })
 }
 

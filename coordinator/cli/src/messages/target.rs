@@ -27,7 +27,7 @@ pub(crate) struct TargetArgs {
     /// The service's PostgreSQL, MySQL or MariaDB database, as for `synod database` [env: SYNOD_DATABASE_URL].
     #[arg(long, value_name = "URL")]
     database: Option<String>,
-    /// The PostgreSQL schema of Synod's tables [default: the first in the role's `search_path`].
+    /// The PostgreSQL schema of Synod's tables [default: synod].
     #[arg(long, value_name = "NAME")]
     schema: Option<String>,
     /// Address of a service whose store is redb, as HOST:PORT [env: SYNOD_SERVICE].

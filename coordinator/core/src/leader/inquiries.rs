@@ -245,7 +245,6 @@ impl UnresolvedTransaction {
                 call,
                 execution,
                 resource,
-                proof: 0,
             };
             (call, named)
         });

@@ -8,9 +8,10 @@ use crate::paxos::Slot;
 use crate::paxos::members::{Membership, list};
 use alloc::collections::BTreeSet;
 use alloc::format;
+use alloc::string::String;
 use synod_proto::command::{Command, MembershipChange};
 use synod_proto::ids::{Incarnation, ReplicaId};
-use synod_proto::limits::MAX_REPLICAS;
+use synod_proto::limits::{MAX_REPLICAS, MAX_TEXT_BYTES};
 use synod_proto::session::{MemberAction, Rejection, SessionResponse};
 use synod_proto::text::AuditInfo;
 
@@ -131,7 +132,12 @@ impl LeaderState {
         if self.has_barrier() {
             return Err(overloaded("membership changes: only one is allowed at a time"));
         }
+        let admitted = incarnation.map(|_| replica);
+        let addresses = voters
+            .union(&learners)
+            .filter_map(|one| Some((*one, address_to_record(cx, *one, admitted)?)));
         let change = MembershipChange {
+            addresses: addresses.collect(),
             replica,
             incarnation,
             voters,
@@ -193,6 +199,26 @@ fn applicant(cx: &LeaderContext<'_>, replica: ReplicaId) -> Result<Incarnation, 
         ))
     })?;
     Ok(applicant.incarnation)
+}
+
+/// Returns a member's address for the log: the configured one, or else the recorded one. A replica's own claim counts
+/// only when the operator admits it.
+fn address_to_record(
+    cx: &LeaderContext<'_>,
+    member: ReplicaId,
+    admitted: Option<ReplicaId>,
+) -> Option<String> {
+    let configured = cx.config.addresses.get(&member).map(String::as_str);
+    let claimed = cx
+        .peers
+        .applicant_address(member)
+        .filter(|_| admitted == Some(member));
+    let known = [configured, claimed, cx.members.address(member)]
+        .into_iter()
+        .flatten();
+    known
+        .map(String::from)
+        .find(|address| (1..=MAX_TEXT_BYTES).contains(&address.len()))
 }
 
 /// Returns the slot that already made this change, if any, so that client retries are idempotent.

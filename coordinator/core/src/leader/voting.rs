@@ -95,11 +95,7 @@ impl VotingCommit {
             let mut read_only_count = *read_only_count;
             for one in self.awaited.values() {
                 match one.vote.as_ref()? {
-                    Vote::Commit { proof } => {
-                        let mut routed = RoutedBranch::from(&one.shared);
-                        routed.branch.proof = *proof;
-                        branches.push(routed);
-                    }
+                    Vote::Commit => branches.push(RoutedBranch::from(&one.shared)),
                     Vote::ReadOnly => read_only_count = read_only_count.saturating_add(1),
                     Vote::Abort { .. } => return None,
                 }
@@ -225,7 +221,7 @@ impl VoteCollector {
         let shared = one.shared;
         let abort = match &vote {
             Vote::Abort { cause } => Some(cause.clone()),
-            Vote::Commit { .. } | Vote::ReadOnly => None,
+            Vote::Commit | Vote::ReadOnly => None,
         };
         one.vote = Some(vote);
         if let Some(cause) = abort {

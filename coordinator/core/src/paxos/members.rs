@@ -44,6 +44,8 @@ pub struct Membership {
     /// [`or_initial_members`](Self::or_initial_members).
     voters: BTreeSet<ReplicaId>,
     learners: BTreeSet<ReplicaId>,
+    /// The members' addresses, as of the last change.
+    addresses: BTreeMap<ReplicaId, String>,
     admitted: BTreeMap<ReplicaId, AdmittedMember>,
     removed: BTreeMap<ReplicaId, Slot>,
     changed_at: Slot,
@@ -121,6 +123,12 @@ impl Membership {
         self.admitted.get(&replica).copied()
     }
 
+    /// Returns the address that the log records for a member. There is none before the first change.
+    #[must_use]
+    pub fn address(&self, replica: ReplicaId) -> Option<&str> {
+        self.addresses.get(&replica).map(String::as_str)
+    }
+
     /// Returns the slot that removed a replica that is not currently a member.
     #[must_use]
     pub fn removed(&self, replica: ReplicaId) -> Option<Slot> {
@@ -148,6 +156,7 @@ impl Membership {
     pub(crate) fn apply_change(&mut self, slot: Slot, change: MembershipChange) {
         let replica = change.replica;
         (self.voters, self.learners) = (change.voters, change.learners);
+        self.addresses = change.addresses;
         self.changed_at = slot;
         if let Some(incarnation) = change.incarnation {
             let since = slot;

@@ -114,6 +114,7 @@ mod tests {
             incarnation: None,
             voters: [1, 3].map(ReplicaId).into(),
             learners: [].into(),
+            addresses: [].into(),
         };
         members.apply_change(Slot(9), remove);
         let mut repair = SlotRepair::default();

@@ -118,13 +118,13 @@ impl Replica {
         &mut self,
         now: Now,
         peer: ReplicaId,
-        (process, version): (ProcessNonce, ProtocolVersion),
+        (process, version, address): (ProcessNonce, ProtocolVersion, String),
         effects: &mut Effects<Unsynced>,
     ) {
         if peer == self.config.replica {
             return self.ignore(IgnoreReason::UnknownReplica);
         }
-        self.peers.connect(peer, process, version);
+        self.peers.connect(peer, process, version, address);
         self.confirmed_by.remove(&peer);
         if !self.members.contains(peer) {
             // The peer must send its `Hello` first.

@@ -69,6 +69,8 @@ pub enum ReplicaInput {
         process: ProcessNonce,
         /// Newest protocol version that both sides support.
         version: ProtocolVersion,
+        /// The peer's address, which the log records if it admits this process.
+        address: String,
     },
     /// The connection to this peer process closed or timed out, so a new process of the peer may replace it.
     /// Elections ignore connection state, except in a leader transfer.
@@ -385,7 +387,8 @@ impl Replica {
                 peer,
                 process,
                 version,
-            } => self.on_peer_connected(now, peer, (process, version), effects),
+                address,
+            } => self.on_peer_connected(now, peer, (process, version, address), effects),
             ReplicaInput::PeerDisconnected { peer, process } => {
                 self.on_peer_disconnected(peer, process, effects);
             }

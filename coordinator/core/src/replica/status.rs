@@ -7,7 +7,7 @@ use crate::paxos::{Ballot, Slot};
 use crate::peers::PeerAck;
 use crate::state_machine::outcomes::LostRange;
 use crate::stats::CoreStats;
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -239,6 +239,18 @@ impl Replica {
                 .collect(),
             connected: self.peers.connected().collect(),
         }
+    }
+
+    /// Returns each member with the address that the applied log records for it.
+    #[must_use]
+    pub fn member_addresses(&self) -> BTreeMap<ReplicaId, Option<String>> {
+        let members = self
+            .machine
+            .members()
+            .or_initial_members(&self.config.initial_members);
+        let all = members.voters().union(members.learners());
+        all.map(|one| (*one, members.address(*one).map(String::from)))
+            .collect()
     }
 
     fn member_status(&self) -> Vec<MemberStatus> {

@@ -217,6 +217,7 @@ mod tests {
             incarnation,
             voters: voters.iter().copied().map(ReplicaId).collect(),
             learners: learners.iter().copied().map(ReplicaId).collect(),
+            addresses: [].into(),
         };
         let new = Some(synod_proto::ids::Incarnation([1; 16]));
         let changes = [

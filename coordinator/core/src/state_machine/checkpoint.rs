@@ -136,7 +136,7 @@ mod tests {
         let mut machine = StateMachine::default();
         assert_eq!(
             (machine.format(), read_back(&machine)),
-            (1, Some(machine.clone()))
+            (FORMAT, Some(machine.clone()))
         );
         let raise = Command::RaiseVersion(NEWER).encode();
         let value = entry::encode(UnixMillis(9), UnixMillis(3), &[raise]);
@@ -151,7 +151,7 @@ mod tests {
             (machine.format(), read_back(&machine)),
             (NEWER.0, Some(machine.clone()))
         );
-        for unknown in [0, NEWER.0] {
+        for unknown in [0, ProtocolVersion::FIRST.before().0, NEWER.0] {
             assert!(
                 StateDecoder::for_format(unknown, ProtocolVersion::NEWEST).is_none(),
                 "{unknown}"

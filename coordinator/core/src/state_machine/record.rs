@@ -119,8 +119,7 @@ impl OutcomeRecord {
     ///
     /// `shared` lists the shared branches that were still to be prepared. The recorded commit matches the
     /// proposal if it includes every branch that had voted, all its other branches are in `shared`, and the
-    /// rest of `shared` voted read-only. The proofs of a delivered commit are not compared, since an execution
-    /// has only one.
+    /// rest of `shared` voted read-only.
     #[must_use]
     pub fn decision_for(&self, proposal: &Proposal, shared: &[SharedBranch]) -> Decision {
         let is_the_same = match &self.verdict {

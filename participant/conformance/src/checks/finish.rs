@@ -100,11 +100,7 @@ pub(super) async fn commit_waits_for_its_prepare<H: Harness>(fixture: CheckFixtu
         let commit = async {
             let step = "commit during prepare";
             loop {
-                match fixture
-                    .store()
-                    .commit(&context.branch, fixture.proof(&context.branch))
-                    .await
-                {
+                match fixture.store().commit(&context.branch).await {
                     Ok(FinishResult::Applied) => return Ok(()),
                     Err(error) if error.retry_advice() == RetryAdvice::RetryCall => {
                         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -202,10 +198,7 @@ pub(super) async fn calls_are_cancel_safe<H: Harness>(fixture: CheckFixture<'_, 
                 violation(RULE, format!("work before {step}"), "the item is unlocked", error)
             })?;
             match finish {
-                Commit => {
-                    let proof = fixture.proof(&context.branch);
-                    poll_and_drop(fixture.store().commit(&context.branch, proof), poll_count).await;
-                }
+                Commit => poll_and_drop(fixture.store().commit(&context.branch), poll_count).await,
                 Abort => poll_and_drop(fixture.store().abort(&context.branch), poll_count).await,
             }
             effect += finish.effect();

@@ -62,10 +62,7 @@ pub(super) async fn another_finishes<H: Harness>(mut fixture: CheckFixture<'_, H
     // While the preparing connection is open, the commit succeeds or returns `Busy`, but never `Unknown`.
     let mut is_applied = false;
     for _ in 0..20 {
-        match other
-            .commit(&prepared.branch, fixture.proof(&prepared.branch))
-            .await
-        {
+        match other.commit(&prepared.branch).await {
             Ok(FinishResult::Applied | FinishResult::AlreadyApplied) => {
                 is_applied = true;
                 break;
@@ -146,9 +143,7 @@ async fn compete<H: Harness>(
     }
     let vote = match open {
         Some(tx) => first.vote(&context, tx).await,
-        None => Ok(PrepareResult::Durable {
-            proof: first.proof(&context.branch),
-        }),
+        None => Ok(PrepareResult::Durable),
     };
     *effect += commit_if_prepared(first, step, &context, vote).await?;
     if is_waiting {

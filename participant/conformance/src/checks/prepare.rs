@@ -176,7 +176,7 @@ pub(super) async fn expect_rejected<H: Harness>(
     const RULE: ContractRule = Must(7);
     match vote {
         // The branch is now in doubt: it inquires about its outcome and is aborted again.
-        Ok(PrepareResult::Durable { .. }) if !fixture.harness.claims().remembers_outcomes => {
+        Ok(PrepareResult::Durable) if !fixture.harness.claims().remembers_outcomes => {
             fixture.expect_in_doubt(RULE, step, [context]).await?;
             let (branch, finish) = (&context.branch, Abort);
             fixture.expect_finish(RULE, step, branch, finish, Applied).await

@@ -34,7 +34,7 @@ pub(super) async fn proves_only_commits<H: Harness>(fixture: CheckFixture<'_, H>
         .await?;
     if proven.is_empty() {
         return Err(EarlyExit::Skipped(
-            "the resource manager can prove a commit only with the proof from the vote",
+            "the resource manager does not list its committed branches",
         ));
     }
     expect_equal(

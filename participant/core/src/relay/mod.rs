@@ -477,7 +477,7 @@ impl Relay {
                 failed_count: head.failed_count,
                 reason: NO_RESULT.into(),
                 retry_after: None,
-                was_forced: head.delivery.is_forced,
+                requeue_count: head.requeue_count,
             };
             return self.settlement.failed.push((head.row_id(), failure));
         }
@@ -549,7 +549,7 @@ impl Relay {
             failed_count,
             reason,
             retry_after: (!is_dead).then(|| self.random.backoff(attempt_count.saturating_sub(1), first, max)),
-            was_forced: message.delivery.is_forced,
+            requeue_count: message.requeue_count,
         };
         self.settlement.failed.push((message.row_id(), failure));
     }

@@ -17,6 +17,7 @@ fn message(sequence: u64, key: &str) -> QueuedMessage {
             ..Delivery::default()
         },
         failed_count: 0,
+        requeue_count: 0,
     }
 }
 

@@ -60,6 +60,8 @@ pub struct QueuedMessage {
     pub delivery: Delivery,
     /// The recorded [`Failure::failed_count`].
     pub failed_count: u32,
+    /// How often an operator has requeued the message.
+    pub requeue_count: u32,
 }
 
 impl QueuedMessage {
@@ -97,8 +99,8 @@ pub struct Failure {
     pub reason: String,
     /// Delay before the next attempt, by the database's clock. `None` makes the message a dead letter.
     pub retry_after: Option<Duration>,
-    /// The attempt's [`Delivery::is_forced`]. If the row's differs, an operator has requeued it since the attempt began.
-    pub was_forced: bool,
+    /// The attempt's [`QueuedMessage::requeue_count`].
+    pub requeue_count: u32,
 }
 
 /// Results to be written to the queue. Writing them again is harmless.
@@ -107,7 +109,7 @@ pub struct Settlement {
     /// Rows to delete.
     pub delivered: Vec<RowId>,
     /// At most one entry per row. An entry for a missing row or a dead letter is ignored, and so is one whose
-    /// [`was_forced`](Failure::was_forced) differs from the row's: a late result must not undo a forced requeue.
+    /// [`requeue_count`](Failure::requeue_count) differs from the row's: a late result must not undo a requeue.
     pub failed: Vec<(RowId, Failure)>,
 }
 

@@ -70,7 +70,7 @@ fn close_and_vote(scope: &mut TransactionScope, wall: UnixMillis) -> Vec<BranchI
     let vote = |pending: PendingPrepare| {
         let branch = pending.branch();
         scope
-            .on_vote(pending.complete(PrepareResult::Durable { proof: 0 }), INSTANCE)
+            .on_vote(pending.complete(PrepareResult::Durable), INSTANCE)
             .unwrap();
         branch
     };
@@ -82,7 +82,6 @@ fn named(id: BranchId, resource: ResourceId) -> RoutedBranch {
         call: id.call,
         execution: id.execution,
         resource,
-        proof: 0,
     };
     let instance = Some(INSTANCE);
     RoutedBranch { branch, instance }
@@ -257,7 +256,7 @@ fn reply_requires_every_prepare_to_succeed() {
     let (first, second) = (idle(&mut scope, ORDERS), idle(&mut scope, STOCK));
     let [one, two] = scope.close(NOW).try_into().unwrap();
     scope
-        .on_vote(one.complete(PrepareResult::Durable { proof: 0 }), INSTANCE)
+        .on_vote(one.complete(PrepareResult::Durable), INSTANCE)
         .unwrap();
     let expected = |cause| {
         Some(CallVotes {
@@ -618,7 +617,7 @@ proptest! {
                 ScopeStep::Vote(succeeds) => {
                     let Some(pending) = prepares.pop() else { continue };
                     let voted = match succeeds {
-                        true => pending.complete(PrepareResult::Durable { proof: 0 }),
+                        true => pending.complete(PrepareResult::Durable),
                         false => pending.fail("disk full".into()),
                     };
                     prop_assert_eq!(scope.on_vote(voted, INSTANCE), Ok(()));

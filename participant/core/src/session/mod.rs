@@ -177,11 +177,9 @@ impl Session {
                 restore_count,
             } => self.on_restore_recorded(now, resource, restore_count, &mut effects),
             SessionInput::Started { branch } => self.on_started(branch, &mut effects),
-            SessionInput::Prepared {
-                resource,
-                context,
-                proof,
-            } => self.on_prepared(now, resource, &context, proof, &mut effects),
+            SessionInput::Prepared { resource, context } => {
+                self.on_prepared(now, resource, &context, &mut effects)
+            }
             // Without a stream the vote is lost. The next leader resends Prepare and receives the same vote.
             SessionInput::Voted(vote) => {
                 self.send(SessionRequest::Voted(vote), &mut effects);
@@ -289,9 +287,8 @@ impl Session {
                 branch,
                 resource,
                 outcome,
-                proof,
             } => {
-                self.on_deliver(now, branch, (resource, proof), outcome, effects);
+                self.on_deliver(now, branch, resource, outcome, effects);
             }
             SessionResponse::Watermark { resource, .. } | SessionResponse::Prove { resource, .. }
                 if !self.resources.contains_key(&resource) =>

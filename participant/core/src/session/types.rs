@@ -205,8 +205,6 @@ pub enum SessionInput {
     Prepared {
         resource: ResourceId,
         context: BranchContext,
-        /// The proof in its vote.
-        proof: u64,
     },
     /// The result of [`SessionEffect::Prepare`].
     Voted(BranchVote),
@@ -274,8 +272,6 @@ pub enum SessionEffect {
         branch: BranchId,
         resource: ResourceId,
         outcome: Outcome,
-        /// For a commit, the proof from the branch's vote.
-        proof: u64,
     },
     /// Prepare this shared branch if the token and call count match, and report a vote in either case.
     Prepare {

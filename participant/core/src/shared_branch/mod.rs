@@ -280,7 +280,7 @@ impl SharedBranches {
             SharedBranchState::Voted(Vote::Abort { cause }) => {
                 Err(SharedBranchRejection::RolledBack { cause: cause.clone() })
             }
-            SharedBranchState::Voted(Vote::Commit { .. } | Vote::ReadOnly) => {
+            SharedBranchState::Voted(Vote::Commit | Vote::ReadOnly) => {
                 Err(SharedBranchRejection::AfterPrepare)
             }
         }

@@ -40,8 +40,8 @@ fn branch() -> BranchId {
     }
 }
 
-const DURABLE: PrepareResult = PrepareResult::Durable { proof: 7 };
-const COMMIT: Vote = Vote::Commit { proof: 7 };
+const DURABLE: PrepareResult = PrepareResult::Durable;
+const COMMIT: Vote = Vote::Commit;
 
 fn vote(vote: Vote) -> SharedBranchEffect {
     vote_of(branch(), RESOURCE, vote)

@@ -529,12 +529,11 @@ impl CallVotes {
             ..Self::default()
         };
         match vote {
-            Vote::Commit { proof } => reply.branches.push(RoutedBranch {
+            Vote::Commit => reply.branches.push(RoutedBranch {
                 branch: BranchRef {
                     call,
                     execution,
                     resource,
-                    proof,
                 },
                 instance,
             }),

@@ -28,7 +28,7 @@ fn vote(call: CallId, execution: u64, vote: Vote) -> LocalVote {
         execution: ExecutionId(execution),
     };
     let prepared = match vote {
-        Vote::Commit { proof } => PrepareResult::Durable { proof },
+        Vote::Commit => PrepareResult::Durable,
         Vote::ReadOnly => PrepareResult::ReadOnly,
         Vote::Abort { cause } => return LocalVote::to_abort(branch, RESOURCE, cause),
     };
@@ -37,7 +37,7 @@ fn vote(call: CallId, execution: u64, vote: Vote) -> LocalVote {
 }
 
 fn to_commit() -> Vote {
-    Vote::Commit { proof: 9 }
+    Vote::Commit
 }
 
 fn to_abort() -> Vote {
@@ -585,7 +585,7 @@ proptest! {
         let mut has_vote = false;
         for (call, state) in calls.iter().zip(&states) {
             match state {
-                ModelCallState::Voted(execution, Vote::Commit { .. }) => branches.push(named(*call, *execution)),
+                ModelCallState::Voted(execution, Vote::Commit) => branches.push(named(*call, *execution)),
                 ModelCallState::Voted(_, Vote::ReadOnly) => read_only_count += 1,
                 ModelCallState::Discarded | ModelCallState::Open | ModelCallState::Failed | ModelCallState::Voted(_, Vote::Abort { .. }) => {}
             }

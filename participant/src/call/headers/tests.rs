@@ -123,12 +123,11 @@ fn fields_have_their_specified_meaning() {
         read_context(&headers("context"), &Method::POST),
         Ok(Some(context()))
     );
-    let branch = |call, execution, resource: &[u8; 16], proof| RoutedBranch {
+    let branch = |call, execution, resource: &[u8; 16]| RoutedBranch {
         branch: BranchRef {
             call: CallId(call),
             execution: ExecutionId(execution),
             resource: ResourceId(*resource),
-            proof,
         },
         instance: None,
     };
@@ -145,10 +144,10 @@ fn fields_have_their_specified_meaning() {
     };
     let votes = CallVotes {
         execution: ExecutionId(9),
-        branches: vec![branch(context().call.0, 9, b"resource-id-0001", 300)],
+        branches: vec![branch(context().call.0, 9, b"resource-id-0001")],
         read_only: vec![(CallId(10), ExecutionId(11))],
         shared: vec![shared],
-        excluded: vec![branch(15, 16, b"resource-id-0003", 0)],
+        excluded: vec![branch(15, 16, b"resource-id-0003")],
         failure: None,
     };
     let is_retryable = false;
@@ -182,7 +181,6 @@ fn votes_size_is_bounded() {
         call,
         execution,
         resource: ResourceId([0xff; 16]),
-        proof: u64::MAX,
     };
     let instance = Some(shared.branch.instance);
     let branch = RoutedBranch { branch, instance };

@@ -332,12 +332,7 @@ impl ErasedResource for FakeStore {
         database().name
     }
 
-    fn finish(
-        &self,
-        branch: BranchId,
-        outcome: Outcome,
-        _proof: u64,
-    ) -> BoxFuture<'_, Result<FinishResult, String>> {
+    fn finish(&self, branch: BranchId, outcome: Outcome) -> BoxFuture<'_, Result<FinishResult, String>> {
         Box::pin(async move {
             self.calls
                 .send((branch, outcome))

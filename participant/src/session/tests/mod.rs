@@ -64,7 +64,6 @@ fn deliver(branch: BranchId, outcome: Outcome) -> SessionResponse {
         branch,
         resource: RESOURCE,
         outcome,
-        proof: 0,
     }
 }
 
@@ -410,7 +409,6 @@ async fn branches_from_a_previous_run_are_resolved() {
     let listed = InDoubtBranch {
         context,
         prepared_at: None,
-        proof: 0,
     };
     store.list(vec![listed]);
     let (session, mut stream) = serving(&mut fake, &store).await;

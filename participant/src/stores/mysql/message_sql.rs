@@ -141,7 +141,7 @@ impl MessageSql for MySqlMessageSql {
         let updates = failed.iter().map(|(row, failure)| {
             statement!(
                 "UPDATE synod_outbox SET attempt_count = ?, failed_count = ?, retry_at = ?, is_dead = ?, reason = ? \
-                 WHERE sequence = ? AND id = ? AND is_forced = ? AND ?",
+                 WHERE sequence = ? AND id = ? AND requeue_count = ? AND ?",
                 failure.attempt_count,
                 failure.failed_count,
                 self.after(duration_value(failure.retry_after).into()),
@@ -149,7 +149,7 @@ impl MessageSql for MySqlMessageSql {
                 &*failure.reason,
                 row.sequence.0,
                 &*row.id,
-                u32::from(failure.was_forced),
+                failure.requeue_count,
                 condition.clone()
             )
         });

@@ -388,7 +388,7 @@ impl ResourceManager for MySqlResource {
         prepared.unwrap_or(Err(ResourceError::DeadlineExceeded))
     }
 
-    async fn commit(&self, branch: &BranchId, _proof: u64) -> Result<FinishResult, ResourceError> {
+    async fn commit(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         let (inner, branch) = (self.inner.clone(), *branch);
         spawn_on_drop(async move { inner.commit(branch).await }).await
     }
@@ -420,7 +420,6 @@ impl ResourceManager for MySqlResource {
             context,
             // The server does not report the prepare time.
             prepared_at: None,
-            proof: 0,
         });
         Ok(in_doubt.collect())
     }

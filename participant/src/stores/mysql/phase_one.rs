@@ -100,7 +100,7 @@ impl MySqlInner {
                     Some(connection)
                 };
                 self.remember(PreparedBranch { branch, name, pinned });
-                Ok(PrepareResult::Durable { proof: 0 })
+                Ok(PrepareResult::Durable)
             }
             Ok(result) => {
                 tokio::spawn(connection.roll_back(format!("XA ROLLBACK {xid}; {AUTOCOMMIT};")));

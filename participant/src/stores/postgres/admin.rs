@@ -1,7 +1,7 @@
 //! Entry points for administrative tools such as `synod database`.
 
 use super::messages::DIALECT;
-use super::preflight::MIGRATIONS;
+use super::preflight::{DEFAULT_SCHEMA, MIGRATIONS};
 use super::{PostgresOptions, PostgresResource};
 use crate::resource::ResourceError;
 use crate::stores::sql::{self, SystemTables};
@@ -18,17 +18,13 @@ impl PostgresOptions {
         self.open(url).await
     }
 
-    /// Returns the SQL script that creates the `synod_*` tables, for a service whose role cannot create tables.
-    /// Table names are qualified if a [schema](Self::schema) is set.
+    /// Returns the SQL script that creates the [schema](Self::schema) and the `synod_*` tables, for a service whose
+    /// role cannot create them.
     #[must_use]
     pub fn ddl(&self) -> String {
-        let script = sql::ddl(&MIGRATIONS);
-        match &self.schema {
-            Some(schema) => {
-                let quoted = format!("\"{}\"", schema.replace('"', "\"\""));
-                SystemTables::new(&DIALECT, schema, &quoted).sql(&script)
-            }
-            None => script,
-        }
+        let schema = self.schema.as_deref().unwrap_or(DEFAULT_SCHEMA);
+        let quoted = format!("\"{}\"", schema.replace('"', "\"\""));
+        let tables = SystemTables::new(&DIALECT, schema, &quoted).sql(&sql::ddl(&MIGRATIONS));
+        format!("CREATE SCHEMA IF NOT EXISTS {quoted};\n{tables}")
     }
 }

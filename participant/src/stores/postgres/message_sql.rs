@@ -112,7 +112,7 @@ impl MessageSql for PostgresMessageSql {
                 failure.failed_count.into(),
                 duration_value(failure.retry_after).into(),
                 (&*failure.reason).into(),
-                u32::from(failure.was_forced).into(),
+                failure.requeue_count.into(),
             ]
         });
         let sequences = failed.iter().map(|(row, _)| row.sequence.0.into());
@@ -120,8 +120,8 @@ impl MessageSql for PostgresMessageSql {
         vec![statement!(
             "UPDATE synod_outbox SET attempt_count = attempts, failed_count = failures, retry_at = ?, \
              is_dead = delay_ms < 0, reason = new_reason \
-             FROM ? AS failed (row_sequence, row_id, attempts, failures, delay_ms, new_reason, forced) \
-             WHERE ? AND sequence + 0 = row_sequence AND id = row_id AND is_forced = (forced = 1) AND ?",
+             FROM ? AS failed (row_sequence, row_id, attempts, failures, delay_ms, new_reason, requeues) \
+             WHERE ? AND sequence + 0 = row_sequence AND id = row_id AND requeue_count = requeues AND ?",
             self.after(statement!("delay_ms")),
             unnest(rows.collect()),
             self.is_any("sequence", sequences.collect()),

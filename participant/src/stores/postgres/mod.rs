@@ -26,12 +26,13 @@
 //! [`open`](PostgresOptions::open) checks the former and [`attach`](crate::Participant::attach) the latter; both
 //! reject a server that cannot provide the guarantees, and report what to change. Tested with 15, 18 and 19.
 //!
-//! The `synod_*` tables are created on first start, which requires the privilege to create tables in the
-//! schema. After that, these privileges are sufficient, with the default one to use PL/pgSQL:
+//! The `synod_*` tables are created on first start, in the [schema](PostgresOptions::schema) `synod`. That requires the
+//! privilege `CREATE` on the database, or on the schema if it exists. After that, these privileges are sufficient,
+//! with the default one to use PL/pgSQL:
 //! ```sql
-//! GRANT USAGE ON SCHEMA public TO shop;
-//! GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO shop;
-//! GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO shop;
+//! GRANT USAGE ON SCHEMA synod TO shop;
+//! GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA synod TO shop;
+//! GRANT USAGE ON ALL SEQUENCES IN SCHEMA synod TO shop;
 //! ```
 //! Repeat these grants after a library upgrade that adds tables. PostgreSQL lets only the role that prepared
 //! a branch finish it, so all processes of a service must use the same role, and all branches must finish
@@ -114,7 +115,7 @@
 //!
 //! pgpool's query cache can keep a value from before the commit, so connect to the primary directly.
 //!
-//! Debezium reports only committed changes. Exclude the tables `synod_.*`, and do not give it a slot with
+//! Debezium reports only committed changes. Exclude the schema `synod`, and do not give it a slot with
 //! `two_phase`. pgvector, pg_search, pglogical, wal2json, Slony, pg_squeeze, pg_rewind and incremental backups
 //! are also compatible with two-phase commit.
 //!
@@ -345,7 +346,7 @@ impl ResourceManager for PostgresResource {
         prepared.unwrap_or(Err(ResourceError::DeadlineExceeded))
     }
 
-    async fn commit(&self, branch: &BranchId, _proof: u64) -> Result<FinishResult, ResourceError> {
+    async fn commit(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         let (inner, branch) = (self.inner.clone(), *branch);
         spawn_on_drop(async move { inner.commit(branch).await }).await
     }

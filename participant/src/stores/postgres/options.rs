@@ -48,8 +48,8 @@ impl PostgresOptions {
         self
     }
 
-    /// Sets the schema for the `synod_*` tables. The schema must already exist. Defaults to the first schema
-    /// in the role's `search_path`.
+    /// Sets the schema for the `synod_*` tables, which is created if it does not exist. Defaults to `synod`. Services
+    /// that share a database but not their outbox or role each need their own.
     #[must_use]
     pub fn schema(mut self, schema: impl Into<String>) -> Self {
         self.schema = Some(schema.into());

@@ -50,7 +50,7 @@ impl PostgresInner {
             connection.has_marker_statement = true;
             connection.recycle();
             self.branches().insert(branch, PgBranchPhase::Prepared(name));
-            return Ok(PrepareResult::Durable { proof: 0 });
+            return Ok(PrepareResult::Durable);
         };
         self.branches().remove(&branch);
         let code = error.as_database_error().and_then(|error| error.code());

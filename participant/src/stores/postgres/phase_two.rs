@@ -151,7 +151,6 @@ impl PostgresInner {
             listed.push(InDoubtBranch {
                 context,
                 prepared_at: Some(UnixMillis(prepared_at.integer())),
-                proof: 0,
             });
         }
         let names = result

@@ -17,6 +17,9 @@ use crate::stores::sql::{
 /// Schema migrations. The first creates version 1 of the tables, and so on.
 pub(super) const MIGRATIONS: [&str; 1] = [include_str!("migrations/0001_initial.sql")];
 
+/// Migration tools take unknown tables in the application's schema for drift, and offer to drop them.
+pub(super) const DEFAULT_SCHEMA: &str = "synod";
+
 /// First version with `xid8`, the 64-bit transaction ids that never wrap around.
 const MIN_SERVER_VERSION: u64 = 130_000;
 
@@ -29,10 +32,10 @@ pub(super) async fn open(
     check_server(&mut connection, None).await?;
     check_pooler(connections, &mut connection).await?;
     check_session(&mut connection).await?;
-    let tables = tables(&mut connection, options).await?;
+    let (schema, tables) = tables(&mut connection, options).await?;
     match options.must_exist {
         true => tables.check_existing(&mut connection, &MIGRATIONS).await?,
-        false => migrate(&mut connection, &tables).await?,
+        false => migrate(&mut connection, schema, &tables).await?,
     }
     let identity = tables.identity(&mut connection).await?;
     connection.recycle();
@@ -155,25 +158,44 @@ async fn check_session(connection: &mut dyn SqlConnection) -> Result<(), Resourc
     }
 }
 
+/// Returns the name of the schema, which need not exist yet, and its tables.
 async fn tables(
     connection: &mut dyn SqlConnection,
     options: &PostgresOptions,
-) -> Result<SystemTables, ResourceError> {
-    let schema = options.schema.as_deref().unwrap_or_default();
-    let sql = "SELECT nspname::text, quote_ident(nspname) FROM pg_namespace WHERE nspname = coalesce(nullif(?, ''), current_schema())";
-    let result = connection.run(sql.to_owned(), vec![schema.into()]).await?;
-    match result.rows.first().map(Vec::as_slice) {
-        Some([name, quoted]) => {
-            check_privileges(connection, name, quoted.text()).await?;
-            Ok(SystemTables::new(&DIALECT, name.text(), quoted.text()))
-        }
-        _ if schema.is_empty() => Err(Invalid(
-            "the role has no schema in its `search_path`; specify one".into(),
-        )),
-        _ => Err(Invalid(format!(
-            "there is no schema `{schema}`; create it with `CREATE SCHEMA`"
-        ))),
+) -> Result<(SqlValue, SystemTables), ResourceError> {
+    if options.schema.is_none() {
+        check_search_path(connection).await?;
     }
+    let schema = options.schema.as_deref().unwrap_or(DEFAULT_SCHEMA);
+    // The cast truncates a long name, as `CREATE SCHEMA` does.
+    let sql = "SELECT name::text, quote_ident(name) FROM CAST(? AS name) AS name";
+    let result = connection.run(sql.to_owned(), vec![schema.into()]).await?;
+    let Some([name, quoted]) = result.rows.first().map(Vec::as_slice) else {
+        return Err(Invalid("the server did not report the schema's name".into()));
+    };
+    check_privileges(connection, name, quoted.text()).await?;
+    Ok((
+        name.clone(),
+        SystemTables::new(&DIALECT, name.text(), quoted.text()),
+    ))
+}
+
+/// Rejects Synod's tables in one of the application's schemas. With new tables beside them, their messages would never
+/// be delivered, and their branches never finished.
+async fn check_search_path(connection: &mut dyn SqlConnection) -> Result<(), ResourceError> {
+    let text = "SELECT nspname::text FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace \
+                WHERE relname = 'synod_resource' AND nspname = ANY (current_schemas(false)) AND nspname <> ?";
+    let found = connection
+        .run(text.to_owned(), vec![DEFAULT_SCHEMA.into()])
+        .await?;
+    let Some(schema) = found.value().map(SqlValue::text) else {
+        return Ok(());
+    };
+    Err(Invalid(format!(
+        "the schema `{schema}` has `synod_…` tables, which may hold undelivered messages, but the default schema is \
+         `{DEFAULT_SCHEMA}`. If a build before Synod 0.1.0 created them, finish their branches, steps and messages \
+         with that build, then drop them; otherwise specify the schema (`PostgresOptions::schema` or `--schema`)"
+    )))
 }
 
 /// Checks the role's privileges on existing tables. Without any privileges, the tables would appear not to
@@ -201,15 +223,42 @@ async fn check_privileges(
     )))
 }
 
-async fn migrate(connection: &mut dyn SqlConnection, tables: &SystemTables) -> Result<(), ResourceError> {
+async fn migrate(
+    connection: &mut dyn SqlConnection,
+    schema: SqlValue,
+    tables: &SystemTables,
+) -> Result<(), ResourceError> {
     if tables.version(connection).await? != MIGRATIONS.len() as u64 {
         // Several processes may start concurrently. One runs the migration while the others wait.
         let begin = "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock(hashtextextended('synod_resource', 0))::text";
         connection.run_script(begin.to_owned()).await?;
+        create_missing_schema(connection, schema, tables).await?;
         tables.migrate(connection, &MIGRATIONS).await?;
         connection.run_script("COMMIT".to_owned()).await?;
     }
     Ok(())
+}
+
+/// `CREATE SCHEMA IF NOT EXISTS` would require the privilege even if the schema exists.
+async fn create_missing_schema(
+    connection: &mut dyn SqlConnection,
+    schema: SqlValue,
+    tables: &SystemTables,
+) -> Result<(), ResourceError> {
+    let text = "SELECT has_database_privilege(current_database(), 'CREATE')::int::bigint, quote_ident(current_database()), \
+                quote_ident(current_user) WHERE NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = ?)";
+    let missing = connection.run(text.to_owned(), vec![schema]).await?;
+    match missing.rows.first().map(Vec::as_slice) {
+        Some([may_create, database, role]) if may_create.integer() == 0 => {
+            let (schema, database, role) = (tables.quoted_schema(), database.text(), role.text());
+            Err(Invalid(format!(
+                "role {role} cannot create the schema {schema} for the `synod_…` tables; run `GRANT CREATE ON \
+                 DATABASE {database} TO {role}`, or `CREATE SCHEMA {schema} AUTHORIZATION {role}`"
+            )))
+        }
+        Some(_) => tables.create_schema(connection).await,
+        None => Ok(()),
+    }
 }
 
 /// Checks that this role can finish all prepared branches. Only a superuser can, or a role that can become the

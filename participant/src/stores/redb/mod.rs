@@ -380,10 +380,10 @@ impl ResourceManager for RedbResource {
         };
         let prepare = move |rows: &mut RedbWriteBatch<'_>| rows.prepare(owner, &row);
         self.inner.change(byte_count, prepare, settle).await?;
-        Ok(PrepareResult::Durable { proof: 0 })
+        Ok(PrepareResult::Durable)
     }
 
-    async fn commit(&self, branch: &BranchId, _proof: u64) -> Result<FinishResult, ResourceError> {
+    async fn commit(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         self.inner
             .finish(*branch, |rows, branch| rows.commit(branch))
             .await
@@ -414,7 +414,6 @@ impl ResourceManager for RedbResource {
             } => Some(InDoubtBranch {
                 context: context.clone(),
                 prepared_at: Some(*prepared_at),
-                proof: 0,
             }),
         });
         Ok(prepared.collect())

@@ -240,7 +240,6 @@ impl Snapshot {
             .map(|row| InDoubtBranch {
                 context: row.context,
                 prepared_at: Some(row.prepared_at),
-                proof: 0,
             })
             .collect())
     }

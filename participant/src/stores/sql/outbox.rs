@@ -399,8 +399,8 @@ impl OutboxTables for SqlOutboxTables {
     async fn change(&self, change: &AdminChange, audit_record: &str) -> Result<u64, ResourceError> {
         let change = match change {
             AdminChange::Requeue { rows, force } => statement!(
-                "UPDATE ? SET is_dead = FALSE, is_forced = ?, attempt_count = 0, failed_count = 0, reason = NULL \
-                 WHERE ?",
+                "UPDATE ? SET is_dead = FALSE, is_forced = ?, attempt_count = 0, failed_count = 0, reason = NULL, \
+                 requeue_count = requeue_count + 1 WHERE ?",
                 self.outbox("PRIMARY"),
                 boolean(*force),
                 is_one_of(self.sql, rows, in_state(MessageState::Dead))

@@ -79,12 +79,13 @@ pub(super) fn park_sql(
 /// Returns the select list that [`queued_message`] decodes.
 pub(super) fn queued_columns(sql: &dyn MessageSql) -> Statement {
     statement!(
-        "sequence, source, id, topic, message_key, headers, body, ?, attempt_count, failed_count, is_forced",
+        "sequence, source, id, topic, message_key, headers, body, ?, attempt_count, failed_count, requeue_count, \
+         is_forced",
         time_column(sql)
     )
 }
 
-pub(super) fn queued_message(row: [SqlValue; 11]) -> Result<QueuedMessage, ResourceError> {
+pub(super) fn queued_message(row: [SqlValue; 12]) -> Result<QueuedMessage, ResourceError> {
     let [
         sequence,
         source,
@@ -96,6 +97,7 @@ pub(super) fn queued_message(row: [SqlValue; 11]) -> Result<QueuedMessage, Resou
         time,
         attempt_count,
         failed_count,
+        requeue_count,
         is_forced,
     ] = row;
     let sequence = Sequence(sequence.integer());
@@ -119,6 +121,7 @@ pub(super) fn queued_message(row: [SqlValue; 11]) -> Result<QueuedMessage, Resou
             is_forced: is_forced.integer() == 1,
         },
         failed_count: decode_count(&failed_count),
+        requeue_count: decode_count(&requeue_count),
     })
 }
 

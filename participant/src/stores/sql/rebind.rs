@@ -35,7 +35,7 @@ pub(in crate::stores) async fn rebind(
     for one in &in_doubt {
         let branch = &one.context.branch;
         let effect = match rebind.settled[branch] {
-            Outcome::Committed => store.commit(branch, one.proof).await?,
+            Outcome::Committed => store.commit(branch).await?,
             Outcome::Aborted => store.abort(branch).await?,
         };
         if let FinishResult::Unknown(detail) = effect {

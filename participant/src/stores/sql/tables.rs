@@ -1,5 +1,7 @@
 //! Synod's system tables: name qualification, schema migration and the identity row.
 
+use std::borrow::Cow;
+
 use synod_proto::ids::{ClusterId, ResourceId};
 
 use super::{Dialect, SqlConnection, SqlValue, Statement, SystemDatabase};
@@ -13,7 +15,7 @@ use crate::stores::RESTORE_COUNT_KEY;
 pub(crate) struct SystemTables {
     dialect: &'static Dialect,
     schema: String,
-    /// For example `public.synod_`.
+    /// For example `synod.synod_`.
     prefix: String,
 }
 
@@ -27,7 +29,7 @@ impl SystemTables {
         }
     }
 
-    pub(super) fn quoted_schema(&self) -> &str {
+    pub(in crate::stores) fn quoted_schema(&self) -> &str {
         self.prefix.trim_end_matches(".synod_")
     }
 
@@ -60,6 +62,15 @@ impl SystemTables {
         Ok(result)
     }
 
+    #[cfg(feature = "postgres")]
+    pub(in crate::stores) async fn create_schema(
+        &self,
+        connection: &mut dyn SqlConnection,
+    ) -> Result<(), ResourceError> {
+        let create = format!("CREATE SCHEMA {}", self.quoted_schema());
+        connection.run_script(create).await.map(drop).map_err(open_error)
+    }
+
     /// Applies pending migrations. The caller must hold a lock that excludes other processes.
     ///
     /// # Errors
@@ -69,28 +80,8 @@ impl SystemTables {
         connection: &mut dyn SqlConnection,
         migrations: &[&str],
     ) -> Result<(), ResourceError> {
-        let open_error = |error: sqlx::Error| {
-            let code = error.as_database_error().and_then(|error| error.code());
-            let hint = match code.as_deref() {
-                // The SQLSTATEs of PostgreSQL and MySQL for a missing privilege.
-                Some("42501" | "42000") => {
-                    " (on first start the role must be allowed to create tables; if they exist, the role lacks \
-                     privileges on them)"
-                }
-                Some("25006") => {
-                    " (transactions are read-only by default; turn that off for the service's role)"
-                }
-                _ => "",
-            };
-            ResourceError::Open {
-                what: format!("the `synod_…` tables{hint}"),
-                source: error.into(),
-            }
-        };
         // A dump of the schema alone has the table without its row.
-        if self.exist(connection).await.map_err(open_error)?
-            && self.version(connection).await.map_err(open_error)? == 0
-        {
+        if self.exist(connection).await.map_err(open_error)? && self.version(connection).await? == 0 {
             let (insert, if_absent) = self.dialect.insert_if_absent;
             let insert = format!("{insert} synod_resource (singleton) VALUES (1) {if_absent}");
             connection
@@ -98,10 +89,7 @@ impl SystemTables {
                 .await
                 .map_err(open_error)?;
         }
-        let (found, known) = (
-            self.version(connection).await.map_err(open_error)?,
-            migrations.len() as u64,
-        );
+        let (found, known) = (self.version(connection).await?, migrations.len() as u64);
         if found > known {
             return self.check_compatible(connection, known).await;
         }
@@ -172,14 +160,24 @@ impl SystemTables {
     }
 
     /// Returns the schema version, or 0 if the tables do not exist or are empty.
-    pub(crate) async fn version(&self, connection: &mut dyn SqlConnection) -> Result<u64, sqlx::Error> {
+    pub(crate) async fn version(&self, connection: &mut dyn SqlConnection) -> Result<u64, ResourceError> {
         if !self.exist(connection).await? {
             return Ok(0);
         }
-        let found = self
-            .run(connection, "SELECT version FROM synod_resource", vec![])
-            .await?;
-        Ok(found.value().map_or(0, SqlValue::integer))
+        match self
+            .run(connection, "SELECT schema_version FROM synod_resource", vec![])
+            .await
+        {
+            // The SQLSTATEs of PostgreSQL and MySQL for an unknown column.
+            Err(error) if matches!(sql_state(&error).as_deref(), Some("42703" | "42S22")) => {
+                Err(ResourceError::Invalid(format!(
+                    "the `synod_…` tables in `{}` were created by a build before Synod 0.1.0; finish their branches, \
+                     steps and messages with that build, then drop them",
+                    self.schema
+                )))
+            }
+            found => Ok(found?.value().map_or(0, SqlValue::integer)),
+        }
     }
 
     /// Returns the database's identity, generating a resource id for a new database.
@@ -233,8 +231,28 @@ impl SystemTables {
     }
 }
 
+fn sql_state(error: &sqlx::Error) -> Option<Cow<'_, str>> {
+    error.as_database_error()?.code()
+}
+
+fn open_error(error: sqlx::Error) -> ResourceError {
+    let hint = match sql_state(&error).as_deref() {
+        // The SQLSTATEs of PostgreSQL and MySQL for a missing privilege.
+        Some("42501" | "42000") => {
+            " (on first start the role must be allowed to create tables; if they exist, the role lacks \
+             privileges on them)"
+        }
+        Some("25006") => " (transactions are read-only by default; turn that off for the service's role)",
+        _ => "",
+    };
+    ResourceError::Open {
+        what: format!("the `synod_…` tables{hint}"),
+        source: error.into(),
+    }
+}
+
 fn migration_sql(version: u64, migration: &str) -> String {
-    format!("{migration}\nUPDATE synod_resource SET version = {version} WHERE singleton = 1;\n")
+    format!("{migration}\nUPDATE synod_resource SET schema_version = {version} WHERE singleton = 1;\n")
 }
 
 /// Returns all migrations as one script, with unqualified table names.

@@ -79,7 +79,7 @@ pub(super) async fn long_run(
                     WHERE relkind = 'r' AND relname LIKE 'synod%'";
         let [sales, warehouse] = &pipeline.urls;
         let (outbox_mb, inbox_mb) = (numbers(sales, size).await?[0], numbers(warehouse, size).await?[0]);
-        let inbox_rows = numbers(warehouse, "SELECT count(*)::float8 FROM synod_inbox").await?[0];
+        let inbox_rows = numbers(warehouse, "SELECT count(*)::float8 FROM synod.synod_inbox").await?[0];
         println!(
             "| {minute} | {per_second:.0} | {median:.1} | {p99:.1} | {cpu_us:.0} | {outbox_mb:.1} | {inbox_mb:.1} \
              | {inbox_rows} |"

@@ -171,7 +171,7 @@ mod redb {
 }
 
 macro_rules! sql_provider {
-    ($module:ident, $store:ident, $options:ident, $server:expr, accepts_commit: $accepts_commit:expr) => {
+    ($module:ident, $store:ident, $options:ident, $server:expr, accepts_commit: $accepts_commit:expr, schema: $schema:expr) => {
         mod $module {
             use sqlx::AssertSqlSafe;
             use synod::stores::$module::{Isolation, $options, $store};
@@ -180,6 +180,7 @@ macro_rules! sql_provider {
 
             impl sql::SqlProvider for $store {
                 const ACCEPTS_COMMIT: bool = $accepts_commit;
+                const SCHEMA: &str = $schema;
 
                 async fn run(tx: &mut HandlerTransaction<Self>, sql: String) -> Result<(), BoxError> {
                     Ok(sqlx::raw_sql(AssertSqlSafe(sql)).execute(&mut **tx).await.map(drop)?)
@@ -227,5 +228,5 @@ macro_rules! sql_provider {
     };
 }
 
-sql_provider!(postgres, PostgresResource, PostgresOptions, crate::postgres::SERVER, accepts_commit: false);
-sql_provider!(mysql, MySqlResource, MySqlOptions, crate::mysql::SERVER, accepts_commit: true);
+sql_provider!(postgres, PostgresResource, PostgresOptions, crate::postgres::SERVER, accepts_commit: false, schema: "synod.");
+sql_provider!(mysql, MySqlResource, MySqlOptions, crate::mysql::SERVER, accepts_commit: true, schema: "");

@@ -17,6 +17,8 @@ use super::{BLOCKED, Provider, effect, new_step, open, send, send_then, step_at}
 pub(super) trait SqlProvider: Provider {
     /// Whether a handler's own `COMMIT` succeeds.
     const ACCEPTS_COMMIT: bool;
+    /// Qualifies the name of one of Synod's tables.
+    const SCHEMA: &str;
 
     async fn run(tx: &mut HandlerTransaction<Self>, sql: String) -> Result<(), BoxError>;
 
@@ -58,11 +60,11 @@ pub(super) async fn t13_request_that_waits_for_pruning_sees_the_horizon<S: SqlPr
 ) {
     let (barrier, id) = (open(&stores[0], name).await, step_at(1000));
     assert!(matches!(send(&barrier, id, Try).await, Receipt(_)));
-    let stored_name = format!("'barrier:{name}'");
-    let delete = format!("DELETE FROM synod_barrier WHERE barrier = {stored_name} AND id = '{id}'");
+    let (schema, stored_name) = (S::SCHEMA, format!("'barrier:{name}'"));
+    let delete = format!("DELETE FROM {schema}synod_barrier WHERE barrier = {stored_name} AND id = '{id}'");
     let raise = format!(
-        "DELETE FROM synod_inbox_horizon WHERE consumer = {stored_name}; \
-         INSERT INTO synod_inbox_horizon VALUES ({stored_name}, '2000-01-01')"
+        "DELETE FROM {schema}synod_inbox_horizon WHERE consumer = {stored_name}; \
+         INSERT INTO {schema}synod_inbox_horizon VALUES ({stored_name}, '2000-01-01')"
     );
     let mut duplicate = pin!(send(&barrier, id, Try));
     let is_blocked = async { assert_eq!(timeout(BLOCKED, &mut duplicate).await.ok(), None) };

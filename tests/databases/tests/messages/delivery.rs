@@ -18,7 +18,7 @@ use synod::resource::ResourceManager as _;
 use tokio::time::sleep;
 
 use super::fixture::{Database, Instance, append, connect, insert, orders_and_billing, run, texts};
-use super::{EXCEED_STATEMENT_TIMEOUT, RAISE_DEADLOCK, SERVER, Store};
+use super::{EXCEED_STATEMENT_TIMEOUT, RAISE_DEADLOCK, SCHEMA, SERVER, Store};
 use crate::messages::{
     BILLING, TOPIC, Task, billing_at, consumer, coordinator, eventually_eq, serve, wait_for_counts,
     wait_until_empty,
@@ -57,7 +57,7 @@ async fn h2_messages_follow_their_transactions() {
         // Gives the next publisher time to overtake the branch.
         sleep(Duration::from_millis(300)).await;
         assert_eq!(billing.list("effects", "a").await, "1");
-        orders.store.commit(&in_doubt.branch, 0).await.unwrap();
+        orders.store.commit(&in_doubt.branch).await.unwrap();
     };
     tokio::join!(service.send("a", "3"), decided);
     billing.wait_for_effects("a", "1 2 3").await;
@@ -334,12 +334,14 @@ async fn i1_a_stale_token_is_rejected() {
 async fn h8_expired_rows_are_pruned_in_parts() {
     let billing = Database::new().await;
     // 140 × 140 rows, because MariaDB limits recursion to 1000 iterations. The last 140 have not expired.
-    let many = "INSERT INTO synod_inbox (consumer, source, id, message_time, is_timed) \
+    let many = format!(
+        "INSERT INTO {SCHEMA}synod_inbox (consumer, source, id, message_time, is_timed) \
         WITH RECURSIVE n (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM n WHERE n < 140) \
         SELECT 'billing', 'other', concat(a.n, '.', b.n), \
         CASE WHEN a.n < 140 THEN TIMESTAMP '2020-01-01 00:00:00' ELSE TIMESTAMP '2200-01-01 00:00:00' END, TRUE \
-        FROM n AS a CROSS JOIN n AS b";
-    run(&mut connect(&billing.url).await, many).await.unwrap();
+        FROM n AS a CROSS JOIN n AS b"
+    );
+    run(&mut connect(&billing.url).await, &many).await.unwrap();
     let retention = Retention {
         timed: Duration::from_secs(60),
         untimed: None,
@@ -347,7 +349,7 @@ async fn h8_expired_rows_are_pruned_in_parts() {
     while let count @ 1.. = billing.store.prune(BILLING, retention).await.unwrap() {
         assert!(count <= 5000, "one call deleted {count} rows");
     }
-    assert_eq!(billing.count("synod_inbox").await, 140);
+    assert_eq!(billing.count(&format!("{SCHEMA}synod_inbox")).await, 140);
 }
 
 /// H1, H2, H4, H5, H7: writers run transactions of up to two seconds, some with two-phase commit, while the relay is
@@ -384,7 +386,7 @@ async fn h1_many_writers_while_the_relay_is_killed_again_and_again() {
                     work(&mut tx).await?;
                     orders.store.prepare(&context, tx).await?;
                     sleep(pause).await;
-                    orders.store.commit(&context.branch, 0).await?;
+                    orders.store.commit(&context.branch).await?;
                 } else {
                     let mut tx = connection.begin().await?;
                     work(&mut tx).await?;

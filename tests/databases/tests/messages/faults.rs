@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::fixture::{Database, Instance, appending_inbox, orders_and_billing, send};
-use super::{Store, dump, restore};
+use super::{SCHEMA, Store, dump, restore};
 use crate::gateway::Gateway;
 use crate::messages::{
     BILLING, billing_at, consumer, eventually_eq, serve, wait_for_counts, wait_until_empty,
@@ -47,7 +47,7 @@ async fn t13_h8_a_sender_restored_from_an_old_dump_resumes() {
     };
     let prune = async || {
         billing.store.prune(BILLING, retention).await.unwrap();
-        billing.count("synod_inbox").await
+        billing.count(&format!("{SCHEMA}synod_inbox")).await
     };
     eventually_eq(prune, 0).await;
     restore(&orders.name, &dumps[1]).await;
@@ -80,7 +80,11 @@ async fn h18_a_subscription_that_a_restore_removed_is_added_again() {
     dump(&orders.name, &name).await;
     let [first, _second] = Instance::start_two(&orders.url, &address).await;
     restore(&orders.name, &name).await;
-    eventually_eq(async || orders.count("synod_outbox_subscription").await, 1).await;
+    eventually_eq(
+        async || orders.count(&format!("{SCHEMA}synod_outbox_subscription")).await,
+        1,
+    )
+    .await;
     first.send("a", "1").await;
     billing.wait_for_effects("a", "1").await;
 }

@@ -20,6 +20,9 @@ use fixture::{connect, run, texts};
 
 pub(super) static SERVER: LazyLock<PrivateServer> = LazyLock::new(|| crate::start_mysql().unwrap());
 
+/// Qualifies the name of one of Synod's tables.
+const SCHEMA: &str = "";
+
 const SERIAL: &str = "BIGINT AUTO_INCREMENT PRIMARY KEY";
 
 const RAISE_DEADLOCK: &str = "SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213";

@@ -22,6 +22,9 @@ use fixture::{connect, run};
 
 static SERVER: LazyLock<PrivateServer> = LazyLock::new(|| PrivateServer::postgres().unwrap());
 
+/// Qualifies the name of one of Synod's tables.
+const SCHEMA: &str = "synod.";
+
 const SERIAL: &str = "SERIAL";
 
 const RAISE_DEADLOCK: &str = "DO $$ BEGIN RAISE EXCEPTION USING ERRCODE = '40P01'; END $$";
@@ -30,8 +33,8 @@ const EXCEED_STATEMENT_TIMEOUT: &str = "SET LOCAL statement_timeout = 20; SELECT
 
 /// Gives the role `clerk` the documented privileges.
 const GRANT: &str = "DO $$ BEGIN CREATE ROLE clerk LOGIN; EXCEPTION WHEN duplicate_object OR unique_violation THEN END $$; \
-     GRANT USAGE ON SCHEMA public TO clerk; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO clerk; \
-     GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO clerk";
+     GRANT USAGE ON SCHEMA synod TO clerk; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public, synod TO clerk; \
+     GRANT USAGE ON ALL SEQUENCES IN SCHEMA public, synod TO clerk";
 
 /// Copies a database's tables and sequences to the new database `dump`.
 async fn dump(database: &str, dump: &str) {

@@ -15,6 +15,9 @@ pub(super) const GET_TENANT: &str = "SELECT CAST(@tenant AS SIGNED)";
 pub(super) const SLOW_PREPARE: &str =
     "CREATE TRIGGER slow BEFORE INSERT ON synod_branch FOR EACH ROW SET @slept = SLEEP(8)";
 
+/// Qualifies the name of one of Synod's tables.
+pub(super) const SCHEMA: &str = "";
+
 pub(super) fn start_server() -> PrivateServer {
     crate::start_mysql().unwrap()
 }

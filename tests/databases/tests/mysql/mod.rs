@@ -116,10 +116,7 @@ impl MySqlShop {
         let (context, mut tx) = self.begin().await;
         run(&mut tx, sql).await.unwrap();
         let vote = self.store.prepare(&context, tx).await;
-        assert!(
-            matches!(vote, Ok(PrepareResult::Durable { .. })),
-            "{sql}: {vote:?}"
-        );
+        assert!(matches!(vote, Ok(PrepareResult::Durable)), "{sql}: {vote:?}");
         context.branch
     }
 
@@ -137,10 +134,10 @@ async fn e1_branch_can_be_finished_with_or_without_its_connection() {
     let mut shop = MySqlShop::new(&SERVER).await;
     let other = open(&shop.url).await.unwrap();
     let branch = shop.prepared(SELL).await;
-    retry_until_ok(async || other.commit(&branch, 0).await).await;
+    retry_until_ok(async || other.commit(&branch).await).await;
     assert_eq!(shop.bolts().await, 2);
     assert_eq!(
-        shop.store.commit(&branch, 0).await.unwrap(),
+        shop.store.commit(&branch).await.unwrap(),
         FinishResult::AlreadyApplied
     );
 
@@ -153,7 +150,7 @@ async fn e1_branch_can_be_finished_with_or_without_its_connection() {
     for connection in connections {
         run(&mut shop.admin, &format!("KILL {connection}")).await.unwrap();
     }
-    retry_until_ok(async || shop.store.commit(&branch, 0).await).await;
+    retry_until_ok(async || shop.store.commit(&branch).await).await;
     assert_eq!(shop.bolts().await, 1);
 }
 
@@ -186,7 +183,7 @@ async fn e1_mariadb_connection_that_may_be_killed_is_not_reused() {
             );
             run(&mut shop.admin, &lock).await.unwrap();
         }
-        shop.store.commit(&context.branch, 0).await.unwrap();
+        shop.store.commit(&context.branch).await.unwrap();
         let (_, mut next) = shop.begin().await;
         assert_eq!(connection_id(&mut next).await == first, !is_kill_pending);
     }
@@ -198,17 +195,14 @@ async fn prepared_branch_survives_crash() {
     let mut shop = MySqlShop::new(&server).await;
     let branch = shop.prepared(SELL).await;
     server.kill().unwrap();
-    shop.store
-        .commit(&branch, 0)
-        .await
-        .expect_err("the server is down");
+    shop.store.commit(&branch).await.expect_err("the server is down");
     server.start().unwrap();
     shop.admin = connect(&shop.url).await;
     let locked = format!("SET innodb_lock_wait_timeout = 1; {SELL}");
     run(&mut shop.admin, &locked)
         .await
         .expect_err("the row is still locked");
-    retry_until_ok(async || shop.store.commit(&branch, 0).await).await;
+    retry_until_ok(async || shop.store.commit(&branch).await).await;
     assert_eq!(shop.bolts().await, 2);
     assert_eq!(shop.store.in_doubt().await.unwrap(), []);
 }
@@ -261,10 +255,10 @@ async fn nested_transaction_is_savepoint_and_commit_is_rejected() {
         .await
         .expect_err("DDL would commit implicitly");
     let vote = shop.store.prepare(&context, tx).await;
-    assert!(matches!(vote, Ok(PrepareResult::Durable { .. })), "{vote:?}");
+    assert!(matches!(vote, Ok(PrepareResult::Durable)), "{vote:?}");
     assert_eq!(shop.bolts().await, 2);
     assert_eq!(
-        shop.store.commit(&context.branch, 0).await.unwrap(),
+        shop.store.commit(&context.branch).await.unwrap(),
         FinishResult::Applied
     );
     assert_eq!(shop.bolts().await, 1);
@@ -299,7 +293,7 @@ async fn constraints_are_checked_although_an_earlier_branch_disabled_them() {
 async fn e7_commit_markers_are_pruned_despite_in_doubt_branch() {
     let mut shop = MySqlShop::new(&SERVER).await;
     let done = shop.prepared("INSERT INTO items VALUES ('nut', 1)").await;
-    shop.store.commit(&done, 0).await.unwrap();
+    shop.store.commit(&done).await.unwrap();
     let in_doubt = shop.prepared(SELL).await;
     let all = Watermark {
         up_to: branch(Duration::from_secs(60)).deadline,
@@ -307,15 +301,12 @@ async fn e7_commit_markers_are_pruned_despite_in_doubt_branch() {
     };
     assert_eq!(shop.store.forget(&all).await.unwrap(), 1);
     assert!(matches!(
-        shop.store.commit(&done, 0).await,
+        shop.store.commit(&done).await,
         Ok(FinishResult::Unknown { .. })
     ));
+    assert_eq!(shop.store.commit(&in_doubt).await.unwrap(), FinishResult::Applied);
     assert_eq!(
-        shop.store.commit(&in_doubt, 0).await.unwrap(),
-        FinishResult::Applied
-    );
-    assert_eq!(
-        shop.store.commit(&in_doubt, 0).await.unwrap(),
+        shop.store.commit(&in_doubt).await.unwrap(),
         FinishResult::AlreadyApplied
     );
     assert_eq!(shop.bolts().await, 2);
@@ -369,7 +360,7 @@ async fn manually_committed_branch_is_not_reported_aborted() {
     let mut shop = MySqlShop::new(&SERVER).await;
     let branch = shop.prepared(SELL).await;
     let other = open(&shop.url).await.unwrap();
-    retry_until_ok(async || other.commit(&branch, 0).await).await;
+    retry_until_ok(async || other.commit(&branch).await).await;
     let effect = other.abort(&branch).await.unwrap();
     assert!(matches!(effect, FinishResult::Unknown { .. }), "{effect:?}");
     assert_eq!(shop.bolts().await, 2);
@@ -481,7 +472,7 @@ async fn concurrent_opens_share_one_identity_and_need_only_dml_privileges() {
     let tx = seller.begin(&context).await.unwrap();
     seller.prepare(&context, tx).await.unwrap();
     assert_eq!(seller.in_doubt().await.unwrap().len(), 1);
-    seller.commit(&context.branch, 0).await.unwrap();
+    seller.commit(&context.branch).await.unwrap();
 
     let rejection = open("mysql://nobody@127.0.0.1:1/shop")
         .await

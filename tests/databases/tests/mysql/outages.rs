@@ -54,7 +54,7 @@ async fn outcome_is_applied_once_server_allows_it() {
     run(&mut shop.admin, "SET GLOBAL read_only = 1").await.unwrap();
     let rejection = shop
         .store
-        .commit(&in_doubt, 0)
+        .commit(&in_doubt)
         .await
         .expect_err("the server is read-only");
     // On MySQL the rejection comes from the library.
@@ -66,7 +66,7 @@ async fn outcome_is_applied_once_server_allows_it() {
     run(&mut shop.admin, "SET GLOBAL read_only = 0").await.unwrap();
     // The branch is busy until the server has noticed that its connection was closed.
     assert_eq!(
-        retry_until_ok(async || shop.store.commit(&in_doubt, 0).await).await,
+        retry_until_ok(async || shop.store.commit(&in_doubt).await).await,
         FinishResult::Applied
     );
 
@@ -81,17 +81,14 @@ async fn outcome_is_applied_once_server_allows_it() {
     );
     vote.expect_err("the statement was killed");
     let (committed, ()) = tokio::join!(
-        shop.store.commit(&in_doubt, 0),
+        shop.store.commit(&in_doubt),
         kill_statement(&mut shop.admin, "XA COMMIT")
     );
     committed.expect_err("the statement was killed");
     end_backup(&mut backup).await;
     let listed = shop.store.in_doubt().await.unwrap();
     assert_eq!(listed.len(), 1, "{listed:?}");
-    assert_eq!(
-        shop.store.commit(&in_doubt, 0).await.unwrap(),
-        FinishResult::Applied
-    );
+    assert_eq!(shop.store.commit(&in_doubt).await.unwrap(), FinishResult::Applied);
     assert_eq!(shop.bolts().await, 1);
 }
 
@@ -123,7 +120,7 @@ async fn mariadb_outcome_without_effect_is_not_acknowledged() {
                 Err(error) => Err(error),
             })
             .await;
-            let effect = retry_until_ok(async || store.commit(committed, 0).await).await;
+            let effect = retry_until_ok(async || store.commit(committed).await).await;
             assert!(
                 matches!(&effect, FinishResult::Unknown(detail) if detail.contains("restart the server")),
                 "{effect:?}"
@@ -133,7 +130,7 @@ async fn mariadb_outcome_without_effect_is_not_acknowledged() {
     server.stop().unwrap();
     server.start().unwrap();
     for [committed, aborted] in &branches {
-        let committed = retry_until_ok(async || other.commit(committed, 0).await).await;
+        let committed = retry_until_ok(async || other.commit(committed).await).await;
         let aborted = retry_until_ok(async || other.abort(aborted).await).await;
         assert_eq!(
             [committed, aborted],
@@ -190,17 +187,17 @@ async fn restart_preserves_message_order_and_recovery_spares_other_connections()
     let second = open(&shop.url).await.unwrap();
     let mut backup = connect(&shop.url).await;
     begin_backup(&mut backup).await;
-    let first = tokio::spawn(async move { first.commit(&context.branch, 0).await });
+    let first = tokio::spawn(async move { first.commit(&context.branch).await });
     tokio::time::sleep(Duration::from_millis(300)).await;
     // MySQL makes the second process wait for the first.
     if crate::is_mariadb() {
-        let busy = timeout(Duration::from_secs(5), second.commit(&context.branch, 0)).await;
+        let busy = timeout(Duration::from_secs(5), second.commit(&context.branch)).await;
         let busy = busy
             .unwrap()
             .expect_err("the first process is committing the branch");
         assert!(matches!(busy, ResourceError::Busy { .. }), "{busy}");
     }
-    let second = retry_until_ok(async || second.commit(&context.branch, 0).await);
+    let second = retry_until_ok(async || second.commit(&context.branch).await);
     let (second, ()) = tokio::join!(second, end_backup(&mut backup));
     assert!(!matches!(second, FinishResult::Unknown(_)), "{second:?}");
     assert_eq!(first.await.unwrap().unwrap(), FinishResult::Applied);
@@ -231,7 +228,7 @@ async fn ignored_error_fails_prepare_if_server_rolled_back() {
         run(&mut tx, SELL).await.expect_err("the row is locked");
         let vote = shop.store.prepare(&context, tx).await;
         assert_eq!(vote.is_err(), is_rejected, "{vote:?}");
-        shop.store.commit(&blocking, 0).await.unwrap();
+        shop.store.commit(&blocking).await.unwrap();
         shop.store.abort(&context.branch).await.unwrap();
     }
 }

@@ -15,14 +15,17 @@ pub(super) const GET_TENANT: &str = "SELECT current_setting('shop.tenant')::bigi
 pub(super) const SLOW_PREPARE: &str = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(8); RETURN NULL; END'; \
      CREATE CONSTRAINT TRIGGER slow AFTER UPDATE ON items INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION slow()";
 
+/// Qualifies the name of one of Synod's tables.
+pub(super) const SCHEMA: &str = "synod.";
+
 pub(super) fn start_server() -> PrivateServer {
     PrivateServer::postgres().unwrap()
 }
 
 pub(super) fn create_role(name: &str) -> String {
     format!(
-        "CREATE ROLE {name} LOGIN PASSWORD 'first'; GRANT ALL ON ALL TABLES IN SCHEMA public TO {name}; \
-         GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {name}"
+        "CREATE ROLE {name} LOGIN PASSWORD 'first'; GRANT ALL ON ALL TABLES IN SCHEMA public, synod TO {name}; \
+         GRANT ALL ON ALL SEQUENCES IN SCHEMA public, synod TO {name}; GRANT USAGE ON SCHEMA synod TO {name}"
     )
 }
 

@@ -107,9 +107,9 @@ impl PostgresShop {
     }
 
     /// Runs statements in a branch and leaves it prepared (in doubt).
-    async fn prepared(&self, sql: &str) -> (BranchId, u64) {
+    async fn prepared(&self, sql: &str) -> BranchId {
         match self.branch(sql).await {
-            (branch, Ok(PrepareResult::Durable { proof })) => (branch, proof),
+            (branch, Ok(PrepareResult::Durable)) => branch,
             (_, vote) => panic!("{sql}: {vote:?}"),
         }
     }

@@ -39,18 +39,18 @@ async fn commit_blocked_by_standby_is_eventually_applied() {
         run(&mut admin, &set).await.unwrap();
         run(&mut admin, "SELECT pg_reload_conf()").await.unwrap();
     };
-    let (in_doubt, proof) = shop.prepared(SELL).await;
+    let in_doubt = shop.prepared(SELL).await;
     standby("nobody").await;
     tokio::time::sleep(Duration::from_millis(200)).await;
-    let committing = shop.store.commit(&in_doubt, proof);
+    let committing = shop.store.commit(&in_doubt);
     let waits = tokio::time::timeout(Duration::from_millis(300), committing).await;
     waits.expect_err("the standby has not acknowledged");
     shop.store
-        .commit(&in_doubt, proof)
+        .commit(&in_doubt)
         .await
         .expect_err("the branch is busy");
     standby("").await;
-    let effect = retry_until_ok(async || shop.store.commit(&in_doubt, proof).await).await;
+    let effect = retry_until_ok(async || shop.store.commit(&in_doubt).await).await;
     assert_eq!(effect, FinishResult::AlreadyApplied);
     assert_eq!(shop.count_of("bolt").await, "2");
 }
@@ -77,8 +77,8 @@ async fn checkpoint_with_many_prepared_branches_only_delays_commits() {
     let checkpoint = run(&mut admin, "CHECKPOINT");
     let outcomes = async {
         let more = prepare(COUNT).await;
-        for (branch, proof) in in_doubt.iter().chain([&more]) {
-            let effect = retry_until_ok(async || shop.store.commit(branch, *proof).await).await;
+        for branch in in_doubt.iter().chain([&more]) {
+            let effect = retry_until_ok(async || shop.store.commit(branch).await).await;
             assert_eq!(effect, FinishResult::Applied);
         }
     };
@@ -100,24 +100,35 @@ async fn existing_tables_are_kept_and_an_incompatible_schema_is_rejected() {
     let url = SERVER.create_database("of_version_1").unwrap();
     let mut admin = connect(&url).await;
     let first = include_str!("../../../../participant/src/stores/postgres/migrations/0001_initial.sql");
-    let rows = "UPDATE synod_resource SET version = 1, id = decode(repeat('07', 16), 'hex'); \
-                INSERT INTO synod_branch VALUES ('\\x01', 2, 3)";
-    run(&mut admin, &format!("{first}{rows}")).await.unwrap();
+    let rows = "UPDATE synod.synod_resource SET schema_version = 1, id = decode(repeat('07', 16), 'hex'); \
+                INSERT INTO synod.synod_branch VALUES ('\\x01', 2, 3)";
+    run(
+        &mut admin,
+        &format!("CREATE SCHEMA synod; SET search_path = synod; {first}{rows}"),
+    )
+    .await
+    .unwrap();
     let store = PostgresResource::open(&url).await.unwrap();
     let identity = store.identity(None).await.unwrap();
     assert_eq!(identity.resource.0, [7; 16]);
-    assert_eq!(text(&mut admin, "SELECT execution FROM synod_branch").await, "3");
+    assert_eq!(
+        text(&mut admin, "SELECT execution FROM synod.synod_branch").await,
+        "3"
+    );
     run(
         &mut admin,
-        "SELECT * FROM synod_fence; UPDATE synod_resource SET version = 99",
+        "SELECT * FROM synod.synod_fence; UPDATE synod.synod_resource SET schema_version = 99",
     )
     .await
     .unwrap();
     PostgresResource::open(&url).await.unwrap();
-    assert_eq!(text(&mut admin, "SELECT version FROM synod_resource").await, "99");
+    assert_eq!(
+        text(&mut admin, "SELECT schema_version FROM synod.synod_resource").await,
+        "99"
+    );
     run(
         &mut admin,
-        "UPDATE synod_resource SET oldest_compatible_version = 2",
+        "UPDATE synod.synod_resource SET oldest_compatible_version = 2",
     )
     .await
     .unwrap();
@@ -144,7 +155,7 @@ async fn conflict_in_one_database_retries_both() {
     for shop in [&mut orders, &mut stock] {
         // The database is bound to the cluster id that the other tests use. Unbind it so that this
         // coordinator can attach it.
-        run(&mut shop.admin, "UPDATE synod_resource SET cluster_id = ''")
+        run(&mut shop.admin, "UPDATE synod.synod_resource SET cluster_id = ''")
             .await
             .unwrap();
     }
@@ -190,7 +201,7 @@ async fn publish_to_in_doubt_key_obeys_lock_timeout() {
         .expect("publish times out without help")
         .expect_err("the first message's transaction is still in doubt");
     tx.rollback().await.unwrap();
-    shop.store.commit(&context.branch, 0).await.unwrap();
+    shop.store.commit(&context.branch).await.unwrap();
     let mut tx = shop.admin.begin().await.unwrap();
     outbox.publish(&mut tx, message("2")).await.unwrap();
     assert_eq!(text(&mut tx, "SELECT current_setting('lock_timeout')").await, "0");

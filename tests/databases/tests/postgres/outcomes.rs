@@ -22,24 +22,24 @@ async fn d8_manual_outcome_is_proven_by_marker() {
     let mut shop = PostgresShop::new(&SERVER).await;
     let name = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()";
 
-    let (branch, proof) = shop.prepared(SELL).await;
+    let branch = shop.prepared(SELL).await;
     let gid = text(&mut shop.admin, name).await;
     run(&mut shop.admin, &format!("COMMIT PREPARED '{gid}'"))
         .await
         .unwrap();
     for _ in 0..2 {
         assert_eq!(
-            shop.store.commit(&branch, proof).await.unwrap(),
+            shop.store.commit(&branch).await.unwrap(),
             FinishResult::AlreadyApplied
         );
     }
 
-    let (branch, proof) = shop.prepared(SELL).await;
+    let branch = shop.prepared(SELL).await;
     let gid = text(&mut shop.admin, name).await;
     run(&mut shop.admin, &format!("ROLLBACK PREPARED '{gid}'"))
         .await
         .unwrap();
-    let found = detail(shop.store.commit(&branch, proof).await.unwrap());
+    let found = detail(shop.store.commit(&branch).await.unwrap());
     assert!(found.contains("no commit marker"), "{found}");
 }
 
@@ -49,7 +49,7 @@ async fn manually_committed_branch_is_not_reported_aborted() {
     let mut shop = PostgresShop::new(&SERVER).await;
     let name = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()";
     for (action, is_hazard) in [("COMMIT", true), ("ROLLBACK", false)] {
-        let (branch, _) = shop.prepared(SELL).await;
+        let branch = shop.prepared(SELL).await;
         let gid = text(&mut shop.admin, name).await;
         run(&mut shop.admin, &format!("{action} PREPARED '{gid}'"))
             .await
@@ -70,19 +70,19 @@ async fn commit_is_proven_by_marker() {
     let mut shop = PostgresShop::new(&SERVER).await;
     let other = shop.store;
     shop.store = open(&shop.url).await.unwrap();
-    let (done, proof) = shop.prepared(SELL).await;
-    let commit = async |store: &PostgresResource, branch| store.commit(branch, proof).await.unwrap();
+    let done = shop.prepared(SELL).await;
+    let commit = async |store: &PostgresResource, branch| store.commit(branch).await.unwrap();
     assert_eq!(commit(&shop.store, &done).await, FinishResult::Applied);
     assert_eq!(commit(&shop.store, &done).await, FinishResult::AlreadyApplied);
     assert_eq!(commit(&other, &done).await, FinishResult::AlreadyApplied);
 
-    let (aborted, _) = shop.prepared(SELL).await;
+    let aborted = shop.prepared(SELL).await;
     shop.store.abort(&aborted).await.unwrap();
     detail(commit(&shop.store, &aborted).await);
 
-    let (in_doubt, _) = shop.prepared(SELL).await;
+    let in_doubt = shop.prepared(SELL).await;
     let listed = other.in_doubt().await.unwrap();
-    assert_eq!((listed.len(), listed[0].proof), (1, proof));
+    assert_eq!(listed.len(), 1);
     let mut watermark = Watermark {
         up_to: branch(Duration::from_secs(60)).deadline,
         unfinished: vec![done.gtid],
@@ -99,8 +99,8 @@ async fn commit_is_proven_by_marker() {
 async fn only_the_databases_own_branches_are_listed() {
     let mut shop = PostgresShop::new(&SERVER).await;
     let other = PostgresShop::new(&SERVER).await;
-    let (ours, _) = shop.prepared(SELL).await;
-    let (theirs, _) = other.prepared(SELL).await;
+    let ours = shop.prepared(SELL).await;
+    let theirs = other.prepared(SELL).await;
     for name in ["pg_gid_16394_740", "synod_", "synod_0123456789abcdef_1_2_3_4"] {
         let foreign = format!("BEGIN; INSERT INTO items VALUES ('{name}', 1); PREPARE TRANSACTION '{name}'");
         run(&mut shop.admin, &foreign).await.unwrap();
@@ -115,15 +115,15 @@ async fn only_the_databases_own_branches_are_listed() {
             [branch]
         );
     }
-    detail(other.store.commit(&ours, 0).await.unwrap());
-    assert_eq!(shop.store.commit(&ours, 0).await.unwrap(), FinishResult::Applied);
+    detail(other.store.commit(&ours).await.unwrap());
+    assert_eq!(shop.store.commit(&ours).await.unwrap(), FinishResult::Applied);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn outcomes_are_applied_in_read_only_database() {
     let mut shop = PostgresShop::new(&SERVER).await;
-    let (first, _) = shop.prepared(SELL).await;
-    let (second, _) = shop.prepared("INSERT INTO items VALUES ('nut', 1)").await;
+    let first = shop.prepared(SELL).await;
+    let second = shop.prepared("INSERT INTO items VALUES ('nut', 1)").await;
     let database = text(&mut shop.admin, "SELECT current_database()").await;
     let read_only = format!(
         "ALTER DATABASE {database} SET default_transaction_read_only = on; \
@@ -132,8 +132,8 @@ async fn outcomes_are_applied_in_read_only_database() {
     run(&mut shop.admin, &read_only).await.unwrap();
     let restarted = open(&shop.url).await.unwrap();
     assert_eq!(restarted.in_doubt().await.unwrap().len(), 2);
-    assert_eq!(restarted.commit(&first, 0).await.unwrap(), FinishResult::Applied);
-    retry_until_ok(async || shop.store.commit(&second, 0).await).await;
+    assert_eq!(restarted.commit(&first).await.unwrap(), FinishResult::Applied);
+    retry_until_ok(async || shop.store.commit(&second).await).await;
     assert_eq!(shop.count_of("bolt").await, "2");
     assert_eq!(shop.count_of("nut").await, "1");
 }
@@ -142,7 +142,7 @@ async fn outcomes_are_applied_in_read_only_database() {
 #[tokio::test(flavor = "multi_thread")]
 async fn new_process_commits_while_vacuum_full_waits_for_the_markers() {
     let mut shop = PostgresShop::new(&SERVER).await;
-    let (branch, proof) = shop.prepared(SELL).await;
+    let branch = shop.prepared(SELL).await;
     let mut operator = connect(&shop.url).await;
     let recovering = async {
         retry_until_ok(
@@ -153,12 +153,9 @@ async fn new_process_commits_while_vacuum_full_waits_for_the_markers() {
         )
         .await;
         let restarted = open(&shop.url).await.unwrap();
-        assert_eq!(
-            restarted.commit(&branch, proof).await.unwrap(),
-            FinishResult::Applied
-        );
+        assert_eq!(restarted.commit(&branch).await.unwrap(), FinishResult::Applied);
     };
-    let (vacuumed, ()) = tokio::join!(run(&mut operator, "VACUUM FULL synod_branch"), recovering);
+    let (vacuumed, ()) = tokio::join!(run(&mut operator, "VACUUM FULL synod.synod_branch"), recovering);
     vacuumed.unwrap();
 }
 
@@ -167,12 +164,9 @@ async fn new_process_commits_while_vacuum_full_waits_for_the_markers() {
 async fn d2_d3_prepared_branch_survives_crash_and_failover() {
     let server = PrivateServer::postgres().unwrap();
     let shop = PostgresShop::new(&server).await;
-    let (branch, proof) = shop.prepared(SELL).await;
+    let branch = shop.prepared(SELL).await;
     server.kill().unwrap();
-    shop.store
-        .commit(&branch, proof)
-        .await
-        .expect_err("the server is down");
+    shop.store.commit(&branch).await.expect_err("the server is down");
     server.start().unwrap();
     let mut admin = connect(&shop.url).await;
     run(&mut admin, &format!("SET lock_timeout = 100; {SELL}"))
@@ -204,10 +198,7 @@ async fn d2_d3_prepared_branch_survives_crash_and_failover() {
     let mut admin = connect(&shop.url).await;
     run(&mut admin, "SELECT pg_promote()").await.unwrap();
     let listed = open(&shop.url).await.unwrap().in_doubt().await.unwrap();
-    assert_eq!(
-        (listed.len(), listed[0].context.branch, listed[0].proof),
-        (1, branch, proof)
-    );
-    retry_until_ok(async || shop.store.commit(&branch, proof).await).await;
+    assert_eq!((listed.len(), listed[0].context.branch), (1, branch));
+    retry_until_ok(async || shop.store.commit(&branch).await).await;
     assert_eq!(text(&mut admin, "SELECT count FROM items").await, "2");
 }

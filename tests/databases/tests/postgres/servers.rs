@@ -6,8 +6,12 @@ use synod::resource::{FinishResult, PrepareResult, ResourceManager as _, RetryAd
 use synod::stores::postgres::PostgresOptions;
 use synod_conformance::PrivateServer;
 
-use super::{PostgresShop, SERVER, connect, open, run};
+use super::{PostgresShop, SERVER, connect, open, run, text};
 use crate::branch;
+
+/// Lists the schemas that have Synod's tables.
+const SCHEMAS: &str =
+    "SELECT string_agg(DISTINCT schemaname::text, ' ') FROM pg_tables WHERE tablename LIKE 'synod%'";
 
 /// Creates a role without privileges and returns a URL that connects as that role.
 async fn role(shop: &mut PostgresShop, name: &str) -> String {
@@ -86,28 +90,29 @@ async fn d4_documented_privileges_are_sufficient() {
         .expect_err("the role has no privileges")
         .to_string();
     assert!(
-        rejection.contains("GRANT USAGE ON SCHEMA public TO seller"),
+        rejection.contains("GRANT USAGE ON SCHEMA synod TO seller"),
         "{rejection}"
     );
-    let grants = "GRANT USAGE ON SCHEMA public TO seller; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO seller; \
-         GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO seller; CREATE ROLE clerk_of_seller; GRANT clerk_of_seller TO seller; \
+    let grants = "GRANT USAGE ON SCHEMA synod TO seller; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public, synod TO seller; \
+         GRANT USAGE ON ALL SEQUENCES IN SCHEMA public, synod TO seller; CREATE ROLE clerk_of_seller; GRANT clerk_of_seller TO seller; \
          GRANT ALL ON items TO clerk_of_seller";
     run(&mut shop.admin, grants).await.unwrap();
     shop.store = open(&url).await.unwrap();
 
     // A prepared branch is owned by the role that is current at prepare time, and only that role can finish
     // it.
-    let (ours, _) = shop
+    let ours = shop
         .prepared("SET LOCAL ROLE clerk_of_seller; UPDATE items SET count = 1")
         .await;
-    assert_eq!(shop.store.commit(&ours, 0).await.unwrap(), FinishResult::Applied);
+    assert_eq!(shop.store.commit(&ours).await.unwrap(), FinishResult::Applied);
     assert_eq!(shop.count_of("bolt").await, "1");
 
-    let (_, _) = shop.prepared("UPDATE items SET count = 0").await;
+    let _ = shop.prepared("UPDATE items SET count = 0").await;
     let other = role(&mut shop, "buyer").await;
     run(
         &mut shop.admin,
-        "GRANT ALL ON ALL TABLES IN SCHEMA public TO buyer; GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO buyer",
+        "GRANT ALL ON ALL TABLES IN SCHEMA public, synod TO buyer; GRANT ALL ON ALL SEQUENCES IN SCHEMA public, synod TO buyer; \
+         GRANT USAGE ON SCHEMA synod TO buyer",
     )
     .await
     .unwrap();
@@ -129,11 +134,11 @@ async fn branch_of_dropped_role_is_reported() {
         role(&mut shop, "gone_soon").await,
         role(&mut shop, "other_role").await,
     );
-    let grants = "GRANT ALL ON ALL TABLES IN SCHEMA public TO gone_soon, other_role; GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO gone_soon, \
-                  other_role";
+    let grants = "GRANT ALL ON ALL TABLES IN SCHEMA public, synod TO gone_soon, other_role; GRANT ALL ON ALL SEQUENCES IN SCHEMA public, synod TO gone_soon, \
+                  other_role; GRANT USAGE ON SCHEMA synod TO gone_soon, other_role";
     run(&mut shop.admin, grants).await.unwrap();
     shop.store = open(&gone).await.unwrap();
-    let (_, _) = shop.prepared("INSERT INTO items VALUES ('nut', 1)").await;
+    let _ = shop.prepared("INSERT INTO items VALUES ('nut', 1)").await;
     run(&mut shop.admin, "DROP OWNED BY gone_soon; DROP ROLE gone_soon")
         .await
         .expect("dropped");
@@ -182,32 +187,58 @@ async fn invalid_or_non_postgres_url_is_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn system_tables_can_use_dedicated_schema() {
     let url = SERVER.create_database("with_schema").unwrap();
-    let options = || PostgresOptions::default().schema("Synod's own");
-    let rejection = options()
+    let mut admin = connect(&url).await;
+    run(&mut admin, "CREATE TABLE items (name TEXT)").await.unwrap();
+    let store = PostgresOptions::default()
+        .schema("Synod's own")
         .open(&url)
         .await
-        .expect_err("the schema does not exist")
-        .to_string();
-    assert!(rejection.contains("CREATE SCHEMA"), "{rejection}");
-    let mut admin = connect(&url).await;
-    run(
-        &mut admin,
-        "CREATE SCHEMA \"Synod's own\"; CREATE TABLE items (name TEXT)",
-    )
-    .await
-    .unwrap();
-    let store = options().open(&url).await.unwrap();
+        .unwrap();
     store.identity(Some(crate::CLUSTER_ID)).await.unwrap();
     let context = branch(Duration::from_secs(60));
     let mut tx = store.begin(&context).await.unwrap();
     run(&mut tx, "INSERT INTO items VALUES ('bolt')").await.unwrap();
     let vote = store.prepare(&context, tx).await;
-    assert!(matches!(vote, Ok(PrepareResult::Durable { .. })), "{vote:?}");
+    assert!(matches!(vote, Ok(PrepareResult::Durable)), "{vote:?}");
     assert_eq!(
-        store.commit(&context.branch, 0).await.unwrap(),
+        store.commit(&context.branch).await.unwrap(),
         FinishResult::Applied
     );
-    run(&mut admin, "SELECT id FROM public.synod_resource")
-        .await
-        .expect_err("the table is not in the public schema");
+    assert_eq!(text(&mut admin, SCHEMAS).await, "Synod's own");
+}
+
+/// D4: either of the suggested statements is sufficient.
+#[tokio::test(flavor = "multi_thread")]
+async fn d4_role_that_cannot_create_the_schema_is_told_what_it_needs() {
+    for (name, fix) in [
+        ("creator", "GRANT CREATE ON DATABASE creator TO creator"),
+        ("tenant", "CREATE SCHEMA synod AUTHORIZATION tenant"),
+    ] {
+        let url = SERVER.create_database(name).unwrap();
+        let mut admin = connect(&url).await;
+        run(&mut admin, &format!("CREATE ROLE {name} LOGIN"))
+            .await
+            .unwrap();
+        let url = url.replace("postgres@", &format!("{name}@"));
+        let rejection = open(&url).await.expect_err(name).to_string();
+        assert!(rejection.contains(fix), "{rejection}");
+        run(&mut admin, fix).await.unwrap();
+        open(&url).await.unwrap();
+        assert_eq!(text(&mut admin, SCHEMAS).await, "synod");
+    }
+}
+
+/// J9: builds before 0.1.0 put the tables there by default.
+#[tokio::test(flavor = "multi_thread")]
+async fn j9_tables_in_the_applications_schema_are_not_ignored() {
+    let url = SERVER.create_database("in_public").unwrap();
+    let open_in = async |schema| PostgresOptions::default().schema(schema).open(&url).await;
+    open_in("public").await.unwrap();
+    let rejection = open(&url).await.expect_err("the tables are elsewhere");
+    assert!(
+        rejection.to_string().contains("`public` has `synod_…` tables"),
+        "{rejection}"
+    );
+    assert_eq!(text(&mut connect(&url).await, SCHEMAS).await, "public");
+    open_in("synod").await.expect("a second service names its schema");
 }

@@ -84,7 +84,7 @@ async fn session_settings_are_reset_after_branch() {
     drop(tx);
 
     let set = "SET search_path = nowhere, public; SET statement_timeout = '7s'; SET ROLE clerk";
-    let (branch, _) = shop.prepared(&format!("{set}; {SELL}")).await;
+    let branch = shop.prepared(&format!("{set}; {SELL}")).await;
     shop.store.abort(&branch).await.unwrap();
     // One of these branches reuses the first branch's connection.
     let mut others = Vec::new();
@@ -109,14 +109,10 @@ async fn d4_branch_is_prepared_regardless_of_its_role_and_settings() {
         "SET search_path = nowhere; SELECT set_config('standard_conforming_strings', 'off', false) \
          WHERE current_setting('server_version_num')::int < 190000",
     ] {
-        let (branch, proof) = shop.prepared(&format!("{SELL}; {set}")).await;
+        let branch = shop.prepared(&format!("{SELL}; {set}")).await;
         assert_eq!(text(&mut shop.admin, owner).await, "postgres", "{set}");
         for expected in [FinishResult::Applied, FinishResult::AlreadyApplied] {
-            assert_eq!(
-                shop.store.commit(&branch, proof).await.unwrap(),
-                expected,
-                "{set}"
-            );
+            assert_eq!(shop.store.commit(&branch).await.unwrap(), expected, "{set}");
         }
     }
 }
@@ -169,9 +165,9 @@ async fn d5_unpreparable_transaction_reports_reason() {
         assert!(rejection.to_string().contains(expected), "{work}: {rejection}");
         assert_eq!(rejection.retry_advice(), RetryAdvice::Permanent, "{work}");
     }
-    let (branch, _) = shop.prepared(SELL).await;
+    let branch = shop.prepared(SELL).await;
     assert_eq!(shop.store.in_doubt().await.unwrap().len(), 1);
-    shop.store.commit(&branch, 0).await.unwrap();
+    shop.store.commit(&branch).await.unwrap();
     assert_eq!(shop.count_of("bolt").await, "2");
 }
 
@@ -314,8 +310,8 @@ async fn t23_each_call_of_a_shared_branch_has_the_settings_of_after_connect() {
 /// Creates a role that is no superuser, and returns the URL with which it connects.
 async fn create_login(shop: &mut PostgresShop, name: &str) -> String {
     let grant = format!(
-        "CREATE ROLE {name} LOGIN IN ROLE pg_monitor; GRANT ALL ON ALL TABLES IN SCHEMA public TO {name}; \
-                         GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {name}"
+        "CREATE ROLE {name} LOGIN IN ROLE pg_monitor; GRANT ALL ON ALL TABLES IN SCHEMA public, synod TO {name}; \
+                         GRANT ALL ON ALL SEQUENCES IN SCHEMA public, synod TO {name}; GRANT USAGE ON SCHEMA synod TO {name}"
     );
     run(&mut shop.admin, &grant).await.unwrap();
     shop.url.replace("//postgres@", &format!("//{name}@"))
@@ -329,12 +325,9 @@ async fn d4_branch_is_finished_although_a_deferred_trigger_has_changed_its_role(
         .unwrap();
     let url = create_login(&mut shop, "audited").await;
     shop.store = open(&url).await.unwrap();
-    let (branch, proof) = shop.prepared(SELL).await;
+    let branch = shop.prepared(SELL).await;
     let restarted = open(&url).await.unwrap();
-    assert_eq!(
-        restarted.commit(&branch, proof).await.unwrap(),
-        FinishResult::Applied
-    );
+    assert_eq!(restarted.commit(&branch).await.unwrap(), FinishResult::Applied);
     assert_eq!(shop.count_of("bolt").await, "2");
 }
 
@@ -452,7 +445,7 @@ async fn t15_every_branch_is_prepared_and_keeps_its_locks() {
     let (_, mut tx) = shop.begin().await;
     assert_eq!(text(&mut tx, "pg_try_advisory_xact_lock(1)").await, "false");
     for lock in ["UPDATE", "NO KEY UPDATE", "SHARE", "KEY SHARE"] {
-        let (branch, _) = shop.prepared(&format!("SELECT * FROM items FOR {lock}")).await;
+        let branch = shop.prepared(&format!("SELECT * FROM items FOR {lock}")).await;
         if lock != "KEY SHARE" {
             let (_, mut tx) = shop.begin().await;
             let rejection = run(&mut tx, SELL).await.expect_err("the row is locked");
@@ -504,11 +497,11 @@ async fn serializable_branch_prevents_read_only_anomaly() {
     let (delivery, _) = shop
         .prepared("UPDATE items SET count = count + 9 WHERE name = 'nut'")
         .await;
-    shop.store.commit(&delivery, 0).await.unwrap();
+    shop.store.commit(&delivery).await.unwrap();
     let (reader, mut reads) = shop.begin().await;
     assert_eq!(text(&mut reads, "SELECT sum(count) FROM items").await, "15");
-    if let PrepareResult::Durable { proof } = shop.store.prepare(&reader, reads).await.unwrap() {
-        shop.store.commit(&reader.branch, proof).await.unwrap();
+    if let PrepareResult::Durable = shop.store.prepare(&reader, reads).await.unwrap() {
+        shop.store.commit(&reader.branch).await.unwrap();
     }
 
     let advice = match run(&mut sells, SELL).await {

@@ -165,8 +165,8 @@ impl PendingWork {
         Self {
             mysql_branches: mysql_branches.len().try_into().unwrap(),
             postgres_branches: count("SELECT count(*) FROM pg_prepared_xacts").await,
-            intents: count("SELECT count(*) FROM synod_step_intent").await,
-            messages: count("SELECT count(*) FROM synod_outbox").await,
+            intents: count("SELECT count(*) FROM synod.synod_step_intent").await,
+            messages: count("SELECT count(*) FROM synod.synod_outbox").await,
         }
     }
 

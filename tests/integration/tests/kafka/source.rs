@@ -61,7 +61,7 @@ async fn poison_message_is_parked_with_its_key_before_its_offset_is_committed() 
     await_eq(Some(1), async || fixture.committed_offset()).await;
 
     let mut lock = fixture.store.pool().begin().await.unwrap();
-    sqlx::raw_sql("LOCK synod_outbox IN SHARE MODE")
+    sqlx::raw_sql("LOCK synod.synod_outbox IN SHARE MODE")
         .execute(&mut *lock)
         .await
         .unwrap();
@@ -115,7 +115,7 @@ async fn t13_rewound_group_applies_nothing_twice_even_after_pruning() {
         .await
         .unwrap();
     await_eq(0, async || {
-        fixture.number("SELECT count(*) FROM synod_inbox").await
+        fixture.number("SELECT count(*) FROM synod.synod_inbox").await
     })
     .await;
     fixture.consume(fixture.inbox()).await;

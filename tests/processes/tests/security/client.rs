@@ -197,7 +197,6 @@ fn unpack(message: v1::SessionResponses) -> Vec<SessionResponse> {
             branch,
             resource,
             outcome: Outcome::Committed,
-            proof: 0,
         }));
     }
     responses

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use synod::Participant;
-use synod_processes::certificates::{Certificates, OPERATOR, identity, replica_host, tls_dir};
+use synod_processes::certificates::{Certificates, OPERATOR, identity, replica_host, roles_file, tls_dir};
 use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::eventually;
 use synod_processes::fixture::LogDirectory;
@@ -90,6 +90,79 @@ async fn only_a_certificate_for_its_host_and_role_admits_a_replica() {
             .ok()
     };
     eventually("replicas 2 and 4 are a majority", write).await;
+}
+
+/// L6: replica 5 has a valid certificate and role, and claims the ids of members that its victim's `peers` omits.
+#[tokio::test]
+async fn l6_recorded_address_keeps_another_replica_from_claiming_an_id() {
+    let directory = LogDirectory::create();
+    let root = directory.path();
+    Certificates::create(root).issue_replicas(&[1, 2, 3, 4, 5]);
+    let mut cluster = Cluster::with_tls("claims", root, &REPLICAS).with_stable_leader();
+    cluster.start_all().await;
+    let leader = cluster.leader().await;
+    let follower = leader % 3 + 1;
+    let fifth_port = ReservedPort::take_on(&replica_host(5));
+    let fifth = fifth_port.address();
+    let start = |id: u32, certificate: u32, data: &str, peers: &[(u32, &str)]| {
+        let mut start = command("synod");
+        start.args(["start", "--cluster=claims", &format!("--replica={id}")]);
+        start.args(peers.iter().map(|(id, address)| format!("--peer={id}={address}")));
+        start.arg("--data").arg(root.join(data));
+        start
+            .arg("--tls-dir")
+            .arg(tls_dir(root, &format!("replica/{certificate}")));
+        start.arg("--roles").arg(roles_file(root));
+        ChildProcess::start(&format!("{data}-on-{certificate}"), start, root)
+    };
+    let wait_for_rejection = async |process: &ChildProcess, expected_address: &str| {
+        let reason = format!("is not valid for the host of the peer address {expected_address}");
+        let is_rejected = async || process.log_output().contains(&reason).then_some(());
+        eventually(&reason, is_rejected).await;
+    };
+    let wait_for_fourth = async |cluster: &Cluster, address: &str| {
+        eventually(&format!("replica 4 is connected from {address}"), async || {
+            let mut peers = cluster.status(follower).await?.peers.into_iter();
+            peers.find(|peer| peer.replica == 4 && peer.connected && peer.address == address)
+        })
+        .await;
+    };
+
+    // The impostor connects first, and keeps replica 4 out until the log records that replica's address.
+    let follower_address = cluster.address(follower);
+    let impostor = start(4, 5, "as-new", &[(follower, &follower_address), (4, &fifth)]);
+    wait_for_fourth(&cluster, &fifth).await;
+    cluster.expand(&[4]).await;
+    let add = ["member", "add", "4", "--reason", "a test"];
+    eventually("replica 4 is added", async || {
+        cli(&cluster, Some(OPERATOR), &add).await.ok()
+    })
+    .await;
+    let addresses = [1, 2, 3, 4].map(|id| cluster.address(id));
+    let (fourth, mut peers) = (
+        &*addresses[3],
+        Vec::from_iter((1..).zip(addresses.iter().map(|one| &**one))),
+    );
+    wait_for_rejection(&impostor, fourth).await;
+    wait_for_fourth(&cluster, fourth).await;
+    impostor.kill().await;
+
+    // The same change has recorded the addresses of the initial members.
+    cluster.kill(4).await;
+    let without_follower = Vec::from_iter(peers.iter().copied().filter(|(id, _)| *id != follower));
+    let replica = start(4, 4, "replica-4", &without_follower);
+    let impostor = start(follower, 5, "as-founder", &[(follower, &fifth), (4, fourth)]);
+    wait_for_rejection(&impostor, &follower_address).await;
+    impostor.kill().await;
+    replica.kill().await;
+
+    // Replica 4 moves. Although it is not connected, its id is free only where `peers` has its new address.
+    peers[3].1 = &fifth;
+    let moved = start(4, 5, "replica-4", &peers);
+    wait_for_rejection(&moved, fourth).await;
+    cluster.kill(follower).await;
+    let _follower = start(follower, follower, &format!("replica-{follower}"), &peers);
+    wait_for_fourth(&cluster, &fifth).await;
 }
 
 /// Replicas 1 and 2 use TLS, and replica 3 does not.

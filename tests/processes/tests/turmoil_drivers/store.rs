@@ -52,8 +52,8 @@ impl ResourceManager for BlockingStore {
         block_on(self.0.prepare(context, tx))
     }
 
-    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<FinishResult, ResourceError> {
-        block_on(self.0.commit(branch, proof))
+    async fn commit(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
+        block_on(self.0.commit(branch))
     }
 
     async fn abort(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {

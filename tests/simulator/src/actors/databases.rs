@@ -6,15 +6,6 @@ use synod::resource::BranchContext;
 use synod_proto::ids::{BranchId, ClusterId, ExecutionId, Gtid, ResourceId, UnixMillis};
 use synod_proto::session::Outcome;
 
-/// Returns the proof that a branch includes in its vote and that must come back with its commit. One branch
-/// in three has none.
-pub const fn proof_of(execution: ExecutionId) -> u64 {
-    match execution.0 % 3 {
-        0 => 0,
-        _ => !execution.0,
-    }
-}
-
 /// The state of a branch in its database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowState {

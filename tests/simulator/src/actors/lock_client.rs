@@ -23,8 +23,6 @@ use synod_proto::locks::{
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Rejection, SessionRequest, SessionResponse};
 
-use super::databases::proof_of;
-
 /// Polling interval.
 const POLL_INTERVAL_US: Micros = 60_000;
 
@@ -283,7 +281,6 @@ impl LockClient {
             call,
             execution,
             resource: self.resource,
-            proof: proof_of(execution),
         };
         let guards = claim.names.iter().map(|name| RequiredLock {
             name: name.clone(),

@@ -4,7 +4,7 @@
 //! Implements steps 2, 3 and 5 of a transaction, following T8 (a branch that voted waits and inquires), T11
 //! (cluster id) and T14 (work past its deadline or too far in the future is rejected).
 
-use super::databases::{RowState, proof_of};
+use super::databases::RowState;
 use super::leader_session::{LeaderSession, LeaderSessionEvent};
 use super::{Actor, ActorContext, ActorId, ActorMessage, CallVote};
 use crate::identities;
@@ -103,7 +103,6 @@ impl ScriptedParticipant {
             call,
             execution,
             resource: self.resource,
-            proof: proof_of(execution),
         };
         let instance = self.link.instance();
         CallVote::Commit(RoutedBranch { branch, instance })

@@ -5,6 +5,7 @@ use super::ballots::BallotChecker;
 use super::locks::LockChecker;
 use super::{Violation, require};
 use crate::host::Host;
+use crate::identities::peer_address;
 use crate::world::TEST_VERSION;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -272,6 +273,13 @@ impl LogChecker {
         })?;
         if self.reference.members().changed_at() == slot {
             self.members = self.reference.members().or_initial_members(self.members.voters());
+            // L6: the initial members are not configured with the addresses of later ones.
+            for member in self.members.voters().union(self.members.learners()) {
+                let address = self.members.address(*member);
+                require(address == Some(&peer_address(*member)), || {
+                    format!("slot {slot}: the change records {address:?} as the address of replica {member}")
+                })?;
+            }
         }
         let commands = entry::decode(value).ok().flatten().map(|entry| entry.commands);
         let commands = commands.unwrap_or_default();

@@ -7,7 +7,7 @@
 use super::log::LogChecker;
 use super::shared_branch::{SharedBranchVotes, decision_of};
 use super::{CheckKind, Violation, require};
-use crate::actors::databases::{ModelDatabases, RowState, proof_of};
+use crate::actors::databases::{ModelDatabases, RowState};
 use crate::schedule::Micros;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_coordinator_core::effects::OutgoingResponse;
@@ -184,25 +184,14 @@ impl OutcomeChecker {
             SessionResponse::InquiryResponse { branch, result } => {
                 self.check_inquiry_response(now, *branch, *result, reference, databases)
             }
-            SessionResponse::Deliver {
-                branch,
-                outcome,
-                proof,
-                ..
-            } => {
+            SessionResponse::Deliver { branch, outcome, .. } => {
                 self.reported_at.entry(branch.gtid).or_insert(now);
-                let (is_valid, voted) = match outcome {
-                    Outcome::Committed => (self.names(*branch), proof_of(branch.execution)),
-                    Outcome::Aborted => (self.is_aborted(branch.gtid), 0),
+                let is_valid = match outcome {
+                    Outcome::Committed => self.names(*branch),
+                    Outcome::Aborted => self.is_aborted(branch.gtid),
                 };
                 require(is_valid, || {
                     format!("branch {branch} was delivered {outcome}; the log disagrees")
-                })?;
-                require(*proof == voted, || {
-                    format!(
-                        "branch {branch} voted with proof {voted}, but was delivered {outcome} with \
-                         {proof}"
-                    )
                 })
             }
             SessionResponse::Status { request, status } => {
@@ -604,7 +593,6 @@ mod tests {
             call: CallId(1),
             execution: ExecutionId(2),
             resource: ResourceId([3; 16]),
-            proof: 0,
         };
         let decide = |gtid, branches, read_only_count| {
             let proposal = Proposal::Commit {

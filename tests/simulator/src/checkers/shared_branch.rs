@@ -3,7 +3,7 @@
 use super::{CheckKind, require};
 use std::collections::BTreeMap;
 use synod_coordinator_core::state_machine::outcomes::{OutcomeRecord, RecordedOutcome};
-use synod_proto::command::{BranchRef, Proposal};
+use synod_proto::command::Proposal;
 use synod_proto::ids::{BranchId, Gtid};
 use synod_proto::session::{BranchVote, Decision, SharedBranch, Vote};
 
@@ -25,7 +25,7 @@ impl SharedBranchVotes {
     ///
     /// # Errors
     ///
-    /// Fails if the record names a branch that did not cast the recorded commit vote, or omits one that did
+    /// Fails if the record names a branch that did not vote to commit, or omits one that did
     /// not vote read-only.
     pub fn check_committed(&self, gtid: Gtid, record: &OutcomeRecord, shared: &[SharedBranch]) -> CheckKind {
         let RecordedOutcome::Committed { branches, .. } = &record.verdict else {
@@ -42,7 +42,7 @@ impl SharedBranchVotes {
                 .iter()
                 .find(|named| (named.call, named.execution) == (one.call, one.execution));
             let is_valid = match named {
-                Some(named) => named.resource == one.resource && votes.contains(&vote_of(named)),
+                Some(named) => named.resource == one.resource && votes.contains(&Vote::Commit),
                 None => votes.contains(&Vote::ReadOnly),
             };
             require(is_valid, || {
@@ -52,10 +52,6 @@ impl SharedBranchVotes {
         }
         Ok(())
     }
-}
-
-fn vote_of(named: &BranchRef) -> Vote {
-    Vote::Commit { proof: named.proof }
 }
 
 /// Computes the expected response to a commit with shared branches, independently of the coordinator's code.
@@ -97,7 +93,7 @@ pub fn decision_of(record: &OutcomeRecord, proposal: &Proposal, shared: &[Shared
 
 #[cfg(test)]
 mod tests {
-    use super::{SharedBranchVotes, decision_of, vote_of};
+    use super::{SharedBranchVotes, decision_of};
     use std::collections::BTreeSet;
     use synod_coordinator_core::state_machine::outcomes::{OutcomeRecord, RecordedOutcome};
     use synod_proto::command::{BranchRef, Proposal};
@@ -117,7 +113,6 @@ mod tests {
             call: CallId(number),
             execution: ExecutionId(number),
             resource: RESOURCE,
-            proof: number,
         }
     }
 
@@ -191,11 +186,9 @@ mod tests {
     /// partial commit.
     #[test]
     fn b5_omitted_prepared_branch_is_detected() {
-        let left_out =
-            voted(2, vote_of(&named(2))).check_committed(gtid(), &record(&[1], 1), &[shared_branch(2)]);
+        let left_out = voted(2, Vote::Commit).check_committed(gtid(), &record(&[1], 1), &[shared_branch(2)]);
         assert!(left_out.expect_err("found").0.contains("omits"));
-        let named =
-            voted(2, vote_of(&named(2))).check_committed(gtid(), &record(&[1, 2], 0), &[shared_branch(2)]);
+        let named = voted(2, Vote::Commit).check_committed(gtid(), &record(&[1, 2], 0), &[shared_branch(2)]);
         assert_eq!(named, Ok(()));
     }
 

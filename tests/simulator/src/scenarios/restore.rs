@@ -165,8 +165,6 @@ pub(super) fn restored_with_proofs() -> CheckKind {
     let mut world = World::new(WorldSetup::scripted(39, 3))?;
     world.restore(&backup, 0)?;
     let [proven, unknown] = [1, 2].map(|number| gtid(&world, number, 1_000));
-    // The in-doubt branch voted without a proof, since neither an inquiry nor an operator's commit carries
-    // one.
     let (delivered, waiting) = (named(1, resource(DATABASES[0])), named(2, resource(DATABASES[1])));
     for (gtid, part) in [(proven, &delivered), (proven, &waiting), (unknown, &waiting)] {
         prepare(&mut world, gtid, part);

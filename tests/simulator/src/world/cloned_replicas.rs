@@ -11,6 +11,7 @@ use crate::checkers::{CheckKind, require};
 use crate::clocks::SimClocks;
 use crate::disk_model::UnsyncedWrite;
 use crate::host::{Host, HostOutput};
+use crate::identities::peer_address;
 use crate::schedule::Micros;
 use synod_coordinator_core::paxos::Envelope;
 use synod_coordinator_core::replica::{Replica, ReplicaInput};
@@ -87,12 +88,14 @@ impl World {
                 peer: id,
                 process,
                 version,
+                address: peer_address(id),
             };
             self.enqueue_input(peer, to_peer);
             let input = ReplicaInput::PeerConnected {
                 peer,
                 process: other,
                 version,
+                address: peer_address(peer),
             };
             self.step_clone(id, input)?;
         }

@@ -23,6 +23,7 @@ use crate::checkers::{CheckKind, Checkers, Violation, require};
 use crate::disk_model::{DiskModel, UnsyncedWrite};
 use crate::faults::Fault;
 use crate::host::{DiskHealth, Host};
+use crate::identities::peer_address;
 use crate::log_disk::LogDisk;
 use crate::network::{Network, NetworkConditions};
 use crate::schedule::{EventQueue, Micros};
@@ -312,6 +313,7 @@ impl World {
         for id in &replicas {
             let incarnation = world.new_incarnation();
             let mut config = Config::new(*id, replicas.clone(), incarnation);
+            config.addresses = replicas.iter().map(|one| (*one, peer_address(*one))).collect();
             config.newest_version = TEST_VERSION;
             adapt(&mut config);
             let mut host = Host::new(config, DiskModel::new(incarnation));
@@ -334,6 +336,7 @@ impl World {
         let mut config = last.config.clone();
         config.replica = id;
         config.initial_members.insert(id);
+        config.addresses.insert(id, peer_address(id));
         config.incarnation = self.new_incarnation();
         let store = DiskModel::new(config.incarnation);
         let mut host = Host::new(config, store);

@@ -2,6 +2,7 @@
 //! after the connection to its previous process has been detected as broken (L10).
 
 use super::{SimEvent, World};
+use crate::identities::peer_address;
 use crate::schedule::Micros;
 use synod_coordinator_core::replica::{Replica, ReplicaInput};
 use synod_proto::ids::{ProcessNonce, ReplicaId};
@@ -37,6 +38,7 @@ impl World {
                     peer,
                     process,
                     version,
+                    address: peer_address(peer),
                 },
             );
         }

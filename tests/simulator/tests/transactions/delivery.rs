@@ -9,7 +9,7 @@ use synod_proto::session::{
     TransactionStatus,
 };
 use synod_proto::text::AuditInfo;
-use synod_simulator::actors::databases::{RowState, proof_of};
+use synod_simulator::actors::databases::RowState;
 use synod_simulator::checkers::CheckKind;
 use synod_simulator::faults::Fault;
 use synod_simulator::run::converge_after;
@@ -65,7 +65,6 @@ fn j7_an_operator_settles_a_branch_that_never_acknowledges() -> CheckKind {
         branch: id,
         resource: silent,
         outcome: Outcome::Committed,
-        proof: proof_of(id.execution),
     };
     assert_eq!(
         responses,
@@ -225,7 +224,6 @@ fn t16_delivery_wait_resumes_at_next_leader() -> CheckKind {
             branch: id,
             resource: silent,
             outcome: Outcome::Committed,
-            proof: proof_of(id.execution),
         }),
         "{responses:?}"
     );

@@ -102,7 +102,6 @@ impl Hash for Deliveries {
                 call,
                 execution,
                 resource,
-                proof,
                 instance,
                 state: delivery_state,
                 attempts,
@@ -114,7 +113,7 @@ impl Hash for Deliveries {
                     matches!(delivery_state, DeliveryState::Stuck(_)),
                 );
                 let attempts = (*attempts).min(STUCK_AFTER_ATTEMPTS);
-                (call, execution, resource, proof, instance, attempts, is_sent).hash(state);
+                (call, execution, resource, instance, attempts, is_sent).hash(state);
             }
         }
         (unfinished.len(), resources, sessions, awaiting, backlog).hash(state);
@@ -213,7 +212,6 @@ impl Deliveries {
                     call: named.call,
                     execution: named.execution,
                     resource: named.resource,
-                    proof: named.proof,
                     instance,
                     state: DeliveryState::Waiting,
                     attempts: 0,
@@ -292,7 +290,6 @@ impl Deliveries {
                 branch,
                 resource,
                 outcome: Outcome::Aborted,
-                proof: 0,
             };
             effects.respond(session, response);
         }

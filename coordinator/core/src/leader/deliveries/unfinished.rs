@@ -33,7 +33,6 @@ pub(super) struct DeliveryTarget {
     pub(super) call: CallId,
     pub(super) execution: ExecutionId,
     pub(super) resource: ResourceId,
-    pub(super) proof: u64,
     /// Routing hint: the instance that voted.
     pub(super) instance: Option<InstanceId>,
     pub(super) state: DeliveryState,
@@ -132,7 +131,6 @@ impl RetrySchedule {
             branch,
             resource: target.resource,
             outcome: Outcome::Committed,
-            proof: target.proof,
         };
         effects.respond(session, response);
     }

@@ -311,6 +311,7 @@ fn any_input(random: &mut Random, bench: &ReplicaFixture) -> ReplicaInput {
             peer: ReplicaId(2),
             process: ProcessNonce(random.between(1, 3)),
             version: ProtocolVersion::NEWEST,
+            address: String::new(),
         },
         1 => ReplicaInput::SessionClosed(session),
         2 if random.between(0, 20) == 0 => ReplicaInput::WriteFailed {

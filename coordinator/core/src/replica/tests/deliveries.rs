@@ -38,7 +38,6 @@ fn session_closed_during_attach_receives_nothing() {
         branch: branch(1),
         resource: OTHER_DATABASE,
         outcome: Outcome::Committed,
-        proof: named(1).proof,
     };
     let expected = vec![at_session(next, attached(9)), sent_to(next, response)];
     assert_eq!(
@@ -164,7 +163,6 @@ fn b20_stuck_branches_do_not_block_others() {
         branch,
         resource: DATABASE,
         outcome: Outcome::Committed,
-        proof: named(1).proof,
     });
     let waited_s = (0..60).find(|_| bench.wait(1_000_000).responses.contains(&deliver));
     assert!(

@@ -15,6 +15,7 @@ fn readmit(replica: u8, incarnation: Incarnation) -> Bytes {
         incarnation: Some(incarnation),
         voters: [1, 2, 3].map(ReplicaId).into(),
         learners: [].into(),
+        addresses: [].into(),
     })
 }
 
@@ -29,6 +30,7 @@ pub(super) fn without_replica_1(learners: &[u8]) -> Bytes {
         incarnation: None,
         voters: [2, 3].map(ReplicaId).into(),
         learners: learners.iter().copied().map(ReplicaId).collect(),
+        addresses: [].into(),
     })
 }
 
@@ -112,6 +114,68 @@ fn a_readmission_that_would_change_nothing_is_rejected() {
     assert!(rejection(&request_readmission(&mut bench, 9)).contains("replica 9 is not a member"));
     bench.step(disconnect(3, NEWCOMER));
     assert!(rejection(&request_readmission(&mut bench, 3)).contains("has not requested admission; start it"));
+}
+
+/// Lets replica 2 accept the leader's proposal, and returns the addresses that the log then records.
+fn decide_addresses(
+    bench: &mut ReplicaFixture,
+    ballot: Ballot,
+    proposed: &StepOutput,
+) -> Vec<Option<String>> {
+    bench.sync(proposed);
+    let slot = bench.replica.status().decided_up_to.next();
+    let decided = bench.receive(2, PeerMessage::Accepted { ballot, slot });
+    assert_eq!(decided.responses, [members_changed(slot.0)]);
+    bench.replica.member_addresses().into_values().collect()
+}
+
+/// Connects a process that applies for admission as this replica.
+fn apply_from(bench: &mut ReplicaFixture, replica: u8, address: &str) {
+    bench.step(ReplicaInput::PeerConnected {
+        peer: ReplicaId(replica),
+        process: NEWCOMER,
+        version: ProtocolVersion::NEWEST,
+        address: address.into(),
+    });
+    bench.receive(replica, hello_renewed(AdmissionClaim::Rejected, 1));
+}
+
+#[test]
+fn l6_change_records_the_configured_addresses_and_that_of_the_admitted_replica() {
+    let some = |address: &str| Some(String::from(address));
+    let mut bench = ReplicaFixture::fresh(3);
+    let own = bench.serve();
+    heartbeat_round(&mut bench, own, &[2, 3], 0);
+    bench.replica.config.addresses = [(ReplicaId(1), "a:1".into()), (ReplicaId(2), "b:1".into())].into();
+    assert_eq!(
+        Vec::from_iter(bench.replica.member_addresses().into_values()),
+        [None, None, None]
+    );
+
+    apply_from(&mut bench, 4, "d:1");
+    let added = change(&mut bench, MemberAction::Add, 4);
+    assert_eq!(
+        decide_addresses(&mut bench, own, &added),
+        [some("a:1"), some("b:1"), None, some("d:1")]
+    );
+
+    // Replica 2 has moved, replica 1 is no longer configured, and another process claims to be replica 4.
+    bench.replica.config.addresses = [(ReplicaId(2), "moved:1".into())].into();
+    apply_from(&mut bench, 4, "impostor:1");
+    let removed = change(&mut bench, MemberAction::Remove, 3);
+    assert_eq!(
+        decide_addresses(&mut bench, own, &removed),
+        [some("a:1"), some("moved:1"), some("d:1")]
+    );
+}
+
+/// A20: the peer chooses the address, and no replica could decode an entry with this one.
+#[test]
+fn a20_oversized_address_is_not_recorded() {
+    let (mut bench, own) = with_applicant();
+    apply_from(&mut bench, 3, &"x".repeat(70_000));
+    let readmitted = request_readmission(&mut bench, 3);
+    assert_eq!(decide_addresses(&mut bench, own, &readmitted), [None, None, None]);
 }
 
 /// Returns a replica 1 that knows replica 3's old data directory and has learned of its readmission on a new
@@ -741,6 +805,7 @@ fn l10_wiped_replica_is_not_admitted_by_an_old_single_member_configuration() {
         incarnation: None,
         voters: [1].map(ReplicaId).into(),
         learners: BTreeSet::new(),
+        addresses: [].into(),
     });
     bench.step(connect(2, ProcessNonce(2)));
     bench.receive(2, hello(2, 1, ProcessNonce(2)));
@@ -760,6 +825,7 @@ fn l10_replica_that_cannot_read_its_admission_keeps_its_incarnation() {
         incarnation: Some(incarnation),
         voters: [1, 2, 3].map(ReplicaId).into(),
         learners: BTreeSet::new(),
+        addresses: [].into(),
     };
     let records = vec![
         accepted(1, ballot(1, 2), establish(1)),

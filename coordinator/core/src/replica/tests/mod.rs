@@ -478,6 +478,7 @@ fn connect(peer: u8, process: ProcessNonce) -> ReplicaInput {
         peer: ReplicaId(peer),
         process,
         version: ProtocolVersion::NEWEST,
+        address: String::new(),
     }
 }
 
@@ -591,7 +592,6 @@ fn named(call: u64) -> BranchRef {
         call: CallId(call),
         execution: ExecutionId(call + 100),
         resource: DATABASE,
-        proof: call + 2_000,
     }
 }
 
@@ -799,7 +799,6 @@ fn deliver(call: u64) -> OutgoingResponse {
         branch: branch(call),
         resource: DATABASE,
         outcome: Outcome::Committed,
-        proof: named(call).proof,
     })
 }
 
@@ -808,7 +807,6 @@ fn rolled_back(branch: BranchId) -> OutgoingResponse {
         branch,
         resource: DATABASE,
         outcome: Outcome::Aborted,
-        proof: 0,
     })
 }
 

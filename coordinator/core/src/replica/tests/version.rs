@@ -23,6 +23,7 @@ fn connect_with_version(peer: u8, version: ProtocolVersion) -> ReplicaInput {
         peer: ReplicaId(peer),
         process: ProcessNonce(peer.into()),
         version,
+        address: String::new(),
     }
 }
 

@@ -53,8 +53,7 @@ pub(super) fn voting(call: u64, vote: Vote) -> SessionRequest {
 }
 
 pub(super) fn to_commit(call: u64) -> SessionRequest {
-    let proof = named(call).proof;
-    voting(call, Vote::Commit { proof })
+    voting(call, Vote::Commit)
 }
 
 fn abort_vote(text: &str) -> Vote {
@@ -289,7 +288,7 @@ fn only_the_instance_that_was_asked_votes() {
     let elsewhere = SessionRequest::Voted(BranchVote {
         branch: branch(2),
         resource: ResourceId([7; 16]),
-        vote: Vote::Commit { proof: 0 },
+        vote: Vote::Commit,
     });
     assert_eq!(bench.host(elsewhere), vec![]);
     assert_eq!(bench.replica.ignored(), [IgnoreReason::UnknownVote]);

@@ -304,7 +304,6 @@ fn guarded(number: u8, token: FencingToken) -> Decide {
         call: CallId(1),
         execution: ExecutionId(2),
         resource: ResourceId([9; 16]),
-        proof: 0,
     };
     Decide {
         cluster_id: ClusterId([1; 16]),

@@ -20,7 +20,6 @@ fn record(at: u64) -> OutcomeRecord {
         call: CallId(call),
         execution: ExecutionId(at),
         resource: ResourceId((u128::from(at) << 77 | u128::from(call)).to_be_bytes()),
-        proof: !at,
     };
     let verdict = match at % 4 {
         0 if at.is_multiple_of(3) => RecordedOutcome::Aborted(AbortCause::new(AbortKind::Requested, "")),

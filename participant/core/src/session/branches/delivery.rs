@@ -42,7 +42,7 @@ impl Session {
         &mut self,
         now: Now,
         branch: BranchId,
-        (resource, proof): (ResourceId, u64),
+        resource: ResourceId,
         outcome: Outcome,
         effects: &mut Vec<SessionEffect>,
     ) {
@@ -53,7 +53,7 @@ impl Session {
         if is_full && !self.branches.contains_key(&branch) {
             return effects.push(SessionEffect::Ignored(SessionIgnoreReason::TooManyBranches));
         }
-        self.apply_outcome(now, branch, Some((resource, proof)), outcome, effects);
+        self.apply_outcome(now, branch, Some(resource), outcome, effects);
         self.mark_decided(branch.gtid, effects);
     }
 
@@ -89,11 +89,11 @@ impl Session {
         &mut self,
         now: Now,
         branch: BranchId,
-        delivered: Option<(ResourceId, u64)>,
+        delivered: Option<ResourceId>,
         outcome: Outcome,
         effects: &mut Vec<SessionEffect>,
     ) {
-        let (resource, proof, prepared_at, inquiry_count) = match self.branches.get_mut(&branch) {
+        let (resource, prepared_at, inquiry_count) = match self.branches.get_mut(&branch) {
             Some(TrackedBranch::Decided(decided)) if decided.outcome != outcome => {
                 return effects.push(SessionEffect::Notice(SessionNotice::Contradiction {
                     branch,
@@ -118,22 +118,15 @@ impl Session {
             // `mark_decided` cancels the work. If the branch has prepared in the meantime, it inquires about its
             // outcome.
             Some(TrackedBranch::Working) if outcome == Outcome::Aborted => return,
-            Some(TrackedBranch::InDoubt(known)) => {
-                let proof = match delivered {
-                    Some((_, proof)) if proof != 0 => proof,
-                    _ => known.proof,
-                };
-                (known.resource, proof, known.prepared_at, known.inquiry_count)
-            }
+            Some(TrackedBranch::InDoubt(known)) => (known.resource, known.prepared_at, known.inquiry_count),
             Some(TrackedBranch::Working) | None => match delivered {
-                Some((resource, proof)) => (resource, proof, now.wall, 0),
+                Some(resource) => (resource, now.wall, 0),
                 None => return effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownBranch)),
             },
         };
         let mut decided = KnownOutcome {
             resource,
             outcome,
-            proof,
             prepared_at,
             inquiry_count,
             is_in_flight: false,

@@ -72,7 +72,6 @@ pub(super) struct InDoubtEntry {
     resource: ResourceId,
     cluster_id: ClusterId,
     deadline: UnixMillis,
-    proof: u64,
     prepared_at: UnixMillis,
     inquiry_count: u32,
     /// Whether this process prepared the branch. Another process's branch is dropped once the database stops
@@ -85,7 +84,6 @@ pub(super) struct InDoubtEntry {
 pub(super) struct KnownOutcome {
     resource: ResourceId,
     outcome: Outcome,
-    proof: u64,
     prepared_at: UnixMillis,
     inquiry_count: u32,
     is_in_flight: bool,
@@ -111,14 +109,7 @@ struct SuspectedHazard {
 /// For model checking; see [`Session::hash_state`].
 impl Hash for InDoubtEntry {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        (
-            self.resource,
-            self.cluster_id,
-            self.deadline,
-            self.proof,
-            self.is_own,
-        )
-            .hash(state);
+        (self.resource, self.cluster_id, self.deadline, self.is_own).hash(state);
         self.absent_count.min(MIN_ABSENT_LISTINGS).hash(state);
     }
 }
@@ -127,7 +118,7 @@ impl Hash for InDoubtEntry {
 impl Hash for KnownOutcome {
     fn hash<H: Hasher>(&self, state: &mut H) {
         let absent_count = |unknown: &SuspectedHazard| unknown.absent_count.min(MIN_ABSENT_LISTINGS);
-        (self.resource, self.outcome, self.proof, self.is_in_flight).hash(state);
+        (self.resource, self.outcome, self.is_in_flight).hash(state);
         (
             self.unknown.as_ref().map(absent_count),
             &self.hazard,
@@ -152,7 +143,6 @@ impl KnownOutcome {
             branch,
             resource: self.resource,
             outcome: self.outcome,
-            proof: self.proof,
         }
     }
 }
@@ -340,11 +330,7 @@ impl Session {
         is_first: bool,
         effects: &mut Vec<SessionEffect>,
     ) {
-        let InDoubtBranch {
-            context,
-            prepared_at,
-            proof,
-        } = listed;
+        let InDoubtBranch { context, prepared_at } = listed;
         let BranchContext {
             branch,
             cluster_id,
@@ -381,7 +367,6 @@ impl Session {
             resource,
             cluster_id,
             deadline,
-            proof,
             prepared_at: prepared_at.unwrap_or(branch.gtid.began_at()),
             inquiry_count: 0,
             is_own: is_working,
@@ -449,7 +434,6 @@ impl Session {
         now: Now,
         resource: ResourceId,
         context: &BranchContext,
-        proof: u64,
         effects: &mut Vec<SessionEffect>,
     ) {
         let BranchContext {
@@ -460,7 +444,6 @@ impl Session {
         match self.branches.get_mut(&branch) {
             Some(TrackedBranch::InDoubt(listed)) => {
                 listed.is_own = true;
-                listed.proof = proof;
                 return effects.push(SessionEffect::Ignored(SessionIgnoreReason::DuplicateBranch));
             }
             Some(TrackedBranch::Decided(_)) => {
@@ -472,7 +455,6 @@ impl Session {
             resource,
             cluster_id,
             deadline,
-            proof,
             prepared_at: now.wall,
             inquiry_count: 0,
             is_own: true,

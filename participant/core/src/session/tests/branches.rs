@@ -6,8 +6,6 @@ use crate::store::{self, BranchContext, InDoubtBranch, Watermark};
 use synod_proto::session::InquiryResult;
 
 const OTHER: ResourceId = ResourceId([3; 16]);
-/// The proof in every branch's vote.
-const PROOF: u64 = 762;
 const FAR_DEADLINE: UnixMillis = UnixMillis(WALL_AT_START + 300_000);
 
 fn context(number: u8) -> BranchContext {
@@ -26,16 +24,11 @@ fn prepared_as(context: BranchContext) -> SessionInput {
     SessionInput::Prepared {
         resource: RESOURCE,
         context,
-        proof: PROOF,
     }
 }
 
 fn deliver(connection: u64, number: u8, outcome: Outcome) -> SessionInput {
-    let proof = match outcome {
-        Outcome::Committed => PROOF,
-        Outcome::Aborted => 0,
-    };
-    received(connection, deliver_to(RESOURCE, branch(number), outcome, proof))
+    received(connection, deliver_to(RESOURCE, branch(number), outcome))
 }
 
 fn inquiry_response(number: u8, result: InquiryResult) -> SessionInput {
@@ -48,7 +41,6 @@ fn finish(number: u8, outcome: Outcome) -> SessionEffect {
         branch: branch(number),
         resource: RESOURCE,
         outcome,
-        proof: PROOF,
     }
 }
 
@@ -89,7 +81,6 @@ fn listed(number: u8) -> InDoubtBranch {
     InDoubtBranch {
         context: context(number),
         prepared_at: Some(UnixMillis(WALL_AT_START - 5_000)),
-        proof: PROOF,
     }
 }
 
@@ -132,7 +123,7 @@ fn last_local_branch_completes_await_delivery() {
         call: CallId(99),
         ..branch(1)
     };
-    let deliver_second = deliver_to(RESOURCE, second, Outcome::Committed, PROOF);
+    let deliver_second = deliver_to(RESOURCE, second, Outcome::Committed);
     let is_done = |branch| SessionInput::Finished {
         branch,
         outcome: Outcome::Committed,
@@ -202,7 +193,7 @@ fn last_local_branch_completes_await_applied() {
     session.step(at(1), deliver(1, 1, Outcome::Committed));
     session.step(
         at(1),
-        received(1, deliver_to(RESOURCE, sibling(99), Outcome::Committed, PROOF)),
+        received(1, deliver_to(RESOURCE, sibling(99), Outcome::Committed)),
     );
     for ticket in [7, 8, 9] {
         assert_eq!(await_applied(&mut session, 2, ticket), vec![]);
@@ -291,20 +282,15 @@ fn await_applied_times_out_without_proof_of_commit() {
     }
 }
 
-/// C5: a resource manager may need the proof from the vote to identify a branch, so every commit passes it
-/// back, whether the outcome came from a delivery or an inquiry.
+/// A commit is applied whether its outcome came from a delivery or an inquiry, and whether the branch was known.
 #[test]
-fn commit_carries_the_proof_from_the_vote() {
+fn commit_is_applied_after_a_delivery_or_an_inquiry() {
     let commits = vec![finish(1, Outcome::Committed)];
-    let delivered = |proof| received(1, deliver_to(RESOURCE, branch(1), Outcome::Committed, proof));
-    let unproven = || InDoubtBranch {
-        proof: 0,
-        ..listed(1)
-    };
+    let delivered = || deliver(1, 1, Outcome::Committed);
     for (known, notification) in [
-        (SessionInput::Tick, delivered(PROOF)),
-        (prepared(1), delivered(0)),
-        (list(vec![unproven()]), delivered(PROOF)),
+        (SessionInput::Tick, delivered()),
+        (prepared(1), delivered()),
+        (list(vec![listed(1)]), delivered()),
         (
             list(vec![listed(1)]),
             inquiry_response(1, InquiryResult::Committed),
@@ -992,7 +978,6 @@ fn b20_shutdown_does_not_wait_for_foreign_or_missing_branches() {
     let foreign = InDoubtBranch {
         context: context(2),
         prepared_at: None,
-        proof: PROOF,
     };
     let (resource, branches) = (RESOURCE, Some(vec![foreign]));
     session.step(at(1), SessionInput::Listed { resource, branches });

@@ -30,14 +30,7 @@ fn t20_denied_database_keeps_its_branches_and_does_not_affect_others() {
         cluster_id: CLUSTER_ID,
         deadline: at(1_000).wall,
     };
-    session.step(
-        at(1),
-        SessionInput::Prepared {
-            resource,
-            context,
-            proof: 0,
-        },
-    );
+    session.step(at(1), SessionInput::Prepared { resource, context });
 
     lose(&mut session, at(2), 1);
     run_until(&mut session, 20);
@@ -68,14 +61,13 @@ fn t20_denied_database_keeps_its_branches_and_does_not_affect_others() {
         session.step(at(30_000), accept(2, 7)),
         [SessionEffect::Attached { resource }]
     );
-    let (branch, outcome, proof) = (branch(1), Outcome::Committed, 0);
+    let (branch, outcome) = (branch(1), Outcome::Committed);
     assert_eq!(
-        session.step(at(30_000), received(2, deliver_to(OTHER, branch, outcome, proof))),
+        session.step(at(30_000), received(2, deliver_to(OTHER, branch, outcome))),
         [SessionEffect::Finish {
             branch,
             resource,
             outcome,
-            proof
         }]
     );
 }

@@ -42,7 +42,6 @@ fn t17_prepared_branches_of_a_lost_initiator_inquire_and_unprepared_ones_are_can
         let prepared = SessionInput::Prepared {
             resource: RESOURCE,
             context: context(number),
-            proof: 0,
         };
         session.step(at(10), prepared);
     }
@@ -61,7 +60,6 @@ fn t17_branches_that_a_lost_initiator_left_in_a_shared_database_inquire_at_once(
     let branches = [1, 2].map(|number| InDoubtBranch {
         context: context(number),
         prepared_at: None,
-        proof: 0,
     });
     let listed = SessionInput::Listed {
         resource: RESOURCE,

@@ -90,17 +90,11 @@ pub(super) fn attached(request: u64, cluster_id: ClusterId, restore_count: u32) 
     }
 }
 
-pub(super) fn deliver_to(
-    resource: ResourceId,
-    branch: BranchId,
-    outcome: Outcome,
-    proof: u64,
-) -> SessionResponse {
+pub(super) fn deliver_to(resource: ResourceId, branch: BranchId, outcome: Outcome) -> SessionResponse {
     SessionResponse::Deliver {
         branch,
         resource,
         outcome,
-        proof,
     }
 }
 

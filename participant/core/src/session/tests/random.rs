@@ -66,7 +66,6 @@ fn input() -> impl Strategy<Value = SessionInput> {
             .map(|number| InDoubtBranch {
                 context: context(number),
                 prepared_at: None,
-                proof: 0,
             })
             .collect()
     });
@@ -98,7 +97,6 @@ fn input() -> impl Strategy<Value = SessionInput> {
         2 => (0..4u8).prop_map(|number| SessionInput::Prepared {
             resource: RESOURCE,
             context: context(number),
-            proof: 0,
         }),
         1 => (0..4u8).prop_map(|number| SessionInput::Ended { branch: branch(number) }),
         1 => listed.prop_map(|branches| SessionInput::Listed { resource: RESOURCE, branches: Some(branches) }),

@@ -2,7 +2,7 @@
 CREATE TABLE synod_resource (
     singleton SMALLINT PRIMARY KEY,
     -- A migration must also raise the defaults, from which a dump of the schema alone gets its versions.
-    version BIGINT NOT NULL DEFAULT 1,
+    schema_version BIGINT NOT NULL DEFAULT 1,
     -- A library that knows at least this version can use the tables. A migration raises it only if it must.
     oldest_compatible_version BIGINT NOT NULL DEFAULT 1,
     id BYTEA NOT NULL DEFAULT '',
@@ -56,6 +56,8 @@ CREATE TABLE synod_outbox (
     deliver_at TIMESTAMPTZ(3),
     attempt_count BIGINT NOT NULL DEFAULT 0,
     failed_count BIGINT NOT NULL DEFAULT 0,
+    -- A failure is recorded only if the message has not been requeued since the attempt began.
+    requeue_count BIGINT NOT NULL DEFAULT 0,
     -- Null before the first failure, and for a dead letter.
     retry_at TIMESTAMPTZ(3),
     is_dead BOOLEAN NOT NULL DEFAULT FALSE,

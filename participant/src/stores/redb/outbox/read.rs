@@ -47,13 +47,14 @@ impl QueueReader {
                 candidates.extend(self.successor(sequence, &row)?);
             }
             if row.is_ready(now) && !excluded_rows.contains(&(sequence, &*row.id)) {
-                let failed_count = row.failed_count;
+                let (failed_count, requeue_count) = (row.failed_count, row.requeue_count);
                 let delivery = self.delivery(row)?;
                 byte_count += delivery.body.len();
                 messages.push(QueuedMessage {
                     sequence,
                     delivery,
                     failed_count,
+                    requeue_count,
                 });
             }
         }

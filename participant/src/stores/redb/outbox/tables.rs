@@ -53,6 +53,7 @@ pub(crate) struct MessageRow {
     pub(crate) is_forced: bool,
     pub(crate) attempt_count: u32,
     pub(crate) failed_count: u32,
+    pub(crate) requeue_count: u32,
     pub(crate) reason: String,
 }
 
@@ -408,9 +409,10 @@ mod tests {
             is_forced: true,
             attempt_count: 7,
             failed_count: 6,
+            requeue_count: 8,
             reason: "no".into(),
         };
-        let bytes = b"\x01c\x01t\x01s\x01i\x01k\x01\xac\x02\x04\x05\x03\x01\x07\x06\x02no";
+        let bytes = b"\x01c\x01t\x01s\x01i\x01k\x01\xac\x02\x04\x05\x03\x01\x07\x06\x08\x02no";
         assert_eq!(codec::encode(&row)[..], bytes[..]);
         assert_eq!(MessageRow::decode(bytes).unwrap(), row);
         for length in 0..bytes.len() {

@@ -69,7 +69,7 @@ pub(crate) fn settle(
     for (id, failure) in settlement.failed {
         if let Some(mut row) = tables.find(&id)?.filter(is_in_queue)
             && row.message_state() == MessageState::Pending
-            && row.is_forced == failure.was_forced
+            && row.requeue_count == failure.requeue_count
         {
             record_failure(&mut row, failure, now);
             tables.update(id.sequence, &row)?;
@@ -112,6 +112,7 @@ pub(crate) fn change(
                         is_forced: *force,
                         attempt_count: 0,
                         failed_count: 0,
+                        requeue_count: row.requeue_count.wrapping_add(1),
                         reason: String::new(),
                         ..row
                     };
@@ -149,6 +150,7 @@ pub(crate) fn split(queue: &Queue, delivery: Delivery) -> (MessageRow, MessageCo
         is_forced: delivery.is_forced,
         attempt_count: 0,
         failed_count: 0,
+        requeue_count: 0,
         reason: String::new(),
     };
     let content = MessageContent {

@@ -35,7 +35,7 @@ async fn role_with_a_password_recovers_a_branch_after_a_restart() -> Result<(), 
     shop.store = open(&format!("{url}?ssl-mode=disabled")).await?;
     let branch = shop.prepared(SELL).await;
     server.start()?;
-    let result = retry_until_ok(async || shop.store.commit(&branch, 0).await).await;
+    let result = retry_until_ok(async || shop.store.commit(&branch).await).await;
     assert_eq!(result, FinishResult::Applied);
     shop.admin = connect(&shop.url).await;
     assert_eq!(shop.bolts().await, 2);
@@ -58,7 +58,7 @@ async fn e1_prepared_branch_detaches_from_its_connection() -> Result<(), BoxErro
     shop.store.prepare(&context, tx).await?;
 
     let (_, mut next) = shop.begin().await;
-    assert_eq!(other.commit(&context.branch, 0).await?, FinishResult::Applied);
+    assert_eq!(other.commit(&context.branch).await?, FinishResult::Applied);
     assert_eq!(
         sqlx::query_scalar::<_, String>(SESSION)
             .fetch_one(&mut *next)
@@ -66,7 +66,7 @@ async fn e1_prepared_branch_detaches_from_its_connection() -> Result<(), BoxErro
         first
     );
     assert_eq!(
-        shop.store.commit(&context.branch, 0).await?,
+        shop.store.commit(&context.branch).await?,
         FinishResult::AlreadyApplied
     );
     assert_eq!(shop.bolts().await, 2);

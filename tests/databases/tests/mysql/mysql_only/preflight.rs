@@ -85,7 +85,7 @@ async fn e9_settings_that_lose_prepared_branches_are_rejected() -> Result<(), Bo
     server.start_with(&[("skip_log_bin", "1")])?;
     let in_doubt = shop.prepared(SELL).await;
     server.start_with(&[("skip_log_bin", "1")])?;
-    let result = retry_until_ok(async || shop.store.commit(&in_doubt, 0).await).await;
+    let result = retry_until_ok(async || shop.store.commit(&in_doubt).await).await;
     assert_eq!(result, FinishResult::Applied);
     shop.admin = connect(&shop.url).await;
     assert_eq!(shop.bolts().await, 2);

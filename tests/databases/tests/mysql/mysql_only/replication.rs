@@ -130,7 +130,7 @@ async fn d13_branch_is_finished_only_on_a_writable_primary() -> Result<(), BoxEr
 
     // The connection has just been checked.
     set_read_only(&primary, true).await?;
-    assert_rejected(shop.store.commit(&in_doubt, 0).await, "read-only");
+    assert_rejected(shop.store.commit(&in_doubt).await, "read-only");
     assert_rejected(shop.store.abort(&in_doubt).await, "read-only");
 
     eventually("the replica has the branch", async || {
@@ -142,14 +142,14 @@ async fn d13_branch_is_finished_only_on_a_writable_primary() -> Result<(), BoxEr
     .await;
     gateway.move_to(replica.url());
     set_read_only(&replica, false).await?;
-    assert_rejected(shop.store.commit(&in_doubt, 0).await, "is a replica");
+    assert_rejected(shop.store.commit(&in_doubt).await, "is a replica");
     let rejection = MySqlResource::open(&replica_url)
         .await
         .expect_err("it replicates");
     assert!(rejection.to_string().contains("is a replica"), "{rejection}");
 
     drain(&replica).await?;
-    assert_eq!(shop.store.commit(&in_doubt, 0).await?, FinishResult::Applied);
+    assert_eq!(shop.store.commit(&in_doubt).await?, FinishResult::Applied);
     assert_eq!(shop.bolts().await, 3, "the old primary is unchanged");
     shop.admin = connect(&replica_url).await;
     assert_eq!(shop.bolts().await, 2);
@@ -171,8 +171,7 @@ async fn votes_and_acknowledgements_wait_for_the_replica() -> Result<(), BoxErro
     let context = branch(Duration::from_secs(10));
     let mut tx = shop.store.begin(&context).await?;
     run(&mut tx, SELL).await?;
-    let commit =
-        async |store: &MySqlResource| timeout(Duration::from_secs(8), store.commit(&in_doubt, 0)).await;
+    let commit = async |store: &MySqlResource| timeout(Duration::from_secs(8), store.commit(&in_doubt)).await;
     let (vote, first, second) = tokio::join!(
         shop.store.prepare(&context, tx),
         commit(&shop.store),
@@ -191,7 +190,7 @@ async fn votes_and_acknowledgements_wait_for_the_replica() -> Result<(), BoxErro
         matches!(&other.in_doubt().await.ok()?[..], [one] if one.context == context).then_some(())
     })
     .await;
-    assert_eq!(other.commit(&in_doubt, 0).await?, FinishResult::AlreadyApplied);
+    assert_eq!(other.commit(&in_doubt).await?, FinishResult::AlreadyApplied);
     retry_until_ok(async || other.abort(&context.branch).await).await;
     assert_eq!(shop.bolts().await, 3);
     Ok(())

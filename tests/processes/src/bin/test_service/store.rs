@@ -74,11 +74,11 @@ impl ResourceManager for PausingStore {
         Ok(prepared)
     }
 
-    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<FinishResult, ResourceError> {
+    async fn commit(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         self.failpoints
             .pause_at(Failpoint::BeforeLocalCommit, branch.gtid)
             .await;
-        let effect = self.redb.commit(branch, proof).await?;
+        let effect = self.redb.commit(branch).await?;
         self.failpoints
             .pause_at(Failpoint::AfterLocalCommit, branch.gtid)
             .await;

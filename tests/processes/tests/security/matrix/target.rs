@@ -111,7 +111,7 @@ impl Target {
             hints: RoutingHints::default(),
             report: EncodedReport::NONE,
         };
-        let voting = self.prepare_and_decide(RequestId(2), &self.commit(self.voting, 0));
+        let voting = self.prepare_and_decide(RequestId(2), &self.commit(self.voting));
         let inquiry = is_restored.then(|| self.inquire(self.undecided));
         let commits = [commit(3, self.committed, 2), commit(4, self.delivered, 0)];
         let (session, undecided) = (&mut self.owner_session, self.undecided);
@@ -288,7 +288,6 @@ impl Target {
             call: CallId(number),
             execution: ExecutionId(number),
             resource: self.resource(),
-            proof: 0,
         };
         Decide {
             cluster_id: self.cluster_id,

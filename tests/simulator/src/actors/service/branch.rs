@@ -127,7 +127,7 @@ impl SimIdleBranch {
         drop(self.work);
         state.count(match prepared {
             Ok(PrepareResult::ReadOnly) => "vote: read-only",
-            Ok(PrepareResult::Durable { .. }) => "vote: commit",
+            Ok(PrepareResult::Durable) => "vote: commit",
             Err(_) => "prepare failed",
         });
         match prepared {
@@ -147,11 +147,10 @@ pub(super) async fn prepare(
     state.disk_latency().await;
     let prepared = store.prepare(context, tx).await;
     state.disk_latency().await;
-    if let Ok(PrepareResult::Durable { proof }) = prepared {
+    if let Ok(PrepareResult::Durable) = prepared {
         state.input(SessionInput::Prepared {
             resource: store.resource,
             context: context.clone(),
-            proof,
         });
     }
     prepared.map_err(|error| error.to_string())

@@ -6,7 +6,6 @@ use super::messages::Messaging;
 use super::process_state::{CallResponse, ProcessState, TaskActions};
 use super::store::SimStore;
 use super::tasks::{SimExecutor, VirtualClock};
-use crate::actors::databases::proof_of;
 use crate::actors::{ActorContext, ActorId, ActorMessage};
 use crate::schedule::Micros;
 use std::collections::BTreeMap;
@@ -256,14 +255,7 @@ impl SimServiceProcess {
                 branch,
                 resource,
                 outcome,
-                proof,
             } => {
-                let voted = proof_of(branch.execution);
-                if outcome == Outcome::Committed && proof != voted {
-                    self.violations.push(format!(
-                        "branch {branch} voted with proof {voted}, but commits with {proof}"
-                    ));
-                }
                 self.tasks
                     .spawn(Box::pin(finish(self.state.clone(), branch, resource, outcome)));
             }
@@ -395,7 +387,7 @@ async fn finish(state: Rc<ProcessState>, branch: BranchId, resource: ResourceId,
         Some(store) => {
             state.disk_latency().await;
             let effect = match outcome {
-                Outcome::Committed => store.redb.commit(&branch, 0).await,
+                Outcome::Committed => store.redb.commit(&branch).await,
                 Outcome::Aborted => store.redb.abort(&branch).await,
             };
             store.touch(branch, None);

@@ -142,7 +142,7 @@ impl SimSharedBranches {
                 }
                 SharedBranchEffect::Vote(voted) => {
                     state.count(match voted.vote {
-                        Vote::Commit { .. } => "shared branch vote: commit",
+                        Vote::Commit => "shared branch vote: commit",
                         Vote::ReadOnly => "shared branch vote: read-only",
                         Vote::Abort { .. } => "shared branch vote: abort",
                     });

@@ -2,7 +2,7 @@
 
 use super::process_state::ProcessState;
 use super::tasks::VirtualClock;
-use crate::actors::databases::{ModelDatabases, RowState, proof_of};
+use crate::actors::databases::{ModelDatabases, RowState};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -120,7 +120,6 @@ impl SimStore {
         matches!(state, Ok(BranchState::Prepared))
     }
 
-    /// Prepares a branch and adds a proof to its vote, as a database server may; redb itself provides none.
     pub(super) async fn prepare(
         &self,
         context: &BranchContext,
@@ -128,19 +127,11 @@ impl SimStore {
     ) -> Result<PrepareResult, ResourceError> {
         let prepared = self.redb.prepare(context, tx).await;
         self.touch(context.branch, Some(context.clone()));
-        let proof = proof_of(context.branch.execution);
-        Ok(match prepared? {
-            PrepareResult::Durable { .. } => PrepareResult::Durable { proof },
-            PrepareResult::ReadOnly => PrepareResult::ReadOnly,
-        })
+        prepared
     }
 
     pub(super) async fn in_doubt(&self) -> Result<Vec<InDoubtBranch>, ResourceError> {
-        let mut listed = self.redb.in_doubt().await?;
-        for one in &mut listed {
-            one.proof = proof_of(one.context.branch.execution);
-        }
-        Ok(listed)
+        self.redb.in_doubt().await
     }
 
     /// Records that a branch was modified and reads its rows immediately, since another write may fail the

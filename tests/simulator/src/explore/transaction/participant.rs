@@ -11,9 +11,6 @@ use synod_participant_core::store::{self, BranchContext, InDoubtBranch, PrepareR
 use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid, ResourceId};
 use synod_proto::session::Outcome;
 
-/// The proof in every branch's vote.
-const PROOF: u64 = 762;
-
 /// The state of a branch in the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ModelBranchState {
@@ -148,13 +145,9 @@ impl ModelParticipant {
         for pending in scope.close(BEGIN) {
             self.rows.insert(id, ModelBranchState::Prepared);
             let context = self.context(id);
-            let prepared = SessionInput::Prepared {
-                resource,
-                context,
-                proof: PROOF,
-            };
+            let prepared = SessionInput::Prepared { resource, context };
             self.step(prepared, sent)?;
-            let voted = pending.complete(PrepareResult::Durable { proof: PROOF });
+            let voted = pending.complete(PrepareResult::Durable);
             scope
                 .on_vote(voted, self.session.session().instance())
                 .map_err(|ignored| ignored.to_string())?;
@@ -177,12 +170,6 @@ impl ModelParticipant {
                     resource,
                     branches: Some(self.list()),
                 },
-                SessionEffect::Finish {
-                    branch,
-                    outcome: Outcome::Committed,
-                    proof,
-                    ..
-                } if proof != PROOF => return Err(format!("branch {branch} commits with proof {proof}")),
                 SessionEffect::Finish { branch, outcome, .. } => SessionInput::Finished {
                     branch,
                     outcome,
@@ -211,7 +198,6 @@ impl ModelParticipant {
         let listed = |(branch, _): (&BranchId, &ModelBranchState)| InDoubtBranch {
             context: self.context(*branch),
             prepared_at: None,
-            proof: PROOF,
         };
         prepared.map(listed).collect()
     }
