@@ -85,7 +85,6 @@ mod tests {
             },
             start: 4,
             process,
-            promised: ballot,
             accepted_up_to: slot,
         })
         .into();

@@ -211,8 +211,6 @@ pub enum PeerMessage {
         /// Random nonce of the process, since a process on a copied data directory has the same start
         /// counter.
         process: ProcessNonce,
-        /// Highest ballot promised at startup.
-        promised: Ballot,
         /// Highest slot accepted at startup.
         accepted_up_to: Slot,
     },

@@ -151,7 +151,6 @@ impl Replica {
             },
             start: meta.start,
             process: self.process,
-            promised: meta.promised,
             accepted_up_to: meta.accepted_up_to,
         }
     }

@@ -54,7 +54,6 @@ impl Replica {
                 start,
                 process,
                 accepted_up_to,
-                ..
             } => {
                 let seen = PeerIdentity {
                     incarnation,

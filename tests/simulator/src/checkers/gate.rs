@@ -143,10 +143,9 @@ fn is_backed(
         PeerMessage::Prepare { ballot, .. } => meta.start >= ballot.start,
         PeerMessage::Hello {
             start,
-            promised,
             accepted_up_to,
             ..
-        } => meta.start >= *start && meta.promised >= *promised && meta.accepted_up_to >= *accepted_up_to,
+        } => meta.start >= *start && meta.accepted_up_to >= *accepted_up_to,
         // [`is_decided`] checks what these messages claim about decided slots.
         PeerMessage::Heartbeat { ballot, .. } | PeerMessage::Accept { ballot, .. } => {
             meta.start >= ballot.start

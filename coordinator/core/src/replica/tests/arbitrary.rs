@@ -113,7 +113,6 @@ fn any_message(random: &mut Random, bench: &ReplicaFixture) -> PeerMessage {
             cluster_identity: cluster_identity(),
             start: any_number(random),
             process: ProcessNonce(random.between(1, 3)),
-            promised: any,
             accepted_up_to: up_to,
         },
         1 => PeerMessage::HelloResponse {

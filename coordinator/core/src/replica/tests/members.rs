@@ -41,7 +41,6 @@ fn hello_renewed(claim: AdmissionClaim, start: u64) -> PeerMessage {
         cluster_identity: cluster_identity(),
         start,
         process: NEWCOMER,
-        promised: Ballot::ZERO,
         accepted_up_to: Slot::ZERO,
     }
 }

@@ -366,7 +366,6 @@ fn hello(directory: u8, start: u64, process: ProcessNonce) -> PeerMessage {
         cluster_identity: cluster_identity(),
         start,
         process,
-        promised: Ballot::ZERO,
         accepted_up_to: Slot::ZERO,
     }
 }
