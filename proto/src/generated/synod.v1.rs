@@ -13,7 +13,7 @@ pub struct SessionRequests {
 pub struct SessionRequest {
     #[prost(
         oneof = "session_request::Request",
-        tags = "1, 2, 3, 4, 5, 6, 7, 9, 10, 11, 12"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11"
     )]
     pub request: ::core::option::Option<session_request::Request>,
 }
@@ -35,13 +35,13 @@ pub mod session_request {
         Outcome(super::QueryOutcome),
         #[prost(message, tag = "7")]
         AwaitDelivery(super::AwaitDelivery),
-        #[prost(message, tag = "9")]
+        #[prost(message, tag = "8")]
         PrepareAndDecide(super::PrepareAndDecide),
-        #[prost(message, tag = "10")]
+        #[prost(message, tag = "9")]
         Voted(super::BranchVote),
-        #[prost(message, tag = "11")]
+        #[prost(message, tag = "10")]
         Locks(super::LockServiceRequest),
-        #[prost(message, tag = "12")]
+        #[prost(message, tag = "11")]
         Proved(super::Proved),
     }
 }
@@ -134,6 +134,9 @@ pub struct Attach {
     /// that has none.
     #[prost(bool, tag = "6")]
     pub for_recovery: bool,
+    /// The version of this API that the client implements, currently 1. Required.
+    #[prost(uint32, tag = "7")]
+    pub api_version: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Decide {
@@ -200,9 +203,8 @@ pub struct BranchVote {
 pub mod branch_vote {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Vote {
-        /// Vote to commit. The value is the proof; see `BranchRef`.
-        #[prost(uint64, tag = "3")]
-        Commit(u64),
+        #[prost(message, tag = "3")]
+        Commit(super::Empty),
         #[prost(message, tag = "4")]
         ReadOnly(super::Empty),
         #[prost(string, tag = "5")]
@@ -310,9 +312,6 @@ pub struct Deliver {
     pub resource: ::prost::bytes::Bytes,
     #[prost(enumeration = "Outcome", tag = "3")]
     pub outcome: i32,
-    /// For a commit, the proof from the branch's vote.
-    #[prost(uint64, tag = "4")]
-    pub proof: u64,
 }
 /// Asks a participant to prepare this shared branch if its token and call count match.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -523,13 +522,9 @@ pub struct BranchRef {
     pub execution: u64,
     #[prost(bytes = "bytes", tag = "3")]
     pub resource: ::prost::bytes::Bytes,
-    /// A number that identifies the branch's local transaction to the database, such as PostgreSQL's transaction
-    /// id; 0 if none is needed.
-    #[prost(uint64, tag = "4")]
-    pub proof: u64,
     /// Routing hint: the `Attach.instance` of the process that ran the branch, which the leader sends the outcome
     /// to first. Not logged. A reader ignores a value that is not 16 bytes long.
-    #[prost(bytes = "bytes", optional, tag = "5")]
+    #[prost(bytes = "bytes", optional, tag = "4")]
     pub instance: ::core::option::Option<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
