@@ -13,6 +13,7 @@ fn message(sequence: u64, key: &str) -> QueuedMessage {
         delivery: Delivery::new("", sequence.to_string(), "")
             .with_key(Bytes::copy_from_slice(key.as_bytes())),
         failed_count: 0,
+        requeue_count: 0,
     }
 }
 

@@ -381,10 +381,10 @@ impl ResourceManager for RedbResource {
         };
         let prepare = move |rows: &mut RedbWriteBatch<'_>| rows.prepare(owner, &row);
         self.inner.change(byte_count, prepare, update_state).await?;
-        Ok(PrepareResult::Durable { proof: 0 })
+        Ok(PrepareResult::Durable)
     }
 
-    async fn commit(&self, branch: &BranchId, _proof: u64) -> Result<FinishResult, ResourceError> {
+    async fn commit(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         self.inner
             .finish(*branch, |rows, branch| rows.commit(branch))
             .await
@@ -415,7 +415,6 @@ impl ResourceManager for RedbResource {
             } => Some(InDoubtBranch {
                 context: context.clone(),
                 prepared_at: Some(*prepared_at),
-                proof: 0,
             }),
         });
         Ok(prepared.collect())

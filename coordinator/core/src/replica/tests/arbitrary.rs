@@ -113,7 +113,6 @@ fn any_message(random: &mut Random, bench: &ReplicaFixture) -> PeerMessage {
             cluster_identity: cluster_identity(),
             start: any_number(random),
             process: ProcessNonce(random.between(1, 3)),
-            promised: any,
             accepted_up_to: up_to,
         },
         1 => PeerMessage::HelloResponse {
@@ -311,6 +310,7 @@ fn any_input(random: &mut Random, bench: &ReplicaFixture) -> ReplicaInput {
             peer: ReplicaId(2),
             process: ProcessNonce(random.between(1, 3)),
             version: ProtocolVersion::NEWEST,
+            address: String::new(),
         },
         1 => ReplicaInput::SessionClosed(session),
         2 if random.between(0, 20) == 0 => ReplicaInput::WriteFailed {

@@ -366,7 +366,6 @@ fn hello(directory: u8, start: u64, process: ProcessNonce) -> PeerMessage {
         cluster_identity: cluster_identity(),
         start,
         process,
-        promised: Ballot::ZERO,
         accepted_up_to: Slot::ZERO,
     }
 }
@@ -478,6 +477,7 @@ fn connect(peer: u8, process: ProcessNonce) -> ReplicaInput {
         peer: ReplicaId(peer),
         process,
         version: ProtocolVersion::NEWEST,
+        address: String::new(),
     }
 }
 
@@ -591,7 +591,6 @@ fn named(call: u64) -> BranchRef {
         call: CallId(call),
         execution: ExecutionId(call + 100),
         resource: DATABASE,
-        proof: call + 2_000,
     }
 }
 
@@ -799,7 +798,6 @@ fn deliver(call: u64) -> OutgoingResponse {
         branch: branch(call),
         resource: DATABASE,
         outcome: Outcome::Committed,
-        proof: named(call).proof,
     })
 }
 
@@ -808,7 +806,6 @@ fn rolled_back(branch: BranchId) -> OutgoingResponse {
         branch,
         resource: DATABASE,
         outcome: Outcome::Aborted,
-        proof: 0,
     })
 }
 
