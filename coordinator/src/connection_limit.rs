@@ -11,7 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// File descriptors reserved for the log, the peers and the process itself. A replica uses about 20.
 const RESERVED_DESCRIPTORS: usize = 32;
 
-/// Maximum number of connections that have not completed their handshake; see [`synod_proto::handshakes`].
+/// Maximum number of connections that have not completed their handshake; see [`synod_proto::net::handshakes`].
 const MAX_HANDSHAKES: usize = 1_024;
 
 /// Minimum interval between two log messages of the same kind.

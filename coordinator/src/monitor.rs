@@ -8,7 +8,7 @@ use crate::sessions::SessionEvent;
 use crate::status::ReplicaStatus;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_proto::denials::DenialLog;
+use synod_proto::net::DenialLog;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 

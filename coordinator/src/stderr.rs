@@ -3,6 +3,9 @@
 //! A replica must never block on its log output: the disk behind stderr may be full, or a pipe may have no
 //! reader. A background thread therefore writes the lines from a bounded queue. Lines that do not fit or
 //! cannot be written are dropped, and their number is reported once output resumes.
+//!
+//! `tracing-appender` 0.2.5 is no substitute. If its queue is full at exit, its guard calls `println!`, which blocks
+//! when stdout is the same pipe as stderr. It also does not count the lines that it fails to write.
 
 use std::io::{self, Write};
 use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};

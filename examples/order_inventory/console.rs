@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use synod_console::{ConnectionFlags, Console, ConsoleListener, OutboxSource};
 use synod_examples::cluster::{Cluster, endpoint};
-use synod_proto::environment::Connector;
+use synod_proto::net::Connector;
 
 use crate::backlog::OutboxMonitor;
 use crate::cli::RunOptions;

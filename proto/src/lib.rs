@@ -6,8 +6,8 @@
 //! the protocol version. [`history`] has the reports on transactions that the leader keeps for operators.
 //! [`auth`] defines identities and roles. [`time`] and [`random`] supply time and
 //! randomness to the sans-I/O cores. The `grpc` feature adds the generated code ([`v1`]), its conversion to
-//! domain types ([`wire`]), clocks and connectors ([`environment`]), the handling of [`secrets`] in URLs, and
-//! the limits that servers put on [`handshakes`] and on logging [`denials`].
+//! domain types ([`wire`]), clocks ([`environment`]), connections ([`net`]), and the handling of [`secrets`] in
+//! URLs.
 //!
 //! Without the `grpc` feature the crate is `no_std`, which is how the two cores use it.
 //!
@@ -21,19 +21,15 @@ pub mod codec;
 pub mod command;
 pub mod database;
 #[cfg(feature = "grpc")]
-pub mod denials;
-#[cfg(feature = "grpc")]
 pub mod environment;
-#[cfg(feature = "grpc")]
-pub mod handshakes;
 pub mod history;
 pub mod ids;
 pub mod limits;
 pub mod locks;
 pub mod message;
-pub mod random;
 #[cfg(feature = "grpc")]
-mod resolver;
+pub mod net;
+pub mod random;
 pub mod routing;
 #[cfg(feature = "grpc")]
 pub mod secrets;

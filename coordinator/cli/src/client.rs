@@ -13,7 +13,7 @@ use std::time::Duration;
 use synod::grpc::{LeaderClient, LeaderConnection, LeaderError};
 use synod::{Participant, ParticipantBuilder};
 use synod_console::text::shell_word;
-use synod_proto::environment::Connector;
+use synod_proto::net::Connector;
 use synod_proto::v1;
 use synod_proto::v1::admin_client::AdminClient;
 use synod_proto::v1::coordinator_client::CoordinatorClient;

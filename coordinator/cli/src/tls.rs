@@ -5,7 +5,8 @@ use std::cell::OnceCell;
 use std::env;
 use std::path::PathBuf;
 use synod_console::text::shell_word;
-use synod_proto::environment::{Connector, TLS_VARIABLES};
+use synod_proto::environment::TLS_VARIABLES;
+use synod_proto::net::Connector;
 use synod_tls::{Tls, TlsFiles};
 
 #[derive(Clone, Debug, Default, clap::Args)]

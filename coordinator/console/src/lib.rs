@@ -27,7 +27,7 @@ use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
-use synod_proto::environment::Connector;
+use synod_proto::net::Connector;
 use tokio::net::TcpListener;
 
 pub use commands::ConnectionFlags;

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use synod_proto::environment::{Connector, WallClock};
+use synod_proto::environment::WallClock;
+use synod_proto::net::Connector;
 use synod_proto::v1::admin_client::AdminClient;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use synod_proto::v1::{MemberStatus, StatusRequest, StatusResponse};

@@ -27,9 +27,9 @@ use synod_coordinator_core::effects::{Effects, GroupCommit, Notice, Synced, Unsy
 use synod_coordinator_core::paxos::Envelope;
 use synod_coordinator_core::replica::{Replica, ReplicaInput, RoleName};
 use synod_coordinator_core::stats::LatencyHistogram;
-use synod_proto::denials::DenialLog;
 use synod_proto::environment::{Clocks, WallClock};
 use synod_proto::ids::{ProcessNonce, ReplicaId, SessionId};
+use synod_proto::net::DenialLog;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_stream::StreamExt as _;

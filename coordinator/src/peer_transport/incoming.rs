@@ -6,7 +6,7 @@ use super::message::TransportMessage;
 use super::{HandshakeError, PeerTransport};
 use crate::security::Client;
 use bytes::BytesMut;
-use synod_proto::environment::Io;
+use synod_proto::net::Io;
 use tokio::io::AsyncWriteExt as _;
 
 impl PeerTransport {

@@ -26,8 +26,8 @@ use crate::security::{Client, Security};
 use message::{Handshake, TransportMessage};
 use std::collections::BTreeMap;
 use synod_coordinator_core::paxos::Envelope;
-use synod_proto::denials::DenialLog;
 use synod_proto::ids::{ClusterName, ProcessNonce, ReplicaId};
+use synod_proto::net::DenialLog;
 use synod_proto::version::ProtocolVersion;
 use tokio::sync::mpsc;
 
@@ -213,7 +213,7 @@ mod tests {
     use super::frames::PREFACE;
     use super::*;
     use std::future::ready;
-    use synod_proto::environment::Connector;
+    use synod_proto::net::Connector;
     use tokio::io::AsyncReadExt as _;
 
     fn identity(cluster: &str, replica: u8, peers: &[u8]) -> LocalIdentity {

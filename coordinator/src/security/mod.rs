@@ -6,8 +6,7 @@ mod tls;
 use std::io;
 use std::net::SocketAddr;
 use synod_proto::auth::{Principal, Role};
-use synod_proto::denials::DenialLog;
-use synod_proto::environment::Io;
+use synod_proto::net::{DenialLog, Io};
 
 /// How a replica protects its port and its connections to peers. All replicas of a cluster must use TLS, or
 /// none.

@@ -3,7 +3,7 @@
 use super::{Client, Connection};
 use std::io;
 use synod_proto::auth::{Identity, Principal, Role, Subject};
-use synod_proto::denials::DenialLog;
+use synod_proto::net::DenialLog;
 use synod_tls::{Certificate, Roles, TlsStream, reject_requests};
 use tonic::Status;
 

@@ -7,7 +7,7 @@ use {
     crate::tls::{IdentityPattern, RemoteInfo, Roles},
     std::sync::LazyLock,
     synod_proto::auth::{self, Role},
-    synod_proto::denials::DenialLog,
+    synod_proto::net::DenialLog,
 };
 
 /// The clients that may deliver messages to an [inbox](crate::inbox::Inbox::server).

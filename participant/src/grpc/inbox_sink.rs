@@ -4,8 +4,8 @@ use std::error::Error as _;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use synod_proto::environment::Connector;
 use synod_proto::limits::{MAX_DELIVERIES_PER_REQUEST, MAX_MESSAGE_BYTES, MAX_TOPIC_BYTES};
+use synod_proto::net::Connector;
 use synod_proto::v1;
 use synod_proto::v1::inbox_client::InboxClient;
 use synod_proto::wire::{DeliverRequest, DeliverResponse, RunResult, check_delivery, max_encoded_bytes};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use synod_proto::environment::Connector;
+use synod_proto::net::Connector;
 use synod_proto::v1;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use synod_proto::wire::LEADER_METADATA_KEY;

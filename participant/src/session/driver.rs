@@ -20,9 +20,10 @@ use synod_participant_core::session::{
     SessionInput, SessionNotice, UnfinishedBranch,
 };
 use synod_proto::database::Database;
-use synod_proto::environment::{Clocks, Connector};
+use synod_proto::environment::Clocks;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, ResourceId};
 use synod_proto::limits::MAX_RESOURCES;
+use synod_proto::net::Connector;
 use synod_proto::session::{Outcome, Rejection};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;

@@ -18,10 +18,11 @@ use synod_participant_core::session::{
 };
 use synod_participant_core::transaction::{AbortSubmission, CommitSubmission};
 use synod_proto::database::Database;
-use synod_proto::environment::{Connector, WallClock};
+use synod_proto::environment::WallClock;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, ResourceId, UnixMillis};
 use synod_proto::limits::MAX_RESOURCES;
 use synod_proto::locks::{LockServiceRequest, LockServiceResponse};
+use synod_proto::net::Connector;
 use synod_proto::session::{Decision, Rejection, TransactionStatus};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;

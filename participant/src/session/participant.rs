@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use synod_participant_core::session::SessionConfig;
 use synod_participant_core::shared_branch::SharedBranchLimits;
-use synod_proto::environment::{Connector, WallClock};
+use synod_proto::environment::WallClock;
 use synod_proto::ids::{BranchId, Gtid, ResourceId, UnixMillis};
+use synod_proto::net::Connector;
 use synod_proto::session::TransactionStatus;
 
 use super::{SessionHandle, SessionOptions};

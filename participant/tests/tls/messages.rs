@@ -11,7 +11,7 @@ use rustls::{ClientConfig, RootCertStore};
 use synod::grpc::{AdminAccess, InboxAccess, InboxSink};
 use synod::stores::redb::RedbResource;
 use synod::tls::Tls;
-use synod_proto::environment::Connector;
+use synod_proto::net::Connector;
 use synod_proto::v1;
 use synod_proto::v1::message_admin_client::MessageAdminClient;
 use tokio::io::AsyncBufReadExt as _;

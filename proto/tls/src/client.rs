@@ -8,7 +8,7 @@ use rustls::ClientConfig;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_proto::environment::{Connector, Io};
+use synod_proto::net::{Connector, Io};
 use tokio::io::AsyncBufReadExt as _;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;

@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 use std::{env, fmt};
-use synod_proto::denials::DenialLog;
 use synod_proto::environment::TLS_VARIABLES;
+use synod_proto::net::DenialLog;
 
 /// The ALPN id of HTTP/2, which gRPC clients offer. Replicas offer none to each other.
 pub(crate) const ALPN_HTTP2: &[u8] = b"h2";

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::pin::pin;
 use std::time::{Duration, SystemTime};
 use synod_proto::auth::{self, Identity, Role};
-use synod_proto::environment::Io;
+use synod_proto::net::Io;
 use tempfile::{TempDir, tempdir};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;

@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 use synod_processes::certificates::{Certificates, OPERATOR, roles_file, tls_dir};
 use synod_processes::process::{ChildProcess, Signal, run};
-use synod_proto::environment::Connector;
+use synod_proto::net::Connector;
 use synod_tls::{Tls, TlsFiles};
 use tempfile::TempDir;
 use tokio::process::Command;

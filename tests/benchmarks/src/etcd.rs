@@ -10,7 +10,7 @@ use std::cell::{Cell, RefCell};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
-use synod_proto::environment::Connector;
+use synod_proto::net::Connector;
 use synod_tls::Tls;
 use tokio::time::sleep;
 use tonic::Request;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use synod::Participant;
-use synod_proto::environment::Connector;
 use synod_proto::ids::{ClusterId, Gtid};
+use synod_proto::net::Connector;
 use synod_proto::session::TransactionStatus;
 use synod_proto::v1;
 use synod_proto::v1::coordinator_client::CoordinatorClient;

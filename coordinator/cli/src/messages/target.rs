@@ -13,7 +13,7 @@ use std::time::Duration;
 use std::{env, fmt};
 use synod::grpc::AdminService;
 use synod::outbox::store::Side;
-use synod_proto::environment::Connector;
+use synod_proto::net::Connector;
 use synod_proto::v1;
 use synod_proto::v1::message_admin_client::MessageAdminClient;
 use tokio::time::timeout;

@@ -30,7 +30,7 @@ use synod_coordinator::connection_limit::ConnectionLimiter;
 use synod_coordinator::listeners::Listeners;
 use synod_coordinator::monitor::SnapshotSender;
 use synod_coordinator::security::Security;
-use synod_proto::handshakes;
+use synod_proto::net::handshakes;
 use tokio::net::TcpStream;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;

@@ -12,8 +12,9 @@ use fake::{CLUSTER_ID, FakeReplica, FakeStore, RESOURCE, branch, database, decid
 use std::sync::Arc;
 use std::time::Duration;
 use synod_participant_core::session::{RequestError, SessionConfig};
-use synod_proto::environment::{Connector, WallClock};
+use synod_proto::environment::WallClock;
 use synod_proto::ids::{BranchId, ClusterId, ExecutionId, Gtid, InstanceTag, RequestId, UnixMillis};
+use synod_proto::net::Connector;
 use synod_proto::session::{
     AbortCause, AbortKind, Decision, InquiryResult, Outcome, Rejection, SessionRequest, SessionResponse,
     TransactionStatus,

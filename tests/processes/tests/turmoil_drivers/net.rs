@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 
 use futures::Stream;
 use hyper_util::rt::TokioIo;
-use synod_proto::environment::Connector;
+use synod_proto::net::Connector;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::codegen::http::Uri;
 use tonic::transport::server::{Connected, TcpConnectInfo};

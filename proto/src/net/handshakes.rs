@@ -1,5 +1,4 @@
 //! Bounds the number and duration of the handshakes of incoming connections.
-#![warn(missing_docs)]
 
 use futures::future::{AbortHandle, abortable};
 use futures::stream::{self, FuturesUnordered, Stream, StreamExt as _};

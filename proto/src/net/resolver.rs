@@ -50,7 +50,7 @@ impl NameState {
 }
 
 /// Returns the addresses of a `host:port`. Cancelling the future does not cancel the lookup.
-pub(crate) async fn resolve(name: &str) -> io::Result<Vec<SocketAddr>> {
+pub(super) async fn resolve(name: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = name.parse() {
         return Ok(vec![address]);
     }

@@ -1,5 +1,4 @@
 //! The rate-limited log of denied connections and requests.
-#![warn(missing_docs)]
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
