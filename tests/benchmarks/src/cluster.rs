@@ -2,12 +2,12 @@
 
 use crate::{BenchWorkload, ComparisonError, WorkloadKind, etcd};
 use serde_json::Value;
-use std::net::TcpListener;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
-use synod_processes::certificates::{Certificates, OPERATOR, roles_file, tls_dir};
-use synod_processes::process::{ChildProcess, Signal, run};
+use synod_processes::certificates::{Certificates, replica_host, tls_dir};
+use synod_processes::cluster::{Cluster, REPLICAS};
+use synod_processes::process::{ChildProcess, ReservedPort, Signal};
 use synod_proto::net::Connector;
 use synod_tls::{Tls, TlsFiles};
 use tempfile::TempDir;
@@ -16,11 +16,10 @@ use tokio::process::Command;
 /// Maximum time for a new cluster to elect a leader.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a replica or a load generator may take to exit.
+/// How long a load generator may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The names of the certificates that all replicas share, and that the load generators use.
-const REPLICA: &str = "replica/all";
+/// The name of the load generators' certificate.
 const SERVICE: &str = "service/bench";
 
 /// Paths of the binaries to compare and of their data directory.
@@ -101,13 +100,12 @@ impl ComparisonPaths {
 #[derive(Debug)]
 pub(crate) struct BenchCluster {
     system: System,
-    synod: PathBuf,
-    endpoints: Vec<String>,
-    /// The addresses of etcd's metrics, which are always plaintext.
-    metrics: Vec<String>,
+    /// Also runs etcd's members.
+    pub(crate) replicas: Cluster,
+    /// The ports of etcd's peer traffic and of its metrics, which are always plaintext.
+    etcd_ports: [[ReservedPort; 3]; 2],
     /// Connects this process to the replicas.
     connector: Connector,
-    replicas: Vec<ChildProcess>,
     directory: TempDir,
 }
 
@@ -124,28 +122,28 @@ impl BenchCluster {
     pub(crate) async fn start(paths: &ComparisonPaths, system: System) -> Result<Self, ComparisonError> {
         let older = paths.older.as_ref().filter(|_| system == System::Older);
         let directory = tempfile::tempdir_in(&paths.data)?;
-        let mut connector = Connector::tcp();
+        let (mut replicas, mut connector) = (Cluster::new("compare", directory.path()), Connector::tcp());
         if system.has_tls() {
             let certificates = Certificates::create(directory.path());
-            certificates.issue(REPLICA, &["127.0.0.1".to_owned()]);
+            for id in REPLICAS {
+                // etcd also checks a peer's certificate against the source address of its connections.
+                certificates.issue(&format!("replica/{id}"), &[replica_host(id), replica_host(1)]);
+            }
             connector = Tls::from_dir(certificates.issue(SERVICE, &[]))?.connector();
+            replicas = Cluster::with_tls("compare", directory.path(), &REPLICAS);
         }
-        let [endpoints, peers, metrics] = free_addresses()?;
         let mut cluster = Self {
             system,
-            synod: older.unwrap_or(&paths.synod).clone(),
-            endpoints,
-            metrics,
+            replicas: replicas.with_binary(older.unwrap_or(&paths.synod)),
+            etcd_ports: [(); 2].map(|()| REPLICAS.map(|_| ReservedPort::take())),
             connector,
-            replicas: Vec::new(),
             directory,
         };
-        for index in 0..peers.len() {
-            let command = match system.is_etcd() {
-                true => cluster.etcd(&paths.etcd, index, &peers),
-                false => cluster.synod(index),
-            };
-            cluster.replicas.push(ChildProcess::spawn(system.name(), command));
+        for id in REPLICAS {
+            match system.is_etcd() {
+                true => _ = cluster.replicas.spawn(id, cluster.etcd(&paths.etcd, id)),
+                false => cluster.start_synod(id),
+            }
         }
         let begun = Instant::now();
         while cluster.leader().await?.is_none() {
@@ -157,43 +155,24 @@ impl BenchCluster {
         Ok(cluster)
     }
 
-    fn etcd(&self, binary: &PathBuf, index: usize, peers: &[String]) -> Command {
+    fn etcd(&self, binary: &PathBuf, id: u32) -> Command {
         let scheme = if self.system.has_tls() { "https" } else { "http" };
-        let members = peers.iter().enumerate();
-        let members: Vec<_> = members
-            .map(|(index, peer)| format!("m{index}={scheme}://{peer}"))
-            .collect();
-        let (client, peer) = (
-            format!("{scheme}://{}", self.endpoints[index]),
-            format!("{scheme}://{}", peers[index]),
-        );
+        let [peers, metrics] = &self.etcd_ports;
+        let address = |ports: &[ReservedPort; 3], id: u32| ports[id as usize - 1].address();
+        let peer = |id| format!("{scheme}://{}", address(peers, id));
+        let client = format!("{scheme}://{}", self.replicas.address(id));
+        let members = REPLICAS.map(|id| format!("m{id}={}", peer(id)));
         let mut command = Command::new(binary);
-        command.args([
-            "--log-level",
-            "fatal",
-            "--logger",
-            "zap",
-            "--name",
-            &format!("m{index}"),
-        ]);
-        command
-            .arg("--data-dir")
-            .arg(self.directory.path().join(index.to_string()));
-        command.args([
-            "--listen-client-urls",
-            &client,
-            "--advertise-client-urls",
-            &client,
-        ]);
-        command.args([
-            "--listen-peer-urls",
-            &peer,
-            "--initial-advertise-peer-urls",
-            &peer,
-        ]);
+        command.args(["--log-level=fatal", "--logger=zap", &format!("--name=m{id}")]);
+        command.arg("--data-dir").arg(self.replicas.data(id));
+        command.args(["--listen-client-urls", &client]);
+        command.args(["--advertise-client-urls", &client]);
+        command.args(["--listen-peer-urls", &peer(id)]);
+        command.args(["--initial-advertise-peer-urls", &peer(id)]);
         command.args(["--initial-cluster", &members.join(",")]);
-        command.arg(format!("--listen-metrics-urls=http://{}", self.metrics[index]));
-        if let Some(TlsFiles { cert, key, ca }) = self.tls_dir(REPLICA).map(TlsFiles::in_dir) {
+        command.arg(format!("--listen-metrics-urls=http://{}", address(metrics, id)));
+        if let Some(dir) = self.tls_dir(&format!("replica/{id}")) {
+            let TlsFiles { cert, key, ca } = TlsFiles::in_dir(dir);
             for prefix in ["--", "--peer-"] {
                 command.arg(format!("{prefix}client-cert-auth"));
                 command.arg(format!("{prefix}cert-file")).arg(&cert);
@@ -207,29 +186,12 @@ impl BenchCluster {
         command
     }
 
-    fn synod(&self, index: usize) -> Command {
-        let mut command = self.command(&self.synod, REPLICA);
-        if self.system.has_tls() {
-            command.env("SYNOD_ROLES", roles_file(self.directory.path()));
-        }
+    /// Starts or restarts a Synod replica, without waiting for it.
+    pub(crate) fn start_synod(&mut self, id: u32) {
+        let mut command = self.replicas.command(id);
         // `--older` may name a build from before `SYNOD_TRACE` was renamed.
         command.envs([("SYNOD_LOG", "error"), ("SYNOD_TRACE", "error")]);
-        command.args(["start", "--cluster", "compare"]);
-        command.args(["--replica", &(index + 1).to_string()]);
-        command
-            .arg("--data")
-            .arg(self.directory.path().join(index.to_string()));
-        for (index, endpoint) in self.endpoints.iter().enumerate() {
-            command.args(["--peer", &format!("{}={endpoint}", index + 1)]);
-        }
-        command
-    }
-
-    /// Returns a command that uses the named certificate if the cluster has TLS.
-    fn command(&self, binary: &Path, certificate: &str) -> Command {
-        let mut command = Command::new(binary);
-        command.envs(self.tls_dir(certificate).map(|dir| ("SYNOD_TLS_DIR", dir)));
-        command
+        self.replicas.spawn(id, command);
     }
 
     fn tls_dir(&self, certificate: &str) -> Option<PathBuf> {
@@ -239,69 +201,52 @@ impl BenchCluster {
 
     /// Returns the status that each Synod replica reports for itself.
     async fn status(&self) -> Result<Vec<Value>, ComparisonError> {
-        let mut command = self.command(&self.synod, OPERATOR);
-        command.args(["status", "--json", "--endpoints", &self.endpoints.join(",")]);
-        let output = run(command).await;
-        Ok(serde_json::from_slice(&output.stdout)?)
+        Ok(serde_json::from_value(self.replicas.cli(&["status"]).await.1)?)
     }
 
-    /// Returns the index of the leader, if there is one.
-    pub(crate) async fn leader(&self) -> Result<Option<usize>, ComparisonError> {
-        match self.system.is_etcd() {
-            true => Ok(etcd::find_leader(&self.connector, &self.endpoints).await),
-            false => Ok(self
-                .status()
-                .await?
-                .iter()
-                .position(|replica| replica["role"] == "leader")),
-        }
+    /// Returns the id of the leader, if there is one.
+    pub(crate) async fn leader(&self) -> Result<Option<u32>, ComparisonError> {
+        let index = match self.system.is_etcd() {
+            true => etcd::find_leader(&self.connector, &REPLICAS.map(|id| self.replicas.address(id))).await,
+            false => (self.status().await?.iter()).position(|replica| replica["role"] == "leader"),
+        };
+        Ok(index.map(|index| REPLICAS[index]))
     }
 
     /// Returns the endpoints as URLs for the participant library.
     pub(crate) fn urls(&self) -> impl Iterator<Item = String> {
-        self.endpoints.iter().map(|endpoint| format!("http://{endpoint}"))
+        let url = |id| format!("http://{}", self.replicas.address(id));
+        REPLICAS.into_iter().map(url)
     }
 
     /// Kills a replica with SIGKILL.
-    pub(crate) async fn kill(&mut self, index: usize) -> Result<(), ComparisonError> {
-        self.replicas[index].signal(Signal::KILL);
-        self.replicas[index].output(EXIT_TIMEOUT).await;
+    pub(crate) async fn kill(&mut self, id: u32) -> Result<(), ComparisonError> {
+        self.replicas.kill(id).await;
         Ok(())
     }
 
     /// Stops a replica with SIGTERM. A leader transfers leadership first.
-    pub(crate) async fn stop(&mut self, index: usize) -> Result<(), ComparisonError> {
-        let replica = &mut self.replicas[index];
-        replica.signal(Signal::TERM);
-        match replica.output(EXIT_TIMEOUT).await.status.success() {
-            true => Ok(()),
-            false => Err("the leader did not shut down cleanly".into()),
+    pub(crate) async fn stop(&mut self, id: u32) -> Result<(), ComparisonError> {
+        match self.replicas.terminate(id).await {
+            Some(0) => Ok(()),
+            _ => Err("the leader did not shut down cleanly".into()),
         }
     }
 
-    /// Pauses a replica with SIGSTOP. It keeps its connections but does not respond.
-    pub(crate) fn pause(&mut self, index: usize) {
-        self.replicas[index].signal(Signal::STOP);
-    }
-
-    pub(crate) fn restart(&mut self, index: usize) {
-        self.replicas[index] = ChildProcess::spawn(self.system.name(), self.synod(index));
-    }
-
     /// Returns whether a replica is admitted and has caught up with the leader's recently applied slot.
-    pub(crate) async fn is_caught_up(&self, index: usize) -> Result<bool, ComparisonError> {
+    pub(crate) async fn is_caught_up(&self, id: u32) -> Result<bool, ComparisonError> {
         let before = self.status().await?;
         let leader = before.iter().find(|replica| replica["role"] == "leader");
         let applied = leader.and_then(|leader| leader["applied_up_to"].as_u64());
-        let now = &self.status().await?[index];
+        let now = &self.status().await?[id as usize - 1];
         let is_admitted = now["admission"] == "admitted";
         Ok(is_admitted && applied.is_some() && now["applied_up_to"].as_u64() >= applied)
     }
 
     /// Returns the resident memory of each replica, in bytes.
     pub(crate) fn memory(&self) -> Result<Vec<u64>, ComparisonError> {
-        let resident = self.replicas.iter().map(|replica| {
-            let status = std::fs::read_to_string(format!("/proc/{}/statm", replica.id()))?;
+        let resident = REPLICAS.into_iter().map(|id| {
+            let status = std::fs::read_to_string(format!("/proc/{}/statm", self.replicas.process_id(id)))?;
             let pages: u64 = status
                 .split(' ')
                 .nth(1)
@@ -314,9 +259,9 @@ impl BenchCluster {
 
     /// Returns the size of each replica's data directory, in bytes.
     pub(crate) fn disk(&self) -> Result<Vec<u64>, ComparisonError> {
-        let directories = (0..self.replicas.len()).map(|index| {
+        let directories = REPLICAS.into_iter().map(|id| {
             // A file may be deleted while the directory is being read.
-            let files = std::fs::read_dir(self.directory.path().join(index.to_string()))?.flatten();
+            let files = std::fs::read_dir(self.replicas.data(id))?.flatten();
             Ok(files.filter_map(|file| Some(file.metadata().ok()?.len())).sum())
         });
         directories.collect()
@@ -325,8 +270,8 @@ impl BenchCluster {
     /// Returns whether any replica is currently writing a checkpoint.
     pub(crate) fn is_checkpointing(&self) -> Result<bool, ComparisonError> {
         let mut files = Vec::new();
-        for index in 0..self.replicas.len() {
-            files.extend(std::fs::read_dir(self.directory.path().join(index.to_string()))?.flatten());
+        for id in REPLICAS {
+            files.extend(std::fs::read_dir(self.replicas.data(id))?.flatten());
         }
         let names = files.iter().map(std::fs::DirEntry::file_name);
         let mut names = names.map(|name| name.to_string_lossy().into_owned());
@@ -335,11 +280,12 @@ impl BenchCluster {
 
     /// Returns the total CPU time (user and system) and sync count of all replicas.
     pub(crate) async fn usage(&self) -> Result<ResourceUsage, ComparisonError> {
-        let cpu = self.replicas.iter().map(|replica| cpu_of(replica.id()));
-        let cpu = cpu.sum::<Result<_, _>>()?;
+        let cpu = REPLICAS.map(|id| cpu_of(self.replicas.process_id(id)));
+        let cpu = cpu.into_iter().sum::<Result<_, _>>()?;
         let sync_count = match self.system.is_etcd() {
             true => {
-                let counts = self.metrics.iter().map(|address| etcd::sync_count(address));
+                let [_, metrics] = &self.etcd_ports;
+                let counts = metrics.iter().map(|port| etcd::sync_count(&port.address()));
                 counts.sum::<Result<u64, _>>()?
             }
             false => {
@@ -361,12 +307,12 @@ impl BenchCluster {
             (WorkloadKind::Locks | WorkloadKind::OneLock, false) => "locks-load",
             (WorkloadKind::Locks | WorkloadKind::OneLock, true) => "etcd-locks-load",
         };
-        let binary = match subcommand {
-            "bench" => self.synod.clone(),
-            _ => std::env::current_exe()?,
+        let mut command = match subcommand {
+            "bench" => self.replicas.cli_command(None, &[]),
+            _ => Command::new(std::env::current_exe()?),
         };
-        let mut command = self.command(&binary, SERVICE);
-        command.args([subcommand, "--json", "--endpoints", &self.endpoints.join(",")]);
+        command.envs(self.tls_dir(SERVICE).map(|dir| ("SYNOD_TLS_DIR", dir)));
+        command.args([subcommand, "--json", "--endpoints", &self.replicas.addresses()]);
         for (option, value) in [
             ("--sessions", load.sessions.to_string()),
             ("--in-flight", load.in_flight.to_string()),
@@ -384,8 +330,7 @@ impl BenchCluster {
 
     /// Starts a fixed-rate load generator with at most `in_flight` concurrent decisions.
     pub(crate) fn steady_load(&self, per_second: u32, in_flight: u32, seconds: f64) -> LoadProcess {
-        let mut command = Command::new(&self.synod);
-        command.args(["bench", "--json", "--endpoints", &self.endpoints.join(",")]);
+        let mut command = self.replicas.cli_command(None, &["bench", "--json"]);
         for (option, value) in [("--per-second", per_second), ("--in-flight", in_flight)] {
             command.args([option, &value.to_string()]);
         }
@@ -459,16 +404,4 @@ fn parent_and_cpu(process: u32) -> Result<(u32, [Duration; 2]), ComparisonError>
         ticks.map(|ticks| Duration::from_millis(ticks * 1_000 / rustix::param::clock_ticks_per_second()))
     };
     Ok((parent.parse()?, [cpu(11)?, cpu(13)?]))
-}
-
-/// Returns `N` groups of three distinct loopback addresses that were free at the time of the call.
-fn free_addresses<const N: usize>() -> Result<[Vec<String>; N], ComparisonError> {
-    let listeners: Vec<_> = (0..3 * N)
-        .map(|_| TcpListener::bind("127.0.0.1:0"))
-        .collect::<Result<_, _>>()?;
-    let addresses = listeners
-        .iter()
-        .map(|listener| Ok(listener.local_addr()?.to_string()));
-    let addresses: Vec<_> = addresses.collect::<Result<_, ComparisonError>>()?;
-    Ok(std::array::from_fn(|group| addresses[3 * group..][..3].to_vec()))
 }

@@ -306,7 +306,7 @@ async fn measure(
 async fn measure_failover(
     paths: &ComparisonPaths,
     system: System,
-    end: impl AsyncFn(&mut BenchCluster, usize) -> Result<(), ComparisonError>,
+    end: impl AsyncFn(&mut BenchCluster, u32) -> Result<(), ComparisonError>,
 ) -> Result<f64, ComparisonError> {
     let mut cluster = BenchCluster::start(paths, system).await?;
     let load = cluster.load(WORKLOADS[1], 5.0)?;
@@ -331,7 +331,8 @@ async fn measure_leader_pause(paths: &ComparisonPaths) -> Result<f64, Comparison
     let load = cluster.load(workload, 5.0)?;
     sleep(Duration::from_millis(1_500)).await;
     let leader = cluster.leader().await?;
-    cluster.pause(leader.ok_or("the cluster had no leader to pause")?);
+    let leader = leader.ok_or("the cluster had no leader to pause")?;
+    cluster.replicas.pause(leader);
     results::number(&load.finish().await?, "/max_gap_ms")
 }
 

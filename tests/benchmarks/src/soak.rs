@@ -144,7 +144,7 @@ async fn restart_leader(cluster: &mut BenchCluster) -> Result<(f64, Duration), C
     let stats = probe.finish().await?;
     let gap_ms = number(&stats, "/max_gap_ms")?;
     let begun = Instant::now();
-    cluster.restart(leader);
+    cluster.start_synod(leader);
     while !cluster.is_caught_up(leader).await? {
         if begun.elapsed() > RESTART_TIMEOUT {
             return Err("a restarted replica did not catch up in time".into());

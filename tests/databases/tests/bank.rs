@@ -3,23 +3,28 @@
 //! and no branch stays prepared. Each service on a database server has two instances.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
 use std::path::Path;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection};
-use synod::stores::redb::{RedbFile, RedbResource};
+use synod::stores::redb::RedbResource;
 use synod::{BoxError, Participant, RetryOptions, Transaction, TransactionOptions};
 use synod_conformance::PrivateServer;
 use synod_processes::bank::MoveRequest;
 use synod_processes::bank::bank_client::BankClient;
+use synod_processes::bank_handler::open_accounts;
 use synod_processes::cluster::Cluster;
 use synod_processes::eventually;
+use synod_processes::ledger::BankLedger;
 use synod_processes::process::{ChildProcess, ReservedPort, command};
 use tonic::transport::{Channel, Endpoint};
 
-const OPENING_BALANCE: i64 = 1_000;
+use crate::{list_prepared, query};
+
+const OPENING_BALANCE: u64 = 1_000;
 
 /// Number of accounts in each database.
 const ACCOUNT_COUNT: usize = 250;
@@ -27,8 +32,63 @@ const ACCOUNT_COUNT: usize = 250;
 /// Number of concurrent transfers.
 const IN_FLIGHT: usize = 12;
 
-const TABLES: &str = "CREATE TABLE accounts (name VARCHAR(40) PRIMARY KEY, balance BIGINT NOT NULL);
-    CREATE TABLE transfers (name VARCHAR(40) PRIMARY KEY, account VARCHAR(40) NOT NULL, amount BIGINT NOT NULL);";
+/// Creates a database with the bank's tables and these accounts, and returns its URL.
+pub(crate) async fn create_database(server: &PrivateServer, accounts: &[String], balance: u64) -> String {
+    let url = server.create_database("bank").unwrap();
+    let rows = Vec::from_iter(accounts.iter().map(|name| format!("('{name}', {balance})")));
+    let create = format!(
+        "CREATE TABLE accounts (name VARCHAR(40) PRIMARY KEY, balance BIGINT NOT NULL);
+         CREATE TABLE transfers (name VARCHAR(40) PRIMARY KEY, account VARCHAR(40) NOT NULL, amount BIGINT NOT NULL);
+         INSERT INTO accounts VALUES {}",
+        rows.join(", ")
+    );
+    query(&url, [&create]).await.unwrap();
+    url
+}
+
+/// Starts a `bank_service` with a mode, a listen address, a database and the coordinators, and waits until it listens.
+pub(crate) async fn start_service(name: &str, arguments: [&str; 4], log_dir: &Path) -> ChildProcess {
+    let mut service = command("bank_service");
+    service.args(arguments);
+    let mut process = ChildProcess::start(name, service, log_dir);
+    process.line("listening").await;
+    process
+}
+
+/// Reads a bank's database on a server, or in a file that no process has open.
+pub(crate) async fn read_ledger(database: &str) -> Result<BankLedger, BoxError> {
+    fn parse<T: FromStr<Err: Debug>>(rows: &[String]) -> BTreeMap<String, T> {
+        let pairs = rows.iter().map(|row| row.split_once(' ').unwrap());
+        pairs
+            .map(|(name, number)| (name.to_owned(), number.parse().unwrap()))
+            .collect()
+    }
+    if !database.contains("://") {
+        return Ok(BankLedger::read(database.as_ref()));
+    }
+    let accounts = "SELECT concat(name, ' ', balance) FROM accounts";
+    let transfers = "SELECT concat(name, ' ', amount) FROM transfers";
+    let [accounts, transfers, prepared] =
+        query(database, [accounts, transfers, list_prepared(database)]).await?;
+    Ok(BankLedger {
+        accounts: parse(&accounts),
+        transfers: parse(&transfers),
+        in_doubt_count: prepared.len(),
+    })
+}
+
+/// Checks that every transfer has two matching legs, and returns the names of the transfers.
+pub(crate) fn booked_transfers(ledgers: &[BankLedger]) -> BTreeSet<String> {
+    let mut booked = BTreeMap::<String, Vec<i64>>::new();
+    for (name, amount) in ledgers.iter().flat_map(|ledger| &ledger.transfers) {
+        booked.entry(name.clone()).or_default().push(*amount);
+    }
+    for (name, amounts) in &booked {
+        let is_balanced = matches!(amounts[..], [one, other] if one == -other);
+        assert!(is_balanced, "{name} must have two matching legs: {amounts:?}");
+    }
+    booked.into_keys().collect()
+}
 
 pub(crate) struct BankNode {
     /// `None` if the database is a file.
@@ -44,29 +104,16 @@ struct BankInstance {
 
 impl BankNode {
     async fn open(server: Option<PrivateServer>, directory: &Path) -> Result<Self, BoxError> {
-        let names = (0..ACCOUNT_COUNT).map(|number| format!("account-{number}"));
+        let names = Vec::from_iter((0..ACCOUNT_COUNT).map(|number| format!("account-{number}")));
         let database = match &server {
             None => {
                 let database = directory.join("bank.redb").display().to_string();
                 let store = RedbResource::open(&database)?;
-                let mut tx = store.begin_local()?;
-                for name in names {
-                    tx.put_u64("accounts", &name, OPENING_BALANCE.cast_unsigned())
-                        .await?;
-                }
-                tx.commit().await?;
+                open_accounts(&store, &names, OPENING_BALANCE).await?;
                 store.close().await?;
                 database
             }
-            Some(server) => {
-                let database = server.create_database("bank_service")?;
-                let rows: Vec<_> = names
-                    .map(|name| format!("('{name}', {OPENING_BALANCE})"))
-                    .collect();
-                let text = format!("{TABLES} INSERT INTO accounts VALUES {}", rows.join(", "));
-                run(&database, text).await?;
-                database
-            }
+            Some(server) => create_database(server, &names, OPENING_BALANCE).await,
         };
         // Only one process can open a redb file.
         let instance_count = if server.is_some() { 2 } else { 1 };
@@ -85,11 +132,14 @@ impl BankNode {
     async fn start(&mut self, number: usize, cluster: &Cluster, directory: &Path) {
         for (index, instance) in self.instances.iter_mut().enumerate() {
             if instance.process.is_none() {
-                let mut node = command("bank_service");
-                node.args([&instance.port.address(), &self.database, &cluster.addresses()]);
-                let mut process = ChildProcess::start(&format!("service-{number}-{index}"), node, directory);
-                process.line("listening").await;
-                instance.process = Some(process);
+                let arguments = [
+                    "grpc",
+                    &instance.port.address(),
+                    &self.database,
+                    &cluster.addresses(),
+                ];
+                let name = format!("service-{number}-{index}");
+                instance.process = Some(start_service(&name, arguments, directory).await);
             }
         }
     }
@@ -111,52 +161,6 @@ impl BankNode {
         };
         self.instances.iter().map(client).collect()
     }
-
-    /// Returns the total balance, the amount of each transfer and the number of prepared branches.
-    async fn read(&self) -> Result<(i64, BTreeMap<String, i64>, usize), BoxError> {
-        const SUM: &str = "SELECT CAST(sum(balance) AS SIGNED) FROM accounts";
-        const BOOK: &str = "SELECT name, amount FROM transfers";
-        if self.database.starts_with("postgres:") {
-            let mut database = PgConnection::connect(&self.database).await?;
-            let sum = sqlx::query_scalar("SELECT sum(balance)::bigint FROM accounts")
-                .fetch_one(&mut database)
-                .await?;
-            let book: Vec<(String, i64)> = sqlx::query_as(BOOK).fetch_all(&mut database).await?;
-            let prepared: Vec<String> = sqlx::query_scalar("SELECT gid FROM pg_prepared_xacts")
-                .fetch_all(&mut database)
-                .await?;
-            return Ok((sum, book.into_iter().collect(), prepared.len()));
-        }
-        if self.database.starts_with("mysql:") {
-            let mut database = MySqlConnection::connect(&self.database).await?;
-            let sum = sqlx::query_scalar(SUM).fetch_one(&mut database).await?;
-            let book: Vec<(String, i64)> = sqlx::query_as(BOOK).fetch_all(&mut database).await?;
-            let prepared = sqlx::raw_sql("XA RECOVER").fetch_all(&mut database).await?;
-            return Ok((sum, book.into_iter().collect(), prepared.len()));
-        }
-        let snapshot = RedbFile::open(&self.database)?.snapshot()?;
-        let number = |bytes: &[u8]| Ok::<_, BoxError>(i64::from_be_bytes(bytes.try_into()?));
-        let mut sum = 0;
-        for (_, balance) in snapshot.scan("accounts", "")? {
-            sum += number(&balance)?;
-        }
-        let mut book = BTreeMap::new();
-        for (name, amount) in snapshot.scan_page("transfers", "", None, usize::MAX)? {
-            book.insert(String::from_utf8(name.to_vec())?, number(&amount)?);
-        }
-        Ok((sum, book, snapshot.in_doubt()?.len()))
-    }
-}
-
-async fn run(url: &str, text: String) -> Result<(), BoxError> {
-    if url.starts_with("postgres:") {
-        let mut database = PgConnection::connect(url).await?;
-        sqlx::raw_sql(AssertSqlSafe(text)).execute(&mut database).await?;
-    } else {
-        let mut database = MySqlConnection::connect(url).await?;
-        sqlx::raw_sql(AssertSqlSafe(text)).execute(&mut database).await?;
-    }
-    Ok(())
 }
 
 /// Restarts a server on another thread, so that the transfers continue.
@@ -187,7 +191,7 @@ async fn transfer(
                 transfer: format!("transfer-{number}"),
                 account: format!("account-{}", fastrand::usize(..ACCOUNT_COUNT)),
                 amount: sign * fastrand::i64(1..20),
-                is_shared: false,
+                ..MoveRequest::default()
             };
             (&nodes[node], leg)
         });
@@ -316,7 +320,7 @@ impl Bank {
                     transfer: name.to_owned(),
                     account: account.clone(),
                     amount,
-                    is_shared: false,
+                    ..MoveRequest::default()
                 };
                 txn.client(&node.clients()[0], BankClient::new)
                     .r#move(leg)
@@ -341,7 +345,7 @@ impl Bank {
         // A branch of an aborted transaction learns the outcome through an inquiry, which takes some time.
         eventually("no server has a prepared branch", async || {
             for node in nodes.iter().filter(|node| node.server.is_some()) {
-                if node.read().await.ok()?.2 > 0 {
+                if read_ledger(&node.database).await.ok()?.in_doubt_count > 0 {
                     return None;
                 }
             }
@@ -356,30 +360,21 @@ impl Bank {
             "no branch reports a heuristic hazard"
         );
 
-        let (mut total, mut booked) = (0, BTreeMap::<String, Vec<i64>>::new());
+        let mut ledgers = Vec::new();
         for node in &mut *nodes {
             for index in 0..node.instances.len() {
                 node.kill(index).await;
             }
-            let (sum, book, _) = node.read().await?;
-            total += sum;
-            for (name, amount) in book {
-                booked.entry(name).or_default().push(amount);
-            }
+            ledgers.push(read_ledger(&node.database).await?);
         }
+        let total: u64 = ledgers.iter().flat_map(|ledger| ledger.accounts.values()).sum();
         assert_eq!(
             total,
-            OPENING_BALANCE * i64::try_from(ACCOUNT_COUNT * nodes.len())?,
+            OPENING_BALANCE * (ACCOUNT_COUNT * nodes.len()) as u64,
             "the total balance is conserved"
         );
-        for (name, amounts) in &booked {
-            assert!(
-                matches!(amounts[..], [one, other] if one == -other),
-                "{name} must have two matching legs: {amounts:?}"
-            );
-        }
         assert!(
-            booked.keys().eq(&*committed),
+            booked_transfers(&ledgers) == *committed,
             "the databases contain exactly the transfers reported as committed"
         );
         assert!(

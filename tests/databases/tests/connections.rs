@@ -10,13 +10,13 @@ use synod::resource::{
     BranchContext, FinishResult, PrepareResult, ResourceError, ResourceManager, RetryAdvice,
 };
 use synod_conformance::PrivateServer;
+use synod_processes::proxy::Proxy;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::administration as admin;
 use super::dialect::{Connection, Options, SLEEP, Store};
 use super::{SELL, SERVER, connect, run};
-use crate::gateway::Gateway;
 use crate::{CLUSTER_ID, COUNT, branch};
 
 /// Deadline and lock timeout, so long that neither can be what ends a wait.
@@ -133,9 +133,9 @@ pub(super) async fn start_bystander(url: &str) -> AbortOnDropHandle<()> {
     }))
 }
 
-async fn behind_gateway() -> (Database, Gateway, Store) {
+async fn behind_gateway() -> (Database, Proxy, Store) {
     let database = Database::new(&SERVER).await;
-    let gateway = Gateway::to(&database.url).await;
+    let gateway = Proxy::to(&database.url).await;
     let store = open(&gateway.url).await;
     (database, gateway, store)
 }
@@ -174,7 +174,7 @@ async fn d12_connection_that_goes_silent_while_it_is_opened_is_replaced() {
     let database = Database::new(&SERVER).await;
     let requests = [&database.name, admin::SET_TENANT, "SAVEPOINT", "synod_resource"];
     join_all(requests.map(async |request| {
-        let gateway = Gateway::to(&database.url).await;
+        let gateway = Proxy::to(&database.url).await;
         let options =
             Options::default().after_connect(|connection| Box::pin(run(connection, admin::SET_TENANT)));
         let store = options.open(&gateway.url).await.unwrap();
@@ -190,7 +190,7 @@ async fn d12_connection_that_goes_silent_while_it_is_opened_is_replaced() {
 #[tokio::test(flavor = "multi_thread")]
 async fn d12_startup_fails_if_its_connection_goes_silent() {
     let database = Database::new(&SERVER).await;
-    let gateway = Gateway::to(&database.url).await;
+    let gateway = Proxy::to(&database.url).await;
     gateway.silence_at("information_schema");
     let opened = timeout(RECOVERY_TIMEOUT, Store::open(&gateway.url))
         .await
@@ -238,7 +238,7 @@ async fn switch_over(demote: impl AsyncFnOnce(&PrivateServer, &mut Database)) {
     let server = admin::start_server();
     let mut old = Database::new(&server).await;
     let mut new = Database::named(&SERVER, old.name.clone()).await;
-    let gateway = Gateway::to(&old.url).await;
+    let gateway = Proxy::to(&old.url).await;
     let store = open(&gateway.url).await;
     sell(&store).await.unwrap();
     let context = branch(LONG_TIMEOUT);

@@ -4,7 +4,6 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
-use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection, Row as _};
 use synod::resource::{BranchContext, ResourceManager};
 use synod::stores::mysql::MySqlResource;
 use synod::stores::postgres::{PostgresOptions, PostgresResource};
@@ -20,6 +19,7 @@ use tempfile::TempDir;
 use tokio::io::AsyncBufReadExt as _;
 use tonic::transport::Endpoint;
 
+use crate::bank::{create_database, start_service};
 use crate::{CLUSTER_ID, branch};
 
 const NEXT: ClusterId = ClusterId([8; 16]);
@@ -27,22 +27,10 @@ const NEXT: ClusterId = ClusterId([8; 16]);
 /// A deadline that no test reaches.
 const LONG: Duration = Duration::from_secs(240);
 
-const TABLES: &str = "CREATE TABLE accounts (name VARCHAR(40) PRIMARY KEY, balance BIGINT NOT NULL);
-    CREATE TABLE transfers (name VARCHAR(40) PRIMARY KEY, account VARCHAR(40) NOT NULL, amount BIGINT NOT NULL);
-    INSERT INTO accounts VALUES ('ada', 0), ('bob', 0)";
-
 /// Runs a script and returns the first column of its rows, which must be text.
 pub(crate) async fn sql(url: &str, script: &str) -> Vec<String> {
-    let script = sqlx::raw_sql(AssertSqlSafe(script.to_owned()));
-    if url.starts_with("postgres:") {
-        let mut connection = PgConnection::connect(url).await.unwrap();
-        let rows = script.fetch_all(&mut connection).await.unwrap();
-        rows.iter().map(|row| row.get_unchecked(0)).collect()
-    } else {
-        let mut connection = MySqlConnection::connect(url).await.unwrap();
-        let rows = script.fetch_all(&mut connection).await.unwrap();
-        rows.iter().map(|row| row.get_unchecked(0)).collect()
-    }
+    let [rows] = crate::query(url, [script]).await.unwrap();
+    rows
 }
 
 async fn synod_tables(url: &str) -> Vec<String> {
@@ -97,16 +85,13 @@ struct Deployment {
 impl Deployment {
     async fn start(server: &PrivateServer) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let url = server.create_database("bank").unwrap();
-        sql(&url, TABLES).await;
+        let url = create_database(server, &["ada", "bob"].map(String::from), 0).await;
         let mut cluster = Cluster::new("deploy", directory.path()).with_stable_leader();
         cluster.start_all().await;
         let initiator = cluster.participant().await;
         let port = ReservedPort::take();
-        let mut service = command("bank_service");
-        service.args([&port.address(), &url, &cluster.addresses()]);
-        let mut service = ChildProcess::start("service", service, directory.path());
-        service.line("listening").await;
+        let arguments = ["grpc", &port.address(), &url, &cluster.addresses()];
+        let service = start_service("service", arguments, directory.path()).await;
         Self {
             url,
             cluster,
@@ -130,7 +115,7 @@ impl Deployment {
                 transfer: account.to_owned(),
                 account: account.to_owned(),
                 amount: 5,
-                is_shared: false,
+                ..MoveRequest::default()
             };
             let moved = txn.client(&channel, BankClient::new).r#move(leg).await;
             moved.ok().map(|_| txn)

@@ -11,7 +11,6 @@ mod copies;
 mod database_cli;
 mod differential;
 mod disconnects;
-mod gateway;
 mod message_cli;
 mod message_tables;
 mod messages;
@@ -33,7 +32,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use sqlx::{MySqlConnection, Row as _};
+use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection, Row as _};
 use synod::resource::BranchContext;
 use synod::{BranchId, CallId, ClusterId, ExecutionId, Gtid, UnixMillis};
 use synod_conformance::PrivateServer;
@@ -81,6 +80,34 @@ async fn mysql_connections(
         .map(|row| row.get_unchecked("Id"))
         .filter(|id| *id != own)
         .collect())
+}
+
+/// Runs scripts on one new connection to either kind of server. Returns the first column of each script's rows as text.
+async fn query<const N: usize>(url: &str, scripts: [&str; N]) -> sqlx::Result<[Vec<String>; N]> {
+    let mut results = [const { Vec::new() }; N];
+    macro_rules! run_on {
+        ($connection:ty) => {{
+            let mut connection = <$connection>::connect(url).await?;
+            for (script, result) in scripts.into_iter().zip(&mut results) {
+                let script = sqlx::raw_sql(AssertSqlSafe(script.to_owned()));
+                let rows = script.fetch_all(&mut connection).await?;
+                result.extend(rows.iter().map(|row| row.get_unchecked::<String, _>(0)));
+            }
+        }};
+    }
+    match url.starts_with("postgres:") {
+        true => run_on!(PgConnection),
+        false => run_on!(MySqlConnection),
+    }
+    Ok(results)
+}
+
+/// Returns the statement that has a row for each prepared transaction of a server.
+fn list_prepared(url: &str) -> &'static str {
+    match url.starts_with("postgres:") {
+        true => "SELECT gid FROM pg_prepared_xacts",
+        false => "XA RECOVER",
+    }
 }
 
 /// Returns a branch of a new transaction whose deadline is `left` from now.

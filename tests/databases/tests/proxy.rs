@@ -1,135 +1,24 @@
-//! A fault-injecting proxy for a database server. It can drop a connection at any message, or inject a
-//! message that no client sent.
+//! The check that a branch is atomic wherever its connection to the database server drops.
 
-use std::io;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use synod::resource::{FinishResult, PrepareResult, ResourceManager};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::broadcast;
+use synod_processes::proxy::{Proxy, RequestFault};
 
 use crate::{branch, retry_until_ok};
-
-/// The message that is lost when a connection is dropped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LostMessage {
-    Request,
-    /// The server's response, after it has executed the request.
-    Response,
-}
-
-/// A scheduled disconnect: the number of client messages to forward first, and the message to lose.
-type ScheduledDisconnect = Arc<Mutex<Option<(u32, LostMessage)>>>;
-
-/// A proxy for all connections to one database server.
-pub(crate) struct DatabaseProxy {
-    /// The proxy's listen address, as `HOST:PORT`.
-    pub(crate) address: String,
-    cut: ScheduledDisconnect,
-    injected: broadcast::Sender<Vec<u8>>,
-}
-
-impl DatabaseProxy {
-    /// Starts a proxy to the server at `url`.
-    pub(crate) async fn to(url: &str) -> Self {
-        let server = url.rsplit_once('@').unwrap().1;
-        let server = server
-            .split_once('/')
-            .map_or(server, |(server, _)| server)
-            .to_owned();
-        let clients = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = clients.local_addr().unwrap().to_string();
-        let (cut, (injected, _)) = (ScheduledDisconnect::default(), broadcast::channel(1));
-        tokio::spawn(connect(clients, server, cut.clone(), injected.clone()));
-        Self {
-            address,
-            cut,
-            injected,
-        }
-    }
-
-    /// Injects a message into every server connection and discards the response. All connections must be
-    /// idle.
-    pub(crate) async fn inject(&self, packet: &[u8]) {
-        self.injected.send(packet.to_vec()).unwrap();
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
-}
-
-async fn connect(
-    clients: TcpListener,
-    server: String,
-    cut: ScheduledDisconnect,
-    injected: broadcast::Sender<Vec<u8>>,
-) -> io::Result<()> {
-    loop {
-        let (client, _) = clients.accept().await?;
-        // If the server is down, the client's connection is closed.
-        if let Ok(server) = TcpStream::connect(&server).await {
-            tokio::spawn(forward(client, server, cut.clone(), injected.subscribe()));
-        }
-    }
-}
-
-async fn forward(
-    mut client: TcpStream,
-    mut server: TcpStream,
-    cut: ScheduledDisconnect,
-    mut injected: broadcast::Receiver<Vec<u8>>,
-) -> io::Result<()> {
-    let (mut request, mut response) = ([0; 1 << 16], [0; 1 << 16]);
-    loop {
-        tokio::select! {
-            count = client.read(&mut request) => {
-                let count = count?;
-                if count == 0 {
-                    return Ok(());
-                }
-                let lost = {
-                    let mut cut = cut.lock().unwrap();
-                    match &mut *cut {
-                        Some((0, _)) => cut.take().map(|(_, lost)| lost),
-                        Some((left, _)) => { *left -= 1; None }
-                        None => None,
-                    }
-                };
-                if lost == Some(LostMessage::Request) {
-                    return Ok(());
-                }
-                server.write_all(&request[..count]).await?;
-                if lost == Some(LostMessage::Response) {
-                    return server.read(&mut response).await.map(drop);
-                }
-            }
-            count = server.read(&mut response) => {
-                let count = count?;
-                if count == 0 {
-                    return Ok(());
-                }
-                client.write_all(&response[..count]).await?;
-            }
-            Ok(packet) = injected.recv() => {
-                server.write_all(&packet).await?;
-                let _response_length = server.read(&mut response).await?;
-            }
-        }
-    }
-}
 
 /// Runs a branch repeatedly, dropping the connection one message later each time, until the branch completes
 /// first. `proxied` connects via the proxy and `direct` connects directly. A branch must commit if it voted,
 /// and must leave nothing behind otherwise.
 pub(crate) async fn disconnect_at_every_message<R: ResourceManager>(
-    proxy: &DatabaseProxy,
+    proxy: &Proxy,
     proxied: &R,
     direct: &R,
     work: impl AsyncFn(&mut R::Transaction) -> Result<(), sqlx::Error>,
     mut effect_count: impl AsyncFnMut() -> i64,
 ) {
     let mut committed_count = 0;
-    let lost_messages = [LostMessage::Request, LostMessage::Response];
+    let lost_messages = [RequestFault::LoseRequest, RequestFault::LoseResponse];
     for (is_warm, lost) in [false, true]
         .into_iter()
         .flat_map(|is_warm| lost_messages.map(|lost| (is_warm, lost)))
@@ -141,7 +30,8 @@ pub(crate) async fn disconnect_at_every_message<R: ResourceManager>(
                 drop(retry_until_ok(async || proxied.begin(&branch(Duration::from_secs(60))).await).await);
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
-            *proxy.cut.lock().unwrap() = Some((message, lost));
+            let mut numbers = 0..;
+            proxy.arm(lost, move |_| numbers.next() == Some(message));
             let context = branch(Duration::from_secs(60));
             let vote = async {
                 let mut tx = proxied.begin(&context).await.ok()?;
@@ -166,7 +56,7 @@ pub(crate) async fn disconnect_at_every_message<R: ResourceManager>(
             )
             .await;
             assert_eq!(effect_count().await, committed_count, "{lost:?} {message}");
-            let was_cut = proxy.cut.lock().unwrap().take().is_none();
+            let was_cut = proxy.disarm();
             if !was_cut {
                 break;
             }

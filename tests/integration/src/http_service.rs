@@ -25,10 +25,7 @@ struct ServiceError(BoxError);
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), BoxError> {
-    tracing_subscriber::fmt()
-        .with_ansi(false)
-        .with_writer(std::io::stderr)
-        .init();
+    synod_processes::log_to_stderr();
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [listen, database, coordinator, proxy, failpoint @ ..] = &arguments[..] else {
         return Err("usage: http_service LISTEN DATABASE COORDINATOR PROXY [FAILPOINT]".into());

@@ -33,6 +33,10 @@ pub struct Cluster {
     ports: BTreeMap<u32, ReservedPort>,
     /// Empty unless the replicas serve metrics.
     metrics_ports: BTreeMap<u32, ReservedPort>,
+    /// The addresses that replicas advertise instead of their own.
+    advertised: BTreeMap<u32, String>,
+    /// The `synod` binary, if it is not the one that was built with the test.
+    binary: Option<PathBuf>,
     has_stable_leader: bool,
     running: BTreeMap<u32, ChildProcess>,
     paused: Option<u32>,
@@ -48,6 +52,8 @@ impl Cluster {
             directory: directory.to_owned(),
             ports: REPLICAS.map(|id| (id, ReservedPort::take())).into(),
             metrics_ports: BTreeMap::new(),
+            advertised: BTreeMap::new(),
+            binary: None,
             has_stable_leader: false,
             running: BTreeMap::new(),
             paused: None,
@@ -80,6 +86,18 @@ impl Cluster {
         self
     }
 
+    /// Uses another `synod` binary. Its processes outlive a caller that is killed.
+    #[must_use]
+    pub fn with_binary(mut self, binary: &Path) -> Self {
+        self.binary = Some(binary.to_owned());
+        self
+    }
+
+    /// Makes peers and redirected clients look for a replica at another address, such as a proxy's.
+    pub fn advertise(&mut self, id: u32, address: &str) {
+        self.advertised.insert(id, address.to_owned());
+    }
+
     pub async fn start(name: &str, directory: &Path) -> Self {
         let mut cluster = Self::new(name, directory);
         cluster.start_all().await;
@@ -109,9 +127,12 @@ impl Cluster {
 
     /// Like `command`, but with a different data directory.
     pub fn command_on(&self, id: u32, data: &Path) -> Command {
-        let mut start = command("synod");
+        let mut start = self.synod();
         start.arg("start");
         self.add_replica_args(&mut start, id, data);
+        if self.advertised.contains_key(&id) {
+            start.args(["--listen", &self.address(id)]);
+        }
         if self.has_stable_leader {
             start.env("SYNOD_MIN_ELECTION_TIMEOUT_MS", "2000");
         }
@@ -130,17 +151,24 @@ impl Cluster {
 
     /// Returns the command that restores a replica's data directory from a backup.
     pub fn restore_command(&self, id: u32, backup: &Path) -> Command {
-        let mut restore = command("synod");
+        let mut restore = self.synod();
         restore.args(["restore", "directory", "--from"]).arg(backup);
         self.add_replica_args(&mut restore, id, &self.data(id));
         restore
+    }
+
+    fn synod(&self) -> Command {
+        self.binary
+            .as_ref()
+            .map_or_else(|| command("synod"), Command::new)
     }
 
     fn add_replica_args(&self, command: &mut Command, id: u32, data: &Path) {
         command.args(["--cluster", &self.name, "--replica", &id.to_string()]);
         command.arg("--data").arg(data);
         for (peer, port) in &self.ports {
-            command.args(["--peer", &format!("{peer}={}", port.address())]);
+            let address = self.advertised.get(peer).cloned().unwrap_or(port.address());
+            command.args(["--peer", &format!("{peer}={address}")]);
         }
     }
 
@@ -153,12 +181,15 @@ impl Cluster {
     }
 
     pub async fn start_with(&mut self, id: u32, command: Command) {
-        let mut process = ChildProcess::start(&format!("replica-{id}"), command, &self.directory);
-        assert_eq!(process.line("listening").await, self.address(id));
-        assert!(
-            self.running.insert(id, process).is_none(),
-            "replica {id} is already running"
-        );
+        let address = self.address(id);
+        assert_eq!(self.spawn(id, command).line("listening").await, address);
+    }
+
+    /// Runs any command as a replica, without waiting until it listens.
+    pub fn spawn(&mut self, id: u32, command: Command) -> &mut ChildProcess {
+        assert!(!self.is_running(id), "replica {id} is already running");
+        let process = ChildProcess::start(&format!("replica-{id}"), command, &self.directory);
+        self.running.entry(id).or_insert(process)
     }
 
     pub async fn kill(&mut self, id: u32) {
@@ -254,7 +285,7 @@ impl Cluster {
 
     /// Returns the command of a `synod` subcommand against this cluster, with the named certificate or without TLS.
     pub fn cli_command(&self, certificate: Option<&str>, arguments: &[&str]) -> Command {
-        let mut synod = command("synod");
+        let mut synod = self.synod();
         synod.args(arguments).env("SYNOD_ENDPOINTS", self.addresses());
         synod.envs(certificate.map(|name| ("SYNOD_TLS_DIR", tls_dir(&self.directory, name))));
         synod
@@ -309,8 +340,14 @@ impl Cluster {
 
     /// Waits for a leader without waiting for the followers.
     pub async fn busy_leader(&self) -> u32 {
+        self.leader_other_than(None).await
+    }
+
+    /// Like [`busy_leader`](Self::busy_leader), but ignores a replica that may not know that it has been deposed.
+    pub async fn leader_other_than(&self, deposed: Option<u32>) -> u32 {
+        let ignored = [self.paused, deposed];
         eventually("a leader", async || {
-            for id in self.running.keys().filter(|id| Some(**id) != self.paused) {
+            for id in self.running.keys().filter(|id| !ignored.contains(&Some(**id))) {
                 if self.status(*id).await.is_some_and(|view| view.role == "leader") {
                     return Some(*id);
                 }

@@ -242,7 +242,6 @@ fn request_of_one(name: &str, index: usize, deadline_ms: u64) -> TransferRequest
         account: account(index),
         amount: 1,
         deadline_ms,
-        extra_branch_count: 0,
-        is_shared: false,
+        ..TransferRequest::default()
     }
 }

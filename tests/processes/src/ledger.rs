@@ -23,7 +23,7 @@ impl BankLedger {
     pub fn read(path: &Path) -> Self {
         let file = RedbFile::open(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         let rows = file.snapshot().expect("a store's file");
-        let scan = |table| rows.scan(table, "").unwrap().into_iter();
+        let scan = |table| rows.scan_page(table, "", None, usize::MAX).unwrap().into_iter();
         let name = |key: &[u8]| String::from_utf8(key.to_vec()).expect("names are UTF-8");
         let number = |value: &[u8]| <[u8; 8]>::try_from(value).unwrap();
         Self {

@@ -4,14 +4,14 @@
 //! | module | provides |
 //! |---|---|
 //! | [`process`] | one child process: its output, signals, exit status and log |
-//! | [`proxy`] | a TCP proxy that can drop all traffic in one direction |
+//! | [`proxy`] | a TCP proxy that stalls, cuts and moves connections, and loses requests or responses |
 //! | [`certificates`] | the CA, certificates and roles file of a test with TLS |
 //! | [`cluster`] | three `synod start` processes |
 //! | [`console`] | a `synod console` process and its pages |
 //! | [`metrics`] | a client for a replica's metrics port |
 //! | [`service`] | one `test_service`: its port, database file and [failpoints](Failpoint) |
 //! | [`bank_service`] | a `test_service` that keeps accounts and initiates transfers |
-//! | [`transfer_leg`] | one leg of a transfer |
+//! | [`bank_handler`] | the implementation of the bank service, for any store and transport |
 //! | [`message_service`] | a `test_service` that sends or receives messages |
 //! | [`fixture`] | a fixture of a coordinator and two bank services |
 //! | [`load`] | concurrent transfers and their responses |
@@ -22,6 +22,7 @@
 //!
 //! Ids such as T11 refer to `tests/FAILURE_MODES.md`.
 
+pub mod bank_handler;
 pub mod bank_service;
 pub mod certificates;
 pub mod cluster;
@@ -34,7 +35,6 @@ pub mod metrics;
 pub mod process;
 pub mod proxy;
 pub mod service;
-pub mod transfer_leg;
 
 /// Generated from `proto/bank.proto`.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
@@ -124,6 +124,12 @@ impl Failpoint {
                 | Self::BeforeResolve
         )
     }
+}
+
+/// Makes a service log to stderr, which [`ChildProcess::start`](process::ChildProcess::start) sends to a file.
+pub fn log_to_stderr() {
+    let subscriber = tracing_subscriber::fmt().with_ansi(false);
+    subscriber.with_writer(std::io::stderr).init();
 }
 
 /// Polls until the closure returns `Some`. Panics on timeout.

@@ -137,8 +137,8 @@ async fn call(
             account: account(index),
             amount: 1,
             deadline_ms: shared.deadline_ms,
-            extra_branch_count: 0,
             is_shared: shared.is_shared,
+            ..TransferRequest::default()
         };
         let response = bank.transfer(request).await.ok().map(tonic::Response::into_inner);
         if response

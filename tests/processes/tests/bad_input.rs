@@ -328,7 +328,7 @@ async fn service_misuse_is_rejected_without_side_effects() {
         transfer: "alone".to_owned(),
         account: account(0),
         amount: 1,
-        is_shared: false,
+        ..MoveRequest::default()
     };
     let status = fixture
         .destination
@@ -350,7 +350,7 @@ async fn service_misuse_is_rejected_without_side_effects() {
         amount,
         deadline_ms: LONG_DEADLINE_MS,
         extra_branch_count,
-        is_shared: false,
+        ..TransferRequest::default()
     };
     let run_transfer = async |request| fixture.source.transfer(request).await.unwrap().unwrap();
     // One branch in each service, and 63 more.

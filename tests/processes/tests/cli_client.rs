@@ -64,14 +64,8 @@ async fn paused_leader_is_replaced_during_a_command() {
 async fn redirects_are_followed_without_the_advertised_address() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::new("forwarded", directory.path());
-    for id in REPLICAS {
-        let mut start = command("synod");
-        start.args(["start", "--cluster", cluster.name(), "--replica", &id.to_string()]);
-        start.args(["--listen", &cluster.address(id), "--peer=1=127.0.0.1:1"]);
-        start.args([2, 3].map(|peer| format!("--peer={peer}={}", cluster.address(peer))));
-        start.arg("--data").arg(cluster.data(id));
-        cluster.start_with(id, start).await;
-    }
+    cluster.advertise(1, "127.0.0.1:1");
+    cluster.start_all().await;
     let lead = |id| [&["member", "lead", id][..], &AUDIT].concat();
     // A replica that is still catching up rejects the transfer.
     let transfer = async |id| (cluster.cli(&lead(id)).await.0 == Some(0)).then_some(());

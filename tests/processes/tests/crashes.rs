@@ -236,8 +236,7 @@ async fn in_doubt_branch_keeps_locks_across_restart() {
         account: account(0),
         amount: 1,
         deadline_ms: LONG_DEADLINE_MS,
-        extra_branch_count: 0,
-        is_shared: false,
+        ..TransferRequest::default()
     };
     let rejected = fixture
         .destination

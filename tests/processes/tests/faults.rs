@@ -9,7 +9,7 @@ use synod_processes::bank::Verdict;
 use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS, SHORT_DEADLINE_MS};
 use synod_processes::load::{TransferLoad, TransferResponses, account_of};
 use synod_processes::process::Signal;
-use synod_processes::proxy::LossyProxy;
+use synod_processes::proxy::Proxy;
 use synod_processes::{Failpoint, account, assert_fastest_run_within, eventually};
 use tokio::time::{Instant, sleep_until};
 
@@ -139,8 +139,8 @@ async fn pause_idle_leader() -> Duration {
 async fn commit_retry_after_lost_response_returns_same_outcome() {
     let mut fixture = BankFixture::with_stable_leader("reply-lost").await;
     let leader = fixture.cluster.leader().await;
-    let proxy = LossyProxy::start(fixture.cluster.address(leader)).await;
-    fixture.source.connect_via(proxy.address());
+    let proxy = Proxy::to(&fixture.cluster.address(leader)).await;
+    fixture.source.connect_via(&proxy.address);
     fixture.start_services().await;
     fixture.source.arm(Failpoint::BeforeCommitRequest).await;
     let transfer = fixture.transfer("t", 0, LONG_DEADLINE_MS);

@@ -3,16 +3,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use synod::BoxError;
 use synod_conformance::PrivateServer;
 use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::eventually;
-use synod_processes::process::{ChildProcess, ReservedPort, Signal, command, send_signal};
+use synod_processes::process::{ChildProcess, ReservedPort, Signal, send_signal};
 
 use super::database::BankDatabase;
 use super::network::{Cut, Network, Node};
+use crate::bank::start_service;
 
 /// Instance `i` uses database `i % 2`. So `i ^ 1` and `i ^ 3` are the other service, and `i ^ 2` is its twin.
 pub(super) const INSTANCES: [usize; 4] = [0, 1, 2, 3];
@@ -35,15 +35,12 @@ pub(super) enum Fault {
 
 pub(super) struct Deployment {
     pub(super) databases: [BankDatabase; 2],
-    /// Provides the replicas' ports and status. Their processes are in `processes`.
-    cluster: Cluster,
+    pub(super) cluster: Cluster,
     network: Network,
     ports: [ReservedPort; 4],
-    /// The proxy through which an instance reaches another node, or any node reaches a replica.
-    proxies: BTreeMap<(Option<usize>, Node), String>,
-    processes: BTreeMap<Node, ChildProcess>,
-    /// The process ids of the paused nodes.
-    paused: BTreeMap<Node, Vec<u32>>,
+    instances: BTreeMap<usize, ChildProcess>,
+    /// The process ids of the paused database servers.
+    paused: BTreeMap<usize, Vec<u32>>,
 }
 
 impl Deployment {
@@ -56,19 +53,21 @@ impl Deployment {
             cluster: Cluster::new("chaos", directory),
             network: Network::default(),
             ports: INSTANCES.map(|_| ReservedPort::take()),
-            proxies: BTreeMap::new(),
-            processes: BTreeMap::new(),
+            instances: BTreeMap::new(),
             paused: BTreeMap::new(),
         };
-        let mut links = Vec::from(REPLICAS.map(|id| (None, Node::Replica(id), this.cluster.address(id))));
-        for from in INSTANCES {
-            let database = this.databases[from % 2].address().to_owned();
-            links.push((Some(from), Node::Database(from % 2), database));
-            links.extend(INSTANCES.map(|to| (Some(from), Node::Instance(to), this.address(to))));
+        for id in REPLICAS {
+            let replica = Node::Replica(id);
+            this.network.link(None, replica, &this.cluster.address(id)).await;
+            this.cluster.advertise(id, &this.network.url(None, replica));
         }
-        for (from, to, address) in links {
-            let proxy = this.network.proxy(from.map(Node::Instance), to, address).await;
-            this.proxies.insert((from, to), proxy);
+        for from in INSTANCES {
+            let (source, url) = (Some(Node::Instance(from)), &this.databases[from % 2].url);
+            this.network.link(source, Node::Database(from % 2), url).await;
+            for to in INSTANCES {
+                let address = this.address(to);
+                this.network.link(source, Node::Instance(to), &address).await;
+            }
         }
         for node in REPLICAS
             .map(Node::Replica)
@@ -87,68 +86,27 @@ impl Deployment {
 
     /// Returns the address at which one instance calls another.
     pub(super) fn route(&self, from: usize, to: usize) -> String {
-        self.proxies[&(Some(from), Node::Instance(to))].clone()
+        self.network.url(Some(Node::Instance(from)), Node::Instance(to))
     }
 
     async fn start_node(&mut self, node: Node) -> Result<(), BoxError> {
-        let replicas = REPLICAS.map(|id| self.proxies[&(None, Node::Replica(id))].clone());
-        let (name, command) = match node {
+        let process_id = match node {
             Node::Database(number) => return Ok(self.databases[number].server.start()?),
             Node::Instance(number) => {
-                let proxy = &self.proxies[&(Some(number), Node::Database(number % 2))];
-                let database = self.databases[number % 2].url_via(proxy);
-                let mut service = command("chaos_service");
-                service.args([self.address(number), database, replicas.join(",")]);
-                (format!("instance-{number}"), service)
+                let database = self.network.url(Some(node), Node::Database(number % 2));
+                let replicas = REPLICAS.map(|id| self.network.url(None, Node::Replica(id)));
+                let arguments = ["http", &self.address(number), &database, &replicas.join(",")];
+                let name = format!("instance-{number}");
+                let process = start_service(&name, arguments, self.cluster.directory()).await;
+                self.instances.entry(number).or_insert(process).id()
             }
             Node::Replica(id) => {
-                let mut replica = command("synod");
-                replica.args(["start", "--cluster", "chaos", "--replica", &id.to_string()]);
-                replica.args(["--listen", &self.cluster.address(id), "--data"]);
-                replica.arg(self.cluster.data(id));
-                for (peer, address) in REPLICAS.iter().zip(replicas) {
-                    replica.args(["--peer", &format!("{peer}={address}")]);
-                }
-                (format!("replica-{id}"), replica)
+                self.cluster.start_replica(id).await;
+                self.cluster.process_id(id)
             }
         };
-        let mut process = ChildProcess::start(&name, command, self.cluster.directory());
-        self.network.register(node, process.id());
-        process.line("listening").await;
-        self.processes.insert(node, process);
+        self.network.register(node, process_id);
         Ok(())
-    }
-
-    /// Waits until a replica other than `except` leads, and returns it.
-    pub(super) async fn leader(&self, except: Option<u32>) -> u32 {
-        eventually("a leader", async || {
-            for id in REPLICAS.into_iter().filter(|id| Some(*id) != except) {
-                if self
-                    .cluster
-                    .status(id)
-                    .await
-                    .is_some_and(|view| view.role == "leader")
-                {
-                    return Some(id);
-                }
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            None
-        })
-        .await
-    }
-
-    /// Waits until every replica follows the same leader, so that the cluster tolerates the next fault.
-    pub(super) async fn wait_for_all_replicas(&self) {
-        eventually("every replica has caught up with one leader", async || {
-            let leader = self.cluster.status(self.leader(None).await).await?;
-            for id in REPLICAS {
-                let view = self.cluster.status(id).await?;
-                (view.leader == leader.replica && view.applied_up_to >= leader.applied_up_to).then_some(())?;
-            }
-            Some(())
-        })
-        .await;
     }
 
     pub(super) async fn inject(&mut self, node: Node, fault: Fault) -> Result<(), BoxError> {
@@ -161,14 +119,13 @@ impl Deployment {
         };
         match (fault, node) {
             (Fault::Kill, Node::Database(number)) => self.databases[number].server.kill()?,
-            (Fault::Kill, _) => self.processes.remove(&node).unwrap().kill().await,
+            (Fault::Kill, Node::Instance(number)) => self.instances.remove(&number).unwrap().kill().await,
+            (Fault::Kill, Node::Replica(id)) => self.cluster.kill(id).await,
             (Fault::Pause, Node::Database(number)) => {
-                self.paused.insert(node, self.databases[number].pause());
+                self.paused.insert(number, self.databases[number].pause());
             }
-            (Fault::Pause, _) => {
-                self.processes[&node].signal(Signal::STOP);
-                self.paused.insert(node, vec![self.processes[&node].id()]);
-            }
+            (Fault::Pause, Node::Instance(number)) => self.instances[&number].signal(Signal::STOP),
+            (Fault::Pause, Node::Replica(id)) => self.cluster.pause(id),
             (Fault::Silence, _) => cut(|_| true, Some(Instant::now())),
             (Fault::BlackHole, _) => {
                 // The old connections stay silent after `restore`.
@@ -185,13 +142,18 @@ impl Deployment {
     pub(super) async fn restore(&mut self, node: Node, fault: Fault) -> Result<(), BoxError> {
         self.network
             .heal(|cut| cut.node == node && cut.opened_before.is_none());
-        for id in self.paused.remove(&node).into_iter().flatten().rev() {
-            send_signal(id, Signal::CONT);
+        match (fault, node) {
+            (Fault::Kill, _) => self.start_node(node).await?,
+            (Fault::Pause, Node::Database(number)) => {
+                for id in self.paused.remove(&number).unwrap().into_iter().rev() {
+                    send_signal(id, Signal::CONT);
+                }
+            }
+            (Fault::Pause, Node::Instance(number)) => self.instances[&number].signal(Signal::CONT),
+            (Fault::Pause, Node::Replica(id)) => self.cluster.resume(id),
+            _ => {}
         }
-        match fault {
-            Fault::Kill => self.start_node(node).await,
-            _ => Ok(()),
-        }
+        Ok(())
     }
 
     /// Lets the silent connections deliver what they hold.

@@ -17,12 +17,13 @@ mod deployment;
 mod network;
 mod teller;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fastrand::Rng;
 use synod::BoxError;
 use synod_processes::STEP_TIMEOUT;
+use synod_processes::bank::Verdict;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
@@ -170,7 +171,7 @@ impl Bank {
         let mut rng = Rng::with_seed(round.seed);
         self.wait_until_healthy().await?;
         let victims = [2 * rng.usize(..2), 2 * rng.usize(..2) + 1];
-        let leader = self.deployment.leader(None).await;
+        let leader = self.deployment.cluster.busy_leader().await;
         let mut lasting = Vec::from_iter(round.leader.map(|fault| (Node::Replica(leader), fault)));
         if let Some(fault) = round.instances {
             lasting.extend(victims.map(|victim| (Node::Instance(victim), fault)));
@@ -199,7 +200,8 @@ impl Bank {
             self.deployment.restore(node, fault).await?;
         }
         let deposed = round.leader.filter(|fault| *fault != Fault::Silence);
-        self.deployment.leader(deposed.map(|_| leader)).await;
+        let deposed = deposed.map(|_| leader);
+        self.deployment.cluster.leader_other_than(deposed).await;
 
         // Before the last deadline, a row that is free could still be locked.
         let since = last_deadline.max(Instant::now());
@@ -311,7 +313,7 @@ impl Bank {
                 hold: None,
             };
             match timeout_at(limit, self.teller.start(&self.deployment, transfer)).await {
-                Ok(Ok(response)) if response == "committed" => return Ok(()),
+                Ok(Ok(response)) if response.verdict() == Verdict::Committed => return Ok(()),
                 last if Instant::now() >= limit => {
                     return Err(format!("instance {initiator} commits nothing: {last:?}").into());
                 }
@@ -322,7 +324,7 @@ impl Bank {
 
     /// Waits until every process has recovered from the previous round.
     async fn wait_until_healthy(&mut self) -> Result<(), BoxError> {
-        self.deployment.wait_for_all_replicas().await;
+        self.deployment.cluster.leader().await;
         for initiator in INSTANCES {
             self.wait_for_commit(initiator, initiator ^ 1).await?;
         }
@@ -336,22 +338,10 @@ impl Bank {
             .finish()
             .await?;
         self.wait_until_free(Instant::now() + STEP_TIMEOUT).await?;
-        let mut booked = BTreeMap::<usize, Vec<i64>>::new();
-        for database in &self.deployment.databases {
-            for leg in database.audit().await? {
-                let (number, amount) = leg.split_once(' ').unwrap();
-                booked.entry(number.parse()?).or_default().push(amount.parse()?);
-            }
-        }
-        for (number, amounts) in &booked {
-            let is_balanced = matches!(amounts[..], [one, other] if one == -other);
-            assert!(
-                is_balanced,
-                "transfer {number} must have two matching legs: {amounts:?}"
-            );
-        }
+        let [postgres, mariadb] = &self.deployment.databases;
+        let booked = crate::bank::booked_transfers(&[postgres.audit().await?, mariadb.audit().await?]);
         for (number, result) in results.iter().enumerate() {
-            let is_booked = booked.contains_key(&number);
+            let is_booked = booked.contains(&number.to_string());
             assert!(
                 result.is_none_or(|is_committed| is_committed == is_booked),
                 "transfer {number} was reported as committed: {result:?}, and is booked: {is_booked}"

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::pin::pin;
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use synod_processes::proxy::{ProxiedConnection, Proxy};
 
 /// A process, or a database server with all its processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,88 +29,72 @@ pub(super) struct Cut {
 struct NetworkState {
     cuts: Vec<Cut>,
     process_ids: BTreeMap<Node, u32>,
+    /// The sources that have been looked up. They must stay known after their process is killed.
+    sources: BTreeMap<ProxiedConnection, Node>,
 }
 
-#[derive(Debug, Default)]
-pub(super) struct Network(watch::Sender<NetworkState>);
+#[derive(Default)]
+pub(super) struct Network {
+    proxies: BTreeMap<(Option<Node>, Node), Proxy>,
+    state: Arc<Mutex<NetworkState>>,
+}
 
 impl Network {
-    /// Starts a proxy to `destination`, which listens on `address`, and returns the proxy's address.
+    /// Starts a proxy to `destination`, which listens at `url`.
     ///
     /// A proxy with a `source` is for that node alone. A replica advertises one address to all nodes, so its
     /// proxy has none, and looks for the [registered](Self::register) process that owns each connection.
-    pub(super) async fn proxy(&self, source: Option<Node>, destination: Node, address: String) -> String {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let proxy = listener.local_addr().unwrap().to_string();
-        let state = self.0.subscribe();
-        tokio::spawn(async move {
-            while let Ok((client, _)) = listener.accept().await {
-                tokio::spawn(forward(
-                    client,
-                    source,
-                    destination,
-                    address.clone(),
-                    state.clone(),
-                ));
-            }
-        });
-        proxy
+    pub(super) async fn link(&mut self, source: Option<Node>, destination: Node, url: &str) {
+        self.proxies.insert((source, destination), Proxy::to(url).await);
+    }
+
+    /// Returns the URL at which `source` reaches `destination`.
+    pub(super) fn url(&self, source: Option<Node>, destination: Node) -> String {
+        self.proxies[&(source, destination)].url.clone()
     }
 
     pub(super) fn register(&self, node: Node, process_id: u32) {
-        self.0.send_modify(|state| {
-            state.process_ids.insert(node, process_id);
-        });
+        self.change(|state| state.process_ids.extend([(node, process_id)]));
     }
 
     pub(super) fn cut(&self, cut: Cut) {
-        self.0.send_modify(|state| state.cuts.push(cut));
+        self.change(|state| state.cuts.push(cut));
     }
 
-    /// Removes the cuts that match. Stalled data then arrives late, as it does after a retransmission.
+    /// Removes the cuts that match.
     pub(super) fn heal(&self, matches: impl Fn(&Cut) -> bool) {
-        self.0.send_modify(|state| state.cuts.retain(|cut| !matches(cut)));
+        self.change(|state| state.cuts.retain(|cut| !matches(cut)));
     }
-}
 
-async fn forward(
-    mut client: TcpStream,
-    mut source: Option<Node>,
-    destination: Node,
-    address: String,
-    mut states: watch::Receiver<NetworkState>,
-) -> Option<()> {
-    let opened_at = Instant::now();
-    let ports = (client.peer_addr().ok()?.port(), client.local_addr().ok()?.port());
-    let mut copying = pin!(async {
-        let mut server = TcpStream::connect(address).await?;
-        client.set_nodelay(true)?;
-        server.set_nodelay(true)?;
-        tokio::io::copy_bidirectional(&mut client, &mut server).await
-    });
-    loop {
-        let is_stalled = {
-            let state = states.borrow_and_update();
-            if source.is_none() && !state.cuts.is_empty() {
-                source = owner(ports, &state.process_ids);
-            }
-            state.cuts.iter().any(|cut| {
-                let is_between = |one, other| cut.node == one && (cut.from)(other);
-                source
-                    .is_some_and(|source| is_between(source, destination) || is_between(destination, source))
-                    && cut.opened_before.is_none_or(|before| opened_at < before)
-            })
-        };
-        tokio::select! {
-            biased;
-            changed = states.changed() => changed.ok()?,
-            _ = &mut copying, if !is_stalled => return None,
+    fn change(&self, change: impl FnOnce(&mut NetworkState)) {
+        change(&mut self.state.lock().unwrap());
+        for (&(source, destination), proxy) in &self.proxies {
+            let state = self.state.clone();
+            proxy.stall(move |connection| state.lock().unwrap().is_cut(source, destination, connection));
         }
     }
 }
 
-/// Returns the node whose process has the loopback socket with these local and remote ports.
-fn owner((local, remote): (u16, u16), process_ids: &BTreeMap<Node, u32>) -> Option<Node> {
+impl NetworkState {
+    fn is_cut(&mut self, source: Option<Node>, destination: Node, connection: ProxiedConnection) -> bool {
+        let mut source = source.or(self.sources.get(&connection).copied());
+        if source.is_none() && !self.cuts.is_empty() {
+            source = owner(connection, &self.process_ids);
+            self.sources.extend(source.map(|source| (connection, source)));
+        }
+        self.cuts.iter().any(|cut| {
+            let is_between = |one, other| cut.node == one && (cut.from)(other);
+            source.is_some_and(|source| is_between(source, destination) || is_between(destination, source))
+                && cut
+                    .opened_before
+                    .is_none_or(|before| connection.opened_at < before)
+        })
+    }
+}
+
+/// Returns the node whose process has the client's socket.
+fn owner(connection: ProxiedConnection, process_ids: &BTreeMap<Node, u32>) -> Option<Node> {
+    let (local, remote) = (connection.client_port, connection.proxy_port);
     let ends = format!(":{local:04X} 0100007F:{remote:04X} ");
     // The kernel can skip a line if the table changes while it is read.
     let inode = (0..3).find_map(|_| {

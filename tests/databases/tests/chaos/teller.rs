@@ -1,9 +1,10 @@
 //! The bank's client. It requests transfers and records the responses for the audit.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use prost::Message as _;
 use synod::BoxError;
+use synod_processes::bank::{TransferRequest, TransferResponse, Verdict};
 use tokio::task::JoinHandle;
 
 use super::deployment::Deployment;
@@ -54,7 +55,7 @@ pub(super) struct Transfer<'a> {
 pub(super) struct Teller {
     http: reqwest::Client,
     /// The response to each transfer, by its number. `None` if the initiator died first.
-    responses: Vec<JoinHandle<Option<String>>>,
+    responses: Vec<JoinHandle<Option<TransferResponse>>>,
 }
 
 impl Teller {
@@ -71,31 +72,33 @@ impl Teller {
         &mut self,
         deployment: &Deployment,
         transfer: Transfer<'_>,
-    ) -> tokio::sync::oneshot::Receiver<String> {
+    ) -> tokio::sync::oneshot::Receiver<TransferResponse> {
         let (number, initiator) = (self.responses.len(), transfer.initiator);
-        let mut request = BTreeMap::from([
-            ("name", number.to_string()),
-            ("account", transfer.account),
-            ("amount", (number + 1).to_string()),
-            ("deadline_ms", transfer.deadline.as_millis().to_string()),
-            ("credit", deployment.route(initiator, transfer.callee)),
-        ]);
+        let mut request = TransferRequest {
+            transfer: number.to_string(),
+            account: transfer.account,
+            amount: number as u64 + 1,
+            deadline_ms: transfer.deadline.as_millis().try_into().unwrap(),
+            credit_at: deployment.route(initiator, transfer.callee),
+            ..TransferRequest::default()
+        };
         if let Some((hold, gate)) = transfer.hold {
-            let twin = ("debit", deployment.route(initiator, initiator ^ 2));
-            let at = |key| (key, gate.to_owned());
-            request.extend(match hold {
-                Hold::InHandler => vec![at("handler_gate")],
-                Hold::Shared => vec![at("gate"), ("shared", String::new())],
-                Hold::BeforeOwnPrepare => vec![at("gate")],
-                Hold::BeforeCommit => vec![at("gate"), twin],
-                Hold::BeforeAbort => vec![at("gate"), twin, ("abort", String::new())],
-            });
+            match hold {
+                Hold::InHandler => request.credit_gate = gate.to_owned(),
+                _ => request.decision_gate = gate.to_owned(),
+            }
+            if matches!(hold, Hold::BeforeCommit | Hold::BeforeAbort) {
+                request.debit_at = deployment.route(initiator, initiator ^ 2);
+            }
+            request.is_shared = hold == Hold::Shared;
+            request.is_debit_shared = hold == Hold::Shared;
+            request.aborts = hold == Hold::BeforeAbort;
         }
         let url = format!("http://{}/transfer", deployment.address(initiator));
-        let sending = self.http.post(url).json(&request).send();
+        let sending = self.http.post(url).body(request.encode_to_vec()).send();
         let (copy, receiver) = tokio::sync::oneshot::channel();
         self.responses.push(tokio::spawn(async move {
-            let response = sending.await.ok()?.text().await.ok()?;
+            let response = TransferResponse::decode(sending.await.ok()?.bytes().await.ok()?).unwrap();
             let _is_ignored = copy.send(response.clone());
             Some(response)
         }));
@@ -108,11 +111,9 @@ impl Teller {
         for (number, response) in self.responses.into_iter().enumerate() {
             let response = tokio::time::timeout(synod_processes::STEP_TIMEOUT, response).await;
             let response = response.map_err(|_| format!("transfer {number} never ended"))??;
-            results.push(match response.as_deref() {
-                None => None,
-                Some("committed") => Some(true),
-                Some(response) if response.starts_with("failed: ") => Some(false),
-                Some(response) => return Err(format!("transfer {number}: {response}").into()),
+            results.push(match response.as_ref().map(TransferResponse::verdict) {
+                Some(Verdict::Unspecified) => return Err(format!("transfer {number}: {response:?}").into()),
+                verdict => verdict.map(|verdict| verdict == Verdict::Committed),
             });
         }
         Ok(results)

@@ -6,10 +6,10 @@ use std::process::Command;
 use synod::inbox::Inbox;
 use synod::outbox::Message;
 use synod_conformance::PrivateServer;
+use synod_processes::proxy::Proxy;
 use tokio::sync::watch;
 
 use super::fixture::{Database, Instance, append, connect, run, texts};
-use crate::gateway::Gateway;
 use crate::messages::{BILLING, TOPIC, eventually_eq, serve, wait_until_empty};
 
 /// T13: the new primary reuses the sequence numbers of the messages that it never received. Its own messages are
@@ -37,8 +37,8 @@ async fn t13_h18_no_committed_message_is_lost_after_failover_to_a_lagging_standb
     });
     let address = serve(&inbox.open().await.unwrap()).await;
     let gateways = [
-        Gateway::to(&databases[0].url).await,
-        Gateway::to(&databases[1].url).await,
+        Proxy::to(&databases[0].url).await,
+        Proxy::to(&databases[1].url).await,
     ];
     let idle = Instance::start_two(&gateways[0].url, &address).await;
     let busy = Instance::start_two(&gateways[1].url, &address).await;

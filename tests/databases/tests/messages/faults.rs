@@ -7,12 +7,12 @@ use std::time::Duration;
 use synod::grpc::InboxSink;
 use synod::inbox::store::{InboxStore as _, Retention};
 use synod::outbox::{Admin, MessageFilter, Outbox, Sink as _, sink_fn};
+use synod_processes::proxy::Proxy;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::fixture::{Database, Instance, appending_inbox, orders_and_billing, send};
 use super::{Store, dump, restore};
-use crate::gateway::Gateway;
 use crate::messages::{
     BILLING, billing_at, consumer, eventually_eq, serve, wait_for_counts, wait_until_empty,
 };
@@ -89,7 +89,7 @@ async fn h18_a_subscription_that_a_restore_removed_is_added_again() {
 #[tokio::test]
 async fn h15_delivery_resumes_when_connections_go_silent() {
     let (orders, billing) = (Database::new().await, Database::new().await);
-    let gateways = [Gateway::to(&orders.url).await, Gateway::to(&billing.url).await];
+    let gateways = [Proxy::to(&orders.url).await, Proxy::to(&billing.url).await];
     let inbox = appending_inbox(&Store::open(&gateways[1].url).await.unwrap()).await;
     let [first, _second] = Instance::start_two(&gateways[0].url, &serve(&inbox).await).await;
     let admin = Admin::outbox(&orders.store);

@@ -7,10 +7,11 @@ use synod::outbox::{Consumer, Message, Outbox, sink_fn};
 use synod::resource::{FinishResult, ResourceError, ResourceManager as _, RetryAdvice};
 use synod::stores::mysql::MySqlResource;
 use synod_conformance::PrivateServer;
+use synod_processes::proxy::Proxy;
 use tokio::time::timeout;
 
 use super::{MySqlShop, MySqlTransaction, SELL, SERVER, begin_backup, connect, end_backup, open, run};
-use crate::proxy::{DatabaseProxy, disconnect_at_every_message};
+use crate::proxy::disconnect_at_every_message;
 use crate::{branch, poll_at_most, retry_until_ok};
 
 /// A `COM_RESET_CONNECTION` packet, including its length and sequence number.
@@ -32,9 +33,8 @@ async fn kill_statement(admin: &mut MySqlConnection, beginning: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn branch_is_atomic_when_connection_drops_at_any_message() {
     let mut shop = MySqlShop::new(&SERVER).await;
-    let proxy = DatabaseProxy::to(&shop.url).await;
-    let address = SERVER.url().rsplit_once('@').unwrap().1;
-    let proxied = open(&shop.url.replace(address, &proxy.address)).await.unwrap();
+    let proxy = Proxy::to(&shop.url).await;
+    let proxied = open(&proxy.url).await.unwrap();
     let work = async |tx: &mut MySqlTransaction| run(tx, SELL).await;
     let direct = shop.store.clone();
     disconnect_at_every_message(&proxy, &proxied, &direct, work, async || 3 - shop.bolts().await).await;
@@ -101,10 +101,9 @@ async fn outcome_is_applied_once_server_allows_it() {
 async fn mariadb_outcome_without_effect_is_not_acknowledged() {
     let server = PrivateServer::mariadb().unwrap();
     let mut shop = MySqlShop::new(&server).await;
-    let proxy = DatabaseProxy::to(&shop.url).await;
-    let address = server.url().rsplit_once('@').unwrap().1;
+    let proxy = Proxy::to(&shop.url).await;
     let other = shop.store;
-    shop.store = open(&shop.url.replace(address, &proxy.address)).await.unwrap();
+    shop.store = open(&proxy.url).await.unwrap();
     let mut branches = Vec::new();
     for number in 0..2 {
         let insert = |name| format!("INSERT INTO items VALUES ('{name} {number}', 1)");
@@ -113,7 +112,8 @@ async fn mariadb_outcome_without_effect_is_not_acknowledged() {
             shop.prepared(&insert("lost")).await,
         ]);
     }
-    proxy.inject(&RESET_CONNECTION).await;
+    proxy.inject(&RESET_CONNECTION);
+    tokio::time::sleep(Duration::from_millis(200)).await;
     for (store, [committed, aborted]) in [&other, &shop.store].into_iter().zip(&branches) {
         // The second time, the server no longer lists the branches.
         for _ in 0..2 {

@@ -10,18 +10,18 @@ use synod::resource::{FinishResult, ResourceManager as _, RetryAdvice};
 use synod::stores::postgres::PostgresResource;
 use synod::{BoxError, RetryOptions};
 use synod_conformance::PrivateServer;
+use synod_processes::proxy::Proxy;
 
 use super::{PostgresShop, PostgresTransaction, SELL, SERVER, connect, open, run, text};
 use crate::messages::coordinator;
-use crate::proxy::{DatabaseProxy, disconnect_at_every_message};
+use crate::proxy::disconnect_at_every_message;
 use crate::retry_until_ok;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn branch_is_atomic_when_connection_drops_at_any_message() {
     let mut shop = PostgresShop::new(&SERVER).await;
-    let proxy = DatabaseProxy::to(&shop.url).await;
-    let address = SERVER.url().rsplit_once('@').unwrap().1;
-    let proxied = open(&shop.url.replace(address, &proxy.address)).await.unwrap();
+    let proxy = Proxy::to(&shop.url).await;
+    let proxied = open(&proxy.url).await.unwrap();
     let work = async |tx: &mut PostgresTransaction| run(tx, SELL).await;
     let direct = shop.store.clone();
     let sold = async || 3 - shop.count_of("bolt").await.parse::<i64>().unwrap();

@@ -8,8 +8,9 @@ use synod_conformance::PrivateServer;
 use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::eventually;
 use synod_processes::process::{ChildProcess, ReservedPort, Signal, command};
+use synod_processes::proxy::Proxy;
 use tempfile::TempDir;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 
 /// A service's name and the number of its instance.
 pub(super) type Instance = (&'static str, usize);
@@ -28,6 +29,7 @@ pub(super) struct ShopDeployment {
     ports: BTreeMap<Instance, ReservedPort>,
     /// The URL of each service's load balancer.
     pub(super) urls: BTreeMap<&'static str, String>,
+    _balancers: Vec<Proxy>,
     databases: BTreeMap<&'static str, String>,
     pub(super) cluster: Cluster,
     pub(super) postgres: PrivateServer,
@@ -44,17 +46,20 @@ impl ShopDeployment {
             .into_iter()
             .map(|instance| (instance, ReservedPort::take()));
         let ports: BTreeMap<_, _> = ports.collect();
-        let (mut urls, mut databases) = (BTreeMap::new(), BTreeMap::new());
+        let (mut urls, mut balancers, mut databases) = (BTreeMap::new(), Vec::new(), BTreeMap::new());
         for service in SERVICES {
             let server = if service == "inventory" { &mysql } else { &postgres };
             databases.insert(service, server.create_database(service).unwrap());
             let backends = [0, 1].map(|number| ports[&(service, number)].address());
-            urls.insert(service, start_load_balancer(backends).await);
+            let balancer = Proxy::to_any(&[&backends[0], &backends[1]]).await;
+            urls.insert(service, format!("http://{}", balancer.address));
+            balancers.push(balancer);
         }
         let mut shop = Self {
             running: BTreeMap::new(),
             ports,
             urls,
+            _balancers: balancers,
             databases,
             cluster: Cluster::start("shop", directory.path()).await,
             postgres,
@@ -126,28 +131,4 @@ impl Drop for ShopDeployment {
             eprintln!("the logs are in {}", self.directory.path().display());
         }
     }
-}
-
-/// Forwards each connection to a random backend that accepts it. Returns the balancer's URL.
-async fn start_load_balancer(backends: [String; 2]) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    tokio::spawn(async move {
-        while let Ok((mut client, _)) = listener.accept().await {
-            let mut backends = backends.clone();
-            fastrand::shuffle(&mut backends);
-            tokio::spawn(async move {
-                // Like an HTTP proxy, waits for the request.
-                client.peek(&mut [0]).await?;
-                let first = TcpStream::connect(&backends[0]).await;
-                let mut server = match first {
-                    Ok(server) => server,
-                    Err(_) => TcpStream::connect(&backends[1]).await?,
-                };
-                client.set_nodelay(true).and(server.set_nodelay(true))?;
-                tokio::io::copy_bidirectional(&mut client, &mut server).await
-            });
-        }
-    });
-    url
 }

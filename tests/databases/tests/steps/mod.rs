@@ -17,7 +17,7 @@ use synod_coordinator::connection_limit::ConnectionLimiter;
 use synod_coordinator::log::{Log, LogIdentity, LogOptions, MemoryDisk, Storage};
 use synod_coordinator::security::Security;
 use synod_coordinator::server::{Platform, load, run_on};
-use synod_processes::process::{ChildProcess, ReservedPort, command};
+use synod_processes::process::{ChildProcess, ReservedPort};
 use synod_proto::environment::WallClock;
 use synod_proto::ids::{Incarnation, ProcessNonce, ReplicaId};
 use synod_proto::net::Connector;
@@ -78,11 +78,9 @@ pub(crate) struct ChildInstance {
 
 impl ChildInstance {
     pub(crate) async fn start(coordinator: &Coordinator, url: &str) -> Self {
-        let (port, mut service) = (ReservedPort::take(), command("chaos_service"));
-        service.args([&*port.address(), url, &coordinator.address, "steps"]);
-        let logs = tempfile::tempdir().unwrap();
-        let mut process = ChildProcess::start("chaos_service", service, logs.path());
-        process.line("listening").await;
+        let (port, logs) = (ReservedPort::take(), tempfile::tempdir().unwrap());
+        let arguments = ["steps", &port.address(), url, &coordinator.address];
+        let process = crate::bank::start_service("service", arguments, logs.path()).await;
         Self {
             process,
             port,

@@ -9,7 +9,7 @@ use serde_json::Value;
 use synod_processes::bank_service::BankService;
 use synod_processes::fixture::LogDirectory;
 use synod_processes::process::{ChildProcess, command, run};
-use synod_processes::proxy::LossyProxy;
+use synod_processes::proxy::Proxy;
 use synod_processes::{STEP_TIMEOUT, eventually};
 
 use crate::manifests::{Probe, ReplicaSpec};
@@ -164,9 +164,9 @@ impl Deployment {
     pub(crate) async fn wait_until_healthy_from_outside(&self) {
         let mut forwarded = Vec::new();
         for address in self.addresses.values() {
-            forwarded.push(LossyProxy::start(format!("{address}:{PORT}")).await);
+            forwarded.push(Proxy::to(&format!("{address}:{PORT}")).await);
         }
-        let endpoints: Vec<_> = forwarded.iter().map(LossyProxy::address).collect();
+        let endpoints: Vec<_> = forwarded.iter().map(|proxy| &*proxy.address).collect();
         self.wait_until_healthy(&endpoints.join(",")).await;
     }
 

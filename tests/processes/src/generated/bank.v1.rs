@@ -11,6 +11,9 @@ pub struct MoveRequest {
     /// Use a shared branch, which is prepared only at commit.
     #[prost(bool, tag = "4")]
     pub is_shared: bool,
+    /// A gate at which the handler waits between its writes and its vote.
+    #[prost(string, tag = "5")]
+    pub gate: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MoveResponse {
@@ -35,6 +38,24 @@ pub struct TransferRequest {
     /// Use a shared branch in the other service, which is prepared only at commit.
     #[prost(bool, tag = "6")]
     pub is_shared: bool,
+    /// Use a shared branch for the debit too.
+    #[prost(bool, tag = "7")]
+    pub is_debit_shared: bool,
+    /// HOST:PORT of the instance that books the debit. If empty, the initiator does.
+    #[prost(string, tag = "8")]
+    pub debit_at: ::prost::alloc::string::String,
+    /// HOST:PORT of the instance that books the credit, unless the service was started with that address.
+    #[prost(string, tag = "9")]
+    pub credit_at: ::prost::alloc::string::String,
+    /// The gate of the credit's handler.
+    #[prost(string, tag = "10")]
+    pub credit_gate: ::prost::alloc::string::String,
+    /// A gate at which the initiator waits between the last leg and the decision. Only in the database tests.
+    #[prost(string, tag = "11")]
+    pub decision_gate: ::prost::alloc::string::String,
+    /// Abort instead of committing. Only in the database tests.
+    #[prost(bool, tag = "12")]
+    pub aborts: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransferResponse {

@@ -4,17 +4,15 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use synod::{BoxError, Error, Gtid, Participant, Resource, RetryOptions, Transaction, TransactionOptions};
+use synod::{BoxError, BranchTransaction, Error, Gtid, Participant, RetryOptions, Transaction};
 use synod_conformance::MemoryDisk as Disk;
 use synod_processes::bank::bank_client::BankClient;
-use synod_processes::bank::bank_server::{Bank, BankServer};
-use synod_processes::bank::{
-    InspectRequest, InspectResponse, MoveRequest, MoveResponse, TransferRequest, TransferResponse, Verdict,
-};
-use synod_processes::transfer_leg::{apply_leg, serve_move};
+use synod_processes::bank::bank_server::BankServer;
+use synod_processes::bank::{MoveRequest, TransferRequest, TransferResponse};
+use synod_processes::bank_handler::{BankHandler, BankHost, record_in_redb, respond};
 use synod_proto::environment::WallClock;
+use tonic::Request;
 use tonic::transport::{Channel, Endpoint, Server};
-use tonic::{Request, Response, Status};
 
 use crate::history::{TransferAttempt, TransferHistory};
 use crate::net;
@@ -44,13 +42,10 @@ pub struct BankHostConfig {
     pub guesses: bool,
 }
 
-struct SimulatedBankHandler {
-    number: usize,
-    participant: Participant,
-    database: Resource<BlockingStore>,
+/// Retries transfers, and records every attempt in the history.
+struct SimulatedHost {
+    config: BankHostConfig,
     other: Channel,
-    history: TransferHistory,
-    guesses: bool,
 }
 
 /// Returns a channel to a service. Its timeouts are short, because the server may be killed or partitioned at
@@ -76,13 +71,11 @@ pub async fn run(start: BankHostConfig) -> turmoil::Result {
         .connect_lazy()?;
     let redb = store::open(&start.disk, start.clock.clone())?;
     let database = participant.attach(BlockingStore(redb)).await?;
-    let service = SimulatedBankHandler {
-        number: start.service,
+    let other = channel(3 - start.service);
+    let service = BankHandler {
         participant: participant.clone(),
         database,
-        other: channel(3 - start.service),
-        history: start.history,
-        guesses: start.guesses,
+        host: SimulatedHost { config: start, other },
     };
     Server::builder()
         .http2_keepalive_interval(Some(Duration::from_secs(2)))
@@ -94,114 +87,72 @@ pub async fn run(start: BankHostConfig) -> turmoil::Result {
     Ok(())
 }
 
-impl SimulatedBankHandler {
-    /// Runs the work of one transaction. On a retry, records the previous transaction as abandoned.
-    async fn work(
-        &self,
-        txn: Arc<Transaction>,
-        request: &TransferRequest,
-        amount: i64,
-        latest: &Mutex<Option<Gtid>>,
-    ) -> Result<(), BoxError> {
-        let gtid = txn.gtid();
-        let earlier = latest.lock().unwrap().replace(gtid);
-        if let Some(earlier) = earlier {
-            self.history.record_abandoned(earlier);
+impl SimulatedHost {
+    /// Records a new attempt, and the previous one as abandoned.
+    fn record_begin(&self, gtid: Gtid, request: &TransferRequest, previous: Option<Gtid>) {
+        if let Some(previous) = previous {
+            self.config.history.record_abandoned(previous);
         }
-        self.record_begin(gtid, request, amount);
-        let mut tx = txn.begin(&self.database).await?;
-        apply_leg(&mut tx, &request.transfer, &request.account, -amount).await?;
-        tx.end();
-        let mut there = Request::new(MoveRequest {
-            transfer: request.transfer.clone(),
-            account: request.account.clone(),
-            amount,
-            is_shared: request.is_shared,
-        });
-        there.set_timeout(Duration::from_millis(request.deadline_ms));
-        txn.client(&self.other, BankClient::new).r#move(there).await?;
-        Ok(())
-    }
-
-    /// Returns the initiator's result after its last attempt, and whether the commit was in doubt.
-    async fn final_result(&self, error: BoxError) -> (Verdict, String, bool) {
-        let error = match error.downcast::<Error>() {
-            Ok(error) => *error,
-            // No commit was requested, so the transfer has no effect.
-            Err(error) => return (Verdict::Rejected, error.to_string(), false),
-        };
-        match error {
-            Error::InDoubt(_) if self.guesses => (Verdict::Committed, String::new(), true),
-            Error::InDoubt(in_doubt) => match in_doubt.resolve().await {
-                Ok(_committed) => (Verdict::Committed, String::new(), true),
-                Err(error @ Error::Aborted { .. }) => (Verdict::Aborted, error.to_string(), true),
-                Err(error) => (Verdict::Unspecified, error.to_string(), true),
-            },
-            error @ Error::Aborted { .. } => (Verdict::Aborted, error.to_string(), false),
-            error @ Error::Mismatch { .. } => (Verdict::Unspecified, error.to_string(), false),
-            error => (Verdict::Rejected, error.to_string(), false),
-        }
-    }
-
-    fn record_begin(&self, gtid: Gtid, request: &TransferRequest, amount: i64) {
         let attempt = TransferAttempt {
             transfer: request.transfer.clone(),
-            service: self.number,
+            service: self.config.service,
             account: request.account.clone(),
-            amount,
+            amount: request.amount.cast_signed(),
             is_shared: request.is_shared,
             reported: None,
             was_in_doubt: false,
         };
-        self.history.record_begin(gtid, attempt);
+        self.config.history.record_begin(gtid, attempt);
     }
 }
 
 #[tonic::async_trait]
-impl Bank for SimulatedBankHandler {
-    async fn r#move(&self, request: Request<MoveRequest>) -> Result<Response<MoveResponse>, Status> {
-        serve_move(&self.database, request).await
+impl BankHost for SimulatedHost {
+    type Store = BlockingStore;
+
+    async fn record(tx: &mut BranchTransaction<BlockingStore>, leg: &MoveRequest) -> Result<u64, BoxError> {
+        record_in_redb(tx, leg).await
     }
 
-    async fn transfer(
+    async fn call(
         &self,
-        request: Request<TransferRequest>,
-    ) -> Result<Response<TransferResponse>, Status> {
-        let request = request.into_inner();
-        let amount =
-            i64::try_from(request.amount).map_err(|_| Status::invalid_argument("the amount is too large"))?;
-        let deadline = Duration::from_millis(request.deadline_ms);
+        txn: &Transaction,
+        transfer: &TransferRequest,
+        _: &str,
+        leg: MoveRequest,
+    ) -> Result<(), BoxError> {
+        let mut leg = Request::new(leg);
+        leg.set_timeout(transfer.deadline());
+        txn.client(&self.other, BankClient::new).r#move(leg).await?;
+        Ok(())
+    }
+
+    async fn initiate(bank: &BankHandler<Self>, request: TransferRequest) -> TransferResponse {
         let options = RetryOptions::default()
             .max_attempts(MAX_ATTEMPTS)
             // The service resolves in-doubt commits itself, so that the history records them.
             .resolve_timeout(Duration::ZERO)
-            .transaction(TransactionOptions::default().deadline(deadline));
-        let latest = Mutex::new(None);
-        let work = |txn| self.work(txn, &request, amount, &latest);
-        let (verdict, text, was_in_doubt) = match synod::retry(&self.participant, options, work).await {
-            Ok(((), _committed)) => (Verdict::Committed, String::new(), false),
-            Err(error) => self.final_result(error).await,
+            .transaction(request.options());
+        let (request, latest) = (&request, &Mutex::new(None));
+        let work = |txn: Arc<Transaction>| async move {
+            let previous = latest.lock().unwrap().replace(txn.gtid());
+            bank.host.record_begin(txn.gtid(), request, previous);
+            bank.work(&txn, request).await
         };
-        let gtid = latest
-            .into_inner()
-            .unwrap()
-            .expect("at least one attempt was made");
-        tracing::info!(%gtid, ?verdict, %text, was_in_doubt, transfer = %request.transfer, "transfer finished");
-        self.history.record_result(gtid, verdict, was_in_doubt);
-        Ok(Response::new(TransferResponse {
-            gtid: gtid.to_string(),
-            verdict: verdict.into(),
-            text,
-            was_in_doubt,
-        }))
-    }
-
-    async fn inspect(&self, _: Request<InspectRequest>) -> Result<Response<InspectResponse>, Status> {
-        let in_doubt_count = u32::try_from(self.participant.in_doubt().len()).unwrap_or(u32::MAX);
-        let resource = self.database.id().0.to_vec();
-        Ok(Response::new(InspectResponse {
-            in_doubt_count,
-            resource,
-        }))
+        let result = synod::retry(&bank.participant, options, work).await.map(drop);
+        let gtid = latest.lock().unwrap().expect("at least one attempt was made");
+        let BankHostConfig { history, guesses, .. } = &bank.host.config;
+        let response = match result {
+            Err(error) if *guesses && matches!(error.downcast_ref(), Some(Error::InDoubt(_))) => {
+                TransferResponse {
+                    was_in_doubt: true,
+                    ..respond(gtid, Ok(())).await
+                }
+            }
+            result => respond(gtid, result).await,
+        };
+        tracing::info!(?response, transfer = %request.transfer, "transfer finished");
+        history.record_result(gtid, response.verdict(), response.was_in_doubt);
+        response
     }
 }

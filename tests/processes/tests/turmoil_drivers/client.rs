@@ -44,8 +44,8 @@ pub async fn request_transfer(
             account: call.account.clone(),
             amount: call.amount,
             deadline_ms: call.deadline_ms,
-            extra_branch_count: 0,
             is_shared: call.is_shared,
+            ..TransferRequest::default()
         };
         let call_timeout = Duration::from_millis(call.timeout_ms);
         let response = timeout(call_timeout, client.transfer(request)).await;

@@ -9,9 +9,10 @@ use synod::resource::{
 use synod::stores::redb::{RedbOptions, RedbResource, RedbTransaction};
 use synod::{BranchId, ClusterId};
 use synod_conformance::MemoryDisk as Disk;
+use synod_processes::bank_handler::open_accounts;
 use synod_proto::environment::WallClock;
 
-use crate::history::{ACCOUNT_COUNT, ACCOUNTS, OPENING_BALANCE, account};
+use crate::history::{ACCOUNT_COUNT, OPENING_BALANCE, account};
 
 /// Opens the database as a starting process would, and creates the accounts if it is new.
 pub fn open(disk: &Disk, clock: WallClock) -> Result<RedbResource, ResourceError> {
@@ -21,15 +22,8 @@ pub fn open(disk: &Disk, clock: WallClock) -> Result<RedbResource, ResourceError
         .cache_bytes(4 << 20)
         .clock(move || clock.now())
         .open_backend(move || disk.backend())?;
-    if redb.snapshot()?.get(ACCOUNTS, account(0))?.is_none() {
-        block_on(async {
-            let mut tx = redb.begin_local()?;
-            for index in 0..ACCOUNT_COUNT {
-                tx.put_u64(ACCOUNTS, &account(index), OPENING_BALANCE).await?;
-            }
-            tx.commit().await
-        })?;
-    }
+    let accounts = Vec::from_iter((0..ACCOUNT_COUNT).map(account));
+    block_on(open_accounts(&redb, &accounts, OPENING_BALANCE))?;
     Ok(redb)
 }
 

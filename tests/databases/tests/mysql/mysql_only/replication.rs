@@ -9,11 +9,11 @@ use synod::resource::{FinishResult, ResourceError, ResourceManager as _, RetryAd
 use synod::stores::mysql::MySqlResource;
 use synod_conformance::PrivateServer;
 use synod_processes::eventually;
+use synod_processes::proxy::Proxy;
 use tokio::time::{sleep, timeout};
 
 use super::{MySqlShop, SELL, connect, open, run};
 use crate::bank::{Bank, restart};
-use crate::gateway::Gateway;
 use crate::{branch, retry_until_ok};
 
 const PRIMARY: &[(&str, &str)] = &[
@@ -78,7 +78,7 @@ async fn e5_total_balance_is_conserved_when_a_replica_is_promoted() -> Result<()
     let (primary, replica) = start_pair().await?;
     let replica = Arc::new(replica);
     let mut bank = Bank::new([Some(primary), Some(PrivateServer::postgres()?)]).await?;
-    let gateway = Gateway::to(&bank.nodes[0].database).await;
+    let gateway = Proxy::to(&bank.nodes[0].database).await;
     bank.nodes[0].database.clone_from(&gateway.url);
 
     let inject = async |bank: &mut Bank, fault: usize| {
@@ -124,7 +124,7 @@ async fn d13_branch_is_finished_only_on_a_writable_primary() -> Result<(), BoxEr
     let (primary, replica) = start_pair().await?;
     let mut shop = MySqlShop::new(&primary).await;
     let replica_url = shop.url.replace(primary.url(), replica.url());
-    let gateway = Gateway::to(&shop.url).await;
+    let gateway = Proxy::to(&shop.url).await;
     shop.store = open(&gateway.url).await?;
     let in_doubt = shop.prepared(SELL).await;
 

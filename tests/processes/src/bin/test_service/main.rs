@@ -17,13 +17,15 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use bank::BankHandler;
+use bank::PausingHost;
 use clap::{Parser, Subcommand};
 use failpoints::Failpoints;
 use store::PausingStore;
 use synod::Participant;
 use synod::stores::redb::RedbResource;
 use synod_processes::bank::bank_server::BankServer;
+use synod_processes::bank_handler::{BankHandler, open_accounts};
+use synod_processes::{ACCOUNT_COUNT, OPENING_BALANCE, account};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
@@ -146,7 +148,8 @@ async fn serve(args: &BankArgs) -> Result<(), Box<dyn Error>> {
     }
     let participant = builder.connect().await?;
     let redb = RedbResource::open(&args.database)?;
-    bank::open_accounts(&redb).await?;
+    let accounts = Vec::from_iter((0..ACCOUNT_COUNT).map(account));
+    open_accounts(&redb, &accounts, OPENING_BALANCE).await?;
     // Once attached, the participant resolves the branches that a previous run left in doubt (C9).
     let database = participant
         .attach(PausingStore::new(redb, failpoints.clone()))
@@ -158,8 +161,7 @@ async fn serve(args: &BankArgs) -> Result<(), Box<dyn Error>> {
     let handler = BankHandler {
         participant: participant.clone(),
         database,
-        other,
-        failpoints,
+        host: PausingHost { other, failpoints },
     };
 
     let incoming = listen(args.listen).await?;

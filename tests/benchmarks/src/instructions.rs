@@ -1,22 +1,21 @@
 //! Measures the CPU cost of a decision in the cores of three replicas, with zero disk and network latency.
 //! Two-branch commits are decided, delivered and acknowledged in batches of 128, as they are under load.
 //!
-//! `cargo bench -p synod-coordinator --bench cluster` measures time. `./tests/compare --instructions` counts
-//! instructions, which do not depend on machine load.
-
-mod support;
+//! `./tests/compare --instructions` runs this under callgrind, whose count does not depend on machine load. It is a
+//! binary of its own because of its allocator.
 
 use std::mem::take;
-use std::time::{Duration, Instant};
-use support::{GROUP_COUNT, START_TIME, decide, gtid};
 use synod_coordinator_core::durable::RecoveredState;
 use synod_coordinator_core::effects::{Effects, GroupCommit, OutgoingResponse, Unsynced};
 use synod_coordinator_core::replica::{Config, Replica, ReplicaInput, RoleName};
 use synod_coordinator_core::time::{Now, Timestamp};
 use synod_proto::auth::Principal;
-use synod_proto::command::Proposal;
+use synod_proto::command::{BranchRef, Decide, Proposal};
 use synod_proto::history::TransactionReport;
-use synod_proto::ids::{ClusterId, Incarnation, ProcessNonce, ReplicaId, RequestId, ResourceId, SessionId};
+use synod_proto::ids::{
+    CallId, ClusterId, ExecutionId, Gtid, Incarnation, ProcessNonce, ReplicaId, RequestId, ResourceId,
+    SessionId, UnixMillis,
+};
 use synod_proto::limits::DEFAULT_DEADLINE_MS;
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Decision, SessionRequest, SessionResponse};
@@ -28,6 +27,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Number of decisions measured. As many run beforehand, so that the outcome table is not empty.
 const DECISION_COUNT: u64 = 100_000;
+
+/// Number of decisions per log entry.
+const GROUP_COUNT: u64 = 128;
 
 const DECISIONS_PER_MS: u64 = 3;
 
@@ -75,7 +77,7 @@ impl InProcessCluster {
             members: members.into(),
             now: Now {
                 monotonic: Timestamp(1_000_000),
-                wall: START_TIME,
+                wall: UnixMillis(1_700_000_000_000),
             },
             leader: 0,
             cluster_id: ClusterId([0; 16]),
@@ -182,16 +184,25 @@ impl InProcessCluster {
         }
         let report = TransactionReport::typical([database(0), database(1)]);
         for number in self.decided_count..self.decided_count + GROUP_COUNT {
-            let mut decide = decide(number);
-            decide.cluster_id = self.cluster_id;
-            decide.gtid = gtid(self.now.wall, number);
-            decide.deadline = self.now.wall.plus(DEFAULT_DEADLINE_MS);
-            let Proposal::Commit { branches, .. } = &mut decide.proposal else {
-                unreachable!("the proposal is a commit")
+            // As in production, gtids within one millisecond are unordered.
+            let mut random = [0; 10];
+            random[2..].copy_from_slice(&number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
+            let branch = |call| BranchRef {
+                call: CallId(call),
+                execution: ExecutionId(number),
+                resource: database((number + call) % SESSION_COUNT),
+                proof: 0,
             };
-            for (branch, session) in branches.iter_mut().zip(number..) {
-                branch.resource = database(session % SESSION_COUNT);
-            }
+            let decide = Decide {
+                cluster_id: self.cluster_id,
+                gtid: Gtid::new(self.now.wall, random),
+                deadline: self.now.wall.plus(DEFAULT_DEADLINE_MS),
+                proposal: Proposal::Commit {
+                    branches: vec![branch(0), branch(1)],
+                    read_only_count: 0,
+                },
+                guards: Vec::new(),
+            };
             let (request, command) = (RequestId(number), decide.encode());
             self.send_request(
                 number % SESSION_COUNT,
@@ -215,22 +226,15 @@ fn settle_counted(cluster: &mut InProcessCluster) {
 }
 
 fn main() {
-    // Under `cargo test` this is only a smoke test.
-    let is_bench = std::env::args().any(|argument| argument == "--bench");
-    let decision_count = if is_bench { DECISION_COUNT } else { GROUP_COUNT };
     let mut cluster = InProcessCluster::start();
-    while cluster.decided_count < decision_count {
+    while cluster.decided_count < DECISION_COUNT {
         cluster.request_batch();
         cluster.settle();
     }
-    let mut elapsed = Duration::ZERO;
     let first = cluster.decided_count;
-    while cluster.decided_count < first + decision_count {
+    while cluster.decided_count < first + DECISION_COUNT {
         cluster.request_batch();
-        let begun = Instant::now();
         settle_counted(&mut cluster);
-        elapsed += begun.elapsed();
     }
-    let each = elapsed.as_nanos() / u128::from(cluster.decided_count - first);
-    println!("{} decisions, each in {each} ns", cluster.decided_count - first);
+    println!("{} decisions", cluster.decided_count - first);
 }
