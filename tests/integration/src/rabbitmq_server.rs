@@ -5,8 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use lapin::{Connection, ConnectionProperties};
-use synod_processes::process::{self, ChildProcess, ReservedPort};
-use tokio::process::Command;
+use synod_processes::process::{self, ChildProcess, ReservedPort, command_in_path};
 use tokio::time::{Instant, sleep, timeout};
 
 /// The server's `max_message_size`. The default exceeds the outbox's own limit.
@@ -31,7 +30,7 @@ impl RabbitMqServer {
     pub async fn create(directory: &Path) -> Self {
         let _ = fs::remove_dir_all(directory);
         fs::create_dir_all(directory).unwrap();
-        let mut openssl = command("openssl");
+        let mut openssl = command_in_path("openssl");
         let arguments = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout key.pem \
             -out certificate.pem -subj /CN=test -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE";
         openssl.args(arguments.split(' ')).current_dir(directory);
@@ -54,7 +53,7 @@ impl RabbitMqServer {
         );
         let lines: Vec<_> = config.lines().map(str::trim).collect();
         fs::write(directory.join("rabbitmq.conf"), lines.join("\n")).unwrap();
-        let mut epmd = command("epmd");
+        let mut epmd = command_in_path("epmd");
         epmd.args(["-address", "127.0.0.1", "-port", &port_of(&epmd_port)]);
         let mut server = Self {
             process: None,
@@ -71,7 +70,7 @@ impl RabbitMqServer {
 
     /// Starts the node with its existing data, and waits until it accepts connections.
     pub async fn start(&mut self) {
-        let mut server = command("rabbitmq-server");
+        let mut server = command_in_path("rabbitmq-server");
         server.current_dir(&self.directory).env("HOME", &self.directory);
         for (name, file) in [
             ("RABBITMQ_CONFIG_FILE", "rabbitmq.conf"),
@@ -126,15 +125,6 @@ impl RabbitMqServer {
     pub fn certificate(&self) -> String {
         fs::read_to_string(self.directory.join("certificate.pem")).unwrap()
     }
-}
-
-fn command(name: &str) -> Command {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let program = std::env::split_paths(&path)
-        .map(|directory| directory.join(name))
-        .find(|program| program.is_file())
-        .unwrap_or_else(|| panic!("{name} is not in PATH; `./tests/run --integration rabbitmq` installs it"));
-    process::command(program.to_str().unwrap())
 }
 
 fn port_of(port: &ReservedPort) -> String {

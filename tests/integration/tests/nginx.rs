@@ -11,7 +11,7 @@ use sqlx::PgPool;
 use synod::testing::Coordinator;
 use synod::{BoxError, Participant, RetryOptions, Transaction, TransactionOptions};
 use synod_conformance::PrivateServer;
-use synod_processes::process::{ChildProcess, ReservedPort, command};
+use synod_processes::process::{ChildProcess, ReservedPort, command, command_in_path};
 use synod_processes::{Failpoint, STEP_TIMEOUT, eventually};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
@@ -236,12 +236,7 @@ impl Fixture {
         );
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("nginx.conf"), config).unwrap();
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        let program = std::env::split_paths(&path)
-            .map(|directory| directory.join("nginx"))
-            .find(|program| program.is_file())
-            .expect("nginx is in PATH; `./tests/run --integration nginx` installs it");
-        let mut nginx = command(program.to_str().unwrap());
+        let mut nginx = command_in_path("nginx");
         nginx.args(["-c", "nginx.conf", "-p"]).arg(directory.path());
         let mut process = ChildProcess::start("nginx", nginx, directory.path());
         eventually("nginx listens", async || {

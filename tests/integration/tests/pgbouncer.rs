@@ -11,7 +11,7 @@ use synod::outbox::{Consumer, Message, Outbox, sink_fn};
 use synod::stores::postgres::PostgresResource;
 use synod_conformance::PrivateServer;
 use synod_processes::eventually;
-use synod_processes::process::{ChildProcess, ReservedPort, command};
+use synod_processes::process::{ChildProcess, ReservedPort, command_in_path};
 use tokio::task::JoinSet;
 
 const WRITERS: usize = 8;
@@ -94,12 +94,7 @@ async fn start_pgbouncer(
     );
     let config_path = directory.join("pgbouncer.ini");
     fs::write(&config_path, config).unwrap();
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let program = std::env::split_paths(&path)
-        .map(|directory| directory.join("pgbouncer"))
-        .find(|program| program.is_file())
-        .expect("pgbouncer is in PATH; `./tests/run --integration pgbouncer` installs it");
-    let mut pgbouncer = command(program.to_str().unwrap());
+    let mut pgbouncer = command_in_path("pgbouncer");
     // PgBouncer does not run as root.
     if fs::metadata(&config_path).unwrap().uid() == 0 {
         pgbouncer.args(["-u", "nobody"]);

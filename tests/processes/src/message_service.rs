@@ -12,8 +12,7 @@ use synod_proto::v1::{ListQueuesRequest, QueueStatus};
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
-use super::messaging::message_receiver_client::MessageReceiverClient;
-use super::messaging::message_sender_client::MessageSenderClient;
+use super::messaging::messaging_client::MessagingClient;
 use super::messaging::{AcceptPoisonRequest, ReadRequest, SendRequest};
 use super::process::command;
 use super::service::ServiceProcess;
@@ -122,9 +121,9 @@ impl MessageService {
             .connect_lazy()
     }
 
-    /// Returns a client of this sender that connects lazily and reconnects after a restart.
-    pub fn sender_client(&self) -> MessageSenderClient<Channel> {
-        MessageSenderClient::new(self.channel())
+    /// Returns a client that connects lazily and reconnects after a restart.
+    pub fn client(&self) -> MessagingClient<Channel> {
+        MessagingClient::new(self.channel())
     }
 
     /// Returns a client of this service's admin API that connects lazily and reconnects after a restart.
@@ -134,7 +133,7 @@ impl MessageService {
 
     pub async fn send(&self, key: &str, text: &str) {
         let (key, text) = (key.to_owned(), text.to_owned());
-        let sent = self.sender_client().send(SendRequest { key, text }).await;
+        let sent = self.client().send(SendRequest { key, text }).await;
         sent.unwrap_or_else(|status| panic!("{}: {status}", self.name()));
     }
 
@@ -159,8 +158,7 @@ impl MessageService {
     /// Returns the texts that this receiver has applied for a sender's key, or `None` if it does not respond.
     pub async fn texts(&self, sender: &Self, key: &str) -> Option<String> {
         let (sender, key) = (sender.name().to_owned(), key.to_owned());
-        let mut client = MessageReceiverClient::new(self.channel());
-        let reply = client.read(ReadRequest { sender, key }).await;
+        let reply = self.client().read(ReadRequest { sender, key }).await;
         Some(reply.ok()?.into_inner().texts)
     }
 
@@ -174,8 +172,7 @@ impl MessageService {
 
     /// Sets whether this receiver accepts poison messages.
     pub async fn accept_poison(&self, accepts_poison: bool) {
-        let mut client = MessageReceiverClient::new(self.channel());
-        client
+        self.client()
             .accept_poison(AcceptPoisonRequest { accepts_poison })
             .await
             .unwrap_or_else(|status| panic!("{}: {status}", self.name()));

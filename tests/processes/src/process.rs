@@ -55,6 +55,20 @@ pub fn command(name: &str) -> Command {
     command
 }
 
+/// Like [`command`], for a third-party program in `PATH`.
+pub fn command_in_path(name: &str) -> Command {
+    command(&find_in_path(name))
+}
+
+pub fn find_in_path(name: &str) -> String {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let mut candidates = std::env::split_paths(&path).map(|directory| directory.join(name));
+    match candidates.find(|candidate| candidate.is_file()) {
+        Some(program) => program.display().to_string(),
+        None => panic!("{name} is not in PATH; `./tests/run --integration` installs it"),
+    }
+}
+
 /// Runs a command to completion and captures its output. Panics after [`STEP_TIMEOUT`].
 pub async fn run(mut command: Command) -> Output {
     command.stderr(Stdio::piped());

@@ -181,8 +181,7 @@ async fn write(
     acknowledged
 }
 
-type SenderClient =
-    synod_processes::messaging::message_sender_client::MessageSenderClient<tonic::transport::Channel>;
+type SenderClient = synod_processes::messaging::messaging_client::MessagingClient<tonic::transport::Channel>;
 
 /// H4, H5, H7, H10: 32 writers send messages with ten keys through two processes, each with two relays, to
 /// one consumer. One process is killed repeatedly. Every committed message is applied exactly once, in
@@ -194,7 +193,7 @@ async fn exactly_once_with_many_writers_and_repeated_relay_kills() {
     let mut writers = JoinSet::new();
     for writer in 0..WRITER_COUNT {
         let sender = writer % senders.len();
-        let (client, name) = (senders[sender].sender_client(), senders[sender].name());
+        let (client, name) = (senders[sender].client(), senders[sender].name());
         writers.spawn(write(sender, client, name, writer, counts.clone()));
     }
     let killed = &mut senders[0];

@@ -102,8 +102,6 @@ async fn wait_until_empty(admin: &Admin) {
 pub(crate) async fn coordinator(name: &str) -> (tempfile::TempDir, Cluster, Participant) {
     let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(name, directory.path()).await;
-    let addresses = cluster.addresses();
-    let addresses = addresses.split(',').map(|address| format!("http://{address}"));
-    let participant = Participant::builder().coordinators(addresses).connect().await;
-    (directory, cluster, participant.unwrap())
+    let participant = cluster.participant().await;
+    (directory, cluster, participant)
 }

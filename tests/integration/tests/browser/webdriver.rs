@@ -1,13 +1,13 @@
 //! A minimal [WebDriver](https://www.w3.org/TR/webdriver2/) client for headless Chromium.
 
+use std::fs;
 use std::path::Path;
 use std::time::Duration;
-use std::{env, fs};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
-use synod_processes::process::{ChildProcess, ReservedPort, command};
+use synod_processes::process::{ChildProcess, ReservedPort, command_in_path, find_in_path};
 use synod_processes::{STEP_TIMEOUT, eventually};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
@@ -30,7 +30,7 @@ impl Browser {
     pub(crate) async fn start() -> Self {
         let (port, directory) = (ReservedPort::take(), tempfile::tempdir().unwrap());
         let address = port.address();
-        let mut driver = command(&program("chromedriver"));
+        let mut driver = command_in_path("chromedriver");
         driver.arg(format!("--port={}", address.rsplit_once(':').unwrap().1));
         driver.env("TMPDIR", directory.path());
         let driver = ChildProcess::start("chromedriver", driver, directory.path());
@@ -66,7 +66,7 @@ impl Browser {
             _directory: directory,
         };
         let capabilities = json!({
-            "goog:chromeOptions": { "binary": program("chromium"), "args": args },
+            "goog:chromeOptions": { "binary": find_in_path("chromium"), "args": args },
             "goog:loggingPrefs": { "browser": "WARNING" },
         });
         let session = browser
@@ -171,14 +171,4 @@ impl Browser {
         assert!(status.is_success(), "{path} {body}: {text}");
         serde_json::from_str::<Value>(&text).unwrap()["value"].take()
     }
-}
-
-fn program(name: &str) -> String {
-    let path = env::var_os("PATH").unwrap_or_default();
-    let found = env::split_paths(&path)
-        .map(|directory| directory.join(name))
-        .find(|file| file.is_file());
-    let found = found
-        .unwrap_or_else(|| panic!("{name} is not in PATH; `./tests/run --integration browser` installs it"));
-    found.display().to_string()
 }

@@ -4,9 +4,8 @@ use std::path::Path;
 use std::process::Stdio;
 
 use serde_json::{Value, json};
-use synod_processes::process::{ChildProcess, ReservedPort, command};
+use synod_processes::process::{ChildProcess, ReservedPort, command_in_path};
 use synod_processes::{STEP_TIMEOUT, eventually};
-use tokio::process::Command;
 
 use crate::files;
 
@@ -124,13 +123,4 @@ pub(crate) async fn promtool(arguments: &[&str], input: &str) {
         output.status.success(),
         "promtool {arguments:?}:\n{stdout}{stderr}"
     );
-}
-
-fn command_in_path(name: &str) -> Command {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut candidates = std::env::split_paths(&path).map(|directory| directory.join(name));
-    let program = candidates.find(|candidate| candidate.is_file());
-    let program = program
-        .unwrap_or_else(|| panic!("{name} is not in PATH; use `./tests/run --integration prometheus`"));
-    command(program.to_str().unwrap())
 }

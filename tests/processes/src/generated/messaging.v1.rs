@@ -34,7 +34,7 @@ pub struct AcceptPoisonRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AcceptPoisonResponse {}
 /// Generated client implementations.
-pub mod message_sender_client {
+pub mod messaging_client {
     #![allow(
         unused_variables,
         dead_code,
@@ -44,12 +44,11 @@ pub mod message_sender_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// A service that publishes messages through its outbox.
     #[derive(Debug, Clone)]
-    pub struct MessageSenderClient<T> {
+    pub struct MessagingClient<T> {
         inner: tonic::client::Grpc<T>,
     }
-    impl MessageSenderClient<tonic::transport::Channel> {
+    impl MessagingClient<tonic::transport::Channel> {
         /// Attempt to create a new client by connecting to a given endpoint.
         pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
         where
@@ -60,7 +59,7 @@ pub mod message_sender_client {
             Ok(Self::new(conn))
         }
     }
-    impl<T> MessageSenderClient<T>
+    impl<T> MessagingClient<T>
     where
         T: tonic::client::GrpcService<tonic::body::Body>,
         T::Error: Into<StdError>,
@@ -78,7 +77,7 @@ pub mod message_sender_client {
         pub fn with_interceptor<F>(
             inner: T,
             interceptor: F,
-        ) -> MessageSenderClient<InterceptedService<T, F>>
+        ) -> MessagingClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
@@ -92,7 +91,7 @@ pub mod message_sender_client {
                 http::Request<tonic::body::Body>,
             >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
-            MessageSenderClient::new(InterceptedService::new(inner, interceptor))
+            MessagingClient::new(InterceptedService::new(inner, interceptor))
         }
         /// Compress requests with the given encoding.
         ///
@@ -126,7 +125,7 @@ pub mod message_sender_client {
             self
         }
         /// Appends a text to the key's row in the sender's journal and publishes it under that key, in one local
-        /// transaction.
+        /// transaction. Fails if the service has no outbox.
         pub async fn send(
             &mut self,
             request: impl tonic::IntoRequest<super::SendRequest>,
@@ -141,17 +140,64 @@ pub mod message_sender_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/messaging.v1.MessageSender/Send",
+                "/messaging.v1.Messaging/Send",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("messaging.v1.MessageSender", "Send"));
+                .insert(GrpcMethod::new("messaging.v1.Messaging", "Send"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the texts that the inbox has applied for a sender's key, in order and separated by spaces.
+        pub async fn read(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReadResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/messaging.v1.Messaging/Read",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("messaging.v1.Messaging", "Read"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Sets whether the inbox accepts poison messages from now on.
+        pub async fn accept_poison(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AcceptPoisonRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AcceptPoisonResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/messaging.v1.Messaging/AcceptPoison",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("messaging.v1.Messaging", "AcceptPoison"));
             self.inner.unary(req, path, codec).await
         }
     }
 }
 /// Generated server implementations.
-pub mod message_sender_server {
+pub mod messaging_server {
     #![allow(
         unused_variables,
         dead_code,
@@ -160,26 +206,38 @@ pub mod message_sender_server {
         clippy::let_unit_value,
     )]
     use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with MessageSenderServer.
+    /// Generated trait containing gRPC methods that should be implemented for use with MessagingServer.
     #[async_trait]
-    pub trait MessageSender: std::marker::Send + std::marker::Sync + 'static {
+    pub trait Messaging: std::marker::Send + std::marker::Sync + 'static {
         /// Appends a text to the key's row in the sender's journal and publishes it under that key, in one local
-        /// transaction.
+        /// transaction. Fails if the service has no outbox.
         async fn send(
             &self,
             request: tonic::Request<super::SendRequest>,
         ) -> std::result::Result<tonic::Response<super::SendResponse>, tonic::Status>;
+        /// Returns the texts that the inbox has applied for a sender's key, in order and separated by spaces.
+        async fn read(
+            &self,
+            request: tonic::Request<super::ReadRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReadResponse>, tonic::Status>;
+        /// Sets whether the inbox accepts poison messages from now on.
+        async fn accept_poison(
+            &self,
+            request: tonic::Request<super::AcceptPoisonRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AcceptPoisonResponse>,
+            tonic::Status,
+        >;
     }
-    /// A service that publishes messages through its outbox.
     #[derive(Debug)]
-    pub struct MessageSenderServer<T> {
+    pub struct MessagingServer<T> {
         inner: Arc<T>,
         accept_compression_encodings: EnabledCompressionEncodings,
         send_compression_encodings: EnabledCompressionEncodings,
         max_decoding_message_size: Option<usize>,
         max_encoding_message_size: Option<usize>,
     }
-    impl<T> MessageSenderServer<T> {
+    impl<T> MessagingServer<T> {
         pub fn new(inner: T) -> Self {
             Self::from_arc(Arc::new(inner))
         }
@@ -230,9 +288,9 @@ pub mod message_sender_server {
             self
         }
     }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for MessageSenderServer<T>
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for MessagingServer<T>
     where
-        T: MessageSender,
+        T: Messaging,
         B: Body + std::marker::Send + 'static,
         B::Error: Into<StdError> + std::marker::Send + 'static,
     {
@@ -247,12 +305,11 @@ pub mod message_sender_server {
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
-                "/messaging.v1.MessageSender/Send" => {
+                "/messaging.v1.Messaging/Send" => {
                     #[allow(non_camel_case_types)]
-                    struct SendSvc<T: MessageSender>(pub Arc<T>);
-                    impl<
-                        T: MessageSender,
-                    > tonic::server::UnaryService<super::SendRequest> for SendSvc<T> {
+                    struct SendSvc<T: Messaging>(pub Arc<T>);
+                    impl<T: Messaging> tonic::server::UnaryService<super::SendRequest>
+                    for SendSvc<T> {
                         type Response = super::SendResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
@@ -264,7 +321,7 @@ pub mod message_sender_server {
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as MessageSender>::send(&inner, request).await
+                                <T as Messaging>::send(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -291,297 +348,11 @@ pub mod message_sender_server {
                     };
                     Box::pin(fut)
                 }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
-            }
-        }
-    }
-    impl<T> Clone for MessageSenderServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "messaging.v1.MessageSender";
-    impl<T> tonic::server::NamedService for MessageSenderServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
-    }
-}
-/// Generated client implementations.
-pub mod message_receiver_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// A service that consumes messages through its inbox.
-    #[derive(Debug, Clone)]
-    pub struct MessageReceiverClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl MessageReceiverClient<tonic::transport::Channel> {
-        /// Attempt to create a new client by connecting to a given endpoint.
-        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
-        where
-            D: TryInto<tonic::transport::Endpoint>,
-            D::Error: Into<StdError>,
-        {
-            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
-            Ok(Self::new(conn))
-        }
-    }
-    impl<T> MessageReceiverClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> MessageReceiverClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            MessageReceiverClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        /// Returns the texts applied for a sender's key, in order and separated by spaces.
-        pub async fn read(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ReadRequest>,
-        ) -> std::result::Result<tonic::Response<super::ReadResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/messaging.v1.MessageReceiver/Read",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("messaging.v1.MessageReceiver", "Read"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Sets whether poison messages are accepted from now on.
-        pub async fn accept_poison(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AcceptPoisonRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::AcceptPoisonResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/messaging.v1.MessageReceiver/AcceptPoison",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("messaging.v1.MessageReceiver", "AcceptPoison"));
-            self.inner.unary(req, path, codec).await
-        }
-    }
-}
-/// Generated server implementations.
-pub mod message_receiver_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with MessageReceiverServer.
-    #[async_trait]
-    pub trait MessageReceiver: std::marker::Send + std::marker::Sync + 'static {
-        /// Returns the texts applied for a sender's key, in order and separated by spaces.
-        async fn read(
-            &self,
-            request: tonic::Request<super::ReadRequest>,
-        ) -> std::result::Result<tonic::Response<super::ReadResponse>, tonic::Status>;
-        /// Sets whether poison messages are accepted from now on.
-        async fn accept_poison(
-            &self,
-            request: tonic::Request<super::AcceptPoisonRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::AcceptPoisonResponse>,
-            tonic::Status,
-        >;
-    }
-    /// A service that consumes messages through its inbox.
-    #[derive(Debug)]
-    pub struct MessageReceiverServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> MessageReceiverServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for MessageReceiverServer<T>
-    where
-        T: MessageReceiver,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
-                "/messaging.v1.MessageReceiver/Read" => {
+                "/messaging.v1.Messaging/Read" => {
                     #[allow(non_camel_case_types)]
-                    struct ReadSvc<T: MessageReceiver>(pub Arc<T>);
-                    impl<
-                        T: MessageReceiver,
-                    > tonic::server::UnaryService<super::ReadRequest> for ReadSvc<T> {
+                    struct ReadSvc<T: Messaging>(pub Arc<T>);
+                    impl<T: Messaging> tonic::server::UnaryService<super::ReadRequest>
+                    for ReadSvc<T> {
                         type Response = super::ReadResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
@@ -593,7 +364,7 @@ pub mod message_receiver_server {
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as MessageReceiver>::read(&inner, request).await
+                                <T as Messaging>::read(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -620,11 +391,11 @@ pub mod message_receiver_server {
                     };
                     Box::pin(fut)
                 }
-                "/messaging.v1.MessageReceiver/AcceptPoison" => {
+                "/messaging.v1.Messaging/AcceptPoison" => {
                     #[allow(non_camel_case_types)]
-                    struct AcceptPoisonSvc<T: MessageReceiver>(pub Arc<T>);
+                    struct AcceptPoisonSvc<T: Messaging>(pub Arc<T>);
                     impl<
-                        T: MessageReceiver,
+                        T: Messaging,
                     > tonic::server::UnaryService<super::AcceptPoisonRequest>
                     for AcceptPoisonSvc<T> {
                         type Response = super::AcceptPoisonResponse;
@@ -638,7 +409,7 @@ pub mod message_receiver_server {
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as MessageReceiver>::accept_poison(&inner, request).await
+                                <T as Messaging>::accept_poison(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -687,7 +458,7 @@ pub mod message_receiver_server {
             }
         }
     }
-    impl<T> Clone for MessageReceiverServer<T> {
+    impl<T> Clone for MessagingServer<T> {
         fn clone(&self) -> Self {
             let inner = self.inner.clone();
             Self {
@@ -700,8 +471,8 @@ pub mod message_receiver_server {
         }
     }
     /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "messaging.v1.MessageReceiver";
-    impl<T> tonic::server::NamedService for MessageReceiverServer<T> {
+    pub const SERVICE_NAME: &str = "messaging.v1.Messaging";
+    impl<T> tonic::server::NamedService for MessagingServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -20,8 +20,7 @@ use synod_processes::Failpoint;
 use synod_processes::message_service::{
     CRASH_TEXT, DELAYED_PREFIX, RECEIVED, RECEIVER, SENDER_HEADER, SENT, TOPIC, journal_key,
 };
-use synod_processes::messaging::message_receiver_server::{MessageReceiver, MessageReceiverServer};
-use synod_processes::messaging::message_sender_server::{MessageSender, MessageSenderServer};
+use synod_processes::messaging::messaging_server::{Messaging, MessagingServer};
 use synod_processes::messaging::{
     AcceptPoisonRequest, AcceptPoisonResponse, ReadRequest, ReadResponse, SendRequest, SendResponse,
 };
@@ -77,26 +76,47 @@ async fn append(
     tx.put(journal, line, texts).await
 }
 
-struct SenderHandler {
-    name: String,
+struct MessagingHandler {
     store: RedbResource,
-    outbox: Outbox<RedbResource>,
+    /// A sender's name and outbox.
+    sender: Option<(String, Outbox<RedbResource>)>,
+    accepts_poison: Arc<AtomicBool>,
 }
 
 #[tonic::async_trait]
-impl MessageSender for SenderHandler {
+impl Messaging for MessagingHandler {
     async fn send(&self, request: Request<SendRequest>) -> Result<Response<SendResponse>, Status> {
+        let (name, outbox) = self
+            .sender
+            .as_ref()
+            .ok_or(Status::unimplemented("not a sender"))?;
         let SendRequest { key, text } = request.into_inner();
         let mut tx = self.store.begin_local()?;
-        append(&mut tx, SENT, &journal_key(&self.name, &key), &text).await?;
+        append(&mut tx, SENT, &journal_key(name, &key), &text).await?;
         let is_late = text.starts_with(DELAYED_PREFIX);
-        let mut message = Message::new(TOPIC, &key, text).header(SENDER_HEADER, &self.name);
+        let mut message = Message::new(TOPIC, &key, text).header(SENDER_HEADER, name);
         if is_late {
             message = message.delay(Duration::from_secs(3600));
         }
-        let id = self.outbox.publish(&mut tx, message).await?;
+        let id = outbox.publish(&mut tx, message).await?;
         tx.commit().await?;
         Ok(Response::new(SendResponse { id: id.0.to_vec() }))
+    }
+
+    async fn read(&self, request: Request<ReadRequest>) -> Result<Response<ReadResponse>, Status> {
+        let ReadRequest { sender, key } = request.into_inner();
+        let texts = self.store.snapshot()?.get(RECEIVED, journal_key(&sender, &key))?;
+        let texts = String::from_utf8_lossy(&texts.unwrap_or_default()).into_owned();
+        Ok(Response::new(ReadResponse { texts }))
+    }
+
+    async fn accept_poison(
+        &self,
+        request: Request<AcceptPoisonRequest>,
+    ) -> Result<Response<AcceptPoisonResponse>, Status> {
+        self.accepts_poison
+            .store(request.into_inner().accepts_poison, Ordering::SeqCst);
+        Ok(Response::new(AcceptPoisonResponse {}))
     }
 }
 
@@ -127,12 +147,13 @@ impl Sink for PausingSink {
 pub(crate) async fn send(args: &SenderArgs) -> Result<(), Box<dyn Error>> {
     let (failpoints, stdin_closed) = crate::init_logging_and_failpoints();
     let store = RedbResource::open(&args.database)?;
+    let accepts_poison = Arc::<AtomicBool>::default();
     let consumer = match args.to {
         Some(address) => {
             let inner = InboxSink::new(address.to_string(), RECEIVER)?;
             Consumer::new(&args.consumer, PausingSink { inner, failpoints })
         }
-        None => Consumer::new(&args.consumer, open_inbox(&store, Arc::default()).await?),
+        None => Consumer::new(&args.consumer, open_inbox(&store, accepts_poison.clone()).await?),
     };
     let consumer = consumer
         .topic(TOPIC)
@@ -144,14 +165,14 @@ pub(crate) async fn send(args: &SenderArgs) -> Result<(), Box<dyn Error>> {
     for _ in 0..args.relays {
         tokio::spawn(outbox.relay().run());
     }
-    let sender = SenderHandler {
-        name: args.name.clone(),
+    let sender = MessagingHandler {
         store: store.clone(),
-        outbox,
+        sender: Some((args.name.clone(), outbox)),
+        accepts_poison,
     };
     Server::builder()
         .add_service(store.admin_server(AdminAccess::Insecure))
-        .add_service(MessageSenderServer::new(sender))
+        .add_service(MessagingServer::new(sender))
         .serve_with_incoming_shutdown(incoming, shutdown(stdin_closed)?)
         .await?;
     Ok(())
@@ -160,37 +181,14 @@ pub(crate) async fn send(args: &SenderArgs) -> Result<(), Box<dyn Error>> {
 /// HTTP/2 keep-alive interval and timeout that the receiver uses to detect unresponsive senders.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
-struct ReceiverHandler {
-    store: RedbResource,
-    accepts_poison: Arc<AtomicBool>,
-}
-
-#[tonic::async_trait]
-impl MessageReceiver for ReceiverHandler {
-    async fn read(&self, request: Request<ReadRequest>) -> Result<Response<ReadResponse>, Status> {
-        let ReadRequest { sender, key } = request.into_inner();
-        let texts = self.store.snapshot()?.get(RECEIVED, journal_key(&sender, &key))?;
-        let texts = String::from_utf8_lossy(&texts.unwrap_or_default()).into_owned();
-        Ok(Response::new(ReadResponse { texts }))
-    }
-
-    async fn accept_poison(
-        &self,
-        request: Request<AcceptPoisonRequest>,
-    ) -> Result<Response<AcceptPoisonResponse>, Status> {
-        self.accepts_poison
-            .store(request.into_inner().accepts_poison, Ordering::SeqCst);
-        Ok(Response::new(AcceptPoisonResponse {}))
-    }
-}
-
 pub(crate) async fn receive(args: &ReceiverArgs) -> Result<(), Box<dyn Error>> {
     let stdin_closed = crate::init_logging_and_failpoints().1;
     let store = RedbResource::open(&args.database)?;
     let accepts_poison = Arc::new(AtomicBool::new(false));
     let inbox = open_inbox(&store, accepts_poison.clone()).await?;
-    let receiver = ReceiverHandler {
+    let receiver = MessagingHandler {
         store: store.clone(),
+        sender: None,
         accepts_poison,
     };
     let incoming = listen(args.listen).await?;
@@ -199,7 +197,7 @@ pub(crate) async fn receive(args: &ReceiverArgs) -> Result<(), Box<dyn Error>> {
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
         .add_service(inbox.server(InboxAccess::Insecure))
         .add_service(store.admin_server(AdminAccess::Insecure))
-        .add_service(MessageReceiverServer::new(receiver))
+        .add_service(MessagingServer::new(receiver))
         .serve_with_incoming_shutdown(incoming, shutdown(stdin_closed)?)
         .await?;
     Ok(())
