@@ -393,6 +393,7 @@ fn role(role: RoleName) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use synod_snapshots::{assert_snapshot, transcript};
 
     /// Returns the status of a healthy follower.
     fn healthy() -> CoreStatus {
@@ -436,39 +437,22 @@ mod tests {
         }
     }
 
-    #[track_caller]
-    fn assert_warns(status: &CoreStatus, fragments: &[&str]) {
-        let text = warnings(status).concat();
-        for fragment in fragments {
-            assert!(text.contains(fragment), "{fragment}: {text}");
-        }
-    }
-
     #[test]
     fn warnings_state_the_problem_and_the_fix() {
+        let transcript = transcript!();
+        let check = |case: &str, status: &CoreStatus| transcript.add(case, warnings(status).join("\n"));
         let full = CoreStatus {
             role: RoleName::Serving,
             outcome_count: 9_943,
             used_capacity: 10_000,
             ..healthy()
         };
-        assert_warns(
-            &full,
-            &[
-                "full with 9943 outcomes",
-                "in 9 min",
-                "`max_outcomes`",
-                "3 are commits",
-            ],
-        );
+        check("a full outcome table", &full);
         let database_unavailable = CoreStatus {
             unfinished_count: 990,
             ..full.clone()
         };
-        assert_warns(
-            &database_unavailable,
-            &["990 commits are waiting", "`synod txn list --in-doubt`"],
-        );
+        check("an unavailable database", &database_unavailable);
         let leader = CoreStatus {
             used_capacity: 9_999,
             ..full
@@ -478,14 +462,14 @@ mod tests {
             clock_unconfirmed_ms: Some(400 * 86_400_000),
             ..leader.clone()
         };
-        assert_warns(&clocks, &["is 400 days ahead", "`synod clock confirm"]);
+        check("a clock jump", &clocks);
         let ahead = |watermark_ahead_ms| CoreStatus {
             watermark_ahead_ms,
             ..clocks.clone()
         };
-        assert_warns(&ahead(MIN_SET_BACK_MS), &["`synod clock confirm"]);
+        check("log time can be set back", &ahead(MIN_SET_BACK_MS));
         // The state machine would reject setting log time back.
-        assert_warns(&ahead(MIN_SET_BACK_MS - 1), &["then wait for that long"]);
+        check("log time cannot be set back", &ahead(MIN_SET_BACK_MS - 1));
         let member = |id, version| MemberStatus {
             replica: ReplicaId(id),
             role: MemberRole::Voter,
@@ -500,12 +484,12 @@ mod tests {
             members: vec![member(1, newer), member(2, older)],
             ..leader
         };
-        assert_warns(&upgraded_in_part, &["replica 2 runs an older version"]);
+        check("a partial upgrade", &upgraded_in_part);
         let upgraded = CoreStatus {
             version: newer,
             ..upgraded_in_part
         };
-        assert_warns(&upgraded, &["replica 2 runs a version that is too old"]);
+        check("a replica that missed the upgrade", &upgraded);
     }
 
     /// A follower reports its own warnings and leaves cluster-wide ones to the leader.
@@ -517,14 +501,12 @@ mod tests {
         status.unreadable_count = 3;
         status.differing = [ReplicaId(2)].into();
         assert_eq!(warnings(&status).len(), 3);
-        assert_warns(
-            &status,
-            &["no space left", "3 log entries", "replica 2 has diverged"],
-        );
+        assert_snapshot!(warnings(&status).join("\n"));
     }
 
     #[test]
     fn unadmitted_replica_reports_the_reason() {
+        let transcript = transcript!();
         let members = [1, 2, 3].map(|id| MemberStatus {
             replica: ReplicaId(id),
             role: MemberRole::Voter,
@@ -543,11 +525,8 @@ mod tests {
             None,
             &members,
         );
-        assert_eq!(
-            (state, text.starts_with("waiting for replica 2, 3 to")),
-            ("pending", true),
-            "{text}"
-        );
+        assert_eq!(state, "pending");
+        transcript.add("no peer has responded", text);
         let (state, text) = admission(
             AdmissionState::Pending {
                 consistent: [ReplicaId(1), ReplicaId(3)].into(),
@@ -556,20 +535,14 @@ mod tests {
             None,
             &members,
         );
-        assert_eq!(
-            (
-                state,
-                text.starts_with("waiting because replica 2 is still connected")
-            ),
-            ("pending", true),
-            "{text}"
-        );
+        assert_eq!(state, "pending");
+        transcript.add("a peer blocks it", text);
         let rejected = AdmissionState::Rejected {
             contradiction: "the directory was wiped".to_owned(),
         };
         let (state, text) = admission(rejected.clone(), None, &members);
         assert_eq!((state, text.as_str()), ("rejected", "the directory was wiped"));
         let (_, text) = admission(rejected, Some("`synod member readmit 3`".to_owned()), &members);
-        assert!(text.contains("`synod member readmit 3`"), "{text}");
+        transcript.add("rejected", text);
     }
 }

@@ -12,6 +12,7 @@ use synod_coordinator::log::{Disk, LogError, OpenedLog};
 use synod_coordinator_core::paxos::Slot;
 use synod_coordinator_core::state_machine::StateMachine;
 use synod_proto::ids::ReplicaId;
+use synod_snapshots::transcript;
 
 fn replicas(ids: &[u8]) -> BTreeSet<ReplicaId> {
     ids.iter().copied().map(ReplicaId).collect()
@@ -153,6 +154,7 @@ fn second_process_is_locked_out_while_the_log_is_open() {
 
 #[test]
 fn another_cluster_or_replica_is_rejected() {
+    let transcript = transcript!();
     let (_temporary, path) = temporary();
     drop(open(&path).expect("the directory is created"));
     let before = listing(&path);
@@ -160,16 +162,12 @@ fn another_cluster_or_replica_is_rejected() {
         cluster: "other".parse().expect("a valid cluster name"),
         ..settings(&path)
     };
-    assert_eq!(
-        DataDir::open(&other).expect_err("another cluster").to_string(),
-        "belongs to cluster `test`, not `other`; check the cluster name and the directory"
-    );
+    transcript.add("another cluster", DataDir::open(&other).unwrap_err());
     let other = ReplicaSettings {
         replica: ReplicaId(2),
         ..settings(&path)
     };
-    let rejected = DataDir::open(&other).expect_err("another replica").to_string();
-    assert!(rejected.starts_with("belongs to replica 1, not 2"), "{rejected}");
+    transcript.add("another replica", DataDir::open(&other).unwrap_err());
     assert!(before == listing(&path));
 }
 

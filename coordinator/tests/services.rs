@@ -11,6 +11,7 @@ use synod_proto::ids::{ClusterId, RequestId};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{Decision, Rejection, SessionRequest, SessionResponse};
 use synod_proto::{codec, v1};
+use synod_snapshots::{assert_snapshot, transcript, without_numbers};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -25,6 +26,7 @@ use tonic_health::pb::health_client::HealthClient;
 #[tokio::test]
 async fn j8_invalid_calls_are_rejected_with_specific_errors() {
     within(async {
+        let transcript = transcript!();
         let (cluster, leader, mut client, cluster_id) = TestCluster::start_with_leader().await;
         let (_session, _) = RawSession::attached(&mut client, resource(1)).await;
         let good = commit_call(gtid(), cluster_id, &[named(1, resource(1))]);
@@ -45,36 +47,20 @@ async fn j8_invalid_calls_are_rejected_with_specific_errors() {
         let foreign = commit_call(gtid(), ClusterId([9; 16]), &[named(1, resource(1))]);
         let unknown = commit_call(gtid(), cluster_id, &[named(1, resource(77))]);
 
-        let cases = [
-            (
-                wide,
-                Code::InvalidArgument,
-                "`CommitRequest.branches` has 65 branches, more than 64",
-            ),
-            (twice, Code::InvalidArgument, "twice"),
-            (
-                incomplete,
-                Code::InvalidArgument,
-                "`CommitRequest.branches` is missing",
-            ),
-            (
-                short,
-                Code::InvalidArgument,
-                "`CommitRequest.gtid` has 15 bytes instead of 16",
-            ),
-            (random, Code::InvalidArgument, "is not a gtid"),
-            (late, Code::InvalidArgument, "the deadline is more than"),
-            (future, Code::OutOfRange, "ahead of the coordinator's clock"),
-            (foreign, Code::FailedPrecondition, "another coordinator"),
-            (unknown, Code::InvalidArgument, "never attached"),
-        ];
-        for (call, code, text) in cases {
-            let status = client.commit(call).await.expect_err(text);
-            assert_eq!(
-                (status.code(), status.message().contains(text)),
-                (code, true),
-                "{text}: {status}"
-            );
+        for (case, call, code) in [
+            ("65 branches", wide, Code::InvalidArgument),
+            ("a repeated branch", twice, Code::InvalidArgument),
+            ("no branches", incomplete, Code::InvalidArgument),
+            ("a short gtid", short, Code::InvalidArgument),
+            ("a random gtid", random, Code::InvalidArgument),
+            ("a distant deadline", late, Code::InvalidArgument),
+            ("a future gtid", future, Code::OutOfRange),
+            ("a foreign cluster id", foreign, Code::FailedPrecondition),
+            ("an unknown database", unknown, Code::InvalidArgument),
+        ] {
+            let status = client.commit(call).await.expect_err(case);
+            assert_eq!(status.code(), code, "{case}: {status}");
+            transcript.add(case, status.message());
         }
         let list = cluster
             .admin(leader)
@@ -110,10 +96,7 @@ async fn t14_outcome_table_has_the_configured_capacity() {
             .await
             .expect_err("the table is full");
         assert_eq!(rejected.code(), Code::ResourceExhausted, "{rejected:?}");
-        assert!(
-            rejected.message().contains("outcomes in the outcome table"),
-            "{rejected:?}"
-        );
+        assert_snapshot!(rejected.message());
         client
             .commit(calls[0].clone())
             .await
@@ -167,6 +150,7 @@ async fn j6_messages_over_a_mebibyte_are_rejected() {
 #[tokio::test]
 async fn malformed_request_does_not_close_its_session() {
     within(async {
+        let transcript = transcript!();
         let (_cluster, _, mut client, cluster_id) = TestCluster::start_with_leader().await;
         let (mut session, _) = RawSession::attached(&mut client, resource(1)).await;
         let good = SessionRequest::Decide {
@@ -204,15 +188,10 @@ async fn malformed_request_does_not_close_its_session() {
             }
         }
         responses.sort();
-        assert_eq!(
-            responses[0],
-            (2, "`QueryOutcome.gtid` has 3 bytes instead of 16".to_owned())
-        );
+        assert_eq!([responses[0].0, responses[2].0], [2, 4]);
         assert_eq!(responses[1], (3, "Committed".to_owned()));
-        assert!(
-            responses[2].0 == 4 && responses[2].1.starts_with("malformed proposal"),
-            "{responses:?}"
-        );
+        transcript.add("a short gtid", &responses[0].1);
+        transcript.add("an undecodable command", &responses[2].1);
 
         // A malformed request without an id closes the session.
         let incomplete = v1::SessionRequest {
@@ -222,11 +201,8 @@ async fn malformed_request_does_not_close_its_session() {
         };
         session.send_wire(vec![incomplete]).await;
         let status = session.end().await;
-        assert_eq!(
-            (status.code(), status.message().contains("`Acknowledge.branch`")),
-            (Code::InvalidArgument, true),
-            "{status}"
-        );
+        assert_eq!(status.code(), Code::InvalidArgument, "{status}");
+        transcript.add("no request id", status.message());
     })
     .await;
 }
@@ -387,6 +363,7 @@ async fn health_check_reports_serving_replicas() {
 #[tokio::test]
 async fn invalid_handshakes_are_rejected() {
     within(async {
+        let transcript = transcript!();
         let cluster = TestCluster::start().await;
         let (leader, _, _) = cluster.roles().await;
         let address = &cluster.peers[&leader];
@@ -395,25 +372,27 @@ async fn invalid_handshakes_are_rejected() {
         let cases = [
             (
                 handshake(1, "staging", [other, own], &[1, 2, 3]),
-                "wrong cluster: the other replica belongs to `staging`, this one to `test`",
+                "another cluster",
             ),
-            (
-                handshake(99, "test", [other, own], &[1, 2, 3]),
-                "uses protocol version 99,",
-            ),
+            (handshake(99, "test", [other, own], &[1, 2, 3]), "version 99"),
             (
                 handshake(1, "test", [other, other], &[1, 2, 3]),
-                "check the addresses in `peers`",
+                "another addressee",
             ),
-            (codec::encode(&(KEEP_ALIVE,)), "no handshake received"),
+            (codec::encode(&(KEEP_ALIVE,)), "a keep-alive"),
         ];
-        for (message, text) in cases {
+        for (message, case) in cases {
             let mut connection = RawPeerConnection::open(address).await;
             connection.send(&message).await;
-            let rejection = connection.receive_rejection().await;
-            assert!(
-                rejection.as_ref().is_some_and(|reason| reason.contains(text)),
-                "{rejection:?} instead of {text}"
+            let rejection = connection.receive_rejection().await.expect(case); // The replica ids depend on the election.
+            let has_ids = case == "another addressee";
+            transcript.add(
+                case,
+                if has_ids {
+                    without_numbers(rejection)
+                } else {
+                    rejection
+                },
             );
             assert_eq!(
                 connection.receive().await,
@@ -432,7 +411,7 @@ async fn invalid_handshakes_are_rejected() {
                 break reason;
             }
         };
-        assert!(rejection.contains("cannot decode a peer message"), "{rejection}");
+        transcript.add("a malformed message", rejection);
         eventually("both peers are connected", async || {
             let status = cluster.status(leader).await?;
             let connected_count = status.peers.iter().filter(|peer| peer.connected).count();

@@ -233,6 +233,7 @@ fn shrinks(members: &[v1::MemberStatus], old: u8, new: u8) -> Option<String> {
 mod tests {
     use super::shrinks;
     use synod_proto::v1::MemberStatus;
+    use synod_snapshots::assert_snapshot;
 
     #[test]
     fn voter_replaces_another_only_to_resume_a_replacement() {
@@ -244,8 +245,7 @@ mod tests {
             };
             (1..=count).map(voter).collect()
         };
-        let text = shrinks(&voters(3), 1, 2).expect("only two voters would remain");
-        assert!(text.contains("there would be 2 voters"), "{text}");
+        assert_snapshot!(shrinks(&voters(3), 1, 2).expect("only two voters would remain"));
         assert_eq!(
             shrinks(&voters(4), 1, 4),
             None,

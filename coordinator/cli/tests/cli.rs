@@ -1,5 +1,6 @@
 //! End-to-end tests of the binary: output streams, exit codes and startup errors.
 
+use crate::shell::Shell;
 use crate::support::{gtid_at, now};
 use rustix::process::getuid;
 use serde_json::Value;
@@ -7,6 +8,7 @@ use std::path::Path;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 use synod_processes::process::{ChildProcess, ReservedPort};
+use synod_snapshots::transcript;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::process::Command;
@@ -32,18 +34,6 @@ pub(crate) async fn run(arguments: &[&str]) -> Output {
     ChildProcess::spawn(&name, command(arguments))
         .output(STEP_TIMEOUT)
         .await
-}
-
-/// Runs a command and asserts its exit code, its error message on stderr, and that stdout is empty.
-async fn assert_fails(arguments: &[&str], code: i32, expected_message: &str) {
-    let output = run(arguments).await;
-    let text = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "", "{arguments:?}");
-    assert_eq!(output.status.code(), Some(code), "{arguments:?}: {text}");
-    assert!(
-        text.contains(expected_message),
-        "{arguments:?}: {text}\nexpected: {expected_message}"
-    );
 }
 
 pub(crate) fn json(output: &Output) -> Value {
@@ -103,6 +93,7 @@ pub(crate) fn directory() -> TempDir {
 /// A new user's first steps: start, inspect, resolve, stop and restart.
 #[tokio::test]
 async fn dev_cluster_serves_and_keeps_outcomes_across_restarts() {
+    let shell = Shell::recording(transcript!());
     let data = directory();
     let (daemon, addresses) = dev(data.path()).await;
 
@@ -169,8 +160,9 @@ async fn dev_cluster_serves_and_keeps_outcomes_across_restarts() {
         (Some(7), &Value::from("undecided"))
     );
     let future = gtid_at(began_at.plus(3_600_000)).to_string();
-    let get_future = ["txn", "get", &future, "--endpoints", &addresses];
-    assert_fails(&get_future, 1, "too far ahead of the coordinator's clock").await;
+    shell
+        .record(&format!("synod txn get {future} --endpoints {addresses}"), 1)
+        .await;
     let resolve = ["txn", "resolve", &gtid, "--author", "me", "--reason", "stuck"];
     let endpoints = ["--endpoints", &addresses];
     for _ in 0..2 {
@@ -181,8 +173,9 @@ async fn dev_cluster_serves_and_keeps_outcomes_across_restarts() {
         );
     }
     // An aborted transaction has no delivery to settle.
-    let settle = ["--settle", "0000000000000001/0000000000000002"];
-    assert_fails(&[&resolve[..], &endpoints, &settle].concat(), 1, "").await;
+    let settle = "--settle 0000000000000001/0000000000000002";
+    let settle = format!("synod {} {settle} --endpoints {addresses}", resolve.join(" "));
+    shell.record(&settle, 1).await;
 
     assert_eq!(daemon.terminate().await, Some(0), "SIGTERM shuts down gracefully");
     let (daemon, addresses) = dev(data.path()).await;
@@ -261,12 +254,9 @@ async fn dev_cluster_serves_and_keeps_outcomes_across_restarts() {
     );
     assert_eq!(in_doubt["transactions"], Value::Array(Vec::new()));
     assert!(in_doubt["inquiries_since_unix_ms"].as_u64() > Some(began_at.0));
-    let text_output = run(&["txn", "list", "--in-doubt", "--endpoints", &addresses]).await;
-    assert_eq!(
-        String::from_utf8_lossy(&text_output.stdout),
-        "GTID  STATE  SINCE  BRANCH  DATABASE  WAITS FOR\n"
-    );
-    assert!(String::from_utf8_lossy(&text_output.stderr).contains("has tracked inquiries since"));
+    shell
+        .record(&format!("synod txn list --in-doubt --endpoints {addresses}"), 0)
+        .await;
     let unfinished = run_json(&["txn", "list", "--unfinished"], &addresses).await;
     assert_eq!(unfinished["transactions"], Value::Array(Vec::new()));
     assert_eq!(daemon.terminate().await, Some(0));
@@ -275,54 +265,33 @@ async fn dev_cluster_serves_and_keeps_outcomes_across_restarts() {
 /// J3, J4: each startup error has its own exit code and an actionable message, and creates nothing.
 #[tokio::test]
 async fn j3_startup_errors_have_distinct_codes_and_messages() {
-    let data = directory();
-    let path = |name: &str| data.path().join(name).to_str().expect("UTF-8").to_owned();
-    let peers = [1, 2, 3].map(|id| format!("--peer={id}=127.0.0.1:741{id}"));
+    let shell = Shell::recording(transcript!());
+    let peers = [1, 2, 3]
+        .map(|id| format!("--peer={id}=127.0.0.1:741{id}"))
+        .join(" ");
     let start = |cluster: &str, replica: u8, data: &str, listen: &str| {
-        let own = [
-            format!("--cluster={cluster}"),
-            format!("--replica={replica}"),
-            format!("--data={}", path(data)),
-            format!("--listen={listen}"),
-        ];
-        [&["start".to_owned()][..], &own, &peers].concat()
-    };
-    let assert_fails = async |arguments: Vec<String>, code: i32, expected_message: &str| {
-        let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
-        assert_fails(&arguments, code, expected_message).await;
+        format!("synod start --cluster={cluster} --replica={replica} --data={data} --listen={listen} {peers}")
     };
     let any = "127.0.0.1:0";
 
-    let non_member = start("orders", 4, "new", any);
-    assert_fails(non_member, 3, "replica 4 is not among the peers (1, 2, 3)").await;
-    assert_fails(
-        start("Orders", 1, "new", any),
-        3,
-        "`Orders` is not a cluster name",
-    )
-    .await;
-    assert_fails(vec!["start".to_owned()], 3, "`cluster` is missing").await;
-    let no_file = vec!["start".to_owned(), format!("--config={}", path("none.toml"))];
-    assert_fails(no_file, 3, "none.toml: cannot read the configuration").await;
-    // This error comes from clap.
-    assert_fails(vec!["begin".to_owned()], 2, "").await;
-    assert!(!data.path().join("new").exists(), "nothing was created");
+    shell.record(&start("orders", 4, "new", any), 3).await;
+    shell.record(&start("Orders", 1, "new", any), 3).await;
+    shell.record("synod start", 3).await;
+    shell.record("synod start --config=none.toml", 3).await;
+    shell.record("synod begin", 2).await;
+    assert!(!shell.path("new").exists(), "nothing was created");
 
     let taken = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = taken.local_addr().expect("an address").to_string();
-    let second = start("orders", 1, "new", &address);
-    assert_fails(second, 4, "another process is listening there").await;
+    shell.record(&start("orders", 1, "new", &address), 4).await;
 
-    std::fs::create_dir(path("foreign")).expect("a directory");
-    std::fs::write(path("foreign/letter.txt"), "dear").expect("a file");
-    let foreign = start("orders", 1, "foreign", any);
-    assert_fails(foreign, 3, "is not empty and is not a Synod data directory").await;
-    std::fs::write(path("file"), "").expect("a file");
-    assert_fails(start("orders", 1, "file", any), 3, "is not a directory").await;
+    shell
+        .prepare("mkdir foreign; echo dear >foreign/letter.txt; touch file")
+        .await;
+    shell.record(&start("orders", 1, "foreign", any), 3).await;
+    shell.record(&start("orders", 1, "file", any), 3).await;
 
-    let arguments = start("orders", 1, "mine", any);
-    let mut daemon = spawn(&arguments.iter().map(String::as_str).collect::<Vec<_>>());
-    let address = daemon.line("listening ").await;
+    let (daemon, address) = shell.start(&start("orders", 1, "mine", any)).await;
     let status = run(&["status", "--endpoints", &address, "--json"]).await;
     let own = &json(&status)[0];
     assert_eq!(
@@ -347,60 +316,48 @@ async fn j3_startup_errors_have_distinct_codes_and_messages() {
         text.contains(&format!("  pending\n{address}: waiting for replica")),
         "{text}"
     );
-    assert_fails(start("orders", 1, "mine", any), 3, "is in use by another process").await;
+    shell.record(&start("orders", 1, "mine", any), 3).await;
     assert_eq!(daemon.terminate().await, Some(0));
-    let other_cluster = start("billing", 1, "mine", any);
-    assert_fails(other_cluster, 3, "belongs to cluster `orders`, not `billing`").await;
-    assert_fails(start("orders", 2, "mine", any), 3, "belongs to replica 1, not 2").await;
+    shell.record(&start("billing", 1, "mine", any), 3).await;
+    shell.record(&start("orders", 2, "mine", any), 3).await;
 }
 
 /// `synod dev` does not start in a directory that contains other files, or with the same port for two
 /// replicas.
 #[tokio::test]
 async fn dev_rejects_invalid_directories_and_ports() {
-    let data = directory();
-    let dev = async |data: &Path, ports: &str, code: i32, expected_message: &str| {
-        let data = data.to_str().expect("UTF-8");
-        assert_fails(&["dev", "--ports", ports, "--data", data], code, expected_message).await;
-    };
-    std::fs::write(data.path().join("letter.txt"), "dear").expect("a file");
-    let expected_message = "contains `letter.txt`, which `synod dev` did not create";
-    dev(data.path(), "0,0,0", 3, expected_message).await;
-    let names: Vec<_> = std::fs::read_dir(data.path())
-        .expect("readable")
-        .map(|entry| entry.expect("readable").file_name())
-        .collect();
-    assert_eq!(names, ["letter.txt"], "nothing was created");
-    dev(&data.path().join("letter.txt"), "0,0,0", 3, "is not a directory").await;
-
-    let data = directory();
-    let second = data.path().join("replica-2");
-    std::fs::write(&second, "").expect("a file");
-    let expected_message = format!("replica 2: `{}` is not a directory", second.display());
-    dev(data.path(), "0,0,0", 3, &expected_message).await;
-    let new = data.path().join("new");
-    dev(&new, "7431,7432,7431", 2, "--ports lists 7431 twice").await;
-    assert!(!new.exists(), "nothing was created");
+    let shell = Shell::recording(transcript!());
+    shell
+        .prepare("mkdir foreign blocked; echo dear >foreign/letter.txt; touch blocked/replica-2")
+        .await;
+    for data in ["foreign", "foreign/letter.txt", "blocked"] {
+        shell
+            .record(&format!("synod dev --ports 0,0,0 --data {data}"), 3)
+            .await;
+    }
+    assert_eq!(
+        shell.run("ls -A foreign").await.1,
+        "letter.txt\n",
+        "nothing was created"
+    );
+    shell
+        .record("synod dev --ports 7431,7432,7431 --data new", 2)
+        .await;
+    assert!(!shell.path("new").exists(), "nothing was created");
 }
 
 /// J4: a misspelled key is rejected with its line number. `config/tests.rs` covers the other validation
 /// rules.
 #[tokio::test]
 async fn j4_config_file_is_loaded_or_rejected_with_a_line_number() {
-    let data = directory();
-    let file = data.path().join("synod.toml");
-    let file_name = file.to_str().expect("UTF-8");
-    let good = format!(
-        "cluster = \"orders\"\nreplica = 1\ndata = {:?}\nlisten = \"127.0.0.1:0\"\nlog = \"warn\"\n\n[peers]\n1 = \"127.0.0.1:7421\"\n",
-        data.path().join("data").to_str().expect("UTF-8")
-    );
+    let shell = Shell::recording(transcript!());
+    let file = shell.path("synod.toml");
+    let good = "cluster = \"orders\"\nreplica = 1\ndata = \"data\"\nlisten = \"127.0.0.1:0\"\nlog = \"warn\"\n\n[peers]\n1 = \"127.0.0.1:7421\"\n";
     std::fs::write(&file, good.replace("replica = 1", "replicas = 1")).expect("written");
-    let expected_message = "synod.toml:2: unknown field `replicas`";
-    assert_fails(&["start", "--config", file_name], 3, expected_message).await;
+    shell.record("synod start --config synod.toml", 3).await;
     // A single replica is a valid cluster and elects itself.
     std::fs::write(&file, good).expect("written");
-    let mut daemon = spawn(&["start", "--config", file_name]);
-    let address = daemon.line("listening ").await;
+    let (daemon, address) = shell.start("synod start --config synod.toml").await;
     let output = run(&["txn", "get", GTID, "--endpoints", &address, "--json"]).await;
     assert_eq!(output.status.code(), Some(7));
     assert_eq!(daemon.terminate().await, Some(0));
@@ -456,30 +413,20 @@ async fn replica_listens_on_every_resolved_address() {
 /// The subcommands that call a service explain why they got no response.
 #[tokio::test]
 async fn unreachable_outbox_is_explained() {
-    let port = ReservedPort::take();
-    let closed_address = port.address();
-    assert_fails(
-        &["outbox", "list", "--service", &closed_address],
-        6,
-        "cannot connect to a service at",
-    )
-    .await;
-    let data = directory();
-    let (daemon, addresses) = dev(data.path()).await;
+    let shell = Shell::recording(transcript!());
+    let closed = ReservedPort::take();
+    shell
+        .record(&format!("synod outbox list --service {}", closed.address()), 6)
+        .await;
+    let (daemon, addresses) = dev(&shell.path("data")).await;
     let replica = addresses.split(',').next().expect("one");
-    let expected_message = format!("{replica} is a coordinator replica, which has no outbox");
-    assert_fails(&["outbox", "status", "--service", replica], 1, &expected_message).await;
+    shell
+        .record(&format!("synod outbox status --service {replica}"), 1)
+        .await;
     assert_eq!(daemon.terminate().await, Some(0));
-    assert_fails(&["outbox", "status"], 2, "specify `--database URL`").await;
-    let both = [
-        "inbox",
-        "status",
-        "--service",
-        replica,
-        "--database",
-        "postgres://h/d",
-    ];
-    assert_fails(&both, 2, "cannot be used with").await;
+    shell.record("synod outbox status", 2).await;
+    let both = format!("synod inbox status --service {replica} --database postgres://h/d");
+    shell.record(&both, 2).await;
 }
 
 /// If `--endpoints` points to a service, the error gives its address and says that it is not a replica.
@@ -490,35 +437,28 @@ async fn service_address_is_not_mistaken_for_a_replica() {
     let (_reporter, health) = tonic_health::server::health_reporter();
     let server = tonic::transport::Server::builder().add_service(health);
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
-    let resolve = [
-        "txn", "resolve", GTID, "--abort", "--author", "a", "--reason", "r",
-    ];
-    for (subcommand, expected) in [
-        (&["status"][..], 6),
-        (&["txn", "list"], 1),
-        (&["txn", "list", "--in-doubt"], 1),
-        (&["txn", "get", GTID], 1),
-        (&resolve, 1),
-        (&["bench", "--seconds", "1"], 6),
+    let shell = Shell::recording(transcript!());
+    for (line, code) in [
+        ("status", 6),
+        ("txn list", 1),
+        ("txn list --in-doubt", 1),
+        (&format!("txn get {GTID}"), 1),
+        (&format!("txn resolve {GTID} --abort --author a --reason r"), 1),
+        ("bench --seconds 1", 6),
     ] {
-        let output = run(&[subcommand, &["--endpoints", &service]].concat()).await;
-        let text = [output.stdout, output.stderr].concat();
-        let text = String::from_utf8_lossy(&text);
-        assert_eq!(output.status.code(), Some(expected), "{subcommand:?}: {text}");
-        let expected_message = format!("{service}: this gRPC server is not a coordinator replica");
-        assert!(text.contains(&expected_message), "{subcommand:?}: {text}");
+        shell
+            .record(&format!("synod {line} --endpoints {service}"), code)
+            .await;
     }
-    assert_fails(
-        &["outbox", "list", "--service", &service],
-        1,
-        "has no admin service",
-    )
-    .await;
+    shell
+        .record(&format!("synod outbox list --service {service}"), 1)
+        .await;
 }
 
 /// An unreachable replica and a rejected request have different exit codes.
 #[tokio::test]
 async fn unreachable_replicas_and_bad_arguments() {
+    let shell = Shell::recording(transcript!());
     let port = ReservedPort::take();
     let closed_address = port.address();
     let output = run(&["status", "--endpoints", &closed_address, "--json"]).await;
@@ -528,39 +468,38 @@ async fn unreachable_replicas_and_bad_arguments() {
         (&status[0]["reachable"], status[0]["error"].is_string()),
         (&Value::from(false), true)
     );
-    let within = ["--timeout-ms", "300", "--endpoints"];
-    let get = [&["txn", "get", GTID][..], &within, &[&*closed_address]].concat();
-    assert_fails(&get, 6, "no leader found").await;
+    let get = format!("synod txn get {GTID} --timeout-ms 300 --endpoints {closed_address} 2>&1 >stdout");
+    shell.expect(&get, 6, "no leader found").await;
+    assert_eq!(shell.read("stdout"), "");
     // The kernel accepts the connection, but nothing responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = silent.local_addr().expect("an address").to_string();
-    let status = [&["status", "--json"][..], &within, &[&*address]].concat();
+    let status = ["status", "--json", "--timeout-ms", "300", "--endpoints", &address];
     assert_eq!(json(&run(&status).await)[0]["error"], "no response within 300 ms");
-    for arguments in [
-        &["txn", "get", "not-a-gtid"][..],
-        &["txn", "get", "550e8400-e29b-41d4-a716-446655440000"],
-        &["txn", "resolve", GTID, "--author", "me", "--reason", "none"],
-        &[
-            "txn", "resolve", GTID, "--settle", "1/2", "--author", "me", "--reason", "none",
-        ],
-        &["dev", "--ports", "1,2"],
+    for line in [
+        "txn get not-a-gtid",
+        "txn get 550e8400-e29b-41d4-a716-446655440000",
+        &format!("txn resolve {GTID} --author me --reason none"),
+        &format!("txn resolve {GTID} --settle 1/2 --author me --reason none"),
+        "dev --ports 1,2",
     ] {
-        assert_fails(arguments, 2, "").await;
+        shell.record(&format!("synod {line}"), 2).await;
     }
 }
 
 /// An `https` address is rejected without a certificate, and so is an address without a port.
 #[tokio::test]
 async fn every_address_flag_is_validated() {
-    for subcommand in [
-        &["status", "--endpoints"][..],
-        &["txn", "list", "--endpoints"],
-        &["bench", "--endpoints"],
-        &["outbox", "list", "--service"],
-        &["inbox", "status", "--service"],
+    let shell = Shell::recording(transcript!());
+    for line in [
+        "status --endpoints",
+        "txn list --endpoints",
+        "bench --endpoints",
+        "outbox list --service",
+        "inbox status --service",
     ] {
-        for (address, expected_message) in [("https://127.0.0.1:7401", "TLS"), ("9202", "HOST:PORT")] {
-            assert_fails(&[subcommand, &[address]].concat(), 2, expected_message).await;
+        for address in ["https://127.0.0.1:7401", "9202"] {
+            shell.record(&format!("synod {line} {address}"), 2).await;
         }
     }
 }

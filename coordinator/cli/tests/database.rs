@@ -1,6 +1,7 @@
 //! Tests of `synod database` that need no database server. The others are in `tests/databases`.
 
 use crate::cli::{dev, directory, json, run, run_json};
+use crate::shell::Shell;
 use crate::support::{gtid, now};
 use serde_json::json;
 use std::path::Path;
@@ -8,6 +9,7 @@ use std::process::Output;
 use synod::resource::{BranchContext, ResourceManager as _};
 use synod::stores::redb::{RedbFile, RedbResource};
 use synod::{BranchId, CallId, ClusterId, ExecutionId, UnixMillis};
+use synod_snapshots::transcript;
 
 const OLD: ClusterId = ClusterId([7; 16]);
 const NEW: ClusterId = ClusterId([8; 16]);
@@ -111,43 +113,24 @@ async fn branch_in_a_redb_file_is_listed_and_recovered() {
 
 #[tokio::test]
 async fn rebind_succeeds_once_no_branch_is_in_doubt() {
-    let directory = directory();
-    let file = directory.path().join("orders.redb");
-    let (old, new) = (OLD.to_string(), NEW.to_string());
-    let rebind = async |options: &[&str]| {
-        let command = [
-            "database",
-            "rebind",
-            file.to_str().unwrap(),
-            "--from",
-            &old,
-            "--to",
-            &new,
-        ];
-        printed(
-            run(&[
-                &command[..],
-                &["--author", "ann", "--reason", "a new cluster"],
-                options,
-            ]
-            .concat())
-            .await,
-        )
-    };
-    let (code, _) = rebind(&[]).await;
-    assert_eq!((code, file.exists()), (Some(2), false), "the file is not created");
+    let shell = Shell::recording(transcript!());
+    let file = shell.path("orders.redb");
+    let rebind =
+        format!("synod database rebind orders.redb --from {OLD} --to {NEW} --author ann --reason moved");
+    shell.record(&rebind, 2).await;
+    assert!(!file.exists(), "the file is not created");
 
     let (store, context) = file_with_branch(&file, OLD).await;
-    let (code, text) = rebind(&[]).await;
-    assert!(code == Some(1) && text.contains("is already open"), "{text}");
+    shell.record(&rebind, 1).await;
     store.close().await.unwrap();
 
     let name = context.branch.to_string();
-    let (code, text) = rebind(&[]).await;
-    assert!(code == Some(1) && text.contains(&name), "{text}");
-    let (code, text) = rebind(&["--commit", &name, "--abort", &name]).await;
-    assert!(code == Some(2) && text.contains("more than once"), "{text}");
-    let (code, text) = rebind(&["--commit", &name]).await;
-    assert!(code == Some(0) && text.contains(&new), "{text}");
+    shell.expect(&rebind, 1, &name).await;
+    shell
+        .record(&format!("{rebind} --commit {name} --abort {name}"), 2)
+        .await;
+    shell
+        .expect(&format!("{rebind} --commit {name}"), 0, &NEW.to_string())
+        .await;
     assert!(has_order(&file));
 }

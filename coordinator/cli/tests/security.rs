@@ -9,6 +9,7 @@ use synod::grpc::AdminAccess;
 use synod::stores::redb::RedbResource;
 use synod_processes::eventually;
 use synod_processes::process::ReservedPort;
+use synod_snapshots::transcript;
 use synod_tls::issue::{Authority, KeyedCertificate};
 use synod_tls::{Roles, Tls};
 use tokio::net::TcpListener;
@@ -59,7 +60,7 @@ async fn commands_of_the_guides_set_up_a_cluster_and_rotate_its_ca() {
         code_blocks(OPERATIONS, "Set up a cluster", "sh").map(localize);
     let [config] = code_blocks(OPERATIONS, "Set up a cluster", "toml").map(localize);
 
-    shell.expect(&certificates, 0, "").await;
+    shell.prepare(&certificates).await;
     let mut replicas = Vec::new();
     for id in 1..=3 {
         let config = config.replace("replica = 1", &format!("replica = {id}"));
@@ -78,7 +79,7 @@ async fn commands_of_the_guides_set_up_a_cluster_and_rotate_its_ca() {
         |text: &str| text.contains("spiffe://shop/operator/ada") && text.contains("a first test");
     shell.wait_for(&format!("{status}\n{action}"), is_audited).await;
 
-    shell.expect("cp -r certs/operator/ada old", 0, "").await;
+    shell.prepare("cp -r certs/operator/ada old").await;
     let [renewal] = code_blocks(SECURITY, "Renew a certificate", "sh");
     let [rotation] = code_blocks(SECURITY, "Rotate the CA", "sh");
     shell
@@ -98,9 +99,7 @@ async fn commands_of_the_guides_set_up_a_cluster_and_rotate_its_ca() {
 async fn openssl_commands_of_the_guide_create_a_replica_certificate() {
     let shell = Shell::new();
     let [openssl] = code_blocks(SECURITY, "Certificates from another CA", "sh");
-    shell
-        .expect(&openssl.replace("10.0.0.1", "127.0.0.1"), 0, "")
-        .await;
+    shell.prepare(&openssl.replace("10.0.0.1", "127.0.0.1")).await;
     let [roles] = code_blocks(SECURITY, "Identities and roles", "toml");
     fs::write(shell.path("roles.toml"), roles).unwrap();
     let start = format!("{START} --listen 127.0.0.1:0 --tls-dir . --roles roles.toml");
@@ -111,42 +110,32 @@ async fn openssl_commands_of_the_guide_create_a_replica_certificate() {
 
 #[tokio::test]
 async fn start_rejects_an_unsafe_or_partial_configuration() {
-    let shell = Shell::new();
-    shell.expect(CERTIFICATES, 0, "").await;
+    let shell = Shell::recording(transcript!());
+    shell.prepare(CERTIFICATES).await;
     shell
-        .expect("synod cert issue replica other --host 10.0.0.9", 0, "")
+        .prepare("synod cert issue replica other --host 10.0.0.9")
         .await;
     let with = |dir: &str| format!("--tls-dir certs/{dir} --roles certs/roles.toml");
-    for (flags, code, expected) in [
-        ("--listen 0.0.0.0:0", 2, "not a loopback address"),
-        ("--tls-dir certs/replica/main", 2, "needs a roles file"),
-        ("--roles certs/roles.toml", 2, "roles need TLS"),
-        ("--tls-cert certs/replica/main/tls.crt", 2, "all three files"),
-        (&format!("{REPLICA_TLS} --insecure"), 2, "conflicts with TLS"),
-        (
-            &with("replica/missing"),
-            3,
-            "certs/replica/missing/tls.crt: cannot read",
-        ),
-        (&with("service/orders"), 3, "has the role service, not replica"),
-        (
-            &with("replica/other"),
-            3,
-            "not valid for the host of the peer address 127.0.0.1:7401",
-        ),
+    for (flags, code) in [
+        ("--listen 0.0.0.0:0", 2),
+        ("--tls-dir certs/replica/main", 2),
+        ("--roles certs/roles.toml", 2),
+        ("--tls-cert certs/replica/main/tls.crt", 2),
+        (&format!("{REPLICA_TLS} --insecure"), 2),
+        (&with("replica/missing"), 3),
+        (&with("service/orders"), 3),
+        (&with("replica/other"), 3),
     ] {
-        shell.expect(&format!("{START} {flags}"), code, expected).await;
+        shell.record(&format!("{START} {flags}"), code).await;
         assert!(!shell.path("data").exists(), "{flags}");
     }
-    shell
-        .expect("synod dev --listen 0.0.0.0:0", 2, "unexpected argument")
-        .await;
+    shell.record("synod dev --listen 0.0.0.0:0", 2).await;
 }
 
 #[tokio::test]
 async fn replica_neither_starts_with_nor_reloads_a_certificate_that_its_peers_would_reject() {
     let shell = Shell::new();
-    shell.expect(CERTIFICATES, 0, "").await;
+    shell.prepare(CERTIFICATES).await;
     let others = r#"
         synod cert issue replica elsewhere --host 10.0.0.9
         synod cert init shop --dir other && synod cert issue replica main --host 127.0.0.1 --dir other
@@ -158,7 +147,7 @@ async fn replica_neither_starts_with_nor_reloads_a_certificate_that_its_peers_wo
                 -addext basicConstraints=CA:FALSE -addext extendedKeyUsage=$usage \
                 -addext subjectAltName=URI:spiffe://shop/replica/main,IP:127.0.0.1
         done"#;
-    shell.expect(others, 0, "").await;
+    shell.prepare(others).await;
     let start = format!("{START} --listen 127.0.0.1:0 {REPLICA_TLS} --metrics-listen 127.0.0.1:0");
     let (mut replica, address) = shell.start(&start).await;
     let metrics = replica.line("metrics ").await;
@@ -172,9 +161,7 @@ async fn replica_neither_starts_with_nor_reloads_a_certificate_that_its_peers_wo
     ] {
         let start = format!("{START} --tls-dir {dir} --roles certs/roles.toml");
         shell.expect(&start, 3, expected).await;
-        shell
-            .expect(&format!("cp {dir}/* certs/replica/main"), 0, "")
-            .await;
+        shell.prepare(&format!("cp {dir}/* certs/replica/main")).await;
         shell.wait_for(&status, |text| text.contains(expected)).await;
         eventually("a warning in the log", async || {
             replica.log_output().contains(expected).then_some(())
@@ -190,13 +177,13 @@ async fn replica_neither_starts_with_nor_reloads_a_certificate_that_its_peers_wo
 
     // The last certificate becomes usable although its files do not change.
     let roles = r#"sed -i 's|/replica/\*|/service/orders|' certs/roles.toml"#;
-    shell.expect(roles, 0, "").await;
+    shell.prepare(roles).await;
     shell
         .wait_for(&status, |text| !text.contains("cannot reload"))
         .await;
 
     let roles = r#"sed -i 's|/service/orders|/replica/*|' certs/roles.toml"#;
-    shell.expect(roles, 0, "").await;
+    shell.prepare(roles).await;
     shell
         .wait_for(&status, |text| text.contains("add its identity to `replica`"))
         .await;
@@ -204,8 +191,8 @@ async fn replica_neither_starts_with_nor_reloads_a_certificate_that_its_peers_wo
 
 #[tokio::test]
 async fn insecure_cluster_keeps_its_state_when_it_restarts_with_tls() {
-    let shell = Shell::new();
-    shell.expect(CERTIFICATES, 0, "").await;
+    let shell = Shell::recording(transcript!());
+    shell.prepare(CERTIFICATES).await;
     let start = async |flags: &str| {
         let (replica, address) = shell.start(&format!("{START} --listen 0.0.0.0:0 {flags}")).await;
         let address = address.replace("0.0.0.0", "127.0.0.1");
@@ -218,20 +205,16 @@ async fn insecure_cluster_keeps_its_state_when_it_restarts_with_tls() {
     shell
         .wait_for(&format!("{synod} status"), |text| text.contains("--insecure"))
         .await;
-    shell
-        .expect(&format!("{synod} {lead}"), 2, "needs --author")
-        .await;
-    shell.expect(&format!("{synod} {lead} --author bob"), 0, "").await;
-    shell
-        .expect(&format!("{synod} audit {ada}"), 1, "does not use TLS")
-        .await;
+    shell.record(&format!("{synod} {lead}"), 2).await;
+    shell.prepare(&format!("{synod} {lead} --author bob")).await;
+    shell.record(&format!("{synod} audit {ada}"), 1).await;
     assert_eq!(replica.terminate().await, Some(0));
 
     let (_replica, synod) = start(REPLICA_TLS).await;
     shell
-        .expect(&format!("{synod} {lead} {ada} --author bob"), 2, "omit --author")
+        .record(&format!("{synod} {lead} {ada} --author bob"), 2)
         .await;
-    shell.expect(&format!("{synod} {lead} {ada}"), 0, "").await;
+    shell.prepare(&format!("{synod} {lead} {ada}")).await;
     for author in ["bob", "spiffe://shop/operator/ada"] {
         shell.expect(&format!("{synod} audit {ada}"), 0, author).await;
     }
@@ -240,8 +223,8 @@ async fn insecure_cluster_keeps_its_state_when_it_restarts_with_tls() {
 /// A client that retried a denial would outlast the step's timeout.
 #[tokio::test]
 async fn every_kind_of_client_uses_tls_and_reports_a_denial_at_once() {
-    let shell = Shell::new();
-    shell.expect(CERTIFICATES, 0, "").await;
+    let shell = Shell::recording(transcript!());
+    shell.prepare(CERTIFICATES).await;
     let (_replica, address) = shell
         .start(&format!("{START} --listen 127.0.0.1:0 {REPLICA_TLS}"))
         .await;
@@ -277,28 +260,20 @@ async fn every_kind_of_client_uses_tls_and_reports_a_denial_at_once() {
         ("database recover orders.redb --timeout 600", monitor, ada),
         ("database recover billing.redb --timeout 600", monitor, orders),
     ] {
-        shell.expect(&synod("", line), 1, "requires TLS").await;
-        shell
-            .expect(&synod(denied, line), 1, &format!("spiffe://shop/{denied}"))
-            .await;
-        shell.expect(&synod(allowed, line), 0, "").await;
+        shell.record(&synod("", line), 1).await;
+        shell.record(&synod(denied, line), 1).await;
+        shell.prepare(&synod(allowed, line)).await;
     }
-    shell.expect(&synod("", "status"), 1, "requires TLS").await;
-    shell
-        .expect(&synod("", &format!("{bench} 600")), 1, "requires TLS")
-        .await;
-    shell
-        .expect(&synod(ada, &format!("{bench} 600")), 1, "with the role service")
-        .await;
+    shell.record(&synod("", "status"), 1).await;
+    shell.record(&synod("", &format!("{bench} 600")), 1).await;
+    shell.record(&synod(ada, &format!("{bench} 600")), 1).await;
     shell
         .expect(&synod(orders, &format!("{bench} 0.1")), 0, "transactions/s")
         .await;
     let discard = "outbox discard 1 --reason test --author bob";
-    shell.expect(&synod(ada, discard), 2, "omit --author").await;
+    shell.record(&synod(ada, discard), 2).await;
 
-    shell
-        .expect(&synod(orders, "member list"), 1, "may not list the members")
-        .await;
+    shell.record(&synod(orders, "member list"), 1).await;
     let one_down = ReservedPort::take();
     let by_name = address.replace("127.0.0.1", "localhost");
     let list = format!("txn list --endpoints {address},{by_name},{}", one_down.address());
@@ -324,8 +299,8 @@ async fn every_kind_of_client_uses_tls_and_reports_a_denial_at_once() {
     expired
         .write_to(&shell.path("certs/expired"), &authority.files().cert)
         .unwrap();
-    let warning = "certs/expired/tls.crt has expired; renew it";
-    shell.expect(&synod("expired", "txn list"), 1, warning).await;
+
+    shell.record(&synod("expired", "txn list"), 1).await;
 }
 
 /// Serves the admin service of a new store over TLS, and returns its address.

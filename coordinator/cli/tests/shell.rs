@@ -4,18 +4,23 @@ use crate::cli::{STEP_TIMEOUT, directory};
 use crate::database::printed;
 use std::env;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 use synod_processes::eventually;
 use synod_processes::process::ChildProcess;
+use synod_snapshots::Transcript;
 use tempfile::TempDir;
 use tokio::process::Command;
 
 /// A temporary working directory, with `synod` in the path and none of its variables set.
-pub(crate) struct Shell(TempDir);
+pub(crate) struct Shell(TempDir, Option<Transcript>);
 
 impl Shell {
     pub(crate) fn new() -> Self {
-        Self(directory())
+        Self(directory(), None)
+    }
+
+    pub(crate) fn recording(transcript: Transcript) -> Self {
+        Self(directory(), Some(transcript))
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
@@ -28,12 +33,21 @@ impl Shell {
 
     /// Runs a script up to its first failure. Returns the exit code, and stdout followed by stderr.
     pub(crate) async fn run(&self, script: &str) -> (Option<i32>, String) {
-        let mut command = self.command(script);
-        command.stderr(Stdio::piped());
-        printed(ChildProcess::spawn(script, command).output(STEP_TIMEOUT).await)
+        printed(self.output(script).await)
     }
 
-    /// Asserts a script's exit code and a part of its output.
+    /// Runs a script that must succeed.
+    pub(crate) async fn prepare(&self, script: &str) {
+        self.expect(script, 0, "").await;
+    }
+
+    /// Asserts a script's exit code, and adds its output to the transcript.
+    pub(crate) async fn record(&self, script: &str, code: i32) {
+        let transcript = self.1.as_ref().expect("the shell is recording");
+        transcript.command(script, &self.output(script).await, code);
+    }
+
+    /// Asserts a script's exit code and a part of its output, for output that differs between runs.
     pub(crate) async fn expect(&self, script: &str, code: i32, expected: &str) {
         let (exit, text) = self.run(script).await;
         assert!(
@@ -61,6 +75,12 @@ impl Shell {
     /// Starts a command in the background.
     pub(crate) fn spawn(&self, line: &str) -> ChildProcess {
         ChildProcess::start("background", self.command(&format!("exec {line}")), self.0.path())
+    }
+
+    async fn output(&self, script: &str) -> Output {
+        let mut command = self.command(script);
+        command.stderr(Stdio::piped());
+        ChildProcess::spawn(script, command).output(STEP_TIMEOUT).await
     }
 
     fn command(&self, script: &str) -> Command {

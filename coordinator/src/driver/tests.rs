@@ -13,6 +13,7 @@ use synod_proto::history::EncodedReport;
 use synod_proto::ids::{ClusterId, Gtid, Incarnation, ProcessNonce, RequestId, SessionId, UnixMillis};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{AbortCause, AbortKind, Decision, Rejection, SessionRequest, SessionResponse};
+use synod_snapshots::assert_snapshot;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -207,7 +208,7 @@ async fn l9_full_disk_makes_the_replica_read_only_until_space_is_freed() {
     else {
         panic!("{rejected:?}")
     };
-    assert!(text.contains("free disk space"), "{text}");
+    assert_snapshot!(text);
     replica.wait_for_health(ReplicaHealth::NotServing).await;
     replica.disk.limit(None);
     replica.wait_for_health(ReplicaHealth::Serving).await;

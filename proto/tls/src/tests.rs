@@ -10,6 +10,7 @@ use std::pin::pin;
 use std::time::{Duration, SystemTime};
 use synod_proto::auth::{self, Identity, Role};
 use synod_proto::environment::Io;
+use synod_snapshots::transcript;
 use tempfile::{TempDir, tempdir};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
@@ -77,31 +78,21 @@ async fn eventually(condition: impl Fn() -> bool) {
 
 #[tokio::test]
 async fn each_handshake_failure_says_which_side_to_fix() {
+    let transcript = transcript!();
     let (ca, foreign, now) = (authority(), authority(), SystemTime::now());
     let (server, _dir) = valid(&ca, "server");
     let address = serve(&server).await;
     let by_name = address.replace("127.0.0.1", "localhost");
     let [good, expired] = [now + YEAR, now - YEAR].map(|expires_at| issue(&ca, "client", expires_at));
     let untrusted = issue(&foreign, "client", now + YEAR);
-    for (certificate, trusted, address, expected) in [
-        (&untrusted, &ca, &address, "the other side does not trust the CA"),
-        (
-            &expired,
-            &ca,
-            &address,
-            "rejected this side's certificate as expired",
-        ),
-        (
-            &good,
-            &foreign,
-            &address,
-            "not issued by a CA in this side's bundle",
-        ),
-        (&good, &ca, &by_name, "not valid for name \"localhost\""),
+    for (case, certificate, trusted, address) in [
+        ("an untrusted client", &untrusted, &ca, &address),
+        ("an expired client", &expired, &ca, &address),
+        ("an untrusted server", &good, &foreign, &address),
+        ("another host name", &good, &ca, &by_name),
     ] {
         let (client, _dir) = load(certificate, trusted);
-        let error = connect(&client, address).await.err().expect(expected);
-        assert!(error.to_string().contains(expected), "{error}");
+        transcript.add(case, connect(&client, address).await.err().expect(case));
     }
 }
 
@@ -253,6 +244,7 @@ async fn subject_is_revoked_only_by_a_valid_change_of_its_role() {
 
 #[test]
 fn misplaced_files_are_named_without_revealing_the_key() {
+    let transcript = transcript!();
     let ca = authority();
     let (tls, dir) = valid(&ca, "a");
     let files = TlsFiles::in_dir(&dir);
@@ -266,32 +258,24 @@ fn misplaced_files_are_named_without_revealing_the_key() {
         key: key_file,
         ca: bundle,
     } = &files;
-    for (output, expected) in [
+    for (case, output) in [
+        ("the key as the certificate", with(key_file, key_file, bundle)),
+        ("the certificate as the key", with(cert, cert, bundle)),
+        ("the CA as the certificate", with(bundle, key_file, bundle)),
+        ("the key as the CA", with(cert, key_file, key_file)),
+        ("a missing CA", with(cert, key_file, &dir.path().join("none"))),
         (
-            with(key_file, key_file, bundle),
-            "tls.key: expected one or more certificates",
+            "the key as the roles",
+            Roles::load(key_file).unwrap_err().to_string(),
         ),
-        (
-            with(cert, cert, bundle),
-            "tls.crt: expected an unencrypted private key",
-        ),
-        (
-            with(bundle, key_file, bundle),
-            "tls.key: not a usable key for the certificate",
-        ),
-        (
-            with(cert, key_file, key_file),
-            "tls.key: expected one or more certificates",
-        ),
-        (
-            with(cert, key_file, &dir.path().join("none")),
-            "none: cannot read the file",
-        ),
-        (Roles::load(key_file).unwrap_err().to_string(), "tls.key: line 1"),
-        (format!("{tls:?}"), "identities"),
     ] {
-        assert!(output.contains(expected), "{output}");
+        transcript.add(case, &output);
         assert!(key.lines().all(|line| !output.contains(line)), "{output}");
     }
+    let shown = format!("{tls:?}");
+    assert!(
+        shown.contains("identities") && key.lines().all(|line| !shown.contains(line)),
+        "{shown}"
+    );
     assert!(!format!("{ca:?}").contains(ca.files().key.lines().nth(1).unwrap()));
 }

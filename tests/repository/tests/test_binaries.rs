@@ -4,6 +4,8 @@
 use std::fs;
 use std::path::Path;
 
+use crate::support::{files, read, root};
+
 #[test]
 fn every_test_file_belongs_to_a_test_binary() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
@@ -44,7 +46,7 @@ fn every_test_file_belongs_to_a_test_binary() {
                 .any(|binary| *binary == name || binary.starts_with(&format!("{name}/")));
             let module = format!("mod {};", name.trim_end_matches(".rs"));
             found += 1;
-            let is_data = name == "fixtures";
+            let is_data = name == "fixtures" || name == "snapshots";
             let is_included = submodules.contains(&format!("#[path = \"../{name}\"]"));
             if !is_data && !is_binary && !is_included && !texts.lines().any(|line| line == module) {
                 forgotten.push(format!("{package}/tests/{name}"));
@@ -53,4 +55,20 @@ fn every_test_file_belongs_to_a_test_binary() {
     }
     assert!(forgotten.is_empty(), "no test binary declares {forgotten:?}");
     assert!(found > 60, "{found} files");
+}
+
+/// A test that is renamed, moved or deleted leaves its snapshot behind.
+#[test]
+fn every_snapshot_belongs_to_a_function() {
+    let packages = ["coordinator", "examples", "participant", "proto", "tests"];
+    for snapshot in packages.iter().flat_map(|name| files(&root().join(name), "snap")) {
+        let function = format!("fn {}", snapshot.file_stem().unwrap().display());
+        let sources = files(snapshot.ancestors().nth(2).unwrap(), "rs");
+        let is_used = sources.iter().map(read).any(|source| {
+            ["(", "<"]
+                .iter()
+                .any(|next| source.contains(&format!("{function}{next}")))
+        });
+        assert!(is_used, "delete {}", snapshot.display());
+    }
 }

@@ -3,6 +3,7 @@
 use super::*;
 use clap::CommandFactory as _;
 use std::ffi::OsString;
+use synod_snapshots::transcript;
 
 const GOOD: &str = "cluster = \"orders\"\nreplica = 2\ndata = \"/var/lib/synod\"\nheartbeat_ms = 20\n\n[peers]\n1 = \"a:7401\"\n2 = \"b:7401\"\n3 = \"c:7401\"\n";
 
@@ -49,57 +50,38 @@ fn flags_override_the_file() {
 /// J4: an invalid value is rejected with its line number and never replaced by a default.
 #[test]
 fn j4_validation_errors_include_the_line_number() {
-    let cases = [
-        ("heartbeat_ms", "hartbeat_ms", "4: unknown field `hartbeat_ms`"),
-        ("= 2", "= \"2\"", "2: invalid type: string \"2\", expected u64"),
-        ("= 2\n", "= 4\n", "2: replica 4 is not among the peers (1, 2, 3)"),
-        ("\"orders\"", "\"Orders\"", "1: `Orders` is not a cluster name"),
-        ("b:7401", "b", "8: `b` is not HOST:PORT"),
-        ("b:7401", "b:0", "8: `b:0` is not HOST:PORT"),
-        (
-            "b:7401",
-            "a:7401",
-            "8: replicas 1 and 2 have the same address a:7401",
-        ),
-        ("3 = ", "300 = ", "9: `300` is not a replica id"),
-        ("= 20", "= 0", "4: 0 is out of range: 1 to 60000"),
-        (
-            "heartbeat_ms = 20",
-            "min_election_timeout_ms = 60",
-            "4: 60 is out of range: 150 to 600000 (three heartbeats: two may be lost)",
-        ),
-        (
-            "heartbeat_ms = 20",
-            "watermark_lag_ms = 1000",
-            "4: 1000 is out of range: 600000 to 31536000000 (at least twice the longest deadline)",
-        ),
-        (
-            "heartbeat_ms = 20",
-            "max_outcomes = 0",
-            "4: 0 is out of range: 10000 to 250000000",
-        ),
-        (
-            "heartbeat_ms = 20",
-            "log = \"x=y=z\"",
-            "4: invalid log filter `x=y=z`",
-        ),
-        ("= 2\n", "= \n", "2: "),
-        ("[peers]", "[peers", "6: "),
-    ];
-    for (good, bad, expected) in cases {
-        let error = finish(&GOOD.replacen(good, bad, 1)).expect_err(expected);
-        let expected = format!("synod.toml:{expected}");
-        assert!(error.starts_with(&expected), "{error}\nexpected: {expected}");
+    let transcript = transcript!();
+    for (good, bad, line) in [
+        ("heartbeat_ms", "hartbeat_ms", 4),
+        ("= 2", "= \"2\"", 2),
+        ("= 2\n", "= 4\n", 2),
+        ("\"orders\"", "\"Orders\"", 1),
+        ("b:7401", "b", 8),
+        ("b:7401", "b:0", 8),
+        ("b:7401", "a:7401", 8),
+        ("3 = ", "300 = ", 9),
+        ("= 20", "= 0", 4),
+        ("heartbeat_ms = 20", "min_election_timeout_ms = 60", 4),
+        ("heartbeat_ms = 20", "watermark_lag_ms = 1000", 4),
+        ("heartbeat_ms = 20", "max_outcomes = 0", 4),
+        ("heartbeat_ms = 20", "log = \"x=y=z\"", 4),
+        ("= 2\n", "= \n", 2),
+        ("[peers]", "[peers", 6),
+    ] {
+        let text = GOOD.replacen(good, bad, 1);
+        let error = finish(&text).expect_err(bad);
+        assert!(error.starts_with(&format!("synod.toml:{line}: ")), "{error}");
+        transcript.add(text.lines().nth(line - 1).unwrap().trim(), error);
     }
 }
 
 #[test]
 fn required_keys_have_no_default() {
+    let transcript = transcript!();
     let without_data = GOOD.replace("data = \"/var/lib/synod\"\n", "");
-    let error = finish(&without_data).expect_err("no data directory");
-    assert!(error.starts_with("`data` is missing"), "{error}");
-    let error = finish("cluster = \"a\"\nreplica = 1\ndata = \"d\"\n").expect_err("no peers");
-    assert!(error.starts_with("`peers` is missing"), "{error}");
+    transcript.add("no data directory", finish(&without_data).unwrap_err());
+    let without_peers = "cluster = \"a\"\nreplica = 1\ndata = \"d\"\n";
+    transcript.add("no peers", finish(without_peers).unwrap_err());
 }
 
 #[test]
@@ -172,30 +154,18 @@ fn variables_override_the_file() {
 
 #[test]
 fn j4_validation_errors_name_the_variable() {
-    for (variables, expected) in [
-        ("SYNOD_REPLICA=two", "SYNOD_REPLICA: invalid value `two`"),
-        (
-            "SYNOD_ORDINAL=3",
-            "SYNOD_ORDINAL: replica 4 is not among the peers",
-        ),
-        ("SYNOD_ORDINAL=", "SYNOD_ORDINAL: the value is empty"),
-        (
-            "SYNOD_ORDINAL=0;SYNOD_REPLICA=1",
-            "SYNOD_ORDINAL and SYNOD_REPLICA",
-        ),
-        ("SYNOD_HEARTBEAT_MS=0", "SYNOD_HEARTBEAT_MS: 0 is out of range"),
-        ("SYNOD_PEERS=2=b", "SYNOD_PEERS: `b` is not HOST:PORT"),
-        (
-            "SYNOD_PEERS=2=a:1,2=b:1",
-            "SYNOD_PEERS: replica 2 is specified twice",
-        ),
-        (
-            "SYNOD_PEERS=1=a:1,2=a:1",
-            "SYNOD_PEERS: replicas 1 and 2 have the same",
-        ),
-        ("SYNOD_LOG=x=y=z", "SYNOD_LOG: invalid log filter"),
+    let transcript = transcript!();
+    for variables in [
+        "SYNOD_REPLICA=two",
+        "SYNOD_ORDINAL=3",
+        "SYNOD_ORDINAL=",
+        "SYNOD_ORDINAL=0;SYNOD_REPLICA=1",
+        "SYNOD_HEARTBEAT_MS=0",
+        "SYNOD_PEERS=2=b",
+        "SYNOD_PEERS=2=a:1,2=b:1",
+        "SYNOD_PEERS=1=a:1,2=a:1",
+        "SYNOD_LOG=x=y=z",
     ] {
-        let error = with_variables(GOOD, variables).expect_err(expected);
-        assert!(error.starts_with(expected), "{error}\nexpected: {expected}");
+        transcript.add(variables, with_variables(GOOD, variables).expect_err(variables));
     }
 }

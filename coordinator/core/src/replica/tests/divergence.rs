@@ -1,6 +1,7 @@
 //! Divergence detection between replicas.
 
 use super::*;
+use synod_snapshots::assert_snapshot;
 
 const SLOT: Slot = Slot(64);
 
@@ -39,7 +40,7 @@ fn a2_diverged_replica_stops_serving() {
         .status()
         .failure
         .expect("the status reports the failure");
-    assert!(failure.contains("synod member readmit"), "{failure}");
+    assert_snapshot!(failure);
     let request = RequestId(1);
     let query = SessionRequest::Outcome {
         request,

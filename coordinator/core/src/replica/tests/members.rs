@@ -4,6 +4,7 @@ use super::*;
 use alloc::collections::BTreeSet;
 use synod_proto::command::MembershipChange;
 use synod_proto::session::MemberAction;
+use synod_snapshots::{assert_snapshot, transcript};
 
 /// Incarnation of replica 3 after its rejection. `NEWCOMER` is its process.
 const RENEWED: Incarnation = Incarnation([0x33; 16]);
@@ -106,12 +107,16 @@ fn l6_a_readmission_is_a_barrier_that_the_others_decide() {
 
 #[test]
 fn a_readmission_that_would_change_nothing_is_rejected() {
+    let transcript = transcript!();
     let (mut bench, _) = with_applicant();
-    assert!(rejection(&request_readmission(&mut bench, 2)).contains("is already admitted and reachable"));
-    assert!(rejection(&request_readmission(&mut bench, 1)).contains("is already admitted and reachable"));
-    assert!(rejection(&request_readmission(&mut bench, 9)).contains("replica 9 is not a member"));
+    transcript.add("a follower", rejection(&request_readmission(&mut bench, 2)));
+    transcript.add("the leader", rejection(&request_readmission(&mut bench, 1)));
+    transcript.add("a stranger", rejection(&request_readmission(&mut bench, 9)));
     bench.step(disconnect(3, NEWCOMER));
-    assert!(rejection(&request_readmission(&mut bench, 3)).contains("has not requested admission; start it"));
+    transcript.add(
+        "a disconnected replica",
+        rejection(&request_readmission(&mut bench, 3)),
+    );
 }
 
 /// Returns a replica 1 that knows replica 3's old data directory and has learned of its readmission on a new
@@ -353,7 +358,7 @@ fn a14_l6_a_new_replica_learns_before_it_counts() {
     let added = decide(&mut bench, &requested, own, 2, &[2]);
     assert_eq!(members(&bench), (vec![1, 2, 3], vec![4]));
     assert_eq!(added.responses, [members_changed(2)]);
-    assert!(rejection(&change(&mut bench, MemberAction::Promote, 4)).contains("up to slot 0 of 2"));
+    assert_snapshot!(rejection(&change(&mut bench, MemberAction::Promote, 4)));
     bench.receive(4, hello_renewed(AdmissionClaim::Admitted(Slot(2)), 1));
     heartbeat_round(&mut bench, own, &[2, 3, 4], 2);
     let requested = change(&mut bench, MemberAction::Promote, 4);
@@ -381,7 +386,7 @@ fn removed_replica_can_be_added_once_it_reapplies() {
     decide(&mut bench, &requested, own, 2, &[2]);
     let requested = change(&mut bench, MemberAction::Remove, 4);
     decide(&mut bench, &requested, own, 3, &[2]);
-    assert!(rejection(&change(&mut bench, MemberAction::Add, 4)).contains("has not requested admission"));
+    assert_snapshot!(rejection(&change(&mut bench, MemberAction::Add, 4)));
     bench.receive(4, hello_renewed(AdmissionClaim::Rejected, 2));
     let requested = change(&mut bench, MemberAction::Add, 4);
     decide(&mut bench, &requested, own, 4, &[2]);
@@ -402,20 +407,21 @@ fn learner_without_a_leader_polls_for_decided_slots() {
 /// A change that would leave no majority is rejected. A completed change gets the same response again.
 #[test]
 fn l6_a_change_that_would_cost_the_majority_is_rejected() {
+    let transcript = transcript!();
     let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
     heartbeat_round(&mut bench, own, &[2], 1);
     bench.wait(450_000);
     heartbeat_round(&mut bench, own, &[2], 1);
-    assert!(
-        rejection(&change(&mut bench, MemberAction::Remove, 2))
-            .contains("could not reach an up-to-date majority")
-    );
-    assert!(rejection(&change(&mut bench, MemberAction::Add, 4)).contains("has not requested admission"));
-    let is_down = change(&mut bench, MemberAction::Add, 3);
-    assert!(rejection(&is_down).contains("is already a voter"));
-    assert!(rejection(&change(&mut bench, MemberAction::Promote, 4)).contains("is not a member"));
-    assert!(rejection(&change(&mut bench, MemberAction::Remove, 9)).contains("is not a member"));
+    for (case, action, replica) in [
+        ("remove the only reachable follower", MemberAction::Remove, 2),
+        ("add an absent replica", MemberAction::Add, 4),
+        ("add a voter that is down", MemberAction::Add, 3),
+        ("promote a stranger", MemberAction::Promote, 4),
+        ("remove a stranger", MemberAction::Remove, 9),
+    ] {
+        transcript.add(case, rejection(&change(&mut bench, action, replica)));
+    }
     let requested = change(&mut bench, MemberAction::Remove, 3);
     decide(&mut bench, &requested, own, 2, &[2]);
     assert_eq!(members(&bench), (vec![1, 2], vec![]));
@@ -493,21 +499,22 @@ fn failed_leader_transfer_is_reported() {
     let (mut bench, _) = following();
     change(&mut bench, MemberAction::Lead, 1);
     let out = bench.wait(500_000);
-    assert!(rejection(&out).contains("lost the election: phase 1 timed out without a quorum"));
+    assert_snapshot!(rejection(&out));
 }
 
 /// The cluster would have no leader during the attempt.
 #[test]
 fn transfer_target_that_cannot_win_does_not_campaign() {
-    let rejected = |prepare: &dyn Fn(&mut ReplicaFixture)| {
+    let transcript = transcript!();
+    let check = |case: &str, prepare: &dyn Fn(&mut ReplicaFixture)| {
         let (mut bench, _) = following();
         prepare(&mut bench);
         let out = change(&mut bench, MemberAction::Lead, 1);
         assert_eq!((&out.early, &out.gated), (&vec![], &vec![]));
         assert_eq!(bench.replica.leader(), Some(ReplicaId(2)));
-        rejection(&out)
+        transcript.add(case, rejection(&out));
     };
-    let lags = rejected(&|bench| {
+    check("it lags", &|bench| {
         let ahead = PeerMessage::Heartbeat {
             ballot: ballot(5, 2),
             decided_up_to: Slot(9),
@@ -516,15 +523,13 @@ fn transfer_target_that_cannot_win_does_not_campaign() {
         };
         bench.receive(2, ahead);
     });
-    assert!(lags.contains("is still catching up"), "{lags}");
-    let alone = rejected(&|bench| {
+    check("it is disconnected", &|bench| {
         for peer in [2, 3].map(ReplicaId) {
             let process = ProcessNonce(peer.0.into());
             bench.step(ReplicaInput::PeerDisconnected { peer, process });
         }
     });
-    assert!(alone.contains("not connected to a majority"), "{alone}");
-    let learns = rejected(&|bench| {
+    check("it is a learner", &|bench| {
         let message = PeerMessage::Decided {
             first: Slot(1),
             values: vec![without_replica_1(&[1])],
@@ -532,7 +537,6 @@ fn transfer_target_that_cannot_win_does_not_campaign() {
         };
         bench.receive(2, message);
     });
-    assert!(learns.contains("is not a voter"), "{learns}");
 }
 
 /// The leader redirects the client to the transfer target and then follows it.
@@ -555,7 +559,7 @@ fn leader_redirects_a_transfer_request_to_its_target() {
         response(&bench.receive(2, PeerMessage::Accepted { ballot: own, slot })),
         SessionResponse::MembersChanged { request, slot: 2 }
     );
-    assert!(rejection(&to_lead(&mut bench, 3)).contains("is unreachable"));
+    assert_snapshot!(rejection(&to_lead(&mut bench, 3)));
     let leader = Some(ReplicaId(2));
     let rejection = Rejection::NotLeader { leader };
     assert_eq!(
@@ -593,9 +597,7 @@ fn removed_replica_does_not_disrupt_the_cluster() {
     );
     bench.step(connect(3, ProcessNonce(3)));
     match handshake_result(&bench.receive(3, hello(3, 2, ProcessNonce(3)))) {
-        HandshakeResult::NotAMember(text) => {
-            assert!(text.contains("was removed from the cluster in slot 2"), "{text}");
-        }
+        HandshakeResult::NotAMember(text) => assert_snapshot!(text),
         other => panic!("{other:?}"),
     }
 
@@ -642,11 +644,7 @@ fn l6_replicas_with_different_initial_members_do_not_admit_each_other() {
     let out = bench.receive(2, other);
     assert_eq!(out.gated, vec![]);
     match &out.notices[..] {
-        [Notice::PeerContradicted { contradiction }] => {
-            assert!(
-                contradiction.starts_with("initial members differ: replica 2 was started with replicas 1, 2")
-            );
-        }
+        [Notice::PeerContradicted { contradiction }] => assert_snapshot!(contradiction),
         other => panic!("{other:?}"),
     }
 }

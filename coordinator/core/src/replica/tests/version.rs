@@ -4,6 +4,7 @@
 use super::*;
 use crate::replica::WrittenCheckpoint;
 use synod_proto::session::MemberAction;
+use synod_snapshots::assert_snapshot;
 
 /// Protocol version of the older binaries in these tests.
 const OLDER: ProtocolVersion = ProtocolVersion::NEWEST;
@@ -101,11 +102,10 @@ fn j9_newer_command_is_rejected_and_names_the_older_replica() {
     let mut effects = Effects::default();
     let (leadership, cx) = bench.replica.leading(bench.now, &mut effects).expect("leads");
     let newer = Command::RaiseVersion(NEWER);
-    let rejected = leadership.check_version(&cx, &newer);
-    assert!(
-        matches!(&rejected, Err(Rejection::Invalid { text }) if text.starts_with("replica 3 is unreachable or runs a binary")),
-        "{rejected:?}"
-    );
+    match leadership.check_version(&cx, &newer) {
+        Err(Rejection::Invalid { text }) => assert_snapshot!(text),
+        other => panic!("{other:?}"),
+    }
     assert_eq!(leadership.check_version(&cx, &Command::Noop), Ok(()));
 }
 
@@ -119,10 +119,7 @@ fn j9_older_binary_stops_at_the_upgrade_and_a_newer_one_continues() {
     let [Notice::CannotApply { slot: Slot(2), text }] = &out.notices[..] else {
         panic!("expected an alarm, got {:?}", out.notices)
     };
-    assert!(
-        text.contains("install the binary that the other replicas run"),
-        "{text}"
-    );
+    assert_snapshot!(text);
     let status = older.replica.status();
     assert_eq!(
         (status.applied_up_to, status.failure.as_ref()),
@@ -185,5 +182,5 @@ fn j9_a_replica_that_cannot_read_the_log_does_not_join() {
     bench.step(connect_with_version(4, OLDER));
     let add = OperatorAction::ChangeMember(MemberAction::Add, ReplicaId(4));
     let text = invalid_in(&bench.send_request(operator_command(1, add)).responses);
-    assert!(text.contains("runs an older binary"), "{text}");
+    assert_snapshot!(text);
 }

@@ -5,6 +5,7 @@ use super::*;
 use synod_proto::ids::{InstanceId, SharedBranchToken};
 use synod_proto::limits::MAX_BRANCHES;
 use synod_proto::session::{BranchVote, SharedBranch, Vote};
+use synod_snapshots::{assert_snapshot, transcript};
 
 pub(super) const INSTANCE: InstanceId = InstanceId([4; 16]);
 const HOST: SessionId = SessionId(8);
@@ -201,7 +202,7 @@ fn retry_joins_the_pending_request_and_a_different_one_is_rejected() {
     bench.initiator(request(1, &[], &[2]));
     assert_eq!(bench.initiator(request(2, &[], &[2])), vec![]);
     let other = bench.initiator(request(3, &[], &[2, 3]));
-    assert!(invalid_in(&other).contains("with different branches"));
+    assert_snapshot!(invalid_in(&other));
     let sent = bench.host(to_commit(2));
     assert_eq!(sent, vec![deliver_to_host(2), committed(1), committed(2)]);
 }
@@ -309,8 +310,9 @@ fn only_the_instance_that_was_asked_votes() {
 /// B5, T2, A20: a malformed prepare request is rejected with a reason, and no branch is contacted.
 #[test]
 fn malformed_requests_are_rejected() {
+    let transcript = transcript!();
     let mut bench = hosted();
-    let mut rejected = |command: &Decide, shared: Vec<SharedBranch>| {
+    let mut check = |case: &str, command: &Decide, shared: Vec<SharedBranch>| {
         let sent = bench.initiator(SessionRequest::PrepareAndDecide {
             request: RequestId(1),
             command: command.encode(),
@@ -318,24 +320,28 @@ fn malformed_requests_are_rejected() {
             hints: RoutingHints::NONE,
             report: EncodedReport::NONE,
         });
-        invalid_in(&sent)
+        transcript.add(case, invalid_in(&sent));
     };
-    assert!(rejected(&commit(&[1]), vec![]).contains("no shared branch"));
-    assert!(rejected(&abort(), vec![shared_branch(2)]).contains("only a commit"));
-    assert!(rejected(&commit(&[]), vec![shared_branch(3), shared_branch(2)]).contains("order"));
-    assert!(rejected(&commit(&[2]), vec![shared_branch(2)]).contains("committed twice"));
+    check("only a dedicated branch", &commit(&[1]), vec![]);
+    check("an abort", &abort(), vec![shared_branch(2)]);
+    check(
+        "descending branches",
+        &commit(&[]),
+        vec![shared_branch(3), shared_branch(2)],
+    );
+    check("both dedicated and shared", &commit(&[2]), vec![shared_branch(2)]);
     let uncounted = SharedBranch {
         call_count: 0,
         ..shared_branch(2)
     };
-    assert!(rejected(&commit(&[]), vec![uncounted]).contains("has a call count of zero"));
+    check("no calls", &commit(&[]), vec![uncounted]);
     let unknown = SharedBranch {
         resource: ResourceId([7; 16]),
         ..shared_branch(2)
     };
-    assert!(rejected(&commit(&[]), vec![unknown]).contains("never attached"));
+    check("an unknown database", &commit(&[]), vec![unknown]);
     let many = (1..=MAX_BRANCHES as u64).map(shared_branch).collect();
-    assert!(rejected(&commit(&[0]), many).contains("more than 64"));
+    check("too many branches", &commit(&[0]), many);
     assert_eq!(named(2).call, CallId(2));
     assert_eq!(bench.replica.machine().outcomes().record(gtid()), None);
 }
