@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use synod_processes::process::{ChildProcess, Signal, send_signal};
+use synod_snapshots::transcript;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::process::{ChildStderr, Command};
 
@@ -247,15 +248,16 @@ async fn table_has_no_kill_rows_with_no_kill() {
 /// No process is started, no file is written, and stdout stays empty.
 #[tokio::test]
 async fn invalid_input_is_rejected_before_startup() {
+    let transcript = transcript!();
     let directory = tempfile::tempdir().unwrap();
     let stock = write(directory.path(), "stock.csv", STOCK);
     let keep = directory.path().join("kept");
-    for (lines, expected) in [
-        ("A,Ada,MUG,1\nA,Ada,MUG,1\n", "duplicate order id `A`"),
-        ("B,Ada,PEN,1\n", "order `B`: unknown SKU `PEN`"),
-        ("B,Ada,MUG,0\n", "order `B`: quantity must be at least 1"),
-        ("A,Ada,MUG,1\nC,Ada\n", "line: 3"),
-        ("A,Ada,MUG,-1\n", "line: 2"),
+    for lines in [
+        "A,Ada,MUG,1\nA,Ada,MUG,1\n",
+        "B,Ada,PEN,1\n",
+        "B,Ada,MUG,0\n",
+        "A,Ada,MUG,1\nC,Ada\n",
+        "A,Ada,MUG,-1\n",
     ] {
         let orders = write(directory.path(), "orders.csv", format!("{HEADER}{lines}"));
         let keep = keep.to_str().unwrap();
@@ -266,7 +268,7 @@ async fn invalid_input_is_rejected_before_startup() {
             (Some(2), ""),
             "{stderr}"
         );
-        assert!(stderr.contains(expected), "{stderr}");
+        transcript.add(lines.escape_debug(), stderr);
     }
     assert!(!keep.exists());
 }

@@ -13,6 +13,7 @@ use crate::support::{
 use prost::Message as _;
 use synod::{AbortKind, ClusterId, Error, Gtid, Retryable as _, TransactionOptions, UnixMillis};
 use synod_proto::v1::CallContext;
+use synod_snapshots::{assert_snapshot, transcript};
 use tonic::metadata::BinaryMetadataValue;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
@@ -37,13 +38,14 @@ async fn a_call_without_context_is_rejected() {
 /// method's response carries no vote.
 #[tokio::test]
 async fn response_without_votes_prevents_commit() {
+    let transcript = transcript!();
     let coordinator = TestCoordinator::start().await;
     let service = TestService::start(&coordinator).await;
     let txn = service.participant.begin();
     let bare = serve_bare(adding(&service)).await;
     let status = call(&txn, &bare, "bolt", 1).await.expect_err("no layer");
     assert_eq!(status.code(), Code::FailedPrecondition);
-    assert!(status.message().contains("participant.grpc_layer()"), "{status}");
+    transcript.add("a server without the layer", status.message());
     drop(txn);
 
     let plain = handler(async |request: Request<Item>| Ok(Response::new(request.into_inner())));
@@ -51,17 +53,14 @@ async fn response_without_votes_prevents_commit() {
     let txn = service.participant.begin();
     let status = call(&txn, &plain, "bolt", 1).await.expect_err("no vote");
     assert_eq!(status.code(), Code::FailedPrecondition);
-    let error = rollback_only(txn).await.to_string();
-    assert!(
-        error.contains("/test.Shop/Call") && error.contains("not transactional"),
-        "{error}"
-    );
+    transcript.add("a plain method", rollback_only(txn).await);
 }
 
 /// T14, T11, A20: the server rejects each kind of invalid context with a distinct error before the method
 /// runs.
 #[tokio::test]
 async fn bad_contexts_are_rejected() {
+    let transcript = transcript!();
     let coordinator = TestCoordinator::start().await;
     let service = TestService::start(&coordinator).await;
     let channel = service.serve(adding(&service)).await;
@@ -83,36 +82,18 @@ async fn bad_contexts_are_rejected() {
         min_reader_version: 2,
         ..CallContext::decode(&good[..]).unwrap()
     };
-    for (bytes, code, text) in [
-        (foreign, Code::FailedPrecondition, "belongs to coordinator"),
-        (
-            early,
-            Code::FailedPrecondition,
-            "ms ahead of this service's clock",
-        ),
-        (long, Code::InvalidArgument, "ms after its begin"),
-        (late, Code::DeadlineExceeded, "expired"),
-        (
-            truncated,
-            Code::InvalidArgument,
-            "invalid header `synod-context-bin`",
-        ),
-        (
-            longer,
-            Code::InvalidArgument,
-            "invalid header `synod-context-bin`",
-        ),
-        (
-            of_version_2.encode_to_vec(),
-            Code::InvalidArgument,
-            "requires version 2",
-        ),
+    for (case, bytes, code) in [
+        ("another coordinator", foreign, Code::FailedPrecondition),
+        ("a future begin", early, Code::FailedPrecondition),
+        ("a distant deadline", long, Code::InvalidArgument),
+        ("a past deadline", late, Code::DeadlineExceeded),
+        ("truncated", truncated, Code::InvalidArgument),
+        ("a trailing byte", longer, Code::InvalidArgument),
+        ("version 2", of_version_2.encode_to_vec(), Code::InvalidArgument),
     ] {
         let status = rejected(&channel, &bytes).await;
-        assert!(
-            status.code() == code && status.message().contains(text),
-            "{text}: {status}"
-        );
+        assert_eq!(status.code(), code, "{case}: {status}");
+        transcript.add(case, status.message());
     }
     service.assert_untouched();
 }
@@ -226,7 +207,7 @@ async fn streaming_response_is_rejected() {
         }
     };
     assert_eq!(status.code(), Code::FailedPrecondition);
-    assert!(status.message().contains("stream"), "{status}");
+    assert_snapshot!(status.message());
     rollback_only(txn).await;
     service.settled().await;
     assert_eq!(service.store.numbers(), numbers(&[]));

@@ -9,6 +9,7 @@ use crate::support::store::MemoryStore;
 use crate::support::{self, DELIVERY_TIMEOUT, call};
 use synod::stores::redb::RedbResource;
 use synod::{BoxError, ClusterId, IncomingCall, Participant, Resource, RetryOptions, Retryable as _};
+use synod_snapshots::{assert_snapshot, transcript};
 use tonic::{Code, Response, Status};
 
 /// A service with two databases.
@@ -148,21 +149,15 @@ async fn calls_are_rejected_if_the_database_belongs_to_another_coordinator() {
     let rejected = call(&txn, &channel, "bolt", 1).await;
     let rejected = rejected.expect_err("the coordinators differ");
     assert_eq!(rejected.code(), Code::FailedPrecondition, "{rejected}");
-    assert!(
-        rejected.message().contains("`synod database rebind`"),
-        "{rejected}"
-    );
+    assert_snapshot!(rejected.message());
 }
 
 /// A malformed address is reported immediately, because retrying cannot fix it.
 #[tokio::test]
 async fn invalid_address_is_reported_immediately() {
-    for (address, expected) in [("http://synod-1", "HOST:PORT"), ("https://synod-1:7401", "TLS")] {
+    let transcript = transcript!();
+    for address in ["http://synod-1", "https://synod-1:7401"] {
         let builder = Participant::builder().coordinators([address]);
-        let rejected = builder.connect_lazy().expect_err("invalid address").to_string();
-        assert!(
-            rejected.contains(expected) && rejected.contains(address),
-            "{rejected}"
-        );
+        transcript.add(address, builder.connect_lazy().expect_err("invalid address"));
     }
 }

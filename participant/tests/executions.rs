@@ -6,6 +6,7 @@ use crate::support::coordinator::TestCoordinator;
 use crate::support::duplicating::DuplicatingChannel;
 use crate::support::shop::{ShopClient, item};
 use crate::support::{TestService, adding, commit, numbers, rollback_only, transactional};
+use synod_snapshots::assert_snapshot;
 use tokio::sync::Notify;
 
 /// C13: the handler is cancelled when its caller disconnects, and even work that it has ended is not prepared,
@@ -34,8 +35,7 @@ async fn c13_branch_is_not_prepared_after_caller_disconnects() {
         () = begun.notified() => {}
     }
     gone.notified().await;
-    let error = rollback_only(txn).await.to_string();
-    assert!(error.contains("dropped before its response"), "{error}");
+    assert_snapshot!(rollback_only(txn).await);
     assert_eq!(
         (service.store.prepare_count(), service.store.numbers()),
         (0, numbers(&[]))

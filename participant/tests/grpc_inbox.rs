@@ -16,6 +16,7 @@ use synod_proto::v1;
 use synod_proto::v1::inbox_client::InboxClient;
 use synod_proto::v1::inbox_server::InboxServer;
 use synod_proto::wire::{DeliverRequest, DeliverResponse, RunResult};
+use synod_snapshots::transcript;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::Runtime;
 use tokio::sync::{Semaphore, oneshot};
@@ -190,39 +191,37 @@ fn with_body(message: Delivery, byte_count: usize) -> Delivery {
 
 #[test]
 fn malformed_address_or_name_is_rejected() {
-    for (address, name, cause) in [
-        ("billing", INBOX, "expected HOST:PORT"),
-        ("https://billing:1", INBOX, "TLS"),
-        ("billing:1", "", "invalid inbox name"),
+    let transcript = transcript!();
+    for (address, name) in [
+        ("billing", INBOX),
+        ("https://billing:1", INBOX),
+        ("billing:1", ""),
     ] {
-        let error = InboxSink::new(address, name).unwrap_err().to_string();
-        assert!(error.contains(cause), "{error}");
+        let error = InboxSink::new(address, name).unwrap_err();
+        transcript.add(format!("`{name}` at {address}"), error);
     }
 }
 
 /// T11: a wrong address or a missing handler costs no attempt, and the error names the address and the cause.
 #[tokio::test]
 async fn t11_misaddressed_messages_are_unavailable_and_not_applied() {
+    let transcript = transcript!();
     let [absent, other, billing] = [(); 3].map(|()| ReservedPort::new());
     let store = memory();
     let _servers = [
         other.serve(Routes::default()),
         serve_inbox(&billing, &store).await,
     ];
-    for (port, name, topic, cause) in [
-        (&absent, INBOX, TOPIC, "onnection refused"),
-        (&other, INBOX, TOPIC, "no inbox service"),
-        (
-            &billing,
-            "mail",
-            TOPIC,
-            "this is the inbox `billing`, but the messages are for `mail`",
-        ),
-        (&billing, INBOX, "other", "no handler for the topic `other`"),
+    for (case, port, name, topic) in [
+        ("no server", &absent, INBOX, TOPIC),
+        ("another service", &other, INBOX, TOPIC),
+        ("another inbox", &billing, "mail", TOPIC),
+        ("another topic", &billing, INBOX, "other"),
     ] {
         let sink = InboxSink::new(port.url(), name).unwrap();
         let reason = sink.ready(topic).await.unwrap_err().to_string();
-        assert!(reason.contains(&port.url()) && reason.contains(cause), "{reason}");
+        assert!(reason.contains(&port.url()), "{reason}");
+        transcript.add(case, &reason);
         let mut message = message("a", 1);
         message.topic = topic.into();
         assert_eq!(

@@ -26,6 +26,7 @@ use synod::{
 use synod_proto::v1::admin_client::AdminClient;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use synod_proto::v1::{Empty, ResolveRequest, StatusRequest, resolve_request};
+use synod_snapshots::assert_snapshot;
 use tokio::sync::Barrier;
 use tokio::task::yield_now;
 use tonic::transport::{Channel, Endpoint};
@@ -330,10 +331,8 @@ async fn first_begin_decides_whether_a_branch_is_shared() -> TestResult {
             assert_eq!(Mode::Dedicated.increment(txn, &shop.orders).await?, 2);
             Mode::Dedicated.increment(txn, &shop.stock).await?;
             let error = txn.begin_shared(&shop.stock).await.unwrap_err();
-            assert!(
-                matches!(&error, Error::Invalid(text) if text.contains("not shared")),
-                "{error}"
-            );
+            assert!(matches!(error, Error::Invalid(_)), "{error}");
+            assert_snapshot!(error);
             Ok(())
         })
         .await?;
@@ -377,10 +376,8 @@ async fn begin_with_a_live_guard_fails_immediately() -> TestResult {
             for second in MODES {
                 let begun = second.begin(txn, &shop.orders).now_or_never();
                 let error = begun.expect("ready at the first poll").unwrap_err();
-                assert!(
-                    matches!(&error, Error::Invalid(text) if text.contains("still in use")),
-                    "{error}"
-                );
+                assert!(matches!(error, Error::Invalid(_)), "{error}");
+                assert_snapshot!(error);
             }
             increment(&mut tx).await?;
             tx.end();
@@ -401,7 +398,7 @@ async fn database_of_another_participant_is_rejected() -> TestResult {
     for mode in MODES {
         let txn = other.begin();
         let error = mode.begin(&txn, &shop.orders).await.unwrap_err();
-        assert_mentions(error, "attached to another `Participant`");
+        assert_snapshot!(error);
         assert!(!rollback_only(txn).await.is_retryable());
     }
     Ok(())

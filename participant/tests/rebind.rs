@@ -9,6 +9,7 @@ use synod::resource::{BranchState, Outcome, ResourceError, ResourceManager, Wate
 use synod::stores::Rebind;
 use synod::stores::redb::RedbResource;
 use synod::{BoxError, ClusterId, Participant, UnixMillis};
+use synod_snapshots::transcript;
 
 const NEXT: ClusterId = ClusterId([8; 16]);
 
@@ -77,6 +78,7 @@ async fn database_can_be_rebound_to_another_coordinator() {
 /// The new coordinator can never learn the outcomes of the old coordinator's transactions.
 #[tokio::test]
 async fn rebind_requires_an_outcome_for_each_in_doubt_branch() {
+    let transcript = transcript!();
     let store = store().await;
     let watermark = Watermark {
         up_to: UnixMillis(500),
@@ -88,18 +90,14 @@ async fn rebind_requires_an_outcome_for_each_in_doubt_branch() {
     let (commit, abort) = ((branch(1), Outcome::Committed), (branch(2), Outcome::Aborted));
     let unknown = (branch(3), Outcome::Aborted);
 
-    for (settled, expected) in [
-        (vec![], "has in-doubt branches"),
-        (vec![commit], "has in-doubt branches"),
-        (vec![commit, abort, unknown], "no in-doubt branch"),
+    for (case, settled, named) in [
+        ("no outcome", vec![], 2),
+        ("one outcome of two", vec![commit], 2),
+        ("an unknown branch", vec![commit, abort, unknown], 3),
     ] {
-        let rejected = store.rebind(rebind(settled)).await.expect_err(expected);
-        assert!(rejected.to_string().contains(expected), "{rejected}");
-        assert!(
-            rejected
-                .to_string()
-                .contains(&branch(if expected == "no in-doubt branch" { 3 } else { 2 }).to_string())
-        );
+        let rejected = store.rebind(rebind(settled)).await.expect_err(case).to_string();
+        assert!(rejected.contains(&branch(named).to_string()), "{rejected}");
+        transcript.add(case, rejected);
     }
     let elsewhere = Rebind {
         from: NEXT,

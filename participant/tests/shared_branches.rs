@@ -18,6 +18,7 @@ use synod::resource::ResourceError;
 use synod::stores::redb::{RedbOptions, RedbResource};
 use synod::{AbortKind, Error, IncomingCall, Participant, Resource, Transaction, TransactionStatus};
 use synod_conformance::MemoryDisk;
+use synod_snapshots::{assert_snapshot, transcript};
 use tempfile::TempDir;
 use tokio::sync::Notify;
 use tonic::transport::Channel;
@@ -237,7 +238,7 @@ async fn duplicated_call_aborts() {
         .expect_err("the duplicate is rejected");
     assert_eq!(repeated.code(), Code::FailedPrecondition, "{repeated:?}");
     let late = add(&txn, &channel, "bolt", -1).await.expect_err("rolled back");
-    assert!(late.message().contains("duplicate call"), "{late:?}");
+    assert_snapshot!(late.message());
     for status in [&repeated, &late] {
         let call = call_id(status.metadata()).unwrap();
         txn.discard(call).unwrap();
@@ -282,7 +283,7 @@ async fn call_during_prepare_aborts() {
     drop(held);
     let (kind, text) = aborted_kind(committing.await.unwrap());
     assert_eq!(kind, AbortKind::VotedAbort, "{text}");
-    assert!(text.contains("a call arrived while"), "{text}");
+    assert_snapshot!(text);
     shop.wait_until_idle().await;
     assert_eq!(shop.number("bolt"), None);
 }
@@ -312,6 +313,7 @@ async fn failed_call_aborts_the_whole_branch() {
 /// before sending the commit request. Otherwise the instance detects it from the call count.
 #[tokio::test]
 async fn a_discarded_call_of_an_shared_branch_is_not_committed() {
+    let transcript = transcript!();
     let cluster = TestCluster::start().await;
     let (shop, buyer) = StockService::two(&cluster).await;
     let channel = shop.serve(shop.adding()).await;
@@ -324,12 +326,8 @@ async fn a_discarded_call_of_an_shared_branch_is_not_committed() {
         }
         txn.discard(calls[discarded]).unwrap();
         match (txn.commit().await, is_known) {
-            (Err(Error::Invalid(text)), true) => {
-                assert!(text.contains("ran 2 calls, but only 1"), "{text}");
-            }
-            (Err(Error::Aborted { cause, .. }), false) => {
-                assert!(cause.text.contains("the shared branch ran 2 calls"), "{cause}");
-            }
+            (Err(Error::Invalid(text)), true) => transcript.add("the first call", text),
+            (Err(Error::Aborted { cause, .. }), false) => transcript.add("the last call", cause.text),
             (other, _) => panic!("{other:?}"),
         }
         shop.wait_until_idle().await;

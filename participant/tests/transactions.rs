@@ -18,6 +18,7 @@ use synod::{
     TransactionStatus,
 };
 use synod_proto::command::{BranchRef, Proposal};
+use synod_snapshots::assert_snapshot;
 use tonic::Code;
 
 /// The basic case: the initiator's own branch and another service's branch commit atomically.
@@ -267,12 +268,10 @@ async fn more_than_64_branches_are_invalid() {
     for n in 0..65 {
         orders.add_prepared(&txn, &n.to_string(), 1).await;
     }
-    let rejected = txn.commit().await;
-    let expected = "the transaction has 65 branches; the maximum is 64";
-    assert!(
-        matches!(&rejected, Err(Error::Invalid(text)) if text.ends_with(expected)),
-        "{rejected:?}"
-    );
+    match txn.commit().await {
+        Err(Error::Invalid(text)) => assert_snapshot!(text),
+        other => panic!("{other:?}"),
+    }
     eventually("the notified branches are rolled back", || {
         orders.store.prepared().len() <= 1
     })

@@ -10,6 +10,7 @@ use synod::BoxError;
 use synod::inbox::{Delivery, HandlerTransaction, Inbox};
 use synod::outbox::{SendError, SendErrorKind, Sink};
 use synod::stores::redb::{MAX_BRANCH_BYTES, MAX_VALUE_BYTES, RedbResource};
+use synod_snapshots::{assert_snapshot, transcript};
 use tokio::time::Instant;
 
 use super::support::{
@@ -92,29 +93,24 @@ async fn g1_messages_are_deduplicated_by_inbox_source_and_id() {
 #[tokio::test(start_paused = true)]
 async fn h9_handler_failures_roll_back_and_name_their_cause() {
     use SendErrorKind::{Permanent, Rejected};
+    let transcript = transcript!();
     let billing = memory();
     let (inbox, _) = faulty_inbox(&billing).await;
     let cases = [
-        ("error", Rejected, "not today"),
-        ("long error", Rejected, "x… [cut]"),
-        ("unprintable error", Rejected, "the handler panicked: no text"),
-        ("permanent", Permanent, "never"),
-        ("panic", Rejected, "the handler panicked: not like this"),
-        ("hang", Rejected, "the handler timed out after 20s"),
-        (
-            "ignored error",
-            Rejected,
-            "cannot commit the handler's transaction",
-        ),
-        ("oversized write", Rejected, "values written by one branch"),
+        ("error", Rejected),
+        ("long error", Rejected),
+        ("unprintable error", Rejected),
+        ("permanent", Permanent),
+        ("panic", Rejected),
+        ("hang", Rejected),
+        ("ignored error", Rejected),
+        ("oversized write", Rejected),
     ];
-    for (fault, kind, cause) in cases {
+    for (fault, kind) in cases {
         let run = ["1", fault, "3"].map(|body| delivery(fault, body));
         let error = inbox.send(run.into()).await.unwrap_err();
-        assert!(
-            error.reason.contains(cause) && error.reason.len() < 1000,
-            "{error}"
-        );
+        assert!(error.reason.len() < 1000, "{error}");
+        transcript.add(fault, &error.reason);
         assert_eq!(
             (error.kind, error.delivered_count, &*effects(&billing, fault)),
             (kind, 1, "1")
@@ -137,7 +133,7 @@ async fn h9_lock_timeout_costs_no_attempt() {
     let (blocked, free) = tokio::join!(send("a"), send("b"));
     let error = blocked.unwrap_err();
     assert_eq!((error.kind, free), (SendErrorKind::Unavailable, Ok(())));
-    assert!(error.reason.contains("waiting for the lock"), "{error}");
+    assert_snapshot!(error.reason);
     drop(holder);
     send("a").await.unwrap();
     assert_eq!(effects(&billing, "a"), "1");

@@ -7,6 +7,7 @@ use synod::inbox::store::{InboxStore, Retention};
 use synod::inbox::{Delivery, InboxBuilder};
 use synod::outbox::{SendErrorKind, Sink};
 use synod::stores::redb::RedbResource;
+use synod_snapshots::assert_snapshot;
 use tokio::time::sleep;
 
 use super::support::{
@@ -37,11 +38,7 @@ async fn wait_for_pruning(billing: &Receiver) {
 
 async fn assert_before_horizon(orders: &Sender) {
     wait_for_counts(&orders.admin, Counts::dead(1)).await;
-    let reason = list(&orders.admin).await.remove(0).reason;
-    assert!(
-        reason.contains("horizon") && reason.contains("requeue --force"),
-        "{reason}"
-    );
+    assert_snapshot!(list(&orders.admin).await.remove(0).reason);
 }
 
 /// T13.
@@ -61,7 +58,7 @@ async fn t13_dead_letter_requeued_after_the_horizon_is_applied_only_by_force() {
     orders.wait_until_empty().await;
     assert_eq!(billing.effects("a"), "poison");
     let record = orders.admin.audit_log(None, 1).await.unwrap().remove(0);
-    assert!(record.text.contains("force-requeued"), "{record:?}");
+    assert_snapshot!(record.text);
 }
 
 /// T13: a forced message's row is kept for the whole retention, although the message is older than that.

@@ -2,6 +2,7 @@
 
 use synod::outbox::{Consumer, Delivery, Message, Outbox, OutboxError, PublishError};
 use synod::resource::{FinishResult, ResourceError, ResourceManager};
+use synod_snapshots::transcript;
 use tokio::time::sleep;
 
 use super::support::{
@@ -129,19 +130,18 @@ async fn h6_invalid_or_unroutable_messages_are_rejected() {
 
 #[tokio::test(start_paused = true)]
 async fn invalid_consumers_are_rejected() {
+    let transcript = transcript!();
     let sink = RecordingSink::accepting;
-    for (second, cause) in [
-        (consumer("billing", sink()), "added twice"),
-        (consumer("inbox:mail", sink()), "reserved prefix"),
-        (Consumer::new("mail", sink()), "has no topic"),
-        (consumer("mail", sink()).topic(""), "invalid topic name"),
+    for (case, second) in [
+        ("a repeated name", consumer("billing", sink())),
+        ("an inbox's name", consumer("inbox:mail", sink())),
+        ("no topic", Consumer::new("mail", sink())),
+        ("an empty topic", consumer("mail", sink()).topic("")),
     ] {
         let builder = Outbox::builder(&memory()).consumer(consumer("billing", sink()));
         let error = builder.consumer(second).open().await.unwrap_err();
-        assert!(
-            matches!(&error, OutboxError::Invalid(text) if text.contains(cause)),
-            "{error}"
-        );
+        assert!(matches!(error, OutboxError::Invalid(_)), "{error}");
+        transcript.add(case, error);
     }
 }
 

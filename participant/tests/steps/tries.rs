@@ -8,6 +8,7 @@ use synod::outbox::OutboxError;
 use synod::steps::{Step, StepContext, Steps};
 use synod::{BoxError, Error, Retryable as _};
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
+use synod_snapshots::transcript;
 
 use super::provider::{Fault, Provider};
 use super::{DEADLINE, Orders};
@@ -16,13 +17,8 @@ use crate::support::{call_in_process, commit, rollback_only};
 /// B22, G4: no failure proves that the try had no effect. The application ignores the failure, and tries to commit.
 #[tokio::test]
 async fn b22_g4_try_that_fails_panics_or_is_dropped_prevents_the_commit_and_is_cancelled() {
-    let cases = [
-        (Fault::Unclassified, "404 from https://provider/pay"),
-        (Fault::Retryable, "the provider is down"),
-        (Fault::Panic, "the try was dropped"),
-        (Fault::Hang, "the try was dropped"),
-    ];
-    for (fault, cause) in cases {
+    let transcript = transcript!();
+    for fault in [Fault::Unclassified, Fault::Retryable, Fault::Panic, Fault::Hang] {
         let orders = Orders::start().await;
         orders.provider.fail("try b", fault);
         let txn = orders.begin();
@@ -34,12 +30,8 @@ async fn b22_g4_try_that_fails_panics_or_is_dropped_prevents_the_commit_and_is_c
             () = orders.provider.wait_for_requests("try b", 1) => assert_eq!(fault, Fault::Hang),
         }
         let error = rollback_only(txn).await;
-        let text = error.to_string();
-        assert!(
-            text.contains("the step `payment`") && text.contains(cause),
-            "{text}"
-        );
-        assert_eq!(error.is_retryable(), fault == Fault::Retryable, "{text}");
+        assert_eq!(error.is_retryable(), fault == Fault::Retryable, "{error}");
+        transcript.add(format!("{fault:?}"), error);
         let expected = "try a, try b, cancel b, cancel a";
         assert_eq!((&*orders.settled().await, orders.order_count()), (expected, 0));
     }

@@ -15,6 +15,7 @@ use synod_coordinator::server;
 use synod_proto::ids::ReplicaId;
 use synod_proto::v1;
 use synod_proto::v1::admin_client::AdminClient;
+use synod_snapshots::{assert_snapshot, transcript};
 use tokio::net::TcpListener;
 use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
@@ -145,6 +146,7 @@ async fn denied_session_recovers_when_its_certificate_and_role_are_fixed() {
 
 #[tokio::test]
 async fn tool_connects_with_any_client_role_and_is_limited_to_it() {
+    let transcript = transcript!();
     let coordinator = Coordinator::start().await;
     let tool = coordinator
         .builder("read-only/monitor")
@@ -152,13 +154,10 @@ async fn tool_connects_with_any_client_role_and_is_limited_to_it() {
         .connect()
         .await
         .unwrap();
-    let error = tool.attach(store()).await.unwrap_err();
-    assert!(error.to_string().contains("may not attach a database"), "{error}");
+    transcript.add("attach", tool.attach(store()).await.unwrap_err());
     let error = tool.lease(PATIENCE).await.unwrap_err();
-    assert!(
-        matches!(&error, LockError::Denied(text) if text.contains("read-only")),
-        "{error}"
-    );
+    assert!(matches!(error, LockError::Denied(_)), "{error}");
+    transcript.add("lease", error);
 }
 
 /// T20: a database serves only its owner, and a change of owner affects neither the other databases of a process
@@ -172,12 +171,7 @@ async fn t20_process_continues_without_a_database_that_changed_owner() {
     let other = coordinator.connect("service/other").await;
     let error = other.attach(stock.manager().clone()).await.unwrap_err();
     assert!(matches!(error, AttachError::Rejected(_)), "{error}");
-    assert!(
-        error
-            .to_string()
-            .contains("belongs to spiffe://test/service/orders"),
-        "{error}"
-    );
+    assert_snapshot!(error);
     other.shutdown().await;
 
     coordinator.set_owner(&stock, "service/stock").await;

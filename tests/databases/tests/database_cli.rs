@@ -16,6 +16,7 @@ use synod_processes::cluster::Cluster;
 use synod_processes::console::ConsoleProcess;
 use synod_processes::process::{ChildProcess, ReservedPort, command, run};
 use synod_processes::{STEP_TIMEOUT, eventually};
+use synod_snapshots::{assert_snapshot, transcript, without_numbers};
 use tempfile::TempDir;
 use tokio::io::AsyncBufReadExt as _;
 use tonic::transport::Endpoint;
@@ -201,8 +202,7 @@ async fn check_newer_schema(url: &str) {
     sql(url, "UPDATE synod_resource SET version = 99").await;
     database(&["in-doubt", url], 0).await;
     sql(url, "UPDATE synod_resource SET oldest_compatible_version = 99").await;
-    let (_, error) = database(&["in-doubt", url], 1).await;
-    assert!(error.contains("require schema version 99"), "{error}");
+    assert_snapshot!(database(&["in-doubt", url], 1).await.1);
 }
 
 #[tokio::test]
@@ -268,24 +268,25 @@ async fn check_wrong_database_and_rebind<S: ResourceManager>(
     open: impl AsyncFn() -> S,
     prepare: impl AsyncFn(&S) -> BranchContext,
 ) {
+    let transcript = transcript!();
     let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::start("other", directory.path()).await;
     let recover = ["recover", url, "--endpoints", &cluster.addresses()];
-    let assert_all_reject = async |expected: &str| {
+    let assert_all_reject = async |case: &str| {
         for error in [
             database(&["in-doubt", url], 1).await.1,
             database(&recover, 1).await.1,
             rebind(url, &[], 1).await,
         ] {
-            assert!(error.contains(expected), "{error}");
+            transcript.add(case, error);
         }
     };
     let (ddl, _) = database(&["schema", url], 0).await;
-    assert_all_reject("there is no table `synod_resource`").await;
+    assert_all_reject("an empty database").await;
     assert_eq!(synod_tables(url).await, [""; 0]);
 
     sql(url, &format!("CREATE TABLE orders (sku VARCHAR(40)); {ddl}")).await;
-    assert_all_reject("no service has opened").await;
+    assert_all_reject("an unused database").await;
     assert_eq!(
         sql(url, "SELECT 'unused' FROM synod_resource WHERE id = ''").await,
         ["unused"]
@@ -302,14 +303,11 @@ async fn check_wrong_database_and_rebind<S: ResourceManager>(
 
     let first = prepare(&store).await;
     let name = first.branch.to_string();
-    let error = rebind(url, &[], 1).await;
-    assert!(error.contains("stop all processes"), "{error}");
+    transcript.add("a running service", without_numbers(rebind(url, &[], 1).await));
     drop(store);
     let (listed, error) = database(&recover, 1).await;
-    assert!(
-        error.contains(&format!("belongs to coordinator {CLUSTER_ID}")),
-        "{error}"
-    );
+    assert!(error.contains(&CLUSTER_ID.to_string()), "{error}");
+    transcript.add("another coordinator", error);
     assert!(listed.contains(&name), "{listed}");
 
     let error = rebind(url, &[], 1).await;

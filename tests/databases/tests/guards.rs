@@ -13,6 +13,7 @@ use synod::{
     BoxError, Error, Participant, Resource, RetryOptions, Retryable, Transaction, TransactionOptions,
 };
 use synod_processes::{STEP_TIMEOUT, eventually};
+use synod_snapshots::assert_snapshot;
 use tokio::sync::Barrier;
 use tokio::time::timeout;
 
@@ -520,11 +521,7 @@ async fn branch_cannot_continue_at_a_stricter_isolation_level() {
 
         let txn = shop.begin(LONG_TIMEOUT);
         begin(&txn, weak).await.unwrap().end();
-        let error = begin(&txn, strict).await.unwrap_err().to_string();
-        assert!(
-            error.contains("runs at READ COMMITTED, and cannot continue at SERIALIZABLE"),
-            "{error}"
-        );
+        assert_snapshot!(begin(&txn, strict).await.unwrap_err());
         txn.commit().await.unwrap_err();
     }
 }

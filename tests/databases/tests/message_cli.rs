@@ -15,6 +15,7 @@ use synod::{BoxError, UnixMillis};
 use synod_conformance::PrivateServer;
 use synod_processes::eventually;
 use synod_processes::process::{command, run};
+use synod_snapshots::{assert_snapshot, transcript};
 
 const TOPIC: &str = "orders";
 
@@ -76,6 +77,7 @@ async fn check_outbox<S: InboxStore>(
     store: &S,
     publish: impl AsyncFn(&Outbox<S>, Message) -> String,
 ) {
+    let transcript = transcript!();
     let open = async |consumer: Consumer| {
         let builder = Outbox::builder(store).consumer(consumer.topic(TOPIC));
         builder.open().await.unwrap()
@@ -121,13 +123,13 @@ async fn check_outbox<S: InboxStore>(
 
     assert_eq!(cli.run(&format!("outbox show {waiting}"), 0).await.0, "now\n");
     let (_, error) = cli.change(&format!("outbox discard {waiting}"), 1).await;
-    assert!(error.contains("specify its consumer"), "{error}");
+    transcript.add("discard a message with two consumers", error);
     cli.change(&format!("outbox discard {waiting} --consumer billing"), 0)
         .await;
     let (cancelled, _) = cli.change(&format!("outbox cancel {later}"), 0).await;
     assert_eq!(cancelled, format!("cancelled message {later} for 3 consumers\n"));
     let (_, error) = cli.change("outbox unsubscribe mail --yes", 1).await;
-    assert!(error.contains("is delivering `orders` to `mail`"), "{error}");
+    transcript.add("unsubscribe a consumer with a relay", error);
     let (unsubscribed, _) = cli.change("outbox unsubscribe search --yes", 0).await;
     assert_eq!(
         unsubscribed,
@@ -142,6 +144,7 @@ async fn check_outbox<S: InboxStore>(
 /// T13: messages from before the horizon are parked as dead letters, and applied only by force. Two of them
 /// have the same id.
 async fn check_inbox<S: InboxStore>(cli: &Cli<'_>, store: &S) {
+    let transcript = transcript!();
     let applied_count = Arc::new(AtomicU32::new(0));
     let counter = applied_count.clone();
     let builder = Inbox::builder(store, "ledger").handle(TOPIC, move |_, _| {
@@ -174,17 +177,13 @@ async fn check_inbox<S: InboxStore>(cli: &Cli<'_>, store: &S) {
     let dead = dead_letters().await;
     assert_eq!(dead.len(), 2, "{dead:?}");
     assert_eq!(dead[0]["consumer"], "ledger");
-    assert!(
-        dead[0]["reason"].as_str().unwrap().contains("horizon"),
-        "{dead:?}"
-    );
+    transcript.add("the dead letter's reason", dead[0]["reason"].as_str().unwrap());
     let queues = cli.rows("inbox status", "queues").await;
     assert_eq!((queues.len(), &queues[0]["dead_count"]), (1, &json!(2)));
     assert_eq!(cli.rows("outbox list", "messages").await, [Value::Null; 0]);
 
     for line in ["inbox discard 7", "inbox requeue 7 --force"] {
-        let (_, error) = cli.change(line, 1).await;
-        assert!(error.contains("different messages have the id 7"), "{error}");
+        transcript.add(line, cli.change(line, 1).await.1);
     }
     let (_, warning) = cli.change("inbox requeue --all --consumer ledger", 0).await;
     assert_eq!(warning, "");
@@ -194,8 +193,7 @@ async fn check_inbox<S: InboxStore>(cli: &Cli<'_>, store: &S) {
     .await;
 
     let force = format!("inbox requeue 7 --force --sequence {}", dead[1]["sequence"]);
-    let (_, warning) = cli.change(&force, 0).await;
-    assert!(warning.contains("possible duplicate"), "{warning}");
+    transcript.add("a forced requeue", cli.change(&force, 0).await.1);
     assert_eq!(
         cli.last_audit_record().await,
         "ann force-requeued message 7 from warehouse (dead for inbox `ledger`): checked"
@@ -235,7 +233,7 @@ async fn j7_operator_manages_messages_in_postgres() {
         .await
         .unwrap();
     let (_, error) = Cli { url, options: &[] }.run("outbox status", 1).await;
-    assert!(error.contains("there is no table `synod_resource`"), "{error}");
+    assert_snapshot!(error);
     let cli = Cli {
         url,
         options: &["--schema", "messages"],

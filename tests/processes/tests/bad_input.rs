@@ -10,17 +10,9 @@ use synod_processes::process::{ChildProcess, ReservedPort, binary, command, run}
 use synod_processes::{account, eventually};
 use synod_proto::ids::{ClusterId, Gtid, ResourceId, UnixMillis};
 use synod_proto::v1;
+use synod_snapshots::{Transcript, transcript};
 use tokio::process::Command;
 use tonic::Code;
-
-/// Runs a `synod` command that must fail to start. Returns its exit code and stderr.
-async fn run_rejected(start: Command) -> (Option<i32>, String) {
-    let output = run(start).await;
-    (
-        output.status.code(),
-        String::from_utf8_lossy(&output.stderr).into_owned(),
-    )
-}
 
 fn start(arguments: &[&str], data: &Path) -> Command {
     let mut start = command("synod");
@@ -28,17 +20,22 @@ fn start(arguments: &[&str], data: &Path) -> Command {
     start
 }
 
-fn assert_rejected((code, text): &(Option<i32>, String), expected_code: i32, expected_message: &str) {
-    assert!(
-        text.contains(expected_message),
-        "expected: {expected_message}\nfound: {text}"
-    );
-    assert_eq!(*code, Some(expected_code), "{text}");
+/// Runs a `synod` command that must fail to start.
+async fn reject(transcript: &Transcript, start: Command, code: i32) {
+    // The first arguments belong to the process guard.
+    let arguments = start
+        .as_std()
+        .get_args()
+        .skip(3)
+        .map(|word| word.to_string_lossy());
+    let line = format!("synod {}", arguments.collect::<Vec<_>>().join(" "));
+    transcript.command(&line, &run(start).await, code);
 }
 
 /// J3: a replica validates its id and address before it opens any file.
 #[tokio::test]
 async fn replica_with_invalid_id_or_address_does_not_start() {
+    let transcript = transcript!();
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("data");
     let peers = [
@@ -49,30 +46,22 @@ async fn replica_with_invalid_id_or_address_does_not_start() {
         "--cluster",
         "orders",
     ];
-    let with = |more: &[&str]| run_rejected(start(&[&peers, more].concat(), &data));
+    let with = |more: &[&str], code| reject(&transcript, start(&[&peers, more].concat(), &data), code);
 
-    let text = "replica 4 is not among the peers (1, 2); list every replica as a peer, including this one";
-    assert_rejected(&with(&["--replica", "4"]).await, 3, text);
-    let wide = with(&["--replica", "1", "--peer", "256=127.0.0.1:7903"]).await;
-    assert_rejected(&wide, 2, "`256` is not a replica id: expected 1 to 255");
-    let same = with(&["--replica", "1", "--peer", "3=127.0.0.1:7902"]).await;
-    assert_rejected(&same, 3, "replicas 2 and 3 have the same address 127.0.0.1:7902");
+    with(&["--replica", "4"], 3).await;
+    with(&["--replica", "1", "--peer", "256=127.0.0.1:7903"], 2).await;
+    with(&["--replica", "1", "--peer", "3=127.0.0.1:7902"], 3).await;
 
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
-    let occupied = with(&["--replica", "1", "--listen", &address]).await;
-    assert_rejected(&occupied, 4, &format!("cannot listen on {address}"));
-    assert_rejected(
-        &occupied,
-        4,
-        "another process is listening there; stop it or choose another port",
-    );
+    with(&["--replica", "1", "--listen", &address], 4).await;
     assert!(!data.exists(), "no data directory was created");
 }
 
 /// J3, L10: a replica does not modify a directory that is not its own.
 #[tokio::test]
 async fn foreign_data_directory_is_rejected() {
+    let transcript = transcript!();
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name);
     let port = ReservedPort::take();
@@ -86,8 +75,7 @@ async fn foreign_data_directory_is_rejected() {
 
     std::fs::create_dir(path("foreign")).unwrap();
     std::fs::write(path("foreign/letter.txt"), "dear").unwrap();
-    let foreign = run_rejected(open("orders", &path("foreign"))).await;
-    assert_rejected(&foreign, 3, "is not empty and is not a Synod data directory");
+    reject(&transcript, open("orders", &path("foreign")), 3).await;
     let names: Vec<_> = std::fs::read_dir(path("foreign"))
         .unwrap()
         .flatten()
@@ -96,11 +84,7 @@ async fn foreign_data_directory_is_rejected() {
     assert_eq!(names, ["letter.txt"], "the foreign directory is unchanged");
 
     // Not even root can create a directory there.
-    assert_rejected(
-        &run_rejected(open("orders", Path::new("/proc/synod"))).await,
-        3,
-        "/proc/synod",
-    );
+    reject(&transcript, open("orders", Path::new("/proc/synod")), 3).await;
 
     let mut running = ChildProcess::start("first", open("orders", &path("mine")), directory.path());
     running.line("listening").await;
@@ -111,36 +95,24 @@ async fn foreign_data_directory_is_rejected() {
     // Use another address, so that only the directory conflicts.
     let mut second = open("orders", &path("mine"));
     second.args(["--listen", "127.0.0.1:0"]);
-    assert_rejected(&run_rejected(second).await, 3, "is in use by another process");
+    reject(&transcript, second, 3).await;
     assert_eq!(running.terminate().await, Some(0));
-    assert_rejected(
-        &run_rejected(open("billing", &path("mine"))).await,
-        3,
-        "belongs to cluster `orders`, not `billing`",
-    );
+    reject(&transcript, open("billing", &path("mine")), 3).await;
 }
 
 /// J4: an invalid value is an error and is not replaced by a default.
 #[tokio::test]
 async fn configuration_error_reports_line_number() {
+    let transcript = transcript!();
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("synod.toml");
     let good = "cluster = \"orders\"\nreplica = 1\ndata = \"data\"\nheartbeat_ms = 50\n\n[peers]\n1 = \"127.0.0.1:7911\"\n";
-    let cases = [
-        (
-            "heartbeat_ms",
-            "heartbeet_ms",
-            "synod.toml:4: unknown field `heartbeet_ms`",
-        ),
-        (
-            "= 50",
-            "= \"fast\"",
-            "synod.toml:4: invalid type: string \"fast\", expected u64",
-        ),
-        ("= 50", "= 0", "synod.toml:4: 0 is out of range: 1 to 60000"),
-        ("7911", "port", "synod.toml:7: `127.0.0.1:port` is not HOST:PORT"),
-    ];
-    for (right, wrong, expected_message) in cases {
+    for (right, wrong) in [
+        ("heartbeat_ms", "heartbeet_ms"),
+        ("= 50", "= \"fast\""),
+        ("= 50", "= 0"),
+        ("7911", "port"),
+    ] {
         std::fs::write(&file, good.replace(right, wrong)).unwrap();
         let mut start = command("synod");
         start
@@ -148,7 +120,7 @@ async fn configuration_error_reports_line_number() {
             .arg("--config")
             .arg(&file)
             .current_dir(&directory);
-        assert_rejected(&run_rejected(start).await, 3, expected_message);
+        reject(&transcript, start, 3).await;
     }
     assert!(
         !directory.path().join("data").exists(),
@@ -260,6 +232,7 @@ async fn replicas_with_different_member_lists_form_no_cluster() {
 /// in the outcome table.
 #[tokio::test]
 async fn invalid_requests_are_rejected_without_side_effects() {
+    let transcript = transcript!();
     let mut fixture = BankFixture::start("bad-requests").await;
     let (mut client, cluster_id) = fixture.cluster.leader_client().await;
     let unknown = ResourceId([7; 16]);
@@ -268,31 +241,15 @@ async fn invalid_requests_are_rejected_without_side_effects() {
     let wide = commit(gtid_at(now()), cluster_id, unknown, 65);
     let unattached = commit(gtid_at(now()), cluster_id, unknown, 1);
     let foreign = commit(gtid_at(now()), ClusterId([9; 16]), unknown, 1);
-    let cases = [
-        (
-            future,
-            Code::OutOfRange,
-            "too far ahead of the coordinator's clock; check the caller's clock",
-        ),
-        (
-            wide,
-            Code::InvalidArgument,
-            "`CommitRequest.branches` has 65 branches, more than 64",
-        ),
-        (unattached, Code::InvalidArgument, "never attached"),
-        (
-            foreign,
-            Code::FailedPrecondition,
-            "the request belongs to another coordinator",
-        ),
-    ];
-    for (request, code, expected_message) in cases {
-        let status = client.commit(request).await.expect_err(expected_message);
-        assert!(
-            status.message().contains(expected_message),
-            "expected: {expected_message}\nfound: {status}"
-        );
+    for (case, request, code) in [
+        ("a future gtid", future, Code::OutOfRange),
+        ("65 branches", wide, Code::InvalidArgument),
+        ("an unknown database", unattached, Code::InvalidArgument),
+        ("a foreign cluster id", foreign, Code::FailedPrecondition),
+    ] {
+        let status = client.commit(request).await.expect_err(case);
         assert_eq!(status.code(), code, "{status}");
+        transcript.add(case, status.message());
     }
     let huge = v1::AbortRequest {
         gtid: gtid_at(now()).to_bytes().to_vec().into(),
@@ -323,6 +280,7 @@ async fn invalid_requests_are_rejected_without_side_effects() {
 /// Each misuse of the library by a service or its caller is rejected, and no money moves.
 #[tokio::test]
 async fn service_misuse_is_rejected_without_side_effects() {
+    let transcript = transcript!();
     let mut fixture = BankFixture::start("bad-use").await;
     let alone = MoveRequest {
         transfer: "alone".to_owned(),
@@ -337,12 +295,7 @@ async fn service_misuse_is_rejected_without_side_effects() {
         .await
         .expect_err("the call is outside a transaction");
     assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
-    assert!(
-        status
-            .message()
-            .contains("this method must be called inside a global transaction"),
-        "{status}"
-    );
+    transcript.add("no transaction", status.message());
 
     let transfer = |name: &str, account: String, amount, extra_branch_count| TransferRequest {
         transfer: name.to_owned(),
@@ -356,7 +309,7 @@ async fn service_misuse_is_rejected_without_side_effects() {
     // One branch in each service, and 63 more.
     let wide = run_transfer(transfer("wide", account(1), 1, 63)).await;
     assert_eq!(wide.verdict(), Verdict::Rejected, "{}", wide.text);
-    assert!(wide.text.contains("65 branches"), "{}", wide.text);
+    transcript.add("65 branches", wide.text);
     let foreign_peer = run_transfer(transfer("stranger", "nobody".to_owned(), 1, 0)).await;
     assert_eq!(foreign_peer.verdict(), Verdict::Rejected, "{}", foreign_peer.text);
     assert!(

@@ -10,6 +10,7 @@ use synod_processes::bank::Verdict;
 use synod_processes::cluster::REPLICAS;
 use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS};
 use synod_processes::process::{command, run};
+use synod_snapshots::{assert_snapshot, transcript};
 
 fn fields(value: &Value) -> BTreeSet<&str> {
     value.as_object().unwrap().keys().map(String::as_str).collect()
@@ -171,22 +172,17 @@ fn list(value: &Value) -> &Vec<Value> {
 /// replicas agree on decided slots. A dump reports lost data and still shows the rest.
 #[tokio::test]
 async fn dump_shows_decided_slots_and_reports_corruption() {
+    let transcript = transcript!();
     let mut fixture = BankFixture::start("dumped").await;
     let reply = fixture.committed("t").await;
     fixture.wait_until_idle().await;
 
     let (code, _, text) = dump(&fixture.cluster.data(1), &[]).await;
-    assert_eq!(
-        (code, text.contains("in use by a running replica")),
-        (Some(3), true),
-        "{text}"
-    );
+    assert_eq!(code, Some(3), "{text}");
+    transcript.add("a running replica", text);
     let (code, _, text) = dump(&fixture.path().join("nowhere"), &[]).await;
-    assert_eq!(
-        (code, text.contains("is not a data directory")),
-        (Some(3), true),
-        "{text}"
-    );
+    assert_eq!(code, Some(3), "{text}");
+    transcript.add("no directory", text);
 
     fixture.stop_services().await;
     for id in REPLICAS {
@@ -257,11 +253,8 @@ async fn dump_shows_decided_slots_and_reports_corruption() {
         (&json!("decide"), &json!("commit"), 2)
     );
     let (code, _, text) = dump(&fixture.cluster.data(1), &["--slot", "999999"]).await;
-    assert_eq!(
-        (code, text.contains("this replica has no record of slot 999999")),
-        (Some(1), true),
-        "{text}"
-    );
+    assert_eq!(code, Some(1), "{text}");
+    transcript.add("a missing slot", text);
 
     // Make a copy without the lock file, then corrupt one of its batches.
     let copy = fixture.path().join("copy");
@@ -311,8 +304,8 @@ async fn dump_shows_decided_slots_and_reports_corruption() {
     );
     std::fs::remove_file(copy.join(segment)).unwrap();
     let (code, _, text) = dump(&copy, &[]).await;
-    let is_reported = text.contains("no readable identity and no readable segment");
-    assert_eq!((code, is_reported), (Some(3), true), "{text}");
+    assert_eq!(code, Some(3), "{text}");
+    transcript.add("neither an identity nor a segment", text);
 }
 
 /// J7: an operator can settle the branches of a permanently lost database, so that no commit waits for it.
@@ -358,7 +351,5 @@ async fn operator_forgets_lost_database() {
     );
     fixture.cluster.wait_all_delivered().await;
     let (_, response) = fixture.cluster.cli(&["audit"]).await;
-    let text = response["records"][0]["text"].as_str().unwrap();
-    assert!(text.starts_with("ada marked the delivery to branch "), "{text}");
-    assert!(text.ends_with(" as settled: its disk is scrap"), "{text}");
+    assert_snapshot!(response["records"][0]["text"].as_str().unwrap());
 }

@@ -5,6 +5,7 @@ use std::process::Output;
 use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::eventually;
 use synod_processes::process::{command, run};
+use synod_snapshots::{assert_snapshot, transcript, without_numbers};
 
 const AUDIT: [&str; 4] = ["--author", "ann", "--reason", "a test"];
 
@@ -15,10 +16,8 @@ async fn synod(arguments: &[&str]) -> Output {
 }
 
 #[track_caller]
-fn assert_exits(output: &Output, code: i32, message: &str) {
-    let text = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(code), "{text}");
-    assert!(text.contains(message), "expected `{message}` in: {text}");
+fn assert_succeeds(output: &Output) {
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
 }
 
 /// A command that waited for the follower would use up its timeout.
@@ -43,7 +42,7 @@ async fn paused_follower_first_in_endpoints_is_skipped() {
         (&["backup", "--to", backup.to_str().unwrap()], &[]),
         (&["member", "remove", &follower], &AUDIT),
     ] {
-        assert_exits(&synod(&[subcommand, &flags, rest].concat()).await, 0, "");
+        assert_succeeds(&synod(&[subcommand, &flags, rest].concat()).await);
     }
 }
 
@@ -56,7 +55,7 @@ async fn paused_leader_is_replaced_during_a_command() {
     cluster.pause(leader);
     let addresses = format!("{},{}", cluster.address(leader), cluster.address(leader % 3 + 1));
     let list = ["txn", "list", "--endpoints", &addresses];
-    assert_exits(&synod(&list).await, 0, "");
+    assert_succeeds(&synod(&list).await);
 }
 
 /// As through a port-forward, clients cannot reach replica 1 at its advertised address. It dials its peers itself.
@@ -92,12 +91,13 @@ async fn redirects_are_followed_without_the_advertised_address() {
     for line in ["txn list", "lock job -- true", "value set a b"] {
         let mut synod = command("synod");
         synod.args(line.split(' ')).env("SYNOD_ENDPOINTS", &addresses);
-        assert_exits(&run(synod).await, 0, "");
+        assert_succeeds(&run(synod).await);
     }
 }
 
 #[tokio::test]
 async fn connection_flags_come_from_the_environment() {
+    let transcript = transcript!();
     let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::start("environment", directory.path()).await;
     let follower = cluster.address(cluster.leader().await % 3 + 1);
@@ -111,17 +111,14 @@ async fn connection_flags_come_from_the_environment() {
         &["lock", "list"],
         &["lock", "job", "--", "true"],
     ] {
-        assert_exits(&with("SYNOD_ENDPOINTS", &follower, arguments).await, 0, "");
+        assert_succeeds(&with("SYNOD_ENDPOINTS", &follower, arguments).await);
     }
     let flag_wins = ["txn", "list", "--endpoints", &follower];
-    assert_exits(&with("SYNOD_ENDPOINTS", "127.0.0.1:1", &flag_wins).await, 0, "");
-    assert_exits(
-        &with("SYNOD_TIMEOUT_MS", "soon", &flag_wins).await,
-        2,
-        "--timeout-ms",
-    );
+    assert_succeeds(&with("SYNOD_ENDPOINTS", "127.0.0.1:1", &flag_wins).await);
+    let invalid = with("SYNOD_TIMEOUT_MS", "soon", &flag_wins).await;
+    transcript.command("SYNOD_TIMEOUT_MS=soon synod txn list", &invalid, 2);
     let outbox = with("SYNOD_SERVICE", &follower, &["outbox", "status"]).await;
-    assert_exits(&outbox, 1, "is a coordinator replica");
+    transcript.command("SYNOD_SERVICE=REPLICA synod outbox status", &outbox, 1);
 }
 
 #[tokio::test]
@@ -130,19 +127,23 @@ async fn status_at_a_follower_explains_its_exit_code() {
     let cluster = Cluster::start("status", directory.path()).await;
     let follower = cluster.address(cluster.leader().await % 3 + 1);
     let status = synod(&["status", "--endpoints", &follower]).await;
-    assert_exits(&status, 1, "no replica that responded is the leader");
+    let text = String::from_utf8_lossy(&status.stderr);
+    assert_eq!(status.status.code(), Some(1), "{text}");
+    assert_snapshot!(without_numbers(text));
 }
 
 #[tokio::test]
 async fn empty_author_is_a_usage_error() {
     let confirm = synod(&["clock", "confirm", "--author", "", "--reason", "checked"]).await;
-    assert_exits(&confirm, 2, "--author");
+    transcript!().command("synod clock confirm --author '' --reason checked", &confirm, 2);
 }
 
 #[tokio::test]
 async fn malformed_peer_is_a_usage_error() {
+    let transcript = transcript!();
     for peer in ["1", "one=a:1", "0=a:1", "1=a"] {
-        assert_exits(&synod(&["start", "--peer", peer]).await, 2, "--peer");
+        let output = synod(&["start", "--peer", peer]).await;
+        transcript.command(&format!("synod start --peer {peer}"), &output, 2);
     }
 }
 

@@ -29,6 +29,7 @@ use synod::resource::{
 use synod::stores::mysql::{MySqlOptions, MySqlResource, MySqlTransaction};
 use synod::{BranchId, Retryable as _};
 use synod_conformance::PrivateServer;
+use synod_snapshots::{assert_snapshot, transcript};
 
 use crate::{CLUSTER_ID, COUNT, branch, retry_until_ok, savepoints};
 
@@ -234,14 +235,7 @@ async fn non_transactional_table_fails_prepare_on_mariadb() {
     })
     .await;
     assert_eq!(shop.bolts().await, 3);
-    let rejection = open(&shop.url)
-        .await
-        .expect_err("the database has a non-transactional table")
-        .to_string();
-    assert!(
-        rejection.contains("`notes`") && rejection.contains("ENGINE = InnoDB"),
-        "{rejection}"
-    );
+    assert_snapshot!(open(&shop.url).await.expect_err("a table is not transactional"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -435,22 +429,21 @@ async fn mariadb_replica_is_rejected_and_primary_warns() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn server_without_durable_prepare_is_rejected() {
+    let transcript = transcript!();
     let server = crate::start_mysql().unwrap();
     let url = server.create_database("shop").unwrap();
-    for (setting, value, suggested_fix) in [
-        (
-            "innodb_flush_log_at_trx_commit",
-            "2",
-            "SET GLOBAL innodb_flush_log_at_trx_commit = 1",
-        ),
-        ("sync_binlog", "0", "SET GLOBAL sync_binlog = 1"),
-        ("read_only", "1", "connect to the primary"),
+    for (setting, value) in [
+        ("innodb_flush_log_at_trx_commit", "2"),
+        ("sync_binlog", "0"),
+        ("read_only", "1"),
     ] {
         server
             .start_with(&[("log_bin", "binlog"), ("sync_binlog", "1"), (setting, value)])
             .unwrap();
-        let rejection = open(&url).await.expect_err(setting).to_string();
-        assert!(rejection.contains(suggested_fix), "{rejection}");
+        transcript.add(
+            format!("{setting} = {value}"),
+            open(&url).await.expect_err(setting),
+        );
     }
     server.start().unwrap();
     open(&url).await.unwrap();

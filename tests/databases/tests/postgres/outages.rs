@@ -10,6 +10,7 @@ use synod::resource::{FinishResult, ResourceManager as _, RetryAdvice};
 use synod::stores::postgres::PostgresResource;
 use synod::{BoxError, RetryOptions};
 use synod_conformance::PrivateServer;
+use synod_snapshots::assert_snapshot;
 
 use super::{PostgresShop, PostgresTransaction, SELL, SERVER, connect, open, run, text};
 use crate::messages::coordinator;
@@ -124,10 +125,7 @@ async fn existing_tables_are_kept_and_an_incompatible_schema_is_rejected() {
     let rejection = PostgresResource::open(&url)
         .await
         .expect_err("the schema is too new");
-    assert!(
-        rejection.to_string().contains("upgrade the application"),
-        "{rejection}"
-    );
+    assert_snapshot!(rejection);
     assert_eq!(rejection.retry_advice(), RetryAdvice::Permanent);
 }
 

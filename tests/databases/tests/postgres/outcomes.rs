@@ -5,6 +5,7 @@ use std::time::Duration;
 use synod::resource::{FinishResult, ResourceManager as _, Watermark};
 use synod::stores::postgres::PostgresResource;
 use synod_conformance::PrivateServer;
+use synod_snapshots::assert_snapshot;
 
 use super::{PostgresShop, SELL, SERVER, connect, dialect, open, run, text};
 use crate::{branch, retry_until_ok};
@@ -39,8 +40,7 @@ async fn d8_manual_outcome_is_proven_by_marker() {
     run(&mut shop.admin, &format!("ROLLBACK PREPARED '{gid}'"))
         .await
         .unwrap();
-    let found = detail(shop.store.commit(&branch, proof).await.unwrap());
-    assert!(found.contains("no commit marker"), "{found}");
+    assert_snapshot!(detail(shop.store.commit(&branch, proof).await.unwrap()));
 }
 
 /// D8: a branch of an aborted transaction was committed manually, which must be reported.
@@ -195,11 +195,7 @@ async fn d2_d3_prepared_branch_survives_crash_and_failover() {
         other => Err(other),
     })
     .await;
-    let rejection = open(&shop.url)
-        .await
-        .expect_err("the server is a standby")
-        .to_string();
-    assert!(rejection.contains("connect to the primary"), "{rejection}");
+    assert_snapshot!(open(&shop.url).await.expect_err("the server is a standby"));
 
     let mut admin = connect(&shop.url).await;
     run(&mut admin, "SELECT pg_promote()").await.unwrap();

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use synod::stores::postgres::PostgresResource;
+use synod_snapshots::assert_snapshot;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
@@ -76,11 +77,6 @@ async fn d10_transaction_mode_pooler_is_rejected() {
     let url = format!("postgres://postgres@{}/postgres", clients.local_addr().unwrap());
     tokio::spawn(pool(clients, server));
     for _ in 0..2 {
-        let rejection = PostgresResource::open(&url)
-            .await
-            .expect_err("rejected")
-            .to_string();
-        assert!(rejection.contains("pooler in transaction mode"), "{rejection}");
-        assert!(rejection.contains("direct URL"), "{rejection}");
+        assert_snapshot!(PostgresResource::open(&url).await.expect_err("rejected"));
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use synod::resource::{FinishResult, PrepareResult, ResourceManager as _, RetryAdvice};
 use synod::stores::postgres::PostgresOptions;
 use synod_conformance::PrivateServer;
+use synod_snapshots::{assert_snapshot, transcript};
 
 use super::{PostgresShop, SERVER, connect, open, run};
 use crate::branch;
@@ -19,31 +20,22 @@ async fn role(shop: &mut PostgresShop, name: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn server_without_durable_prepare_is_rejected() {
+    let transcript = transcript!();
     let server = PrivateServer::postgres().unwrap();
     let url = server.create_database("shop").unwrap();
     // The checks also apply to a database that is already bound.
     open(&url).await.unwrap();
-    for (setting, value, suggested_fix) in [
-        (
-            "max_prepared_transactions",
-            "0",
-            "ALTER SYSTEM SET max_prepared_transactions = 64",
-        ),
-        (
-            "max_prepared_transactions",
-            "63",
-            "ALTER SYSTEM SET max_prepared_transactions = 64",
-        ),
-        ("fsync", "off", "ALTER SYSTEM SET fsync = on"),
-        (
-            "synchronous_commit",
-            "off",
-            "ALTER ROLE postgres SET synchronous_commit = on",
-        ),
+    for (setting, value) in [
+        ("max_prepared_transactions", "0"),
+        ("max_prepared_transactions", "63"),
+        ("fsync", "off"),
+        ("synchronous_commit", "off"),
     ] {
         server.start_with(&[(setting, value)]).unwrap();
-        let rejection = open(&url).await.expect_err(setting).to_string();
-        assert!(rejection.contains(suggested_fix), "{rejection}");
+        transcript.add(
+            format!("{setting} = {value}"),
+            open(&url).await.expect_err(setting),
+        );
         // An outbox needs durable commits, but no prepared transactions.
         let unattached = PostgresOptions::default().open(&url).await;
         assert_eq!(
@@ -79,16 +71,10 @@ async fn d9_concurrent_opens_share_one_identity() {
 /// D4: the documented privileges are sufficient.
 #[tokio::test(flavor = "multi_thread")]
 async fn d4_documented_privileges_are_sufficient() {
+    let transcript = transcript!();
     let mut shop = PostgresShop::new(&SERVER).await;
     let url = role(&mut shop, "seller").await;
-    let rejection = open(&url)
-        .await
-        .expect_err("the role has no privileges")
-        .to_string();
-    assert!(
-        rejection.contains("GRANT USAGE ON SCHEMA public TO seller"),
-        "{rejection}"
-    );
+    transcript.add("no privileges", open(&url).await.unwrap_err());
     let grants = "GRANT USAGE ON SCHEMA public TO seller; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO seller; \
          GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO seller; CREATE ROLE clerk_of_seller; GRANT clerk_of_seller TO seller; \
          GRANT ALL ON items TO clerk_of_seller";
@@ -111,14 +97,7 @@ async fn d4_documented_privileges_are_sufficient() {
     )
     .await
     .unwrap();
-    let rejection = open(&other)
-        .await
-        .expect_err("the role cannot finish the prepared branch")
-        .to_string();
-    assert!(
-        rejection.contains("role `buyer` cannot finish") && rejection.contains("role `seller`"),
-        "{rejection}"
-    );
+    transcript.add("another role's branch", open(&other).await.unwrap_err());
 }
 
 /// Only a superuser can finish a branch whose role was dropped.
@@ -137,14 +116,7 @@ async fn branch_of_dropped_role_is_reported() {
     run(&mut shop.admin, "DROP OWNED BY gone_soon; DROP ROLE gone_soon")
         .await
         .expect("dropped");
-    let rejection = open(&other)
-        .await
-        .expect_err("the role cannot finish the prepared branch")
-        .to_string();
-    assert!(
-        rejection.contains("only a superuser can finish it"),
-        "{rejection}"
-    );
+    assert_snapshot!(open(&other).await.expect_err("the role cannot finish the branch"));
     open(&shop.url).await.unwrap();
 }
 
@@ -183,12 +155,7 @@ async fn invalid_or_non_postgres_url_is_rejected() {
 async fn system_tables_can_use_dedicated_schema() {
     let url = SERVER.create_database("with_schema").unwrap();
     let options = || PostgresOptions::default().schema("Synod's own");
-    let rejection = options()
-        .open(&url)
-        .await
-        .expect_err("the schema does not exist")
-        .to_string();
-    assert!(rejection.contains("CREATE SCHEMA"), "{rejection}");
+    assert_snapshot!(options().open(&url).await.expect_err("the schema does not exist"));
     let mut admin = connect(&url).await;
     run(
         &mut admin,

@@ -12,6 +12,7 @@ use synod::resource::{
 use synod::stores::postgres::{Isolation, PostgresOptions, PostgresResource};
 
 use synod_conformance::PrivateServer;
+use synod_snapshots::assert_snapshot;
 
 use super::{PostgresShop, SELL, SERVER, connect, open, run, text};
 use crate::{branch, poll_at_most, retry_until_ok, savepoints};
@@ -283,8 +284,7 @@ async fn t23_each_call_of_a_shared_branch_has_the_initial_constraint_modes() {
     )
     .await
     .unwrap();
-    let ambiguous = run_calls(&shop.store, &[SELL]).await.unwrap_err().to_string();
-    assert!(ambiguous.contains("named public.item"), "{ambiguous}");
+    assert_snapshot!(run_calls(&shop.store, &[SELL]).await.unwrap_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use serde_json::json;
 use synod_processes::eventually;
 use synod_processes::message_service::{RECEIVER, TOPIC, start_message_services};
+use synod_snapshots::transcript;
 
-use super::{AUDIT_ARGS, fields, json_of, outbox, rows_of, split_table, synod};
+use super::{AUDIT_ARGS, fields, json_of, outbox, reject, rows_of, split_table, synod};
 
 const SCHEDULED: [&str; 2] = ["--state", "scheduled"];
 
@@ -14,6 +15,7 @@ const SCHEDULED: [&str; 2] = ["--state", "scheduled"];
 /// cannot be cancelled.
 #[tokio::test]
 async fn operator_cancels_scheduled_message() {
+    let transcript = transcript!();
     let (_directory, mut receiver, [sender]) = start_message_services(["orders"], 1).await;
     receiver.kill().await;
     for text in ["1", "late-2", "3"] {
@@ -30,16 +32,15 @@ async fn operator_cancels_scheduled_message() {
     assert_eq!(rows_of("list", &service, &SCHEDULED).await, json!([]));
     let stored = rows_of("list", &service, &[]).await;
     let pending = stored[0]["id"].as_str().unwrap();
-    for (id, expected_error) in [
-        (id.as_str(), "no stored message matches"),
-        (pending, "is pending; only a scheduled message can be cancelled"),
-    ] {
-        let (code, _, stderr) = outbox("cancel", &service, &[&[id], &AUDIT_ARGS[..]].concat()).await;
-        assert_eq!(
-            (code, stderr.contains(expected_error)),
-            (Some(1), true),
-            "{stderr}"
-        );
+    for id in [&id, pending] {
+        reject(
+            &transcript,
+            "cancel",
+            &service,
+            &[&[id], &AUDIT_ARGS[..]].concat(),
+            1,
+        )
+        .await;
     }
 
     let records = rows_of("audit", &service, &[]).await;
@@ -63,11 +64,8 @@ async fn operator_cancels_scheduled_message() {
     );
     // The output without `--json`.
     let (code, stdout, stderr) = outbox("audit", &service, &["--count", "1"]).await;
-    assert_eq!(
-        (code, stderr.contains("the list is truncated")),
-        (Some(0), true),
-        "{stderr}"
-    );
+    assert_eq!(code, Some(0), "{stderr}");
+    transcript.add("a truncated list", stderr);
     let lines = split_table(&stdout);
     assert_eq!(
         (lines.len(), &lines[0][..]),
@@ -88,26 +86,21 @@ async fn operator_cancels_scheduled_message() {
 /// has reported their number. The command is rejected for a consumer that has a relay or is unknown.
 #[tokio::test]
 async fn operator_unsubscribes_retired_consumer() {
+    let transcript = transcript!();
     let (_directory, mut receiver, [mut sender]) = start_message_services(["orders"], 1).await;
     receiver.kill().await;
     for (key, text) in [("a", "1"), ("a", "2"), ("b", "1")] {
         sender.send(key, text).await;
     }
     let service = sender.address();
-    let assert_rejected = async |arguments: &[&str], expected_error: &str| {
+    let assert_rejected = async |arguments: &[&str]| {
         let arguments = [arguments, &AUDIT_ARGS].concat();
-        let (code, stdout, stderr) = outbox("unsubscribe", &service, &arguments).await;
-        assert_eq!((code, stdout.as_str()), (Some(1), ""), "{arguments:?}: {stderr}");
-        assert!(stderr.contains(expected_error), "{arguments:?}: {stderr}");
+        reject(&transcript, "unsubscribe", &service, &arguments, 1).await;
     };
     wait_for_relay(&service, RECEIVER, true).await;
-    assert_rejected(
-        &[RECEIVER, "--yes"],
-        "remove the consumer or the topic from every process",
-    )
-    .await;
-    assert_rejected(&[RECEIVER, "--topic", "none"], "it has: `texts`").await;
-    assert_rejected(&["nobody", "--yes"], "it has: `receiver`").await;
+    assert_rejected(&[RECEIVER, "--yes"]).await;
+    assert_rejected(&[RECEIVER, "--topic", "none"]).await;
+    assert_rejected(&["nobody", "--yes"]).await;
     let (code, _, stderr) = outbox("unsubscribe", &service, &[RECEIVER, "--yes"]).await;
     assert_eq!(code, Some(2), "the author and reason are required: {stderr}");
 
@@ -117,7 +110,7 @@ async fn operator_unsubscribes_retired_consumer() {
     sender.send("a", "3").await;
     // New messages are also retained for the old consumer until an operator drops them.
     wait_for_relay(&service, RECEIVER, false).await;
-    assert_rejected(&[RECEIVER], "would permanently delete 4 messages").await;
+    assert_rejected(&[RECEIVER]).await;
     let (code, stdout, stderr) = outbox("unsubscribe", &service, &[RECEIVER, "--json"]).await;
     assert_eq!((code, stderr.as_str()), (Some(1), ""));
     let response: serde_json::Value = serde_json::from_str(&stdout).unwrap();
@@ -140,7 +133,7 @@ async fn operator_unsubscribes_retired_consumer() {
         unsubscribed,
         json!({ "action": "unsubscribed", "consumer": RECEIVER, "topic": null, "count": 4 })
     );
-    assert_rejected(&[RECEIVER, "--yes"], "it has: `archive`").await;
+    assert_rejected(&[RECEIVER, "--yes"]).await;
 
     receiver.start().await;
     receiver.wait_for_texts(&sender, "a", "3").await;

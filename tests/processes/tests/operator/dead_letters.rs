@@ -3,8 +3,9 @@
 use serde_json::{Value, json};
 use synod_processes::eventually;
 use synod_processes::message_service::{ATTEMPTS, MessageService, RECEIVER, start_message_services};
+use synod_snapshots::{Transcript, transcript};
 
-use super::{AUDIT_ARGS, json_of, outbox, rows_of, split_table};
+use super::{AUDIT_ARGS, json_of, outbox, reject, rows_of, split_table};
 
 const DEAD: [&str; 2] = ["--state", "dead"];
 
@@ -24,6 +25,7 @@ async fn dead_letter(sender: &MessageService) -> Value {
 /// order. If discarded, its key continues without it.
 #[tokio::test]
 async fn operator_requeues_and_discards_dead_letters() {
+    let transcript = transcript!();
     let (_directory, receiver, [mut sender]) = start_message_services(["orders"], 1).await;
     let service = sender.address();
     for (key, text) in [("a", "1"), ("a", "poison-2"), ("b", "1"), ("a", "3"), ("b", "2")] {
@@ -51,9 +53,7 @@ async fn operator_requeues_and_discards_dead_letters() {
     let id = letter["id"].as_str().unwrap().to_owned();
 
     sender.kill().await;
-    let (code, _, stderr) = outbox("list", &service, &DEAD).await;
-    assert_eq!(code, Some(6), "the service is down: {stderr}");
-    assert!(stderr.contains("cannot connect to a service"), "{stderr}");
+    reject(&transcript, "list", &service, &DEAD, 6).await;
     sender.start().await;
     assert_eq!(
         dead_letter(&sender).await,
@@ -80,9 +80,7 @@ async fn operator_requeues_and_discards_dead_letters() {
     .await;
     assert_eq!((&one[0], one.as_array().map(Vec::len)), (&listed[1], Some(1)));
     assert_eq!(rows_of("list", &service, &["--after", "1000"]).await, json!([]));
-    let (code, stdout, stderr) = outbox("list", &service, &["--consumer", "nobody"]).await;
-    assert_eq!((code, stdout.as_str()), (Some(1), ""), "{stderr}");
-    assert!(stderr.contains("it has: `receiver`"), "{stderr}");
+    reject(&transcript, "list", &service, &["--consumer", "nobody"], 1).await;
 
     check_table(&service, &sequence, &id).await;
     let shown = outbox("show", &service, &[&id]).await;
@@ -93,7 +91,7 @@ async fn operator_requeues_and_discards_dead_letters() {
     let shown = json_of("show", &service, &[&id]).await;
     let expected = json!({ "id": id, "headers": { "sender": "orders" }, "body": "poison-2", "body_hex": "706f69736f6e2d32" });
     assert_eq!(shown, expected);
-    check_rejections(&service, &id, listed[1]["id"].as_str().unwrap()).await;
+    check_rejections(&transcript, &service, &id, listed[1]["id"].as_str().unwrap()).await;
 
     receiver.accept_poison(true).await;
     let requeued = json_of("requeue", &service, &[&[id.as_str()], &AUDIT_ARGS[..]].concat()).await;
@@ -170,36 +168,20 @@ async fn check_table(service: &str, sequence: &str, id: &str) {
 }
 
 /// Checks the exit codes of rejected commands, which change nothing.
-async fn check_rejections(service: &str, id: &str, pending: &str) {
+async fn check_rejections(transcript: &Transcript, service: &str, id: &str, pending: &str) {
     let unknown = "00000000-0000-0000-0000-000000000001";
     let blank = ["--author", "ada", "--reason", " "];
     let elsewhere = ["--consumer", "nobody"];
-    for (arguments, expected, expected_error) in [
-        ([&[id], &blank[..]].concat(), 2, "requires a text of 1 to"),
-        (
-            [&[unknown], &AUDIT_ARGS[..]].concat(),
-            1,
-            "no stored message matches",
-        ),
-        (
-            [&[id], &AUDIT_ARGS[..], &elsewhere[..]].concat(),
-            1,
-            "it has: `receiver`",
-        ),
-        ([&[pending], &AUDIT_ARGS[..]].concat(), 1, "is pending; "),
-        (vec![id, "--author", "ada"], 2, "--reason"),
+    for (arguments, code) in [
+        ([&[id], &blank[..]].concat(), 2),
+        ([&[unknown], &AUDIT_ARGS[..]].concat(), 1),
+        ([&[id], &AUDIT_ARGS[..], &elsewhere[..]].concat(), 1),
+        ([&[pending], &AUDIT_ARGS[..]].concat(), 1),
+        (vec![id, "--author", "ada"], 2),
     ] {
         for subcommand in ["requeue", "discard"] {
-            let (code, stdout, stderr) = outbox(subcommand, service, &arguments).await;
-            assert_eq!(
-                (code, stdout.as_str()),
-                (Some(expected), ""),
-                "{arguments:?}: {stderr}"
-            );
-            assert!(stderr.contains(expected_error), "{arguments:?}: {stderr}");
+            reject(transcript, subcommand, service, &arguments, code).await;
         }
     }
-    let (code, _, stderr) = outbox("list", "not an address", &[]).await;
-    assert_eq!(code, Some(2), "{stderr}");
-    assert!(stderr.contains("HOST:PORT"), "{stderr}");
+    reject(transcript, "list", "not an address", &[], 2).await;
 }

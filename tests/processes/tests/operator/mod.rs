@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use synod_processes::cluster::Cluster;
 use synod_processes::message_service::start_message_services;
 use synod_processes::process::{Signal, command, run};
+use synod_snapshots::{Transcript, transcript};
 
 /// Runs a subcommand of `synod outbox` or `synod inbox` and returns its exit code, stdout and stderr.
 pub(crate) async fn synod(
@@ -38,6 +39,26 @@ pub(crate) async fn outbox(
     arguments: &[&str],
 ) -> (Option<i32>, String, String) {
     synod("outbox", subcommand, service, arguments).await
+}
+
+/// Asserts that a subcommand of `synod outbox` fails without a result, and records its error.
+pub(crate) async fn reject(
+    transcript: &Transcript,
+    subcommand: &str,
+    service: &str,
+    arguments: &[&str],
+    code: i32,
+) {
+    let mut synod = command("synod");
+    synod
+        .args(["outbox", subcommand, "--service", service])
+        .args(arguments);
+    let (line, output) = (
+        format!("synod outbox {subcommand} {}", arguments.join(" ")),
+        run(synod).await,
+    );
+    assert!(output.stdout.is_empty(), "{line}: {output:?}");
+    transcript.command(&line, &output, code);
 }
 
 pub(crate) async fn json_of(subcommand: &str, service: &str, arguments: &[&str]) -> Value {
@@ -79,19 +100,20 @@ pub(crate) const AUDIT_ARGS: [&str; 4] = ["--author", "ada", "--reason", "looked
 /// which has no outbox.
 #[tokio::test]
 async fn unresponsive_service_is_distinguished_from_missing_outbox() {
+    let transcript = transcript!();
     let (directory, _receiver, [mut sender]) = start_message_services(["orders"], 1).await;
     sender.signal(Signal::STOP);
-    let (code, stdout, stderr) = outbox("list", &sender.address(), &["--timeout-ms", "3000"]).await;
-    assert_eq!((code, stdout.as_str()), (Some(6), ""), "{stderr}");
-    assert!(stderr.contains("no response from"), "{stderr}");
+    reject(
+        &transcript,
+        "list",
+        &sender.address(),
+        &["--timeout-ms", "3000"],
+        6,
+    )
+    .await;
     sender.signal(Signal::CONT);
     assert_eq!(rows_of("list", &sender.address(), &[]).await, json!([]));
 
     let cluster = Cluster::start("no-outbox", directory.path()).await;
-    let (code, _, stderr) = outbox("status", &cluster.address(1), &[]).await;
-    assert_eq!(code, Some(1), "{stderr}");
-    assert!(
-        stderr.contains("is a coordinator replica, which has no outbox"),
-        "{stderr}"
-    );
+    reject(&transcript, "status", &cluster.address(1), &[], 1).await;
 }
