@@ -11,6 +11,7 @@ use synod::resource::ResourceManager as _;
 use synod::testing::Coordinator;
 use synod::{BoxError, Error, Participant, Resource, RetryOptions, Transaction, TransactionOptions};
 use synod_processes::{STEP_TIMEOUT, eventually};
+use synod_snapshots::assert_snapshot;
 use tokio::sync::Barrier;
 use tokio::time::timeout;
 
@@ -510,11 +511,7 @@ async fn branch_cannot_continue_at_a_stricter_isolation_level() {
 
         let txn = shop.begin(LONG_TIMEOUT);
         begin(&txn, weak).await.unwrap().end();
-        let error = begin(&txn, strict).await.unwrap_err().to_string();
-        assert!(
-            error.contains("runs at READ COMMITTED, and cannot continue at SERIALIZABLE"),
-            "{error}"
-        );
+        assert_snapshot!(begin(&txn, strict).await.unwrap_err());
         txn.commit().await.unwrap_err();
     }
 }
