@@ -10,7 +10,7 @@
 use axum::http::{HeaderMap, StatusCode};
 use synod::BoxError;
 use synod::outbox::{Consumer, Delivery, Message, Outbox, SendError, Sink};
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 
 struct WebhookSink {
     client: reqwest::Client,
@@ -61,7 +61,7 @@ async fn main() -> Result<(), BoxError> {
     let client = client.no_proxy().build()?;
 
     let directory = tempfile::tempdir()?;
-    let store = RedbResource::open(directory.path().join("orders.redb"))?;
+    let store = RedbDatabase::open(directory.path().join("orders.redb"))?;
     let consumer = Consumer::new("webhook", WebhookSink { client, url }).topic("orders.placed");
     let outbox = Outbox::builder(&store).consumer(consumer).open().await?;
 

@@ -9,14 +9,14 @@
 //! first coordinator it is used with. `synod dev` without `--data` starts a new coordinator every time, so
 //! delete the files after restarting it.
 
-use synod::{BoxError, Participant, stores::redb::RedbResource};
+use synod::{BoxError, Participant, stores::redb::RedbDatabase};
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     let replicas = ["http://127.0.0.1:7401", "http://127.0.0.1:7402", "http://127.0.0.1:7403"];
     let participant = Participant::builder().coordinators(replicas).connect().await?;
-    let wallets = participant.attach(RedbResource::open("wallets.redb")?).await?;
-    let orders = participant.attach(RedbResource::open("orders.redb")?).await?;
+    let wallets = participant.attach(RedbDatabase::open("wallets.redb")?).await?;
+    let orders = participant.attach(RedbDatabase::open("orders.redb")?).await?;
 
     let buying = participant.transaction(async |txn| {
         let (mut order, mut wallet) = (txn.begin(&orders).await?, txn.begin(&wallets).await?);

@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Parser, Subcommand};
 use serde::{Deserialize, Serialize};
-use synod::stores::redb::RedbResource;
-use synod::{BoxError, IncomingCall, Participant, Resource};
+use synod::stores::redb::RedbDatabase;
+use synod::{Attached, BoxError, IncomingCall, Participant};
 use synod_examples::cluster::Cluster;
 use synod_examples::process::Process;
 use synod_examples::replica;
@@ -153,7 +153,7 @@ fn drive(run: &SingleRunnerOptions) -> Result<bool, BoxError> {
 }
 
 struct JournalService {
-    database: Resource<RedbResource>,
+    database: Attached<RedbDatabase>,
 }
 
 #[tonic::async_trait]
@@ -179,7 +179,7 @@ async fn run_takeovers(data: &Path, log_dir: &Path) -> Result<SingleRunnerSummar
         .connect()
         .await?;
     let database = participant
-        .attach(RedbResource::open(data.join("journal.redb"))?)
+        .attach(RedbDatabase::open(data.join("journal.redb"))?)
         .await?;
     let listener = TcpListener::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).await?;
     let address = listener.local_addr()?;
@@ -234,7 +234,7 @@ fn worker<'a>(workers: &'a mut [Process], name: &str) -> Result<&'a mut Process,
     found.ok_or_else(|| format!("the journal contains unknown worker {name}").into())
 }
 
-fn lines(database: &Resource<RedbResource>) -> Result<Vec<JournalLine>, BoxError> {
+fn lines(database: &Attached<RedbDatabase>) -> Result<Vec<JournalLine>, BoxError> {
     let rows = database.snapshot()?.scan(LINES, "")?;
     let lines = rows.iter().map(|(_, line)| serde_json::from_slice(line));
     Ok(lines.collect::<Result<_, _>>()?)
@@ -242,7 +242,7 @@ fn lines(database: &Resource<RedbResource>) -> Result<Vec<JournalLine>, BoxError
 
 /// Waits until the runner that follows `after` earlier runners has written enough lines. Returns its name and
 /// start time.
-async fn next_runner(database: &Resource<RedbResource>, after: usize) -> Result<(String, Instant), BoxError> {
+async fn next_runner(database: &Attached<RedbDatabase>, after: usize) -> Result<(String, Instant), BoxError> {
     let begun = Instant::now();
     let mut began_at = None;
     while begun.elapsed() < RUNNER_TIMEOUT {

@@ -4,7 +4,7 @@
 use shop::inventory_client::InventoryClient;
 use shop::inventory_server::{Inventory, InventoryServer};
 use shop::{ReserveReply, ReserveRequest};
-use synod::{BoxError, IncomingCall, Resource, stores::redb::RedbResource};
+use synod::{Attached, BoxError, IncomingCall, stores::redb::RedbDatabase};
 use tonic::transport::{Endpoint, Server, server::TcpIncoming};
 use tonic::{Request, Response, Status};
 
@@ -15,7 +15,7 @@ mod shop {
 }
 
 struct InventoryService {
-    db: Resource<RedbResource>,
+    db: Attached<RedbDatabase>,
 }
 
 #[tonic::async_trait]
@@ -37,7 +37,7 @@ async fn main() -> Result<(), BoxError> {
     let coordinator = synod::testing::Coordinator::start().await?;
     let participant = coordinator.participant().await?;
     let directory = tempfile::tempdir()?;
-    let db = participant.attach(RedbResource::open(directory.path().join("inventory.redb"))?).await?;
+    let db = participant.attach(RedbDatabase::open(directory.path().join("inventory.redb"))?).await?;
     let service = InventoryService { db };
     let incoming = TcpIncoming::bind("127.0.0.1:0".parse()?)?;
     let channel = Endpoint::from_shared(format!("http://{}", incoming.local_addr()?))?.connect_lazy();

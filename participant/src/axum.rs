@@ -3,11 +3,11 @@
 //! ```
 //! use axum::extract::{Path, State};
 //! use axum::{Router, routing::post};
-//! use synod::stores::redb::RedbResource;
-//! use synod::{IncomingCall, Participant, Resource};
+//! use synod::stores::redb::RedbDatabase;
+//! use synod::{IncomingCall, Participant, Attached};
 //!
 //! async fn restock(
-//!     State(stock): State<Resource<RedbResource>>,
+//!     State(stock): State<Attached<RedbDatabase>>,
 //!     txn: IncomingCall,
 //!     Path(sku): Path<String>,
 //! ) -> Result<(), synod::Error> {
@@ -17,7 +17,7 @@
 //!     Ok(())
 //! }
 //!
-//! fn internal_routes(participant: &Participant, stock: Resource<RedbResource>) -> Router {
+//! fn internal_routes(participant: &Participant, stock: Attached<RedbDatabase>) -> Router {
 //!     Router::new()
 //!         .route("/stock/{sku}", post(restock))
 //!         .route_layer(participant.axum_layer())

@@ -235,6 +235,6 @@ pub use synod_proto::ids::{
 };
 pub use synod_proto::session::{AbortCause, AbortKind, BranchStatus, CompletionStatus, TransactionStatus};
 pub use transaction::{
-    AsDatabase, BranchTransaction, Committed, Error, InDoubt, Resource, RetryOptions, Transaction,
+    AsDatabase, Attached, BranchTransaction, Committed, Error, InDoubt, RetryOptions, Transaction,
     TransactionHandle, TransactionOptions,
 };

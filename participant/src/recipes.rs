@@ -25,7 +25,7 @@
 //! use synod::grpc::{AdminAccess, InboxAccess, InboxSink};
 //! use synod::inbox::Inbox;
 //! use synod::outbox::{Consumer, Outbox};
-//! use synod::stores::redb::RedbResource;
+//! use synod::stores::redb::RedbDatabase;
 //! use synod::tls::{Roles, Tls};
 //! use synod::{BoxError, Participant};
 //! use tokio::signal::unix::{SignalKind, signal};
@@ -34,7 +34,7 @@
 //! let tls = Tls::from_env()?.ok_or("set SYNOD_TLS_DIR")?;
 //! // Until the coordinator is reachable, transactions are rejected and everything else works.
 //! let participant = Participant::from_env()?.connect_lazy()?;
-//! let db = participant.attach(RedbResource::open("orders.redb")?).await?;
+//! let db = participant.attach(RedbDatabase::open("orders.redb")?).await?;
 //! let billing = InboxSink::with_tls("billing.internal:9100", "billing", tls.clone())?;
 //! let outbox = Outbox::builder(&db)
 //!     .consumer(Consumer::new("billing", billing).topic("orders.placed"))
@@ -73,10 +73,10 @@
 //! A client that gets no response cannot know whether its transaction committed, and repeats the request. Have
 //! the client choose an id, and insert a row with that key first. Only one transaction can commit the insert.
 //! ```
-//! use synod::stores::redb::{InsertResult, RedbResource};
-//! use synod::{BoxError, Participant, Resource};
+//! use synod::stores::redb::{InsertResult, RedbDatabase};
+//! use synod::{BoxError, Participant, Attached};
 //!
-//! async fn place_once(participant: &Participant, orders: &Resource<RedbResource>, id: &str) -> Result<InsertResult, BoxError> {
+//! async fn place_once(participant: &Participant, orders: &Attached<RedbDatabase>, id: &str) -> Result<InsertResult, BoxError> {
 //!     participant.transaction(async |txn| {
 //!         let mut tx = txn.begin(orders).await?;
 //!         // If an earlier attempt is still in progress, this waits for its row lock.
@@ -92,7 +92,7 @@
 //! # async fn main() -> Result<(), BoxError> {
 //! #     let coordinator = synod::testing::Coordinator::start().await?;
 //! #     let (participant, directory) = (coordinator.participant().await?, tempfile::tempdir()?);
-//! #     let orders = participant.attach(RedbResource::open(directory.path().join("orders.redb"))?).await?;
+//! #     let orders = participant.attach(RedbDatabase::open(directory.path().join("orders.redb"))?).await?;
 //! #     assert_eq!(place_once(&participant, &orders, "order-1").await?, InsertResult::Inserted);
 //! #     assert_eq!(place_once(&participant, &orders, "order-1").await?, InsertResult::AlreadyExists);
 //! #     Ok(())
@@ -166,10 +166,10 @@
 //! use std::time::Duration;
 //! use synod::inbox::{Inbox, InboxError};
 //! use synod::outbox::{Message, Outbox};
-//! use synod::stores::redb::RedbResource;
+//! use synod::stores::redb::RedbDatabase;
 //!
 //! /// Builds the payment service's inbox. `outbox` belongs to the same database.
-//! async fn payments(db: &RedbResource, outbox: Outbox<RedbResource>) -> Result<Inbox, InboxError> {
+//! async fn payments(db: &RedbDatabase, outbox: Outbox<RedbDatabase>) -> Result<Inbox, InboxError> {
 //!     let first_outbox = outbox.clone();
 //!     Inbox::builder(db, "payments")
 //!         .handle("orders.reserved", move |order, mut tx| {
@@ -205,9 +205,9 @@
 //! duplicate, so whatever the handler writes with `tx` is applied exactly once:
 //! ```no_run
 //! use synod::inbox::{Inbox, InboxError};
-//! use synod::stores::redb::RedbResource;
+//! use synod::stores::redb::RedbDatabase;
 //!
-//! async fn billing(db: &RedbResource) -> Result<Inbox, InboxError> {
+//! async fn billing(db: &RedbDatabase) -> Result<Inbox, InboxError> {
 //!     Inbox::builder(db, "billing")
 //!         .handle("orders.placed", async |delivery, mut tx| {
 //!             let owed = tx.get_u64_for_update("accounts", &delivery.key).await?.unwrap_or(0);
@@ -227,14 +227,14 @@
 //! idempotent by inserting a row with the message's id:
 //! ```
 //! use synod::inbox::{Inbox, InboxError};
-//! use synod::stores::redb::{InsertResult, RedbResource};
-//! use synod::{BoxError, Participant, Resource};
+//! use synod::stores::redb::{InsertResult, RedbDatabase};
+//! use synod::{BoxError, Participant, Attached};
 //!
 //! /// `shipments` is the inbox's own database. `stock` is another database.
 //! async fn shipping(
 //!     participant: Participant,
-//!     shipments: Resource<RedbResource>,
-//!     stock: Resource<RedbResource>,
+//!     shipments: Attached<RedbDatabase>,
+//!     stock: Attached<RedbDatabase>,
 //! ) -> Result<Inbox, InboxError> {
 //!     Inbox::builder(&shipments, "shipping")
 //!         .handle("orders.paid", move |delivery, _tx| {
@@ -266,7 +266,7 @@
 //! #     use synod::outbox::{Admin, Consumer, Message, Outbox};
 //! #     let coordinator = synod::testing::Coordinator::start().await?;
 //! #     let (participant, directory) = (coordinator.participant().await?, tempfile::tempdir()?);
-//! #     let open = |name: &str| RedbResource::open(directory.path().join(name));
+//! #     let open = |name: &str| RedbDatabase::open(directory.path().join(name));
 //! #     let (orders, shop, warehouse) = (open("orders.redb")?, open("shop.redb")?, open("warehouse.redb")?);
 //! #     let shipments = participant.attach(shop.clone()).await?;
 //! #     let stock = participant.attach(warehouse.clone()).await?;
@@ -344,7 +344,7 @@
 //! | [`Participant::in_doubt`](crate::Participant::in_doubt): ages above a few seconds | the coordinator is unavailable, or an initiator crashed | check `synod status`; the branches finish once there is a leader and the deadline has passed |
 //! | `synod txn list --in-doubt` | unacknowledged commits, and branches that wait for an outcome | start the service that owns the database |
 //! | `hazard_count` in `synod status` | a database lost a branch, or it was finished outside Synod | compare the databases manually, then run `synod txn resolve GTID --settle …` |
-//! | [`RedbResource::lock_counts`](crate::stores::redb::RedbResource::lock_counts): waiters | hot rows, or in-doubt branches | shorten the transactions; check the ages above |
+//! | [`RedbDatabase::lock_counts`](crate::stores::redb::RedbDatabase::lock_counts): waiters | hot rows, or in-doubt branches | shorten the transactions; check the ages above |
 //! | [`Admin::status`](crate::outbox::Admin::status), `synod outbox status` or `synod inbox status`: pending messages and their age, dead letters | a consumer is slow, unreachable or failing | read the error; see [Dead letters](#dead-letters) |
 //!
 //! # Testing

@@ -1,14 +1,14 @@
 //! An in-process coordinator for an application's tests (feature `testing`).
 //!
 //! ```
-//! use synod::stores::redb::RedbResource;
+//! use synod::stores::redb::RedbDatabase;
 //!
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), synod::BoxError> {
 //! let coordinator = synod::testing::Coordinator::start().await?;
 //! let participant = coordinator.participant().await?;
 //! let directory = tempfile::tempdir()?;
-//! let orders = participant.attach(RedbResource::open(directory.path().join("orders.redb"))?).await?;
+//! let orders = participant.attach(RedbDatabase::open(directory.path().join("orders.redb"))?).await?;
 //!
 //! let txn = participant.begin();
 //! let mut tx = txn.begin(&orders).await?;

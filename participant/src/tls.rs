@@ -24,7 +24,7 @@
 //! use synod::grpc::{AdminAccess, InboxAccess, InboxSink};
 //! use synod::tls::{Roles, Tls};
 //!
-//! # async fn run(inbox: synod::inbox::Inbox, store: synod::stores::redb::RedbResource) -> Result<(), synod::BoxError> {
+//! # async fn run(inbox: synod::inbox::Inbox, store: synod::stores::redb::RedbDatabase) -> Result<(), synod::BoxError> {
 //! let tls = Tls::from_dir("/etc/synod/tls")?;
 //!
 //! // In the service that publishes:

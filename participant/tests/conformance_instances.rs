@@ -9,7 +9,7 @@ use synod::resource::{
     BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
     ResourceManager, Watermark,
 };
-use synod::stores::redb::{RedbOptions, RedbResource, RedbTransaction};
+use synod::stores::redb::{RedbDatabase, RedbOptions, RedbTransaction};
 use synod::{BoxError, BranchId, ClusterId};
 use synod_conformance::{Check, Claims, ContractRule, Harness, InstanceSupport, MemoryDisk, PowerLoss};
 
@@ -31,7 +31,7 @@ enum AttachedBranchBehavior {
 struct FakeDatabaseServer {
     disk: MemoryDisk,
     /// The open store, while the server is running.
-    store: Mutex<Option<RedbResource>>,
+    store: Mutex<Option<RedbDatabase>>,
     sessions: Arc<Mutex<BranchOwners>>,
 }
 
@@ -40,7 +40,7 @@ type BranchOwners = BTreeMap<BranchId, Weak<()>>;
 
 struct FakeConnection {
     while_attached: AttachedBranchBehavior,
-    store: RedbResource,
+    store: RedbDatabase,
     sessions: Arc<Mutex<BranchOwners>>,
     own: Arc<()>,
 }

@@ -7,16 +7,16 @@ use crate::support::coordinator::TestCoordinator;
 use crate::support::shop::{ShopClient, handler, item};
 use crate::support::store::MemoryStore;
 use crate::support::{self, DELIVERY_TIMEOUT, call};
-use synod::stores::redb::RedbResource;
-use synod::{BoxError, ClusterId, IncomingCall, Participant, Resource, RetryOptions};
+use synod::stores::redb::RedbDatabase;
+use synod::{Attached, BoxError, ClusterId, IncomingCall, Participant, RetryOptions};
 use synod_snapshots::{assert_snapshot, transcript};
 use tonic::{Code, Response, Status};
 
 /// A service with two databases.
 struct TwoDatabaseService {
     participant: Participant,
-    orders: Resource<RedbResource>,
-    stock: Resource<RedbResource>,
+    orders: Attached<RedbDatabase>,
+    stock: Attached<RedbDatabase>,
 }
 
 impl TwoDatabaseService {
@@ -25,10 +25,10 @@ impl TwoDatabaseService {
         let participant = Participant::builder().coordinators(addresses).connect_lazy()?;
         Ok(Self {
             orders: participant
-                .attach(RedbResource::open(folder.join("orders.redb"))?)
+                .attach(RedbDatabase::open(folder.join("orders.redb"))?)
                 .await?,
             stock: participant
-                .attach(RedbResource::open(folder.join("stock.redb"))?)
+                .attach(RedbDatabase::open(folder.join("stock.redb"))?)
                 .await?,
             participant,
         })
@@ -45,7 +45,7 @@ impl TwoDatabaseService {
     }
 
     fn sums(&self) -> Result<[Option<u64>; 2], BoxError> {
-        let sum = |database: &Resource<RedbResource>| {
+        let sum = |database: &Attached<RedbDatabase>| {
             let row = database.snapshot()?.get("t", "sum")?;
             let row = row.map(|row| <[u8; 8]>::try_from(&row[..])).transpose()?;
             Ok::<_, BoxError>(row.map(u64::from_be_bytes))

@@ -7,15 +7,15 @@ use std::time::Duration;
 use crate::support::coordinator::TestCoordinator;
 use crate::support::{DELIVERY_TIMEOUT, call_in_process, commit, eventually, rollback_only};
 use synod::resource::ResourceError;
-use synod::stores::redb::{RedbFile, RedbOptions, RedbResource};
-use synod::{BoxError, Participant, Resource, RetryOptions, Transaction, TransactionHandle};
+use synod::stores::redb::{RedbDatabase, RedbFile, RedbOptions};
+use synod::{Attached, BoxError, Participant, RetryOptions, Transaction, TransactionHandle};
 
 async fn connect(coordinator: &TestCoordinator) -> Participant {
     let builder = Participant::builder().coordinators([coordinator.address()]);
     builder.shutdown_timeout(Duration::ZERO).connect().await.unwrap()
 }
 
-async fn open(participant: &Participant, path: &Path) -> Resource<RedbResource> {
+async fn open(participant: &Participant, path: &Path) -> Attached<RedbDatabase> {
     let store = RedbOptions::default()
         .lock_timeout(Duration::from_secs(5))
         .open(path)
@@ -25,7 +25,7 @@ async fn open(participant: &Participant, path: &Path) -> Resource<RedbResource> 
 
 async fn add(
     txn: &TransactionHandle,
-    to: &Resource<RedbResource>,
+    to: &Attached<RedbDatabase>,
     key: &str,
     amount: i64,
 ) -> Result<u64, BoxError> {
@@ -37,7 +37,7 @@ async fn add(
     Ok(after)
 }
 
-fn balance(resource: &Resource<RedbResource>, key: &str) -> Option<u64> {
+fn balance(resource: &Attached<RedbDatabase>, key: &str) -> Option<u64> {
     let bytes = resource
         .snapshot()
         .and_then(|snapshot| snapshot.get("accounts", key))

@@ -10,7 +10,7 @@ use futures::stream::{self, BoxStream};
 use synod::grpc::{InboxAccess, InboxSink};
 use synod::inbox::Inbox;
 use synod::outbox::{Admin, Consumer, Delivery, Message, Outbox, SendError, SendErrorKind, Sink};
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
 use synod_proto::v1;
 use synod_proto::v1::inbox_client::InboxClient;
@@ -151,7 +151,7 @@ fn respond(results: impl IntoIterator<Item = (usize, Result<(), SendError>)>) ->
 
 /// Opens an inbox that appends each message's `text` header, or else its id, to its key's list. It rejects the text
 /// `poison`, and the text `slow` waits for a permit of `gate`.
-async fn open_inbox(store: &RedbResource, gate: &Arc<Semaphore>) -> Inbox {
+async fn open_inbox(store: &RedbDatabase, gate: &Arc<Semaphore>) -> Inbox {
     let gate = gate.clone();
     let builder = Inbox::builder(store, INBOX).handle(TOPIC, move |delivery, mut tx| {
         let gate = gate.clone();
@@ -168,7 +168,7 @@ async fn open_inbox(store: &RedbResource, gate: &Arc<Semaphore>) -> Inbox {
     builder.open().await.unwrap()
 }
 
-async fn serve_inbox(port: &ReservedPort, store: &RedbResource) -> GrpcServer {
+async fn serve_inbox(port: &ReservedPort, store: &RedbDatabase) -> GrpcServer {
     let inbox = open_inbox(store, &Arc::new(Semaphore::new(1))).await;
     port.serve(Routes::new(inbox.server(InboxAccess::Insecure)))
 }
@@ -401,7 +401,7 @@ async fn unresponsive_consumer_times_out() {
 }
 
 /// Publishes the text `round` for each key.
-async fn publish_round(outbox: &Outbox<RedbResource>, store: &RedbResource, key_count: usize, round: usize) {
+async fn publish_round(outbox: &Outbox<RedbDatabase>, store: &RedbDatabase, key_count: usize, round: usize) {
     let mut tx = store.begin_local().unwrap();
     for key in 0..key_count {
         let message = Message::new(TOPIC, "")

@@ -17,10 +17,10 @@ use crate::support::{
 use anyhow::Context as _;
 use futures::FutureExt as _;
 use synod::resource::ResourceError;
-use synod::stores::redb::{RedbOptions, RedbResource};
+use synod::stores::redb::{RedbDatabase, RedbOptions};
 use synod::testing::Coordinator;
 use synod::{
-    BoxError, BranchTransaction, Error, Gtid, IncomingCall, Participant, Resource, RetryOptions, Transaction,
+    Attached, BoxError, BranchTransaction, Error, Gtid, IncomingCall, Participant, RetryOptions, Transaction,
     TransactionHandle, TransactionOptions, TransactionStatus,
 };
 use synod_proto::v1::admin_client::AdminClient;
@@ -32,7 +32,7 @@ use tokio::task::yield_now;
 use tonic::transport::{Channel, Endpoint};
 use tracing::{Instrument as _, Span};
 
-type Db = Resource<RedbResource>;
+type Db = Attached<RedbDatabase>;
 type TestResult = Result<(), BoxError>;
 
 /// A coordinator, and a participant with two databases. Each database holds one counter.
@@ -118,7 +118,7 @@ impl Shop {
 }
 
 impl Mode {
-    async fn begin(self, txn: &TransactionHandle, db: &Db) -> Result<BranchTransaction<RedbResource>, Error> {
+    async fn begin(self, txn: &TransactionHandle, db: &Db) -> Result<BranchTransaction<RedbDatabase>, Error> {
         match self {
             Self::Dedicated => txn.begin(db).await,
             Self::Shared => txn.begin_shared(db).await,
@@ -141,7 +141,7 @@ async fn attach(participant: &Participant) -> Db {
         .unwrap()
 }
 
-async fn increment(tx: &mut BranchTransaction<RedbResource>) -> Result<u64, ResourceError> {
+async fn increment(tx: &mut BranchTransaction<RedbDatabase>) -> Result<u64, ResourceError> {
     let value = tx.get_u64_for_update("t", "count").await?.unwrap_or(0) + 1;
     tx.put_u64("t", "count", value).await?;
     Ok(value)

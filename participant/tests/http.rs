@@ -21,10 +21,10 @@ use reqwest::{Client, RequestBuilder};
 use serde_json::{Value, json};
 use synod::call::{CONTEXT_HEADER, VOTES_HEADER};
 use synod::reqwest::call_id;
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod::testing::Coordinator;
 use synod::{
-    BoxError, Error, Gtid, IncomingCall, Participant, Resource, RetryOptions, Transaction, TransactionHandle,
+    Attached, BoxError, Error, Gtid, IncomingCall, Participant, RetryOptions, Transaction, TransactionHandle,
     TransactionOptions, TransactionStatus, UnixMillis,
 };
 use synod_proto::v1;
@@ -37,7 +37,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 const NO_VOTE: &str = "the response carries no vote";
 
-type Database = Resource<RedbResource>;
+type Database = Attached<RedbDatabase>;
 
 /// A participant with one database, in which each transaction writes a row named after its gtid.
 struct Service {
@@ -58,7 +58,7 @@ impl Service {
     async fn start(coordinator: &Coordinator) -> Self {
         let participant = coordinator.participant().await.unwrap();
         let directory = tempfile::tempdir().unwrap();
-        let store = RedbResource::open(directory.path().join("data.redb")).unwrap();
+        let store = RedbDatabase::open(directory.path().join("data.redb")).unwrap();
         Self {
             database: participant.attach(store).await.unwrap(),
             participant,

@@ -7,7 +7,7 @@ use crate::support::DELIVERY_TIMEOUT;
 use crate::support::coordinator::TestCoordinator;
 use synod::resource::{BranchState, Outcome, ResourceError, ResourceManager, Watermark};
 use synod::stores::Rebind;
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod::{BoxError, ClusterId, Participant, UnixMillis};
 use synod_snapshots::transcript;
 
@@ -20,9 +20,9 @@ fn rebind(outcomes: impl IntoIterator<Item = (synod::BranchId, Outcome)>) -> Reb
 }
 
 /// Opens the file, waiting until the service that had it open has released it.
-async fn open(file: &std::path::Path) -> RedbResource {
+async fn open(file: &std::path::Path) -> RedbDatabase {
     loop {
-        match RedbResource::open(file) {
+        match RedbDatabase::open(file) {
             Err(ResourceError::AlreadyOpen { .. }) => tokio::time::sleep(Duration::from_millis(5)).await,
             opened => return opened.unwrap(),
         }

@@ -9,7 +9,7 @@ use crate::redb_support::{
 use synod::resource::{
     BranchState, FinishResult, PrepareResult, ResourceError, ResourceManager, RetryAdvice,
 };
-use synod::stores::redb::{MAX_VALUE_BYTES, RedbOptions, RedbResource};
+use synod::stores::redb::{MAX_VALUE_BYTES, RedbDatabase, RedbOptions};
 use synod_conformance::{MemoryDisk as Disk, PowerLoss};
 
 /// Returns options with a short lock timeout, because waiting for a lock never succeeds in these tests.
@@ -30,7 +30,7 @@ enum LastConfirmedStep {
 
 /// Starts with a stock of 10. The first branch takes 3 and commits; the second takes 2 and aborts. Each
 /// writes two tables.
-async fn script(store: &RedbResource, confirmed: &mut LastConfirmedStep) -> Result<(), ResourceError> {
+async fn script(store: &RedbDatabase, confirmed: &mut LastConfirmedStep) -> Result<(), ResourceError> {
     store.identity(Some(CLUSTER_ID)).await?;
     let mut tx = store.begin_local()?;
     tx.put("stock", "bolt", "10").await?;
@@ -57,9 +57,9 @@ async fn script(store: &RedbResource, confirmed: &mut LastConfirmedStep) -> Resu
 }
 
 /// Checks the invariants after recovery from disk, then finishes the remaining branches.
-async fn check_and_finish(store: &RedbResource, confirmed: LastConfirmedStep) {
+async fn check_and_finish(store: &RedbDatabase, confirmed: LastConfirmedStep) {
     let (first, second) = (branch(1), branch(2));
-    let orders = |store: &RedbResource| {
+    let orders = |store: &RedbDatabase| {
         (
             row(store, "stock", "bolt"),
             row(store, "orders", "o1"),
@@ -280,7 +280,7 @@ async fn a11_state_after_reopen_survives_power_loss() {
 }
 
 /// Returns all reported state that callers may rely on.
-async fn observable_state(store: &RedbResource) -> impl PartialEq + std::fmt::Debug + use<> {
+async fn observable_state(store: &RedbDatabase) -> impl PartialEq + std::fmt::Debug + use<> {
     (
         store.identity(None).await.unwrap(),
         store.status(&branch(1)).await.unwrap(),

@@ -16,12 +16,12 @@ use synod::UnixMillis;
 use synod::resource::{
     BranchContext, FinishResult, PrepareResult, ResourceError, ResourceManager, RetryAdvice,
 };
-use synod::stores::redb::{InsertResult, RedbResource};
+use synod::stores::redb::{InsertResult, RedbDatabase};
 
 /// The default lock timeout. A wait that should fail immediately ends well before it.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-async fn add_one(store: &RedbResource, number: u64) -> Result<(), ResourceError> {
+async fn add_one(store: &RedbDatabase, number: u64) -> Result<(), ResourceError> {
     let context = context(branch(number));
     let mut tx = store.begin(&context).await?;
     let count = tx.get_u64_for_update("counts", "a").await?.unwrap_or(0);

@@ -8,7 +8,7 @@ use crate::redb_support::{
 use redb::Database;
 use synod::resource::{BranchState, FinishResult, InDoubtBranch, ResourceError, ResourceManager, Watermark};
 use synod::stores::redb::{
-    MAX_BRANCH_BYTES, MAX_KEY_BYTES, MAX_LOCKS, MAX_TABLE_BYTES, MAX_VALUE_BYTES, RedbFile, RedbResource,
+    MAX_BRANCH_BYTES, MAX_KEY_BYTES, MAX_LOCKS, MAX_TABLE_BYTES, MAX_VALUE_BYTES, RedbDatabase, RedbFile,
 };
 use synod::{ResourceId, UnixMillis};
 use synod_conformance::{MemoryDisk, PowerLoss};
@@ -20,7 +20,7 @@ async fn second_open_is_rejected_with_the_path() {
     let path = directory.path().join("store.redb");
     let store = bound(options().open(&path).unwrap()).await;
     for rejected in [
-        RedbResource::open(&path).map(drop),
+        RedbDatabase::open(&path).map(drop),
         RedbFile::open(&path).map(drop),
     ] {
         assert_eq!(
@@ -39,7 +39,7 @@ async fn second_open_is_rejected_with_the_path() {
     ));
     assert!(matches!(store.reopen().await, Err(ResourceError::Closed)));
     for _ in 0..20 {
-        drop(RedbResource::open(&path).unwrap());
+        drop(RedbDatabase::open(&path).unwrap());
     }
 }
 
@@ -49,7 +49,7 @@ async fn c14_invalid_file_is_rejected_and_left_unchanged() {
     let directory = TempDir::new().unwrap();
     let missing = directory.path().join("missing/store.redb");
     assert!(matches!(
-        RedbResource::open(&missing),
+        RedbDatabase::open(&missing),
         Err(ResourceError::Open { .. })
     ));
     assert!(matches!(
@@ -59,13 +59,13 @@ async fn c14_invalid_file_is_rejected_and_left_unchanged() {
     let text = directory.path().join("letter.txt");
     std::fs::write(&text, "Dear Ada, this is not a database.".repeat(400)).unwrap();
     assert!(matches!(
-        RedbResource::open(&text),
+        RedbDatabase::open(&text),
         Err(ResourceError::Open { .. })
     ));
     assert!(std::fs::read_to_string(&text).unwrap().starts_with("Dear Ada"));
     // Failure mode J9: an unknown format version is rejected.
     let other = directory.path().join("other.redb");
-    drop(RedbResource::open(&other).unwrap());
+    drop(RedbDatabase::open(&other).unwrap());
     for (version, advice) in [
         (3u32, "upgrade the application"),
         (
@@ -83,7 +83,7 @@ async fn c14_invalid_file_is_rejected_and_left_unchanged() {
                 .unwrap();
             tx.commit().unwrap();
         }
-        let rejected = RedbResource::open(&other).unwrap_err();
+        let rejected = RedbDatabase::open(&other).unwrap_err();
         assert_eq!(
             rejected.to_string(),
             format!("the database has format {version}, but this build supports only format 2; {advice}")
@@ -109,7 +109,7 @@ async fn file_can_be_read_after_its_process_exits() {
     drop(store);
     let other_reader = RedbFile::open(&path).unwrap();
     assert!(matches!(
-        RedbResource::open(&path),
+        RedbDatabase::open(&path),
         Err(ResourceError::AlreadyOpen { .. })
     ));
     for path in [&path, &copy] {
@@ -150,7 +150,7 @@ async fn file_can_be_read_after_its_process_exits() {
         assert!(std::fs::read(path).unwrap() == before, "reading changed the file");
     }
     drop(other_reader);
-    drop(RedbResource::open(&path).unwrap());
+    drop(RedbDatabase::open(&path).unwrap());
     // A redb file that Synod did not create.
     let foreign = directory.path().join("foreign.redb");
     drop(Database::create(&foreign).unwrap());
@@ -189,7 +189,7 @@ async fn file_creation_is_atomic() {
     .unwrap();
     let openings = (0..8).map(|_| {
         let path = path.clone();
-        std::thread::spawn(move || RedbResource::open(path))
+        std::thread::spawn(move || RedbDatabase::open(path))
     });
     let opened: Vec<_> = openings
         .collect::<Vec<_>>()

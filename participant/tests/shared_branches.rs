@@ -15,8 +15,8 @@ use crate::support::{DELIVERY_TIMEOUT, call, commit, rollback_only, transactiona
 use coordinator::TestCluster;
 use synod::grpc::call_id;
 use synod::resource::ResourceError;
-use synod::stores::redb::{RedbOptions, RedbResource};
-use synod::{AbortKind, Error, IncomingCall, Participant, Resource, Transaction, TransactionStatus};
+use synod::stores::redb::{RedbDatabase, RedbOptions};
+use synod::{AbortKind, Attached, Error, IncomingCall, Participant, Transaction, TransactionStatus};
 use synod_conformance::MemoryDisk;
 use synod_snapshots::{assert_snapshot, transcript};
 use tempfile::TempDir;
@@ -27,7 +27,7 @@ use tonic::{Code, Request, Status};
 /// A participant with one database.
 struct StockService {
     participant: Participant,
-    stock: Resource<RedbResource>,
+    stock: Attached<RedbDatabase>,
     folder: Arc<TempDir>,
 }
 
@@ -49,7 +49,7 @@ impl StockService {
     async fn start_on(
         cluster: &TestCluster,
         folder: Arc<TempDir>,
-        open: impl FnOnce(RedbOptions) -> Result<RedbResource, ResourceError>,
+        open: impl FnOnce(RedbOptions) -> Result<RedbDatabase, ResourceError>,
     ) -> Self {
         let addresses = cluster.peers.values().map(|address| format!("http://{address}"));
         let builder = Participant::builder().coordinators(addresses);

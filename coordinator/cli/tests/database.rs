@@ -7,7 +7,7 @@ use serde_json::json;
 use std::path::Path;
 use std::process::Output;
 use synod::resource::{BranchContext, ResourceManager as _};
-use synod::stores::redb::{RedbFile, RedbResource};
+use synod::stores::redb::{RedbDatabase, RedbFile};
 use synod::{BranchId, CallId, ClusterId, ExecutionId, UnixMillis};
 use synod_snapshots::transcript;
 
@@ -21,8 +21,8 @@ pub(crate) fn printed(output: Output) -> (Option<i32>, String) {
 }
 
 /// Creates a file with one prepared branch, whose deadline is five seconds away.
-pub(crate) async fn file_with_branch(file: &Path, cluster_id: ClusterId) -> (RedbResource, BranchContext) {
-    let store = RedbResource::open(file).unwrap();
+pub(crate) async fn file_with_branch(file: &Path, cluster_id: ClusterId) -> (RedbDatabase, BranchContext) {
+    let store = RedbDatabase::open(file).unwrap();
     store.identity(Some(cluster_id)).await.unwrap();
     let context = BranchContext {
         branch: BranchId {

@@ -6,7 +6,7 @@ use std::fs;
 use std::time::{Duration, SystemTime};
 use synod::Participant;
 use synod::grpc::AdminAccess;
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod_processes::eventually;
 use synod_processes::process::ReservedPort;
 use synod_snapshots::transcript;
@@ -287,7 +287,7 @@ async fn every_kind_of_client_uses_tls_and_reports_a_denial_at_once() {
         .connect()
         .await
         .unwrap();
-    let store = RedbResource::open(shell.path("billing.redb")).unwrap();
+    let store = RedbDatabase::open(shell.path("billing.redb")).unwrap();
     billing.attach(store).await.unwrap();
 
     let (cert, key) = (shell.read("certs/ca-1.crt"), shell.read("certs/ca-1.key"));
@@ -305,7 +305,7 @@ async fn every_kind_of_client_uses_tls_and_reports_a_denial_at_once() {
 
 /// Serves the admin service of a new store over TLS, and returns its address.
 async fn serve_admin(shell: &Shell) -> String {
-    let store = RedbResource::open(shell.path("messages.redb")).unwrap();
+    let store = RedbDatabase::open(shell.path("messages.redb")).unwrap();
     let tls = Tls::from_dir(shell.path("certs/service/orders")).unwrap();
     let roles = Roles::load(shell.path("certs/roles.toml")).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -4,8 +4,8 @@ use std::error::Error;
 
 use sqlx::{MySqlConnection, MySqlPool};
 use synod::grpc::status;
-use synod::stores::mysql::MySqlResource;
-use synod::{IncomingCall, Participant, Resource};
+use synod::stores::mysql::MySqlDatabase;
+use synod::{Attached, IncomingCall, Participant};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
@@ -59,7 +59,7 @@ async fn fill_stock(pool: &MySqlPool, items: &[StockItem]) -> sqlx::Result<()> {
 }
 
 struct InventoryService {
-    database: Resource<MySqlResource>,
+    database: Attached<MySqlDatabase>,
 }
 
 #[tonic::async_trait]
@@ -94,7 +94,7 @@ pub(crate) async fn run(args: ParticipantArgs, shutdown: CancellationToken) -> R
     let participant = Participant::builder()
         .coordinators(&args.coordinators)
         .connect_lazy()?;
-    let database = MySqlResource::open(&args.service.database.to_string_lossy()).await?;
+    let database = MySqlDatabase::open(&args.service.database.to_string_lossy()).await?;
     sqlx::raw_sql(TABLES).execute(database.pool()).await?;
     // Attaching also recovers the branches that a previous run left in doubt.
     let database = participant.attach(database).await?;

@@ -9,8 +9,8 @@ use sqlx::{Connection as _, MySqlConnection, PgConnection};
 use synod::BoxError;
 use synod::outbox::Admin;
 use synod::resource::{ResourceError, ResourceManager as _};
-use synod::stores::mysql::MySqlResource;
-use synod::stores::postgres::PostgresResource;
+use synod::stores::mysql::MySqlDatabase;
+use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
 use synod_proto::secrets::read_url;
 use tokio::task::spawn_blocking;
@@ -96,12 +96,12 @@ impl Databases {
 
     /// Connects to the outbox tables of the orders database.
     pub(crate) async fn outbox_admin(&self) -> Result<Admin, ResourceError> {
-        Ok(Admin::outbox(&PostgresResource::open(&self.orders_url).await?))
+        Ok(Admin::outbox(&PostgresDatabase::open(&self.orders_url).await?))
     }
 
     pub(crate) async fn read(&self, contents: &mut DatabaseContents) -> Result<(), ResourceError> {
-        let orders = PostgresResource::open(&self.orders_url).await?;
-        let inventory = MySqlResource::open(&self.inventory_url).await?;
+        let orders = PostgresDatabase::open(&self.orders_url).await?;
+        let inventory = MySqlDatabase::open(&self.inventory_url).await?;
         contents.in_doubt = orders.in_doubt().await?.len() + inventory.in_doubt().await?.len();
         let rows: Vec<(String, String, i64, String, i64)> =
             sqlx::query_as("SELECT id, customer, number, sku, quantity FROM orders")

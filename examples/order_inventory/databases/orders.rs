@@ -6,8 +6,8 @@ use prost::Message as _;
 use sqlx::PgConnection;
 use synod::grpc::status;
 use synod::outbox::{Message, Outbox};
-use synod::stores::postgres::PostgresResource;
-use synod::{IncomingCall, Participant, Resource};
+use synod::stores::postgres::PostgresDatabase;
+use synod::{Attached, IncomingCall, Participant};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
@@ -61,8 +61,8 @@ async fn insert_order(db: &mut PgConnection, id: &str, order: &Order, number: i6
 }
 
 struct OrdersService {
-    database: Resource<PostgresResource>,
-    outbox: Outbox<PostgresResource>,
+    database: Attached<PostgresDatabase>,
+    outbox: Outbox<PostgresDatabase>,
 }
 
 #[tonic::async_trait]
@@ -99,7 +99,7 @@ pub(crate) async fn run(args: OrdersArgs, shutdown: CancellationToken) -> Result
         .coordinators(&args.participant.coordinators)
         .connect_lazy()?;
     let url = args.participant.service.database.to_string_lossy();
-    let store = PostgresResource::open(&url).await?;
+    let store = PostgresDatabase::open(&url).await?;
     sqlx::raw_sql(TABLES).execute(store.pool()).await?;
     // Attaching also recovers the branches that a previous run left in doubt.
     let database = participant.attach(store).await?;

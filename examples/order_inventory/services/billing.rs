@@ -5,7 +5,7 @@ use std::error::Error;
 
 use prost::Message as _;
 use synod::inbox::Inbox;
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use tokio_util::sync::CancellationToken;
 
 use super::orders::PLACED;
@@ -24,7 +24,7 @@ pub(crate) const PRICE_CENTS: u64 = 450;
 
 /// Runs the service until `shutdown`.
 pub(crate) async fn run(args: ServiceArgs, shutdown: CancellationToken) -> Result<(), Box<dyn Error>> {
-    let database = RedbResource::open(&args.database)?;
+    let database = RedbDatabase::open(&args.database)?;
     let inbox = Inbox::builder(&database, "billing")
         .handle(PLACED, async |delivery, mut tx| {
             let placed = OrderPlaced::decode(delivery.body)?;

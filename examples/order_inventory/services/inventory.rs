@@ -2,8 +2,8 @@
 
 use std::error::Error;
 
-use synod::stores::redb::RedbResource;
-use synod::{IncomingCall, Participant, Resource};
+use synod::stores::redb::RedbDatabase;
+use synod::{Attached, IncomingCall, Participant};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
@@ -19,7 +19,7 @@ use synod_examples::process;
 pub(super) const STOCK: &str = "stock";
 
 struct InventoryService {
-    database: Resource<RedbResource>,
+    database: Attached<RedbDatabase>,
 }
 
 #[tonic::async_trait]
@@ -60,7 +60,7 @@ pub(crate) async fn run(args: ParticipantArgs, shutdown: CancellationToken) -> R
         .coordinators(&args.coordinators)
         .connect_lazy()?;
     // Attaching also recovers the branches that a previous run left in doubt.
-    let database = RedbResource::open(&args.service.database)?;
+    let database = RedbDatabase::open(&args.service.database)?;
     let database = participant.attach(database).await?;
     let listener = TcpListener::from_std(process::bind(args.service.listen)?)?;
     process::announce(listener.local_addr()?)?;

@@ -5,7 +5,7 @@ use std::error::Error;
 
 use prost::Message as _;
 use synod::inbox::Inbox;
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use tokio_util::sync::CancellationToken;
 
 use super::orders::PLACED;
@@ -21,7 +21,7 @@ const CUSTOMERS: &str = "customers";
 
 /// Runs the service until `shutdown`.
 pub(crate) async fn run(args: ServiceArgs, shutdown: CancellationToken) -> Result<(), Box<dyn Error>> {
-    let database = RedbResource::open(&args.database)?;
+    let database = RedbDatabase::open(&args.database)?;
     let inbox = Inbox::builder(&database, "notifications")
         // The inbox's deduplication row and the writes through `tx` share one local transaction, so a
         // redelivered message is applied exactly once.

@@ -7,8 +7,8 @@ use prost::Message as _;
 use synod::grpc::{AdminAccess, InboxSink};
 use synod::outbox::OutboxStore;
 use synod::outbox::{Consumer, Message, Outbox, OutboxBuilder, OutboxError};
-use synod::stores::redb::{InsertResult, RedbResource};
-use synod::{IncomingCall, Participant, Resource};
+use synod::stores::redb::{InsertResult, RedbDatabase};
+use synod::{Attached, IncomingCall, Participant};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
@@ -30,8 +30,8 @@ const CUSTOMERS: &str = "customers";
 pub(crate) const PLACED: &str = "orders.placed";
 
 struct OrdersService {
-    database: Resource<RedbResource>,
-    outbox: Outbox<RedbResource>,
+    database: Attached<RedbDatabase>,
+    outbox: Outbox<RedbDatabase>,
 }
 
 #[tonic::async_trait]
@@ -90,7 +90,7 @@ pub(crate) async fn run(args: OrdersArgs, shutdown: CancellationToken) -> Result
         .connect_lazy()?;
     // Attaching also recovers the branches that a previous run left in doubt.
     let database = participant
-        .attach(RedbResource::open(&args.participant.service.database)?)
+        .attach(RedbDatabase::open(&args.participant.service.database)?)
         .await?;
     // The relay resends messages for which a previous run received no acknowledgement.
     let outbox = with_consumers(Outbox::builder(&database), &args)?.open().await?;

@@ -10,8 +10,8 @@ use axum::response::{IntoResponse, Response};
 use axum::{Json, Router, http::StatusCode, routing::get, routing::post};
 use prometheus_client::{encoding::prometheus_text, registry::Registry};
 use serde::Deserialize;
-use synod::stores::mysql::MySqlResource;
-use synod::{BoxError, IncomingCall, Participant, Resource};
+use synod::stores::mysql::MySqlDatabase;
+use synod::{Attached, BoxError, IncomingCall, Participant};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// One statement, so that only the instance that creates the table fills it.
@@ -19,7 +19,7 @@ const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS stock (sku VARCHAR(64) COLLATE utf8mb4_bin PRIMARY KEY, available INT NOT NULL)
     SELECT 'bolt' AS sku, 10 AS available UNION ALL SELECT 'nut', 1000";
 
-type Db = Resource<MySqlResource>;
+type Db = Attached<MySqlDatabase>;
 
 #[derive(Deserialize)]
 struct Reservation {
@@ -34,7 +34,7 @@ pub(crate) async fn main() -> Result<(), BoxError> {
 
     let participant = Participant::from_env()?.connect_lazy()?;
     // Attach first: it finishes the branches of a crashed process, whose locks could block a schema change.
-    let db = participant.attach(MySqlResource::open(&env("DATABASE_URL")?).await?).await?;
+    let db = participant.attach(MySqlDatabase::open(&env("DATABASE_URL")?).await?).await?;
     sqlx::raw_sql(SCHEMA).execute(db.pool()).await?;
 
     let mut registry = Registry::default();

@@ -11,7 +11,7 @@ use serde_json::json;
 use std::{sync::Arc, time::Duration};
 use synod::outbox::{Consumer, Delivery, Message, Outbox, SendError, sink_fn};
 use synod::steps::{Step, StepContext, Steps};
-use synod::{BoxError, Participant, Resource, TransactionOptions, stores::postgres::PostgresResource};
+use synod::{Attached, BoxError, Participant, TransactionOptions, stores::postgres::PostgresDatabase};
 use tokio::signal::unix::{SignalKind, signal};
 
 const SCHEMA: &str = "SELECT pg_advisory_xact_lock(1); -- Another instance may be starting too.
@@ -21,9 +21,9 @@ INSERT INTO products VALUES ('bolt', 450), ('nut', 120) ON CONFLICT DO NOTHING";
 
 struct App {
     synod: Participant,
-    db: Resource<PostgresResource>,
-    steps: Steps<PostgresResource>,
-    outbox: Outbox<PostgresResource>,
+    db: Attached<PostgresDatabase>,
+    steps: Steps<PostgresDatabase>,
+    outbox: Outbox<PostgresDatabase>,
     http: reqwest::Client,
     inventory_url: String,
 }
@@ -52,7 +52,7 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     let http = reqwest::Client::builder().redirect(reqwest::redirect::Policy::limited(0)).no_proxy().build()?;
 
     let synod = Participant::from_env()?.connect_lazy()?;
-    let db = synod.attach(PostgresResource::open(&env("DATABASE_URL")?).await?).await?;
+    let db = synod.attach(PostgresDatabase::open(&env("DATABASE_URL")?).await?).await?;
     sqlx::raw_sql(SCHEMA).execute(db.pool()).await?;
     let steps = Steps::builder(&db, "orders").step(Payment(http.clone(), env("PAYMENTS_URL")?)).open().await?;
     let (client, url) = (http.clone(), format!("{}/events", env("SHIPPING_URL")?));

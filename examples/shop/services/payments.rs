@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use sqlx::{PgConnection, PgPool};
 use synod::BoxError;
 use synod::steps::{Barrier, BarrierError, StepId};
-use synod::stores::postgres::PostgresResource;
+use synod::stores::postgres::PostgresDatabase;
 use tokio::signal::unix::{SignalKind, signal};
 
 const SCHEMA: &str = "
@@ -30,7 +30,7 @@ const SCHEMA: &str = "
 
 #[derive(Clone)]
 struct App {
-    barrier: Barrier<PostgresResource>,
+    barrier: Barrier<PostgresDatabase>,
     pool: PgPool,
 }
 
@@ -58,7 +58,7 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     _ = tracing_subscriber::fmt().with_writer(std::io::stderr).try_init(); // Unless `traces.rs` has set one.
     let env = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
 
-    let db = PostgresResource::open(&env("DATABASE_URL")?).await?;
+    let db = PostgresDatabase::open(&env("DATABASE_URL")?).await?;
     sqlx::raw_sql(SCHEMA).execute(db.pool()).await?;
     let barrier = Barrier::builder(&db, "payments").open().await?;
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use sqlx::PgPool;
 use synod::inbox::{Delivery, HandlerTransaction, Inbox};
 use synod::outbox::{SendErrorKind, Sink};
-use synod::stores::postgres::PostgresResource;
+use synod::stores::postgres::PostgresDatabase;
 use synod::{BoxError, UnixMillis};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -55,7 +55,7 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     _ = tracing_subscriber::fmt().with_writer(std::io::stderr).try_init(); // Unless `traces.rs` has set one.
     let env = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
 
-    let db = PostgresResource::open(&env("DATABASE_URL")?).await?;
+    let db = PostgresDatabase::open(&env("DATABASE_URL")?).await?;
     sqlx::raw_sql(SCHEMA).execute(db.pool()).await?;
     let inbox = Inbox::builder(&db, "shipping").handle("orders.placed", ship).open().await?;
 
@@ -82,7 +82,7 @@ async fn receive(State(inbox): State<Inbox>, Json(event): Json<Event>) -> Result
 }
 
 /// The inbox commits `tx` together with its record of the event.
-async fn ship(event: Delivery, mut tx: HandlerTransaction<PostgresResource>) -> Result<(), BoxError> {
+async fn ship(event: Delivery, mut tx: HandlerTransaction<PostgresDatabase>) -> Result<(), BoxError> {
     let order: Order = serde_json::from_slice(&event.body)?;
     let insert = sqlx::query("INSERT INTO shipments (order_id, sku, quantity) VALUES ($1, $2, $3)");
     insert.bind(&order.id).bind(&order.sku).bind(order.quantity).execute(&mut *tx).await?;

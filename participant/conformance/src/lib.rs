@@ -19,13 +19,13 @@
 //! ```
 //! use synod::BoxError;
 //! use synod::resource::ResourceError;
-//! use synod::stores::redb::{RedbResource, RedbTransaction};
+//! use synod::stores::redb::{RedbDatabase, RedbTransaction};
 //! use synod_conformance::{Check, Claims, Harness, ImageDirectory, InstanceSupport, run_check};
 //!
 //! struct Redb;
 //!
 //! impl Harness for Redb {
-//!     type Store = RedbResource;
+//!     type Store = RedbDatabase;
 //!     type Database = ImageDirectory;
 //!
 //!     fn claims(&self) -> Claims {
@@ -42,8 +42,8 @@
 //!         Ok(ImageDirectory::new()?)
 //!     }
 //!
-//!     async fn open(&self, database: &ImageDirectory) -> Result<RedbResource, ResourceError> {
-//!         RedbResource::open(database.path().join("store.redb"))
+//!     async fn open(&self, database: &ImageDirectory) -> Result<RedbDatabase, ResourceError> {
+//!         RedbDatabase::open(database.path().join("store.redb"))
 //!     }
 //!
 //!     async fn crash(&self, database: &ImageDirectory) -> Result<(), BoxError> {
@@ -68,7 +68,7 @@
 //!         Some(tx.put("", "key", "value").await)
 //!     }
 //!
-//!     async fn effect(&self, store: &RedbResource, item: &str) -> Result<u64, BoxError> {
+//!     async fn effect(&self, store: &RedbDatabase, item: &str) -> Result<u64, BoxError> {
 //!         let row = store.snapshot()?.get("items", item)?;
 //!         Ok(row.map_or(Ok([0; 8]), |row| row[..].try_into()).map(u64::from_be_bytes)?)
 //!     }

@@ -6,14 +6,14 @@
 //!
 //! ```
 //! use http::{Method, StatusCode};
-//! use synod::stores::redb::RedbResource;
+//! use synod::stores::redb::RedbDatabase;
 //!
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), synod::BoxError> {
 //! # let coordinator = synod::testing::Coordinator::start().await?;
 //! # let (client, server) = (coordinator.participant().await?, coordinator.participant().await?);
 //! # let directory = tempfile::tempdir()?;
-//! # let stock = server.attach(RedbResource::open(directory.path().join("stock.redb"))?).await?;
+//! # let stock = server.attach(RedbDatabase::open(directory.path().join("stock.redb"))?).await?;
 //! // The caller starts a call and sends its headers with the request.
 //! let txn = client.begin();
 //! let call = txn.start_call(&Method::POST, "the inventory service")?;

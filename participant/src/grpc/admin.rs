@@ -18,7 +18,7 @@ use crate::outbox::{Admin, AdminError};
 use crate::transaction::AsDatabase;
 
 /// The service behind `synod outbox` and `synod inbox`. Only a service with a redb store needs to serve it: see
-/// [`RedbResource::admin_server`](crate::stores::redb::RedbResource::admin_server). For a SQL database, `synod` runs it
+/// [`RedbDatabase::admin_server`](crate::stores::redb::RedbDatabase::admin_server). For a SQL database, `synod` runs it
 /// in its own process.
 #[derive(Clone)]
 pub struct AdminService {

@@ -8,11 +8,11 @@
 //! ```no_run
 //! # mod shop { include!("../../examples/support/shop.rs"); }
 //! # use shop::{ReserveReply, ReserveRequest};
-//! use synod::{IncomingCall, Resource, stores::redb::RedbResource};
+//! use synod::{IncomingCall, Attached, stores::redb::RedbDatabase};
 //! use tonic::{Request, Response, Status};
 //!
 //! async fn reserve(
-//!     stock: &Resource<RedbResource>,
+//!     stock: &Attached<RedbDatabase>,
 //!     request: Request<ReserveRequest>,
 //! ) -> Result<Response<ReserveReply>, Status> {
 //!     let txn = IncomingCall::of(&request)?;

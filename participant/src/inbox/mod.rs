@@ -5,10 +5,10 @@
 //!
 //! ```no_run
 //! use synod::inbox::Inbox;
-//! use synod::stores::redb::RedbResource;
+//! use synod::stores::redb::RedbDatabase;
 //!
 //! # async fn run() -> Result<(), synod::BoxError> {
-//! let billing = RedbResource::open("billing.redb")?;
+//! let billing = RedbDatabase::open("billing.redb")?;
 //! let inbox = Inbox::builder(&billing, "billing")
 //!     .handle("orders.placed", async |message, mut tx| {
 //!         let count = tx.get_u64_for_update("invoices", &message.key).await?.unwrap_or(0);

@@ -5,9 +5,9 @@
 //! use synod::inbox::Inbox;
 //! use synod::kafka::{ClientConfig, KafkaSink, KafkaSource};
 //! use synod::outbox::{Consumer, Outbox};
-//! # use synod::stores::redb::RedbResource;
+//! # use synod::stores::redb::RedbDatabase;
 //!
-//! # async fn run(orders: RedbResource, billing: RedbResource) -> Result<(), synod::BoxError> {
+//! # async fn run(orders: RedbDatabase, billing: RedbDatabase) -> Result<(), synod::BoxError> {
 //! let mut config = ClientConfig::new();
 //! config.set("bootstrap.servers", "localhost:9092");
 //!

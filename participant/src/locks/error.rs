@@ -52,7 +52,7 @@ pub enum LockError {
 #[error("the lock is lost: {0}")]
 pub struct LockLost(pub(super) String);
 
-/// Error returned by [`Resource::fence`](crate::Resource::fence).
+/// Error returned by [`Attached::fence`](crate::Attached::fence).
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum FenceError {

@@ -7,7 +7,7 @@
 //!
 //! - A global transaction can [require](crate::Transaction::require) the lock. It commits only if the lock is
 //!   still held, and the lock is not granted again until all branches have committed.
-//! - A local transaction can [present the token](crate::Resource::fence) to its database, which rejects it if
+//! - A local transaction can [present the token](crate::Attached::fence) to its database, which rejects it if
 //!   it has seen a higher one.
 //!
 //! If neither is possible, a [lock delay](LeaseOptions::lock_delay) gives the previous holder time to notice
@@ -15,9 +15,9 @@
 //!
 //! ```no_run
 //! use std::time::Duration;
-//! use synod::{BoxError, Participant, Resource, stores::redb::RedbResource};
+//! use synod::{BoxError, Participant, Attached, stores::redb::RedbDatabase};
 //!
-//! async fn close_the_day(participant: &Participant, books: &Resource<RedbResource>) -> Result<(), BoxError> {
+//! async fn close_the_day(participant: &Participant, books: &Attached<RedbDatabase>) -> Result<(), BoxError> {
 //!     // Renewed until the lease and its locks are dropped. If this process crashes, its locks are released after 10 s.
 //!     let lease = participant.lease(Duration::from_secs(10)).await?;
 //!     let lock = lease.lock("closing").await?;

@@ -5,7 +5,7 @@
 //! use prometheus_client::registry::Registry;
 //! use synod::metrics::MessageMetrics;
 //!
-//! # fn run(participant: synod::Participant, store: synod::stores::redb::RedbResource) -> std::fmt::Result {
+//! # fn run(participant: synod::Participant, store: synod::stores::redb::RedbDatabase) -> std::fmt::Result {
 //! let mut registry = Registry::default();
 //! registry.register_collector(participant.metrics()); // Transactions, branches and the connection.
 //! registry.register_collector(MessageMetrics::of(&store)); // The outbox, steps and inboxes.

@@ -25,7 +25,7 @@ const PAGE_SIZE: usize = 500;
 /// message once for each consumer. A change of many messages takes several transactions; if it fails, repeat it.
 ///
 /// ```no_run
-/// # async fn example(store: synod::stores::redb::RedbResource) -> Result<(), synod::outbox::AdminError> {
+/// # async fn example(store: synod::stores::redb::RedbDatabase) -> Result<(), synod::outbox::AdminError> {
 /// use synod::outbox::{Admin, MessageFilter};
 ///
 /// let billing = MessageFilter { consumer: Some("billing".into()), ..MessageFilter::default() };

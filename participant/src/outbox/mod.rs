@@ -2,14 +2,14 @@
 //! reports, and a relay then delivers it. It needs no coordinator and no two-phase commit settings.
 //!
 //! # Quick start
-//! With the feature `postgres` and an existing pool. For MySQL or MariaDB, use the feature `mysql` and `MySqlResource`.
+//! With the feature `postgres` and an existing pool. For MySQL or MariaDB, use the feature `mysql` and `MySqlDatabase`.
 //! ```no_run
 //! # #[cfg(feature = "postgres")]
 //! # async fn run(pool: sqlx::PgPool) -> Result<(), synod::BoxError> {
 //! use synod::outbox::{Consumer, Message, Outbox, sink_fn};
-//! use synod::stores::postgres::PostgresResource;
+//! use synod::stores::postgres::PostgresDatabase;
 //!
-//! let db = PostgresResource::open_pool(&pool).await?; // Creates the tables.
+//! let db = PostgresDatabase::open_pool(&pool).await?; // Creates the tables.
 //! let mailer = sink_fn(async |message| Ok(println!("{}: {:?}", message.id, message.body)));
 //! let outbox = Outbox::builder(&db).consumer(Consumer::new("mailer", mailer).topic("orders")).open().await?;
 //!

@@ -5,9 +5,9 @@
 //! use synod::inbox::Inbox;
 //! use synod::outbox::{Consumer, Outbox};
 //! use synod::rabbitmq::{ConnectOptions, RabbitMqSink, RabbitMqSource};
-//! # use synod::stores::redb::RedbResource;
+//! # use synod::stores::redb::RedbDatabase;
 //!
-//! # async fn run(orders: RedbResource, billing: RedbResource) -> Result<(), synod::BoxError> {
+//! # async fn run(orders: RedbDatabase, billing: RedbDatabase) -> Result<(), synod::BoxError> {
 //! let options = ConnectOptions::new("amqp://guest:guest@localhost")?;
 //!
 //! // In the service that publishes. The routing key is the topic.

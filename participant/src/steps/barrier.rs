@@ -32,9 +32,9 @@ const MAX_LOCK_ATTEMPTS: u32 = 8;
 ///
 /// ```
 /// use synod::steps::{Barrier, BarrierError, StepId};
-/// use synod::{BoxError, stores::redb::RedbResource};
+/// use synod::{BoxError, stores::redb::RedbDatabase};
 ///
-/// async fn reserve(barrier: &Barrier<RedbResource>, id: StepId, seats: u64) -> Result<u64, BoxError> {
+/// async fn reserve(barrier: &Barrier<RedbDatabase>, id: StepId, seats: u64) -> Result<u64, BoxError> {
 ///     barrier.on_try(id, &seats, async |mut tx| {
 ///         let free = tx.get_u64_for_update("seats", "free").await?.unwrap_or(100);
 ///         let left = free.checked_sub(seats).ok_or("sold out")?;
@@ -43,7 +43,7 @@ const MAX_LOCK_ATTEMPTS: u32 = 8;
 ///     }).await
 /// }
 ///
-/// async fn release(barrier: &Barrier<RedbResource>, id: StepId, seats: u64) -> Result<(), BoxError> {
+/// async fn release(barrier: &Barrier<RedbDatabase>, id: StepId, seats: u64) -> Result<(), BoxError> {
 ///     barrier.on_cancel(id, &seats, async |mut tx| {
 ///         let free = tx.get_u64_for_update("seats", "free").await?.unwrap_or(100);
 ///         Ok(tx.put_u64("seats", "free", free + seats).await?)
@@ -53,7 +53,7 @@ const MAX_LOCK_ATTEMPTS: u32 = 8;
 /// # #[tokio::main]
 /// # async fn main() -> Result<(), BoxError> {
 /// # let directory = tempfile::tempdir()?;
-/// # let db = RedbResource::open(directory.path().join("seats.redb"))?;
+/// # let db = RedbDatabase::open(directory.path().join("seats.redb"))?;
 /// # let id: StepId = "01234567-89ab-7000-8000-000000000000/1/1/1".parse()?;
 /// let barrier = Barrier::builder(&db, "seats").open().await?;
 /// assert_eq!(reserve(&barrier, id, 2).await?, 98);

@@ -12,10 +12,10 @@ use super::intents;
 use super::store::StepStore;
 use crate::resource::{BranchContext, PrepareResult, ResourceError};
 use crate::session::WorkGuard;
-use crate::transaction::{IdleBranch, Resource};
+use crate::transaction::{Attached, IdleBranch};
 
 pub(super) struct StepBranch<S: StepStore> {
-    pub(super) database: Resource<S>,
+    pub(super) database: Attached<S>,
     pub(super) context: BranchContext,
     pub(super) work: WorkGuard,
     /// The steps whose try has succeeded, each with the body of its confirm message.

@@ -16,7 +16,7 @@ use super::intents;
 use super::store::StepStore;
 use crate::outbox::Outbox;
 use crate::resource::ResourceError;
-use crate::transaction::Resource;
+use crate::transaction::Attached;
 
 /// Interval at which the intents are listed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -28,7 +28,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_CONCURRENT_CANCELLATIONS: usize = 4;
 
 pub(super) struct Canceller<S: StepStore> {
-    pub(super) database: Resource<S>,
+    pub(super) database: Attached<S>,
     pub(super) topic: String,
     pub(super) outbox: Outbox<S>,
     /// See [`plan_cancellations`].

@@ -6,7 +6,7 @@
 //!
 //! ```no_run
 //! use synod::steps::{Step, StepContext, Steps};
-//! use synod::{BoxError, Participant, Resource, stores::redb::RedbResource};
+//! use synod::{BoxError, Participant, Attached, stores::redb::RedbDatabase};
 //!
 //! struct Payment(reqwest::Client);
 //!
@@ -37,7 +37,7 @@
 //!     }
 //! }
 //!
-//! # async fn run(participant: &Participant, orders: &Resource<RedbResource>) -> Result<(), BoxError> {
+//! # async fn run(participant: &Participant, orders: &Attached<RedbDatabase>) -> Result<(), BoxError> {
 //! // A redirect could turn the capture into a GET that appears to succeed.
 //! let http = reqwest::Client::builder().redirect(reqwest::redirect::Policy::limited(0)).build()?;
 //! let steps = Steps::builder(orders, "orders").step(Payment(http)).open().await?;
@@ -133,7 +133,7 @@ use crate::error::text::error_message;
 use crate::error::{AsError, BoxError};
 use crate::outbox::{Consumer, Outbox, OutboxError, check_name};
 use crate::trace::{PendingSpan, spans};
-use crate::transaction::{Error, PendingTry, Resource, TransactionHandle};
+use crate::transaction::{Attached, Error, PendingTry, TransactionHandle};
 use branch::StepBranch;
 use canceller::{Canceller, StepGuard};
 use dispatch::{RegisteredStep, Registry};
@@ -239,7 +239,7 @@ impl<S: StepStore> std::fmt::Debug for Steps<S> {
 /// Configures [`Steps`].
 #[must_use = "call `open` to start confirming and cancelling steps"]
 pub struct StepsBuilder<S: StepStore> {
-    database: Resource<S>,
+    database: Attached<S>,
     name: String,
     registry: Registry,
     duplicate: Option<&'static str>,
@@ -304,7 +304,7 @@ impl<S: StepStore> StepsBuilder<S> {
 impl<S: StepStore> Steps<S> {
     /// Starts configuring the steps of a service, which are recorded in `database`. They are stored under `name`, so all
     /// processes of the service must use the same one, and services that share a database different ones.
-    pub fn builder(database: &Resource<S>, name: impl Into<String>) -> StepsBuilder<S> {
+    pub fn builder(database: &Attached<S>, name: impl Into<String>) -> StepsBuilder<S> {
         StepsBuilder {
             database: database.clone(),
             name: name.into(),

@@ -12,7 +12,7 @@ use tracing::Instrument as _;
 
 use super::scope::{IdleBranch, NOT_ENDED, PendingBranch};
 use super::shared_branch::{self, SharedBranchLoan};
-use super::{Error, Resource, Scope};
+use super::{Attached, Error, Scope};
 use crate::resource::{
     BranchContext, Connection, Continuation, PrepareResult, ResourceError, ResourceManager,
 };
@@ -42,7 +42,7 @@ enum TransactionOwner<R: ResourceManager> {
 
 /// Everything but the local transaction that is needed to prepare a branch.
 struct DedicatedBranch<R: ResourceManager> {
-    resource: Resource<R>,
+    resource: Attached<R>,
     context: BranchContext,
     work: WorkGuard,
 }
@@ -55,7 +55,7 @@ struct IdleTransaction<R: ResourceManager> {
 impl<R: ResourceManager> BranchTransaction<R> {
     pub(super) async fn begin(
         scope: &Arc<Scope>,
-        resource: &Resource<R>,
+        resource: &Attached<R>,
         mode: BranchMode,
     ) -> Result<Self, Error> {
         let (pending, start, idle) = scope.begin_branch(resource.id(), resource.label(), mode)?;
@@ -116,7 +116,7 @@ impl<R: ResourceManager> BranchTransaction<R> {
 
 async fn begin_local<R: ResourceManager>(
     scope: &Scope,
-    resource: &Resource<R>,
+    resource: &Attached<R>,
     branch: BranchId,
 ) -> Result<(R::Transaction, TransactionOwner<R>), Error> {
     let context = scope.admit(branch, resource.id(), resource.participant())?;
@@ -132,7 +132,7 @@ async fn begin_local<R: ResourceManager>(
 }
 
 async fn continue_local<R: ResourceManager>(
-    resource: &Resource<R>,
+    resource: &Attached<R>,
     idle: Option<Box<dyn IdleBranch>>,
 ) -> Result<(R::Transaction, TransactionOwner<R>), Error> {
     let idle = idle.and_then(|idle| (idle as Box<dyn Any>).downcast::<IdleTransaction<R>>().ok());

@@ -20,7 +20,7 @@ use crate::trace::{PendingSpan, spans};
 ///
 /// It is the only handle that a service needs. It dereferences to the database, as in `db.pool()`, and the builders of
 /// the outbox, the inbox, steps and the barrier all take it.
-pub struct Resource<R: ResourceManager> {
+pub struct Attached<R: ResourceManager> {
     participant: Participant,
     manager: Arc<R>,
     id: ResourceId,
@@ -28,7 +28,7 @@ pub struct Resource<R: ResourceManager> {
     label: Arc<str>,
 }
 
-/// A database, whether or not it is [attached](Resource). An outbox, an inbox and a barrier take either, since they need no
+/// A database, whether or not it is [attached](Attached). An outbox, an inbox and a barrier take either, since they need no
 /// coordinator.
 pub trait AsDatabase {
     /// The kind of database.
@@ -46,7 +46,7 @@ impl<R: ResourceManager> AsDatabase for R {
     }
 }
 
-impl<R: ResourceManager> AsDatabase for Resource<R> {
+impl<R: ResourceManager> AsDatabase for Attached<R> {
     type Database = R;
 
     fn as_database(&self) -> &R {
@@ -54,7 +54,7 @@ impl<R: ResourceManager> AsDatabase for Resource<R> {
     }
 }
 
-impl<R: ResourceManager> Deref for Resource<R> {
+impl<R: ResourceManager> Deref for Attached<R> {
     type Target = R;
 
     fn deref(&self) -> &R {
@@ -62,7 +62,7 @@ impl<R: ResourceManager> Deref for Resource<R> {
     }
 }
 
-impl<R: ResourceManager> Clone for Resource<R> {
+impl<R: ResourceManager> Clone for Attached<R> {
     fn clone(&self) -> Self {
         Self {
             participant: self.participant.clone(),
@@ -73,9 +73,9 @@ impl<R: ResourceManager> Clone for Resource<R> {
     }
 }
 
-impl<R: ResourceManager> std::fmt::Debug for Resource<R> {
+impl<R: ResourceManager> std::fmt::Debug for Attached<R> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Resource")
+        f.debug_struct("Attached")
             .field("id", &self.id)
             .finish_non_exhaustive()
     }
@@ -100,7 +100,7 @@ impl Participant {
     /// cannot be detected before the process has reached a leader; in that case transactional calls are
     /// rejected later and the reason is logged. Returns [`AttachError::Resource`] for a
     /// [copy](crate::stores::Identify) that still has its original's identity. See [`AttachError`] for other errors.
-    pub async fn attach<R: ResourceManager>(&self, database: R) -> Result<Resource<R>, AttachError> {
+    pub async fn attach<R: ResourceManager>(&self, database: R) -> Result<Attached<R>, AttachError> {
         let manager = Arc::new(database);
         let id = self.session().attach(manager.clone()).await?;
         manager.enforce_deadlines();
@@ -109,7 +109,7 @@ impl Participant {
             true => format!("the branch on database {}", Database { id, name }),
             false => format!("the branch on {name}"),
         };
-        Ok(Resource {
+        Ok(Attached {
             participant: self.clone(),
             manager,
             id,
@@ -118,7 +118,7 @@ impl Participant {
     }
 }
 
-impl<R: ResourceManager> Resource<R> {
+impl<R: ResourceManager> Attached<R> {
     pub(crate) fn participant(&self) -> &Participant {
         &self.participant
     }

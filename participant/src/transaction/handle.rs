@@ -5,7 +5,7 @@ use std::sync::Arc;
 use synod_participant_core::scope::BranchMode;
 use synod_proto::ids::{CallId, Gtid};
 
-use super::{BranchTransaction, Error, Resource, Scope};
+use super::{Attached, BranchTransaction, Error, Scope};
 use crate::resource::ResourceManager;
 
 /// Adds work to a global transaction: branches on this service's databases, and calls to other services.
@@ -56,7 +56,7 @@ impl TransactionHandle {
     ///   The same holds if this future is dropped before it completes.
     pub async fn begin<R: ResourceManager>(
         &self,
-        database: &Resource<R>,
+        database: &Attached<R>,
     ) -> Result<BranchTransaction<R>, Error> {
         BranchTransaction::begin(&self.scope, database, BranchMode::Dedicated).await
     }
@@ -83,7 +83,7 @@ impl TransactionHandle {
     /// earlier call has rolled the branch back, the error is a retryable [`Error::Resource`].
     pub async fn begin_shared<R: ResourceManager>(
         &self,
-        database: &Resource<R>,
+        database: &Attached<R>,
     ) -> Result<BranchTransaction<R>, Error> {
         BranchTransaction::begin(&self.scope, database, BranchMode::Shared).await
     }
@@ -106,7 +106,7 @@ impl TransactionHandle {
     /// # Errors
     /// Returns [`Error::Invalid`] if the guard is still alive or the branch is shared, and [`Error::Closed`]
     /// if the work has finished.
-    pub fn discard_branch<R: ResourceManager>(&self, database: &Resource<R>) -> Result<(), Error> {
+    pub fn discard_branch<R: ResourceManager>(&self, database: &Attached<R>) -> Result<(), Error> {
         self.scope.discard_branch(database.id())
     }
 }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `initiator.rs` | [`Transaction`]: begin, commit and abort |
 //! | `handle.rs` | [`TransactionHandle`]: the operations that initiators and handlers have in common |
-//! | `database.rs` | [`Resource`], an attached database |
+//! | `database.rs` | [`Attached`], an attached database |
 //! | `branch.rs` | [`BranchTransaction`], the guard of a local transaction |
 //! | `shared_branch.rs` | branches that are shared by several calls and prepared at commit |
 //! | `step.rs` | the try of a [step](crate::steps) |
@@ -25,7 +25,7 @@ mod shared_branch;
 mod step;
 
 pub use branch::BranchTransaction;
-pub use database::{AsDatabase, Resource};
+pub use database::{AsDatabase, Attached};
 pub use error::Error;
 pub use handle::TransactionHandle;
 pub use initiator::{Committed, InDoubt, Transaction, TransactionOptions};

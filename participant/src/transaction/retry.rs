@@ -133,10 +133,10 @@ impl Participant {
     /// the last attempt's error.
     ///
     /// ```
-    /// use synod::stores::redb::RedbResource;
-    /// use synod::{BoxError, Participant, Resource};
+    /// use synod::stores::redb::RedbDatabase;
+    /// use synod::{BoxError, Participant, Attached};
     ///
-    /// async fn rename(participant: &Participant, users: &Resource<RedbResource>, name: &str) -> Result<(), BoxError> {
+    /// async fn rename(participant: &Participant, users: &Attached<RedbDatabase>, name: &str) -> Result<(), BoxError> {
     ///     participant.transaction(async |txn| {
     ///         let mut tx = txn.begin(users).await?;
     ///         tx.put("users", "user-1", name).await?;

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use super::scope::{ALREADY_DECIDED, Expiry, NOT_ENDED, PendingBranch};
-use super::{Error, Resource, Scope};
+use super::{Attached, Error, Scope};
 use crate::error::text::error_message;
 use crate::random::random_u64;
 use crate::resource::{BranchContext, Continuation, ResourceError, ResourceManager};
@@ -30,7 +30,7 @@ enum BranchCommand<R: ResourceManager> {
 /// A call's request for the local transaction.
 struct LoanRequest<R: ResourceManager> {
     scope: Arc<Scope>,
-    resource: Resource<R>,
+    resource: Attached<R>,
     lend: oneshot::Sender<Result<R::Transaction, ResourceError>>,
     returned: oneshot::Receiver<R::Transaction>,
 }
@@ -46,7 +46,7 @@ pub(super) struct SharedBranchLoan<R: ResourceManager> {
 /// Waits for the local transaction of the shared branch on this database. The first call starts the branch.
 pub(super) async fn borrow<R: ResourceManager>(
     scope: &Arc<Scope>,
-    resource: &Resource<R>,
+    resource: &Attached<R>,
     call: BranchId,
 ) -> Result<(R::Transaction, SharedBranchLoan<R>), Error> {
     let gtid = call.gtid;
@@ -130,7 +130,7 @@ impl<R: ResourceManager> SharedBranchLoan<R> {
     }
 }
 
-fn start<R: ResourceManager>(resource: Resource<R>, context: BranchContext) -> BranchTaskHandle {
+fn start<R: ResourceManager>(resource: Attached<R>, context: BranchContext) -> BranchTaskHandle {
     let (commands, received) = mpsc::unbounded_channel::<BranchCommand<R>>();
     let (rolled_back, decided) = (CancellationToken::new(), CancellationToken::new());
     let session = resource.participant().session().clone();
@@ -166,7 +166,7 @@ fn start<R: ResourceManager>(resource: Resource<R>, context: BranchContext) -> B
 
 /// The task that owns a shared branch's local transaction.
 struct BranchTask<R: ResourceManager> {
-    resource: Resource<R>,
+    resource: Attached<R>,
     context: BranchContext,
     rolled_back: CancellationToken,
     decided: CancellationToken,

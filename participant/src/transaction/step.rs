@@ -11,7 +11,7 @@ use synod_proto::ids::{ExecutionId, ResourceId};
 use synod_proto::text::redact_urls;
 
 use super::scope::IdleBranch;
-use super::{Error, Resource, Scope};
+use super::{Attached, Error, Scope};
 use crate::error::is_retryable;
 use crate::error::text::error_message;
 use crate::random::random_u64;
@@ -31,7 +31,7 @@ pub(crate) struct PendingTry {
 impl PendingTry {
     pub(crate) fn begin<R: ResourceManager>(
         scope: &Arc<Scope>,
-        database: &Resource<R>,
+        database: &Attached<R>,
         name: &str,
         is_required: bool,
     ) -> Result<Self, Error> {
@@ -60,7 +60,7 @@ impl PendingTry {
     }
 
     /// Checks that the transaction still accepts work, and returns the context of the step's branch.
-    pub(crate) fn admit<R: ResourceManager>(&self, database: &Resource<R>) -> Result<BranchContext, Error> {
+    pub(crate) fn admit<R: ResourceManager>(&self, database: &Attached<R>) -> Result<BranchContext, Error> {
         let branch = self.start.id.branch;
         if self.scope.remaining().is_zero() {
             return Err(Error::DeadlineExceeded { gtid: branch.gtid });

@@ -9,7 +9,7 @@ use futures::future::join_all;
 use synod::BoxError;
 use synod::inbox::{Delivery, HandlerTransaction, Inbox};
 use synod::outbox::{SendError, SendErrorKind, Sink};
-use synod::stores::redb::{MAX_BRANCH_BYTES, MAX_VALUE_BYTES, RedbResource};
+use synod::stores::redb::{MAX_BRANCH_BYTES, MAX_VALUE_BYTES, RedbDatabase};
 use synod_snapshots::{assert_snapshot, transcript};
 use tokio::time::Instant;
 
@@ -35,7 +35,7 @@ impl std::fmt::Display for Unprintable {
 impl std::error::Error for Unprintable {}
 
 /// Appends the message, and then fails in the way that its body names.
-async fn faulty_handler(message: Delivery, mut tx: HandlerTransaction<RedbResource>) -> Result<(), BoxError> {
+async fn faulty_handler(message: Delivery, mut tx: HandlerTransaction<RedbDatabase>) -> Result<(), BoxError> {
     append(&mut tx, &message.key, &message.body)
         .await
         .map_err(WrapperError)?;
@@ -59,7 +59,7 @@ async fn faulty_handler(message: Delivery, mut tx: HandlerTransaction<RedbResour
 }
 
 /// Returns an inbox with [`faulty_handler`], and the number of its calls.
-async fn faulty_inbox(store: &RedbResource) -> (Inbox, Arc<AtomicUsize>) {
+async fn faulty_inbox(store: &RedbDatabase) -> (Inbox, Arc<AtomicUsize>) {
     let call_count = Arc::new(AtomicUsize::new(0));
     let count = call_count.clone();
     let builder = Inbox::builder(store, "billing").handle(TOPIC, move |message, tx| {

@@ -6,7 +6,7 @@ use synod::UnixMillis;
 use synod::inbox::store::{InboxStore, Retention};
 use synod::inbox::{Delivery, InboxBuilder};
 use synod::outbox::{SendErrorKind, Sink};
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod_snapshots::assert_snapshot;
 use tokio::time::sleep;
 
@@ -17,7 +17,7 @@ use crate::redb_support::row_count;
 
 const RETENTION: Duration = Duration::from_secs(4);
 
-fn short_retention(builder: InboxBuilder<RedbResource>) -> InboxBuilder<RedbResource> {
+fn short_retention(builder: InboxBuilder<RedbDatabase>) -> InboxBuilder<RedbDatabase> {
     builder.retention(RETENTION)
 }
 

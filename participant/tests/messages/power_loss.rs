@@ -5,7 +5,7 @@ use synod::inbox::store::{InboxStore, Retention};
 use synod::outbox::OutboxStore;
 use synod::outbox::{Admin, Consumer, Message, MessageFilter, SendErrorKind, Sink};
 use synod::resource::{FinishResult, ResourceManager};
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod::{BoxError, UnixMillis};
 use synod_conformance::{MemoryDisk, PowerLoss};
 use tokio::time::sleep;
@@ -20,7 +20,7 @@ use crate::redb_support::{
 };
 use crate::support::log_capture::LogCapture;
 
-fn open(disk: &MemoryDisk) -> RedbResource {
+fn open(disk: &MemoryDisk) -> RedbDatabase {
     on_disk(disk, options()).unwrap()
 }
 
@@ -60,7 +60,7 @@ async fn publish_three(orders: &Sender, confirmed_count: &mut usize) -> Result<(
 }
 
 /// Commits the in-doubt branch, and returns the bodies of the messages that the store must hold.
-async fn recover_published(store: &RedbResource, confirmed_count: usize) -> String {
+async fn recover_published(store: &RedbDatabase, confirmed_count: usize) -> String {
     for in_doubt in store.in_doubt().await.unwrap() {
         let committed = store.commit(&in_doubt.context.branch).await;
         assert_eq!(committed.unwrap(), FinishResult::Applied);

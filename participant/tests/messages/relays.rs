@@ -7,7 +7,7 @@ use synod::UnixMillis;
 use synod::inbox::Inbox;
 use synod::outbox::store::{Failure, OutboxStore, Queue, ReadRequest, RelayResults, RowId};
 use synod::outbox::{DeadLetterPolicy, Sink, sink_fn};
-use synod::stores::redb::{RedbOptions, RedbResource};
+use synod::stores::redb::{RedbDatabase, RedbOptions};
 use tokio::sync::{Barrier, Semaphore};
 use tokio::time::sleep;
 
@@ -18,7 +18,7 @@ use super::support::{
 use crate::redb_support::in_memory;
 
 /// Returns a store whose clock is so fast that every lease has expired, so that all relays send at once.
-fn without_leases(options: RedbOptions) -> RedbResource {
+fn without_leases(options: RedbOptions) -> RedbDatabase {
     let clock = AtomicU64::new(now().0);
     in_memory(options.clock(move || UnixMillis(clock.fetch_add(10_000, Ordering::SeqCst))))
 }

@@ -8,7 +8,7 @@ use synod::inbox::{HandlerTransaction, Inbox, InboxBuilder};
 use synod::outbox::{
     Admin, Consumer, Delivery, Message, MessageFilter, Outbox, QueueStatus, SendError, Sink, StoredMessage,
 };
-use synod::stores::redb::{RedbOptions, RedbResource};
+use synod::stores::redb::{RedbDatabase, RedbOptions};
 use synod::{BoxError, UnixMillis};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
@@ -34,7 +34,7 @@ pub(crate) fn options() -> RedbOptions {
     RedbOptions::default().inline().clock(now)
 }
 
-pub(crate) fn memory() -> RedbResource {
+pub(crate) fn memory() -> RedbDatabase {
     in_memory(options())
 }
 
@@ -72,17 +72,17 @@ pub(crate) fn consumer(name: &str, sink: impl Sink) -> Consumer {
 /// A service with an outbox.
 #[derive(Clone)]
 pub(crate) struct Sender {
-    pub(crate) store: RedbResource,
-    pub(crate) outbox: Outbox<RedbResource>,
+    pub(crate) store: RedbDatabase,
+    pub(crate) outbox: Outbox<RedbDatabase>,
     pub(crate) admin: Admin,
 }
 
 impl Sender {
-    pub(crate) async fn open(store: &RedbResource, consumers: &[Consumer]) -> Self {
+    pub(crate) async fn open(store: &RedbDatabase, consumers: &[Consumer]) -> Self {
         Self::try_open(store, consumers).await.unwrap()
     }
 
-    pub(crate) async fn try_open(store: &RedbResource, consumers: &[Consumer]) -> Result<Self, BoxError> {
+    pub(crate) async fn try_open(store: &RedbDatabase, consumers: &[Consumer]) -> Result<Self, BoxError> {
         let mut builder = Outbox::builder(store);
         for consumer in consumers {
             builder = builder.consumer(consumer.clone());
@@ -133,7 +133,7 @@ impl Sender {
     }
 }
 
-pub(crate) fn assert_no_messages(store: &RedbResource) {
+pub(crate) fn assert_no_messages(store: &RedbDatabase) {
     for suffix in ["", "_content", "_key", "_head", "_due", "_parked"] {
         let table = format!("synod:outbox{suffix}");
         assert_eq!(store.snapshot().unwrap().scan(&table, "").unwrap(), [], "{table}");
@@ -255,7 +255,7 @@ impl Sink for RecordingSink {
 
 /// The handlers' effect: appends the body to its key's list.
 pub(crate) async fn append(
-    tx: &mut HandlerTransaction<RedbResource>,
+    tx: &mut HandlerTransaction<RedbDatabase>,
     key: &[u8],
     body: &[u8],
 ) -> Result<(), BoxError> {
@@ -266,18 +266,18 @@ pub(crate) async fn append(
     Ok(tx.put("effects", key, list).await?)
 }
 
-pub(crate) fn effects(store: &RedbResource, key: &str) -> String {
+pub(crate) fn effects(store: &RedbDatabase, key: &str) -> String {
     row(store, "effects", key).unwrap_or_default()
 }
 
-pub(crate) async fn wait_for_effects(store: &RedbResource, key: &str, expected: &str) {
+pub(crate) async fn wait_for_effects(store: &RedbDatabase, key: &str, expected: &str) {
     let what = format!("the effects `{expected}` of the key `{key}`");
     eventually(&what, async || effects(store, key) == expected).await;
 }
 
 /// A service whose handler appends every message, and then fails for the body `poison` until it is repaired.
 pub(crate) struct Receiver {
-    pub(crate) store: RedbResource,
+    pub(crate) store: RedbDatabase,
     pub(crate) inbox: Inbox,
     is_repaired: Arc<AtomicBool>,
 }
@@ -288,8 +288,8 @@ impl Receiver {
     }
 
     pub(crate) async fn open(
-        store: &RedbResource,
-        configure: fn(InboxBuilder<RedbResource>) -> InboxBuilder<RedbResource>,
+        store: &RedbDatabase,
+        configure: fn(InboxBuilder<RedbDatabase>) -> InboxBuilder<RedbDatabase>,
     ) -> Self {
         let is_repaired = Arc::new(AtomicBool::new(false));
         let flag = is_repaired.clone();

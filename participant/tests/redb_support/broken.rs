@@ -11,7 +11,7 @@ use synod::resource::{
     BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
     ResourceManager, Watermark,
 };
-use synod::stores::redb::{RedbOptions, RedbResource, RedbTransaction};
+use synod::stores::redb::{RedbDatabase, RedbOptions, RedbTransaction};
 use synod::{BoxError, BranchId, ClusterId, Gtid, ResourceId, UnixMillis};
 use synod_conformance::{Claims, Harness, InstanceSupport, MemoryDisk, MemoryDiskBackend, PowerLoss};
 
@@ -102,7 +102,7 @@ impl StorageBackend for SyncSkippingBackend {
 /// One process's handle to a faulty store.
 pub struct FaultyStore {
     fault: StoreFault,
-    store: RedbResource,
+    store: RedbDatabase,
     skips_syncs: Arc<AtomicBool>,
     memory: Arc<Mutex<ProcessLocalState>>,
 }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use synod::BoxError;
 use synod::resource::ResourceError;
-use synod::stores::redb::{RedbOptions, RedbResource, RedbTransaction};
+use synod::stores::redb::{RedbDatabase, RedbOptions, RedbTransaction};
 use synod_conformance::{
     Claims, CrashTrigger, Harness, ImageDirectory, InstanceSupport, MemoryDisk, PowerLoss,
 };
@@ -37,7 +37,7 @@ pub async fn fail(tx: &mut RedbTransaction) -> Option<Result<(), ResourceError>>
     Some(tx.put("", "key", "value").await)
 }
 
-pub fn effect(store: &RedbResource, item: &str) -> Result<u64, BoxError> {
+pub fn effect(store: &RedbDatabase, item: &str) -> Result<u64, BoxError> {
     let row = store.snapshot()?.get(TABLE, item)?;
     Ok(row
         .map_or(Ok([0; 8]), |row| row[..].try_into())
@@ -50,7 +50,7 @@ pub struct RedbFileHarness {
 }
 
 impl Harness for RedbFileHarness {
-    type Store = RedbResource;
+    type Store = RedbDatabase;
     type Database = ImageDirectory;
 
     fn claims(&self) -> Claims {
@@ -61,7 +61,7 @@ impl Harness for RedbFileHarness {
         Ok(ImageDirectory::new()?)
     }
 
-    async fn open(&self, database: &ImageDirectory) -> Result<RedbResource, ResourceError> {
+    async fn open(&self, database: &ImageDirectory) -> Result<RedbDatabase, ResourceError> {
         let options = (self.adapt)(RedbOptions::default());
         options.open(database.path().join("store.redb"))
     }
@@ -86,7 +86,7 @@ impl Harness for RedbFileHarness {
         fail(tx).await
     }
 
-    async fn effect(&self, store: &RedbResource, item: &str) -> Result<u64, BoxError> {
+    async fn effect(&self, store: &RedbDatabase, item: &str) -> Result<u64, BoxError> {
         effect(store, item)
     }
 }
@@ -99,7 +99,7 @@ pub struct RedbDiskHarness {
 }
 
 impl Harness for RedbDiskHarness {
-    type Store = RedbResource;
+    type Store = RedbDatabase;
     type Database = MemoryDisk;
 
     fn claims(&self) -> Claims {
@@ -114,7 +114,7 @@ impl Harness for RedbDiskHarness {
         Ok(MemoryDisk::default())
     }
 
-    async fn open(&self, disk: &MemoryDisk) -> Result<RedbResource, ResourceError> {
+    async fn open(&self, disk: &MemoryDisk) -> Result<RedbDatabase, ResourceError> {
         let disk = disk.clone();
         RedbOptions::default().open_backend(move || disk.backend())
     }
@@ -157,7 +157,7 @@ impl Harness for RedbDiskHarness {
         fail(tx).await
     }
 
-    async fn effect(&self, store: &RedbResource, item: &str) -> Result<u64, BoxError> {
+    async fn effect(&self, store: &RedbDatabase, item: &str) -> Result<u64, BoxError> {
         effect(store, item)
     }
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream;
 use synod::resource::{BranchContext, ResourceError, ResourceManager};
-use synod::stores::redb::{RedbOptions, RedbResource};
+use synod::stores::redb::{RedbDatabase, RedbOptions};
 use synod::{BranchId, CallId, ClusterId, ExecutionId, Gtid, UnixMillis};
 use synod_conformance::{MemoryDisk, PowerLoss};
 
@@ -82,16 +82,16 @@ pub fn context(branch: BranchId) -> BranchContext {
 }
 
 /// Returns an in-memory store bound to [`CLUSTER_ID`].
-pub async fn store() -> RedbResource {
+pub async fn store() -> RedbDatabase {
     bound(in_memory(options())).await
 }
 
-pub fn in_memory(options: RedbOptions) -> RedbResource {
+pub fn in_memory(options: RedbOptions) -> RedbDatabase {
     let backend = redb::backends::InMemoryBackend::new;
     options.open_backend(backend).unwrap()
 }
 
-pub fn on_disk(disk: &MemoryDisk, options: RedbOptions) -> Result<RedbResource, ResourceError> {
+pub fn on_disk(disk: &MemoryDisk, options: RedbOptions) -> Result<RedbDatabase, ResourceError> {
     let disk = disk.clone();
     options.open_backend(move || disk.backend())
 }
@@ -118,35 +118,35 @@ pub fn options() -> RedbOptions {
     RedbOptions::default().clock(|| NOW)
 }
 
-pub async fn bound(store: RedbResource) -> RedbResource {
+pub async fn bound(store: RedbDatabase) -> RedbDatabase {
     store.identity(Some(CLUSTER_ID)).await.unwrap();
     store
 }
 
-pub async fn load(store: &RedbResource, table: &str, key: &str, value: &str) {
+pub async fn load(store: &RedbDatabase, table: &str, key: &str, value: &str) {
     let mut tx = store.begin_local().unwrap();
     tx.put(table, key, value).await.unwrap();
     tx.commit().await.unwrap();
 }
 
-pub async fn prepare_put(store: &RedbResource, branch: BranchId, table: &str, key: &str, value: &str) {
+pub async fn prepare_put(store: &RedbDatabase, branch: BranchId, table: &str, key: &str, value: &str) {
     let context = context(branch);
     let mut tx = store.begin(&context).await.unwrap();
     tx.put(table, key, value).await.unwrap();
     store.prepare(&context, tx).await.unwrap();
 }
 
-pub fn row(store: &RedbResource, table: &str, key: &str) -> Option<String> {
+pub fn row(store: &RedbDatabase, table: &str, key: &str) -> Option<String> {
     let value = store.snapshot().unwrap().get(table, key).unwrap();
     value.map(|value| String::from_utf8(value.into()).unwrap())
 }
 
-pub fn row_count(store: &RedbResource, table: &str) -> usize {
+pub fn row_count(store: &RedbDatabase, table: &str) -> usize {
     store.snapshot().unwrap().scan(table, "").unwrap().len()
 }
 
 /// Waits until `count` transactions are waiting for a lock.
-pub async fn until_waiting(store: &RedbResource, count: usize) {
+pub async fn until_waiting(store: &RedbDatabase, count: usize) {
     while store.lock_counts().1 != count {
         tokio::task::yield_now().await;
     }

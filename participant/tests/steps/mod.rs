@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use synod::steps::Steps;
-use synod::stores::redb::{RedbOptions, RedbResource};
+use synod::stores::redb::{RedbDatabase, RedbOptions};
 use synod::testing::Coordinator;
-use synod::{BoxError, Participant, Resource, Transaction, TransactionHandle, TransactionOptions};
+use synod::{Attached, BoxError, Participant, Transaction, TransactionHandle, TransactionOptions};
 use synod_conformance::MemoryDisk;
 use synod_proto::environment::WallClock;
 
@@ -30,9 +30,9 @@ struct Orders {
     coordinator: Arc<Coordinator>,
     participant: Participant,
     disk: MemoryDisk,
-    database: Resource<RedbResource>,
+    database: Attached<RedbDatabase>,
     provider: Provider,
-    steps: Steps<RedbResource>,
+    steps: Steps<RedbDatabase>,
     /// How far the participant's clock is ahead.
     skew_ms: Arc<AtomicU64>,
 }

@@ -8,7 +8,7 @@ use synod::outbox::{Admin, QueueStatus, SendError};
 use synod::resource::ResourceError;
 use synod::steps::StepStore;
 use synod::steps::{Phase, Step, StepContext, Steps, StepsBuilder};
-use synod::{BoxError, Resource};
+use synod::{Attached, BoxError};
 use tokio::time::{sleep, timeout};
 
 const TOPIC: &str = "steps:orders";
@@ -42,14 +42,14 @@ struct Request {
 
 impl Provider {
     /// Starts configuring the steps of a service that has no step yet, and retries quickly.
-    pub(crate) fn builder<S: StepStore>(database: &Resource<S>) -> StepsBuilder<S> {
+    pub(crate) fn builder<S: StepStore>(database: &Attached<S>) -> StepsBuilder<S> {
         Steps::builder(database, "orders").delivery(|consumer| {
             let consumer = consumer.max_attempts(MAX_ATTEMPTS.try_into().unwrap());
             consumer.backoff(Duration::from_millis(5), Duration::from_millis(20))
         })
     }
 
-    pub(crate) async fn open<S: StepStore>(&self, database: &Resource<S>) -> Steps<S> {
+    pub(crate) async fn open<S: StepStore>(&self, database: &Attached<S>) -> Steps<S> {
         Self::builder(database).step(self.clone()).open().await.unwrap()
     }
 
@@ -83,7 +83,7 @@ impl Provider {
 
     /// Waits until the database has no intent and no pending message, so that no request can follow. Returns the
     /// [effects](Self::effects).
-    pub(crate) async fn idle<S: StepStore>(&self, database: &Resource<S>) -> String {
+    pub(crate) async fn idle<S: StepStore>(&self, database: &Attached<S>) -> String {
         let store = &*database;
         // In this order, because an intent turns into a message.
         let has_no_intent = async || store.list_intents(TOPIC).await.is_ok_and(|all| all.is_empty());

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use http::{Method, StatusCode};
 use synod::resource::ResourceError;
-use synod::{BoxError, Error, IncomingCall, Participant, Resource, Transaction, TransactionHandle};
+use synod::{Attached, BoxError, Error, IncomingCall, Participant, Transaction, TransactionHandle};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::{Channel, Endpoint, Server};
@@ -39,7 +39,7 @@ pub async fn eventually(what: &str, mut is_reached: impl FnMut() -> bool) {
 pub struct TestService {
     pub participant: Participant,
     pub store: MemoryStore,
-    pub resource: Resource<MemoryStore>,
+    pub resource: Attached<MemoryStore>,
 }
 
 impl TestService {

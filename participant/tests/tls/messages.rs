@@ -9,7 +9,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use synod::grpc::{AdminAccess, InboxAccess, InboxSink};
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod::tls::Tls;
 use synod_proto::net::Connector;
 use synod_proto::v1;
@@ -205,7 +205,7 @@ async fn delivery_stalls_while_denied_and_continues_through_a_rotation() {
 async fn serve(
     certificates: &Certificates,
     receiver: &Receiver,
-    store: &RedbResource,
+    store: &RedbDatabase,
     tls: Option<&Tls>,
 ) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

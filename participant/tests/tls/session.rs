@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use synod::grpc::{LeaderClient, LeaderError};
 use synod::locks::LockError;
-use synod::stores::redb::{RedbOptions, RedbResource};
+use synod::stores::redb::{RedbDatabase, RedbOptions};
 use synod::tls::Tls;
-use synod::{AttachError, BoxError, Error, Participant, ParticipantBuilder, Resource};
+use synod::{AttachError, Attached, BoxError, Error, Participant, ParticipantBuilder};
 use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::security::Security;
 use synod_coordinator::server;
@@ -64,7 +64,7 @@ impl Coordinator {
         self.builder(name).connect().await.unwrap()
     }
 
-    async fn set_owner(&self, database: &Resource<RedbResource>, name: &str) {
+    async fn set_owner(&self, database: &Attached<RedbDatabase>, name: &str) {
         let request = v1::SetOwnerRequest {
             resource: database.id().0.to_vec().into(),
             owner: identity(name),
@@ -243,13 +243,13 @@ async fn from_env_reads_the_variables_of_the_cli() -> Result<(), BoxError> {
     Ok(())
 }
 
-fn store() -> RedbResource {
+fn store() -> RedbDatabase {
     in_memory(RedbOptions::default())
 }
 
 /// Commits a row, and waits until the coordinator has the acknowledgement. The branch of a failed attempt may keep
 /// its lock, so each has its own key.
-async fn write(participant: &Participant, database: &Resource<RedbResource>) -> Result<(), Error> {
+async fn write(participant: &Participant, database: &Attached<RedbDatabase>) -> Result<(), Error> {
     let txn = participant.begin();
     let key = txn.gtid().to_string();
     let mut tx = txn.begin(database).await?;
@@ -261,7 +261,7 @@ async fn write(participant: &Participant, database: &Resource<RedbResource>) -> 
 }
 
 /// Waits until a write fails with this reason.
-async fn assert_write_fails(participant: &Participant, database: &Resource<RedbResource>, reason: &str) {
+async fn assert_write_fails(participant: &Participant, database: &Attached<RedbDatabase>, reason: &str) {
     eventually(reason, async || {
         let error = write(participant, database).await.unwrap_err();
         error.to_string().contains(reason)

@@ -6,7 +6,7 @@ use crate::{ComparisonError, LoadArgs, stats};
 use futures::future::try_join_all;
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod::{Participant, Transaction, TransactionOptions};
 
 /// Long enough that an overloaded database lowers the throughput instead of failing the run.
@@ -21,7 +21,7 @@ pub(crate) async fn load(args: &LoadArgs) -> Result<serde_json::Value, Compariso
         .await?;
     let mut databases = Vec::new();
     for index in 0..args.branches {
-        let store = RedbResource::open(format!("{index}.redb"))?;
+        let store = RedbDatabase::open(format!("{index}.redb"))?;
         databases.push(participant.attach(store).await?);
     }
     let since = Instant::now() + Duration::from_secs_f64(args.warm_up);

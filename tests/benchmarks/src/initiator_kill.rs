@@ -6,8 +6,8 @@ use crate::cluster::BenchCluster;
 use sqlx::{Connection as _, Executor as _, PgConnection, query_scalar, raw_sql};
 use std::path::Path;
 use std::time::{Duration, Instant};
-use synod::stores::postgres::PostgresResource;
-use synod::{Participant, Resource, TransactionOptions};
+use synod::stores::postgres::PostgresDatabase;
+use synod::{Attached, Participant, TransactionOptions};
 use synod_conformance::PrivateServer;
 use synod_processes::eventually;
 use tokio::process::Command;
@@ -35,12 +35,12 @@ pub(crate) struct InstanceArgs {
 }
 
 impl InstanceArgs {
-    async fn attach(&self) -> Result<(Participant, Vec<Resource<PostgresResource>>), ComparisonError> {
+    async fn attach(&self) -> Result<(Participant, Vec<Attached<PostgresDatabase>>), ComparisonError> {
         let builder = Participant::builder().coordinators(self.coordinators.clone());
         let participant = builder.connect().await?;
         let mut databases = Vec::new();
         for url in &self.databases {
-            databases.push(participant.attach(PostgresResource::open(url).await?).await?);
+            databases.push(participant.attach(PostgresDatabase::open(url).await?).await?);
         }
         Ok((participant, databases))
     }

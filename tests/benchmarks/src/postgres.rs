@@ -14,8 +14,8 @@ use std::mem::take;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use synod::stores::postgres::PostgresResource;
-use synod::{Participant, Resource};
+use synod::stores::postgres::PostgresDatabase;
+use synod::{Attached, Participant};
 use synod_conformance::PrivateServer;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
@@ -61,8 +61,8 @@ const QUICK: usize = 2;
 
 struct BenchShop {
     participant: Participant,
-    sales: Resource<PostgresResource>,
-    warehouse: Resource<PostgresResource>,
+    sales: Attached<PostgresDatabase>,
+    warehouse: Attached<PostgresDatabase>,
     /// Each customer's connections to both databases, for purchases without Synod.
     connections: Vec<Mutex<[PgConnection; 2]>>,
     purchase_count: AtomicU32,
@@ -116,8 +116,8 @@ impl BenchShop {
             .coordinators(cluster.urls())
             .connect()
             .await?;
-        let sales = PostgresResource::open(&urls[0]).await?;
-        let warehouse = PostgresResource::open(&urls[1]).await?;
+        let sales = PostgresDatabase::open(&urls[0]).await?;
+        let warehouse = PostgresDatabase::open(&urls[1]).await?;
         Ok(Self {
             sales: participant.attach(sales).await?,
             warehouse: participant.attach(warehouse).await?,

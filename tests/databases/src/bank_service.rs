@@ -16,9 +16,9 @@ use prost::Message as _;
 use synod::resource::ResourceManager;
 use synod::steps::StepStore;
 use synod::steps::{Step, StepContext, Steps};
-use synod::stores::mysql::MySqlResource;
-use synod::stores::postgres::PostgresResource;
-use synod::stores::redb::RedbResource;
+use synod::stores::mysql::MySqlDatabase;
+use synod::stores::postgres::PostgresDatabase;
+use synod::stores::redb::RedbDatabase;
 use synod::{BoxError, BranchTransaction, Error, IncomingCall, Participant, Transaction};
 use synod_processes::bank::bank_server::BankServer;
 use synod_processes::bank::{MoveRequest, TransferRequest, TransferResponse};
@@ -42,9 +42,9 @@ async fn main() -> Result<(), BoxError> {
         _ => builder.connect_lazy()?,
     };
     match database.split(':').next() {
-        Some("postgres") => serve(participant, PostgresResource::open(database).await?, mode, listen).await,
-        Some("mysql") => serve(participant, MySqlResource::open(database).await?, mode, listen).await,
-        _ => serve(participant, RedbResource::open(database)?, mode, listen).await,
+        Some("postgres") => serve(participant, PostgresDatabase::open(database).await?, mode, listen).await,
+        Some("mysql") => serve(participant, MySqlDatabase::open(database).await?, mode, listen).await,
+        _ => serve(participant, RedbDatabase::open(database)?, mode, listen).await,
     }
 }
 
@@ -152,7 +152,7 @@ trait BankStore: ResourceManager + StepStore {
     ) -> impl Future<Output = Result<u64, BoxError>> + Send;
 }
 
-impl BankStore for RedbResource {
+impl BankStore for RedbDatabase {
     async fn record(tx: &mut BranchTransaction<Self>, leg: &MoveRequest) -> Result<u64, BoxError> {
         record_in_redb(tx, leg).await
     }
@@ -194,8 +194,8 @@ macro_rules! sql_bank_store {
     };
 }
 
-sql_bank_store!(PostgresResource, "$1", "$2", "$3");
-sql_bank_store!(MySqlResource, "?", "?", "?");
+sql_bank_store!(PostgresDatabase, "$1", "$2", "$3");
+sql_bank_store!(MySqlDatabase, "?", "?", "?");
 
 /// A step whose try prints a line, and hangs if its input is `interrupted`. Its confirm and cancel always hang, which
 /// leaves them to another instance.

@@ -7,8 +7,8 @@ use std::time::Duration;
 use sqlx::Executor;
 use synod::inbox::Inbox;
 use synod::outbox::{Consumer, Message, Outbox};
-use synod::stores::mysql::MySqlResource;
-use synod::stores::postgres::PostgresResource;
+use synod::stores::mysql::MySqlDatabase;
+use synod::stores::postgres::PostgresDatabase;
 use synod::{BoxError, Participant, TransactionOptions};
 
 /// Runs the service on a resource manager. A macro, because sqlx's connection types share no suitable trait.
@@ -76,8 +76,8 @@ async fn main() -> Result<(), BoxError> {
     };
     let deadline = Duration::from_secs(seconds.parse()?);
     if database.starts_with("postgres:") {
-        serve!(PostgresResource::open(database).await?, mode, deadline)
+        serve!(PostgresDatabase::open(database).await?, mode, deadline)
     } else {
-        serve!(MySqlResource::open(database).await?, mode, deadline)
+        serve!(MySqlDatabase::open(database).await?, mode, deadline)
     }
 }

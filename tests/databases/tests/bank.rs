@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod::{BoxError, Participant, RetryOptions, Transaction, TransactionOptions};
 use synod_conformance::PrivateServer;
 use synod_processes::bank::MoveRequest;
@@ -108,7 +108,7 @@ impl BankNode {
         let database = match &server {
             None => {
                 let database = directory.join("bank.redb").display().to_string();
-                let store = RedbResource::open(&database)?;
+                let store = RedbDatabase::open(&database)?;
                 open_accounts(&store, &names, OPENING_BALANCE).await?;
                 store.close().await?;
                 database

@@ -8,7 +8,7 @@ use synod::inbox::Inbox;
 use synod::locks::FencingToken;
 use synod::resource::{FencingStore as _, PrepareResult, ResourceError, ResourceManager as _};
 use synod::testing::Coordinator;
-use synod::{BoxError, BranchId, Resource, RetryOptions};
+use synod::{Attached, BoxError, BranchId, RetryOptions};
 use synod_conformance::PrivateServer;
 use synod_processes::process::{ChildProcess, Signal, command};
 use synod_processes::{STEP_TIMEOUT, eventually};
@@ -347,7 +347,7 @@ async fn c15_deadlock_across_two_databases_ends_by_lock_timeout_and_retry() {
     };
     let ((left, left_url), (right, right_url)) = (attach().await, attach().await);
     let (both_hold_a_lock, attempt_count) = (Barrier::new(2), AtomicU32::new(0));
-    let sell = async |first: &Resource<Store>, second: &Resource<Store>| {
+    let sell = async |first: &Attached<Store>, second: &Attached<Store>| {
         let work = participant.transaction_with(RetryOptions::default(), async |txn| {
             let is_first_attempt = attempt_count.fetch_add(1, Ordering::Relaxed) < 2;
             let mut tx = txn.begin(first).await?;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection};
 use synod::BoxError;
 use synod::resource::ResourceError;
-use synod::stores::mysql::{MySqlOptions, MySqlResource};
-use synod::stores::postgres::{PostgresOptions, PostgresResource};
+use synod::stores::mysql::{MySqlDatabase, MySqlOptions};
+use synod::stores::postgres::{PostgresDatabase, PostgresOptions};
 use synod_conformance::{Claims, Harness, InstanceSupport, PrivateServer, run};
 use tokio::task::block_in_place;
 
@@ -53,7 +53,7 @@ impl CrashableServer {
 struct PostgresHarness(CrashableServer, PostgresOptions);
 
 impl Harness for PostgresHarness {
-    type Store = PostgresResource;
+    type Store = PostgresDatabase;
     type Database = String;
 
     fn claims(&self) -> Claims {
@@ -75,7 +75,7 @@ impl Harness for PostgresHarness {
         Ok(url)
     }
 
-    async fn open(&self, url: &String) -> Result<PostgresResource, ResourceError> {
+    async fn open(&self, url: &String) -> Result<PostgresDatabase, ResourceError> {
         self.1.clone().lock_timeout(LOCK_TIMEOUT).open(url).await
     }
 
@@ -121,7 +121,7 @@ impl Harness for PostgresHarness {
         Some(failed.map(drop).map_err(ResourceError::from))
     }
 
-    async fn effect(&self, store: &PostgresResource, item: &str) -> Result<u64, BoxError> {
+    async fn effect(&self, store: &PostgresDatabase, item: &str) -> Result<u64, BoxError> {
         let query = sqlx::query_scalar("SELECT count FROM items WHERE name = $1").bind(item);
         let count: Option<i64> = query.fetch_optional(store.pool()).await?;
         Ok(count.unwrap_or_default().cast_unsigned())
@@ -131,7 +131,7 @@ impl Harness for PostgresHarness {
 struct MySqlHarness(CrashableServer);
 
 impl Harness for MySqlHarness {
-    type Store = MySqlResource;
+    type Store = MySqlDatabase;
     type Database = String;
 
     fn claims(&self) -> Claims {
@@ -152,7 +152,7 @@ impl Harness for MySqlHarness {
         Ok(url)
     }
 
-    async fn open(&self, url: &String) -> Result<MySqlResource, ResourceError> {
+    async fn open(&self, url: &String) -> Result<MySqlDatabase, ResourceError> {
         MySqlOptions::default().lock_timeout(LOCK_TIMEOUT).open(url).await
     }
 
@@ -190,7 +190,7 @@ impl Harness for MySqlHarness {
         Some(failed.map(drop).map_err(ResourceError::from))
     }
 
-    async fn effect(&self, store: &MySqlResource, item: &str) -> Result<u64, BoxError> {
+    async fn effect(&self, store: &MySqlDatabase, item: &str) -> Result<u64, BoxError> {
         let query = sqlx::query_scalar("SELECT count FROM items WHERE name = ?").bind(item);
         let count: Option<i64> = query.fetch_optional(store.pool()).await?;
         Ok(count.unwrap_or_default().cast_unsigned())

@@ -5,9 +5,9 @@ use std::time::Duration;
 use synod::outbox::OutboxStore;
 use synod::outbox::{Message, Queue};
 use synod::resource::{BranchContext, ResourceManager};
-use synod::stores::mysql::MySqlResource;
-use synod::stores::postgres::PostgresResource;
-use synod::stores::redb::RedbResource;
+use synod::stores::mysql::MySqlDatabase;
+use synod::stores::postgres::PostgresDatabase;
+use synod::stores::redb::RedbDatabase;
 use synod::{MessageId, Participant};
 use synod_conformance::PrivateServer;
 
@@ -94,21 +94,21 @@ pub(crate) async fn copy_mysql_tables(url: &str, to: &str) -> Vec<String> {
 async fn t11_copied_file_is_rejected_and_a_moved_one_is_not() {
     let directory = tempfile::tempdir().unwrap();
     let [first, copy, moved] = ["first", "copy", "moved"].map(|name| directory.path().join(name));
-    let original = RedbResource::open(&first).unwrap();
+    let original = RedbDatabase::open(&first).unwrap();
     use_database(&original).await;
     original.close().await.unwrap();
     std::fs::rename(&first, &moved).unwrap();
     identify(moved.to_str().unwrap(), &["copy"], 1).await;
     // Neither that inspection nor a hard link has made the file a copy.
     std::fs::copy(&moved, &first).unwrap();
-    RedbResource::open(&first).unwrap().location().await.unwrap();
+    RedbDatabase::open(&first).unwrap().location().await.unwrap();
     std::fs::remove_file(&first).unwrap();
     std::fs::hard_link(&moved, &first).unwrap();
-    let original = RedbResource::open(&moved).unwrap();
+    let original = RedbDatabase::open(&moved).unwrap();
     original.location().await.unwrap();
     std::fs::copy(&moved, &copy).unwrap();
     check_copy(&original, copy.to_str().unwrap(), async || {
-        RedbResource::open(&copy).unwrap()
+        RedbDatabase::open(&copy).unwrap()
     })
     .await;
 }
@@ -117,7 +117,7 @@ async fn t11_copied_file_is_rejected_and_a_moved_one_is_not() {
 async fn t11_postgres_template_copy_is_rejected_and_a_renamed_or_restored_database_is_not() {
     let server = &crate::postgres::SERVER;
     let url = |name: &str| format!("{}/{name}", server.url());
-    let open = async |name: &str| PostgresResource::open(&url(name)).await.unwrap();
+    let open = async |name: &str| PostgresDatabase::open(&url(name)).await.unwrap();
     server.create_database("copied").unwrap();
     let store = open("copied").await;
     let in_doubt = use_database(&store).await;
@@ -148,7 +148,7 @@ async fn t11_postgres_template_copy_is_rejected_and_a_renamed_or_restored_databa
 async fn t11_postgres_copy_cannot_take_the_previous_name_of_an_attached_database() {
     let server = &crate::postgres::SERVER;
     let url = |name: &str| format!("{}/{name}", server.url());
-    let open = async |name: &str| PostgresResource::open(&url(name)).await.unwrap();
+    let open = async |name: &str| PostgresDatabase::open(&url(name)).await.unwrap();
     server.create_database("before").unwrap();
     drop(open("before").await);
     sql(server.url(), "ALTER DATABASE before RENAME TO after").await;
@@ -161,7 +161,7 @@ async fn t11_postgres_copy_cannot_take_the_previous_name_of_an_attached_database
 async fn t11_mysql_dump_is_rejected_and_leaves_the_branches_of_its_original_alone() {
     let server = &crate::mysql::SERVER;
     let [url, copy] = ["copied", "copied_1"].map(|name| server.create_database(name).unwrap());
-    let original = MySqlResource::open(&url).await.unwrap();
+    let original = MySqlDatabase::open(&url).await.unwrap();
     let in_doubt = use_database(&original).await;
     // The outbox has generated columns, which cannot be inserted.
     for table in copy_mysql_tables(&url, "copied_1")
@@ -177,7 +177,7 @@ async fn t11_mysql_dump_is_rejected_and_leaves_the_branches_of_its_original_alon
         .await;
     }
     check_copy(&original, &copy, async || {
-        MySqlResource::open(&copy).await.unwrap()
+        MySqlDatabase::open(&copy).await.unwrap()
     })
     .await;
     assert_eq!(original.in_doubt().await.unwrap()[0].context, in_doubt);
@@ -190,7 +190,7 @@ async fn t11_mysql_copy_on_another_server_is_rejected_only_beside_its_original()
     let other = crate::start_mysql().unwrap();
     let servers: [&PrivateServer; 2] = [&crate::mysql::SERVER, &other];
     let [url, copy] = servers.map(|server| server.create_database("cloned").unwrap());
-    let open = async |url: &str| MySqlResource::open(url).await.unwrap();
+    let open = async |url: &str| MySqlDatabase::open(url).await.unwrap();
     let participant = process();
     let id = u128::from_be_bytes(participant.attach(open(&url).await).await.unwrap().id().0);
     participant.attach(open(&url).await).await.unwrap();

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
 use synod::resource::{BranchContext, ResourceManager};
-use synod::stores::mysql::MySqlResource;
-use synod::stores::postgres::{PostgresOptions, PostgresResource};
+use synod::stores::mysql::MySqlDatabase;
+use synod::stores::postgres::{PostgresDatabase, PostgresOptions};
 use synod::{ClusterId, Participant, Transaction, TransactionOptions};
 use synod_conformance::PrivateServer;
 use synod_processes::bank::MoveRequest;
@@ -198,8 +198,8 @@ async fn j9_tables_from_before_the_first_release_are_rejected() {
         let (ddl, _) = database(&["schema", &url], 0).await;
         sql(&url, &ddl.replace("schema_version", "version")).await;
         let opened = match url.starts_with("postgres:") {
-            true => PostgresResource::open(&url).await.map(drop),
-            false => MySqlResource::open(&url).await.map(drop),
+            true => PostgresDatabase::open(&url).await.map(drop),
+            false => MySqlDatabase::open(&url).await.map(drop),
         };
         for error in [
             opened.unwrap_err().to_string(),
@@ -346,16 +346,16 @@ async fn check_wrong_database_and_rebind<S: ResourceManager>(
 async fn only_rebind_changes_the_binding_of_a_postgres_database() {
     let server = PrivateServer::postgres().unwrap();
     let url = server.create_database("shop").unwrap();
-    let open = async || PostgresResource::open(&url).await.unwrap();
-    check_wrong_database_and_rebind(&url, open, async |store: &PostgresResource| prepare_order!(store)).await;
+    let open = async || PostgresDatabase::open(&url).await.unwrap();
+    check_wrong_database_and_rebind(&url, open, async |store: &PostgresDatabase| prepare_order!(store)).await;
 }
 
 #[tokio::test]
 async fn only_rebind_changes_the_binding_of_a_mysql_database() {
     let server = crate::start_mysql().unwrap();
     let url = server.create_database("shop").unwrap();
-    let open = async || MySqlResource::open(&url).await.unwrap();
-    check_wrong_database_and_rebind(&url, open, async |store: &MySqlResource| prepare_order!(store)).await;
+    let open = async || MySqlDatabase::open(&url).await.unwrap();
+    check_wrong_database_and_rebind(&url, open, async |store: &MySqlDatabase| prepare_order!(store)).await;
 }
 
 /// The service's role needs TLS and a password, cannot create tables, and keeps Synod's in their own schema.

@@ -19,10 +19,10 @@ use futures::future::{BoxFuture, join_all, poll_fn};
 use futures::{StreamExt as _, stream};
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection, Row as _};
 use synod::resource::{ResourceError, ResourceManager};
-use synod::stores::mysql::{MySqlOptions, MySqlResource};
-use synod::stores::postgres::{PostgresOptions, PostgresResource};
+use synod::stores::mysql::{MySqlDatabase, MySqlOptions};
+use synod::stores::postgres::{PostgresDatabase, PostgresOptions};
 use synod::testing::Coordinator;
-use synod::{Error, IncomingCall, Participant, Resource, TransactionHandle, TransactionOptions};
+use synod::{Attached, Error, IncomingCall, Participant, TransactionHandle, TransactionOptions};
 use synod_conformance::PrivateServer;
 use synod_processes::STEP_TIMEOUT;
 use tokio::net::TcpListener;
@@ -46,12 +46,12 @@ const ROUND_COUNT: usize = 16;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn postgres_leaks_nothing_when_clients_disconnect() {
-    disconnect_clients::<PostgresResource>(&PrivateServer::postgres().unwrap()).await;
+    disconnect_clients::<PostgresDatabase>(&PrivateServer::postgres().unwrap()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mysql_leaks_nothing_when_clients_disconnect() {
-    disconnect_clients::<MySqlResource>(&crate::start_mysql().unwrap()).await;
+    disconnect_clients::<MySqlDatabase>(&crate::start_mysql().unwrap()).await;
 }
 
 async fn disconnect_clients<S: SqlStore>(server: &PrivateServer) {
@@ -122,12 +122,12 @@ async fn disconnect_clients<S: SqlStore>(server: &PrivateServer) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn d11_postgres_kills_a_cancelled_statement_despite_a_broken_idle_connection() {
-    cancel_with_broken_idle_connection::<PostgresResource>(&PrivateServer::postgres().unwrap()).await;
+    cancel_with_broken_idle_connection::<PostgresDatabase>(&PrivateServer::postgres().unwrap()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn d11_mysql_kills_a_cancelled_statement_despite_a_broken_idle_connection() {
-    cancel_with_broken_idle_connection::<MySqlResource>(&crate::start_mysql().unwrap()).await;
+    cancel_with_broken_idle_connection::<MySqlDatabase>(&crate::start_mysql().unwrap()).await;
 }
 
 /// A server that waits for a lock does not notice that its client has gone, so the pool must kill the
@@ -376,7 +376,7 @@ struct Instance<S: SqlStore> {
     service: Service,
     url: String,
     participant: Participant,
-    database: Resource<S>,
+    database: Attached<S>,
     http: reqwest::Client,
     stock_urls: Vec<String>,
     probes: Arc<[Probe]>,
@@ -607,7 +607,7 @@ trait SqlStore: ResourceManager<Transaction: DerefMut<Target = Self::Connection>
     async fn open(url: &str) -> Result<Self, ResourceError>;
 }
 
-impl SqlStore for PostgresResource {
+impl SqlStore for PostgresDatabase {
     type Connection = PgConnection;
 
     const CONNECTION_ID: &str = "SELECT pg_backend_pid()";
@@ -629,7 +629,7 @@ impl SqlStore for PostgresResource {
     }
 }
 
-impl SqlStore for MySqlResource {
+impl SqlStore for MySqlDatabase {
     type Connection = MySqlConnection;
 
     const CONNECTION_ID: &str = "SELECT CONNECTION_ID()";

@@ -9,7 +9,7 @@ use futures::TryStreamExt as _;
 use sqlx::{AssertSqlSafe, Connection as _};
 use synod::resource::ResourceManager as _;
 use synod::testing::Coordinator;
-use synod::{BoxError, Error, Participant, Resource, RetryOptions, Transaction, TransactionOptions};
+use synod::{Attached, BoxError, Error, Participant, RetryOptions, Transaction, TransactionOptions};
 use synod_processes::{STEP_TIMEOUT, eventually};
 use synod_snapshots::assert_snapshot;
 use tokio::sync::Barrier;
@@ -32,7 +32,7 @@ const SHORT_DEADLINE: Duration = Duration::from_secs(2);
 struct AttachedShop {
     coordinator: Coordinator,
     participant: Participant,
-    database: Resource<Store>,
+    database: Attached<Store>,
     url: String,
     /// A connection that belongs to no branch.
     admin: Connection,
@@ -130,7 +130,7 @@ async fn attach(
     coordinator: &Coordinator,
     url: &str,
     max_connections: u32,
-) -> (Participant, Resource<Store>) {
+) -> (Participant, Attached<Store>) {
     let participant = coordinator.participant().await.unwrap();
     let options = Options::default().max_connections(max_connections);
     let store = options

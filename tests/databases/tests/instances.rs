@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::http::{Method, StatusCode};
 use synod::resource::ResourceManager as _;
 use synod::testing::Coordinator;
-use synod::{Participant, Resource, Transaction, TransactionHandle, TransactionOptions};
+use synod::{Attached, Participant, Transaction, TransactionHandle, TransactionOptions};
 use synod_conformance::PrivateServer;
 use synod_processes::{STEP_TIMEOUT, eventually};
 use tokio::time::timeout;
@@ -27,7 +27,7 @@ pub(super) enum BranchKind {
 pub(super) struct TwoInstances {
     _coordinator: Coordinator,
     initiator: Participant,
-    instances: Vec<(Participant, Resource<Store>)>,
+    instances: Vec<(Participant, Attached<Store>)>,
     /// A connection that belongs to no branch.
     pub(super) admin: Connection,
 }

@@ -12,8 +12,8 @@ use synod::outbox::store::{
 };
 use synod::outbox::{Delivery, Message, MessageFilter, MessageState, PublishError, Queue};
 use synod::resource::{BranchContext, RetryAdvice};
-use synod::stores::mysql::MySqlResource;
-use synod::stores::postgres::{Isolation, PostgresResource};
+use synod::stores::mysql::MySqlDatabase;
+use synod::stores::postgres::{Isolation, PostgresDatabase};
 use synod::{MessageId, UnixMillis};
 use synod_processes::eventually;
 
@@ -49,14 +49,14 @@ macro_rules! check_contract {
 #[tokio::test(flavor = "multi_thread")]
 async fn postgres_keeps_the_storage_contracts() {
     let url = crate::postgres::SERVER.create_database("message_tables").unwrap();
-    let store = PostgresResource::open(&url).await.unwrap();
+    let store = PostgresDatabase::open(&url).await.unwrap();
     check_contract!(store, "ALTER SEQUENCE synod.synod_outbox_sequence_seq RESTART");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mysql_keeps_the_storage_contracts() {
     let url = crate::mysql::SERVER.create_database("message_tables").unwrap();
-    let store = MySqlResource::open(&url).await.unwrap();
+    let store = MySqlDatabase::open(&url).await.unwrap();
     check_contract!(store, "ALTER TABLE synod_outbox AUTO_INCREMENT = 1");
 }
 

@@ -7,8 +7,8 @@ use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection, Row as
 use synod::outbox::OutboxStore;
 use synod::outbox::{Admin, Consumer, Message, Outbox, sink_fn};
 use synod::resource::{Connection, ResourceManager};
-use synod::stores::mysql::MySqlResource;
-use synod::stores::postgres::PostgresResource;
+use synod::stores::mysql::MySqlDatabase;
+use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
 use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::eventually;
@@ -108,7 +108,7 @@ async fn postgres_works_under_a_publication_for_all_tables() {
     let url = server.create_database("shop").unwrap();
     let mut admin = PgConnection::connect(&url).await.unwrap();
     run!(&mut admin, "CREATE PUBLICATION everything FOR ALL TABLES");
-    commit_and_relay(&PostgresResource::open(&url).await.unwrap()).await;
+    commit_and_relay(&PostgresDatabase::open(&url).await.unwrap()).await;
 }
 
 #[tokio::test]
@@ -124,7 +124,7 @@ async fn mysql_works_with_required_primary_keys_and_safe_updates() {
         &mut admin,
         format!("SET GLOBAL {require_keys} = 1, GLOBAL sql_safe_updates = 1")
     );
-    commit_and_relay(&MySqlResource::open(&url).await.unwrap()).await;
+    commit_and_relay(&MySqlDatabase::open(&url).await.unwrap()).await;
 }
 
 /// The backup predates a transaction that has committed in one database and is still prepared in the other.
@@ -139,7 +139,7 @@ async fn restore_recovers_a_commit_from_postgres_with_default_options() -> Resul
     let attach = async |cluster: &Cluster, url: &str| {
         let builder = synod::Participant::builder().coordinators(REPLICAS.map(|id| cluster.address(id)));
         let participant = builder.shutdown_timeout(Duration::ZERO).connect().await.unwrap();
-        let store = PostgresResource::open(url).await.unwrap();
+        let store = PostgresDatabase::open(url).await.unwrap();
         run!(store.pool(), "CREATE TABLE IF NOT EXISTS effects (n INT)");
         let database = participant.attach(store).await.unwrap();
         (participant, database)
@@ -153,7 +153,7 @@ async fn restore_recovers_a_commit_from_postgres_with_default_options() -> Resul
     );
 
     let write = async |txn: &synod::TransactionHandle, database| {
-        let mut tx: synod::BranchTransaction<PostgresResource> = txn.begin(database).await.unwrap();
+        let mut tx: synod::BranchTransaction<PostgresDatabase> = txn.begin(database).await.unwrap();
         run!(&mut *tx, "INSERT INTO effects VALUES (1)");
         tx.end();
     };
@@ -169,7 +169,7 @@ async fn restore_recovers_a_commit_from_postgres_with_default_options() -> Resul
     callee.shutdown().await;
     write(&txn, &orders).await;
     txn.commit().await?;
-    let count = async |database: &synod::Resource<PostgresResource>| {
+    let count = async |database: &synod::Attached<PostgresDatabase>| {
         let count = sqlx::query_scalar::<_, i64>("SELECT count(*) FROM effects");
         count.fetch_one(database.pool()).await.unwrap()
     };
@@ -210,7 +210,7 @@ async fn postgres_warns_about_unsafe_objects_and_foreign_branches() {
     let server = PrivateServer::postgres().unwrap();
     let url = server.create_database("shop").unwrap();
     let mut admin = PgConnection::connect(&url).await.unwrap();
-    let open = async || PostgresResource::open(&url).await.unwrap();
+    let open = async || PostgresDatabase::open(&url).await.unwrap();
     assert_eq!(attach_warnings(open()).await, "");
     run!(
         &mut admin,
@@ -250,7 +250,7 @@ async fn mysql_warns_about_unsafe_tables_and_foreign_branches() {
     let server = crate::start_mysql().unwrap();
     let url = server.create_database("shop").unwrap();
     let mut admin = MySqlConnection::connect(&url).await.unwrap();
-    let open = async || MySqlResource::open(&url).await.unwrap();
+    let open = async || MySqlDatabase::open(&url).await.unwrap();
     assert_eq!(attach_warnings(open()).await, "");
     run!(
         &mut admin,
@@ -274,7 +274,7 @@ async fn mysql_warns_about_unsafe_tables_and_foreign_branches() {
 async fn xa_qualifier_does_not_begin_with_a_hex_digit() {
     let server = crate::start_mysql().unwrap();
     let url = server.create_database("shop").unwrap();
-    let store = MySqlResource::open(&url).await.unwrap();
+    let store = MySqlDatabase::open(&url).await.unwrap();
     store.identity(Some(CLUSTER_ID)).await.unwrap();
     let context = branch(Duration::from_secs(60));
     let tx = store.begin(&context).await.unwrap();

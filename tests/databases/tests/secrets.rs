@@ -4,8 +4,8 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
-use synod::stores::mysql::MySqlResource;
-use synod::stores::postgres::PostgresResource;
+use synod::stores::mysql::MySqlDatabase;
+use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
 use synod_processes::process::{ReservedPort, command, run};
 
@@ -50,8 +50,8 @@ async fn password_is_never_printed() {
         ];
         for (url, code) in urls {
             let opened = match scheme {
-                "postgres" => format!("{:?}", PostgresResource::open(&url).await),
-                _ => format!("{:?}", MySqlResource::open(&url).await),
+                "postgres" => format!("{:?}", PostgresDatabase::open(&url).await),
+                _ => format!("{:?}", MySqlDatabase::open(&url).await),
             };
             assert_eq!(opened.starts_with("Ok"), code == 0, "{url}: {opened}");
             assert!(!opened.contains(PASSWORD), "{opened}");

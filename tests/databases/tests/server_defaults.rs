@@ -6,8 +6,8 @@ use futures::future::join_all;
 use synod::inbox::InboxStore;
 use synod::outbox::{Message, Queue};
 use synod::resource::{FinishResult, ResourceError, Watermark};
-use synod::stores::mysql::MySqlResource;
-use synod::stores::postgres::PostgresResource;
+use synod::stores::mysql::MySqlDatabase;
+use synod::stores::postgres::PostgresDatabase;
 use synod::{MessageId, ResourceId};
 
 use crate::copies::copy_mysql_tables;
@@ -82,16 +82,16 @@ async fn mysql_works_with_unusual_defaults() {
         let url = server.create_database(&format!("shop_{number}")).unwrap();
         sql(&url, &format!("SET GLOBAL {setting}")).await;
         println!("with {setting}");
-        check_service(async || MySqlResource::open(&url).await).await;
+        check_service(async || MySqlDatabase::open(&url).await).await;
     }
 
     let url = server.create_database("rejected").unwrap();
     sql(&url, "SET GLOBAL TRANSACTION READ ONLY").await;
-    let error = MySqlResource::open(&url).await.unwrap_err().to_string();
+    let error = MySqlDatabase::open(&url).await.unwrap_err().to_string();
     assert!(error.contains("read-only by default"), "{error}");
     if crate::is_mariadb() {
         sql(&url, "SET GLOBAL sql_mode = 'EMPTY_STRING_IS_NULL'").await;
-        let error = MySqlResource::open(&url).await.unwrap_err().to_string();
+        let error = MySqlDatabase::open(&url).await.unwrap_err().to_string();
         assert!(error.contains("EMPTY_STRING_IS_NULL"), "{error}");
     }
 }
@@ -107,7 +107,7 @@ async fn e2_mysql_connection_that_reads_uncommitted_rows_sees_no_commit() {
         Box::pin(async move { sqlx::Executor::execute(connection, set).await.map(drop) })
     });
     let (store, other) = (
-        MySqlResource::open(&url).await.unwrap(),
+        MySqlDatabase::open(&url).await.unwrap(),
         options.open(&url).await.unwrap(),
     );
     for store in [&store, &other] {
@@ -135,17 +135,17 @@ async fn postgres_works_with_unusual_defaults() {
     ];
     let set = settings.map(|setting| format!("ALTER DATABASE defaults SET {setting};"));
     sql(&url, &format!("CREATE SCHEMA shop; {}", set.concat())).await;
-    check_service(async || PostgresResource::open(&url).await).await;
+    check_service(async || PostgresDatabase::open(&url).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mysql_schema_without_rows_is_a_new_database() {
     let server = &crate::mysql::SERVER;
     let [url, dump] = ["dumped", "schema_only"].map(|name| server.create_database(name).unwrap());
-    let original = check_service(async || MySqlResource::open(&url).await).await;
+    let original = check_service(async || MySqlDatabase::open(&url).await).await;
     copy_mysql_tables(&url, "schema_only").await;
     assert_ne!(
-        check_service(async || MySqlResource::open(&dump).await).await,
+        check_service(async || MySqlDatabase::open(&dump).await).await,
         original
     );
     let slots = sql(&dump, "SELECT CAST(count(*) AS CHAR) FROM synod_outbox_lock").await;
@@ -156,7 +156,7 @@ async fn mysql_schema_without_rows_is_a_new_database() {
 #[tokio::test(flavor = "multi_thread")]
 async fn postgres_schema_without_rows_is_a_new_database() {
     let url = crate::postgres::SERVER.create_database("schema_only").unwrap();
-    let original = check_service(async || PostgresResource::open(&url).await).await;
+    let original = check_service(async || PostgresDatabase::open(&url).await).await;
     let tables = sql(
         &url,
         "SELECT schemaname || '.' || tablename FROM pg_tables WHERE schemaname IN ('public', 'synod')",
@@ -164,7 +164,7 @@ async fn postgres_schema_without_rows_is_a_new_database() {
     .await;
     sql(&url, &format!("TRUNCATE {}", tables.join(", "))).await;
     assert_ne!(
-        check_service(async || PostgresResource::open(&url).await).await,
+        check_service(async || PostgresDatabase::open(&url).await).await,
         original
     );
 }

@@ -8,14 +8,14 @@ use axum::http::StatusCode;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::{Router, routing::put};
-use synod::stores::postgres::PostgresResource;
-use synod::{BoxError, IncomingCall, Participant, Resource};
+use synod::stores::postgres::PostgresDatabase;
+use synod::{Attached, BoxError, IncomingCall, Participant};
 use synod_processes::Failpoint;
 
 #[derive(Clone)]
 struct Service {
     address: String,
-    database: Resource<PostgresResource>,
+    database: Attached<PostgresDatabase>,
     http: reqwest::Client,
     proxy: String,
     failpoint: Option<String>,
@@ -37,7 +37,7 @@ async fn main() -> Result<(), BoxError> {
     let service = Service {
         address: listen.clone(),
         database: participant
-            .attach(PostgresResource::open(database).await?)
+            .attach(PostgresDatabase::open(database).await?)
             .await?,
         http: reqwest::Client::builder().no_proxy().build()?,
         proxy: proxy.clone(),

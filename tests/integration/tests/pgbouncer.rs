@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use sqlx::{Connection as _, PgConnection};
 use synod::outbox::{Consumer, Message, Outbox, sink_fn};
-use synod::stores::postgres::PostgresResource;
+use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
 use synod_processes::eventually;
 use synod_processes::process::{ChildProcess, ReservedPort, command_in_path};
@@ -27,10 +27,10 @@ async fn publish_works_in_transaction_mode_while_the_store_uses_the_direct_url()
     let (port, directory) = (ReservedPort::take(), tempfile::tempdir().unwrap());
     let (_pgbouncer, pooled_url) = start_pgbouncer(&server, &port, directory.path()).await;
 
-    let rejection = PostgresResource::open(&pooled_url).await.unwrap_err().to_string();
+    let rejection = PostgresDatabase::open(&pooled_url).await.unwrap_err().to_string();
     assert!(rejection.contains("direct URL"), "{rejection}");
 
-    let store = PostgresResource::open(&direct_url).await.unwrap();
+    let store = PostgresDatabase::open(&direct_url).await.unwrap();
     let create = sqlx::raw_sql("CREATE TABLE commits (number BIGSERIAL PRIMARY KEY, id TEXT)");
     create.execute(store.pool()).await.unwrap();
     let received = Arc::new(Mutex::new(Vec::new()));

@@ -20,7 +20,7 @@ use synod::outbox::{
     StoredMessage,
 };
 use synod::rabbitmq::{ConnectOptions, RabbitMqSink, RabbitMqSource};
-use synod::stores::postgres::PostgresResource;
+use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
 use synod_integration::proof::{self, Broker};
 use synod_integration::rabbitmq_server::{MAX_MESSAGE_BYTES, RabbitMqServer};
@@ -366,7 +366,7 @@ async fn often_redelivered_message_is_parked_before_its_handler_runs() {
 async fn database_outage_causes_no_redelivery() {
     let route = Route::declare("outage", &[]).await;
     let server = PrivateServer::postgres().unwrap();
-    let store = PostgresResource::open(&server.create_database("outage").unwrap()).await;
+    let store = PostgresDatabase::open(&server.create_database("outage").unwrap()).await;
     let receiver = Receiver::open(store.unwrap(), route.name).await;
     let _source = receiver.consume(&route).await;
     server.kill().unwrap();
@@ -419,7 +419,7 @@ struct Route {
 
 /// An inbox that records its messages. It rejects the body `poison`, and takes 3 s for the body `slow`.
 struct Receiver {
-    store: PostgresResource,
+    store: PostgresDatabase,
     inbox: Inbox,
     admin: Admin,
     /// Includes attempts that were rolled back.
@@ -510,7 +510,7 @@ impl Route {
 }
 
 impl Receiver {
-    async fn open(store: PostgresResource, queue: &str) -> Self {
+    async fn open(store: PostgresDatabase, queue: &str) -> Self {
         let table = sqlx::raw_sql("CREATE TABLE applied (position BIGSERIAL, body TEXT)");
         table.execute(store.pool()).await.unwrap();
         let (handled, accepts_poison) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(false)));
@@ -567,8 +567,8 @@ fn options() -> ConnectOptions {
     ConnectOptions::new(&RABBITMQ.uri()).unwrap()
 }
 
-async fn database(name: &str) -> PostgresResource {
-    PostgresResource::open(&POSTGRES.create_database(&format!("test_{name}")).unwrap())
+async fn database(name: &str) -> PostgresDatabase {
+    PostgresDatabase::open(&POSTGRES.create_database(&format!("test_{name}")).unwrap())
         .await
         .unwrap()
 }

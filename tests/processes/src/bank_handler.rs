@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use synod::resource::{ResourceError, ResourceManager};
-use synod::stores::redb::{InsertResult, RedbResource, RedbTransaction};
+use synod::stores::redb::{InsertResult, RedbDatabase, RedbTransaction};
 use synod::{
-    BoxError, BranchTransaction, Error, Gtid, IncomingCall, Participant, Resource, Transaction,
+    Attached, BoxError, BranchTransaction, Error, Gtid, IncomingCall, Participant, Transaction,
     TransactionHandle, TransactionOptions,
 };
 use tokio::io::AsyncReadExt as _;
@@ -42,7 +42,7 @@ pub trait BankHost: Send + Sync + Sized + 'static {
 
 pub struct BankHandler<H: BankHost> {
     pub participant: Participant,
-    pub database: Resource<H::Store>,
+    pub database: Attached<H::Store>,
     pub host: H,
 }
 
@@ -162,7 +162,7 @@ pub async fn wait_at(gate: &str) {
 }
 
 /// Creates the accounts in a redb file, unless a previous run has already done so.
-pub async fn open_accounts(redb: &RedbResource, names: &[String], balance: u64) -> Result<(), ResourceError> {
+pub async fn open_accounts(redb: &RedbDatabase, names: &[String], balance: u64) -> Result<(), ResourceError> {
     if redb.snapshot()?.get(ACCOUNTS, &*names[0])?.is_some() {
         return Ok(());
     }

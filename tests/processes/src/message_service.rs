@@ -6,7 +6,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use synod::outbox::{Admin, MessageFilter, MessageState};
-use synod::stores::redb::{RedbFile, RedbResource};
+use synod::stores::redb::{RedbDatabase, RedbFile};
 use synod_proto::v1::message_admin_client::MessageAdminClient;
 use synod_proto::v1::{ListQueuesRequest, QueueStatus};
 use tempfile::TempDir;
@@ -180,7 +180,7 @@ impl MessageService {
 
     /// Returns the key and state of the first messages in the outbox. No process may have the file open.
     pub async fn stored_messages(&self) -> Vec<(Bytes, MessageState)> {
-        let store = RedbResource::open(self.database()).unwrap();
+        let store = RedbDatabase::open(self.database()).unwrap();
         let messages = Admin::outbox(&store)
             .list(&MessageFilter::default())
             .await

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use synod::stores::redb::RedbResource;
-use synod::{Error, Participant, Resource, RetryOptions, Transaction, TransactionOptions};
+use synod::stores::redb::RedbDatabase;
+use synod::{Attached, Error, Participant, RetryOptions, Transaction, TransactionOptions};
 use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::{STEP_TIMEOUT, eventually};
 use tokio::time::{sleep, timeout};
@@ -43,13 +43,13 @@ async fn i6_leases_survive_a_paused_leader() {
 
 struct Service {
     participant: Participant,
-    database: Resource<RedbResource>,
+    database: Attached<RedbDatabase>,
 }
 
 impl Service {
     async fn start(cluster: &Cluster, name: &str) -> Self {
         let participant = cluster.participant().await;
-        let store = RedbResource::open(cluster.directory().join(name)).unwrap();
+        let store = RedbDatabase::open(cluster.directory().join(name)).unwrap();
         let database = participant.attach(store).await.unwrap();
         Self {
             participant,
@@ -140,7 +140,7 @@ async fn retry_does_not_wait_for_an_abort_that_cannot_be_sent() {
         .connect()
         .await
         .unwrap();
-    let store = RedbResource::open(directory.path().join("service.redb")).unwrap();
+    let store = RedbDatabase::open(directory.path().join("service.redb")).unwrap();
     let database = participant.attach(store).await.unwrap();
     kill_all(&mut cluster).await;
     let work = async |txn: Arc<Transaction>| {

@@ -4,8 +4,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use synod::stores::redb::RedbResource;
-use synod::{BoxError, Error, Participant, Resource, RetryOptions, TransactionHandle};
+use synod::stores::redb::RedbDatabase;
+use synod::{Attached, BoxError, Error, Participant, RetryOptions, TransactionHandle};
 use synod_processes::cluster::Cluster;
 use synod_processes::process::run;
 use synod_processes::{STEP_TIMEOUT, eventually};
@@ -15,13 +15,13 @@ const DELAY: Duration = Duration::from_millis(1_050);
 
 struct Service {
     participant: Participant,
-    database: Resource<RedbResource>,
+    database: Attached<RedbDatabase>,
 }
 
 impl Service {
     async fn start(cluster: &Cluster, name: &str) -> Self {
         let participant = cluster.participant().await;
-        let store = RedbResource::open(cluster.directory().join(format!("{name}.redb"))).unwrap();
+        let store = RedbDatabase::open(cluster.directory().join(format!("{name}.redb"))).unwrap();
         let database = participant.attach(store).await.unwrap();
         Self {
             participant,

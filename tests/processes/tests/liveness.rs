@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use synod::stores::redb::RedbResource;
-use synod::{Committed, Error, Participant, Resource};
+use synod::stores::redb::RedbDatabase;
+use synod::{Attached, Committed, Error, Participant};
 use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::eventually;
 use synod_processes::process::{ChildProcess, command};
@@ -18,13 +18,13 @@ const UNLOCK_TIMEOUT: Duration = Duration::from_secs(15);
 /// A service with one database.
 struct SingleDatabaseService {
     participant: Participant,
-    stock: Resource<RedbResource>,
+    stock: Attached<RedbDatabase>,
 }
 
 impl SingleDatabaseService {
     async fn open(cluster: &Cluster) -> Self {
         let participant = cluster.participant().await;
-        let stock = RedbResource::open(cluster.directory().join("stock.redb")).unwrap();
+        let stock = RedbDatabase::open(cluster.directory().join("stock.redb")).unwrap();
         let stock = participant.attach(stock).await.unwrap();
         Self { participant, stock }
     }

@@ -10,7 +10,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use serde_json::{Value, json};
 use synod::locks::{FenceError, FencingToken, LeaseOptions, LockAcquisition, LockError, Version};
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod::{AbortKind, Error, Transaction};
 use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::eventually;
@@ -135,7 +135,7 @@ async fn stale_lock_holder_is_fenced() {
     let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::start("fenced", directory.path()).await;
     let participant = cluster.participant().await;
-    let books = RedbResource::open(directory.path().join("books.redb")).unwrap();
+    let books = RedbDatabase::open(directory.path().join("books.redb")).unwrap();
     let books = participant.attach(books).await.unwrap();
     let options = LeaseOptions::new(Duration::from_secs(60)).holder("the first");
     let (first, second) = (

@@ -5,9 +5,9 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use synod::grpc::{AdminAccess, AdminService};
 use synod::resource::ResourceError;
-use synod::stores::mysql::{MySqlOptions, MySqlResource};
-use synod::stores::postgres::{PostgresOptions, PostgresResource};
-use synod::stores::redb::{RedbFile, RedbResource};
+use synod::stores::mysql::{MySqlDatabase, MySqlOptions};
+use synod::stores::postgres::{PostgresDatabase, PostgresOptions};
+use synod::stores::redb::{RedbDatabase, RedbFile};
 use synod_proto::secrets;
 
 /// Options that locate a service's database.
@@ -31,9 +31,9 @@ pub(super) enum Location {
 }
 
 pub(crate) enum Store {
-    Postgres(PostgresResource),
-    MySql(MySqlResource),
-    Redb(RedbResource),
+    Postgres(PostgresDatabase),
+    MySql(MySqlDatabase),
+    Redb(RedbDatabase),
 }
 
 impl Store {
@@ -100,7 +100,7 @@ impl Location {
             Self::MySql(options, url) => Store::MySql(options.open_existing(&url).await?),
             Self::Redb(path) => {
                 drop(RedbFile::open(&path)?.snapshot()?);
-                Store::Redb(RedbResource::open(path)?)
+                Store::Redb(RedbDatabase::open(path)?)
             }
         })
     }

@@ -7,7 +7,7 @@ use synod_proto::ids::UnixMillis;
 
 use super::message_sql::MySqlMessageSql;
 use super::messages::DIALECT;
-use super::{MySqlResource, MySqlTransaction, row_locks};
+use super::{MySqlDatabase, MySqlTransaction, row_locks};
 use crate::inbox::store::InboxStore as _;
 use crate::resource::ResourceError;
 use crate::steps::barrier_store::{BarrierRow, BarrierStore};
@@ -25,7 +25,7 @@ const LOCK: &str = "INSERT INTO synod_barrier (barrier, id, state, output) VALUE
 const WRITE: &str = "UPDATE synod_barrier SET state = ?, output = ?, try_digest = ?, end_digest = ? \
                      WHERE barrier = ? AND id = ?;";
 
-impl BarrierStore for MySqlResource {
+impl BarrierStore for MySqlDatabase {
     async fn lock_step(
         &self,
         barrier: &str,

@@ -8,7 +8,7 @@ use sqlx::MySqlConnection;
 use synod_proto::ids::{FencingToken, MessageId, UnixMillis};
 
 use super::message_sql::{MySqlMessageSql, Variables};
-use super::{MySqlResource, MySqlTransaction, row_locks, termination};
+use super::{MySqlDatabase, MySqlTransaction, row_locks, termination};
 use crate::inbox::Delivery;
 use crate::inbox::store::{DedupState, InboxStore, Retention};
 use crate::outbox::store::sealed::Sealed;
@@ -40,7 +40,7 @@ pub(super) static DIALECT: Dialect = Dialect {
 /// What a role needs to publish and to fence.
 const GRANTS: &str = "GRANT SELECT, INSERT, UPDATE, DELETE ON <schema>.* TO <role>";
 
-impl FencingStore for MySqlResource {
+impl FencingStore for MySqlDatabase {
     async fn record_token(
         &self,
         tx: &mut MySqlConnection,
@@ -60,9 +60,9 @@ impl FencingStore for MySqlResource {
     }
 }
 
-impl Sealed for MySqlResource {}
+impl Sealed for MySqlDatabase {}
 
-impl OutboxStore for MySqlResource {
+impl OutboxStore for MySqlDatabase {
     fn outbox_tables(&self) -> Arc<dyn OutboxTables> {
         Arc::new(SqlOutboxTables::new(self.inner.sql_store.clone()))
     }
@@ -168,7 +168,7 @@ impl<'a> DeliveriesSql<'a> {
     }
 }
 
-impl InboxStore for MySqlResource {
+impl InboxStore for MySqlDatabase {
     type Local = MySqlTransaction;
 
     async fn begin_local_within(&self, timeout: Duration) -> Result<MySqlTransaction, ResourceError> {

@@ -2,11 +2,11 @@
 //! inside an XA transaction.
 //!
 //! ```no_run
-//! use synod::stores::mysql::MySqlResource;
+//! use synod::stores::mysql::MySqlDatabase;
 //! use synod::{BoxError, Participant};
 //!
 //! # async fn run(participant: &Participant) -> Result<(), BoxError> {
-//! let stock = participant.attach(MySqlResource::open("mysql://shop@127.0.0.1/inventory").await?).await?;
+//! let stock = participant.attach(MySqlDatabase::open("mysql://shop@127.0.0.1/inventory").await?).await?;
 //! let txn = participant.begin();
 //! let mut tx = txn.begin(&stock).await?;
 //! sqlx::query("UPDATE stock SET quantity = quantity - ? WHERE sku = ?").bind(2).bind("bolt").execute(&mut *tx).await?;
@@ -16,7 +16,7 @@
 //! # }
 //! ```
 //! `tx` dereferences to `sqlx::MySqlConnection`, so functions that take a connection, `execute(&mut *tx)` and
-//! a nested `tx.begin()` (a savepoint) work as usual. Use the [pool](MySqlResource::pool) for work outside
+//! a nested `tx.begin()` (a savepoint) work as usual. Use the [pool](MySqlDatabase::pool) for work outside
 //! global transactions.
 //!
 //! # Server requirements
@@ -76,7 +76,7 @@
 //! use 3.7.1 or later: without GTIDs, 3.6.1 drops a row when it restarts after an XA transaction.
 //!
 //! # Connections
-//! The library's connections use the current options of the [pool](MySqlResource::pool), so a password changed with
+//! The library's connections use the current options of the [pool](MySqlDatabase::pool), so a password changed with
 //! `set_connect_options` applies to them too.
 //!
 //! **Switchover.** The server's role, its settings and the database's identity are checked on every new connection,
@@ -213,15 +213,15 @@ pub use transaction::MySqlTransaction;
 /// Resource manager for a MySQL or MariaDB database. See the [module documentation](self) for requirements and
 /// guarantees. Cheap to clone.
 #[derive(Clone)]
-pub struct MySqlResource {
+pub struct MySqlDatabase {
     inner: Arc<MySqlInner>,
     isolation: Isolation,
     quota: sql::Quota,
 }
 
-impl std::fmt::Debug for MySqlResource {
+impl std::fmt::Debug for MySqlDatabase {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("MySqlResource")
+        f.debug_struct("MySqlDatabase")
             .field("name", &self.inner.name)
             .finish_non_exhaustive()
     }
@@ -287,7 +287,7 @@ impl MySqlInner {
     }
 }
 
-impl MySqlResource {
+impl MySqlDatabase {
     /// Opens the database at `url` with the default [options](MySqlOptions).
     ///
     /// # Errors
@@ -344,7 +344,7 @@ impl MySqlResource {
     }
 }
 
-impl ResourceManager for MySqlResource {
+impl ResourceManager for MySqlDatabase {
     type Transaction = MySqlTransaction;
 
     async fn begin(&self, context: &BranchContext) -> Result<MySqlTransaction, ResourceError> {

@@ -9,7 +9,7 @@ use sqlx::{MySqlConnection, MySqlPool};
 
 use super::preflight::{self, MIGRATIONS};
 use super::server::{self, Usage};
-use super::{Isolation, MySqlInner, MySqlResource, message_sql, messages, process_list, quoted, termination};
+use super::{Isolation, MySqlDatabase, MySqlInner, message_sql, messages, process_list, quoted, termination};
 use crate::resource::ResourceError;
 use crate::stores::sql::{self, ConnectionPool, SqlStore};
 
@@ -18,7 +18,7 @@ use crate::stores::sql::{self, ConnectionPool, SqlStore};
 const OVERRIDDEN_DEFAULTS: &str = "SET SESSION autocommit = 1, completion_type = 'NO_CHAIN', \
      sql_select_limit = 18446744073709551615, max_join_size = 18446744073709551615;";
 
-/// Options for opening a [`MySqlResource`].
+/// Options for opening a [`MySqlDatabase`].
 #[derive(Clone, Debug)]
 pub struct MySqlOptions {
     name: Option<String>,
@@ -95,7 +95,7 @@ impl MySqlOptions {
     /// # Errors
     /// - [`ResourceError::Unavailable`] if the server is unavailable.
     /// - [`ResourceError::Invalid`] if the server or role is unsuitable. The message says what to change.
-    pub async fn open(self, url: &str) -> Result<MySqlResource, ResourceError> {
+    pub async fn open(self, url: &str) -> Result<MySqlDatabase, ResourceError> {
         let options: MySqlConnectOptions = sql::parse_url(url, ["mysql", "mariadb"])?;
         let pool = self.after_connect.pool_options().connect_lazy_with(options);
         self.open_pool(&pool).await
@@ -107,7 +107,7 @@ impl MySqlOptions {
     ///
     /// # Errors
     /// Same as [`open`](Self::open).
-    pub async fn open_pool(self, pool: &MySqlPool) -> Result<MySqlResource, ResourceError> {
+    pub async fn open_pool(self, pool: &MySqlPool) -> Result<MySqlDatabase, ResourceError> {
         let options = pool.connect_options();
         let Some(schema) = options.get_database().map(str::to_owned) else {
             return Err(ResourceError::Invalid(
@@ -136,7 +136,7 @@ impl MySqlOptions {
             ),
             false => (Usage::Branches, preflight::open(&connections, &schema).await?),
         };
-        Ok(MySqlResource {
+        Ok(MySqlDatabase {
             inner: Arc::new(MySqlInner {
                 pool: pool.clone(),
                 foreign: sql::ForeignBranches::default(),
@@ -168,7 +168,7 @@ impl MySqlOptions {
     /// # Errors
     /// Same as [`open`](Self::open). Also returns [`ResourceError::Invalid`] if no service has opened the
     /// database, or its `synod_*` tables have another version.
-    pub async fn open_existing(mut self, url: &str) -> Result<MySqlResource, ResourceError> {
+    pub async fn open_existing(mut self, url: &str) -> Result<MySqlDatabase, ResourceError> {
         self.must_exist = true;
         self.open(url).await
     }

@@ -4,12 +4,12 @@ use sqlx::MySqlConnection;
 
 use super::phase_two::PreparedBranch;
 use super::{
-    AUTOCOMMIT, MySqlInner, MySqlResource, MySqlTransaction, XaBranchPhase, messages, termination, xid,
+    AUTOCOMMIT, MySqlDatabase, MySqlInner, MySqlTransaction, XaBranchPhase, messages, termination, xid,
 };
 use crate::resource::{BranchContext, PrepareResult, ResourceError};
 use crate::stores::sql::{self, BranchName, PooledConnection, SqlConnection as _};
 
-impl MySqlResource {
+impl MySqlDatabase {
     /// Returns the SQL that resets the connection settings Synod relies on, which earlier work may have
     /// changed, and publishes the deadline.
     pub(super) fn reset_settings_sql(&self, left_ms: u64) -> String {

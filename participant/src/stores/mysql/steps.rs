@@ -4,12 +4,12 @@ use bytes::Bytes;
 use sqlx::MySqlConnection;
 use synod_participant_core::step::{Intent, StepId};
 
-use super::{Isolation, MySqlResource};
+use super::{Isolation, MySqlDatabase};
 use crate::resource::ResourceError;
 use crate::steps::store::StepStore;
 use crate::stores::sql;
 
-impl StepStore for MySqlResource {
+impl StepStore for MySqlDatabase {
     fn for_steps(mut self) -> Self {
         self.quota = sql::Quota::Steps;
         self.isolation(Isolation::ReadCommitted)

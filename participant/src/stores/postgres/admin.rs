@@ -2,7 +2,7 @@
 
 use super::messages::DIALECT;
 use super::preflight::{DEFAULT_SCHEMA, MIGRATIONS};
-use super::{PostgresOptions, PostgresResource};
+use super::{PostgresDatabase, PostgresOptions};
 use crate::resource::ResourceError;
 use crate::stores::sql::{self, SystemTables};
 
@@ -13,7 +13,7 @@ impl PostgresOptions {
     /// # Errors
     /// Same as [`open`](Self::open). Also returns [`ResourceError::Invalid`] if no service has opened the
     /// database, or its `synod_*` tables have another version.
-    pub async fn open_existing(mut self, url: &str) -> Result<PostgresResource, ResourceError> {
+    pub async fn open_existing(mut self, url: &str) -> Result<PostgresDatabase, ResourceError> {
         self.must_exist = true;
         self.open(url).await
     }

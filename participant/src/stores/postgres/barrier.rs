@@ -8,7 +8,7 @@ use std::time::Duration;
 use synod_participant_core::step::StepId;
 use synod_proto::ids::UnixMillis;
 
-use super::{PostgresResource, PostgresTransaction};
+use super::{PostgresDatabase, PostgresTransaction};
 use crate::inbox::store::InboxStore as _;
 use crate::resource::ResourceError;
 use crate::steps::barrier_store::{BarrierRow, BarrierStore};
@@ -23,7 +23,7 @@ const WRITE: &str = "INSERT INTO synod_barrier (barrier, id, state, output, try_
                      ON CONFLICT (barrier, id) DO UPDATE SET state = excluded.state, output = excluded.output, \
                      try_digest = excluded.try_digest, end_digest = excluded.end_digest";
 
-impl BarrierStore for PostgresResource {
+impl BarrierStore for PostgresDatabase {
     async fn lock_step(
         &self,
         barrier: &str,

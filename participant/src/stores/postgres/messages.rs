@@ -8,7 +8,7 @@ use sqlx::PgConnection;
 use synod_proto::ids::{FencingToken, MessageId, UnixMillis};
 
 use super::message_sql::{PostgresMessageSql, unnest};
-use super::{Isolation, PostgresResource, PostgresTransaction, termination};
+use super::{Isolation, PostgresDatabase, PostgresTransaction, termination};
 use crate::inbox::Delivery;
 use crate::inbox::store::{DedupState, InboxStore, Retention};
 use crate::outbox::store::sealed::Sealed;
@@ -48,7 +48,7 @@ const FENCE_GRANTS: &str =
 const PUBLISH_GRANTS: &str = "GRANT USAGE ON SCHEMA <schema> TO <role>; GRANT INSERT ON synod_outbox TO <role>; \
      GRANT SELECT ON synod_outbox_subscription TO <role>; GRANT USAGE ON synod_outbox_sequence_seq TO <role>";
 
-impl FencingStore for PostgresResource {
+impl FencingStore for PostgresDatabase {
     async fn record_token(
         &self,
         tx: &mut PgConnection,
@@ -71,9 +71,9 @@ impl FencingStore for PostgresResource {
     }
 }
 
-impl Sealed for PostgresResource {}
+impl Sealed for PostgresDatabase {}
 
-impl OutboxStore for PostgresResource {
+impl OutboxStore for PostgresDatabase {
     fn outbox_tables(&self) -> Arc<dyn OutboxTables> {
         Arc::new(SqlOutboxTables::new(self.inner.sql_store.clone()))
     }
@@ -130,7 +130,7 @@ impl OutboxStore for PostgresResource {
     }
 }
 
-impl PostgresResource {
+impl PostgresDatabase {
     /// Inserts the missing deduplication rows, and then reads the horizon.
     async fn deduplicate(
         &self,
@@ -193,7 +193,7 @@ impl PostgresResource {
     }
 }
 
-impl InboxStore for PostgresResource {
+impl InboxStore for PostgresDatabase {
     type Local = PostgresTransaction;
 
     /// Each handler is a subtransaction. With more than 64 in one transaction, all queries on the server slow down.

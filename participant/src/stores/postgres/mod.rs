@@ -2,11 +2,11 @@
 //! is prepared with `PREPARE TRANSACTION`.
 //!
 //! ```no_run
-//! use synod::stores::postgres::PostgresResource;
+//! use synod::stores::postgres::PostgresDatabase;
 //! use synod::{BoxError, Participant};
 //!
 //! # async fn run(participant: &Participant) -> Result<(), BoxError> {
-//! let orders = participant.attach(PostgresResource::open("postgres://shop@127.0.0.1/orders").await?).await?;
+//! let orders = participant.attach(PostgresDatabase::open("postgres://shop@127.0.0.1/orders").await?).await?;
 //! let txn = participant.begin();
 //! let mut tx = txn.begin(&orders).await?;
 //! sqlx::query("INSERT INTO orders (id, sku) VALUES ($1, $2)").bind(7).bind("bolt").execute(&mut *tx).await?;
@@ -16,7 +16,7 @@
 //! # }
 //! ```
 //! `tx` dereferences to `sqlx::PgConnection`, so functions that take a connection, `execute(&mut *tx)` and a
-//! nested `tx.begin()` (a savepoint) work as usual. Use the [pool](PostgresResource::pool) for work outside
+//! nested `tx.begin()` (a savepoint) work as usual. Use the [pool](PostgresDatabase::pool) for work outside
 //! global transactions.
 //!
 //! # Server requirements
@@ -46,7 +46,7 @@
 //! TLS, enable one of sqlx's `tls-rustls-…` features.
 //!
 //! # Connections
-//! The library's connections use the current options of the [pool](PostgresResource::pool), so a password changed with
+//! The library's connections use the current options of the [pool](PostgresDatabase::pool), so a password changed with
 //! `set_connect_options` applies to them too. The role must stay the same.
 //!
 //! **Switchover.** The server's role, its durability settings and the database's identity are checked on every new
@@ -131,7 +131,7 @@
 //! - Do not continue after dropping a `COPY`, for example with a timeout. sqlx misreads all later responses.
 //! - Use a savepoint only in the guard or handler that defined it.
 //! - Do not make the transaction read-only. Its snapshot is taken when it begins, so set its level with
-//!   [`isolation`](PostgresResource::isolation), not with `SET TRANSACTION`.
+//!   [`isolation`](PostgresDatabase::isolation), not with `SET TRANSACTION`.
 //! - In a branch, use no temporary tables, `LISTEN`, `NOTIFY`, cursors `WITH HOLD` or postgres_fdw tables. PostgreSQL
 //!   cannot prepare them, and every branch is prepared, even if it only reads.
 //!
@@ -202,15 +202,15 @@ pub use transaction::PostgresTransaction;
 /// Resource manager for a PostgreSQL database. See the [module documentation](self) for requirements and
 /// guarantees. Cheap to clone.
 #[derive(Clone)]
-pub struct PostgresResource {
+pub struct PostgresDatabase {
     inner: Arc<PostgresInner>,
     isolation: Isolation,
     quota: sql::Quota,
 }
 
-impl std::fmt::Debug for PostgresResource {
+impl std::fmt::Debug for PostgresDatabase {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PostgresResource")
+        f.debug_struct("PostgresDatabase")
             .field("name", &self.inner.name)
             .finish_non_exhaustive()
     }
@@ -251,7 +251,7 @@ impl PostgresInner {
     }
 }
 
-impl PostgresResource {
+impl PostgresDatabase {
     /// Opens the database at `url` with the default [options](PostgresOptions).
     ///
     /// # Errors
@@ -308,7 +308,7 @@ impl PostgresResource {
     }
 }
 
-impl ResourceManager for PostgresResource {
+impl ResourceManager for PostgresDatabase {
     type Transaction = PostgresTransaction;
 
     async fn begin(&self, context: &BranchContext) -> Result<PostgresTransaction, ResourceError> {

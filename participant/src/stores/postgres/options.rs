@@ -8,12 +8,12 @@ use sqlx::postgres::PgConnectOptions;
 use sqlx::{PgConnection, PgPool};
 
 use super::{
-    Isolation, PostgresInner, PostgresResource, message_sql, messages, preflight, termination, transaction,
+    Isolation, PostgresDatabase, PostgresInner, message_sql, messages, preflight, termination, transaction,
 };
 use crate::resource::ResourceError;
 use crate::stores::sql::{self, ConnectionPool, SqlConnection as _, SqlStore};
 
-/// Options for opening a [`PostgresResource`].
+/// Options for opening a [`PostgresDatabase`].
 #[derive(Clone, Debug)]
 pub struct PostgresOptions {
     name: Option<String>,
@@ -123,7 +123,7 @@ impl PostgresOptions {
     /// # Errors
     /// - [`ResourceError::Unavailable`] if the server is unavailable.
     /// - [`ResourceError::Invalid`] if the server or role is unsuitable. The message says what to change.
-    pub async fn open(self, url: &str) -> Result<PostgresResource, ResourceError> {
+    pub async fn open(self, url: &str) -> Result<PostgresDatabase, ResourceError> {
         let options: PgConnectOptions = sql::parse_url(url, ["postgres", "postgresql"])?;
         let pool = self.after_connect.pool_options().connect_lazy_with(options);
         self.open_pool(&pool).await
@@ -135,7 +135,7 @@ impl PostgresOptions {
     ///
     /// # Errors
     /// Same as [`open`](Self::open).
-    pub async fn open_pool(self, pool: &PgPool) -> Result<PostgresResource, ResourceError> {
+    pub async fn open_pool(self, pool: &PgPool) -> Result<PostgresDatabase, ResourceError> {
         let options = pool.connect_options();
         let connector = || sql::Connector::new(pool, &self.after_connect);
         let name = self.name.clone();
@@ -168,7 +168,7 @@ impl PostgresOptions {
             sql::MESSAGING_CONNECTIONS,
             self.acquire_timeout,
         );
-        Ok(PostgresResource {
+        Ok(PostgresDatabase {
             inner: Arc::new(PostgresInner {
                 pool: pool.clone(),
                 name,

@@ -4,12 +4,12 @@ use bytes::Bytes;
 use sqlx::PgConnection;
 use synod_participant_core::step::{Intent, StepId};
 
-use super::{Isolation, PostgresResource};
+use super::{Isolation, PostgresDatabase};
 use crate::resource::ResourceError;
 use crate::steps::store::StepStore;
 use crate::stores::sql;
 
-impl StepStore for PostgresResource {
+impl StepStore for PostgresDatabase {
     fn for_steps(mut self) -> Self {
         self.quota = sql::Quota::Steps;
         self.isolation(Isolation::ReadCommitted)

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use sqlx::PgConnection;
 
-use super::{PostgresInner, PostgresResource};
+use super::{PostgresDatabase, PostgresInner};
 use crate::resource::{BranchContext, ResourceError, RetryAdvice};
 use crate::stores::sql::{
     PooledConnection, SAVEPOINT, SqlConnection as _, SqlValue, release_sql, with_timeout, work_error,
@@ -66,7 +66,7 @@ impl std::fmt::Debug for PostgresTransaction {
     }
 }
 
-impl PostgresResource {
+impl PostgresDatabase {
     /// Begins a local transaction that the application's code can neither commit nor continue after a rollback.
     /// `left_ms` is called after the wait for a connection.
     pub(super) async fn begin_protected(

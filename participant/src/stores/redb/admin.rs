@@ -3,10 +3,10 @@
 use synod_proto::limits::MAX_MESSAGE_BYTES;
 use synod_proto::v1::message_admin_server::MessageAdminServer;
 
-use super::RedbResource;
+use super::RedbDatabase;
 use crate::grpc::{AdminAccess, AdminService};
 
-impl RedbResource {
+impl RedbDatabase {
     /// Returns the gRPC service that `synod outbox` and `synod inbox` call with `--service` (feature `grpc`).
     #[must_use]
     pub fn admin_server(&self, access: AdminAccess) -> MessageAdminServer<AdminService> {

@@ -16,14 +16,14 @@ use super::format::{AccessError, ByteTable, CorruptRow, read_row};
 use super::inbox::{HORIZONS, horizon};
 use super::snapshot::{corrupt, failed};
 use super::system_tables::{MAX_SWEEP_ROWS, millis};
-use super::{LocalTransaction, RedbResource};
+use super::{LocalTransaction, RedbDatabase};
 use crate::resource::ResourceError;
 use crate::steps::barrier_store::{BarrierRow, BarrierStore, first_id_at, horizon_after};
 
 const STEPS_NAME: &str = "synod:barrier";
 const STEPS: ByteTable = TableDefinition::new(STEPS_NAME);
 
-impl BarrierStore for RedbResource {
+impl BarrierStore for RedbDatabase {
     async fn lock_step(
         &self,
         barrier: &str,

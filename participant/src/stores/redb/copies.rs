@@ -6,7 +6,7 @@ use ::redb::{Database, ReadableDatabase as _};
 use super::format::{AccessError, IDENTITY, NAME_HOME};
 use super::rows::RedbWriteBatch;
 use super::state::RedbState;
-use super::{RedbOptions, RedbResource};
+use super::{RedbDatabase, RedbOptions};
 use crate::resource::ResourceError;
 use crate::stores::copies::copy_error;
 use crate::stores::{Identify, Provenance};
@@ -63,7 +63,7 @@ impl RedbOptions {
     }
 }
 
-impl RedbResource {
+impl RedbDatabase {
     /// Rejects a copy, and records the path of a file that has moved.
     pub(super) async fn claim_path(&self) -> Result<(), ResourceError> {
         let origin = {

@@ -19,7 +19,7 @@ use synod_proto::ids::UnixMillis;
 use super::format::{AccessError, ByteTable, CorruptRow};
 use super::snapshot::{Snapshot, failed};
 use super::system_tables::{MAX_SWEEP_ROWS, last_number, millis, numbered_key};
-use super::{LocalTransaction, RedbResource};
+use super::{LocalTransaction, RedbDatabase};
 use crate::inbox::Delivery;
 use crate::inbox::store::{DedupState, InboxStore, Retention};
 use crate::resource::ResourceError;
@@ -30,7 +30,7 @@ const APPLIED: ByteTable = TableDefinition::new(APPLIED_NAME);
 const TIMES: ByteTable = TableDefinition::new(TIMES_NAME);
 pub(super) const HORIZONS: ByteTable = TableDefinition::new("synod:inbox_horizon");
 
-impl InboxStore for RedbResource {
+impl InboxStore for RedbDatabase {
     type Local = LocalTransaction;
 
     async fn begin_local_within(&self, _timeout: Duration) -> Result<LocalTransaction, ResourceError> {

@@ -115,13 +115,13 @@ type PhaseTwoFn =
 /// Clones are cheap handles to the same store. The file is closed when the last handle and the last local
 /// transaction are dropped.
 #[derive(Clone)]
-pub struct RedbResource {
+pub struct RedbDatabase {
     inner: Arc<RedbInner>,
 }
 
-impl std::fmt::Debug for RedbResource {
+impl std::fmt::Debug for RedbDatabase {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RedbResource")
+        f.debug_struct("RedbDatabase")
             .field("options", &self.inner.core.options)
             .finish_non_exhaustive()
     }
@@ -190,7 +190,7 @@ impl RedbInner {
     }
 }
 
-impl RedbResource {
+impl RedbDatabase {
     /// Opens the store at `path` with the default [options](RedbOptions), creating the file if it does not
     /// exist.
     ///
@@ -310,7 +310,7 @@ impl RedbResource {
 /// Table of the highest fencing token seen for each lock. See also [`RESTORE_COUNT_KEY`].
 const FENCE: &str = "synod:fence";
 
-impl FencingStore for RedbResource {
+impl FencingStore for RedbDatabase {
     async fn record_token(
         &self,
         tx: &mut RedbTransaction,
@@ -327,7 +327,7 @@ impl FencingStore for RedbResource {
     }
 }
 
-impl ResourceManager for RedbResource {
+impl ResourceManager for RedbDatabase {
     type Transaction = Box<RedbTransaction>;
 
     async fn begin(&self, context: &BranchContext) -> Result<Box<RedbTransaction>, ResourceError> {

@@ -8,12 +8,12 @@ use ::redb::{Database, StorageBackend};
 use futures::future::BoxFuture;
 use synod_proto::environment::WallClock;
 
-use super::RedbResource;
+use super::RedbDatabase;
 use super::file::{self, open_error};
 use super::state::{OpenDatabaseFn, RedbCore};
 use crate::resource::ResourceError;
 
-/// Options for opening a [`RedbResource`].
+/// Options for opening a [`RedbDatabase`].
 #[derive(Clone)]
 pub struct RedbOptions {
     pub(super) name: Option<String>,
@@ -147,7 +147,7 @@ impl RedbOptions {
     /// # Errors
     /// - [`ResourceError::AlreadyOpen`] if another process or handle has the file open.
     /// - [`ResourceError::Open`] if the file cannot be opened or is not a redb database.
-    pub fn open(mut self, path: impl AsRef<Path>) -> Result<RedbResource, ResourceError> {
+    pub fn open(mut self, path: impl AsRef<Path>) -> Result<RedbDatabase, ResourceError> {
         let path = path.as_ref().to_owned();
         if self.name.is_none() {
             self.name = path.file_stem().map(|stem| stem.to_string_lossy().into_owned());
@@ -161,7 +161,7 @@ impl RedbOptions {
         }))
     }
 
-    /// Opens the store on a custom storage backend, such as a simulated disk. [`RedbResource::reopen`] calls
+    /// Opens the store on a custom storage backend, such as a simulated disk. [`RedbDatabase::reopen`] calls
     /// `backend` again, and it must return the same storage.
     ///
     /// # Errors
@@ -169,7 +169,7 @@ impl RedbOptions {
     pub fn open_backend<B: StorageBackend>(
         self,
         backend: impl Fn() -> B + Send + Sync + 'static,
-    ) -> Result<RedbResource, ResourceError> {
+    ) -> Result<RedbDatabase, ResourceError> {
         let cache_bytes = self.cache_bytes;
         self.start(Box::new(move || {
             let mut builder = Database::builder();
@@ -180,7 +180,7 @@ impl RedbOptions {
         }))
     }
 
-    fn start(self, opener: OpenDatabaseFn) -> Result<RedbResource, ResourceError> {
-        RedbResource::start(RedbCore::new(self, opener)?)
+    fn start(self, opener: OpenDatabaseFn) -> Result<RedbDatabase, ResourceError> {
+        RedbDatabase::start(RedbCore::new(self, opener)?)
     }
 }

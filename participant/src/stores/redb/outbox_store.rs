@@ -16,7 +16,7 @@ use super::outbox::leases::RelayLeases;
 use super::outbox::tables::{self, MessageRow, QueueReader, RowState};
 use super::outbox::write::{self, PUBLICATIONS, Publication};
 use super::system_tables::{audit_log, millis};
-use super::{RedbResource, RedbTransaction};
+use super::{RedbDatabase, RedbTransaction};
 use crate::outbox::store::sealed::Sealed;
 use crate::outbox::store::{
     AdminChange, AuditRecord, Failure, INBOX_PREFIX, MessageFilter, OutboxStore, OutboxTables, Queue,
@@ -25,9 +25,9 @@ use crate::outbox::store::{
 use crate::outbox::{DeadLetterPolicy, Delivery, DueTime, Message, PublishError};
 use crate::resource::{ResourceError, ResourceManager};
 
-impl Sealed for RedbResource {}
+impl Sealed for RedbDatabase {}
 
-impl OutboxStore for RedbResource {
+impl OutboxStore for RedbDatabase {
     fn outbox_tables(&self) -> Arc<dyn OutboxTables> {
         Arc::new(RedbOutboxTables(self.clone()))
     }
@@ -89,7 +89,7 @@ fn encode_publication(
     })
 }
 
-struct RedbOutboxTables(RedbResource);
+struct RedbOutboxTables(RedbDatabase);
 
 impl RedbOutboxTables {
     /// Runs a query on a snapshot, with the current time.

@@ -9,7 +9,7 @@ use synod_proto::ids::UnixMillis;
 
 use super::format::{WriteIntent, read_row};
 use super::snapshot::corrupt;
-use super::{RedbResource, RedbTransaction};
+use super::{RedbDatabase, RedbTransaction};
 use crate::resource::ResourceError;
 use crate::steps::store::StepStore;
 
@@ -31,7 +31,7 @@ impl<'a> IntentRow<'a> {
     }
 }
 
-impl StepStore for RedbResource {
+impl StepStore for RedbDatabase {
     async fn insert_intent(&self, topic: &str, intent: Intent, cancel: Bytes) -> Result<(), ResourceError> {
         let Intent { id, deadline } = intent;
         let mut position = 0;

@@ -13,7 +13,7 @@ use super::snapshot::{MAX_SCAN_ROWS, Row, Snapshot, prefix_range, too_many_rows}
 use super::{MAX_KEY_BYTES, MAX_TABLE_BYTES, MAX_VALUE_BYTES, RedbInner};
 use crate::resource::{BranchContext, ResourceError};
 
-/// The local transaction of a branch on a [`RedbResource`](super::RedbResource). Rolls back when dropped. See
+/// The local transaction of a branch on a [`RedbDatabase`](super::RedbDatabase). Rolls back when dropped. See
 /// the [module documentation](super) for its isolation guarantees.
 ///
 /// Any write or lock error immediately rolls back the whole transaction, so a partial update cannot commit.

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicI32, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use synod::BoxError;
 use synod::outbox::{Admin, Consumer, Delivery, Message, Outbox, SendError, Sink, sink_fn};
-use synod::stores::postgres::PostgresResource;
+use synod::stores::postgres::PostgresDatabase;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until};
@@ -53,7 +53,7 @@ pub(super) type Relays = JoinSet<Result<(), ComparisonError>>;
 
 enum Publisher {
     Plain,
-    Synod(Outbox<PostgresResource>, Admin),
+    Synod(Outbox<PostgresDatabase>, Admin),
 }
 
 /// Counts the messages that a sink delivers.
@@ -211,7 +211,7 @@ pub(super) async fn publish_backlog(
 
 impl Publisher {
     async fn synod(url: &str, sink: impl Sink) -> Result<Self, ComparisonError> {
-        let store = PostgresResource::open(url).await?;
+        let store = PostgresDatabase::open(url).await?;
         let consumer = Consumer::new("warehouse", sink).topic(TOPIC);
         let outbox = Outbox::builder(&store)
             .consumer(consumer)

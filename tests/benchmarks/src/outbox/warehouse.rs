@@ -11,7 +11,7 @@ use std::time::Duration;
 use synod::grpc::{InboxAccess, InboxSink};
 use synod::inbox::Inbox;
 use synod::outbox::Sink;
-use synod::stores::postgres::PostgresResource;
+use synod::stores::postgres::PostgresDatabase;
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 use tonic::transport::Server;
@@ -47,7 +47,7 @@ impl Warehouse {
 
 impl Destination for Warehouse {
     async fn sink(&self) -> Result<impl Sink, ComparisonError> {
-        let store = PostgresResource::open(&self.url).await?;
+        let store = PostgresDatabase::open(&self.url).await?;
         let mut inbox = Inbox::builder(&store, INBOX_NAME).handle(TOPIC, async |delivery, mut tx| {
             let purchase = Purchase::decode(&delivery.key, &delivery.body)?;
             Ok(remove_stock(&mut tx, purchase.number, purchase.item).await?)

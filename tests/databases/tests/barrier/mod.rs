@@ -10,7 +10,7 @@ use std::time::Duration;
 use synod::inbox::HandlerTransaction;
 use synod::steps::BarrierStore;
 use synod::steps::{Barrier, BarrierError, Phase, StepId};
-use synod::stores::redb::{RedbOptions, RedbResource};
+use synod::stores::redb::{RedbDatabase, RedbOptions};
 use synod::{BoxError, Gtid, UnixMillis};
 
 use crate::{COUNT, branch};
@@ -147,7 +147,7 @@ macro_rules! tests {
 mod redb {
     use super::*;
 
-    impl Provider for RedbResource {
+    impl Provider for RedbDatabase {
         async fn record(tx: &mut HandlerTransaction<Self>, effect: String) -> Result<(), BoxError> {
             let count = tx.get_u64_for_update("effects", &effect).await?.unwrap_or(0);
             Ok(tx.put_u64("effects", &effect, count + 1).await?)
@@ -160,7 +160,7 @@ mod redb {
     }
 
     #[allow(clippy::unused_async, reason = "has the same signature for all stores")]
-    async fn instances() -> (tempfile::TempDir, [[RedbResource; 2]; 1]) {
+    async fn instances() -> (tempfile::TempDir, [[RedbDatabase; 2]; 1]) {
         let directory = tempfile::tempdir().unwrap();
         let options = RedbOptions::default().lock_timeout(PATIENCE);
         let store = options.open(directory.path().join("provider.redb")).unwrap();
@@ -228,5 +228,5 @@ macro_rules! sql_provider {
     };
 }
 
-sql_provider!(postgres, PostgresResource, PostgresOptions, crate::postgres::SERVER, accepts_commit: false, schema: "synod.");
-sql_provider!(mysql, MySqlResource, MySqlOptions, crate::mysql::SERVER, accepts_commit: true, schema: "");
+sql_provider!(postgres, PostgresDatabase, PostgresOptions, crate::postgres::SERVER, accepts_commit: false, schema: "synod.");
+sql_provider!(mysql, MySqlDatabase, MySqlOptions, crate::mysql::SERVER, accepts_commit: true, schema: "");

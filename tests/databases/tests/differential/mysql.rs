@@ -5,7 +5,7 @@
 mod runs;
 
 use sqlx::{Executor as _, MySqlConnection as Connection};
-use synod::stores::mysql::MySqlResource as Store;
+use synod::stores::mysql::MySqlDatabase as Store;
 
 use super::Statements;
 use crate::start_mysql as start_server;

@@ -6,7 +6,7 @@ mod runs;
 
 use futures::TryStreamExt as _;
 use sqlx::PgConnection as Connection;
-use synod::stores::postgres::PostgresResource as Store;
+use synod::stores::postgres::PostgresDatabase as Store;
 use synod_conformance::PrivateServer;
 
 use super::Statements;

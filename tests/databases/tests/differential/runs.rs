@@ -14,7 +14,7 @@ use synod::outbox::{SendError, SendErrorKind, Sink as _};
 use synod::resource::{ResourceError, ResourceManager as _};
 use synod::steps::{Barrier, BarrierError, StepId};
 use synod::testing::Coordinator;
-use synod::{BoxError, Participant, Resource, Transaction, TransactionOptions};
+use synod::{Attached, BoxError, Participant, Transaction, TransactionOptions};
 use synod_processes::{STEP_TIMEOUT, eventually};
 use tokio::time::timeout;
 
@@ -203,7 +203,7 @@ struct Subject {
     url: String,
     admin: Connection,
     participant: Participant,
-    database: Resource<Store>,
+    database: Attached<Store>,
     inbox: Inbox,
     barrier: Barrier<Store>,
     /// What the inbox's handler runs, by message id. It fails for a message that is not listed.

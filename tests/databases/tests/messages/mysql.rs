@@ -13,7 +13,7 @@ mod fixture;
 use std::sync::LazyLock;
 
 use sqlx::MySqlConnection as Connection;
-use synod::stores::mysql::MySqlResource as Store;
+use synod::stores::mysql::MySqlDatabase as Store;
 use synod_conformance::PrivateServer;
 
 use fixture::{connect, run, texts};

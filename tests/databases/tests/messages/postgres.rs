@@ -15,7 +15,7 @@ mod fixture;
 use std::sync::LazyLock;
 
 use sqlx::PgConnection as Connection;
-use synod::stores::postgres::PostgresResource as Store;
+use synod::stores::postgres::PostgresDatabase as Store;
 use synod_conformance::PrivateServer;
 
 use fixture::{connect, run};

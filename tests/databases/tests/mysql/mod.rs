@@ -27,7 +27,7 @@ use synod::BranchId;
 use synod::resource::{
     BranchContext, FinishResult, PrepareResult, ResourceError, ResourceManager as _, RetryAdvice, Watermark,
 };
-use synod::stores::mysql::{MySqlOptions, MySqlResource, MySqlTransaction};
+use synod::stores::mysql::{MySqlDatabase, MySqlOptions, MySqlTransaction};
 use synod_conformance::PrivateServer;
 use synod_snapshots::{assert_snapshot, transcript};
 
@@ -41,7 +41,7 @@ pub(crate) static SERVER: LazyLock<PrivateServer> = LazyLock::new(|| crate::star
 /// The types and SQL with which `guards.rs` runs against this database.
 mod dialect {
     pub(super) use sqlx::MySqlConnection as Connection;
-    pub(super) use synod::stores::mysql::{Isolation, MySqlOptions as Options, MySqlResource as Store};
+    pub(super) use synod::stores::mysql::{Isolation, MySqlDatabase as Store, MySqlOptions as Options};
 
     pub(super) const PARAMETER: &str = "?";
     pub(super) const SLEEP: &str = "SELECT SLEEP(600)";
@@ -83,12 +83,12 @@ async fn end_backup(connection: &mut MySqlConnection) {
 /// A database with one item, `bolt`, and a stock of 3.
 struct MySqlShop {
     url: String,
-    store: MySqlResource,
+    store: MySqlDatabase,
     /// A connection that belongs to no branch.
     admin: MySqlConnection,
 }
 
-async fn open(url: &str) -> Result<MySqlResource, ResourceError> {
+async fn open(url: &str) -> Result<MySqlDatabase, ResourceError> {
     let options = MySqlOptions::default().lock_timeout(Duration::from_secs(1));
     let store = options.open(url).await?;
     store.identity(Some(CLUSTER_ID)).await?;
@@ -414,7 +414,7 @@ async fn mariadb_replica_is_rejected_and_primary_warns() {
     .await;
 
     let text =
-        crate::safe_defaults::attach_warnings(async { MySqlResource::open(&shop.url).await.unwrap() }).await;
+        crate::safe_defaults::attach_warnings(async { MySqlDatabase::open(&shop.url).await.unwrap() }).await;
     assert!(text.contains("this MariaDB server has replicas"), "{text}");
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection};
 use synod::outbox::{Consumer, Message, Outbox, sink_fn};
 use synod::resource::{FinishResult, ResourceError, ResourceManager as _, RetryAdvice};
-use synod::stores::mysql::MySqlResource;
+use synod::stores::mysql::MySqlDatabase;
 use synod_conformance::PrivateServer;
 use synod_processes::proxy::Proxy;
 use tokio::time::timeout;
@@ -152,7 +152,7 @@ async fn restart_preserves_message_order_and_recovery_spares_other_connections()
     let server = crate::start_mysql().unwrap();
     let mut shop = MySqlShop::new(&server).await;
     let consumer = Consumer::new("billing", sink_fn(async |_| Ok(()))).topic("sold");
-    let open_outbox = async |store: &MySqlResource| {
+    let open_outbox = async |store: &MySqlDatabase| {
         let outbox = Outbox::builder(store)
             .consumer(consumer.clone())
             .open_without_relay()

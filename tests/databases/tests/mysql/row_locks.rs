@@ -12,7 +12,7 @@ use synod::outbox::{Message, Queue};
 use synod::resource::FencingStore as _;
 use synod::steps::BarrierStore as _;
 use synod::steps::StepId;
-use synod::stores::mysql::{MySqlOptions, MySqlResource, MySqlTransaction};
+use synod::stores::mysql::{MySqlDatabase, MySqlOptions, MySqlTransaction};
 use synod_processes::eventually;
 use synod_proto::ids::FencingToken;
 
@@ -23,7 +23,7 @@ use crate::{COUNT, branch};
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// `lock` begins a transaction that holds the lock with the given number.
-async fn check_rollback_of_holder(lock: impl AsyncFn(&MySqlResource, u8) -> MySqlTransaction) {
+async fn check_rollback_of_holder(lock: impl AsyncFn(&MySqlDatabase, u8) -> MySqlTransaction) {
     let name = format!("locks_{}", COUNT.fetch_add(1, Ordering::Relaxed));
     let url = SERVER.create_database(&name).unwrap();
     let store = MySqlOptions::default()
@@ -62,7 +62,7 @@ async fn check_rollback_of_holder(lock: impl AsyncFn(&MySqlResource, u8) -> MySq
     }
 }
 
-async fn publish(store: &MySqlResource, key: Vec<u8>) -> MySqlTransaction {
+async fn publish(store: &MySqlDatabase, key: Vec<u8>) -> MySqlTransaction {
     let mut tx = store.begin_local_within(PATIENCE).await.unwrap();
     let message = Message::new("sold", "").key(key);
     store.publish(&mut tx, MessageId([0; 16]), message).await.unwrap();

@@ -32,7 +32,7 @@ use std::time::Duration;
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 use synod::BranchId;
 use synod::resource::{BranchContext, PrepareResult, ResourceError, ResourceManager as _};
-use synod::stores::postgres::{PostgresOptions, PostgresResource, PostgresTransaction};
+use synod::stores::postgres::{PostgresDatabase, PostgresOptions, PostgresTransaction};
 use synod_conformance::PrivateServer;
 
 use crate::{CLUSTER_ID, COUNT, branch};
@@ -46,7 +46,7 @@ pub(crate) static SERVER: LazyLock<PrivateServer> = LazyLock::new(|| PrivateServ
 mod dialect {
     pub(super) use sqlx::PgConnection as Connection;
     pub(super) use synod::stores::postgres::{
-        Isolation, PostgresOptions as Options, PostgresResource as Store,
+        Isolation, PostgresDatabase as Store, PostgresOptions as Options,
     };
 
     pub(super) const PARAMETER: &str = "$1";
@@ -76,7 +76,7 @@ async fn text(connection: &mut PgConnection, query: &str) -> String {
 /// A database with one item, `bolt`, and a stock of 3.
 struct PostgresShop {
     url: String,
-    store: PostgresResource,
+    store: PostgresDatabase,
     /// A connection that belongs to no branch.
     admin: PgConnection,
 }
@@ -123,7 +123,7 @@ impl PostgresShop {
     }
 }
 
-async fn open(url: &str) -> Result<PostgresResource, ResourceError> {
+async fn open(url: &str) -> Result<PostgresDatabase, ResourceError> {
     let store = PostgresOptions::default()
         .lock_timeout(Duration::from_secs(1))
         .open(url)

@@ -7,7 +7,7 @@ use futures::StreamExt as _;
 use sqlx::Connection as _;
 use synod::outbox::{Consumer, Message, Outbox, sink_fn};
 use synod::resource::{FinishResult, ResourceManager as _, RetryAdvice};
-use synod::stores::postgres::PostgresResource;
+use synod::stores::postgres::PostgresDatabase;
 use synod::{BoxError, RetryOptions};
 use synod_conformance::PrivateServer;
 use synod_processes::proxy::Proxy;
@@ -109,7 +109,7 @@ async fn existing_tables_are_kept_and_an_incompatible_schema_is_rejected() {
     )
     .await
     .unwrap();
-    let store = PostgresResource::open(&url).await.unwrap();
+    let store = PostgresDatabase::open(&url).await.unwrap();
     let identity = store.identity(None).await.unwrap();
     assert_eq!(identity.resource.0, [7; 16]);
     assert_eq!(
@@ -122,7 +122,7 @@ async fn existing_tables_are_kept_and_an_incompatible_schema_is_rejected() {
     )
     .await
     .unwrap();
-    PostgresResource::open(&url).await.unwrap();
+    PostgresDatabase::open(&url).await.unwrap();
     assert_eq!(
         text(&mut admin, "SELECT schema_version FROM synod.synod_resource").await,
         "99"
@@ -133,7 +133,7 @@ async fn existing_tables_are_kept_and_an_incompatible_schema_is_rejected() {
     )
     .await
     .unwrap();
-    let rejection = PostgresResource::open(&url)
+    let rejection = PostgresDatabase::open(&url)
         .await
         .expect_err("the schema is too new");
     assert_snapshot!(rejection);
@@ -147,7 +147,7 @@ async fn conflict_in_one_database_retries_both() {
     let (_directory, _cluster, participant) = coordinator("retried").await;
     let (mut orders, mut stock) = (PostgresShop::new(&SERVER).await, PostgresShop::new(&SERVER).await);
     let attach = async |url: &str| {
-        let store = PostgresResource::open(url).await.unwrap();
+        let store = PostgresDatabase::open(url).await.unwrap();
         participant.attach(store).await
     };
     for shop in [&mut orders, &mut stock] {

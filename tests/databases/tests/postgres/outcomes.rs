@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use synod::resource::{FinishResult, ResourceManager as _, Watermark};
-use synod::stores::postgres::PostgresResource;
+use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
 use synod_snapshots::assert_snapshot;
 
@@ -71,7 +71,7 @@ async fn commit_is_proven_by_marker() {
     let other = shop.store;
     shop.store = open(&shop.url).await.unwrap();
     let done = shop.prepared(SELL).await;
-    let commit = async |store: &PostgresResource, branch| store.commit(branch).await.unwrap();
+    let commit = async |store: &PostgresDatabase, branch| store.commit(branch).await.unwrap();
     assert_eq!(commit(&shop.store, &done).await, FinishResult::Applied);
     assert_eq!(commit(&shop.store, &done).await, FinishResult::AlreadyApplied);
     assert_eq!(commit(&other, &done).await, FinishResult::AlreadyApplied);

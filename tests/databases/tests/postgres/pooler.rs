@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use synod::stores::postgres::PostgresResource;
+use synod::stores::postgres::PostgresDatabase;
 use synod_snapshots::assert_snapshot;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -77,6 +77,6 @@ async fn d10_transaction_mode_pooler_is_rejected() {
     let url = format!("postgres://postgres@{}/postgres", clients.local_addr().unwrap());
     tokio::spawn(pool(clients, server));
     for _ in 0..2 {
-        assert_snapshot!(PostgresResource::open(&url).await.expect_err("rejected"));
+        assert_snapshot!(PostgresDatabase::open(&url).await.expect_err("rejected"));
     }
 }

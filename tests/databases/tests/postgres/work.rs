@@ -8,7 +8,7 @@ use synod::resource::{
     Continuation, FencingStore as _, FinishResult, PrepareResult, ResourceError, ResourceManager as _,
     RetryAdvice,
 };
-use synod::stores::postgres::{Isolation, PostgresOptions, PostgresResource};
+use synod::stores::postgres::{Isolation, PostgresDatabase, PostgresOptions};
 
 use synod_conformance::PrivateServer;
 use synod_snapshots::assert_snapshot;
@@ -238,7 +238,7 @@ async fn t23_deferred_trigger_may_violate_a_deferred_constraint_for_a_while() {
 }
 
 /// Runs each script as another call of a shared branch, and returns the error of the first that fails.
-async fn run_calls(store: &PostgresResource, scripts: &[&str]) -> Result<(), synod::BoxError> {
+async fn run_calls(store: &PostgresDatabase, scripts: &[&str]) -> Result<(), synod::BoxError> {
     let context = branch(Duration::from_secs(60));
     let mut tx = store.begin(&context).await?;
     for script in scripts {
@@ -395,7 +395,7 @@ async fn t23_response_to_an_abandoned_copy_is_not_taken_for_a_vote() {
     }
 }
 
-async fn outbox(shop: &PostgresShop) -> Outbox<PostgresResource> {
+async fn outbox(shop: &PostgresShop) -> Outbox<PostgresDatabase> {
     let consumer = Consumer::new("billing", sink_fn(async |_| Ok(()))).topic("sales");
     Outbox::builder(&shop.store)
         .consumer(consumer)

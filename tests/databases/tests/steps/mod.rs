@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use synod::steps::StepStore;
 use synod::steps::Steps;
-use synod::{Participant, Resource, Transaction, TransactionHandle, TransactionOptions};
+use synod::{Attached, Participant, Transaction, TransactionHandle, TransactionOptions};
 use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::connection_limit::ConnectionLimiter;
 use synod_coordinator::log::{Log, LogIdentity, LogOptions, MemoryDisk, Storage};
@@ -37,7 +37,7 @@ pub(crate) fn begin(participant: &Participant) -> Transaction {
 /// An instance of the service in the test's process.
 pub(crate) struct Instance<S: StepStore> {
     pub(crate) participant: Participant,
-    pub(crate) database: Resource<S>,
+    pub(crate) database: Attached<S>,
     pub(crate) steps: Steps<S>,
     /// How far the participant's clock is ahead.
     skew_ms: Arc<AtomicU64>,

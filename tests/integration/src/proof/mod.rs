@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use sqlx::PgPool;
 use synod::outbox::Admin;
-use synod::stores::postgres::{PostgresOptions, PostgresResource};
+use synod::stores::postgres::{PostgresDatabase, PostgresOptions};
 use synod::testing::Coordinator;
 use synod_conformance::PrivateServer;
 use synod_processes::STEP_TIMEOUT;
@@ -105,7 +105,7 @@ pub async fn run(broker: &mut impl Broker) {
     fs::remove_dir_all(directory).unwrap();
 }
 
-async fn open(url: &str, tables: &'static str) -> PostgresResource {
+async fn open(url: &str, tables: &'static str) -> PostgresDatabase {
     let pool = sqlx::pool::PoolOptions::new().max_connections(40);
     let pool: PgPool = pool.connect(url).await.unwrap();
     sqlx::raw_sql(tables).execute(&pool).await.unwrap();
@@ -114,12 +114,12 @@ async fn open(url: &str, tables: &'static str) -> PostgresResource {
 
 /// Waits until no branch is in doubt, no message is in the outbox or parked, and all have had time to arrive.
 async fn wait_until_drained(
-    producer: &PostgresResource,
-    consumer: &PostgresResource,
+    producer: &PostgresDatabase,
+    consumer: &PostgresDatabase,
     relays: &mut Instances,
     consumers: &mut Instances,
 ) {
-    let numbers = async |store: &PostgresResource, sql: &'static str| -> BTreeSet<i64> {
+    let numbers = async |store: &PostgresDatabase, sql: &'static str| -> BTreeSet<i64> {
         let numbers = sqlx::query_scalar(sql).fetch_all(store.pool()).await.unwrap();
         numbers.into_iter().collect()
     };

@@ -11,7 +11,7 @@ use std::time::Duration;
 use synod::BoxError;
 use synod::inbox::{Inbox, InboxError};
 use synod::outbox::{Consumer, Delivery, Outbox, SendError, Sink};
-use synod::stores::postgres::PostgresResource;
+use synod::stores::postgres::PostgresDatabase;
 use tokio::time::sleep;
 
 use super::TOPIC;
@@ -26,7 +26,7 @@ const FAILURE_INTERVAL: i64 = 37;
 
 /// One instance of a relay or a consumer.
 pub struct Service {
-    store: PostgresResource,
+    store: PostgresDatabase,
     announcements: Arc<File>,
 }
 
@@ -40,7 +40,7 @@ impl Service {
     /// Opens the database, and the file for announcements.
     pub async fn open(database: &str, announcements: &str) -> Result<Self, BoxError> {
         Ok(Self {
-            store: PostgresResource::open(database).await?,
+            store: PostgresDatabase::open(database).await?,
             announcements: Arc::new(File::options().append(true).open(announcements)?),
         })
     }

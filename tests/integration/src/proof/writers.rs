@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use sqlx::PgConnection;
 use synod::outbox::{Message, Outbox};
-use synod::stores::postgres::PostgresResource;
+use synod::stores::postgres::PostgresDatabase;
 use synod::testing::Coordinator;
-use synod::{BoxError, Participant, Resource, TransactionOptions};
+use synod::{Attached, BoxError, Participant, TransactionOptions};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -64,11 +64,11 @@ pub(super) struct Writers {
 }
 
 struct SharedState {
-    store: PostgresResource,
-    outbox: Outbox<PostgresResource>,
+    store: PostgresDatabase,
+    outbox: Outbox<PostgresDatabase>,
     participant: Participant,
-    producer: Resource<PostgresResource>,
-    consumer: Resource<PostgresResource>,
+    producer: Attached<PostgresDatabase>,
+    consumer: Attached<PostgresDatabase>,
     next_number: AtomicI64,
     is_stopping: AtomicBool,
     outcomes: Mutex<Outcomes>,
@@ -86,8 +86,8 @@ struct Plan {
 impl Writers {
     pub(super) async fn start(
         coordinator: &Coordinator,
-        producer: &PostgresResource,
-        consumer: &PostgresResource,
+        producer: &PostgresDatabase,
+        consumer: &PostgresDatabase,
     ) -> Self {
         let participant = coordinator.participant().await.unwrap();
         let shared = Arc::new(SharedState {

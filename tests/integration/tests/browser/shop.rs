@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use synod::locks::{Lease, LeaseOptions, Lock};
 use synod::outbox::{Consumer, Message, Outbox, SendError, sink_fn};
-use synod::stores::postgres::PostgresResource;
-use synod::stores::redb::RedbResource;
-use synod::{BoxError, Gtid, Participant, Resource, RetryOptions, Transaction};
+use synod::stores::postgres::PostgresDatabase;
+use synod::stores::redb::RedbDatabase;
+use synod::{Attached, BoxError, Gtid, Participant, RetryOptions, Transaction};
 use synod_conformance::PrivateServer;
 use synod_processes::cluster::Cluster;
 use synod_processes::process::ChildProcess;
@@ -24,7 +24,7 @@ pub(crate) struct Shop {
     pub(crate) slow: Gtid,
     pub(crate) aborted: Gtid,
     participant: Participant,
-    databases: [Resource<RedbResource>; 2],
+    databases: [Attached<RedbDatabase>; 2],
     _lease: Lease,
     _lock: Lock,
     _server: PrivateServer,
@@ -32,7 +32,7 @@ pub(crate) struct Shop {
 }
 
 /// Writes an order to each database. The first branch takes at least `delay`.
-async fn order(txn: &Transaction, databases: &[Resource<RedbResource>], id: &str, mut delay: Duration) {
+async fn order(txn: &Transaction, databases: &[Attached<RedbDatabase>], id: &str, mut delay: Duration) {
     txn.label("order", id);
     for database in databases {
         let mut tx = txn.begin(database).await.unwrap();
@@ -44,7 +44,7 @@ async fn order(txn: &Transaction, databases: &[Resource<RedbResource>], id: &str
 
 /// Publishes a message that one of its two consumers rejects.
 async fn publish_dead_letter(url: &str) {
-    let store = PostgresResource::open(url).await.unwrap();
+    let store = PostgresDatabase::open(url).await.unwrap();
     let rejecting = sink_fn(|_| async { Err(SendError::permanent(format!("unknown customer {MARKUP}"))) });
     let outbox = Outbox::builder(&store)
         .consumer(Consumer::new("billing", rejecting).topic("orders.placed"))

@@ -13,7 +13,7 @@ use synod::kafka::rdkafka::producer::{FutureProducer, FutureRecord};
 use synod::kafka::rdkafka::{Offset, TopicPartitionList};
 use synod::kafka::{ClientConfig, KafkaSink, KafkaSource};
 use synod::outbox::{Admin, Consumer, Message, MessageFilter, MessageState, Outbox, StoredMessage};
-use synod::stores::postgres::PostgresResource;
+use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
 use synod_integration::kafka_broker::KafkaBroker;
 use tokio::task::{JoinHandle, block_in_place};
@@ -41,7 +41,7 @@ pub(crate) struct Fixture {
     /// Also the name of the database, the inbox and the consumer group.
     pub(crate) topic: &'static str,
     pub(crate) config: ClientConfig,
-    pub(crate) store: PostgresResource,
+    pub(crate) store: PostgresDatabase,
 }
 
 impl Fixture {
@@ -56,7 +56,7 @@ impl Fixture {
         let subscriber = tracing_subscriber::fmt().with_ansi(false);
         subscriber.with_writer(|| LogWriter).try_init().ok();
         let url = SERVER.create_database(topic).unwrap();
-        let store = PostgresResource::open(&url).await.unwrap();
+        let store = PostgresDatabase::open(&url).await.unwrap();
         sqlx::raw_sql(TABLES).execute(store.pool()).await.unwrap();
         let mut config = config(&BROKER.address());
         config.set("auto.commit.interval.ms", "100");
@@ -111,7 +111,7 @@ impl Fixture {
         }
     }
 
-    pub(crate) fn inbox(&self) -> InboxBuilder<PostgresResource> {
+    pub(crate) fn inbox(&self) -> InboxBuilder<PostgresDatabase> {
         Inbox::builder(&self.store, self.topic).handle(self.topic, async |delivery, mut tx| {
             let (key, body) = (str::from_utf8(&delivery.key)?, str::from_utf8(&delivery.body)?);
             let check = sqlx::query("SELECT nextval('failures') FROM poison WHERE body = $1");
@@ -124,7 +124,7 @@ impl Fixture {
         })
     }
 
-    pub(crate) async fn consume(&self, inbox: InboxBuilder<PostgresResource>) -> KafkaSource {
+    pub(crate) async fn consume(&self, inbox: InboxBuilder<PostgresDatabase>) -> KafkaSource {
         let inbox = inbox.open().await.unwrap();
         let source = KafkaSource::open(&self.config, &inbox, &[self.topic]).await;
         source.unwrap()

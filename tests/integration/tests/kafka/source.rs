@@ -8,7 +8,7 @@ use synod::kafka::KafkaSource;
 use synod::kafka::rdkafka::Offset;
 use synod::kafka::rdkafka::consumer::{CommitMode, Consumer as _};
 use synod::outbox::{Admin, Message, MessageFilter, MessageState};
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use tokio::sync::mpsc;
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
@@ -195,7 +195,7 @@ async fn source_continues_after_a_fatal_error() {
             .build()
             .unwrap();
         let _source = runtime.block_on(async {
-            let db = RedbResource::open(directory.path().join("intruder.redb")).unwrap();
+            let db = RedbDatabase::open(directory.path().join("intruder.redb")).unwrap();
             let inbox = Inbox::builder(&db, "fenced").open().await.unwrap();
             let source = KafkaSource::open(&config, &inbox, &["fenced"]).await.unwrap();
             tokio::task::yield_now().await;

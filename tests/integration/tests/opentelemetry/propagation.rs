@@ -18,7 +18,7 @@ use opentelemetry_sdk::trace::{SdkTracerProvider, SpanData, SpanExporter};
 use synod::grpc::{InboxAccess, InboxSink};
 use synod::inbox::Inbox;
 use synod::outbox::{Consumer, Message, Outbox};
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod::testing::Coordinator;
 use synod::{IncomingCall, Participant};
 use synod_processes::eventually;
@@ -159,7 +159,7 @@ async fn server_prefers_its_middleware_and_ignores_invalid_headers(
 
 async fn message_continues_the_trace_within_its_limits(exported: &SpanCollector) {
     let directory = tempfile::tempdir().unwrap();
-    let store = RedbResource::open(directory.path().join("messages.redb")).unwrap();
+    let store = RedbDatabase::open(directory.path().join("messages.redb")).unwrap();
     let received = Arc::new(Mutex::new(BTreeMap::new()));
     let headers = received.clone();
     let inbox = Inbox::builder(&store, "billing").handle("orders", move |message, _| {

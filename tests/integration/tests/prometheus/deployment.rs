@@ -17,9 +17,9 @@ use sqlx::{Connection as _, MySqlConnection};
 use synod::inbox::{Delivery, HandlerTransaction, Inbox, Intake};
 use synod::metrics::MessageMetrics;
 use synod::outbox::{Consumer, Message, Outbox};
-use synod::stores::postgres::PostgresResource;
+use synod::stores::postgres::PostgresDatabase;
 use synod::tls::Tls;
-use synod::{BoxError, Committed, Gtid, MessageId, Participant, Resource, RetryOptions, Transaction};
+use synod::{Attached, BoxError, Committed, Gtid, MessageId, Participant, RetryOptions, Transaction};
 use synod_conformance::PrivateServer;
 use synod_processes::certificates::{Certificates, OPERATOR, tls_dir};
 use synod_processes::cluster::{Cluster, REPLICAS};
@@ -52,8 +52,8 @@ pub(crate) struct Deployment {
 
 struct Checkout {
     participant: Participant,
-    database: Resource<PostgresResource>,
-    outbox: Outbox<PostgresResource>,
+    database: Attached<PostgresDatabase>,
+    outbox: Outbox<PostgresDatabase>,
     /// Gives the inbox its queue, and therefore its series.
     _intake: Intake,
     metrics_address: String,
@@ -192,7 +192,7 @@ impl Deployment {
 
 impl Checkout {
     async fn start(cluster: &Cluster, database_url: &str) -> Result<Self, BoxError> {
-        let store = PostgresResource::open(database_url).await?;
+        let store = PostgresDatabase::open(database_url).await?;
         let schema = "CREATE TABLE invoices (cents BIGINT CONSTRAINT cents_are_positive CHECK (cents > 0))";
         sqlx::raw_sql(schema).execute(store.pool()).await?;
         let participant = Participant::builder()
@@ -264,7 +264,7 @@ fn invoice(cents: i64) -> Message {
     Message::new(TOPIC, cents.to_string())
 }
 
-async fn bill(invoice: Delivery, mut tx: HandlerTransaction<PostgresResource>) -> Result<(), BoxError> {
+async fn bill(invoice: Delivery, mut tx: HandlerTransaction<PostgresDatabase>) -> Result<(), BoxError> {
     let cents: i64 = serde_json::from_slice(&invoice.body)?;
     sqlx::query("INSERT INTO invoices VALUES ($1)")
         .bind(cents)

@@ -6,7 +6,7 @@ use synod::resource::{
     BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
     ResourceManager, Watermark,
 };
-use synod::stores::redb::{RedbOptions, RedbResource, RedbTransaction};
+use synod::stores::redb::{RedbDatabase, RedbOptions, RedbTransaction};
 use synod::{BranchId, ClusterId};
 use synod_conformance::MemoryDisk as Disk;
 use synod_processes::bank_handler::open_accounts;
@@ -15,7 +15,7 @@ use synod_proto::environment::WallClock;
 use crate::history::{ACCOUNT_COUNT, OPENING_BALANCE, account};
 
 /// Opens the database as a starting process would, and creates the accounts if it is new.
-pub fn open(disk: &Disk, clock: WallClock) -> Result<RedbResource, ResourceError> {
+pub fn open(disk: &Disk, clock: WallClock) -> Result<RedbDatabase, ResourceError> {
     let disk = disk.clone();
     let redb = RedbOptions::default()
         .lock_timeout(std::time::Duration::from_millis(400))
@@ -29,7 +29,7 @@ pub fn open(disk: &Disk, clock: WallClock) -> Result<RedbResource, ResourceError
 
 /// A resource manager that delegates to redb and blocks until each operation completes.
 #[derive(Debug)]
-pub struct BlockingStore(pub RedbResource);
+pub struct BlockingStore(pub RedbDatabase);
 
 impl ResourceManager for BlockingStore {
     type Transaction = Box<RedbTransaction>;

@@ -6,7 +6,7 @@ use sqlx::Row as _;
 use synod::BoxError;
 use synod::outbox::{Consumer, Message, Outbox, sink_fn};
 use synod::resource::{FinishResult, ResourceManager as _};
-use synod::stores::mysql::{MySqlOptions, MySqlResource};
+use synod::stores::mysql::{MySqlDatabase, MySqlOptions};
 use synod_conformance::PrivateServer;
 
 use super::{MySqlShop, SELL, SERVER, connect, open, run};
@@ -15,7 +15,7 @@ use crate::{CLUSTER_ID, branch, retry_until_ok};
 
 /// Checks that the database cannot be attached, but still serves an outbox.
 async fn assert_only_messages_work(url: &str, expected: &[&str]) -> Result<(), BoxError> {
-    let store = MySqlResource::open(url).await?;
+    let store = MySqlDatabase::open(url).await?;
     let rejection = store.identity(Some(CLUSTER_ID)).await.expect_err(expected[0]);
     assert_mentions(&rejection.to_string(), expected);
     let consumer = Consumer::new("billing", sink_fn(async |_| Ok(()))).topic("sold");
@@ -82,7 +82,7 @@ async fn e9_settings_that_lose_prepared_branches_are_rejected() -> Result<(), Bo
             ("rpl_semi_sync_source_enabled", "ON"),
             ("rpl_semi_sync_source_timeout", timeout_ms),
         ])?;
-        let warnings = attach_warnings(async { MySqlResource::open(&shop.url).await.unwrap() }).await;
+        let warnings = attach_warnings(async { MySqlDatabase::open(&shop.url).await.unwrap() }).await;
         assert_eq!(warnings.contains("semi-synchronous"), is_warned, "{warnings}");
     }
 
@@ -151,7 +151,7 @@ async fn missing_global_privileges_are_named() -> Result<(), BoxError> {
 #[ignore = "needs MySQL"]
 async fn unsafe_tables_are_named() -> Result<(), BoxError> {
     let mut shop = MySqlShop::new(&SERVER).await;
-    let warnings = async |url: &str| attach_warnings(async { MySqlResource::open(url).await.unwrap() }).await;
+    let warnings = async |url: &str| attach_warnings(async { MySqlDatabase::open(url).await.unwrap() }).await;
     let tables = "CREATE TABLE `order-lines` (id INT PRIMARY KEY); CREATE TABLE clicks (id INT); CREATE DATABASE `web-shop`";
     run(&mut shop.admin, tables).await?;
     let text = warnings(&shop.url).await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use sqlx::Row as _;
 use synod::BoxError;
 use synod::resource::{FinishResult, ResourceError, ResourceManager as _, RetryAdvice};
-use synod::stores::mysql::MySqlResource;
+use synod::stores::mysql::MySqlDatabase;
 use synod_conformance::PrivateServer;
 use synod_processes::eventually;
 use synod_processes::proxy::Proxy;
@@ -143,7 +143,7 @@ async fn d13_branch_is_finished_only_on_a_writable_primary() -> Result<(), BoxEr
     gateway.move_to(replica.url());
     set_read_only(&replica, false).await?;
     assert_rejected(shop.store.commit(&in_doubt).await, "is a replica");
-    let rejection = MySqlResource::open(&replica_url)
+    let rejection = MySqlDatabase::open(&replica_url)
         .await
         .expect_err("it replicates");
     assert!(rejection.to_string().contains("is a replica"), "{rejection}");
@@ -171,7 +171,7 @@ async fn votes_and_acknowledgements_wait_for_the_replica() -> Result<(), BoxErro
     let context = branch(Duration::from_secs(10));
     let mut tx = shop.store.begin(&context).await?;
     run(&mut tx, SELL).await?;
-    let commit = async |store: &MySqlResource| timeout(Duration::from_secs(8), store.commit(&in_doubt)).await;
+    let commit = async |store: &MySqlDatabase| timeout(Duration::from_secs(8), store.commit(&in_doubt)).await;
     let (vote, first, second) = tokio::join!(
         shop.store.prepare(&context, tx),
         commit(&shop.store),

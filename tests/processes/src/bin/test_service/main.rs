@@ -22,7 +22,7 @@ use clap::{Parser, Subcommand};
 use failpoints::Failpoints;
 use store::PausingStore;
 use synod::Participant;
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod_processes::bank::bank_server::BankServer;
 use synod_processes::bank_handler::{BankHandler, open_accounts};
 use synod_processes::{ACCOUNT_COUNT, OPENING_BALANCE, account};
@@ -147,7 +147,7 @@ async fn serve(args: &BankArgs) -> Result<(), Box<dyn Error>> {
         builder = builder.shared_branch_idle_timeout(Duration::from_millis(timeout_ms));
     }
     let participant = builder.connect().await?;
-    let redb = RedbResource::open(&args.database)?;
+    let redb = RedbDatabase::open(&args.database)?;
     let accounts = Vec::from_iter((0..ACCOUNT_COUNT).map(account));
     open_accounts(&redb, &accounts, OPENING_BALANCE).await?;
     // Once attached, the participant resolves the branches that a previous run left in doubt (C9).

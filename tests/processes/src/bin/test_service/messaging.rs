@@ -15,7 +15,7 @@ use synod::grpc::{AdminAccess, InboxAccess, InboxSink};
 use synod::inbox::Inbox;
 use synod::outbox::{Consumer, Delivery, Message, Outbox, SendError, Sink};
 use synod::resource::ResourceError;
-use synod::stores::redb::{RedbResource, RedbTransaction};
+use synod::stores::redb::{RedbDatabase, RedbTransaction};
 use synod_processes::Failpoint;
 use synod_processes::message_service::{
     CRASH_TEXT, DELAYED_PREFIX, RECEIVED, RECEIVER, SENDER_HEADER, SENT, TOPIC, journal_key,
@@ -77,9 +77,9 @@ async fn append(
 }
 
 struct MessagingHandler {
-    store: RedbResource,
+    store: RedbDatabase,
     /// A sender's name and outbox.
-    sender: Option<(String, Outbox<RedbResource>)>,
+    sender: Option<(String, Outbox<RedbDatabase>)>,
     accepts_poison: Arc<AtomicBool>,
 }
 
@@ -146,7 +146,7 @@ impl Sink for PausingSink {
 
 pub(crate) async fn send(args: &SenderArgs) -> Result<(), Box<dyn Error>> {
     let (failpoints, stdin_closed) = crate::init_logging_and_failpoints();
-    let store = RedbResource::open(&args.database)?;
+    let store = RedbDatabase::open(&args.database)?;
     let accepts_poison = Arc::<AtomicBool>::default();
     let consumer = match args.to {
         Some(address) => {
@@ -186,7 +186,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
 pub(crate) async fn receive(args: &ReceiverArgs) -> Result<(), Box<dyn Error>> {
     let stdin_closed = crate::init_logging_and_failpoints().1;
-    let store = RedbResource::open(&args.database)?;
+    let store = RedbDatabase::open(&args.database)?;
     let accepts_poison = Arc::new(AtomicBool::new(false));
     let inbox = open_inbox(&store, accepts_poison.clone()).await?;
     let receiver = MessagingHandler {
@@ -206,7 +206,7 @@ pub(crate) async fn receive(args: &ReceiverArgs) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-async fn open_inbox(store: &RedbResource, accepts_poison: Arc<AtomicBool>) -> Result<Inbox, Box<dyn Error>> {
+async fn open_inbox(store: &RedbDatabase, accepts_poison: Arc<AtomicBool>) -> Result<Inbox, Box<dyn Error>> {
     let builder = Inbox::builder(store, RECEIVER).handle(TOPIC, move |delivery, mut tx| {
         let accepts_poison = accepts_poison.clone();
         async move {

@@ -7,7 +7,7 @@ use synod::resource::{
     BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
     ResourceManager, Watermark,
 };
-use synod::stores::redb::{RedbResource, RedbTransaction};
+use synod::stores::redb::{RedbDatabase, RedbTransaction};
 use synod::{BranchId, ClusterId, Gtid};
 use synod_processes::Failpoint;
 use tokio::sync::oneshot;
@@ -17,14 +17,14 @@ use crate::failpoints::Failpoints;
 /// A resource manager that delegates to redb and pauses at armed failpoints.
 #[derive(Debug)]
 pub(crate) struct PausingStore {
-    redb: RedbResource,
+    redb: RedbDatabase,
     failpoints: Failpoints,
     /// The transactions that this process is committing as their initiator, until their branch is prepared.
     committing: Mutex<BTreeMap<Gtid, oneshot::Sender<()>>>,
 }
 
 impl PausingStore {
-    pub(crate) fn new(redb: RedbResource, failpoints: Failpoints) -> Self {
+    pub(crate) fn new(redb: RedbDatabase, failpoints: Failpoints) -> Self {
         Self {
             redb,
             failpoints,

@@ -54,7 +54,7 @@ use std::fmt;
 use std::rc::Rc;
 use store::SimStore;
 use synod::resource::{ResourceError, ResourceManager};
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod_conformance::{MemoryDisk, PowerLoss};
 use synod_coordinator::log::CrashImage;
 use synod_coordinator_core::random::Random;
@@ -346,7 +346,7 @@ impl SimService {
     }
 
     /// Opens the bank's database or, for a service that only publishes messages, one without branches.
-    fn open_database(&self, clock: &VirtualClock) -> Option<Result<RedbResource, ResourceError>> {
+    fn open_database(&self, clock: &VirtualClock) -> Option<Result<RedbDatabase, ResourceError>> {
         let (resource, quick_repair) = match self.setup.store {
             Some((resource, profile)) => (resource, profile.quick_repair),
             None => (self.setup.messages.as_ref()?.resource, true),

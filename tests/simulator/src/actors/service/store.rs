@@ -10,7 +10,7 @@ use std::time::Duration;
 use synod::resource::{
     BranchContext, BranchState, InDoubtBranch, PrepareResult, ResourceError, ResourceManager,
 };
-use synod::stores::redb::{RedbOptions, RedbResource, RedbTransaction, Snapshot};
+use synod::stores::redb::{RedbDatabase, RedbOptions, RedbTransaction, Snapshot};
 use synod_conformance::MemoryDisk;
 use synod_proto::ids::{BranchId, ResourceId};
 
@@ -33,7 +33,7 @@ pub struct StoreProfile {
 }
 
 pub(super) struct SimStore {
-    pub(super) redb: RedbResource,
+    pub(super) redb: RedbDatabase,
     pub(super) resource: ResourceId,
     hide_ppm: u64,
     /// Branches that are temporarily reported as unknown, and until when.
@@ -64,7 +64,7 @@ pub(super) fn open(
     clock: &VirtualClock,
     resource: ResourceId,
     quick_repair: bool,
-) -> Result<RedbResource, ResourceError> {
+) -> Result<RedbDatabase, ResourceError> {
     let (disk, walls, timers) = (disk.clone(), clock.clone(), clock.clone());
     RedbOptions::default()
         .inline()
@@ -85,7 +85,7 @@ pub(super) fn open(
 
 impl SimStore {
     pub(super) fn new(
-        redb: RedbResource,
+        redb: RedbDatabase,
         resource: ResourceId,
         profile: StoreProfile,
         is_quiescing: &Rc<Cell<bool>>,

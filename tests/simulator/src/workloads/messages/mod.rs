@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use synod::outbox::OutboxStore as _;
 use synod::resource::ResourceError;
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod_coordinator_core::random::Random;
 use synod_participant_core::relay::{DeadLetterPolicy, RelayOptions};
 use synod_proto::ids::ResourceId;
@@ -237,7 +237,7 @@ impl Workload for MessagingWorkload {
 }
 
 /// Returns the messages that a sender's audit log lists as discarded for a consumer.
-fn discarded(store: &RedbResource, consumer: &str) -> Result<BTreeSet<String>, ResourceError> {
+fn discarded(store: &RedbDatabase, consumer: &str) -> Result<BTreeSet<String>, ResourceError> {
     let tables = store.outbox_tables();
     let records = tables.audit_log(None, 10_000).now_or_never();
     let records = records.expect("a simulated database does not wait")?;

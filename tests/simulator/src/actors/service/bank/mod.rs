@@ -18,7 +18,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 use synod::resource::{BranchState, ResourceManager};
-use synod::stores::redb::{RedbResource, RedbTransaction};
+use synod::stores::redb::{RedbDatabase, RedbTransaction};
 use synod_coordinator_core::random::Random;
 use synod_participant_core::call_context::CallContext;
 use synod_participant_core::scope::BranchMode;
@@ -138,7 +138,7 @@ pub struct TransferPlan {
 pub struct BankHistory {
     /// The disks of the resource managers.
     pub disks: ServiceDisks,
-    pub stores: BTreeMap<ResourceId, RedbResource>,
+    pub stores: BTreeMap<ResourceId, RedbDatabase>,
     /// The legs that each transaction must have performed if it commits, recorded when it requests the
     /// commit.
     pub expected_legs: BTreeMap<Gtid, Vec<Leg>>,
@@ -210,7 +210,7 @@ impl BankHistory {
 
 // ---- tables ----
 
-pub(super) fn open_accounts(redb: &RedbResource) {
+pub(super) fn open_accounts(redb: &RedbDatabase) {
     tasks::poll_ready(async {
         let mut tx = redb.begin_local().expect("a new database is writable");
         for account in 0..ACCOUNT_COUNT {

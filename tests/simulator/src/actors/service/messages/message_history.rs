@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod_proto::ids::{BranchId, ResourceId, UnixMillis};
 
 /// Scripted behavior of a message's handlers.
@@ -63,7 +63,7 @@ pub struct DeliveryHistory {
 #[derive(Debug, Default)]
 pub struct MessageHistory {
     /// The current handle of each database.
-    pub stores: BTreeMap<ResourceId, RedbResource>,
+    pub stores: BTreeMap<ResourceId, RedbDatabase>,
     pub published: BTreeMap<String, PublishedMessage>,
     pub(super) scripts: BTreeMap<String, MessageScript>,
     /// By consumer and message.

@@ -36,7 +36,7 @@ use std::time::Duration;
 use synod::outbox::SendError;
 use synod::outbox::store::{OutboxStore as _, Queue};
 use synod::resource::ResourceError;
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod_conformance::MemoryDisk;
 use synod_participant_core::relay::RelayOptions;
 use synod_proto::ids::ResourceId;
@@ -81,7 +81,7 @@ pub struct MessageSetup {
 pub(super) struct Messaging {
     setup: MessageSetup,
     /// A failover replaces both.
-    store: RefCell<RedbResource>,
+    store: RefCell<RedbDatabase>,
     disk: RefCell<MemoryDisk>,
     has_failed_over: Cell<bool>,
     /// Counted across all runs of the service.
@@ -109,7 +109,7 @@ impl fmt::Debug for Messaging {
 impl Messaging {
     pub(super) fn new(
         setup: &MessageSetup,
-        store: RedbResource,
+        store: RedbDatabase,
         disk: &MemoryDisk,
         begun_count: &Rc<Cell<u64>>,
         is_quiescing: &Rc<Cell<bool>>,
@@ -132,12 +132,12 @@ impl Messaging {
         })
     }
 
-    pub(super) fn store(&self) -> RedbResource {
+    pub(super) fn store(&self) -> RedbDatabase {
         self.store.borrow().clone()
     }
 
     /// Switches to another database without notifying the relays.
-    pub(super) fn set_store(&self, store: RedbResource, disk: &MemoryDisk) {
+    pub(super) fn set_store(&self, store: RedbDatabase, disk: &MemoryDisk) {
         self.history().stores.insert(self.setup.resource, store.clone());
         self.has_failed_over.set(true);
         self.store.replace(store);

@@ -12,7 +12,7 @@ use synod::inbox::{Delivery, HandlerTransaction, simulation};
 use synod::outbox::store::{OutboxStore as _, source_of};
 use synod::outbox::{Message, PublishError, SendError};
 use synod::resource::ResourceError;
-use synod::stores::redb::{RedbResource, RedbTransaction};
+use synod::stores::redb::{RedbDatabase, RedbTransaction};
 use synod_coordinator_core::random::Random;
 use synod_proto::ids::{BranchId, MessageId, UnixMillis};
 
@@ -44,7 +44,7 @@ const MAX_DELAY_MS: u64 = 8_000;
 const DUE_STEP_MS: u64 = 2_000;
 
 /// Returns the ids of the messages whose transactions have committed in a database.
-pub(crate) fn committed_messages(store: &RedbResource) -> Result<BTreeSet<String>, ResourceError> {
+pub(crate) fn committed_messages(store: &RedbDatabase) -> Result<BTreeSet<String>, ResourceError> {
     let rows = store.snapshot()?.scan(PUBLISHED, [])?;
     let ids = rows
         .iter()
@@ -105,7 +105,7 @@ impl Messaging {
     async fn publish(
         &self,
         process: &ProcessState,
-        store: &RedbResource,
+        store: &RedbDatabase,
         tx: &mut RedbTransaction,
         topic: &'static str,
         branch: Option<BranchId>,
@@ -169,7 +169,7 @@ impl Messaging {
         &self,
         process: &ProcessState,
         delivery: Delivery,
-        mut tx: HandlerTransaction<RedbResource>,
+        mut tx: HandlerTransaction<RedbDatabase>,
     ) -> Result<(), SendError> {
         let Some(behavior) = self.check_delivery(&delivery) else {
             let text = format!("a delivery differs from every published message: {delivery:?}");
