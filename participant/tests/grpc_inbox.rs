@@ -178,8 +178,7 @@ fn message(key: &str, id: impl std::fmt::Display) -> Delivery {
 }
 
 fn with_body(message: Delivery, byte_count: usize) -> Delivery {
-    let body = vec![0; byte_count].into();
-    message.with_body(body)
+    message.with_body(vec![0; byte_count])
 }
 
 #[test]

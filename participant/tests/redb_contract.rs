@@ -150,7 +150,7 @@ async fn forget_counts_the_proofs_that_it_deletes() {
     let store = store().await;
     for number in 1..=4 {
         prepare_put(&store, branch(number), "rows", "row", "value").await;
-        store.commit(&branch(number), 0).await.unwrap();
+        store.commit(&branch(number)).await.unwrap();
     }
     let forget = async |up_to: u64, unfinished: &[u64]| {
         let watermark = Watermark {

@@ -241,7 +241,7 @@ async fn store_resumes_when_disk_space_is_freed() {
     while store.status(&branch(1)).await.is_err() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    assert_eq!(store.commit(&branch(1), 0).await.unwrap(), FinishResult::Applied);
+    assert_eq!(store.commit(&branch(1)).await.unwrap(), FinishResult::Applied);
     assert_eq!(row(&store, "t", "k"), Some("1".into()));
 }
 
@@ -306,7 +306,7 @@ async fn failure_aborts_open_transactions_and_lock_waits() {
     until_waiting(&store, 1).await;
     disk.fail_from(disk.operation_count() + 1);
     assert!(matches!(
-        store.commit(&branch(1), 0).await,
+        store.commit(&branch(1)).await,
         Err(ResourceError::Failed(_))
     ));
     assert!(matches!(waiter.await.unwrap(), Err(ResourceError::Failed(_))));
@@ -318,7 +318,7 @@ async fn failure_aborts_open_transactions_and_lock_waits() {
     // Reopening a healthy store is a no-op.
     store.reopen().await.unwrap();
     assert!(matches!(
-        store.commit(&branch(1), 0).await.unwrap(),
+        store.commit(&branch(1)).await.unwrap(),
         FinishResult::Applied | FinishResult::AlreadyApplied
     ));
     assert_eq!(row(&store, "t", "k"), Some("1".into()));
@@ -342,7 +342,7 @@ async fn concurrent_branches_share_syncs() {
                     match step {
                         "prepare" => prepare_put(&store, branch(number), "t", &number.to_string(), "x").await,
                         _ => assert_eq!(
-                            store.commit(&branch(number), 0).await.unwrap(),
+                            store.commit(&branch(number)).await.unwrap(),
                             FinishResult::Applied
                         ),
                     }
@@ -371,14 +371,14 @@ async fn no_op_requests_do_not_sync() {
     let disk = Disk::default();
     let store = bound(on_disk(&disk, options()).unwrap()).await;
     prepare_put(&store, branch(1), "t", "k", "v").await;
-    store.commit(&branch(1), 0).await.unwrap();
+    store.commit(&branch(1)).await.unwrap();
     let before = disk.operation_count();
     assert_eq!(
-        store.commit(&branch(1), 0).await.unwrap(),
+        store.commit(&branch(1)).await.unwrap(),
         FinishResult::AlreadyApplied
     );
     assert!(matches!(
-        store.commit(&branch(2), 0).await.unwrap(),
+        store.commit(&branch(2)).await.unwrap(),
         FinishResult::Unknown { .. }
     ));
     store.identity(Some(CLUSTER_ID)).await.unwrap();

@@ -17,7 +17,7 @@ async fn f1_in_doubt_branch_blocks_only_its_own_rows() {
     for number in 3..=40 {
         prepare_put(&store, branch(number), "t", &number.to_string(), "x").await;
         let ended = match number % 2 {
-            0 => store.commit(&branch(number), 0).await,
+            0 => store.commit(&branch(number)).await,
             _ => store.abort(&branch(number)).await,
         };
         assert_eq!(ended.unwrap(), FinishResult::Applied);
@@ -40,7 +40,7 @@ async fn f1_in_doubt_branch_blocks_only_its_own_rows() {
     assert_eq!(store.prepare(&working, tx).await.unwrap(), PrepareResult::Durable);
     for number in [1, 2] {
         assert_eq!(
-            store.commit(&branch(number), 0).await.unwrap(),
+            store.commit(&branch(number)).await.unwrap(),
             FinishResult::Applied
         );
     }

@@ -141,7 +141,7 @@ async fn readers_never_wait_and_never_see_undecided_rows() {
     });
     until_waiting(&store, 1).await;
     assert!(!writer.is_finished());
-    store.commit(&branch(1), 0).await.unwrap();
+    store.commit(&branch(1)).await.unwrap();
     // The transaction read the old value without a lock, so it must not write based on that value.
     assert!(matches!(
         writer.await.unwrap().0,
@@ -174,7 +174,7 @@ async fn lock_wait_ends_at_the_earlier_of_timeout_and_deadline() {
     assert!(waited >= Duration::from_millis(50), "{waited:?}");
     assert!(matches!(error, ResourceError::DeadlineExceeded), "{error}");
     // A branch whose wait timed out does not delay others.
-    store.commit(&branch(1), 0).await.unwrap();
+    store.commit(&branch(1)).await.unwrap();
     assert_eq!(store.lock_counts(), (0, 0));
 }
 
@@ -318,7 +318,7 @@ async fn a19_cancelled_waits_leave_no_state() {
     {
         let mut wait = Box::pin(cancelled.put("t", "k", "2"));
         assert!(futures::poll!(wait.as_mut()).is_pending());
-        store.commit(&branch(1), 0).await.unwrap();
+        store.commit(&branch(1)).await.unwrap();
     }
     // The wait was cancelled after the grant but before it was polled. The transaction can retry and commit
     // normally.

@@ -101,7 +101,7 @@ async fn file_can_be_read_after_its_process_exits() {
     load(&store, "stock", "nut", "20").await;
     prepare_put(&store, branch(1), "orders", "o1", "open").await;
     prepare_put(&store, branch(2), "orders", "o2", "done").await;
-    store.commit(&branch(2), 0).await.unwrap();
+    store.commit(&branch(2)).await.unwrap();
     let identity = store.identity(None).await.unwrap();
     // Copying the file while the store is open gives the state that a kill would leave.
     let copy = directory.path().join("copy.redb");
@@ -336,10 +336,10 @@ async fn a_working_branch_is_busy() {
     let working = context(branch(1));
     let tx = store.begin(&working).await.unwrap();
     let busy = |result| matches!(result, Err(ResourceError::Busy { branch: busy }) if busy == branch(1));
-    assert!(busy(store.commit(&branch(1), 0).await));
+    assert!(busy(store.commit(&branch(1)).await));
     drop(tx);
     assert!(matches!(
-        store.commit(&branch(1), 0).await,
+        store.commit(&branch(1)).await,
         Ok(FinishResult::Unknown { .. })
     ));
 }
@@ -387,9 +387,9 @@ async fn a_prepared_branch_outlives_the_watermark() {
         .await
         .unwrap();
     assert_eq!(store.in_doubt().await.unwrap().len(), 1);
-    assert_eq!(store.commit(&branch(1), 0).await.unwrap(), FinishResult::Applied);
+    assert_eq!(store.commit(&branch(1)).await.unwrap(), FinishResult::Applied);
     assert_eq!(
-        store.commit(&branch(1), 0).await.unwrap(),
+        store.commit(&branch(1)).await.unwrap(),
         FinishResult::AlreadyApplied
     );
     assert_eq!(row(&store, "t", "k"), Some("v".into()));
@@ -444,7 +444,7 @@ fn an_inline_store_needs_neither_thread_nor_runtime() {
         assert!(matches!(error, ResourceError::LockTimeout { .. }), "{error}");
     }
     now(Box::pin(async {
-        assert_eq!(store.commit(&branch(1), 0).await.unwrap(), FinishResult::Applied);
+        assert_eq!(store.commit(&branch(1)).await.unwrap(), FinishResult::Applied);
         assert_eq!(row(&store, "rows", "a").as_deref(), Some("1"));
         store.close().await.unwrap();
         assert!(matches!(store.close().await, Err(ResourceError::Closed)));

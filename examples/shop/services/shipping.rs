@@ -70,8 +70,8 @@ pub(crate) async fn main() -> Result<(), BoxError> {
 /// Responds with 200 once the event's effect has committed, now or earlier. The sender then deletes the event.
 async fn receive(State(inbox): State<Inbox>, Json(event): Json<Event>) -> Result<(), (StatusCode, String)> {
     let Event { source, id, topic, time, is_forced, headers, body } = event;
-    let delivery = Delivery { source, id, topic, time, is_forced, headers, body: body.into(), ..Delivery::default() };
-    inbox.send(vec![delivery]).await.map_err(|error| {
+    let delivery = Delivery::new(source, id, topic).with_headers(headers).with_body(body);
+    inbox.send(vec![delivery.with_time(time).with_forced(is_forced)]).await.map_err(|error| {
         tracing::warn!(%error, "cannot apply an event");
         // The sender retries a 503 without limit. Other errors eventually make the event a dead letter.
         match error.kind {

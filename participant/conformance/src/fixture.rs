@@ -1,7 +1,7 @@
 //! The fixture of one check: its database, and the steps and assertions that checks are built from.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::{Debug, Display};
 use std::future::Future;
 use std::rc::Rc;

@@ -137,7 +137,7 @@ async fn continue_local<R: ResourceManager>(
 ) -> Result<(R::Transaction, TransactionOwner<R>), Error> {
     let idle = idle.and_then(|idle| (idle as Box<dyn Any>).downcast::<IdleTransaction<R>>().ok());
     let IdleTransaction { mut tx, branch } = *idle.ok_or_else(Error::attached_twice)?;
-    let (manager, begun_with) = (&*resource, &*branch.resource);
+    let (manager, begun_with) = (&**resource, &*branch.resource);
     manager
         .continue_branch(begun_with, &mut tx, Continuation::SameCall)
         .await?;

@@ -1,6 +1,5 @@
 //! The disk of a sender or a receiver fails at each of its operations in turn.
 
-use synod::inbox::Delivery;
 use synod::inbox::store::{InboxStore, Retention};
 use synod::outbox::OutboxStore;
 use synod::outbox::{Admin, Consumer, Message, MessageFilter, SendErrorKind, Sink};

@@ -172,11 +172,11 @@ async fn h2_h3_in_doubt_branch_blocks_only_its_own_keys() {
     let effects = || ["a", "b", "c", ""].map(|key| billing.effects(key));
     assert_eq!(effects(), ["1", "", "1", "late"]);
 
-    assert_eq!(store.commit(&branch(1), 0).await.unwrap(), FinishResult::Applied);
+    assert_eq!(store.commit(&branch(1)).await.unwrap(), FinishResult::Applied);
     orders.publish("a", "3").await;
     // F5: a repeated commit publishes nothing.
     assert_eq!(
-        store.commit(&branch(1), 0).await.unwrap(),
+        store.commit(&branch(1)).await.unwrap(),
         FinishResult::AlreadyApplied
     );
     assert_eq!(Counts::of(&orders.admin).await, Some(Counts::pending(4)));
@@ -194,7 +194,7 @@ async fn h6_branch_that_commits_after_an_unsubscription_keeps_its_message() {
     prepare(&orders, vec![message("a", "kept")]).await;
     let unsubscribing = orders.admin.unsubscribe("billing", None, "ops", "retired");
     assert_eq!(unsubscribing.await.unwrap(), 1);
-    store.commit(&branch(1), 0).await.unwrap();
+    store.commit(&branch(1)).await.unwrap();
     let status = orders.status().await;
     assert_eq!((status.is_subscribed, status.pending_count), (false, 1));
     let mut tx = store.begin_local().unwrap();

@@ -102,7 +102,7 @@ impl Orders {
     }
 
     fn order_count(&self) -> usize {
-        crate::redb_support::row_count(&*self.database, "orders")
+        crate::redb_support::row_count(&self.database, "orders")
     }
 
     async fn idle(&self) -> String {

@@ -84,7 +84,7 @@ impl Provider {
     /// Waits until the database has no intent and no pending message, so that no request can follow. Returns the
     /// [effects](Self::effects).
     pub(crate) async fn idle<S: StepStore>(&self, database: &Attached<S>) -> String {
-        let store = &*database;
+        let store = &**database;
         // In this order, because an intent turns into a message.
         let has_no_intent = async || store.list_intents(TOPIC).await.is_ok_and(|all| all.is_empty());
         self.wait_until("no intent", has_no_intent).await;

@@ -192,7 +192,6 @@ impl InProcessCluster {
                 call: CallId(call),
                 execution: ExecutionId(number),
                 resource: database((number + call) % SESSION_COUNT),
-                proof: 0,
             };
             let decide = Decide {
                 cluster_id: self.cluster_id,
@@ -202,7 +201,7 @@ impl InProcessCluster {
                     branches: vec![branch(0), branch(1)],
                     read_only_count: 0,
                 },
-                guards: Vec::new(),
+                required_locks: Vec::new(),
             };
             let (request, command) = (RequestId(number), decide.encode());
             self.send_request(

@@ -78,7 +78,7 @@ async fn check_every_path<R: ResourceManager>(
     ];
     let wrong: Vec<_> = results
         .iter()
-        .filter(|(_, result)| !result.as_ref().is_err_and(Error::is_retryable))
+        .filter(|(_, result)| !result.as_ref().is_err_and(synod::is_retryable))
         .collect();
     assert!(wrong.is_empty(), "{wrong:#?}");
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use reqwest::Method;
 use sqlx::PgPool;
 use synod::testing::Coordinator;
-use synod::{BoxError, Participant, RetryOptions, Transaction, TransactionOptions};
+use synod::{BoxError, Participant, Transaction, TransactionOptions};
 use synod_conformance::PrivateServer;
 use synod_processes::process::{ChildProcess, ReservedPort, command, command_in_path};
 use synod_processes::{Failpoint, STEP_TIMEOUT, eventually};

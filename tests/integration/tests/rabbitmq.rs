@@ -25,7 +25,6 @@ use synod_conformance::PrivateServer;
 use synod_integration::proof::{self, Broker};
 use synod_integration::rabbitmq_server::{MAX_MESSAGE_BYTES, RabbitMqServer};
 use synod_processes::eventually;
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 const TOPIC: &str = proof::TOPIC;

@@ -80,7 +80,7 @@ async fn kill_all(cluster: &mut Cluster) {
 fn assert_names_the_coordinator(error: &Error) {
     let message = error.to_string();
     assert!(matches!(error, Error::Unavailable(_)), "{message}");
-    assert!(synod::is_retryable(&error));
+    assert!(synod::is_retryable(error));
     assert!(
         message.starts_with("the coordinator is unavailable: no leader") && message.contains("127.0.0.1"),
         "{message}"

@@ -178,7 +178,7 @@ impl Session {
             } => self.on_restore_recorded(now, resource, restore_count, &mut effects),
             SessionInput::Started { branch } => self.on_started(branch, &mut effects),
             SessionInput::Prepared { resource, context } => {
-                self.on_prepared(now, resource, &context, &mut effects)
+                self.on_prepared(now, resource, &context, &mut effects);
             }
             // Without a stream the vote is lost. The next leader resends Prepare and receives the same vote.
             SessionInput::Voted(vote) => {

@@ -374,7 +374,7 @@ async fn c2_failed_commit_is_retried_until_it_succeeds() {
     store.push_result(Ok(FinishResult::Unknown("no row".to_owned())));
     store.panic_next();
     store.push_result(Ok(FinishResult::Applied));
-    session.branch_prepared(&context(branch(1)), RESOURCE, 0);
+    session.branch_prepared(&context(branch(1)), RESOURCE);
     stream.send(deliver(branch(1), Outcome::Committed)).await;
     for _ in 0..4 {
         assert_eq!(store.call().await, (branch(1), Outcome::Committed));

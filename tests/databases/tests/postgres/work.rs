@@ -494,7 +494,7 @@ async fn serializable_branch_prevents_read_only_anomaly() {
     let (sale, mut sells) = shop.begin().await;
     assert_eq!(text(&mut sells, "SELECT sum(count) FROM items").await, "6");
 
-    let (delivery, _) = shop
+    let delivery = shop
         .prepared("UPDATE items SET count = count + 9 WHERE name = 'nut'")
         .await;
     shop.store.commit(&delivery).await.unwrap();

@@ -31,6 +31,77 @@ pub(crate) struct Shop {
     _directory: TempDir,
 }
 
+impl Shop {
+    pub(crate) async fn start() -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let mut cluster = Cluster::new("shop", directory.path()).with_stable_leader();
+        cluster.start_all().await;
+        cluster.leader().await;
+        let server = PrivateServer::postgres().unwrap();
+        let database_url = server.create_database("orders").unwrap();
+        publish_dead_letter(&database_url).await;
+        let command = cluster.cli_command(None, &["console", "--port", "0", "--database", &database_url]);
+        let mut console = ChildProcess::start("console", command, directory.path());
+        let url = console.line("console").await;
+
+        let participant = cluster.participant().await;
+        let open = |file: &str| RedbDatabase::open(directory.path().join(file)).unwrap();
+        let databases = [
+            participant.attach(open("stock.redb")).await.unwrap(),
+            participant.attach(open("ledger<i>.redb")).await.unwrap(),
+        ];
+        let is_first_attempt = AtomicBool::new(true);
+        let retried =
+            participant.transaction_with(RetryOptions::default().retry_if(|_, _| true), async |txn| {
+                order(&txn, &databases, "o-16", Duration::ZERO).await;
+                if is_first_attempt.swap(false, Ordering::Relaxed) {
+                    return Err(BoxError::from(format!("the price of {MARKUP} changed")));
+                }
+                Ok(())
+            });
+        let retried = retried.await.unwrap().1.gtid();
+        let txn = participant.begin();
+        order(&txn, &databases, "o-17", Duration::from_millis(1200)).await;
+        let slow = txn.commit().await.unwrap().gtid();
+        let txn = participant.begin();
+        order(&txn, &databases, MARKUP, Duration::ZERO).await;
+        let aborted = txn.gtid();
+        txn.abort(&format!("the card {MARKUP} was declined"))
+            .await
+            .unwrap();
+
+        let options = LeaseOptions::new(Duration::from_secs(60)).holder(format!("worker {MARKUP}"));
+        let lease = participant.lease_with(options).await.unwrap();
+        let lock = lease.lock(format!("closing/{MARKUP}")).await.unwrap();
+        let _revoked = lease.lock("export").await.unwrap();
+        let reason = format!("the export {MARKUP} hangs");
+        let release = [
+            "lock", "release", "export", "--force", "--author", "ada", "--reason", &reason,
+        ];
+        assert_eq!(cluster.cli(&release).await.0, Some(0));
+        Self {
+            cluster,
+            console,
+            url,
+            retried,
+            slow,
+            aborted,
+            participant,
+            databases,
+            _lease: lease,
+            _lock: lock,
+            _server: server,
+            _directory: directory,
+        }
+    }
+
+    pub(crate) async fn commit(&self, id: &str) {
+        let txn = self.participant.begin();
+        order(&txn, &self.databases, id, Duration::ZERO).await;
+        txn.commit().await.unwrap();
+    }
+}
+
 /// Writes an order to each database. The first branch takes at least `delay`.
 async fn order(txn: &Transaction, databases: &[Attached<RedbDatabase>], id: &str, mut delay: Duration) {
     txn.label("order", id);

@@ -1,6 +1,5 @@
 //! A topic on the shared broker, with a database for its outbox and its inbox.
 
-use std::convert::Infallible;
 use std::fmt::Debug;
 use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, Instant};
@@ -16,7 +15,7 @@ use synod::outbox::{Admin, Consumer, Message, MessageFilter, MessageState, Outbo
 use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
 use synod_integration::kafka_broker::KafkaBroker;
-use tokio::task::{JoinHandle, block_in_place};
+use tokio::task::block_in_place;
 
 /// Covers a rebalance on a machine that is also running the proof.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use synod::inbox::Inbox;
-use synod::inbox::Inbox;
 use synod::kafka::KafkaSource;
 use synod::kafka::rdkafka::Offset;
 use synod::kafka::rdkafka::consumer::{CommitMode, Consumer as _};

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use synod::resource::BranchContext;
-use synod_proto::ids::{BranchId, ClusterId, ExecutionId, Gtid, ResourceId, UnixMillis};
+use synod_proto::ids::{BranchId, ClusterId, Gtid, ResourceId, UnixMillis};
 use synod_proto::session::Outcome;
 
 /// The state of a branch in its database.

@@ -439,7 +439,7 @@ fn t8_made_up_branches_leave_room_for_listed_ones() {
     for call in 0..70_000 {
         let branch = gtid(9).branch(CallId(call), ExecutionId(0));
         let outcome = Outcome::Committed;
-        session.step(at(1), received(1, deliver_to(RESOURCE, branch, outcome, 0)));
+        session.step(at(1), received(1, deliver_to(RESOURCE, branch, outcome)));
         // The database has not responded about the later ones yet.
         if call < 2_000 {
             let finished = Ok(store::FinishResult::Unknown("no row".to_string()));
@@ -809,7 +809,7 @@ fn deliveries_to_unknown_databases_or_over_the_limit_are_ignored() {
     let mut session = Session::new(config, INSTANCE, 1);
     session.step(at(0), attach(RESOURCE));
     open_and_attach(&mut session, at(0), 1);
-    let stray = deliver_to(OTHER, branch(1), Outcome::Committed, 0);
+    let stray = deliver_to(OTHER, branch(1), Outcome::Committed);
     assert_eq!(
         session.step(at(1), received(1, stray)),
         vec![SessionEffect::Ignored(SessionIgnoreReason::UnknownResource)]

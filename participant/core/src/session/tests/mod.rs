@@ -321,7 +321,7 @@ fn a_foreign_coordinator_is_rejected() {
     let connecting = effects_until(&mut session, 30);
     assert_eq!(connecting.last(), Some(&connect(2, "http://b:1")));
     session.step(at(30), opened(2));
-    let deliver = deliver_to(RESOURCE, branch(1), Outcome::Committed, 0);
+    let deliver = deliver_to(RESOURCE, branch(1), Outcome::Committed);
     assert_eq!(
         session.step(at(30), received(2, deliver)),
         vec![SessionEffect::Ignored(SessionIgnoreReason::StaleConnection)]
@@ -372,7 +372,7 @@ fn a_cluster_from_before_a_restore_is_rejected() {
         restore_count: 1,
     };
     assert_eq!(reconnect_to(&mut session, 2, 1_000, 1), vec![note]);
-    let deliver = deliver_to(RESOURCE, branch(1), Outcome::Committed, 0);
+    let deliver = deliver_to(RESOURCE, branch(1), Outcome::Committed);
     let early = session.step(at(1_501), received(2, deliver));
     assert_eq!(
         early,

@@ -41,7 +41,7 @@ fn response() -> impl Strategy<Value = SessionResponse> {
             branch: branch(number),
             result
         }),
-        (0..4u8, outcome()).prop_map(|(number, outcome)| deliver_to(RESOURCE, branch(number), outcome, 0)),
+        (0..4u8, outcome()).prop_map(|(number, outcome)| deliver_to(RESOURCE, branch(number), outcome)),
     ]
 }
 

@@ -127,7 +127,7 @@ fn public_rpcs() -> Vec<Row> {
             rpc(&v1::CommitRequest {
                 gtid: target.undecided.into(),
                 cluster_id: target.cluster_id.into(),
-                deadline_unix_ms: target.commit(target.undecided).deadline.0,
+                deadline_unix_ms: target.commit(target.undecided, 0).deadline.0,
                 read_only_count: 1,
                 ..Default::default()
             })
@@ -136,7 +136,7 @@ fn public_rpcs() -> Vec<Row> {
             rpc(&v1::AbortRequest {
                 gtid: target.undecided.into(),
                 cluster_id: target.cluster_id.into(),
-                deadline_unix_ms: target.commit(target.undecided).deadline.0,
+                deadline_unix_ms: target.commit(target.undecided, 0).deadline.0,
                 reason: format!("{FORGED_AUTHOR}: {REASON}"),
                 branches: Vec::new(),
             })
@@ -276,7 +276,7 @@ fn proposals() -> Vec<Row> {
         let branches = Vec::new();
         Decide {
             proposal: Proposal::Abort { cause, branches },
-            ..target.commit(target.undecided)
+            ..target.commit(target.undecided, 0)
         }
     }
     let mut rows = vec![
@@ -311,7 +311,7 @@ fn proposals() -> Vec<Row> {
         }),
         // The outcome is known, because otherwise the response would wait for a vote.
         row("prepare_and_decide", SERVICES, Effect::None, |target| {
-            session(target.prepare_and_decide(ID, &target.commit(target.delivered)))
+            session(target.prepare_and_decide(ID, &target.commit(target.delivered, 0)))
         }),
         row(
             "prepare_and_decide: operator abort",

@@ -111,7 +111,7 @@ impl Target {
             hints: RoutingHints::default(),
             report: EncodedReport::NONE,
         };
-        let voting = self.prepare_and_decide(RequestId(2), &self.commit(self.voting));
+        let voting = self.prepare_and_decide(RequestId(2), &self.commit(self.voting, 0));
         let inquiry = is_restored.then(|| self.inquire(self.undecided));
         let commits = [commit(3, self.committed, 2), commit(4, self.delivered, 0)];
         let (session, undecided) = (&mut self.owner_session, self.undecided);
