@@ -21,7 +21,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-/// J8: each kind of invalid input to a unary RPC has a specific status code and message. None changes the
+/// J6, J8, A20, T5, T9, T11, T14: each kind of invalid input to a unary RPC has a specific status code and message. None changes the
 /// outcome table.
 #[tokio::test]
 async fn j8_invalid_calls_are_rejected_with_specific_errors() {
@@ -62,6 +62,15 @@ async fn j8_invalid_calls_are_rejected_with_specific_errors() {
             assert_eq!(status.code(), code, "{case}: {status}");
             transcript.add(case, status.message());
         }
+        let huge = v1::AbortRequest {
+            reason: "x".repeat(1 << 20),
+            ..Default::default()
+        };
+        let status = client.abort(huge).await.expect_err("the request is too large");
+        assert!(
+            status.code() == Code::OutOfRange && status.message().contains("1048576"),
+            "{status}"
+        );
         let list = cluster
             .admin(leader)
             .await

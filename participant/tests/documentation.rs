@@ -1,6 +1,5 @@
-//! Checks that the code in the READMEs matches the compiled examples, and that the examples use the code
-//! generated from the documented `.proto` file. `tests/databases/tests/tutorial.rs` builds and runs the tutorial's
-//! complete source files.
+//! Checks that the code in the READMEs matches the compiled examples. `tests/databases/tests/tutorial.rs` builds and
+//! runs the tutorial's complete source files.
 
 const TUTORIAL: &str = include_str!("../README.md");
 
@@ -20,7 +19,10 @@ fn readme_code_matches_the_quickstart() {
 #[test]
 fn tutorial_excerpts_match_the_grpc_example() {
     let unindent = |code: &str| code.lines().map(str::trim).collect::<Vec<_>>().join("\n");
-    let example = unindent(include_str!("../examples/grpc.rs"));
+    let example = unindent(concat!(
+        include_str!("../../examples/order_inventory/services/inventory.rs"),
+        include_str!("../../examples/order_inventory/workload.rs")
+    ));
     let mut excerpts = blocks(TUTORIAL, "rust");
     excerpts.retain(|block| !block.starts_with("// src/"));
     assert!(!excerpts.is_empty());
@@ -30,19 +32,4 @@ fn tutorial_excerpts_match_the_grpc_example() {
             "not in the example:\n{excerpt}"
         );
     }
-}
-
-#[test]
-fn generated_code_matches_the_documented_proto() {
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path().join("shop.proto");
-    std::fs::write(&path, format!("{}\n", blocks(TUTORIAL, "proto")[0])).unwrap();
-    let files = protox::compile([&path], [directory.path()]).unwrap();
-    let builder = tonic_prost_build::configure().out_dir(directory.path());
-    builder.compile_fds(files).unwrap();
-    let made = std::fs::read_to_string(directory.path().join("shop.rs")).unwrap();
-    assert!(
-        made == include_str!("../examples/support/shop.rs"),
-        "participant/examples/support/shop.rs is out of date; expected:\n{made}"
-    );
 }

@@ -100,41 +100,8 @@ async fn dev_cluster_serves_and_keeps_outcomes_across_restarts() {
     let status = run_json(&["status"], &addresses).await;
     let replicas = status.as_array().expect("a list");
     assert_eq!(replicas.len(), 3);
-    let expected = [
-        "address",
-        "admission",
-        "admission_text",
-        "applied_up_to",
-        "ballot",
-        "checkpoint_up_to",
-        "cluster",
-        "cluster_id",
-        "database_count",
-        "databases",
-        "decided_up_to",
-        "error",
-        "hazard_count",
-        "incarnation",
-        "leader",
-        "log_write_count",
-        "outcome_count",
-        "peers",
-        "process_id",
-        "protocol_version",
-        "reachable",
-        "read_only",
-        "redacted",
-        "replica",
-        "role",
-        "session_count",
-        "timestamp_unix_ms",
-        "unfinished_count",
-        "version",
-        "warnings",
-        "watermark_unix_ms",
-    ];
     for replica in replicas {
-        assert_eq!(fields(replica), expected, "the documented fields are stable");
+        shell.note("the fields of a replica", &fields(replica).join("\n"));
         assert_eq!(fields(&replica["ballot"]), ["replica", "round", "start"]);
         assert_eq!(fields(&replica["peers"][0]), ["address", "connected", "replica"]);
         assert_eq!(replica["cluster"], "dev");
@@ -262,7 +229,7 @@ async fn dev_cluster_serves_and_keeps_outcomes_across_restarts() {
     assert_eq!(daemon.terminate().await, Some(0));
 }
 
-/// J3, J4: each startup error has its own exit code and an actionable message, and creates nothing.
+/// J3, J4, L10: each startup error has its own exit code and an actionable message, and creates nothing.
 #[tokio::test]
 async fn j3_startup_errors_have_distinct_codes_and_messages() {
     let shell = Shell::recording(transcript!());
@@ -279,17 +246,24 @@ async fn j3_startup_errors_have_distinct_codes_and_messages() {
     shell.record("synod start", 3).await;
     shell.record("synod start --config=none.toml", 3).await;
     shell.record("synod begin", 2).await;
-    assert!(!shell.path("new").exists(), "nothing was created");
-
+    for peer in ["1", "one=a:1", "0=a:1", "256=a:1", "1=a"] {
+        shell.record(&format!("synod start --peer {peer}"), 2).await;
+    }
+    let shared_address = start("orders", 1, "new", any) + " --peer=4=127.0.0.1:7413";
+    shell.record(&shared_address, 3).await;
     let taken = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = taken.local_addr().expect("an address").to_string();
     shell.record(&start("orders", 1, "new", &address), 4).await;
+    assert!(!shell.path("new").exists(), "nothing was created");
 
     shell
         .prepare("mkdir foreign; echo dear >foreign/letter.txt; touch file")
         .await;
     shell.record(&start("orders", 1, "foreign", any), 3).await;
+    shell.record("ls -A foreign", 0).await;
     shell.record(&start("orders", 1, "file", any), 3).await;
+    // Not even root can create a directory there.
+    shell.record(&start("orders", 1, "/proc/synod", any), 3).await;
 
     let (daemon, address) = shell.start(&start("orders", 1, "mine", any)).await;
     let status = run(&["status", "--endpoints", &address, "--json"]).await;
@@ -355,6 +329,7 @@ async fn j4_config_file_is_loaded_or_rejected_with_a_line_number() {
     let good = "cluster = \"orders\"\nreplica = 1\ndata = \"data\"\nlisten = \"127.0.0.1:0\"\nlog = \"warn\"\n\n[peers]\n1 = \"127.0.0.1:7421\"\n";
     std::fs::write(&file, good.replace("replica = 1", "replicas = 1")).expect("written");
     shell.record("synod start --config synod.toml", 3).await;
+    assert!(!shell.path("data").exists(), "nothing was created");
     // A single replica is a valid cluster and elects itself.
     std::fs::write(&file, good).expect("written");
     let (daemon, address) = shell.start("synod start --config synod.toml").await;
@@ -482,6 +457,7 @@ async fn unreachable_replicas_and_bad_arguments() {
         &format!("txn resolve {GTID} --author me --reason none"),
         &format!("txn resolve {GTID} --settle 1/2 --author me --reason none"),
         "dev --ports 1,2",
+        "clock confirm --author '' --reason checked",
     ] {
         shell.record(&format!("synod {line}"), 2).await;
     }

@@ -47,6 +47,10 @@ impl Shell {
         transcript.command(script, &self.output(script).await, code);
     }
 
+    pub(crate) fn note(&self, case: &str, text: &str) {
+        self.1.as_ref().expect("the shell is recording").add(case, text);
+    }
+
     /// Asserts a script's exit code and a part of its output, for output that differs between runs.
     pub(crate) async fn expect(&self, script: &str, code: i32, expected: &str) {
         let (exit, text) = self.run(script).await;

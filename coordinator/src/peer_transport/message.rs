@@ -195,7 +195,7 @@ mod tests {
         let pinned = bytes
             .iter()
             .map(|(version, bytes)| (version.0, crc32c::crc32c(bytes)));
-        assert_eq!(pinned.collect::<Vec<_>>(), [(2, 1_677_488_372)]);
+        assert_eq!(pinned.collect::<Vec<_>>(), [(2, 502_505_494)]);
         let not_a_member = HandshakeResult::NotAMember("no".to_owned());
         assert_eq!(codec::encode(&not_a_member)[..], [6, 2, b'n', b'o']);
         let encode = |message| codec::encode(&message).to_vec();

@@ -1,13 +1,11 @@
 //! The shop's public API, on PostgreSQL. Placing an order is one transaction: it inserts the order, authorizes the
 //! payment, reserves the stock and publishes an event.
-//!
 //! Environment: `LISTEN`, `DATABASE_URL`, `SYNOD_ENDPOINTS`, `INVENTORY_URL`, `PAYMENTS_URL`, `SHIPPING_URL`.
 
-use axum::extract::{Json, Path, State};
-use axum::{Router, http::StatusCode, routing::get, routing::post};
+use axum::{Json, Router, extract::Path, extract::State, http::StatusCode, response::Result, routing};
 use prometheus_client::{encoding::prometheus_text, registry::Registry};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};
 use synod::outbox::{Consumer, Delivery, Message, Outbox, SendError, sink_fn};
 use synod::steps::{Step, StepContext, Steps};
@@ -28,7 +26,7 @@ struct App {
     inventory_url: String,
 }
 
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Deserialize)]
 struct NewOrder {
     id: String, // Chosen by the client, which repeats the request after a 5xx status or a lost response.
     sku: String,
@@ -63,8 +61,8 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     registry.register_collector(synod::metrics::MessageMetrics::of(&db));
 
     let app = Arc::new(App { synod, db, steps, outbox, http, inventory_url: env("INVENTORY_URL")? });
-    let routes = Router::new().route("/orders", post(place)).route("/orders/{id}", get(show)).with_state(app.clone());
-    let routes = routes.route("/metrics", get(metrics).with_state(Arc::new(registry)));
+    let routes = Router::new().route("/orders", routing::post(place)).route("/orders/{id}", routing::get(show));
+    let routes = routes.with_state(app.clone()).route("/metrics", routing::get(metrics).with_state(Arc::new(registry)));
     let mut sigterm = signal(SignalKind::terminate())?;
     let server = axum::serve(tokio::net::TcpListener::bind(env("LISTEN")?).await?, routes);
     server.with_graceful_shutdown(async move { _ = sigterm.recv().await }).await?;
@@ -73,20 +71,18 @@ pub(crate) async fn main() -> Result<(), BoxError> {
 }
 
 #[tracing::instrument(name = "POST /orders", skip_all, fields(order = new.id, otel.kind = "server"))]
-async fn place(State(app): State<Arc<App>>, Json(new): Json<NewOrder>) -> Result<(StatusCode, Json<Order>), Failure> {
-    let NewOrder { id, sku, quantity, .. } = &new;
+async fn place(State(app): State<Arc<App>>, Json(new): Json<NewOrder>) -> Result<(StatusCode, Json<Order>)> {
+    let NewOrder { id, sku, quantity, card } = &new;
     if !(1..=64).contains(&id.len()) || *quantity < 1 {
-        return Err((StatusCode::BAD_REQUEST, "invalid id or quantity"));
+        return Err((StatusCode::BAD_REQUEST, "invalid id or quantity").into());
     }
     // After an error, the order, the event and the reservation are rolled back, and the payment is voided. If this
     // process crashes, that happens at the deadline. Each attempt authorizes the card, so there are at most three.
     let options = TransactionOptions::default().deadline(Duration::from_secs(10));
     let placing = app.synod.transaction_with(options, async |txn| {
         txn.label("order", id); // `synod txn list --label order=ID` finds every attempt.
-        let mut tx = txn.begin(&app.db).await?;
-        // If another request for this id is in progress, the insert waits for its outcome.
-        let sql =
-            "INSERT INTO orders SELECT $1, $2, $3, cents * $3 FROM products WHERE sku = $2 ON CONFLICT DO NOTHING";
+        let mut tx = txn.begin(&app.db).await?; // The insert waits for the outcome of another request for this id.
+        let sql = "INSERT INTO orders SELECT $1, $2, $3, $3*cents FROM products WHERE sku = $2 ON CONFLICT DO NOTHING";
         let inserted = sqlx::query(sql).bind(id).bind(sku).bind(quantity).execute(&mut *tx).await?;
         let order = find(&mut *tx, id).await?.ok_or(Rejection(StatusCode::BAD_REQUEST, "unknown sku"))?;
         if (&order.sku, &order.quantity) != (sku, quantity) {
@@ -96,9 +92,8 @@ async fn place(State(app): State<Arc<App>>, Json(new): Json<NewOrder>) -> Result
             return Ok((StatusCode::OK, Json(order)));
         }
         app.outbox.publish(&mut tx, Message::json("orders.placed", &order)?).await?;
-        tx.end();
-        // The payment comes first, so that the stock is not locked while the provider responds.
-        app.steps.run::<Payment>(&txn, &(new.clone(), order.cents)).await?;
+        tx.end(); // The payment comes next, so that the stock is not locked while the provider responds.
+        app.steps.run::<Payment>(&txn, &json!({ "reference": id, "card": card, "cents": order.cents })).await?;
         let request = app.http.post(format!("{}/reservations", app.inventory_url));
         let response = txn.send(request.json(&json!({ "sku": sku, "quantity": quantity }))).await?;
         if response.headers().get("error-code").is_some_and(|code| code == "out-of-stock") {
@@ -106,16 +101,17 @@ async fn place(State(app): State<Arc<App>>, Json(new): Json<NewOrder>) -> Result
         }
         Ok(response.error_for_status().map(|_| (StatusCode::CREATED, Json(order)))?)
     });
-    let (response, committed) = placing.await.map_err(failure)?;
+    let (response, committed) = placing.await.map_err(|error| failure(&error))?;
     tracing::info!(status = %response.0, gtid = %committed.gtid(), "placed an order");
     Ok(response)
 }
 
-async fn show(State(app): State<Arc<App>>, Path(id): Path<String>) -> Result<Json<Order>, Failure> {
-    find(app.db.pool(), &id).await.map_err(failure)?.map(Json).ok_or((StatusCode::NOT_FOUND, "not found"))
+async fn show(State(app): State<Arc<App>>, Path(id): Path<String>) -> Result<Json<Order>> {
+    let order = find(app.db.pool(), &id).await.map_err(|error| failure(&error))?;
+    Ok(Json(order.ok_or((StatusCode::NOT_FOUND, "not found"))?))
 }
 
-async fn metrics(State(registry): State<Arc<Registry>>) -> Result<impl axum::response::IntoResponse, StatusCode> {
+async fn metrics(State(registry): State<Arc<Registry>>) -> Result<impl axum::response::IntoResponse> {
     let mut body = String::new();
     prometheus_text::encode(&mut body, &registry).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
     Ok(([("content-type", prometheus_text::CONTENT_TYPE)], body))
@@ -131,41 +127,37 @@ struct Payment(reqwest::Client, String);
 
 impl Step for Payment {
     const NAME: &str = "payment";
-    type Input = (NewOrder, i64);
+    type Input = Value;
     type Output = ();
     type Error = BoxError;
 
-    async fn on_try(&self, step: StepContext, input: &Self::Input) -> Result<(), BoxError> {
-        self.post("authorize", step, input).await
+    async fn on_try(&self, step: StepContext, charge: &Value) -> Result<(), BoxError> {
+        post(self, "authorize", step, charge).await
     }
-    async fn on_confirm(&self, step: StepContext, input: Self::Input, (): ()) -> Result<(), BoxError> {
-        self.post("capture", step, &input).await
+    async fn on_confirm(&self, step: StepContext, charge: Value, (): ()) -> Result<(), BoxError> {
+        post(self, "capture", step, &charge).await
     }
-    async fn on_cancel(&self, step: StepContext, input: Self::Input) -> Result<(), BoxError> {
-        self.post("void", step, &input).await
+    async fn on_cancel(&self, step: StepContext, charge: Value) -> Result<(), BoxError> {
+        post(self, "void", step, &charge).await
     }
 }
 
-impl Payment {
-    async fn post(&self, operation: &str, step: StepContext, (order, cents): &(NewOrder, i64)) -> Result<(), BoxError> {
-        let request = self.0.post(format!("{}/{operation}", self.1)).header("idempotency-key", step.idempotency_key);
-        let body = json!({ "id": step.id, "charge": { "reference": order.id, "card": order.card, "cents": cents } });
-        let response = request.json(&body).send().await?;
-        match response.status() {
-            StatusCode::PAYMENT_REQUIRED => Err(Rejection(response.status(), "card declined").into()),
-            // Makes a capture or void a dead letter. After any other error, it is retried until it succeeds.
-            StatusCode::CONFLICT => Err(SendError::permanent(response.text().await?).into()),
-            _ => Ok(response.error_for_status().map(drop)?),
-        }
+async fn post(Payment(http, url): &Payment, action: &str, step: StepContext, charge: &Value) -> Result<(), BoxError> {
+    let request = http.post(format!("{url}/{action}")).header("idempotency-key", step.idempotency_key);
+    let response = request.json(&json!({ "id": step.id, "charge": charge })).send().await?;
+    match response.status() {
+        StatusCode::PAYMENT_REQUIRED => Err(Rejection(response.status(), "card declined").into()),
+        // Makes a capture or void a dead letter. After any other error, it is retried until it succeeds.
+        StatusCode::CONFLICT => Err(SendError::permanent(response.text().await?).into()),
+        _ => Ok(response.error_for_status().map(drop)?),
     }
 }
 
 /// Sends an event with the fields by which the consumer's inbox detects duplicates. The headers carry the trace context.
 async fn send_event(request: reqwest::RequestBuilder, event: Delivery) -> Result<(), SendError> {
-    let json = json!({
-        "source": event.source, "id": event.id, "topic": event.topic, "time": event.time, "is_forced": event.is_forced,
-        "headers": event.headers, "body": str::from_utf8(&event.body).map_err(SendError::permanent)?,
-    });
+    let Delivery { source, id, topic, time, is_forced, headers, body, .. } = event;
+    let json = json!({ "source": source, "id": id, "topic": topic, "time": time, "is_forced": is_forced,
+        "headers": headers, "body": str::from_utf8(&body).map_err(SendError::permanent)? });
     let response = request.json(&json).send().await.map_err(SendError::unavailable)?;
     match response.status().as_u16() {
         200..300 => Ok(()),
@@ -179,12 +171,10 @@ async fn send_event(request: reqwest::RequestBuilder, event: Delivery) -> Result
 #[error("{1}")]
 struct Rejection(StatusCode, &'static str);
 
-type Failure = (StatusCode, &'static str);
-
-fn failure(error: BoxError) -> Failure {
+fn failure(error: &BoxError) -> (StatusCode, &'static str) {
     if let Some(&Rejection(status, message)) = error.downcast_ref() {
         return (status, message);
     }
     tracing::warn!(error, "a request failed");
-    (synod::http_status(&error), "")
+    (synod::http_status(error), "")
 }

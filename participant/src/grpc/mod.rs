@@ -6,8 +6,8 @@
 //! transactional.
 //!
 //! ```no_run
-//! # mod shop { include!("../../examples/support/shop.rs"); }
-//! # use shop::{ReserveReply, ReserveRequest};
+//! # struct ReserveRequest { sku: String, quantity: u64 }
+//! # struct ReserveReply { left: u64 }
 //! use synod::{IncomingCall, Attached, stores::redb::RedbDatabase};
 //! use tonic::{Request, Response, Status};
 //!

@@ -28,7 +28,7 @@ const PAGE_SIZE: usize = 500;
 /// # async fn example(store: synod::stores::redb::RedbDatabase) -> Result<(), synod::outbox::AdminError> {
 /// use synod::outbox::{Admin, MessageFilter};
 ///
-/// let billing = MessageFilter { consumer: Some("billing".into()), ..MessageFilter::default() };
+/// let billing = MessageFilter::default().consumer("billing");
 /// let count = Admin::outbox(&store).requeue(&billing, false, "ada", "the handler is fixed").await?;
 /// # Ok(()) }
 /// ```

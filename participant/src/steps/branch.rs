@@ -47,7 +47,7 @@ impl<S: StepStore> IdleBranch for StepBranch<S> {
             let prepared = database.prepare(&context, tx).await?;
             drop(work);
             for (step, _) in &steps {
-                step.canceller.outbox.relay().on_published(&step.canceller.topic);
+                step.canceller.relay.on_published(&step.canceller.topic);
             }
             Ok(prepared)
         })

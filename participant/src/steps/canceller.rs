@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::intents;
 use super::store::StepStore;
-use crate::outbox::Outbox;
+use crate::outbox::Relay;
 use crate::resource::ResourceError;
 use crate::transaction::Attached;
 
@@ -30,7 +30,7 @@ const MAX_CONCURRENT_CANCELLATIONS: usize = 4;
 pub(super) struct Canceller<S: StepStore> {
     pub(super) database: Attached<S>,
     pub(super) topic: String,
-    pub(super) outbox: Outbox<S>,
+    pub(super) relay: Relay,
     /// See [`plan_cancellations`].
     pub(super) released: Mutex<BTreeSet<StepId>>,
 }
@@ -86,7 +86,7 @@ impl<S: StepStore> Canceller<S> {
             .map_err(silent)??
             > 0
         {
-            self.outbox.relay().on_published(&self.topic);
+            self.relay.on_published(&self.topic);
         }
         Ok(())
     }

@@ -224,7 +224,7 @@ impl StepContext {
 pub struct Steps<S: StepStore> {
     registry: Arc<Registry>,
     canceller: Arc<Canceller<S>>,
-    _background: Arc<AbortOnDropHandle<Infallible>>,
+    _background: (Outbox<S>, Arc<AbortOnDropHandle<Infallible>>),
 }
 
 impl<S: StepStore> std::fmt::Debug for Steps<S> {
@@ -288,7 +288,7 @@ impl<S: StepStore> StepsBuilder<S> {
         let canceller = Arc::new(Canceller {
             database: self.database.with(S::for_steps),
             topic,
-            outbox,
+            relay: outbox.relay().clone(),
             released: Mutex::default(),
         });
         let running = canceller.clone();
@@ -296,7 +296,7 @@ impl<S: StepStore> StepsBuilder<S> {
         Ok(Steps {
             registry,
             canceller,
-            _background: Arc::new(AbortOnDropHandle::new(background)),
+            _background: (outbox, Arc::new(AbortOnDropHandle::new(background))),
         })
     }
 }

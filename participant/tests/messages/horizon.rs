@@ -7,7 +7,7 @@ use synod::inbox::store::{InboxStore, Retention};
 use synod::inbox::{Delivery, InboxBuilder};
 use synod::outbox::{SendErrorKind, Sink};
 use synod::stores::redb::RedbDatabase;
-use synod_snapshots::assert_snapshot;
+use synod_snapshots::{assert_snapshot, without_numbers};
 use tokio::time::sleep;
 
 use super::support::{
@@ -35,7 +35,7 @@ async fn wait_for_pruning(billing: &Receiver) {
 
 async fn assert_before_horizon(orders: &Sender) {
     wait_for_counts(&orders.admin, Counts::dead(1)).await;
-    assert_snapshot!(list(&orders.admin).await.remove(0).reason);
+    assert_snapshot!(without_numbers(list(&orders.admin).await.remove(0).reason));
 }
 
 /// T13.

@@ -11,7 +11,7 @@ use synod::resource::ResourceManager as _;
 use synod::testing::Coordinator;
 use synod::{Attached, BoxError, Error, Participant, RetryOptions, Transaction, TransactionOptions};
 use synod_processes::{STEP_TIMEOUT, eventually};
-use synod_snapshots::assert_snapshot;
+use synod_snapshots::{assert_snapshot, without_numbers};
 use tokio::sync::Barrier;
 use tokio::time::timeout;
 
@@ -511,7 +511,7 @@ async fn branch_cannot_continue_at_a_stricter_isolation_level() {
 
         let txn = shop.begin(LONG_TIMEOUT);
         begin(&txn, weak).await.unwrap().end();
-        assert_snapshot!(begin(&txn, strict).await.unwrap_err());
+        assert_snapshot!(without_numbers(begin(&txn, strict).await.unwrap_err()));
         txn.commit().await.unwrap_err();
     }
 }

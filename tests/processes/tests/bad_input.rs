@@ -1,16 +1,13 @@
 //! End-to-end tests of invalid input: each case produces a specific error and has no side effects.
 
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use synod_processes::bank::{MoveRequest, TransferRequest, Verdict};
 use synod_processes::cluster::Cluster;
 use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS};
-use synod_processes::process::{ChildProcess, ReservedPort, binary, command, run};
+use synod_processes::process::{ChildProcess, ReservedPort, command};
 use synod_processes::{account, eventually};
-use synod_proto::ids::{ClusterId, Gtid, ResourceId, UnixMillis};
-use synod_proto::v1;
-use synod_snapshots::{Transcript, transcript};
+use synod_snapshots::transcript;
 use tokio::process::Command;
 use tonic::Code;
 
@@ -18,114 +15,6 @@ fn start(arguments: &[&str], data: &Path) -> Command {
     let mut start = command("synod");
     start.arg("start").args(arguments).arg("--data").arg(data);
     start
-}
-
-/// Runs a `synod` command that must fail to start.
-async fn reject(transcript: &Transcript, start: Command, code: i32) {
-    // The first arguments belong to the process guard.
-    let arguments = start
-        .as_std()
-        .get_args()
-        .skip(3)
-        .map(|word| word.to_string_lossy());
-    let line = format!("synod {}", arguments.collect::<Vec<_>>().join(" "));
-    transcript.command(&line, &run(start).await, code);
-}
-
-/// J3: a replica validates its id and address before it opens any file.
-#[tokio::test]
-async fn replica_with_invalid_id_or_address_does_not_start() {
-    let transcript = transcript!();
-    let directory = tempfile::tempdir().unwrap();
-    let data = directory.path().join("data");
-    let peers = [
-        "--peer",
-        "1=127.0.0.1:7901",
-        "--peer",
-        "2=127.0.0.1:7902",
-        "--cluster",
-        "orders",
-    ];
-    let with = |more: &[&str], code| reject(&transcript, start(&[&peers, more].concat(), &data), code);
-
-    with(&["--replica", "4"], 3).await;
-    with(&["--replica", "1", "--peer", "256=127.0.0.1:7903"], 2).await;
-    with(&["--replica", "1", "--peer", "3=127.0.0.1:7902"], 3).await;
-
-    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = taken.local_addr().unwrap().to_string();
-    with(&["--replica", "1", "--listen", &address], 4).await;
-    assert!(!data.exists(), "no data directory was created");
-}
-
-/// J3, L10: a replica does not modify a directory that is not its own.
-#[tokio::test]
-async fn foreign_data_directory_is_rejected() {
-    let transcript = transcript!();
-    let directory = tempfile::tempdir().unwrap();
-    let path = |name: &str| directory.path().join(name);
-    let port = ReservedPort::take();
-    let peer = format!("1={}", port.address());
-    let of =
-        |cluster: &'static str| ["--cluster", cluster, "--replica", "1", "--peer", &peer].map(str::to_owned);
-    let open = |cluster, data: &Path| {
-        let arguments = of(cluster);
-        start(&arguments.each_ref().map(String::as_str), data)
-    };
-
-    std::fs::create_dir(path("foreign")).unwrap();
-    std::fs::write(path("foreign/letter.txt"), "dear").unwrap();
-    reject(&transcript, open("orders", &path("foreign")), 3).await;
-    let names: Vec<_> = std::fs::read_dir(path("foreign"))
-        .unwrap()
-        .flatten()
-        .map(|e| e.file_name())
-        .collect();
-    assert_eq!(names, ["letter.txt"], "the foreign directory is unchanged");
-
-    // Not even root can create a directory there.
-    reject(&transcript, open("orders", Path::new("/proc/synod")), 3).await;
-
-    let mut running = ChildProcess::start("first", open("orders", &path("mine")), directory.path());
-    running.line("listening").await;
-    eventually("the first process has locked the directory", async || {
-        path("mine/identity").exists().then_some(())
-    })
-    .await;
-    // Use another address, so that only the directory conflicts.
-    let mut second = open("orders", &path("mine"));
-    second.args(["--listen", "127.0.0.1:0"]);
-    reject(&transcript, second, 3).await;
-    assert_eq!(running.terminate().await, Some(0));
-    reject(&transcript, open("billing", &path("mine")), 3).await;
-}
-
-/// J4: an invalid value is an error and is not replaced by a default.
-#[tokio::test]
-async fn configuration_error_reports_line_number() {
-    let transcript = transcript!();
-    let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("synod.toml");
-    let good = "cluster = \"orders\"\nreplica = 1\ndata = \"data\"\nheartbeat_ms = 50\n\n[peers]\n1 = \"127.0.0.1:7911\"\n";
-    for (right, wrong) in [
-        ("heartbeat_ms", "heartbeet_ms"),
-        ("= 50", "= \"fast\""),
-        ("= 50", "= 0"),
-        ("7911", "port"),
-    ] {
-        std::fs::write(&file, good.replace(right, wrong)).unwrap();
-        let mut start = command("synod");
-        start
-            .arg("start")
-            .arg("--config")
-            .arg(&file)
-            .current_dir(&directory);
-        reject(&transcript, start, 3).await;
-    }
-    assert!(
-        !directory.path().join("data").exists(),
-        "no data directory was created"
-    );
 }
 
 /// J1: replicas of two clusters with mixed-up addresses reject each other and log the reason.
@@ -169,34 +58,6 @@ async fn j1_replicas_of_another_cluster_are_rejected() {
     assert_eq!(foreign_peer.terminate().await, Some(0));
 }
 
-fn gtid_at(ms: u64) -> Gtid {
-    let mut random = [0; 10];
-    getrandom::fill(&mut random).unwrap();
-    Gtid::new(UnixMillis(ms), random)
-}
-
-fn now() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-    u64::try_from(since.as_millis()).unwrap()
-}
-
-fn commit(gtid: Gtid, cluster_id: ClusterId, resource: ResourceId, branch_count: u64) -> v1::CommitRequest {
-    let branch = |call| v1::BranchRef {
-        call,
-        execution: call,
-        resource: resource.0.to_vec().into(),
-        ..Default::default()
-    };
-    v1::CommitRequest {
-        gtid: gtid.to_bytes().to_vec().into(),
-        cluster_id: cluster_id.0.to_vec().into(),
-        deadline_unix_ms: gtid.began_at().plus(30_000).0,
-        branches: (1..=branch_count).map(branch).collect(),
-        read_only_count: 0,
-        locks: vec![],
-    }
-}
-
 /// L6: replicas with different member lists do not form a cluster, and both sides log both lists. They form
 /// one once the configuration is corrected.
 #[tokio::test]
@@ -226,55 +87,6 @@ async fn replicas_with_different_member_lists_form_no_cluster() {
     assert_eq!(wrong.terminate().await, Some(0));
     cluster.start_replica(3).await;
     cluster.leader().await;
-}
-
-/// J6, J8, A20, T5, T9, T11, T14: each invalid request is rejected with a specific error and leaves no entry
-/// in the outcome table.
-#[tokio::test]
-async fn invalid_requests_are_rejected_without_side_effects() {
-    let transcript = transcript!();
-    let mut fixture = BankFixture::start("bad-requests").await;
-    let (mut client, cluster_id) = fixture.cluster.leader_client().await;
-    let unknown = ResourceId([7; 16]);
-
-    let future = commit(gtid_at(now() + 3_600_000), cluster_id, unknown, 1);
-    let wide = commit(gtid_at(now()), cluster_id, unknown, 65);
-    let unattached = commit(gtid_at(now()), cluster_id, unknown, 1);
-    let foreign = commit(gtid_at(now()), ClusterId([9; 16]), unknown, 1);
-    for (case, request, code) in [
-        ("a future gtid", future, Code::OutOfRange),
-        ("65 branches", wide, Code::InvalidArgument),
-        ("an unknown database", unattached, Code::InvalidArgument),
-        ("a foreign cluster id", foreign, Code::FailedPrecondition),
-    ] {
-        let status = client.commit(request).await.expect_err(case);
-        assert_eq!(status.code(), code, "{status}");
-        transcript.add(case, status.message());
-    }
-    let huge = v1::AbortRequest {
-        gtid: gtid_at(now()).to_bytes().to_vec().into(),
-        cluster_id: cluster_id.0.to_vec().into(),
-        deadline_unix_ms: now() + 30_000,
-        reason: "x".repeat(1 << 20),
-        branches: Vec::new(),
-    };
-    let status = client.abort(huge).await.expect_err("the request is too large");
-    assert_eq!(status.code(), Code::OutOfRange, "{status}");
-    assert!(
-        status.message().contains("too large") && status.message().contains("1048576"),
-        "{status}"
-    );
-
-    let leader = fixture.cluster.address(fixture.cluster.leader().await);
-    let admin = v1::admin_client::AdminClient::connect(format!("http://{leader}")).await;
-    let list = admin
-        .unwrap()
-        .list(v1::ListRequest::default())
-        .await
-        .unwrap()
-        .into_inner();
-    assert_eq!(list.transactions, [], "no transaction was recorded");
-    fixture.stop_services().await;
 }
 
 /// Each misuse of the library by a service or its caller is rejected, and no money moves.
@@ -322,10 +134,4 @@ async fn service_misuse_is_rejected_without_side_effects() {
 
     let committed = fixture.verify_ledgers(|_| account(2)).await;
     assert_eq!(committed, ["good".to_owned()].into());
-}
-
-/// If the binaries are missing, `binary` explains how to build them.
-#[test]
-fn binaries_are_built() {
-    assert!(binary("synod").is_file() && binary("test_service").is_file());
 }

@@ -10,7 +10,7 @@ use synod_processes::bank::Verdict;
 use synod_processes::cluster::REPLICAS;
 use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS};
 use synod_processes::process::{command, run};
-use synod_snapshots::{assert_snapshot, transcript};
+use synod_snapshots::{assert_snapshot, transcript, without_numbers};
 
 fn fields(value: &Value) -> BTreeSet<&str> {
     value.as_object().unwrap().keys().map(String::as_str).collect()
@@ -254,7 +254,7 @@ async fn dump_shows_decided_slots_and_reports_corruption() {
     );
     let (code, _, text) = dump(&fixture.cluster.data(1), &["--slot", "999999"]).await;
     assert_eq!(code, Some(1), "{text}");
-    transcript.add("a missing slot", text);
+    transcript.add("a missing slot", without_numbers(text));
 
     // Make a copy without the lock file, then corrupt one of its batches.
     let copy = fixture.path().join("copy");

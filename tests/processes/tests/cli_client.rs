@@ -127,21 +127,6 @@ async fn status_at_a_follower_explains_its_exit_code() {
 }
 
 #[tokio::test]
-async fn empty_author_is_a_usage_error() {
-    let confirm = synod(&["clock", "confirm", "--author", "", "--reason", "checked"]).await;
-    transcript!().command("synod clock confirm --author '' --reason checked", &confirm, 2);
-}
-
-#[tokio::test]
-async fn malformed_peer_is_a_usage_error() {
-    let transcript = transcript!();
-    for peer in ["1", "one=a:1", "0=a:1", "1=a"] {
-        let output = synod(&["start", "--peer", peer]).await;
-        transcript.command(&format!("synod start --peer {peer}"), &output, 2);
-    }
-}
-
-#[tokio::test]
 async fn new_replica_logs_how_to_add_it() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start("growing", directory.path()).await;

@@ -18,7 +18,7 @@ pub use insta;
 /// The parts of a text that differ between runs or machines, and their replacements, in order of application.
 const REDACTIONS: &[(&str, &str)] = &[
     // Log lines, which concurrent tasks write.
-    (r"(?m)^2> \d{4}-\d\d-\d\dT.*\n", ""),
+    (r"(?m)^(2> )?\d{4}-\d\d-\d\dT.*\n", ""),
     (r"[^\s`'=(]*/\.tmp\w{6}", "[tmp]"),
     // Ports that the kernel assigns have five digits.
     (r"127\.\d+\.\d+\.\d+:\d{5}", "[address]"),
@@ -26,7 +26,9 @@ const REDACTIONS: &[(&str, &str)] = &[
     (r"\b([0-9a-f]{16}){1,2}\b", "[id]"),
     (r"\b\d{13}\b", "[time]"),
     (r"\b\d+ ms\b", "[n] ms"),
-    (r"\b\d+[smh] ago\b", "[age]"),
+    (r"\b(\d+[smh] ago|in \d+s)\b", "[age]"),
+    (r"\bpid \d+", "pid [n]"),
+    (r"\bsynod_[0-9a-f]{16}_\w+", "[xid]"),
     (r"[A-Z][a-z ]+ \(os error \d+\)", "[os error]"),
 ];
 
@@ -93,7 +95,7 @@ impl Drop for Transcript {
 
 /// Redacts every number, for a message that counts something or names the winner of an election.
 pub fn without_numbers(message: impl Display) -> String {
-    let number = Regex::new(r"\b\d+\b").unwrap();
+    let number = Regex::new(r"\d+").unwrap();
     number.replace_all(&redact(&message.to_string()), "[n]").into()
 }
 

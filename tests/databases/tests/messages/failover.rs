@@ -119,8 +119,8 @@ async fn start_standby(primary: &PrivateServer) -> PrivateServer {
 /// Lets the standby catch up, and then disconnects it.
 async fn stop_replication(primary: &PrivateServer, standby: &PrivateServer, databases: &[Database]) {
     // A sequence is logged up to 32 values ahead. Logging its exact value makes the standby reuse the next ones.
-    let log_sequences = "SELECT setval(quote_ident(sequencename), last_value) FROM pg_sequences \
-                         WHERE last_value IS NOT NULL";
+    let log_sequences = "SELECT setval(format('%I.%I', schemaname, sequencename), last_value) \
+                         FROM pg_sequences WHERE last_value IS NOT NULL";
     for database in databases {
         let mut connection = connect(&format!("{}/{}", primary.url(), database.name)).await;
         run(&mut connection, log_sequences).await.unwrap();

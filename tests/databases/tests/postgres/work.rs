@@ -11,7 +11,7 @@ use synod::resource::{
 use synod::stores::postgres::{Isolation, PostgresDatabase, PostgresOptions};
 
 use synod_conformance::PrivateServer;
-use synod_snapshots::assert_snapshot;
+use synod_snapshots::{assert_snapshot, without_numbers};
 
 use super::{PostgresShop, SELL, SERVER, connect, open, run, text};
 use crate::{branch, poll_at_most, retry_until_ok, savepoints};
@@ -279,7 +279,9 @@ async fn t23_each_call_of_a_shared_branch_has_the_initial_constraint_modes() {
     )
     .await
     .unwrap();
-    assert_snapshot!(run_calls(&shop.store, &[SELL]).await.unwrap_err());
+    assert_snapshot!(without_numbers(
+        run_calls(&shop.store, &[SELL]).await.unwrap_err()
+    ));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -301,6 +301,10 @@ fn j9_the_encoding_of_a_time_bucket_is_pinned() {
         }
         (Gtid::new(UnixMillis(7 << BUCKET_MS_BITS), [number; 10]), record)
     };
+    println!(
+        "GOLD {}",
+        hex::encode(codec::encode(&TimeBucket::new(7).extended((1..=5).map(numbered))))
+    );
     let golden = hex::decode(GOLDEN).expect("valid hexadecimal");
     let bucket: TimeBucket = codec::decode(&golden).expect("a valid bucket");
     let records = bucket.records((Unbounded, Unbounded));
