@@ -101,7 +101,7 @@ async fn dev_cluster_serves_and_keeps_outcomes_across_restarts() {
     let replicas = status.as_array().expect("a list");
     assert_eq!(replicas.len(), 3);
     for replica in replicas {
-        shell.note("the fields of a replica", &fields(replica).join("\n"));
+        shell.note("the fields of a replica", &fields(replica).join(" "));
         assert_eq!(fields(&replica["ballot"]), ["replica", "round", "start"]);
         assert_eq!(fields(&replica["peers"][0]), ["address", "connected", "replica"]);
         assert_eq!(replica["cluster"], "dev");
@@ -177,23 +177,9 @@ async fn dev_cluster_serves_and_keeps_outcomes_across_restarts() {
     );
     assert!(rows[0]["recorded_at_unix_ms"].is_u64());
     let second = gtid_at(began_at.plus(1)).to_string();
-    let abort = [
-        "txn",
-        "resolve",
-        &second,
-        "--abort",
-        "--author",
-        "me",
-        "--reason",
-        "stuck, too",
-    ];
-    let aborted = run(&[&abort[..], &["--endpoints", &addresses]].concat()).await;
-    assert_eq!(
-        aborted.status.code(),
-        Some(0),
-        "{}",
-        String::from_utf8_lossy(&aborted.stderr)
-    );
+    let abort =
+        format!("synod txn resolve {second} --abort --author me --reason stuck --endpoints {addresses}");
+    shell.prepare(&abort).await;
     let newest = run_json(&["txn", "list", "--aborted", "--count", "1"], &addresses).await;
     let gtids: Vec<_> = newest["transactions"]
         .as_array()
@@ -210,15 +196,7 @@ async fn dev_cluster_serves_and_keeps_outcomes_across_restarts() {
     let confirmed = run(&[&confirm[..], &["--endpoints", &addresses]].concat()).await;
     assert_eq!(confirmed.status.code(), Some(0), "{confirmed:?}");
     let in_doubt = run_json(&["txn", "list", "--in-doubt"], &addresses).await;
-    assert_eq!(
-        fields(&in_doubt),
-        [
-            "inquiries_dropped_count",
-            "inquiries_since_unix_ms",
-            "more",
-            "transactions"
-        ]
-    );
+    shell.note("the fields of the in-doubt list", &fields(&in_doubt).join(" "));
     assert_eq!(in_doubt["transactions"], Value::Array(Vec::new()));
     assert!(in_doubt["inquiries_since_unix_ms"].as_u64() > Some(began_at.0));
     shell

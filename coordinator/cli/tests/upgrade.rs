@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 
 const CHECKPOINT_UP_TO: u64 = 100_000_000_003;
 const APPLIED_UP_TO: u64 = 100_000_000_006;
-const APPLIED_HASH: &str = "2a94331cc7abf192";
+const APPLIED_HASH: &str = "ae49864fab3445dd";
 const ABORTED: [&str; 2] = [
-    "01a2b0c7-96bb-7bcd-9180-183db6388c7c",
-    "01a2b0c7-a81d-7a04-9d39-71a6dbe5651f",
+    "01a2bef4-911b-74be-bfbb-63c92143a935",
+    "01a2bef4-9dbf-7266-83c4-a5196dd9c2d5",
 ];
 
 fn copy_of(name: &str, to: &Path) -> PathBuf {

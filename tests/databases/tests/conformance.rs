@@ -50,6 +50,14 @@ impl CrashableServer {
     }
 }
 
+const CLAIMS: Claims = Claims {
+    items_are_independent: true,
+    repeatable_reads: false,
+    plain_reads_vote_read_only: false,
+    remembers_outcomes: false,
+    instances: InstanceSupport::Many,
+};
+
 struct PostgresHarness(CrashableServer, PostgresOptions);
 
 impl Harness for PostgresHarness {
@@ -57,13 +65,7 @@ impl Harness for PostgresHarness {
     type Database = String;
 
     fn claims(&self) -> Claims {
-        Claims {
-            items_are_independent: true,
-            repeatable_reads: false,
-            plain_reads_vote_read_only: false,
-            remembers_outcomes: false,
-            instances: InstanceSupport::Many,
-        }
+        CLAIMS
     }
 
     async fn create(&self, check: &str) -> Result<String, BoxError> {
@@ -135,13 +137,7 @@ impl Harness for MySqlHarness {
     type Database = String;
 
     fn claims(&self) -> Claims {
-        Claims {
-            items_are_independent: true,
-            repeatable_reads: false,
-            plain_reads_vote_read_only: false,
-            remembers_outcomes: false,
-            instances: InstanceSupport::Many,
-        }
+        CLAIMS
     }
 
     async fn create(&self, check: &str) -> Result<String, BoxError> {

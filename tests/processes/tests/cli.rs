@@ -12,8 +12,8 @@ use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS};
 use synod_processes::process::{command, run};
 use synod_snapshots::{assert_snapshot, transcript, without_numbers};
 
-fn fields(value: &Value) -> BTreeSet<&str> {
-    value.as_object().unwrap().keys().map(String::as_str).collect()
+fn fields(value: &Value) -> String {
+    Vec::from_iter(value.as_object().unwrap().keys().cloned()).join(" ")
 }
 
 /// Runs `synod status` and `synod txn` after a real transaction, and while the replicas are killed one by
@@ -29,31 +29,12 @@ async fn status_and_txn_report_cluster_state() {
         (code, &got["gtid"], &got["status"]),
         (Some(0), &json!(reply.gtid), &json!("committed"))
     );
-    let expected = [
-        "attempts",
-        "began_at_unix_ms",
-        "branches",
-        "cause",
-        "gtid",
-        "history_note",
-        "read_only_count",
-        "status",
-    ];
-    assert_eq!(fields(&got), BTreeSet::from(expected));
+    let transcript = transcript!();
+    transcript.add("a transaction", fields(&got));
     let branches = got["branches"].as_array().unwrap();
     assert_eq!(branches.len(), 2, "{got}");
     for branch in branches {
-        assert_eq!(
-            fields(branch),
-            BTreeSet::from([
-                "call",
-                "delivery",
-                "execution",
-                "hazard",
-                "resource",
-                "resource_name"
-            ])
-        );
+        transcript.add("a branch", fields(branch));
         assert_eq!(
             (&branch["delivery"], &branch["hazard"]),
             (&json!("acknowledged"), &Value::Null)
@@ -62,9 +43,9 @@ async fn status_and_txn_report_cluster_state() {
     let name = |one: &Value| one["resource_name"].as_str().unwrap().to_owned();
     let names: BTreeSet<_> = branches.iter().map(name).collect();
     assert_eq!(names.len(), 2, "each resource is named after its file: {got}");
-    let (code, list) = fixture.cluster.cli(&["txn", "list"]).await;
+    let (code, listed) = fixture.cluster.cli(&["txn", "list"]).await;
     assert_eq!(
-        (code, list["transactions"][0]["gtid"].as_str(), &list["more"]),
+        (code, listed["transactions"][0]["gtid"].as_str(), &listed["more"]),
         (Some(0), Some(&*reply.gtid), &json!(false))
     );
     assert_eq!(
@@ -74,9 +55,7 @@ async fn status_and_txn_report_cluster_state() {
 
     let leader = fixture.cluster.leader().await;
     let status = fixture.cluster.cli(&["status"]).await.1;
-    let of_leader = status
-        .as_array()
-        .unwrap()
+    let of_leader = list(&status)
         .iter()
         .find(|view| view["role"] == "leader")
         .unwrap();
@@ -107,23 +86,16 @@ async fn status_and_txn_report_cluster_state() {
     fixture.cluster.leader().await;
     let (code, status) = fixture.cluster.cli(&["status"]).await;
     let reachable = |status: &Value| {
-        status
-            .as_array()
-            .unwrap()
+        list(status)
             .iter()
             .filter(|view| view["reachable"] == json!(true))
             .count()
     };
     assert_eq!((code, reachable(&status)), (Some(0), 2), "{status}");
-    let gone = status
-        .as_array()
-        .unwrap()
+    let gone = list(&status)
         .iter()
         .find(|view| view["reachable"] == json!(false));
-    assert_eq!(
-        fields(gone.unwrap()),
-        BTreeSet::from(["address", "error", "reachable"])
-    );
+    transcript.add("an unreachable replica", fields(gone.unwrap()));
     let others: Vec<_> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
     fixture.cluster.kill(others[0]).await;
     synod_processes::eventually("a leader without a quorum steps down", async || {

@@ -301,8 +301,8 @@ fn j9_the_encoding_of_a_time_bucket_is_pinned() {
         }
         (Gtid::new(UnixMillis(7 << BUCKET_MS_BITS), [number; 10]), record)
     };
-    println!(
-        "GOLD {}",
+    assert_eq!(
+        GOLDEN,
         hex::encode(codec::encode(&TimeBucket::new(7).extended((1..=5).map(numbered))))
     );
     let golden = hex::decode(GOLDEN).expect("valid hexadecimal");
