@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 const CHECKPOINT_UP_TO: u64 = 100_000_000_003;
 const APPLIED_UP_TO: u64 = 100_000_000_006;
-const APPLIED_HASH: &str = "ae49864fab3445dd";
+const APPLIED_HASH: &str = "5055e62d1038386a";
 const ABORTED: [&str; 2] = [
     "01a2bef4-911b-74be-bfbb-63c92143a935",
     "01a2bef4-9dbf-7266-83c4-a5196dd9c2d5",

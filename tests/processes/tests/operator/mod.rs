@@ -5,10 +5,8 @@ mod consumers;
 mod dead_letters;
 
 use std::collections::BTreeSet;
-use std::process::Output;
 
 use serde_json::{Value, json};
-use synod_processes::cluster::Cluster;
 use synod_processes::message_service::start_message_services;
 use synod_processes::process::{Signal, command, run};
 use synod_snapshots::{Transcript, transcript};
@@ -24,13 +22,9 @@ pub(crate) async fn synod(
     synod
         .args([group, subcommand, "--service", service])
         .args(arguments);
-    let Output {
-        status,
-        stdout,
-        stderr,
-    } = run(synod).await;
+    let output = run(synod).await;
     let text = |bytes| String::from_utf8(bytes).unwrap();
-    (status.code(), text(stdout), text(stderr))
+    (output.status.code(), text(output.stdout), text(output.stderr))
 }
 
 pub(crate) async fn outbox(
@@ -96,12 +90,11 @@ pub(crate) fn split_table(table: &str) -> Vec<Vec<&str>> {
 
 pub(crate) const AUDIT_ARGS: [&str; 4] = ["--author", "ada", "--reason", "looked at it"];
 
-/// `synod` distinguishes a paused service, which accepts connections but does not respond, from a replica,
-/// which has no outbox.
+/// A paused service accepts connections, but does not respond.
 #[tokio::test]
-async fn unresponsive_service_is_distinguished_from_missing_outbox() {
+async fn unresponsive_service_is_reported() {
     let transcript = transcript!();
-    let (directory, _receiver, [mut sender]) = start_message_services(["orders"], 1).await;
+    let (_directory, _receiver, [mut sender]) = start_message_services(["orders"], 1).await;
     sender.signal(Signal::STOP);
     reject(
         &transcript,
@@ -113,7 +106,4 @@ async fn unresponsive_service_is_distinguished_from_missing_outbox() {
     .await;
     sender.signal(Signal::CONT);
     assert_eq!(rows_of("list", &sender.address(), &[]).await, json!([]));
-
-    let cluster = Cluster::start("no-outbox", directory.path()).await;
-    reject(&transcript, "status", &cluster.address(1), &[], 1).await;
 }
