@@ -21,8 +21,8 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-/// J6, J8, A20, T5, T9, T11, T14: each kind of invalid input to a unary RPC has a specific status code and message. None changes the
-/// outcome table.
+/// J6, J8, A20, T5, T9, T11, T14: each kind of invalid input to a unary RPC has a specific status code and message.
+/// None changes the outcome table.
 #[tokio::test]
 async fn j8_invalid_calls_are_rejected_with_specific_errors() {
     within(async {

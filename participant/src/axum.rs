@@ -4,7 +4,7 @@
 //! use axum::extract::{Path, State};
 //! use axum::{Router, routing::post};
 //! use synod::stores::redb::RedbDatabase;
-//! use synod::{IncomingCall, Participant, Attached};
+//! use synod::{Attached, IncomingCall, Participant};
 //!
 //! async fn restock(
 //!     State(stock): State<Attached<RedbDatabase>>,

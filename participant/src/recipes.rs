@@ -74,7 +74,7 @@
 //! the client choose an id, and insert a row with that key first. Only one transaction can commit the insert.
 //! ```
 //! use synod::stores::redb::{InsertResult, RedbDatabase};
-//! use synod::{BoxError, Participant, Attached};
+//! use synod::{Attached, BoxError, Participant};
 //!
 //! async fn place_once(participant: &Participant, orders: &Attached<RedbDatabase>, id: &str) -> Result<InsertResult, BoxError> {
 //!     participant.transaction(async |txn| {
@@ -98,8 +98,8 @@
 //! #     Ok(())
 //! # }
 //! ```
-//! [`transaction`](crate::Participant::transaction) may run its closure several times. Perform side effects outside the databases, such
-//! as sending an email, after the commit, preferably through a [message](#idempotent-consumers).
+//! [`transaction`](crate::Participant::transaction) may run its closure several times. Perform side effects outside the
+//! databases, such as sending an email, after the commit, preferably through a [message](#idempotent-consumers).
 //!
 //! # Optional calls
 //! A failed call prevents the commit unless it is [discarded](crate::TransactionHandle::discard). None of a
@@ -140,8 +140,9 @@
 //! # Deadlocks
 //! If two transactions lock rows in two databases in opposite orders, each database sees only one wait, and
 //! neither detects the deadlock. It ends after the store's `lock_timeout` (5 s), when one or both transactions
-//! fail with a retryable error. [`transaction`](crate::Participant::transaction) aborts the attempt and runs it again after a random delay.
-//! To avoid the wait, visit databases and services in a fixed order; to shorten it, lower `lock_timeout`.
+//! fail with a retryable error. [`transaction`](crate::Participant::transaction) aborts the attempt and runs it again
+//! after a random delay. To avoid the wait, visit databases and services in a fixed order; to shorten it, lower
+//! `lock_timeout`.
 //!
 //! # Long transactions
 //! A branch holds its locks until it receives the outcome. Do slow work that needs no locks before the
@@ -228,7 +229,7 @@
 //! ```
 //! use synod::inbox::{Inbox, InboxError};
 //! use synod::stores::redb::{InsertResult, RedbDatabase};
-//! use synod::{BoxError, Participant, Attached};
+//! use synod::{Attached, BoxError, Participant};
 //!
 //! /// `shipments` is the inbox's own database. `stock` is another database.
 //! async fn shipping(

@@ -17,12 +17,14 @@ fn readme_code_matches_the_quickstart() {
 }
 
 #[test]
-fn tutorial_excerpts_match_the_grpc_example() {
+fn tutorial_excerpts_match_their_sources() {
     let unindent = |code: &str| code.lines().map(str::trim).collect::<Vec<_>>().join("\n");
-    let example = unindent(concat!(
+    let sources = concat!(
         include_str!("../../examples/order_inventory/services/inventory.rs"),
-        include_str!("../../examples/order_inventory/workload.rs")
-    ));
+        include_str!("../../examples/order_inventory/workload.rs"),
+        include_str!("../src/testing.rs"),
+    );
+    let example = unindent(&sources.replace("//!", ""));
     let mut excerpts = blocks(TUTORIAL, "rust");
     excerpts.retain(|block| !block.starts_with("// src/"));
     assert!(!excerpts.is_empty());

@@ -140,7 +140,8 @@ impl Fixture {
         self.callee.assert_committed(&[]).await;
     }
 
-    /// Sends the request in `Participant::transaction`, with up to three attempts. Returns the result and the attempts' gtids.
+    /// Sends the request in `Participant::transaction`, with up to three attempts. Returns the result and the attempts'
+    /// gtids.
     async fn retry(&self, request: RequestBuilder) -> (Result<(), BoxError>, Vec<Gtid>) {
         let attempts = Mutex::new(Vec::new());
         let options = RetryOptions::default().max_attempts(3);

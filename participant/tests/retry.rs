@@ -97,8 +97,8 @@ async fn retry_after_a_service_crashes_in_mid_call() {
 #[error(transparent)]
 struct Transparent<E>(#[from] E);
 
-/// T7: an in-doubt commit is resolved first. If it committed, `Participant::transaction` returns the closure's value. The
-/// closure runs again only after an abort, never while the outcome is unknown, whatever the application says.
+/// T7: an in-doubt commit is resolved first. If it committed, `Participant::transaction` returns the closure's value.
+/// The closure runs again only after an abort, never while the outcome is unknown, whatever the application says.
 #[tokio::test]
 async fn retry_resolves_a_commit_in_doubt() {
     let coordinator = TestCoordinator::start().await;

@@ -5,8 +5,8 @@ use super::text::impl_debug_as_display;
 
 impl_debug_as_display!(BarrierError);
 
-/// The reason why a [`Barrier`](crate::steps::Barrier) did not handle a request. Except after [`Resource`](Self::Resource), the request had no
-/// effect, and repeating it does not help.
+/// The reason why a [`Barrier`](crate::steps::Barrier) did not handle a request. Except after
+/// [`Resource`](Self::Resource), the request had no effect, and repeating it does not help.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum BarrierError {

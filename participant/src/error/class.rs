@@ -10,8 +10,8 @@ use super::{ResourceError, chain};
 
 /// What an error means to the caller of the work.
 ///
-/// An application's `#[error(transparent)]` variant removes the wrapped error from the source chain, but not that error's
-/// source. So this library's errors have their class as their source.
+/// An application's `#[error(transparent)]` variant removes the wrapped error from the source chain, but not that
+/// error's source. So this library's errors have their class as their source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ErrorClass {
     #[error("a new transaction may succeed")]

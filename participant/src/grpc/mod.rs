@@ -8,7 +8,7 @@
 //! ```no_run
 //! # struct ReserveRequest { sku: String, quantity: u64 }
 //! # struct ReserveReply { left: u64 }
-//! use synod::{IncomingCall, Attached, stores::redb::RedbDatabase};
+//! use synod::{Attached, IncomingCall, stores::redb::RedbDatabase};
 //! use tonic::{Request, Response, Status};
 //!
 //! async fn reserve(

@@ -18,8 +18,8 @@ pub(super) const CALL_KEY: &str = "synod-call-bin";
 /// `query.execute(&mut *tx).await.map_err(synod::grpc::status)?`.
 ///
 /// A `Status` is returned unchanged. An error after which a transaction may have committed becomes `UNKNOWN`,
-/// and a [retryable](crate::is_retryable) one `ABORTED` or `UNAVAILABLE`. Other errors get the code of the error that caused them, if
-/// it has one, or `FAILED_PRECONDITION`.
+/// and a [retryable](crate::is_retryable) one `ABORTED` or `UNAVAILABLE`. Other errors get the code of the error that
+/// caused them, if it has one, or `FAILED_PRECONDITION`.
 pub fn status<M>(error: impl AsError<M> + Into<BoxError>) -> Status {
     // Before the conversion, which hides the outermost error of an `anyhow::Error`.
     let (class, cause) = (ErrorClass::of(error.as_error()), cause_code(error.as_error()));

@@ -15,7 +15,7 @@
 //!
 //! ```no_run
 //! use std::time::Duration;
-//! use synod::{BoxError, Participant, Attached, stores::redb::RedbDatabase};
+//! use synod::{Attached, BoxError, Participant, stores::redb::RedbDatabase};
 //!
 //! async fn close_the_day(participant: &Participant, books: &Attached<RedbDatabase>) -> Result<(), BoxError> {
 //!     // Renewed until the lease and its locks are dropped. If this process crashes, its locks are released after 10 s.

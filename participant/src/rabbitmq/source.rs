@@ -32,8 +32,8 @@ const MAX_FRUITLESS_SUBSCRIPTIONS: u32 = 3;
 
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
-/// A consumer that passes the messages of a queue to an [`Inbox`]. See the [module](super) for its guarantees. Open one in
-/// each instance of a service.
+/// A consumer that passes the messages of a queue to an [`Inbox`]. See the [module](super) for its guarantees. Open one
+/// in each instance of a service.
 ///
 /// It consumes in the background until it is dropped, which returns the unacknowledged messages to the queue. Errors are
 /// logged and retried.

@@ -6,7 +6,7 @@
 //!
 //! ```no_run
 //! use synod::steps::{Step, StepContext, Steps};
-//! use synod::{BoxError, Participant, Attached, stores::redb::RedbDatabase};
+//! use synod::{Attached, BoxError, Participant, stores::redb::RedbDatabase};
 //!
 //! struct Payment(reqwest::Client);
 //!
@@ -84,11 +84,11 @@
 //! - **A step is atomic, but not isolated.** Others see the effect of a try before the outcome, and a confirm or cancel
 //!   takes effect after the transaction has ended. [`Committed::completed`](crate::Committed::completed) does not wait
 //!   for it. Prefer a reservation, which others can tell from a final change, to a compensation.
-//! - **The next attempt of [`transaction`](crate::Participant::transaction) does not wait for the previous one's cancel.** A cancel must therefore
-//!   undo only the try with its own id, never "the reservation of this order". And a try can be rejected because the
-//!   previous attempt still holds the last seat or the card's limit. So after a step, `Participant::transaction` makes at most 3 attempts
-//!   by default, at least 1 s apart. It learns of a callee's step from the response, so if that can be lost, set
-//!   [`max_attempts`](crate::RetryOptions::max_attempts).
+//! - **The next attempt of [`transaction`](crate::Participant::transaction) does not wait for the previous one's
+//!   cancel.** A cancel must therefore undo only the try with its own id, never "the reservation of this order". And a
+//!   try can be rejected because the previous attempt still holds the last seat or the card's limit. So after a step,
+//!   `Participant::transaction` makes at most 3 attempts by default, at least 1 s apart. It learns of a callee's step
+//!   from the response, so if that can be lost, set [`max_attempts`](crate::RetryOptions::max_attempts).
 //! - A try must end by the transaction's deadline, at most 5 minutes. This is not a workflow engine.
 //! - The guarantees depend on the database that holds the intents. A failover to a lagging replica, or a restore from a
 //!   backup, can lose a step, so that neither confirm nor cancel runs. It can also bring back an intent without its

@@ -28,8 +28,8 @@ pub struct Attached<R: ResourceManager> {
     label: Arc<str>,
 }
 
-/// A database, whether or not it is [attached](Attached). An outbox, an inbox and a barrier take either, since they need no
-/// coordinator.
+/// A database, whether or not it is [attached](Attached). An outbox, an inbox and a barrier take either, since they
+/// need no coordinator.
 pub trait AsDatabase {
     /// The kind of database.
     type Database: ResourceManager;

@@ -43,8 +43,9 @@ impl TransactionHandle {
     ///
     /// The branch is rolled back if the deadline expires, or if this process learns that the transaction was
     /// decided without it. The coordinator does not know of an unprepared branch, and cannot notify it.
-    /// If the guard is alive at that moment, the handler or the work passed to [`transaction`](crate::Participant::transaction) is
-    /// cancelled. Code that runs outside both keeps its locks until it gives up the guard.
+    /// If the guard is alive at that moment, the handler or the work passed to
+    /// [`transaction`](crate::Participant::transaction) is cancelled. Code that runs outside both keeps its locks until
+    /// it gives up the guard.
     ///
     /// # Errors
     /// - [`Error::Invalid`], immediately, if the previous guard for this database is still alive. That guard

@@ -112,7 +112,8 @@ impl Participant {
     }
 }
 
-/// A global transaction at its initiator, created by [`Participant::begin`] or [`transaction`](crate::Participant::transaction).
+/// A global transaction at its initiator, created by [`Participant::begin`] or
+/// [`transaction`](crate::Participant::transaction).
 ///
 /// It dereferences to [`TransactionHandle`], which adds branches and calls. [`commit`](Self::commit) commits
 /// all of them atomically.

@@ -129,12 +129,12 @@ impl From<TransactionOptions> for RetryOptions {
 }
 
 impl Participant {
-    /// Runs `work` in a new transaction and commits it, retrying after conflicts and outages. Returns the work's value, or
-    /// the last attempt's error.
+    /// Runs `work` in a new transaction and commits it, retrying after conflicts and outages. Returns the work's value,
+    /// or the last attempt's error.
     ///
     /// ```
     /// use synod::stores::redb::RedbDatabase;
-    /// use synod::{BoxError, Participant, Attached};
+    /// use synod::{Attached, BoxError, Participant};
     ///
     /// async fn rename(participant: &Participant, users: &Attached<RedbDatabase>, name: &str) -> Result<(), BoxError> {
     ///     participant.transaction(async |txn| {
@@ -146,15 +146,15 @@ impl Participant {
     /// }
     /// ```
     ///
-    /// `work` is called once per attempt, with a new gtid, and does not commit. It borrows what it uses by shared reference,
-    /// so it is not a `move` closure; to spawn it, move the values into the task instead. Each attempt inherits the
-    /// [labels](Transaction::label) of the previous one, and `synod txn get` shows them all.
+    /// `work` is called once per attempt, with a new gtid, and does not commit. It borrows what it uses by shared
+    /// reference, so it is not a `move` closure; to spawn it, move the values into the task instead. Each attempt
+    /// inherits the [labels](Transaction::label) of the previous one, and `synod txn get` shows them all.
     ///
     /// # Retries
     /// An attempt is retried if its error [is retryable](crate::is_retryable), or if the first call, branch or step that
     /// failed in it did so because of a conflict or an outage. [`RetryOptions::retry_if`] overrides that. Attempts are
-    /// separated by exponential backoff with jitter, so that conflicting transactions do not collide again. They end after
-    /// [`max_attempts`](RetryOptions::max_attempts) or the [`timeout`](RetryOptions::timeout).
+    /// separated by exponential backoff with jitter, so that conflicting transactions do not collide again. They end
+    /// after [`max_attempts`](RetryOptions::max_attempts) or the [`timeout`](RetryOptions::timeout).
     ///
     /// Every attempt runs its [steps](crate::steps) again. So once one has run a step, here or in a called service,
     /// the default is at most 3 attempts, at least 1 s apart. A called service reports its steps in its response, so
@@ -180,8 +180,8 @@ impl Participant {
         Ok(self.transaction_with(RetryOptions::default(), work).await?.0)
     }
 
-    /// Like [`transaction`](Self::transaction), but takes [`RetryOptions`] or [`TransactionOptions`], and also returns the
-    /// committed transaction.
+    /// Like [`transaction`](Self::transaction), but takes [`RetryOptions`] or [`TransactionOptions`], and also returns
+    /// the committed transaction.
     ///
     /// # Errors
     /// Same as `transaction`.

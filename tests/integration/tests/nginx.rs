@@ -88,8 +88,8 @@ struct CrashReport {
     total: i64,
 }
 
-/// Makes one call in [`Participant::transaction`], and kills the first instance at the failpoint. Asserts that exactly one
-/// write commits, that of the second instance, and that nothing stays prepared.
+/// Makes one call in [`Participant::transaction`], and kills the first instance at the failpoint. Asserts that exactly
+/// one write commits, that of the second instance, and that nothing stays prepared.
 async fn crash_during(method: Method, path: &str, failpoint: Failpoint) -> CrashReport {
     let mut fixture = Fixture::start(Some(failpoint)).await;
     let nginx = fixture.start_nginx("").await;

@@ -30,6 +30,8 @@ const REDACTIONS: &[(&str, &str)] = &[
     (r"\bpid \d+", "pid [n]"),
     (r"\bsynod_[0-9a-f]{16}_\w+", "[xid]"),
     (r"[A-Z][a-z ]+ \(os error \d+\)", "[os error]"),
+    // The width of a table's column depends on the values above.
+    (r"(\w|\]|-) {3,}", "$1  "),
 ];
 
 /// Asserts that a value, displayed and redacted, matches the snapshot of the enclosing function.
