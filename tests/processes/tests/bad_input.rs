@@ -1,21 +1,12 @@
 //! End-to-end tests of invalid input: each case produces a specific error and has no side effects.
 
-use std::path::Path;
-
 use synod_processes::bank::{MoveRequest, TransferRequest, Verdict};
 use synod_processes::cluster::Cluster;
 use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS};
 use synod_processes::process::{ChildProcess, ReservedPort, command};
 use synod_processes::{account, eventually};
 use synod_snapshots::transcript;
-use tokio::process::Command;
 use tonic::Code;
-
-fn start(arguments: &[&str], data: &Path) -> Command {
-    let mut start = command("synod");
-    start.arg("start").args(arguments).arg("--data").arg(data);
-    start
-}
 
 /// J1: replicas of two clusters with mixed-up addresses reject each other and log the reason.
 #[tokio::test]
@@ -24,17 +15,11 @@ async fn j1_replicas_of_another_cluster_are_rejected() {
     let cluster = Cluster::start("orders", directory.path()).await;
     cluster.leader().await;
     let foreign_port = ReservedPort::take();
-    let peers = [
-        format!("1={}", cluster.address(1)),
-        format!("2={}", cluster.address(2)),
-        format!("3={}", foreign_port.address()),
-    ];
-    let mut start = start(
-        &["--cluster", "billing", "--replica", "3"],
-        &directory.path().join("stranger"),
-    );
-    for peer in &peers {
-        start.args(["--peer", peer]);
+    let mut start = command("synod");
+    start.args(["start", "--cluster=billing", "--replica=3", "--data"]);
+    start.arg(directory.path().join("stranger"));
+    for (id, address) in (1..).zip([cluster.address(1), cluster.address(2), foreign_port.address()]) {
+        start.arg(format!("--peer={id}={address}"));
     }
     let mut foreign_peer = ChildProcess::start("stranger", start, directory.path());
     foreign_peer.line("listening").await;
@@ -45,16 +30,8 @@ async fn j1_replicas_of_another_cluster_are_rejected() {
     })
     .await;
     // The foreign replica has no peers and does not disturb the cluster.
-    let leader = cluster.leader().await;
-    assert!(
-        cluster
-            .status(leader)
-            .await
-            .unwrap()
-            .peers
-            .iter()
-            .all(|peer| peer.connected)
-    );
+    let status = cluster.status(cluster.leader().await).await.unwrap();
+    assert!(status.peers.iter().all(|peer| peer.connected));
     assert_eq!(foreign_peer.terminate().await, Some(0));
 }
 
