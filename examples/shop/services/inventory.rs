@@ -81,7 +81,7 @@ async fn metrics(State(registry): State<Arc<Registry>>) -> Result<impl IntoRespo
 enum AppError {
     #[error("out of stock")]
     OutOfStock,
-    #[error(transparent)]
+    #[error("{0}")]
     Database(#[from] sqlx::Error),
     #[error(transparent)]
     Transaction(#[from] synod::Error),

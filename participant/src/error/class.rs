@@ -71,7 +71,7 @@ impl<P: Deref<Target: AsError<marker::Object> + 'static>> AsError<marker::Pointe
 }
 
 /// Returns whether an error reports a conflict or an outage, so that the same work may succeed in a new transaction.
-/// Always `false` if a transaction [may have committed](crate::Error::InDoubt), however that error is wrapped.
+/// Always `false` if an [in-doubt commit](crate::Error::InDoubt) is anywhere in the source chain.
 ///
 /// The first of these errors in the source chain decides. Without one, the error is not retryable.
 ///
@@ -84,9 +84,10 @@ impl<P: Deref<Target: AsError<marker::Object> + 'static>> AsError<marker::Pointe
 /// | `std::io::Error` | a connection that was refused or broken, or an unexpected end of the data |
 ///
 /// `#[error(transparent)]` hides the wrapped error, and leaves only its source. That is enough except for errors of
-/// other libraries that have none: sqlx's `PoolTimedOut` and `Protocol`, and an HTTP or gRPC status. Wrap those with
-/// `#[error("{0}")]` and `#[from]`, unless they come from a call in the transaction, which
-/// [`Participant::transaction`](crate::Participant::transaction) has seen itself.
+/// other libraries that have none: sqlx's `PoolTimedOut` and `Protocol`, an `io::Error`, and an HTTP or gRPC status.
+/// Converting between `anyhow::Error` and a boxed error has the same effect. Wrap those with `#[error("{0}")]` and
+/// `#[from]`. Otherwise [`http_status`] reports 500, and [`Participant::transaction`](crate::Participant::transaction)
+/// retries only if the failure was that of a call in the transaction, which it has seen itself.
 #[must_use]
 pub fn is_retryable<M>(error: &(impl AsError<M> + ?Sized)) -> bool {
     ErrorClass::of(error.as_error()) == ErrorClass::Transient
