@@ -292,7 +292,8 @@ async fn check_wrong_database_and_rebind<S: ResourceManager>(
             database(&recover, 1).await.1,
             rebind(url, &[], 1).await,
         ] {
-            transcript.add(case, error);
+            // On MySQL, the schema is the database.
+            transcript.add(case, error.replace("in `shop`", "in `synod`"));
         }
     };
     let (ddl, _) = database(&["schema", url], 0).await;
