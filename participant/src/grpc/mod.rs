@@ -6,7 +6,8 @@
 //! transactional.
 //!
 //! ```no_run
-//! # struct ReserveRequest { sku: String, quantity: u64 }
+//! # #[derive(prost::Message)]
+//! # struct ReserveRequest { #[prost(string)] sku: String, #[prost(uint64)] quantity: u64 }
 //! # struct ReserveReply { left: u64 }
 //! use synod::{Attached, IncomingCall, stores::redb::RedbDatabase};
 //! use tonic::{Request, Response, Status};
