@@ -20,10 +20,10 @@ use synod_coordinator_core::paxos::Slot;
 use synod_coordinator_core::paxos::members::Membership;
 use synod_coordinator_core::replica::{Config, Replica};
 use synod_coordinator_core::state_machine::StateMachine;
-use synod_proto::denials::DenialLog;
-use synod_proto::environment::{Connector, Io, WallClock};
+use synod_proto::environment::WallClock;
 use synod_proto::ids::{Incarnation, ProcessNonce, ReplicaId};
 use synod_proto::limits::MAX_MESSAGE_BYTES;
+use synod_proto::net::{Connector, DenialLog, Io};
 use synod_proto::v1::admin_server::AdminServer;
 use synod_proto::v1::coordinator_server::{CoordinatorServer, SERVICE_NAME};
 use synod_proto::v1::locks_server::LocksServer;
@@ -248,6 +248,7 @@ pub fn load<D: Disk>(
         initial_members.clone(),
         log.identity().incarnation,
     );
+    config.addresses = settings.peers.clone();
     config.timing.heartbeat_us = settings.heartbeat_ms * 1_000;
     config.timing.min_election_timeout_us = settings.min_election_timeout_ms * 1_000;
     config.timing.max_election_timeout_us = settings.max_election_timeout_ms * 1_000;
@@ -310,6 +311,7 @@ where
     let (health, health_changes) = watch::channel(ReplicaHealth::NotServing);
 
     let registry = PeerRegistry::new(&settings.peers);
+    registry.set_members(replica.member_addresses());
     let transport = PeerTransport {
         identity,
         peers: registry.clone(),
@@ -334,7 +336,7 @@ where
         settings.cluster.clone(),
         settings.replica,
         incarnation,
-        registry,
+        registry.clone(),
         security.clone(),
         session_events.clone(),
         stopping.clone(),
@@ -358,7 +360,7 @@ where
     );
     let mut server = AbortOnDropHandle::new(tokio::spawn(server));
 
-    let mut driver = Driver::new(settings.replica, replica, storage, clock, health);
+    let mut driver = Driver::new(settings.replica, replica, storage, clock, health, registry);
     let mut events = DriverChannels { peers, sessions };
     let mut result = tokio::select! {
         result = driver.run(&mut events, &stopping) => result.map_err(storage_error),

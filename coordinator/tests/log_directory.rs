@@ -12,6 +12,7 @@ use synod_coordinator::log::{Disk, LogError, OpenedLog};
 use synod_coordinator_core::paxos::Slot;
 use synod_coordinator_core::state_machine::StateMachine;
 use synod_proto::ids::ReplicaId;
+use synod_snapshots::transcript;
 
 fn replicas(ids: &[u8]) -> BTreeSet<ReplicaId> {
     ids.iter().copied().map(ReplicaId).collect()
@@ -153,6 +154,7 @@ fn second_process_is_locked_out_while_the_log_is_open() {
 
 #[test]
 fn another_cluster_or_replica_is_rejected() {
+    let transcript = transcript!();
     let (_temporary, path) = temporary();
     drop(open(&path).expect("the directory is created"));
     let before = listing(&path);
@@ -160,16 +162,12 @@ fn another_cluster_or_replica_is_rejected() {
         cluster: "other".parse().expect("a valid cluster name"),
         ..settings(&path)
     };
-    assert_eq!(
-        DataDir::open(&other).expect_err("another cluster").to_string(),
-        "belongs to cluster `test`, not `other`; check the cluster name and the directory"
-    );
+    transcript.add("another cluster", DataDir::open(&other).unwrap_err());
     let other = ReplicaSettings {
         replica: ReplicaId(2),
         ..settings(&path)
     };
-    let rejected = DataDir::open(&other).expect_err("another replica").to_string();
-    assert!(rejected.starts_with("belongs to replica 1, not 2"), "{rejected}");
+    transcript.add("another replica", DataDir::open(&other).unwrap_err());
     assert!(before == listing(&path));
 }
 
@@ -254,17 +252,17 @@ fn another_format_or_a_corrupt_identity_is_rejected() {
         fs::write(path.join("identity"), text).expect("writes");
         open(&path).expect_err("rejected")
     };
-    let later = text.replace("format = 1", "format = 2\nnovelty = true");
-    assert!(matches!(rejected(&later), DataDirError::UnknownFormat(2)));
+    let later = text.replace("format = 2", "format = 3\nnovelty = true");
+    assert!(matches!(rejected(&later), DataDirError::UnknownFormat(3)));
     // An unknown format is reported as such, even if it lacks a key.
     let earlier = text
-        .replace("format = 1", "format = 0")
+        .replace("format = 2", "format = 1")
         .replace("replicas = [1, 2, 3]\n", "");
-    assert!(matches!(rejected(&earlier), DataDirError::UnknownFormat(0)));
+    assert!(matches!(rejected(&earlier), DataDirError::UnknownFormat(1)));
     let corrupt = [
         String::new(),
         "format = ".to_owned(),
-        text.replace("format = 1", ""),
+        text.replace("format = 2", ""),
         text.replace("replicas = ", "others = "),
         text.replace("replica = 1", "replica = 1000"),
         text.replace("cluster = \"test\"", "cluster = \"Not A Name\""),

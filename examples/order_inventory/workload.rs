@@ -144,7 +144,7 @@ impl OrderInitiator {
             .backoff(INITIAL_BACKOFF, MAX_BACKOFF);
         // Runs the closure in a global transaction and commits, retrying after a conflict or an outage. An
         // aborted attempt has no effect, and the unique order id prevents a duplicate row in any case.
-        let result = synod::retry(&self.participant, options, async |txn| {
+        let result = self.participant.transaction_with(options, async |txn| {
             transactions.set(transactions.get() + 1);
             txn.label("order", &order.id);
             let mut orders = txn.client(&self.orders, OrdersClient::new);
@@ -189,7 +189,7 @@ impl OrderInitiator {
     pub(crate) async fn await_delivery(&self, workload: &WorkloadResults) -> usize {
         let deadline = Instant::now() + DELIVERY_TIMEOUT;
         let delivered = stream::iter(workload.0.iter().filter_map(|placing| placing.committed.as_ref()))
-            .map(|committed| committed.delivered(deadline.saturating_duration_since(Instant::now())))
+            .map(|committed| committed.completed(deadline.saturating_duration_since(Instant::now())))
             .buffer_unordered(DELIVERY_CONCURRENCY);
         delivered
             .filter(|delivered| std::future::ready(delivered.is_ok()))

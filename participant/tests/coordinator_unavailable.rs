@@ -7,15 +7,16 @@ use crate::support::coordinator::TestCoordinator;
 use crate::support::shop::{ShopClient, handler, item};
 use crate::support::store::MemoryStore;
 use crate::support::{self, DELIVERY_TIMEOUT, call};
-use synod::stores::redb::RedbResource;
-use synod::{BoxError, ClusterId, IncomingCall, Participant, Resource, RetryOptions, Retryable as _};
+use synod::stores::redb::RedbDatabase;
+use synod::{Attached, BoxError, ClusterId, IncomingCall, Participant, RetryOptions};
+use synod_snapshots::{assert_snapshot, transcript};
 use tonic::{Code, Response, Status};
 
 /// A service with two databases.
 struct TwoDatabaseService {
     participant: Participant,
-    orders: Resource<RedbResource>,
-    stock: Resource<RedbResource>,
+    orders: Attached<RedbDatabase>,
+    stock: Attached<RedbDatabase>,
 }
 
 impl TwoDatabaseService {
@@ -24,10 +25,10 @@ impl TwoDatabaseService {
         let participant = Participant::builder().coordinators(addresses).connect_lazy()?;
         Ok(Self {
             orders: participant
-                .attach(RedbResource::open(folder.join("orders.redb"))?)
+                .attach(RedbDatabase::open(folder.join("orders.redb"))?)
                 .await?,
             stock: participant
-                .attach(RedbResource::open(folder.join("stock.redb"))?)
+                .attach(RedbDatabase::open(folder.join("stock.redb"))?)
                 .await?,
             participant,
         })
@@ -44,8 +45,8 @@ impl TwoDatabaseService {
     }
 
     fn sums(&self) -> Result<[Option<u64>; 2], BoxError> {
-        let sum = |database: &Resource<RedbResource>| {
-            let row = database.manager().snapshot()?.get("t", "sum")?;
+        let sum = |database: &Attached<RedbDatabase>| {
+            let row = database.snapshot()?.get("t", "sum")?;
             let row = row.map(|row| <[u8; 8]>::try_from(&row[..])).transpose()?;
             Ok::<_, BoxError>(row.map(u64::from_be_bytes))
         };
@@ -54,8 +55,8 @@ impl TwoDatabaseService {
 
     async fn shutdown(self) -> Result<(), BoxError> {
         self.participant.shutdown().await;
-        self.orders.manager().close().await?;
-        Ok(self.stock.manager().close().await?)
+        self.orders.close().await?;
+        Ok(self.stock.close().await?)
     }
 }
 
@@ -69,7 +70,7 @@ async fn a_service_starts_before_its_coordinator() -> Result<(), BoxError> {
     for sum in 1..=2 {
         replicas.iter().for_each(|id| cluster.kill(*id));
         let service = TwoDatabaseService::start(&cluster, folder.path()).await?;
-        let mut tx = service.orders.manager().begin_local()?;
+        let mut tx = service.orders.begin_local()?;
         tx.put_u64("t", "local", sum).await?;
         tx.commit().await?;
         let txn = service.participant.begin();
@@ -78,7 +79,7 @@ async fn a_service_starts_before_its_coordinator() -> Result<(), BoxError> {
             .await
             .expect_err("the coordinator is unavailable");
         let rejected = *rejected.downcast::<synod::Error>().expect("a branch's error");
-        assert!(rejected.is_retryable(), "{rejected}");
+        assert!(synod::is_retryable(&rejected), "{rejected}");
         assert_eq!(Status::from(rejected).code(), Code::Unavailable);
 
         for id in &replicas {
@@ -86,8 +87,8 @@ async fn a_service_starts_before_its_coordinator() -> Result<(), BoxError> {
         }
         let work = async |txn: std::sync::Arc<synod::Transaction>| service.add_to_both(&txn).await;
         let options = RetryOptions::default().max_attempts(100);
-        let ((), committed) = synod::retry(&service.participant, options, work).await?;
-        committed.delivered(DELIVERY_TIMEOUT).await?;
+        let ((), committed) = service.participant.transaction_with(options, work).await?;
+        committed.completed(DELIVERY_TIMEOUT).await?;
         assert_eq!(service.sums()?, [Some(sum); 2]);
         service.shutdown().await?;
     }
@@ -148,21 +149,15 @@ async fn calls_are_rejected_if_the_database_belongs_to_another_coordinator() {
     let rejected = call(&txn, &channel, "bolt", 1).await;
     let rejected = rejected.expect_err("the coordinators differ");
     assert_eq!(rejected.code(), Code::FailedPrecondition, "{rejected}");
-    assert!(
-        rejected.message().contains("`synod database rebind`"),
-        "{rejected}"
-    );
+    assert_snapshot!(rejected.message());
 }
 
 /// A malformed address is reported immediately, because retrying cannot fix it.
 #[tokio::test]
 async fn invalid_address_is_reported_immediately() {
-    for (address, expected) in [("http://synod-1", "HOST:PORT"), ("https://synod-1:7401", "TLS")] {
+    let transcript = transcript!();
+    for address in ["http://synod-1", "https://synod-1:7401"] {
         let builder = Participant::builder().coordinators([address]);
-        let rejected = builder.connect_lazy().expect_err("invalid address").to_string();
-        assert!(
-            rejected.contains(expected) && rejected.contains(address),
-            "{rejected}"
-        );
+        transcript.add(address, builder.connect_lazy().expect_err("invalid address"));
     }
 }

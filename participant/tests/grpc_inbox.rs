@@ -10,12 +10,13 @@ use futures::stream::{self, BoxStream};
 use synod::grpc::{InboxAccess, InboxSink};
 use synod::inbox::Inbox;
 use synod::outbox::{Admin, Consumer, Delivery, Message, Outbox, SendError, SendErrorKind, Sink};
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
 use synod_proto::v1;
 use synod_proto::v1::inbox_client::InboxClient;
 use synod_proto::v1::inbox_server::InboxServer;
 use synod_proto::wire::{DeliverRequest, DeliverResponse, RunResult};
+use synod_snapshots::transcript;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::Runtime;
 use tokio::sync::{Semaphore, oneshot};
@@ -150,7 +151,7 @@ fn respond(results: impl IntoIterator<Item = (usize, Result<(), SendError>)>) ->
 
 /// Opens an inbox that appends each message's `text` header, or else its id, to its key's list. It rejects the text
 /// `poison`, and the text `slow` waits for a permit of `gate`.
-async fn open_inbox(store: &RedbResource, gate: &Arc<Semaphore>) -> Inbox {
+async fn open_inbox(store: &RedbDatabase, gate: &Arc<Semaphore>) -> Inbox {
     let gate = gate.clone();
     let builder = Inbox::builder(store, INBOX).handle(TOPIC, move |delivery, mut tx| {
         let gate = gate.clone();
@@ -167,62 +168,52 @@ async fn open_inbox(store: &RedbResource, gate: &Arc<Semaphore>) -> Inbox {
     builder.open().await.unwrap()
 }
 
-async fn serve_inbox(port: &ReservedPort, store: &RedbResource) -> GrpcServer {
+async fn serve_inbox(port: &ReservedPort, store: &RedbDatabase) -> GrpcServer {
     let inbox = open_inbox(store, &Arc::new(Semaphore::new(1))).await;
     port.serve(Routes::new(inbox.server(InboxAccess::Insecure)))
 }
 
 fn message(key: &str, id: impl std::fmt::Display) -> Delivery {
-    Delivery {
-        source: "test".into(),
-        id: id.to_string(),
-        topic: TOPIC.into(),
-        key: key.to_owned().into(),
-        attempt: 1,
-        ..Delivery::default()
-    }
+    Delivery::new("test", id.to_string(), TOPIC).with_key(key.to_owned())
 }
 
 fn with_body(message: Delivery, byte_count: usize) -> Delivery {
-    let body = vec![0; byte_count].into();
-    Delivery { body, ..message }
+    message.with_body(vec![0; byte_count])
 }
 
 #[test]
 fn malformed_address_or_name_is_rejected() {
-    for (address, name, cause) in [
-        ("billing", INBOX, "expected HOST:PORT"),
-        ("https://billing:1", INBOX, "TLS"),
-        ("billing:1", "", "invalid inbox name"),
+    let transcript = transcript!();
+    for (address, name) in [
+        ("billing", INBOX),
+        ("https://billing:1", INBOX),
+        ("billing:1", ""),
     ] {
-        let error = InboxSink::new(address, name).unwrap_err().to_string();
-        assert!(error.contains(cause), "{error}");
+        let error = InboxSink::new(address, name).unwrap_err();
+        transcript.add(format!("`{name}` at {address}"), error);
     }
 }
 
 /// T11: a wrong address or a missing handler costs no attempt, and the error names the address and the cause.
 #[tokio::test]
 async fn t11_misaddressed_messages_are_unavailable_and_not_applied() {
+    let transcript = transcript!();
     let [absent, other, billing] = [(); 3].map(|()| ReservedPort::new());
     let store = memory();
     let _servers = [
         other.serve(Routes::default()),
         serve_inbox(&billing, &store).await,
     ];
-    for (port, name, topic, cause) in [
-        (&absent, INBOX, TOPIC, "onnection refused"),
-        (&other, INBOX, TOPIC, "no inbox service"),
-        (
-            &billing,
-            "mail",
-            TOPIC,
-            "this is the inbox `billing`, but the messages are for `mail`",
-        ),
-        (&billing, INBOX, "other", "no handler for the topic `other`"),
+    for (case, port, name, topic) in [
+        ("no server", &absent, INBOX, TOPIC),
+        ("another service", &other, INBOX, TOPIC),
+        ("another inbox", &billing, "mail", TOPIC),
+        ("another topic", &billing, INBOX, "other"),
     ] {
         let sink = InboxSink::new(port.url(), name).unwrap();
         let reason = sink.ready(topic).await.unwrap_err().to_string();
-        assert!(reason.contains(&port.url()) && reason.contains(cause), "{reason}");
+        assert!(reason.contains(&port.url()), "{reason}");
+        transcript.add(case, &reason);
         let mut message = message("a", 1);
         message.topic = topic.into();
         assert_eq!(
@@ -392,7 +383,6 @@ async fn unresponsive_consumer_times_out() {
     let consumer = consumer.timeout(Duration::from_millis(300));
     let outbox = Outbox::builder(&orders).consumer(consumer).open().await.unwrap();
     publish_round(&outbox, &orders, 1, 0).await;
-    let relay = tokio::spawn(outbox.relay().run());
     let mut sent_count = 0;
     eventually("the message is sent again", async || {
         sent_count += unresponsive
@@ -403,7 +393,6 @@ async fn unresponsive_consumer_times_out() {
         sent_count > 1
     })
     .await;
-    relay.abort();
     eventually("no request is open", async || {
         Arc::strong_count(&open_requests) == 1
     })
@@ -411,10 +400,12 @@ async fn unresponsive_consumer_times_out() {
 }
 
 /// Publishes the text `round` for each key.
-async fn publish_round(outbox: &Outbox<RedbResource>, store: &RedbResource, key_count: usize, round: usize) {
+async fn publish_round(outbox: &Outbox<RedbDatabase>, store: &RedbDatabase, key_count: usize, round: usize) {
     let mut tx = store.begin_local().unwrap();
     for key in 0..key_count {
-        let message = Message::new(TOPIC, key.to_string(), "").header("text", round.to_string());
+        let message = Message::new(TOPIC, "")
+            .key(key.to_string())
+            .header("text", round.to_string());
         outbox.publish(&mut tx, message).await.unwrap();
     }
     tx.commit().await.unwrap();
@@ -450,7 +441,6 @@ async fn h6_consumer_shuts_down_under_load_with_sender_connected() {
     let (port, orders, billing) = (ReservedPort::new(), memory(), memory());
     let consumer = Consumer::new(INBOX, port.sink()).topic(TOPIC).max_attempts(1);
     let outbox = Outbox::builder(&orders).consumer(consumer).open().await.unwrap();
-    let relay = tokio::spawn(outbox.relay().run());
     let status = async || Admin::outbox(&orders).status().await.unwrap().remove(0);
     publish_round(&outbox, &orders, KEY_COUNT, 0).await;
     eventually("the status names the address", async || {
@@ -478,5 +468,4 @@ async fn h6_consumer_shuts_down_under_load_with_sender_connected() {
         assert_eq!(effects(&billing, &key.to_string()), rounds.join(" "), "key {key}");
     }
     server.shut_down().await;
-    relay.abort();
 }

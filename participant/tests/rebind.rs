@@ -7,25 +7,22 @@ use crate::support::DELIVERY_TIMEOUT;
 use crate::support::coordinator::TestCoordinator;
 use synod::resource::{BranchState, Outcome, ResourceError, ResourceManager, Watermark};
 use synod::stores::Rebind;
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod::{BoxError, ClusterId, Participant, UnixMillis};
+use synod_snapshots::transcript;
 
 const NEXT: ClusterId = ClusterId([8; 16]);
 
-fn rebind(settled: impl IntoIterator<Item = (synod::BranchId, Outcome)>) -> Rebind {
-    Rebind {
-        from: CLUSTER_ID,
-        to: NEXT,
-        settled: settled.into_iter().collect(),
-        author: "ann".to_owned(),
-        reason: "a new cluster".to_owned(),
-    }
+fn rebind(outcomes: impl IntoIterator<Item = (synod::BranchId, Outcome)>) -> Rebind {
+    let mut request = Rebind::new(CLUSTER_ID, NEXT, "ann", "a new cluster");
+    request.outcomes.extend(outcomes);
+    request
 }
 
 /// Opens the file, waiting until the service that had it open has released it.
-async fn open(file: &std::path::Path) -> RedbResource {
+async fn open(file: &std::path::Path) -> RedbDatabase {
     loop {
-        match RedbResource::open(file) {
+        match RedbDatabase::open(file) {
             Err(ResourceError::AlreadyOpen { .. }) => tokio::time::sleep(Duration::from_millis(5)).await,
             opened => return opened.unwrap(),
         }
@@ -41,7 +38,7 @@ async fn place(coordinator: &TestCoordinator, file: &std::path::Path, order: &st
     let mut tx = txn.begin(&orders).await?;
     tx.put("orders", order, "placed").await?;
     tx.end();
-    txn.commit().await?.delivered(DELIVERY_TIMEOUT).await?;
+    txn.commit().await?.completed(DELIVERY_TIMEOUT).await?;
     participant.shutdown().await;
     Ok(())
 }
@@ -77,6 +74,7 @@ async fn database_can_be_rebound_to_another_coordinator() {
 /// The new coordinator can never learn the outcomes of the old coordinator's transactions.
 #[tokio::test]
 async fn rebind_requires_an_outcome_for_each_in_doubt_branch() {
+    let transcript = transcript!();
     let store = store().await;
     let watermark = Watermark {
         up_to: UnixMillis(500),
@@ -88,23 +86,17 @@ async fn rebind_requires_an_outcome_for_each_in_doubt_branch() {
     let (commit, abort) = ((branch(1), Outcome::Committed), (branch(2), Outcome::Aborted));
     let unknown = (branch(3), Outcome::Aborted);
 
-    for (settled, expected) in [
-        (vec![], "has in-doubt branches"),
-        (vec![commit], "has in-doubt branches"),
-        (vec![commit, abort, unknown], "no in-doubt branch"),
+    for (case, outcomes, named) in [
+        ("no outcome", vec![], 2),
+        ("one outcome of two", vec![commit], 2),
+        ("an unknown branch", vec![commit, abort, unknown], 3),
     ] {
-        let rejected = store.rebind(rebind(settled)).await.expect_err(expected);
-        assert!(rejected.to_string().contains(expected), "{rejected}");
-        assert!(
-            rejected
-                .to_string()
-                .contains(&branch(if expected == "no in-doubt branch" { 3 } else { 2 }).to_string())
-        );
+        let rejected = store.rebind(rebind(outcomes)).await.expect_err(case).to_string();
+        assert!(rejected.contains(&branch(named).to_string()), "{rejected}");
+        transcript.add(case, rejected);
     }
-    let elsewhere = Rebind {
-        from: NEXT,
-        ..rebind([commit, abort])
-    };
+    let mut elsewhere = rebind([commit, abort]);
+    elsewhere.from = NEXT;
     let rejected = store
         .rebind(elsewhere)
         .await
@@ -119,10 +111,8 @@ async fn rebind_requires_an_outcome_for_each_in_doubt_branch() {
         ),
         "{rejected}"
     );
-    let without_author = Rebind {
-        author: " ".to_owned(),
-        ..rebind([commit, abort])
-    };
+    let mut without_author = rebind([commit, abort]);
+    without_author.author = " ".to_owned();
     store
         .rebind(without_author)
         .await

@@ -9,7 +9,7 @@ use crate::redb_support::{
 use synod::resource::{
     BranchState, FinishResult, PrepareResult, ResourceError, ResourceManager, RetryAdvice,
 };
-use synod::stores::redb::{MAX_VALUE_BYTES, RedbOptions, RedbResource};
+use synod::stores::redb::{MAX_VALUE_BYTES, RedbDatabase, RedbOptions};
 use synod_conformance::{MemoryDisk as Disk, PowerLoss};
 
 /// Returns options with a short lock timeout, because waiting for a lock never succeeds in these tests.
@@ -30,7 +30,7 @@ enum LastConfirmedStep {
 
 /// Starts with a stock of 10. The first branch takes 3 and commits; the second takes 2 and aborts. Each
 /// writes two tables.
-async fn script(store: &RedbResource, confirmed: &mut LastConfirmedStep) -> Result<(), ResourceError> {
+async fn script(store: &RedbDatabase, confirmed: &mut LastConfirmedStep) -> Result<(), ResourceError> {
     store.identity(Some(CLUSTER_ID)).await?;
     let mut tx = store.begin_local()?;
     tx.put("stock", "bolt", "10").await?;
@@ -40,12 +40,9 @@ async fn script(store: &RedbResource, confirmed: &mut LastConfirmedStep) -> Resu
     let mut tx = store.begin(&first).await?;
     tx.put("stock", "bolt", "7").await?;
     tx.put("orders", "o1", "3 bolts").await?;
-    assert_eq!(
-        store.prepare(&first, tx).await?,
-        PrepareResult::Durable { proof: 0 }
-    );
+    assert_eq!(store.prepare(&first, tx).await?, PrepareResult::Durable);
     *confirmed = LastConfirmedStep::FirstPrepared;
-    assert_eq!(store.commit(&first.branch, 0).await?, FinishResult::Applied);
+    assert_eq!(store.commit(&first.branch).await?, FinishResult::Applied);
     *confirmed = LastConfirmedStep::FirstCommitted;
     let second = context(branch(2));
     let mut tx = store.begin(&second).await?;
@@ -60,9 +57,9 @@ async fn script(store: &RedbResource, confirmed: &mut LastConfirmedStep) -> Resu
 }
 
 /// Checks the invariants after recovery from disk, then finishes the remaining branches.
-async fn check_and_finish(store: &RedbResource, confirmed: LastConfirmedStep) {
+async fn check_and_finish(store: &RedbDatabase, confirmed: LastConfirmedStep) {
     let (first, second) = (branch(1), branch(2));
-    let orders = |store: &RedbResource| {
+    let orders = |store: &RedbDatabase| {
         (
             row(store, "stock", "bolt"),
             row(store, "orders", "o1"),
@@ -92,10 +89,7 @@ async fn check_and_finish(store: &RedbResource, confirmed: LastConfirmedStep) {
             );
             assert_eq!((prepared, orders(store)), (vec![], expected("10", None)));
             assert!(
-                matches!(
-                    store.commit(&first, 0).await.unwrap(),
-                    FinishResult::Unknown { .. }
-                ),
+                matches!(store.commit(&first).await.unwrap(), FinishResult::Unknown { .. }),
                 "C5"
             );
             return;
@@ -114,11 +108,11 @@ async fn check_and_finish(store: &RedbResource, confirmed: LastConfirmedStep) {
                 "{rejected}"
             );
             drop(tx);
-            assert_eq!(store.commit(&first, 0).await.unwrap(), FinishResult::Applied);
+            assert_eq!(store.commit(&first).await.unwrap(), FinishResult::Applied);
         }
         BranchState::Committed => {
             assert_eq!(
-                store.commit(&first, 0).await.unwrap(),
+                store.commit(&first).await.unwrap(),
                 FinishResult::AlreadyApplied,
                 "F5"
             );
@@ -209,7 +203,7 @@ async fn c12_f4_failed_write_disables_the_store_until_reopen() {
         }
         let branch = branch(1);
         let failed = |result: Result<(), ResourceError>| matches!(result, Err(ResourceError::Failed(_)));
-        assert!(failed(store.commit(&branch, 0).await.map(drop)));
+        assert!(failed(store.commit(&branch).await.map(drop)));
         assert!(failed(store.abort(&branch).await.map(drop)));
         assert!(failed(store.status(&branch).await.map(drop)));
         assert!(
@@ -247,7 +241,7 @@ async fn store_resumes_when_disk_space_is_freed() {
     while store.status(&branch(1)).await.is_err() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    assert_eq!(store.commit(&branch(1), 0).await.unwrap(), FinishResult::Applied);
+    assert_eq!(store.commit(&branch(1)).await.unwrap(), FinishResult::Applied);
     assert_eq!(row(&store, "t", "k"), Some("1".into()));
 }
 
@@ -286,7 +280,7 @@ async fn a11_state_after_reopen_survives_power_loss() {
 }
 
 /// Returns all reported state that callers may rely on.
-async fn observable_state(store: &RedbResource) -> impl PartialEq + std::fmt::Debug + use<> {
+async fn observable_state(store: &RedbDatabase) -> impl PartialEq + std::fmt::Debug + use<> {
     (
         store.identity(None).await.unwrap(),
         store.status(&branch(1)).await.unwrap(),
@@ -312,7 +306,7 @@ async fn failure_aborts_open_transactions_and_lock_waits() {
     until_waiting(&store, 1).await;
     disk.fail_from(disk.operation_count() + 1);
     assert!(matches!(
-        store.commit(&branch(1), 0).await,
+        store.commit(&branch(1)).await,
         Err(ResourceError::Failed(_))
     ));
     assert!(matches!(waiter.await.unwrap(), Err(ResourceError::Failed(_))));
@@ -324,7 +318,7 @@ async fn failure_aborts_open_transactions_and_lock_waits() {
     // Reopening a healthy store is a no-op.
     store.reopen().await.unwrap();
     assert!(matches!(
-        store.commit(&branch(1), 0).await.unwrap(),
+        store.commit(&branch(1)).await.unwrap(),
         FinishResult::Applied | FinishResult::AlreadyApplied
     ));
     assert_eq!(row(&store, "t", "k"), Some("1".into()));
@@ -348,7 +342,7 @@ async fn concurrent_branches_share_syncs() {
                     match step {
                         "prepare" => prepare_put(&store, branch(number), "t", &number.to_string(), "x").await,
                         _ => assert_eq!(
-                            store.commit(&branch(number), 0).await.unwrap(),
+                            store.commit(&branch(number)).await.unwrap(),
                             FinishResult::Applied
                         ),
                     }
@@ -377,14 +371,14 @@ async fn no_op_requests_do_not_sync() {
     let disk = Disk::default();
     let store = bound(on_disk(&disk, options()).unwrap()).await;
     prepare_put(&store, branch(1), "t", "k", "v").await;
-    store.commit(&branch(1), 0).await.unwrap();
+    store.commit(&branch(1)).await.unwrap();
     let before = disk.operation_count();
     assert_eq!(
-        store.commit(&branch(1), 0).await.unwrap(),
+        store.commit(&branch(1)).await.unwrap(),
         FinishResult::AlreadyApplied
     );
     assert!(matches!(
-        store.commit(&branch(2), 0).await.unwrap(),
+        store.commit(&branch(2)).await.unwrap(),
         FinishResult::Unknown { .. }
     ));
     store.identity(Some(CLUSTER_ID)).await.unwrap();

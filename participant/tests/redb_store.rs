@@ -8,7 +8,7 @@ use crate::redb_support::{
 use redb::Database;
 use synod::resource::{BranchState, FinishResult, InDoubtBranch, ResourceError, ResourceManager, Watermark};
 use synod::stores::redb::{
-    MAX_BRANCH_BYTES, MAX_KEY_BYTES, MAX_LOCKS, MAX_TABLE_BYTES, MAX_VALUE_BYTES, RedbFile, RedbResource,
+    MAX_BRANCH_BYTES, MAX_KEY_BYTES, MAX_LOCKS, MAX_TABLE_BYTES, MAX_VALUE_BYTES, RedbDatabase, RedbFile,
 };
 use synod::{ResourceId, UnixMillis};
 use synod_conformance::{MemoryDisk, PowerLoss};
@@ -20,7 +20,7 @@ async fn second_open_is_rejected_with_the_path() {
     let path = directory.path().join("store.redb");
     let store = bound(options().open(&path).unwrap()).await;
     for rejected in [
-        RedbResource::open(&path).map(drop),
+        RedbDatabase::open(&path).map(drop),
         RedbFile::open(&path).map(drop),
     ] {
         assert_eq!(
@@ -39,7 +39,7 @@ async fn second_open_is_rejected_with_the_path() {
     ));
     assert!(matches!(store.reopen().await, Err(ResourceError::Closed)));
     for _ in 0..20 {
-        drop(RedbResource::open(&path).unwrap());
+        drop(RedbDatabase::open(&path).unwrap());
     }
 }
 
@@ -49,7 +49,7 @@ async fn c14_invalid_file_is_rejected_and_left_unchanged() {
     let directory = TempDir::new().unwrap();
     let missing = directory.path().join("missing/store.redb");
     assert!(matches!(
-        RedbResource::open(&missing),
+        RedbDatabase::open(&missing),
         Err(ResourceError::Open { .. })
     ));
     assert!(matches!(
@@ -59,17 +59,17 @@ async fn c14_invalid_file_is_rejected_and_left_unchanged() {
     let text = directory.path().join("letter.txt");
     std::fs::write(&text, "Dear Ada, this is not a database.".repeat(400)).unwrap();
     assert!(matches!(
-        RedbResource::open(&text),
+        RedbDatabase::open(&text),
         Err(ResourceError::Open { .. })
     ));
     assert!(std::fs::read_to_string(&text).unwrap().starts_with("Dear Ada"));
     // Failure mode J9: an unknown format version is rejected.
     let other = directory.path().join("other.redb");
-    drop(RedbResource::open(&other).unwrap());
+    drop(RedbDatabase::open(&other).unwrap());
     for (version, advice) in [
-        (2u32, "upgrade the application"),
+        (3u32, "upgrade the application"),
         (
-            0,
+            1,
             "finish its branches and messages with the version that wrote it, then start with a new file",
         ),
     ] {
@@ -83,10 +83,10 @@ async fn c14_invalid_file_is_rejected_and_left_unchanged() {
                 .unwrap();
             tx.commit().unwrap();
         }
-        let rejected = RedbResource::open(&other).unwrap_err();
+        let rejected = RedbDatabase::open(&other).unwrap_err();
         assert_eq!(
             rejected.to_string(),
-            format!("the database has format {version}, but this build supports only format 1; {advice}")
+            format!("the database has format {version}, but this build supports only format 2; {advice}")
         );
     }
 }
@@ -101,7 +101,7 @@ async fn file_can_be_read_after_its_process_exits() {
     load(&store, "stock", "nut", "20").await;
     prepare_put(&store, branch(1), "orders", "o1", "open").await;
     prepare_put(&store, branch(2), "orders", "o2", "done").await;
-    store.commit(&branch(2), 0).await.unwrap();
+    store.commit(&branch(2)).await.unwrap();
     let identity = store.identity(None).await.unwrap();
     // Copying the file while the store is open gives the state that a kill would leave.
     let copy = directory.path().join("copy.redb");
@@ -109,7 +109,7 @@ async fn file_can_be_read_after_its_process_exits() {
     drop(store);
     let other_reader = RedbFile::open(&path).unwrap();
     assert!(matches!(
-        RedbResource::open(&path),
+        RedbDatabase::open(&path),
         Err(ResourceError::AlreadyOpen { .. })
     ));
     for path in [&path, &copy] {
@@ -134,7 +134,6 @@ async fn file_can_be_read_after_its_process_exits() {
             [InDoubtBranch {
                 context: context(branch(1)),
                 prepared_at: Some(NOW),
-                proof: 0
             }]
         );
         assert_eq!(snapshot.identity().unwrap(), identity);
@@ -151,7 +150,7 @@ async fn file_can_be_read_after_its_process_exits() {
         assert!(std::fs::read(path).unwrap() == before, "reading changed the file");
     }
     drop(other_reader);
-    drop(RedbResource::open(&path).unwrap());
+    drop(RedbDatabase::open(&path).unwrap());
     // A redb file that Synod did not create.
     let foreign = directory.path().join("foreign.redb");
     drop(Database::create(&foreign).unwrap());
@@ -190,7 +189,7 @@ async fn file_creation_is_atomic() {
     .unwrap();
     let openings = (0..8).map(|_| {
         let path = path.clone();
-        std::thread::spawn(move || RedbResource::open(path))
+        std::thread::spawn(move || RedbDatabase::open(path))
     });
     let opened: Vec<_> = openings
         .collect::<Vec<_>>()
@@ -280,7 +279,7 @@ async fn c8_limits_are_errors_and_roll_back() {
     tx.put(&long[1..], vec![0; MAX_KEY_BYTES], &value).await.unwrap();
     store.prepare(&largest, tx).await.unwrap();
     assert_eq!(
-        store.commit(&largest.branch, 0).await.unwrap(),
+        store.commit(&largest.branch).await.unwrap(),
         FinishResult::Applied
     );
     assert_eq!(
@@ -337,10 +336,10 @@ async fn a_working_branch_is_busy() {
     let working = context(branch(1));
     let tx = store.begin(&working).await.unwrap();
     let busy = |result| matches!(result, Err(ResourceError::Busy { branch: busy }) if busy == branch(1));
-    assert!(busy(store.commit(&branch(1), 0).await));
+    assert!(busy(store.commit(&branch(1)).await));
     drop(tx);
     assert!(matches!(
-        store.commit(&branch(1), 0).await,
+        store.commit(&branch(1)).await,
         Ok(FinishResult::Unknown { .. })
     ));
 }
@@ -388,9 +387,9 @@ async fn a_prepared_branch_outlives_the_watermark() {
         .await
         .unwrap();
     assert_eq!(store.in_doubt().await.unwrap().len(), 1);
-    assert_eq!(store.commit(&branch(1), 0).await.unwrap(), FinishResult::Applied);
+    assert_eq!(store.commit(&branch(1)).await.unwrap(), FinishResult::Applied);
     assert_eq!(
-        store.commit(&branch(1), 0).await.unwrap(),
+        store.commit(&branch(1)).await.unwrap(),
         FinishResult::AlreadyApplied
     );
     assert_eq!(row(&store, "t", "k"), Some("v".into()));
@@ -445,7 +444,7 @@ fn an_inline_store_needs_neither_thread_nor_runtime() {
         assert!(matches!(error, ResourceError::LockTimeout { .. }), "{error}");
     }
     now(Box::pin(async {
-        assert_eq!(store.commit(&branch(1), 0).await.unwrap(), FinishResult::Applied);
+        assert_eq!(store.commit(&branch(1)).await.unwrap(), FinishResult::Applied);
         assert_eq!(row(&store, "rows", "a").as_deref(), Some("1"));
         store.close().await.unwrap();
         assert!(matches!(store.close().await, Err(ResourceError::Closed)));

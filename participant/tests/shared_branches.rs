@@ -15,9 +15,10 @@ use crate::support::{DELIVERY_TIMEOUT, call, commit, rollback_only, transactiona
 use coordinator::TestCluster;
 use synod::grpc::call_id;
 use synod::resource::ResourceError;
-use synod::stores::redb::{RedbOptions, RedbResource};
-use synod::{AbortKind, Error, IncomingCall, Participant, Resource, Transaction, TransactionStatus};
+use synod::stores::redb::{RedbDatabase, RedbOptions};
+use synod::{AbortKind, Attached, Error, IncomingCall, Participant, Transaction, TransactionStatus};
 use synod_conformance::MemoryDisk;
+use synod_snapshots::{assert_snapshot, transcript};
 use tempfile::TempDir;
 use tokio::sync::Notify;
 use tonic::transport::Channel;
@@ -26,7 +27,7 @@ use tonic::{Code, Request, Status};
 /// A participant with one database.
 struct StockService {
     participant: Participant,
-    stock: Resource<RedbResource>,
+    stock: Attached<RedbDatabase>,
     folder: Arc<TempDir>,
 }
 
@@ -48,7 +49,7 @@ impl StockService {
     async fn start_on(
         cluster: &TestCluster,
         folder: Arc<TempDir>,
-        open: impl FnOnce(RedbOptions) -> Result<RedbResource, ResourceError>,
+        open: impl FnOnce(RedbOptions) -> Result<RedbDatabase, ResourceError>,
     ) -> Self {
         let addresses = cluster.peers.values().map(|address| format!("http://{address}"));
         let builder = Participant::builder().coordinators(addresses);
@@ -63,7 +64,7 @@ impl StockService {
     }
 
     fn number(&self, key: &str) -> Option<u64> {
-        let snapshot = self.stock.manager().snapshot().unwrap();
+        let snapshot = self.stock.snapshot().unwrap();
         let bytes = snapshot.get("stock", key).unwrap()?;
         Some(u64::from_be_bytes(bytes.as_ref().try_into().unwrap()))
     }
@@ -88,8 +89,7 @@ impl StockService {
     /// Waits until no branch is prepared and no lock is held.
     async fn wait_until_idle(&self) {
         coordinator::eventually("no lock is held", async || {
-            (self.stock.manager().lock_counts().0 == 0 && self.participant.in_doubt().is_empty())
-                .then_some(())
+            (self.stock.lock_counts().0 == 0 && self.participant.in_doubt().is_empty()).then_some(())
         })
         .await;
     }
@@ -237,7 +237,7 @@ async fn duplicated_call_aborts() {
         .expect_err("the duplicate is rejected");
     assert_eq!(repeated.code(), Code::FailedPrecondition, "{repeated:?}");
     let late = add(&txn, &channel, "bolt", -1).await.expect_err("rolled back");
-    assert!(late.message().contains("duplicate call"), "{late:?}");
+    assert_snapshot!(late.message());
     for status in [&repeated, &late] {
         let call = call_id(status.metadata()).unwrap();
         txn.discard(call).unwrap();
@@ -282,7 +282,7 @@ async fn call_during_prepare_aborts() {
     drop(held);
     let (kind, text) = aborted_kind(committing.await.unwrap());
     assert_eq!(kind, AbortKind::VotedAbort, "{text}");
-    assert!(text.contains("a call arrived while"), "{text}");
+    assert_snapshot!(text);
     shop.wait_until_idle().await;
     assert_eq!(shop.number("bolt"), None);
 }
@@ -312,6 +312,7 @@ async fn failed_call_aborts_the_whole_branch() {
 /// before sending the commit request. Otherwise the instance detects it from the call count.
 #[tokio::test]
 async fn a_discarded_call_of_an_shared_branch_is_not_committed() {
+    let transcript = transcript!();
     let cluster = TestCluster::start().await;
     let (shop, buyer) = StockService::two(&cluster).await;
     let channel = shop.serve(shop.adding()).await;
@@ -324,12 +325,8 @@ async fn a_discarded_call_of_an_shared_branch_is_not_committed() {
         }
         txn.discard(calls[discarded]).unwrap();
         match (txn.commit().await, is_known) {
-            (Err(Error::Invalid(text)), true) => {
-                assert!(text.contains("ran 2 calls, but only 1"), "{text}");
-            }
-            (Err(Error::Aborted { cause, .. }), false) => {
-                assert!(cause.text.contains("the shared branch ran 2 calls"), "{cause}");
-            }
+            (Err(Error::Invalid(text)), true) => transcript.add("the first call", text),
+            (Err(Error::Aborted { cause, .. }), false) => transcript.add("the last call", cause.text),
             (other, _) => panic!("{other:?}"),
         }
         shop.wait_until_idle().await;
@@ -349,7 +346,7 @@ async fn restart_loses_unprepared_shared_branches() {
     assert_eq!(add(&txn, &channel, "bolt", -3).await.unwrap(), 7);
     let folder = shop.folder.clone();
     shop.participant.shutdown().await;
-    shop.stock.manager().close().await.unwrap();
+    shop.stock.close().await.unwrap();
     drop(shop);
     let again = StockService::start_in(&cluster, folder).await;
     let (kind, text) = aborted_kind(txn.commit().await);
@@ -430,7 +427,7 @@ async fn money_is_conserved_over_many_shared_branches_and_a_killed_leader() {
                 if let Some(committed) = committed {
                     *moved.entry(name).or_default() += 1;
                     committed_count.send_modify(|count| *count += 1);
-                    committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
+                    committed.completed(DELIVERY_TIMEOUT).await.unwrap();
                 }
             }
             moved

@@ -6,18 +6,16 @@ use std::time::Duration;
 
 use crate::support::coordinator::TestCoordinator;
 use crate::support::shop::{ShopClient, item};
-use crate::support::store::{MemoryStore, PROOF};
+use crate::support::store::MemoryStore;
 use crate::support::{
     DELIVERY_TIMEOUT, TestService, adding, call, code_and_message, commit, eventually, numbers, rollback_only,
 };
 use futures::FutureExt as _;
 use synod::grpc::call_id;
 use synod::resource::ResourceError;
-use synod::{
-    AbortCause, AbortKind, ClusterId, Error, RetryOptions, Retryable as _, TransactionOptions,
-    TransactionStatus,
-};
+use synod::{AbortCause, AbortKind, ClusterId, Error, RetryOptions, TransactionOptions, TransactionStatus};
 use synod_proto::command::{BranchRef, Proposal};
+use synod_snapshots::assert_snapshot;
 use tonic::Code;
 
 /// The basic case: the initiator's own branch and another service's branch commit atomically.
@@ -39,7 +37,7 @@ async fn two_branches_commit_together() {
 
     let committed = txn.commit().await.unwrap();
     assert_eq!(committed.gtid(), gtid);
-    committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
+    committed.completed(DELIVERY_TIMEOUT).await.unwrap();
     assert_eq!(
         (orders.store.numbers(), inventory.store.numbers()),
         (numbers(&[("order", 1)]), numbers(&[("bolt", 5)]))
@@ -52,7 +50,6 @@ async fn two_branches_commit_together() {
             call: branch.call,
             execution: branch.execution,
             resource: service.resource.id(),
-            proof: PROOF,
         }
     });
     branches.sort();
@@ -97,7 +94,7 @@ async fn rejected_call_prevents_commit() {
         }
         other => panic!("{other:?}"),
     }
-    orders.settled().await;
+    orders.idle().await;
     assert_eq!(
         (orders.store.numbers(), inventory.store.numbers()),
         (numbers(&[]), numbers(&[]))
@@ -130,7 +127,7 @@ async fn discarded_call_does_not_prevent_commit() {
         (numbers(&[("order", 1)]), numbers(&[]))
     );
     // The discarded branch inquires and receives `Aborted` (T5).
-    inventory.settled().await;
+    inventory.idle().await;
     assert_eq!(inventory.store.numbers(), numbers(&[]));
 }
 
@@ -144,7 +141,7 @@ async fn dropping_aborts() {
     orders.add_prepared(&txn, "order", 1).await;
     assert_eq!(orders.store.prepared().len(), 1);
     drop(txn);
-    orders.settled().await;
+    orders.idle().await;
     assert_eq!(orders.store.numbers(), numbers(&[]));
     let kinds = coordinator.abort_causes(gtid).into_iter().map(|cause| cause.kind);
     assert_eq!(kinds.collect::<Vec<_>>(), [AbortKind::Dropped]);
@@ -164,7 +161,7 @@ async fn abort_waits_for_the_log() {
         .expect("the outcome is aborted");
     let cause = AbortCause::new(AbortKind::Requested, "changed my mind");
     assert_eq!(coordinator.abort_causes(gtid), [cause]);
-    orders.settled().await;
+    orders.idle().await;
 }
 
 /// T7: the commit request is in flight from the first poll, and dropping the future does not cancel it.
@@ -197,14 +194,14 @@ async fn b16_commit_without_response_is_in_doubt_and_resolves() {
     orders.add(&txn, "order", 1).await;
     coordinator.set_silent(true);
     let error = txn.commit().await.expect_err("the coordinator does not respond");
-    assert!(!error.is_retryable(), "the transaction may have committed");
+    assert!(!synod::is_retryable(&error), "the transaction may have committed");
     let Error::InDoubt(in_doubt) = error else {
         panic!("{error}")
     };
     assert_eq!(in_doubt.gtid(), gtid);
     coordinator.set_silent(false);
     let committed = in_doubt.resolve().await.expect("the outcome is committed");
-    committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
+    committed.completed(DELIVERY_TIMEOUT).await.unwrap();
     assert_eq!(orders.store.numbers(), numbers(&[("order", 1)]));
     assert_eq!(coordinator.abort_causes(gtid), []);
 }
@@ -221,11 +218,11 @@ async fn the_first_proposal_wins() {
     match txn.commit().await {
         Err(error @ Error::Aborted { .. }) => {
             assert_eq!(error.to_string(), format!("{gtid} aborted: deadline: first"));
-            assert!(error.is_retryable());
+            assert!(synod::is_retryable(&error));
         }
         other => panic!("{other:?}"),
     }
-    orders.settled().await;
+    orders.idle().await;
     assert_eq!(orders.store.numbers(), numbers(&[]));
 }
 
@@ -267,12 +264,10 @@ async fn more_than_64_branches_are_invalid() {
     for n in 0..65 {
         orders.add_prepared(&txn, &n.to_string(), 1).await;
     }
-    let rejected = txn.commit().await;
-    let expected = "the transaction has 65 branches; the maximum is 64";
-    assert!(
-        matches!(&rejected, Err(Error::Invalid(text)) if text.ends_with(expected)),
-        "{rejected:?}"
-    );
+    match txn.commit().await {
+        Err(Error::Invalid(text)) => assert_snapshot!(text),
+        other => panic!("{other:?}"),
+    }
     eventually("the notified branches are rolled back", || {
         orders.store.prepared().len() <= 1
     })
@@ -300,7 +295,7 @@ async fn failures_of_a_local_branch() {
         ),
         "{error}"
     );
-    assert!(rollback_only(txn).await.is_retryable());
+    assert!(synod::is_retryable(&rollback_only(txn).await));
 
     let txn = orders.participant.begin();
     let panicking = AssertUnwindSafe(async {
@@ -309,7 +304,7 @@ async fn failures_of_a_local_branch() {
         panic!("boom")
     });
     panicking.catch_unwind().await.unwrap_err();
-    assert!(!rollback_only(txn).await.is_retryable());
+    assert!(!synod::is_retryable(&rollback_only(txn).await));
 
     // The other database has prepared by the time that the failure is known.
     let other = TestService::with(orders.participant.clone(), MemoryStore::default()).await;
@@ -328,7 +323,7 @@ async fn failures_of_a_local_branch() {
         ),
         "{error}"
     );
-    other.settled().await;
+    other.idle().await;
     assert_eq!(other.store.prepare_count(), 1);
     orders.assert_untouched();
     other.assert_untouched();
@@ -341,7 +336,7 @@ async fn work_is_cancelled_at_the_deadline() {
     let orders = TestService::start(&coordinator).await;
     let options = TransactionOptions::default().deadline(Duration::from_millis(50));
     let options = RetryOptions::default().transaction(options);
-    let stuck = synod::retry(&orders.participant, options, async |txn| {
+    let stuck = orders.participant.transaction_with(options, async |txn| {
         let mut tx = txn.begin(&orders.resource).await?;
         tx.add("order", 1);
         std::future::pending::<Result<(), Error>>().await

@@ -21,10 +21,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Vote {
     /// The branch is durable and can commit despite any crash.
-    Commit {
-        /// See [`BranchRef::proof`](crate::command::BranchRef::proof). It is passed back with the commit.
-        proof: u64,
-    },
+    Commit,
     /// The branch made no writes and no locking reads, so it needs no outcome.
     ReadOnly,
     /// The branch was rolled back and can never commit.
@@ -89,6 +86,7 @@ pub enum InquiryResult {
 /// The cause of an abort, taken from the first abort proposal. It is stored in the outcome record, so every
 /// observer sees the same cause.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct AbortCause {
     pub kind: AbortKind,
     /// The branch that caused the abort, if any.
@@ -100,6 +98,7 @@ pub struct AbortCause {
 /// The category of an [`AbortCause`]. The discriminants are used in the log and on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[repr(u8)]
+#[non_exhaustive]
 pub enum AbortKind {
     /// The initiator requested the abort.
     Requested = 1,
@@ -134,6 +133,21 @@ impl AbortKind {
     #[must_use]
     pub fn from_u8(number: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| *kind as u8 == number)
+    }
+
+    /// Returns a short sentence for display, without a final period.
+    #[must_use]
+    pub fn summary(self) -> &'static str {
+        match self {
+            Self::Requested => "The initiator aborted",
+            Self::VotedAbort => "A branch voted to abort",
+            Self::RollbackOnly => "A call failed",
+            Self::Dropped => "The initiator dropped the transaction",
+            Self::Deadline => "The deadline passed",
+            Self::Operator => "An operator aborted",
+            Self::LockLost => "A required lock was lost",
+            Self::InitiatorLost => "The initiator was lost",
+        }
     }
 }
 
@@ -376,8 +390,6 @@ pub enum SessionResponse {
         branch: BranchId,
         resource: ResourceId,
         outcome: Outcome,
-        /// For a commit, the proof from the branch's vote; otherwise 0.
-        proof: u64,
     },
     /// Pushed by the leader: prepare this branch if the token and call count match, and respond with `Voted`.
     /// Resent until the vote arrives.
@@ -548,19 +560,31 @@ pub enum TransactionStatus {
     Expired,
 }
 
-/// A branch of a commit record and its delivery status.
+/// A branch of a commit record and how far it has completed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub struct BranchStatus {
     /// `None` once every branch of the transaction has acknowledged, because the outcome table then drops the
     /// ids.
     pub id: Option<(CallId, ExecutionId)>,
     pub resource: Database,
-    pub delivery: DeliveryStatus,
+    pub completion: CompletionStatus,
 }
 
-/// The progress of delivering a commit to one branch.
+impl BranchStatus {
+    #[must_use]
+    pub fn new(id: Option<(CallId, ExecutionId)>, resource: Database, completion: CompletionStatus) -> Self {
+        Self {
+            id,
+            resource,
+            completion,
+        }
+    }
+}
+
+/// The progress of one branch of a committed transaction in the completion phase.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum DeliveryStatus {
+pub enum CompletionStatus {
     /// Not acknowledged yet, as far as this replica knows.
     Pending,
     Acknowledged,

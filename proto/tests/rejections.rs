@@ -8,7 +8,7 @@ use synod_proto::limits::{
     MAX_BRANCHES, MAX_COMMAND_BYTES, MAX_DATABASE_NAME_BYTES, MAX_PAGE_SIZE, MAX_RESOURCES, MAX_TEXT_BYTES,
 };
 use synod_proto::session::{
-    BranchStatus, DeliveryStatus, Rejection, SessionRequest, SessionResponse, TransactionStatus,
+    BranchStatus, CompletionStatus, Rejection, SessionRequest, SessionResponse, TransactionStatus,
     TransactionSummary,
 };
 use synod_proto::text::truncate_text;
@@ -55,6 +55,7 @@ fn ids_are_sixteen_bytes_and_gtids_are_uuids_of_version_7() {
 
     let attach = |cluster_id, resources| {
         rejected(WireRequest::Attach(v1::Attach {
+            api_version: 1,
             request: 1,
             cluster_id,
             instance: None,
@@ -112,11 +113,21 @@ fn request_with_missing_fields_is_rejected() {
     );
 }
 
+/// J9: a build from before 0.1.0 encodes votes and commit records differently.
+#[test]
+fn j9_client_without_api_version_cannot_attach() {
+    assert_eq!(
+        rejected(WireRequest::Attach(v1::Attach::default())),
+        malformed("Attach.api_version", MalformedReason::Unversioned)
+    );
+}
+
 #[test]
 fn lists_and_strings_are_limited() {
     let resources = vec![id(); MAX_RESOURCES + 1];
     assert_eq!(
         rejected(WireRequest::Attach(v1::Attach {
+            api_version: 1,
             request: 1,
             cluster_id: None,
             instance: None,
@@ -128,6 +139,7 @@ fn lists_and_strings_are_limited() {
     );
     let named = |names| {
         rejected(WireRequest::Attach(v1::Attach {
+            api_version: 1,
             request: 1,
             cluster_id: None,
             instance: None,
@@ -214,7 +226,6 @@ fn unknown_outcomes_are_rejected() {
             branch: branch(),
             resource: id(),
             outcome: value,
-            proof: 0,
         };
         let expected = unknown("Deliver.outcome", value.into());
         assert_eq!(rejected_response(WireResponse::Deliver(deliver)), expected);
@@ -322,10 +333,12 @@ fn long_messages_are_truncated() {
     let wire = v1::SessionRequest::from(found(&long));
     assert_eq!(SessionRequest::try_from(wire), Ok(found(&cut)));
 
-    let status = |text: &String| BranchStatus {
-        id: Some((CallId(1), ExecutionId(2))),
-        resource: ResourceId([0x42; 16]).into(),
-        delivery: DeliveryStatus::Hazard(text.clone()),
+    let status = |text: &String| {
+        BranchStatus::new(
+            Some((CallId(1), ExecutionId(2))),
+            ResourceId([0x42; 16]).into(),
+            CompletionStatus::Hazard(text.clone()),
+        )
     };
     let wire = v1::BranchStatus::from(status(&long));
     assert_eq!(BranchStatus::try_from(wire), Ok(status(&cut)));

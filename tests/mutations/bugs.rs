@@ -141,14 +141,13 @@ bugs! {
     ServesBeforeBarrier: "A4", "a new leader serves requests before it has applied all earlier decided slots", Seeds(250);
     DeliveryForgottenEarly: "B10", "a delivery is dropped once one branch has acknowledged it", Seeds(20);
     DeliveryNotRetried: "T8", "a delivery is not retried", Seeds(20);
-    ProofNotDelivered: "C5", "a commit is delivered without the proof that was in its branch's vote", Seeds(20);
     // Locks.
     TokensBeginAgain: "I1", "a fencing token ignores grants made before this entry", Seeds(20);
     TokensTied: "I1", "two grants in one entry have the same fencing token", Seeds(500);
     WaiterOutlivesLease: "I2", "a waiter stays queued and acquires the lock after its lease has expired", Seeds(200);
     ExpiryByWallClock: "I5", "leases expire by the wall clock", Scenario("lease-during-clock-jump");
     DeposedLeaderConfirms: "I4", "a leader confirms a lease without checking that it is still the leader", Seeds(20);
-    GuardWithoutPin: "I14", "a lock that guards a commit is released before the commit is delivered", Seeds(100);
+    RequiredLockNotPinned: "I14", "a lock that a commit requires is released before the commit is delivered", Seeds(100);
     // Authorization.
     ServiceListsTransactions: "T19", "a service may list transactions", Seeds(40);
     ProposalNotAuthorized: "T19", "the role is not checked against a decoded proposal, such as an operator's abort", Seeds(40);
@@ -167,7 +166,6 @@ bugs! {
     AcknowledgedBeforeEffect: "T8", "a commit is acknowledged before the local commit", Seeds(20);
     RecoveryRollsBack: "C2", "a restarted process rolls back the prepared branches that it finds", Seeds(20);
     UndecidedTakenAsAborted: "T6", "a branch rolls back when its inquiry returns undecided", Seeds(20);
-    ProofForgotten: "C5", "an in-doubt branch forgets the proof that was in its vote", Exploration("retries");
     RolledBackAtDeadline: "T8", "an in-doubt branch rolls back at its deadline", Seeds(20);
     CommitWithCallUnanswered: "T4", "a commit is proposed while a call has no response", Seeds(100);
     LiveGuardIgnored: "T4", "a scope closes without the branch whose guard is still alive", Seeds(60);

@@ -13,7 +13,7 @@ use std::time::Duration;
 use synod::grpc::{LeaderClient, LeaderConnection, LeaderError};
 use synod::{Participant, ParticipantBuilder};
 use synod_console::text::shell_word;
-use synod_proto::environment::Connector;
+use synod_proto::net::Connector;
 use synod_proto::v1;
 use synod_proto::v1::admin_client::AdminClient;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
@@ -317,6 +317,7 @@ async fn explain(endpoints: &Endpoints, error: LeaderError) -> CliError {
             ),
             _ => (ExitKind::Failed, errors::format_status(&status)),
         },
+        _ => (ExitKind::Failed, error.to_string()),
     };
     CliError::new(exit, endpoints.adapt_commands(&text))
 }

@@ -13,6 +13,7 @@ use synod_proto::history::EncodedReport;
 use synod_proto::ids::{ClusterId, Gtid, Incarnation, ProcessNonce, RequestId, SessionId, UnixMillis};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{AbortCause, AbortKind, Decision, Rejection, SessionRequest, SessionResponse};
+use synod_snapshots::assert_snapshot;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -55,7 +56,14 @@ impl SingleReplica {
         let shutdown = CancellationToken::new();
         let stop = shutdown.clone();
         let running = tokio::spawn(async move {
-            let mut driver = Driver::new(own, replica, storage, WallClock::system(), published);
+            let mut driver = Driver::new(
+                own,
+                replica,
+                storage,
+                WallClock::system(),
+                published,
+                PeerRegistry::default(),
+            );
             let mut events = DriverChannels { peers, sessions };
             let result = driver.run(&mut events, &stop).await;
             result.and(driver.close().await)
@@ -112,7 +120,7 @@ impl SingleReplica {
             gtid,
             deadline: gtid.began_at().plus(1_000),
             proposal,
-            guards: Vec::new(),
+            required_locks: Vec::new(),
         };
         let command: Bytes = decide.encode();
         let request = SessionRequest::Decide {
@@ -207,7 +215,7 @@ async fn l9_full_disk_makes_the_replica_read_only_until_space_is_freed() {
     else {
         panic!("{rejected:?}")
     };
-    assert!(text.contains("free disk space"), "{text}");
+    assert_snapshot!(text);
     replica.wait_for_health(ReplicaHealth::NotServing).await;
     replica.disk.limit(None);
     replica.wait_for_health(ReplicaHealth::Serving).await;

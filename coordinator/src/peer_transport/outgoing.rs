@@ -8,8 +8,8 @@ use crate::security::Connection;
 use bytes::BytesMut;
 use std::io;
 use std::time::Duration;
-use synod_proto::environment::Connector;
 use synod_proto::ids::ReplicaId;
+use synod_proto::net::Connector;
 use synod_proto::random::Random;
 use synod_proto::version::ProtocolVersion;
 use tokio::io::AsyncWriteExt as _;
@@ -139,6 +139,7 @@ impl PeerTransport {
         }
         Ok(PeerConnection {
             handshake: self.identity.check(response, Some(peer), &client, &self.peers)?,
+            client,
             frames,
             socket,
         })

@@ -11,9 +11,9 @@ use axum::response::{IntoResponse, Response};
 use axum::{Json, Router, http::StatusCode, routing::get, routing::post};
 use serde::{Deserialize, Serialize};
 use sqlx::{PgConnection, PgPool};
+use synod::BoxError;
 use synod::steps::{Barrier, BarrierError, StepId};
-use synod::stores::postgres::PostgresResource;
-use synod::{BoxError, Retryable};
+use synod::stores::postgres::PostgresDatabase;
 use tokio::signal::unix::{SignalKind, signal};
 
 const SCHEMA: &str = "
@@ -30,7 +30,7 @@ const SCHEMA: &str = "
 
 #[derive(Clone)]
 struct App {
-    barrier: Barrier<PostgresResource>,
+    barrier: Barrier<PostgresDatabase>,
     pool: PgPool,
 }
 
@@ -58,9 +58,9 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     _ = tracing_subscriber::fmt().with_writer(std::io::stderr).try_init(); // Unless `traces.rs` has set one.
     let env = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
 
-    let store = PostgresResource::open(&env("DATABASE_URL")?).await?;
-    sqlx::raw_sql(SCHEMA).execute(store.pool()).await?;
-    let barrier = Barrier::builder(&store, "payments").open().await?;
+    let db = PostgresDatabase::open(&env("DATABASE_URL")?).await?;
+    sqlx::raw_sql(SCHEMA).execute(db.pool()).await?;
+    let barrier = Barrier::builder(&db, "payments").open().await?;
 
     let routes = Router::new()
         .route("/authorize", post(authorize))
@@ -69,7 +69,7 @@ pub(crate) async fn main() -> Result<(), BoxError> {
         .route("/ledger/{reference}", get(show));
     let mut sigterm = signal(SignalKind::terminate())?;
     let listener = tokio::net::TcpListener::bind(env("LISTEN")?).await?;
-    let server = axum::serve(listener, routes.with_state(App { barrier, pool: store.pool().clone() }));
+    let server = axum::serve(listener, routes.with_state(App { barrier, pool: db.pool().clone() }));
     Ok(server.with_graceful_shutdown(async move { _ = sigterm.recv().await }).await?)
 }
 
@@ -89,19 +89,19 @@ async fn authorize(State(app): State<App>, Json(payment): Json<NewPayment>) -> R
 }
 
 async fn capture(State(app): State<App>, Json(Payment { id }): Json<Payment>) -> Result<(), AppError> {
-    app.barrier.on_confirm(id, &(), async |mut tx| settle(&mut tx, id, "capture").await).await
+    app.barrier.on_confirm(id, &(), async |mut tx| finish(&mut tx, id, "capture").await).await
 }
 
 async fn void(State(app): State<App>, Json(Payment { id }): Json<Payment>) -> Result<(), AppError> {
-    app.barrier.on_cancel(id, &(), async |mut tx| settle(&mut tx, id, "void").await).await
+    app.barrier.on_cancel(id, &(), async |mut tx| finish(&mut tx, id, "void").await).await
 }
 
 /// Captures or voids the authorized amount. The barrier guarantees that the authorization is the payment's only entry.
-async fn settle(tx: &mut PgConnection, id: StepId, operation: &str) -> Result<(), AppError> {
+async fn finish(tx: &mut PgConnection, id: StepId, operation: &str) -> Result<(), AppError> {
     let sql = "INSERT INTO ledger (payment_id, reference, operation, cents)
                SELECT payment_id, reference, $2, cents FROM ledger WHERE payment_id = $1";
     sqlx::query(sql).bind(id.to_string()).bind(operation).execute(tx).await?;
-    tracing::info!(%id, operation, "settling a payment");
+    tracing::info!(%id, operation, "finishing a payment");
     Ok(())
 }
 
@@ -126,9 +126,7 @@ impl IntoResponse for AppError {
         let status = match &self {
             Self::Declined => StatusCode::PAYMENT_REQUIRED,
             Self::Barrier(Cancelled | Confirmed | NotTried | Mismatch | Expired) => StatusCode::CONFLICT,
-            Self::Barrier(error) if error.is_retryable() => StatusCode::SERVICE_UNAVAILABLE,
-            Self::Database(error) if error.is_retryable() => StatusCode::SERVICE_UNAVAILABLE,
-            _ => StatusCode::INTERNAL_SERVER_ERROR,
+            _ => synod::http_status(&self),
         };
         if status.is_server_error() {
             tracing::warn!(error = %self, "a request failed");

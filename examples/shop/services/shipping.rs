@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use sqlx::PgPool;
 use synod::inbox::{Delivery, HandlerTransaction, Inbox};
 use synod::outbox::{SendErrorKind, Sink};
-use synod::stores::postgres::PostgresResource;
+use synod::stores::postgres::PostgresDatabase;
 use synod::{BoxError, UnixMillis};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -55,13 +55,13 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     _ = tracing_subscriber::fmt().with_writer(std::io::stderr).try_init(); // Unless `traces.rs` has set one.
     let env = |name| std::env::var(name).map_err(|error| format!("{name}: {error}"));
 
-    let store = PostgresResource::open(&env("DATABASE_URL")?).await?;
-    sqlx::raw_sql(SCHEMA).execute(store.pool()).await?;
-    let inbox = Inbox::builder(&store, "shipping").handle("orders.placed", ship).open().await?;
+    let db = PostgresDatabase::open(&env("DATABASE_URL")?).await?;
+    sqlx::raw_sql(SCHEMA).execute(db.pool()).await?;
+    let inbox = Inbox::builder(&db, "shipping").handle("orders.placed", ship).open().await?;
 
     let routes = Router::new()
         .route("/events", post(receive).with_state(inbox))
-        .route("/shipments/{order_id}", get(show).with_state(store.pool().clone()));
+        .route("/shipments/{order_id}", get(show).with_state(db.pool().clone()));
     let mut sigterm = signal(SignalKind::terminate())?;
     let listener = tokio::net::TcpListener::bind(env("LISTEN")?).await?;
     Ok(axum::serve(listener, routes).with_graceful_shutdown(async move { _ = sigterm.recv().await }).await?)
@@ -70,8 +70,8 @@ pub(crate) async fn main() -> Result<(), BoxError> {
 /// Responds with 200 once the event's effect has committed, now or earlier. The sender then deletes the event.
 async fn receive(State(inbox): State<Inbox>, Json(event): Json<Event>) -> Result<(), (StatusCode, String)> {
     let Event { source, id, topic, time, is_forced, headers, body } = event;
-    let delivery = Delivery { source, id, topic, time, is_forced, headers, body: body.into(), ..Delivery::default() };
-    inbox.send(vec![delivery]).await.map_err(|error| {
+    let delivery = Delivery::new(source, id, topic).with_headers(headers).with_body(body);
+    inbox.send(vec![delivery.with_time(time).with_forced(is_forced)]).await.map_err(|error| {
         tracing::warn!(%error, "cannot apply an event");
         // The sender retries a 503 without limit. Other errors eventually make the event a dead letter.
         match error.kind {
@@ -82,7 +82,7 @@ async fn receive(State(inbox): State<Inbox>, Json(event): Json<Event>) -> Result
 }
 
 /// The inbox commits `tx` together with its record of the event.
-async fn ship(event: Delivery, mut tx: HandlerTransaction<PostgresResource>) -> Result<(), BoxError> {
+async fn ship(event: Delivery, mut tx: HandlerTransaction<PostgresDatabase>) -> Result<(), BoxError> {
     let order: Order = serde_json::from_slice(&event.body)?;
     let insert = sqlx::query("INSERT INTO shipments (order_id, sku, quantity) VALUES ($1, $2, $3)");
     insert.bind(&order.id).bind(&order.sku).bind(order.quantity).execute(&mut *tx).await?;

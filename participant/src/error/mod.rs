@@ -1,5 +1,8 @@
-//! Error types of the operations outside a running transaction, and of resource managers.
+//! Error types of the operations outside a running transaction, and the classification of all errors.
 
+mod barrier;
+mod class;
+mod publish;
 mod resource;
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 pub(crate) mod sql;
@@ -17,9 +20,19 @@ use tonic::{Code, Status};
 
 use text::impl_debug_as_display;
 
+pub use barrier::BarrierError;
+pub use class::{AsError, http_status, is_retryable};
+pub(crate) use class::{ErrorClass, is_retryable_http_status};
+pub use publish::PublishError;
 pub use resource::{ResourceError, RetryAdvice};
 
-impl_debug_as_display!(ConnectError, AttachError, OutcomeError, AbortError, DeliveryError,);
+impl_debug_as_display!(
+    ConnectError,
+    AttachError,
+    OutcomeError,
+    AbortError,
+    CompletionError,
+);
 
 /// A type-erased error. `?` converts any error type into it.
 pub type BoxError = Box<dyn Error + Send + Sync + 'static>;
@@ -97,6 +110,7 @@ pub(crate) fn is_security_failure(error: &(dyn Error + 'static)) -> bool {
 /// respond. The query can be retried.
 #[derive(thiserror::Error)]
 #[error("cannot get the outcome of {gtid}: {source}")]
+#[non_exhaustive]
 pub struct OutcomeError {
     /// The global transaction id.
     pub gtid: Gtid,
@@ -125,11 +139,11 @@ pub enum AbortError {
     },
 }
 
-/// Error returned when [`Committed::delivered`](crate::Committed::delivered) times out. The transaction
+/// Error returned when [`Committed::completed`](crate::Committed::completed) times out. The transaction
 /// remains committed, and every branch will eventually commit.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
-pub enum DeliveryError {
+pub enum CompletionError {
     /// At least one database has not yet acknowledged the commit.
     #[error(
         "{gtid} is committed, but not every database acknowledged it within {waited:?}; check that all \

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use synod_proto::environment::Connector;
+use synod_proto::net::Connector;
 use synod_proto::v1;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use synod_proto::wire::LEADER_METADATA_KEY;
@@ -59,6 +59,7 @@ pub struct LeaderConnection {
 
 /// Error returned by a [`LeaderClient`].
 #[derive(thiserror::Error)]
+#[non_exhaustive]
 pub enum LeaderError {
     /// Neither a leader nor the replica that it redirected to responded in time. The message has the last result of
     /// each replica. A call that was sent may have taken effect.

@@ -6,13 +6,14 @@
 //! transactional.
 //!
 //! ```no_run
-//! # mod shop { include!("../doctest/shop.rs"); }
-//! # use shop::{ReserveReply, ReserveRequest};
-//! use synod::{IncomingCall, Resource, stores::redb::RedbResource};
+//! # #[derive(prost::Message)]
+//! # struct ReserveRequest { #[prost(string)] sku: String, #[prost(uint64)] quantity: u64 }
+//! # struct ReserveReply { left: u64 }
+//! use synod::{Attached, IncomingCall, stores::redb::RedbDatabase};
 //! use tonic::{Request, Response, Status};
 //!
 //! async fn reserve(
-//!     stock: &Resource<RedbResource>,
+//!     stock: &Attached<RedbDatabase>,
 //!     request: Request<ReserveRequest>,
 //! ) -> Result<Response<ReserveReply>, Status> {
 //!     let txn = IncomingCall::of(&request)?;

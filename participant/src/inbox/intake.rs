@@ -49,7 +49,7 @@ impl Inbox {
         let relay = Relay::subscribe(self.inner.tables.clone(), &[consumer]).await?;
         Ok(Intake {
             inbox: self.clone(),
-            _relay_task: Arc::new(AbortOnDropHandle::new(tokio::spawn(relay.clone().run()))),
+            _relay_task: relay.spawn(),
             relay,
         })
     }
@@ -169,7 +169,7 @@ impl Intake {
             failed_count,
             reason: error.reason,
             retry_after: (!is_dead).then_some(retries.initial_backoff),
-            was_forced: false,
+            requeue_count: 0,
         }
     }
 

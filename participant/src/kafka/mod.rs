@@ -5,16 +5,15 @@
 //! use synod::inbox::Inbox;
 //! use synod::kafka::{ClientConfig, KafkaSink, KafkaSource};
 //! use synod::outbox::{Consumer, Outbox};
-//! # use synod::stores::redb::RedbResource;
+//! # use synod::stores::redb::RedbDatabase;
 //!
-//! # async fn run(orders: RedbResource, billing: RedbResource) -> Result<(), synod::BoxError> {
+//! # async fn run(orders: RedbDatabase, billing: RedbDatabase) -> Result<(), synod::BoxError> {
 //! let mut config = ClientConfig::new();
 //! config.set("bootstrap.servers", "localhost:9092");
 //!
 //! // In the service that publishes.
 //! let kafka = Consumer::new("kafka", KafkaSink::new(&config)?).topic("orders.placed");
 //! let outbox = Outbox::builder(&orders).consumer(kafka).open().await?;
-//! tokio::spawn(outbox.relay().run());
 //!
 //! // In the service that consumes.
 //! let inbox = Inbox::builder(&billing, "billing")
@@ -25,7 +24,7 @@
 //!     .open()
 //!     .await?;
 //! let source = KafkaSource::open(&config, &inbox, &["orders.placed"]).await?;
-//! tokio::spawn(source.run());
+//! // The outbox and the source work in the background until they are dropped.
 //! # Ok(())
 //! # }
 //! ```

@@ -13,6 +13,7 @@ use super::store::{
 use crate::admin::check_audit_info;
 use crate::error::text::impl_debug_as_display;
 use crate::resource::ResourceError;
+use crate::transaction::AsDatabase;
 
 /// Number of rows that one transaction changes. Keeps it short, since relays may wait for its locks.
 const PAGE_SIZE: usize = 500;
@@ -24,10 +25,10 @@ const PAGE_SIZE: usize = 500;
 /// message once for each consumer. A change of many messages takes several transactions; if it fails, repeat it.
 ///
 /// ```no_run
-/// # async fn example(store: synod::stores::redb::RedbResource) -> Result<(), synod::outbox::AdminError> {
+/// # async fn example(store: synod::stores::redb::RedbDatabase) -> Result<(), synod::outbox::AdminError> {
 /// use synod::outbox::{Admin, MessageFilter};
 ///
-/// let billing = MessageFilter { consumer: Some("billing".into()), ..MessageFilter::default() };
+/// let billing = MessageFilter::default().consumer("billing");
 /// let count = Admin::outbox(&store).requeue(&billing, false, "ada", "the handler is fixed").await?;
 /// # Ok(()) }
 /// ```
@@ -61,14 +62,14 @@ pub enum AdminError {
 impl Admin {
     /// Administers the messages published in the store.
     #[must_use]
-    pub fn outbox(store: &impl OutboxStore) -> Self {
-        Self::new(store.outbox_tables(), Side::Outbox)
+    pub fn outbox(database: &impl AsDatabase<Database: OutboxStore>) -> Self {
+        Self::new(database.as_database().outbox_tables(), Side::Outbox)
     }
 
     /// Administers the messages that the store's inboxes have parked. A consumer's name is then an inbox's name.
     #[must_use]
-    pub fn inbox(store: &impl OutboxStore) -> Self {
-        Self::new(store.outbox_tables(), Side::Inbox)
+    pub fn inbox(database: &impl AsDatabase<Database: OutboxStore>) -> Self {
+        Self::new(database.as_database().outbox_tables(), Side::Inbox)
     }
 
     pub(crate) fn new(tables: Arc<dyn OutboxTables>, side: Side) -> Self {

@@ -21,8 +21,9 @@ use bytes::Bytes;
 use synod_proto::ids::{MessageId, ResourceId, Sequence, UnixMillis};
 use synod_proto::message::SOURCE_PREFIX;
 
-pub use synod_participant_core::relay::{Failure, QueuedMessage, ReadRequest, RowId, Settlement};
+pub use synod_participant_core::relay::{Failure, QueuedMessage, ReadRequest, RelayResults, RowId};
 
+use self::sealed::Sealed;
 use super::{DeadLetterPolicy, Delivery, Message, PublishError};
 use crate::resource::{Connection, ResourceError, ResourceManager};
 
@@ -38,9 +39,17 @@ pub fn source_of(resource: ResourceId) -> String {
     format!("{SOURCE_PREFIX}{resource}")
 }
 
-/// A database that can hold an outbox. Implemented by the built-in stores.
-pub trait OutboxStore: ResourceManager + Clone {
+pub(crate) mod sealed {
+    pub trait Sealed {}
+}
+
+/// A database that can hold an [`Outbox`](super::Outbox). Use it as a bound in code that works with any of them.
+///
+/// This trait is sealed: only the [built-in databases](crate::stores) implement it, and its members are not part of the
+/// public API.
+pub trait OutboxStore: ResourceManager + Clone + Sealed {
     /// Returns the outbox's tables.
+    #[doc(hidden)]
     fn outbox_tables(&self) -> Arc<dyn OutboxTables>;
 
     /// Locks the message's key, unless it is empty, and inserts a row for each consumer that subscribes to its topic.
@@ -48,6 +57,7 @@ pub trait OutboxStore: ResourceManager + Clone {
     ///
     /// # Errors
     /// [`PublishError::NoRoute`] if there is no such consumer.
+    #[doc(hidden)]
     fn publish(
         &self,
         tx: &mut Connection<Self>,
@@ -97,7 +107,7 @@ pub trait OutboxTables: Send + Sync {
     async fn read(&self, queue: &Queue, request: &ReadRequest) -> Result<Vec<QueuedMessage>, ResourceError>;
 
     /// Writes a relay's results durably, but not necessarily atomically.
-    async fn settle(&self, queue: &Queue, settlement: &Settlement) -> Result<(), ResourceError>;
+    async fn write_results(&self, queue: &Queue, results: &RelayResults) -> Result<(), ResourceError>;
 
     /// Appends messages from a broker to an inbox's queue, durably and in order, even if it has no subscription. Skips
     /// a message that the queue already holds with the same source, id and key.
@@ -159,6 +169,7 @@ pub enum MessageState {
 
 /// Selects stored messages. A field that is `None` matches all.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct MessageFilter {
     /// The consumer's name.
     pub consumer: Option<String>,
@@ -172,6 +183,50 @@ pub struct MessageFilter {
     pub after: Sequence,
     /// Page size.
     pub max_count: usize,
+}
+
+impl MessageFilter {
+    /// Selects the messages of one consumer.
+    #[must_use]
+    pub fn consumer(mut self, consumer: impl Into<String>) -> Self {
+        self.consumer = Some(consumer.into());
+        self
+    }
+
+    /// Selects the messages of one topic.
+    #[must_use]
+    pub fn topic(mut self, topic: impl Into<String>) -> Self {
+        self.topic = Some(topic.into());
+        self
+    }
+
+    /// Selects the messages with this id.
+    #[must_use]
+    pub fn id(mut self, id: impl Into<String>) -> Self {
+        self.id = Some(id.into());
+        self
+    }
+
+    /// Selects the messages in this state.
+    #[must_use]
+    pub fn state(mut self, state: MessageState) -> Self {
+        self.state = Some(state);
+        self
+    }
+
+    /// Starts the page after this sequence number.
+    #[must_use]
+    pub fn after(mut self, sequence: Sequence) -> Self {
+        self.after = sequence;
+        self
+    }
+
+    /// Sets the page size.
+    #[must_use]
+    pub fn max_count(mut self, max_count: usize) -> Self {
+        self.max_count = max_count;
+        self
+    }
 }
 
 impl Default for MessageFilter {
@@ -189,6 +244,7 @@ impl Default for MessageFilter {
 
 /// A message that one consumer has not received yet, without its headers and body.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct StoredMessage {
     /// The row's number, unique among all queues of the database.
     pub sequence: Sequence,
@@ -214,6 +270,7 @@ pub struct StoredMessage {
 
 /// The state of one queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct QueueStatus {
     /// Its consumer and topic.
     pub queue: Queue,
@@ -258,6 +315,7 @@ pub enum AdminChange {
 
 /// An entry of a database's audit log.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct AuditRecord {
     /// Increases with each record.
     pub number: u64,

@@ -8,10 +8,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use synod_participant_core::session::{ConnectionId, SessionInput};
-use synod_proto::environment::Connector;
 use synod_proto::history::MAX_REPORT_BYTES;
 use synod_proto::ids::{InstanceTag, RequestId};
 use synod_proto::limits::{MAX_MESSAGE_BYTES, MAX_REPLICAS};
+use synod_proto::net::Connector;
 use synod_proto::session::{Decision, Outcome, SessionRequest, SessionResponse};
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use synod_proto::v1::session_response::Response as WireResponse;
@@ -171,7 +171,6 @@ fn read_all(
                     branch,
                     resource,
                     outcome: Outcome::Committed,
-                    proof: 0,
                 };
                 inputs.extend(branches.into_iter().map(deliver).map(received));
             }

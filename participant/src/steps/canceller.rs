@@ -16,7 +16,7 @@ use super::intents;
 use super::store::StepStore;
 use crate::outbox::Relay;
 use crate::resource::ResourceError;
-use crate::transaction::Resource;
+use crate::transaction::Attached;
 
 /// Interval at which the intents are listed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -28,7 +28,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_CONCURRENT_CANCELLATIONS: usize = 4;
 
 pub(super) struct Canceller<S: StepStore> {
-    pub(super) database: Resource<S>,
+    pub(super) database: Attached<S>,
     pub(super) topic: String,
     pub(super) relay: Relay,
     /// See [`plan_cancellations`].
@@ -64,7 +64,7 @@ impl<S: StepStore> Canceller<S> {
     async fn cancel_steps(&self) -> Result<(), ResourceError> {
         // Copied first, so that a step that is missing from the list has ended, and was not merely inserted later.
         let mut released = self.released().clone();
-        let intents = self.database.manager().list_intents(&self.topic).await?;
+        let intents = self.database.list_intents(&self.topic).await?;
         let plan = plan_cancellations(&intents, &released, self.database.participant().now());
         for intent in &intents {
             released.remove(&intent.id);
@@ -79,7 +79,7 @@ impl<S: StepStore> Canceller<S> {
     }
 
     async fn cancel(&self, steps: Vec<StepId>) -> Result<(), ResourceError> {
-        let cancelling = intents::cancel(self.database.manager(), &self.topic, &steps);
+        let cancelling = intents::cancel(&*self.database, &self.topic, &steps);
         let silent = |_| ResourceError::Unavailable("the database did not respond".into());
         if timeout(intents::CANCEL_TIMEOUT * 2, cancelling)
             .await

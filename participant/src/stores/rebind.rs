@@ -21,13 +21,14 @@ const MAX_LISTED_BRANCHES: usize = 20;
 /// an outcome for each of them. Choosing a different outcome than the transaction's other branches violates
 /// atomicity.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Rebind {
     /// Cluster id that the database is currently bound to.
     pub from: ClusterId,
     /// Cluster id to bind it to.
     pub to: ClusterId,
     /// The outcome to apply to each in-doubt branch.
-    pub settled: BTreeMap<BranchId, Outcome>,
+    pub outcomes: BTreeMap<BranchId, Outcome>,
     /// The operator's name, for the audit log.
     pub author: String,
     /// The reason, for the audit log.
@@ -35,20 +36,32 @@ pub struct Rebind {
 }
 
 impl Rebind {
+    /// Creates a request without outcomes, which suffices if the database has no in-doubt branch.
+    #[must_use]
+    pub fn new(from: ClusterId, to: ClusterId, author: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self {
+            from,
+            to,
+            outcomes: BTreeMap::new(),
+            author: author.into(),
+            reason: reason.into(),
+        }
+    }
+
     /// Validates the author and reason.
     pub(super) fn check(&self) -> Result<(), ResourceError> {
         crate::admin::check_audit_info(&self.author, &self.reason).map_err(ResourceError::Invalid)
     }
 
-    /// Returns an error unless `settled` lists exactly the in-doubt branches.
-    pub(super) fn settlement_error(&self, in_doubt: &[BranchId]) -> Option<ResourceError> {
-        if let Some(unknown) = self.settled.keys().find(|branch| !in_doubt.contains(branch)) {
+    /// Returns an error unless `outcomes` lists exactly the in-doubt branches.
+    pub(super) fn outcomes_error(&self, in_doubt: &[BranchId]) -> Option<ResourceError> {
+        if let Some(unknown) = self.outcomes.keys().find(|branch| !in_doubt.contains(branch)) {
             let text = format!("the database has no in-doubt branch {unknown}");
             return Some(ResourceError::Invalid(text));
         }
         let open: Vec<_> = in_doubt
             .iter()
-            .filter(|branch| !self.settled.contains_key(branch))
+            .filter(|branch| !self.outcomes.contains_key(branch))
             .collect();
         if open.is_empty() {
             return None;
@@ -75,7 +88,7 @@ impl Rebind {
             "{} bound the database to coordinator {}, previously {}",
             self.author, self.to, self.from
         );
-        for (branch, outcome) in &self.settled {
+        for (branch, outcome) in &self.outcomes {
             text.push_str(&format!(", with branch {branch} {outcome}"));
         }
         format!("{text}: {}", self.reason)

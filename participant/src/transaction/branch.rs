@@ -1,4 +1,4 @@
-//! The local transaction of a branch (steps 2 and 3 of a transaction). The application holds it in a guard
+//! The local transaction of a branch (the work and prepare phases). The application holds it in a guard
 //! while it works. Between guards, and from the last guard until the prepare, the scope holds it.
 
 use std::any::Any;
@@ -12,7 +12,7 @@ use tracing::Instrument as _;
 
 use super::scope::{IdleBranch, NOT_ENDED, PendingBranch};
 use super::shared_branch::{self, SharedBranchLoan};
-use super::{Error, Resource, Scope};
+use super::{Attached, Error, Scope};
 use crate::resource::{
     BranchContext, Connection, Continuation, PrepareResult, ResourceError, ResourceManager,
 };
@@ -42,7 +42,7 @@ enum TransactionOwner<R: ResourceManager> {
 
 /// Everything but the local transaction that is needed to prepare a branch.
 struct DedicatedBranch<R: ResourceManager> {
-    resource: Resource<R>,
+    resource: Attached<R>,
     context: BranchContext,
     work: WorkGuard,
 }
@@ -55,7 +55,7 @@ struct IdleTransaction<R: ResourceManager> {
 impl<R: ResourceManager> BranchTransaction<R> {
     pub(super) async fn begin(
         scope: &Arc<Scope>,
-        resource: &Resource<R>,
+        resource: &Attached<R>,
         mode: BranchMode,
     ) -> Result<Self, Error> {
         let (pending, start, idle) = scope.begin_branch(resource.id(), resource.label(), mode)?;
@@ -116,12 +116,12 @@ impl<R: ResourceManager> BranchTransaction<R> {
 
 async fn begin_local<R: ResourceManager>(
     scope: &Scope,
-    resource: &Resource<R>,
+    resource: &Attached<R>,
     branch: BranchId,
 ) -> Result<(R::Transaction, TransactionOwner<R>), Error> {
     let context = scope.admit(branch, resource.id(), resource.participant())?;
     let work = scope.work_started(branch, resource.id());
-    let tx = resource.manager().begin(&context).await?;
+    let tx = resource.begin(&context).await?;
     let resource = resource.clone();
     let branch = DedicatedBranch {
         resource,
@@ -132,12 +132,12 @@ async fn begin_local<R: ResourceManager>(
 }
 
 async fn continue_local<R: ResourceManager>(
-    resource: &Resource<R>,
+    resource: &Attached<R>,
     idle: Option<Box<dyn IdleBranch>>,
 ) -> Result<(R::Transaction, TransactionOwner<R>), Error> {
     let idle = idle.and_then(|idle| (idle as Box<dyn Any>).downcast::<IdleTransaction<R>>().ok());
     let IdleTransaction { mut tx, branch } = *idle.ok_or_else(Error::attached_twice)?;
-    let (manager, begun_with) = (resource.manager(), branch.resource.manager());
+    let (manager, begun_with) = (&**resource, &*branch.resource);
     manager
         .continue_branch(begun_with, &mut tx, Continuation::SameCall)
         .await?;

@@ -1,6 +1,7 @@
 //! A database that is attached to the participant.
 
 use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 
 use synod_proto::database::{Database, DatabaseName};
@@ -14,9 +15,12 @@ use crate::resource::{
 use crate::session::Participant;
 use crate::trace::{PendingSpan, spans};
 
-/// Handle to a database attached to the [`Participant`], used to
-/// [begin](crate::TransactionHandle::begin) branches on that database. Cheap to clone.
-pub struct Resource<R: ResourceManager> {
+/// A database that is [attached](Participant::attach) to the participant, so that branches can
+/// [begin](crate::TransactionHandle::begin) on it. Cheap to clone.
+///
+/// It is the only handle that a service needs. It dereferences to the database, as in `db.pool()`, and the builders of
+/// the outbox, the inbox, steps and the barrier all take it.
+pub struct Attached<R: ResourceManager> {
     participant: Participant,
     manager: Arc<R>,
     id: ResourceId,
@@ -24,7 +28,41 @@ pub struct Resource<R: ResourceManager> {
     label: Arc<str>,
 }
 
-impl<R: ResourceManager> Clone for Resource<R> {
+/// A database, whether or not it is [attached](Attached). An outbox, an inbox and a barrier take either, since they
+/// need no coordinator.
+pub trait AsDatabase {
+    /// The kind of database.
+    type Database: ResourceManager;
+
+    /// Returns the database.
+    fn as_database(&self) -> &Self::Database;
+}
+
+impl<R: ResourceManager> AsDatabase for R {
+    type Database = R;
+
+    fn as_database(&self) -> &R {
+        self
+    }
+}
+
+impl<R: ResourceManager> AsDatabase for Attached<R> {
+    type Database = R;
+
+    fn as_database(&self) -> &R {
+        self
+    }
+}
+
+impl<R: ResourceManager> Deref for Attached<R> {
+    type Target = R;
+
+    fn deref(&self) -> &R {
+        &self.manager
+    }
+}
+
+impl<R: ResourceManager> Clone for Attached<R> {
     fn clone(&self) -> Self {
         Self {
             participant: self.participant.clone(),
@@ -35,9 +73,9 @@ impl<R: ResourceManager> Clone for Resource<R> {
     }
 }
 
-impl<R: ResourceManager> std::fmt::Debug for Resource<R> {
+impl<R: ResourceManager> std::fmt::Debug for Attached<R> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Resource")
+        f.debug_struct("Attached")
             .field("id", &self.id)
             .finish_non_exhaustive()
     }
@@ -62,8 +100,8 @@ impl Participant {
     /// cannot be detected before the process has reached a leader; in that case transactional calls are
     /// rejected later and the reason is logged. Returns [`AttachError::Resource`] for a
     /// [copy](crate::stores::Identify) that still has its original's identity. See [`AttachError`] for other errors.
-    pub async fn attach<R: ResourceManager>(&self, manager: R) -> Result<Resource<R>, AttachError> {
-        let manager = Arc::new(manager);
+    pub async fn attach<R: ResourceManager>(&self, database: R) -> Result<Attached<R>, AttachError> {
+        let manager = Arc::new(database);
         let id = self.session().attach(manager.clone()).await?;
         manager.enforce_deadlines();
         let name = DatabaseName::new(&manager.name());
@@ -71,7 +109,7 @@ impl Participant {
             true => format!("the branch on database {}", Database { id, name }),
             false => format!("the branch on {name}"),
         };
-        Ok(Resource {
+        Ok(Attached {
             participant: self.clone(),
             manager,
             id,
@@ -80,7 +118,7 @@ impl Participant {
     }
 }
 
-impl<R: ResourceManager> Resource<R> {
+impl<R: ResourceManager> Attached<R> {
     pub(crate) fn participant(&self) -> &Participant {
         &self.participant
     }
@@ -114,18 +152,12 @@ impl<R: ResourceManager> Resource<R> {
         let prepared = PendingSpan::new(span.clone())
             .run(self.manager.prepare(context, tx))
             .await?;
-        if let PrepareResult::Durable { proof } = prepared {
+        if let PrepareResult::Durable = prepared {
             let session = self.participant.session();
             session.prepare_spans().insert(context.branch, &span);
-            session.branch_prepared(context, self.id, proof);
+            session.branch_prepared(context, self.id);
         }
         Ok(prepared)
-    }
-
-    /// Returns the resource manager, for reads and local transactions outside a global transaction.
-    #[must_use]
-    pub fn manager(&self) -> &R {
-        &self.manager
     }
 
     /// Validates a lock's fencing token in the local transaction that modifies the protected data, inside or

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use synod_participant_core::scope::BranchMode;
 use synod_proto::ids::{CallId, Gtid};
 
-use super::{BranchTransaction, Error, Resource, Scope};
+use super::{Attached, BranchTransaction, Error, Scope};
 use crate::resource::ResourceManager;
 
 /// Adds work to a global transaction: branches on this service's databases, and calls to other services.
@@ -43,8 +43,9 @@ impl TransactionHandle {
     ///
     /// The branch is rolled back if the deadline expires, or if this process learns that the transaction was
     /// decided without it. The coordinator does not know of an unprepared branch, and cannot notify it.
-    /// If the guard is alive at that moment, the handler or the work passed to [`retry`](crate::retry) is
-    /// cancelled. Code that runs outside both keeps its locks until it gives up the guard.
+    /// If the guard is alive at that moment, the handler or the work passed to
+    /// [`transaction`](crate::Participant::transaction) is cancelled. Code that runs outside both keeps its locks until
+    /// it gives up the guard.
     ///
     /// # Errors
     /// - [`Error::Invalid`], immediately, if the previous guard for this database is still alive. That guard
@@ -56,7 +57,7 @@ impl TransactionHandle {
     ///   The same holds if this future is dropped before it completes.
     pub async fn begin<R: ResourceManager>(
         &self,
-        database: &Resource<R>,
+        database: &Attached<R>,
     ) -> Result<BranchTransaction<R>, Error> {
         BranchTransaction::begin(&self.scope, database, BranchMode::Dedicated).await
     }
@@ -83,7 +84,7 @@ impl TransactionHandle {
     /// earlier call has rolled the branch back, the error is a retryable [`Error::Resource`].
     pub async fn begin_shared<R: ResourceManager>(
         &self,
-        database: &Resource<R>,
+        database: &Attached<R>,
     ) -> Result<BranchTransaction<R>, Error> {
         BranchTransaction::begin(&self.scope, database, BranchMode::Shared).await
     }
@@ -106,7 +107,7 @@ impl TransactionHandle {
     /// # Errors
     /// Returns [`Error::Invalid`] if the guard is still alive or the branch is shared, and [`Error::Closed`]
     /// if the work has finished.
-    pub fn discard_branch<R: ResourceManager>(&self, database: &Resource<R>) -> Result<(), Error> {
+    pub fn discard_branch<R: ResourceManager>(&self, database: &Attached<R>) -> Result<(), Error> {
         self.scope.discard_branch(database.id())
     }
 }

@@ -1,4 +1,4 @@
-//! The initiator's side of a global transaction, from begin (step 1) to delivery of the outcome (step 5).
+//! The initiator's side of a global transaction, from the begin phase to the completion phase.
 
 use std::fmt;
 use std::ops::Deref;
@@ -9,7 +9,7 @@ use synod_participant_core::session::RequestError;
 use synod_participant_core::transaction::CommitSubmission;
 use synod_proto::history::{Label, MAX_LABELS};
 use synod_proto::ids::Gtid;
-use synod_proto::limits::{DEFAULT_DEADLINE_MS, MAX_DEADLINE_MS, MAX_GUARDS};
+use synod_proto::limits::{DEFAULT_DEADLINE_MS, MAX_DEADLINE_MS, MAX_REQUIRED_LOCKS};
 use synod_proto::random::Random;
 use synod_proto::session::{Decision, Rejection};
 use tokio::time::Instant;
@@ -18,7 +18,7 @@ use tracing::Instrument as _;
 use super::scope::PrepareBatch;
 use super::{Error, Scope, TransactionHandle};
 use crate::error::text::impl_debug_as_display;
-use crate::error::{AbortError, BoxError, DeliveryError};
+use crate::error::{AbortError, BoxError, CompletionError, ErrorClass};
 use crate::locks::{Lock, LockError};
 use crate::panic::panic_message;
 use crate::random::random_u64;
@@ -29,7 +29,7 @@ use crate::trace::{PendingSpan, spans};
 /// Default time that a commit waits for this process's databases. A healthy database needs milliseconds.
 const DEFAULT_VISIBILITY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Options for [`Participant::begin_with`].
+/// Options for [`Participant::begin_with`] and [`Participant::transaction_with`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransactionOptions {
     deadline: Duration,
@@ -85,6 +85,8 @@ impl Participant {
     /// Begins a global transaction with the default options. The gtid is generated locally, so no round trip
     /// is needed. If this process has not yet reached the coordinator or has [lost it](Self::is_ready), the
     /// transaction rejects all branches and calls; begin a new one later.
+    ///
+    /// Prefer [`transaction`](Self::transaction), which also commits, retries and resolves.
     pub fn begin(&self) -> Transaction {
         self.begin_with(TransactionOptions::default())
     }
@@ -110,7 +112,8 @@ impl Participant {
     }
 }
 
-/// A global transaction at its initiator, created by [`Participant::begin`] or [`retry`](crate::retry).
+/// A global transaction at its initiator, created by [`Participant::begin`] or
+/// [`transaction`](crate::Participant::transaction).
 ///
 /// It dereferences to [`TransactionHandle`], which adds branches and calls. [`commit`](Self::commit) commits
 /// all of them atomically.
@@ -118,7 +121,7 @@ impl Participant {
 /// Dropping an uncommitted transaction aborts it in the background. If the process exits before the abort is
 /// sent, rows in other services stay locked until the leader considers this process lost, after 2.5 s, or at
 /// most until the deadline. [`abort`](Self::abort),
-/// [`retry`](crate::retry) and [`Participant::shutdown`] wait for the abort.
+/// [`transaction`](crate::Participant::transaction) and [`Participant::shutdown`] wait for the abort.
 #[derive(Debug)]
 #[must_use = "dropping a transaction aborts it"]
 pub struct Transaction {
@@ -137,7 +140,7 @@ impl Deref for Transaction {
 impl Transaction {
     /// Labels the transaction, so that an operator can find it with `synod txn list --label order=o-17` and see
     /// where its time went or why it aborted. A second value for a key replaces the first. In
-    /// [`retry`](crate::retry), the later attempts inherit the label.
+    /// [`transaction`](crate::Participant::transaction), the later attempts inherit the label.
     ///
     /// Labels are kept only in the leader's bounded history, where every operator and read-only client can read
     /// them. A value is truncated to 128 bytes. A key must have 1 to 32 bytes and no `=`, and a transaction can
@@ -162,10 +165,10 @@ impl Transaction {
         if !lock.is_held() {
             return Err(LockError::Lost(lock.lost_error()));
         }
-        match self.scope().require(lock.guards()) {
+        match self.scope().require(lock.required_locks()) {
             true => Ok(()),
             false => Err(LockError::Invalid(format!(
-                "a transaction can require at most {MAX_GUARDS} locks, and only before it is \
+                "a transaction can require at most {MAX_REQUIRED_LOCKS} locks, and only before it is \
                  committed"
             ))),
         }
@@ -176,7 +179,7 @@ impl Transaction {
     ///
     /// Before returning, this waits [up to 1 s](TransactionOptions::visibility_timeout) until the branches of
     /// this process are visible, so that the service can read its own writes.
-    /// [`Committed::is_visible`] says whether they do. [`Committed::delivered`] also waits for other services.
+    /// [`Committed::is_visible`] says whether they do. [`Committed::completed`] also waits for other services.
     ///
     /// A transaction that began no branch, made no call and required no lock succeeds without contacting the
     /// coordinator, which therefore has no record of it.
@@ -403,11 +406,11 @@ impl Committed {
     ///
     /// # Errors
     /// Fails if not every branch acknowledges within `timeout`. The transaction remains committed.
-    pub async fn delivered(&self, timeout: Duration) -> Result<(), DeliveryError> {
+    pub async fn completed(&self, timeout: Duration) -> Result<(), CompletionError> {
         if self.branch_count == 0 {
             return Ok(());
         }
-        let pending = |source| DeliveryError::Pending {
+        let pending = |source| CompletionError::Pending {
             gtid: self.gtid,
             waited: timeout,
             source,
@@ -510,4 +513,8 @@ impl fmt::Display for InDoubt {
     }
 }
 
-impl std::error::Error for InDoubt {}
+impl std::error::Error for InDoubt {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        ErrorClass::MayHaveCommitted.as_source()
+    }
+}

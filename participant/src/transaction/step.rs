@@ -11,7 +11,9 @@ use synod_proto::ids::{ExecutionId, ResourceId};
 use synod_proto::text::redact_urls;
 
 use super::scope::IdleBranch;
-use super::{Error, Resource, Retryable, Scope};
+use super::{Attached, Error, Scope};
+use crate::error::is_retryable;
+use crate::error::text::error_message;
 use crate::random::random_u64;
 use crate::resource::{BranchContext, ResourceManager};
 use crate::session::WorkGuard;
@@ -23,13 +25,13 @@ pub(crate) struct PendingTry {
     resource: ResourceId,
     /// Whether a failure prevents the commit.
     is_required: bool,
-    is_settled: bool,
+    is_finished: bool,
 }
 
 impl PendingTry {
     pub(crate) fn begin<R: ResourceManager>(
         scope: &Arc<Scope>,
-        database: &Resource<R>,
+        database: &Attached<R>,
         name: &str,
         is_required: bool,
     ) -> Result<Self, Error> {
@@ -45,7 +47,7 @@ impl PendingTry {
             start,
             resource: database.id(),
             is_required,
-            is_settled: false,
+            is_finished: false,
         })
     }
 
@@ -58,7 +60,7 @@ impl PendingTry {
     }
 
     /// Checks that the transaction still accepts work, and returns the context of the step's branch.
-    pub(crate) fn admit<R: ResourceManager>(&self, database: &Resource<R>) -> Result<BranchContext, Error> {
+    pub(crate) fn admit<R: ResourceManager>(&self, database: &Attached<R>) -> Result<BranchContext, Error> {
         let branch = self.start.id.branch;
         if self.scope.remaining().is_zero() {
             return Err(Error::DeadlineExceeded { gtid: branch.gtid });
@@ -90,7 +92,7 @@ impl PendingTry {
         }
         let ended = state.core.end_step(self.start);
         ended.map_err(|rejected| scope.branch_rejection_error(state, rejected))?;
-        self.is_settled = true;
+        self.is_finished = true;
         state.recorder.finish(self.start.call, None);
         let idle = state.idle.entry(branch.call);
         let idle = idle.or_insert_with(|| Box::new(new(scope.work_started(branch, self.resource))));
@@ -100,12 +102,12 @@ impl PendingTry {
         Ok(())
     }
 
-    pub(crate) fn fail(mut self, error: &impl Retryable) {
-        self.settle_failure(&redact_urls(&error.abort_reason()), error.is_retryable());
+    pub(crate) fn fail(mut self, error: &(dyn std::error::Error + 'static)) {
+        self.finish_with_failure(&redact_urls(&error_message(error)), is_retryable(error));
     }
 
-    fn settle_failure(&mut self, cause: &str, is_retryable: bool) {
-        self.is_settled = true;
+    fn finish_with_failure(&mut self, cause: &str, is_retryable: bool) {
+        self.is_finished = true;
         let mut state = self.scope.state();
         state.record_failure(self.start.call, is_retryable);
         state.recorder.finish(self.start.call, Some(cause));
@@ -115,8 +117,8 @@ impl PendingTry {
 
 impl Drop for PendingTry {
     fn drop(&mut self) {
-        if !self.is_settled {
-            self.settle_failure("the try was dropped before it completed", false);
+        if !self.is_finished {
+            self.finish_with_failure("the try was dropped before it completed", false);
         }
     }
 }

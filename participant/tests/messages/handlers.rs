@@ -9,7 +9,8 @@ use futures::future::join_all;
 use synod::BoxError;
 use synod::inbox::{Delivery, HandlerTransaction, Inbox};
 use synod::outbox::{SendError, SendErrorKind, Sink};
-use synod::stores::redb::{MAX_BRANCH_BYTES, MAX_VALUE_BYTES, RedbResource};
+use synod::stores::redb::{MAX_BRANCH_BYTES, MAX_VALUE_BYTES, RedbDatabase};
+use synod_snapshots::{assert_snapshot, transcript};
 use tokio::time::Instant;
 
 use super::support::{
@@ -34,7 +35,7 @@ impl std::fmt::Display for Unprintable {
 impl std::error::Error for Unprintable {}
 
 /// Appends the message, and then fails in the way that its body names.
-async fn faulty_handler(message: Delivery, mut tx: HandlerTransaction<RedbResource>) -> Result<(), BoxError> {
+async fn faulty_handler(message: Delivery, mut tx: HandlerTransaction<RedbDatabase>) -> Result<(), BoxError> {
     append(&mut tx, &message.key, &message.body)
         .await
         .map_err(WrapperError)?;
@@ -58,7 +59,7 @@ async fn faulty_handler(message: Delivery, mut tx: HandlerTransaction<RedbResour
 }
 
 /// Returns an inbox with [`faulty_handler`], and the number of its calls.
-async fn faulty_inbox(store: &RedbResource) -> (Inbox, Arc<AtomicUsize>) {
+async fn faulty_inbox(store: &RedbDatabase) -> (Inbox, Arc<AtomicUsize>) {
     let call_count = Arc::new(AtomicUsize::new(0));
     let count = call_count.clone();
     let builder = Inbox::builder(store, "billing").handle(TOPIC, move |message, tx| {
@@ -77,12 +78,9 @@ async fn g1_messages_are_deduplicated_by_inbox_source_and_id() {
     tokio::join!(send(run()), send(run()));
     send(vec![delivery("a", "2"), delivery("a", "3"), delivery("a", "3")]).await;
     assert_eq!(billing.effects("a"), "1 2 3");
-    let source = "another shop".into();
-    send(vec![Delivery {
-        source,
-        ..delivery("a", "1")
-    }])
-    .await;
+    let mut foreign = delivery("a", "1");
+    foreign.source = "another shop".into();
+    send(vec![foreign]).await;
     let mail = Inbox::builder(&billing.store, "mail").handle(TOPIC, faulty_handler);
     mail.open().await.unwrap().send(run()).await.unwrap();
     assert_eq!(billing.effects("a"), "1 2 3 1 1 2");
@@ -92,29 +90,24 @@ async fn g1_messages_are_deduplicated_by_inbox_source_and_id() {
 #[tokio::test(start_paused = true)]
 async fn h9_handler_failures_roll_back_and_name_their_cause() {
     use SendErrorKind::{Permanent, Rejected};
+    let transcript = transcript!();
     let billing = memory();
     let (inbox, _) = faulty_inbox(&billing).await;
     let cases = [
-        ("error", Rejected, "not today"),
-        ("long error", Rejected, "x… [cut]"),
-        ("unprintable error", Rejected, "the handler panicked: no text"),
-        ("permanent", Permanent, "never"),
-        ("panic", Rejected, "the handler panicked: not like this"),
-        ("hang", Rejected, "the handler timed out after 20s"),
-        (
-            "ignored error",
-            Rejected,
-            "cannot commit the handler's transaction",
-        ),
-        ("oversized write", Rejected, "values written by one branch"),
+        ("error", Rejected),
+        ("long error", Rejected),
+        ("unprintable error", Rejected),
+        ("permanent", Permanent),
+        ("panic", Rejected),
+        ("hang", Rejected),
+        ("ignored error", Rejected),
+        ("oversized write", Rejected),
     ];
-    for (fault, kind, cause) in cases {
+    for (fault, kind) in cases {
         let run = ["1", fault, "3"].map(|body| delivery(fault, body));
         let error = inbox.send(run.into()).await.unwrap_err();
-        assert!(
-            error.reason.contains(cause) && error.reason.len() < 1000,
-            "{error}"
-        );
+        assert!(error.reason.len() < 1000, "{error}");
+        transcript.add(fault, &error.reason);
         assert_eq!(
             (error.kind, error.delivered_count, &*effects(&billing, fault)),
             (kind, 1, "1")
@@ -137,7 +130,7 @@ async fn h9_lock_timeout_costs_no_attempt() {
     let (blocked, free) = tokio::join!(send("a"), send("b"));
     let error = blocked.unwrap_err();
     assert_eq!((error.kind, free), (SendErrorKind::Unavailable, Ok(())));
-    assert!(error.reason.contains("waiting for the lock"), "{error}");
+    assert_snapshot!(error.reason);
     drop(holder);
     send("a").await.unwrap();
     assert_eq!(effects(&billing, "a"), "1");

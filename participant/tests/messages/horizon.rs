@@ -6,7 +6,8 @@ use synod::UnixMillis;
 use synod::inbox::store::{InboxStore, Retention};
 use synod::inbox::{Delivery, InboxBuilder};
 use synod::outbox::{SendErrorKind, Sink};
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
+use synod_snapshots::{assert_snapshot, without_numbers};
 use tokio::time::sleep;
 
 use super::support::{
@@ -16,15 +17,12 @@ use crate::redb_support::row_count;
 
 const RETENTION: Duration = Duration::from_secs(4);
 
-fn short_retention(builder: InboxBuilder<RedbResource>) -> InboxBuilder<RedbResource> {
+fn short_retention(builder: InboxBuilder<RedbDatabase>) -> InboxBuilder<RedbDatabase> {
     builder.retention(RETENTION)
 }
 
 fn timed(body: &str, time: UnixMillis) -> Delivery {
-    Delivery {
-        time: Some(time),
-        ..delivery("a", body)
-    }
+    delivery("a", body).with_time(Some(time))
 }
 
 async fn wait_for_pruning(billing: &Receiver) {
@@ -37,11 +35,7 @@ async fn wait_for_pruning(billing: &Receiver) {
 
 async fn assert_before_horizon(orders: &Sender) {
     wait_for_counts(&orders.admin, Counts::dead(1)).await;
-    let reason = list(&orders.admin).await.remove(0).reason;
-    assert!(
-        reason.contains("horizon") && reason.contains("requeue --force"),
-        "{reason}"
-    );
+    assert_snapshot!(without_numbers(list(&orders.admin).await.remove(0).reason));
 }
 
 /// T13.
@@ -61,17 +55,14 @@ async fn t13_dead_letter_requeued_after_the_horizon_is_applied_only_by_force() {
     orders.wait_until_empty().await;
     assert_eq!(billing.effects("a"), "poison");
     let record = orders.admin.audit_log(None, 1).await.unwrap().remove(0);
-    assert!(record.text.contains("force-requeued"), "{record:?}");
+    assert_snapshot!(record.text);
 }
 
 /// T13: a forced message's row is kept for the whole retention, although the message is older than that.
 #[tokio::test(start_paused = true)]
 async fn t13_forced_message_is_still_deduplicated() {
     let billing = Receiver::open(&memory(), short_retention).await;
-    let forced = Delivery {
-        is_forced: true,
-        ..timed("1", UnixMillis(1))
-    };
+    let forced = timed("1", UnixMillis(1)).with_forced(true);
     billing.inbox.send(vec![forced.clone()]).await.unwrap();
     sleep(RETENTION - SECOND).await;
     billing.inbox.send(vec![forced]).await.unwrap();

@@ -1,11 +1,10 @@
 //! The disk of a sender or a receiver fails at each of its operations in turn.
 
-use synod::inbox::Delivery;
 use synod::inbox::store::{InboxStore, Retention};
-use synod::outbox::store::OutboxStore;
+use synod::outbox::OutboxStore;
 use synod::outbox::{Admin, Consumer, Message, MessageFilter, SendErrorKind, Sink};
 use synod::resource::{FinishResult, ResourceManager};
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod::{BoxError, UnixMillis};
 use synod_conformance::{MemoryDisk, PowerLoss};
 use tokio::time::sleep;
@@ -20,7 +19,7 @@ use crate::redb_support::{
 };
 use crate::support::log_capture::LogCapture;
 
-fn open(disk: &MemoryDisk) -> RedbResource {
+fn open(disk: &MemoryDisk) -> RedbDatabase {
     on_disk(disk, options()).unwrap()
 }
 
@@ -48,7 +47,7 @@ async fn publish_three(orders: &Sender, confirmed_count: &mut usize) -> Result<(
     outbox.publish(&mut tx, message("a", 2)).await?;
     store.prepare(&context, tx).await?;
     *confirmed_count = 2;
-    store.commit(&context.branch, 0).await?;
+    store.commit(&context.branch).await?;
     let mut tx = store.begin_local()?;
     tx.put("orders", "3", "").await?;
     outbox
@@ -60,9 +59,9 @@ async fn publish_three(orders: &Sender, confirmed_count: &mut usize) -> Result<(
 }
 
 /// Commits the in-doubt branch, and returns the bodies of the messages that the store must hold.
-async fn recover_published(store: &RedbResource, confirmed_count: usize) -> String {
+async fn recover_published(store: &RedbDatabase, confirmed_count: usize) -> String {
     for in_doubt in store.in_doubt().await.unwrap() {
-        let committed = store.commit(&in_doubt.context.branch, 0).await;
+        let committed = store.commit(&in_doubt.context.branch).await;
         assert_eq!(committed.unwrap(), FinishResult::Applied);
     }
     let rows = store.snapshot().unwrap().scan("orders", "").unwrap();
@@ -242,7 +241,7 @@ async fn power_loss_at_every_operation_while_consumers_are_unsubscribed() {
             Consumer::new("second", sink()).topic(OTHER_TOPIC),
         ];
         let orders = Sender::open(&open(&disk), &consumers).await;
-        let other = || Message::new(OTHER_TOPIC, "a", "x");
+        let other = || Message::new(OTHER_TOPIC, "x").key("a");
         orders
             .publish_all(vec![message("a", "kept"), other(), other()])
             .await;
@@ -358,10 +357,7 @@ async fn power_loss_at_every_operation_while_messages_are_parked() {
 async fn t13_power_loss_at_every_operation_while_pruning() {
     at_every_operation(4, async |operation| {
         let disk = formatted();
-        let old = vec![Delivery {
-            time: Some(UnixMillis(1)),
-            ..delivery("a", "1")
-        }];
+        let old = vec![delivery("a", "1").with_time(Some(UnixMillis(1)))];
         let billing = Receiver::open(&open(&disk), |builder| builder).await;
         billing.inbox.send(old.clone()).await.unwrap();
         fail_after(&disk, operation);

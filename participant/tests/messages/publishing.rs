@@ -2,6 +2,7 @@
 
 use synod::outbox::{Consumer, Delivery, Message, Outbox, OutboxError, PublishError};
 use synod::resource::{FinishResult, ResourceError, ResourceManager};
+use synod_snapshots::transcript;
 use tokio::time::sleep;
 
 use super::support::{
@@ -48,20 +49,18 @@ async fn sink_receives_the_message_as_published() {
         .publish_all(vec![message("a", 1).header("trace", "7")])
         .await;
     orders.wait_until_empty().await;
-    let expected = Delivery {
-        source: format!(
+    let expected = Delivery::new(
+        format!(
             "urn:synod:{}",
             orders.store.identity(None).await.unwrap().resource
         ),
-        id: ids[0].clone(),
-        topic: TOPIC.into(),
-        key: "a".into(),
-        headers: [("trace".into(), "7".into())].into(),
-        body: "1".into(),
-        time: Some(time),
-        attempt: 1,
-        is_forced: false,
-    };
+        ids[0].clone(),
+        TOPIC,
+    )
+    .with_key("a")
+    .with_headers([("trace".into(), "7".into())].into())
+    .with_body("1")
+    .with_time(Some(time));
     assert_eq!(sink.attempts(), [(expected, true)]);
 }
 
@@ -96,15 +95,15 @@ async fn h6_invalid_or_unroutable_messages_are_rejected() {
     tx.put("orders", "o1", "2 bolts").await.unwrap();
     let mut cases = vec![
         (
-            Message::new("orders", "a", "x"),
+            Message::new("orders", "x").key("a"),
             "no consumer subscribes to the topic `orders`; add one where the outbox is opened".to_owned(),
         ),
         (
-            Message::new(TOPIC, "a", vec![0; 600 << 10]),
+            Message::new(TOPIC, vec![0; 600 << 10]).key("a"),
             "the message's body: 614400 bytes, but the limit is 524288".to_owned(),
         ),
         (
-            Message::new(TOPIC, [0; 513], "x"),
+            Message::new(TOPIC, "x").key([0; 513]),
             "the message's key: 513 bytes, but the limit is 512".to_owned(),
         ),
     ];
@@ -129,19 +128,18 @@ async fn h6_invalid_or_unroutable_messages_are_rejected() {
 
 #[tokio::test(start_paused = true)]
 async fn invalid_consumers_are_rejected() {
+    let transcript = transcript!();
     let sink = RecordingSink::accepting;
-    for (second, cause) in [
-        (consumer("billing", sink()), "added twice"),
-        (consumer("inbox:mail", sink()), "reserved prefix"),
-        (Consumer::new("mail", sink()), "has no topic"),
-        (consumer("mail", sink()).topic(""), "invalid topic name"),
+    for (case, second) in [
+        ("a repeated name", consumer("billing", sink())),
+        ("an inbox's name", consumer("inbox:mail", sink())),
+        ("no topic", Consumer::new("mail", sink())),
+        ("an empty topic", consumer("mail", sink()).topic("")),
     ] {
         let builder = Outbox::builder(&memory()).consumer(consumer("billing", sink()));
         let error = builder.consumer(second).open().await.unwrap_err();
-        assert!(
-            matches!(&error, OutboxError::Invalid(text) if text.contains(cause)),
-            "{error}"
-        );
+        assert!(matches!(error, OutboxError::Invalid(_)), "{error}");
+        transcript.add(case, error);
     }
 }
 
@@ -153,7 +151,7 @@ async fn h2_h3_in_doubt_branch_blocks_only_its_own_keys() {
     let store = bound(on_disk(&disk, options()).unwrap()).await;
     let orders = Sender::open(&store, &[billing.consumer()]).await;
     orders.publish("a", "1").await;
-    let keyless = |body: &'static str| Message::without_key(TOPIC, body);
+    let keyless = |body: &'static str| Message::new(TOPIC, body);
     prepare(&orders, vec![message("a", 2), message("b", 1), keyless("early")]).await;
     store.close().await.unwrap();
 
@@ -174,11 +172,11 @@ async fn h2_h3_in_doubt_branch_blocks_only_its_own_keys() {
     let effects = || ["a", "b", "c", ""].map(|key| billing.effects(key));
     assert_eq!(effects(), ["1", "", "1", "late"]);
 
-    assert_eq!(store.commit(&branch(1), 0).await.unwrap(), FinishResult::Applied);
+    assert_eq!(store.commit(&branch(1)).await.unwrap(), FinishResult::Applied);
     orders.publish("a", "3").await;
     // F5: a repeated commit publishes nothing.
     assert_eq!(
-        store.commit(&branch(1), 0).await.unwrap(),
+        store.commit(&branch(1)).await.unwrap(),
         FinishResult::AlreadyApplied
     );
     assert_eq!(Counts::of(&orders.admin).await, Some(Counts::pending(4)));
@@ -196,7 +194,7 @@ async fn h6_branch_that_commits_after_an_unsubscription_keeps_its_message() {
     prepare(&orders, vec![message("a", "kept")]).await;
     let unsubscribing = orders.admin.unsubscribe("billing", None, "ops", "retired");
     assert_eq!(unsubscribing.await.unwrap(), 1);
-    store.commit(&branch(1), 0).await.unwrap();
+    store.commit(&branch(1)).await.unwrap();
     let status = orders.status().await;
     assert_eq!((status.is_subscribed, status.pending_count), (false, 1));
     let mut tx = store.begin_local().unwrap();
@@ -220,7 +218,7 @@ async fn h6_subscriptions_persist_and_each_process_relays_its_own() {
     let new_topic = Consumer::new("billing", billing.clone()).topic(OTHER_TOPIC);
     let second = Sender::open(&store, &[new_topic, consumer("mail", mail.clone())]).await;
     let publisher = Sender::open(&store, &[]).await;
-    let other = Message::new(OTHER_TOPIC, "b", "1");
+    let other = Message::new(OTHER_TOPIC, "1").key("b");
     publisher.publish_all(vec![message("a", 2), other]).await;
     let delivered = || {
         [

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use synod::UnixMillis;
 use synod::inbox::Inbox;
-use synod::outbox::store::{Failure, OutboxStore, Queue, ReadRequest, RowId, Settlement};
+use synod::outbox::store::{Failure, OutboxStore, Queue, ReadRequest, RelayResults, RowId};
 use synod::outbox::{DeadLetterPolicy, Sink, sink_fn};
-use synod::stores::redb::{RedbOptions, RedbResource};
+use synod::stores::redb::{RedbDatabase, RedbOptions};
 use tokio::sync::{Barrier, Semaphore};
 use tokio::time::sleep;
 
@@ -18,7 +18,7 @@ use super::support::{
 use crate::redb_support::in_memory;
 
 /// Returns a store whose clock is so fast that every lease has expired, so that all relays send at once.
-fn without_leases(options: RedbOptions) -> RedbResource {
+fn without_leases(options: RedbOptions) -> RedbDatabase {
     let clock = AtomicU64::new(now().0);
     in_memory(options.clock(move || UnixMillis(clock.fetch_add(10_000, Ordering::SeqCst))))
 }
@@ -94,7 +94,7 @@ async fn h7_redelivery_after_a_relay_kill_is_deduplicated() {
 
 /// Two relays run at once for a moment after a restore, so each may report the same message.
 #[tokio::test(start_paused = true)]
-async fn late_failure_does_not_undo_a_forced_requeue() {
+async fn late_failure_does_not_undo_a_requeue() {
     let orders = Sender::open(&memory(), &[consumer("billing", RecordingSink::accepting())]).await;
     orders.publish("a", "1").await;
     let (tables, queue) = (orders.store.outbox_tables(), billing_queue());
@@ -105,25 +105,27 @@ async fn late_failure_does_not_undo_a_forced_requeue() {
         excluded_rows: Vec::new(),
     };
     let row = tables.read(&queue, &request).await.unwrap()[0].row_id();
-    let fail = async |was_forced| {
+    let fail = async |requeue_count| {
         let failure = Failure {
             attempt_count: 1,
             failed_count: 1,
             reason: "rejected".into(),
             retry_after: None,
-            was_forced,
+            requeue_count,
         };
-        let settlement = Settlement {
+        let results = RelayResults {
             failed: vec![(row.clone(), failure)],
-            ..Settlement::default()
+            ..RelayResults::default()
         };
-        tables.settle(&queue, &settlement).await.unwrap();
+        tables.write_results(&queue, &results).await.unwrap();
         Counts::of(&orders.admin).await
     };
-    assert_eq!(fail(false).await, Some(Counts::dead(1)));
-    assert_eq!(requeue(&orders.admin, true).await, 1);
-    assert_eq!(fail(false).await, Some(Counts::pending(1)));
-    assert_eq!(fail(true).await, Some(Counts::dead(1)));
+    assert_eq!(fail(0).await, Some(Counts::dead(1)));
+    for (requeue_count, force) in (1..).zip([false, true, true]) {
+        assert_eq!(requeue(&orders.admin, force).await, 1);
+        assert_eq!(fail(requeue_count - 1).await, Some(Counts::pending(1)));
+        assert_eq!(fail(requeue_count).await, Some(Counts::dead(1)));
+    }
 }
 
 /// H10: both relays have the first message in flight at the same time.
@@ -159,11 +161,11 @@ async fn h18_result_for_a_reused_sequence_number_deletes_nothing() {
         sequence: stored[index].sequence,
         id: id.into(),
     });
-    let settlement = Settlement {
+    let results = RelayResults {
         delivered: delivered.into(),
         failed: Vec::new(),
     };
-    tables.settle(&billing_queue(), &settlement).await.unwrap();
+    tables.write_results(&billing_queue(), &results).await.unwrap();
     let request = ReadRequest {
         max_count: 10,
         policy: DeadLetterPolicy::HoldKey,

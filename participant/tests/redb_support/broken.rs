@@ -11,7 +11,7 @@ use synod::resource::{
     BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
     ResourceManager, Watermark,
 };
-use synod::stores::redb::{RedbOptions, RedbResource, RedbTransaction};
+use synod::stores::redb::{RedbDatabase, RedbOptions, RedbTransaction};
 use synod::{BoxError, BranchId, ClusterId, Gtid, ResourceId, UnixMillis};
 use synod_conformance::{Claims, Harness, InstanceSupport, MemoryDisk, MemoryDiskBackend, PowerLoss};
 
@@ -44,7 +44,7 @@ pub enum StoreFault {
     ReadersThatWriteAreReadOnly,
     LocksAreReadOnly,
     /// A prepared branch is aborted after its deadline.
-    SettlesAtTheDeadline,
+    AbortsAtTheDeadline,
     /// Only the process that committed a branch can prove the commit.
     ProofIsInMemory,
     /// A commit whose future is dropped leaves the branch busy forever.
@@ -102,7 +102,7 @@ impl StorageBackend for SyncSkippingBackend {
 /// One process's handle to a faulty store.
 pub struct FaultyStore {
     fault: StoreFault,
-    store: RedbResource,
+    store: RedbDatabase,
     skips_syncs: Arc<AtomicBool>,
     memory: Arc<Mutex<ProcessLocalState>>,
 }
@@ -155,7 +155,7 @@ impl FaultyStore {
     }
 
     async fn abort_expired(&self) -> Result<(), ResourceError> {
-        if self.has(StoreFault::SettlesAtTheDeadline) {
+        if self.has(StoreFault::AbortsAtTheDeadline) {
             for listed in self.store.in_doubt().await? {
                 if listed.context.deadline < now() {
                     self.store.abort(&listed.context.branch).await?;
@@ -203,7 +203,7 @@ impl ResourceManager for FaultyStore {
             }
         }
         if self.has(StoreFault::VotesWithNothingPrepared) && tx.has_failed {
-            return Ok(PrepareResult::Durable { proof: 0 });
+            return Ok(PrepareResult::Durable);
         }
         let is_taken_for_reader = match self.fault {
             StoreFault::ReadersThatWriteAreReadOnly => tx.has_looked_first,
@@ -215,7 +215,7 @@ impl ResourceManager for FaultyStore {
         }
         let _guard = self.skip_syncs_if(StoreFault::VotesBeforeItIsDurable);
         let prepared = self.store.prepare(&context, tx.tx).await?;
-        if let PrepareResult::Durable { .. } = prepared {
+        if let PrepareResult::Durable = prepared {
             let mut memory = self.memory();
             if self.has(StoreFault::ReadsAreDirty) {
                 memory.dirty.insert(context.branch, tx.items.clone());
@@ -225,7 +225,7 @@ impl ResourceManager for FaultyStore {
         Ok(prepared)
     }
 
-    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<FinishResult, ResourceError> {
+    async fn commit(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         if self.has(StoreFault::DroppedCommitsStayBusy) {
             if !self.memory().busy.insert(*branch) {
                 return Err(ResourceError::Busy { branch: *branch });
@@ -238,7 +238,7 @@ impl ResourceManager for FaultyStore {
             return Ok(FinishResult::Unknown("not prepared".into()));
         }
         let _guard = self.skip_syncs_if(StoreFault::CommitsBeforeItIsDurable);
-        let mut effect = self.store.commit(branch, proof).await?;
+        let mut effect = self.store.commit(branch).await?;
         match (self.fault, &effect) {
             (StoreFault::UnknownIsAcknowledged, FinishResult::Unknown { .. }) => {
                 effect = FinishResult::AlreadyApplied;

@@ -7,14 +7,13 @@ use std::future::{Ready, ready};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 
-use super::store::PROOF;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use synod::{ClusterId, Gtid};
 use synod_proto::command::{BranchRef, Decide, Proposal};
 use synod_proto::ids::{BranchId, RequestId, ResourceId, UnixMillis};
 use synod_proto::session::{
-    AbortCause, AbortKind, BranchStatus, Decision, DeliveryStatus, InquiryResult, Outcome, SessionRequest,
+    AbortCause, AbortKind, BranchStatus, CompletionStatus, Decision, InquiryResult, Outcome, SessionRequest,
     SessionResponse, TransactionStatus,
 };
 use synod_proto::{v1, wire};
@@ -120,7 +119,6 @@ impl TestCoordinator {
             call: branch.call,
             execution: branch.execution,
             resource,
-            proof: PROOF,
         };
         let committed = TestOutcomeRecord::Committed {
             branches: vec![named],
@@ -257,7 +255,6 @@ impl TestCoordinatorState {
                 branch: named.id(gtid),
                 resource: named.resource,
                 outcome,
-                proof: named.proof,
             };
             let has_it = |session: &&TestCoordinatorSession| session.resources.contains(&named.resource);
             for session in self.sessions.iter().filter(has_it) {
@@ -293,14 +290,16 @@ impl TestCoordinatorState {
                 read_only_count,
                 acknowledged,
             }) => {
-                let status = |named: &BranchRef| BranchStatus {
-                    id: Some((named.call, named.execution)),
-                    resource: named.resource.into(),
-                    delivery: if acknowledged.contains(&named.id(gtid)) {
-                        DeliveryStatus::Acknowledged
-                    } else {
-                        DeliveryStatus::Pending
-                    },
+                let status = |named: &BranchRef| {
+                    BranchStatus::new(
+                        Some((named.call, named.execution)),
+                        named.resource.into(),
+                        if acknowledged.contains(&named.id(gtid)) {
+                            CompletionStatus::Acknowledged
+                        } else {
+                            CompletionStatus::Pending
+                        },
+                    )
                 };
                 let branches = branches.iter().map(status).collect();
                 TransactionStatus::Committed {

@@ -14,9 +14,7 @@ use std::time::Duration;
 
 use http::{Method, StatusCode};
 use synod::resource::ResourceError;
-use synod::{
-    BoxError, Error, IncomingCall, Participant, Resource, Retryable as _, Transaction, TransactionHandle,
-};
+use synod::{Attached, BoxError, Error, IncomingCall, Participant, Transaction, TransactionHandle};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::{Channel, Endpoint, Server};
@@ -41,7 +39,7 @@ pub async fn eventually(what: &str, mut is_reached: impl FnMut() -> bool) {
 pub struct TestService {
     pub participant: Participant,
     pub store: MemoryStore,
-    pub resource: Resource<MemoryStore>,
+    pub resource: Attached<MemoryStore>,
 }
 
 impl TestService {
@@ -92,7 +90,7 @@ impl TestService {
     }
 
     /// Waits until no branch is prepared.
-    pub async fn settled(&self) {
+    pub async fn idle(&self) {
         eventually("nothing is prepared", || self.store.prepared().is_empty()).await;
     }
 
@@ -144,7 +142,7 @@ pub async fn call_in_process<T>(
         .await;
     match result.unwrap_or_else(|error| Err(error.into())) {
         Ok(value) => call.complete(StatusCode::OK, &headers).map(|()| value),
-        Err(error) => Err(call.fail(&error.to_string(), error.is_retryable(), Some(&headers))),
+        Err(error) => Err(call.fail(&error.to_string(), synod::is_retryable(&error), Some(&headers))),
     }
 }
 
@@ -153,7 +151,7 @@ pub const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn commit(txn: Transaction) {
     let committed = txn.commit().await.unwrap();
-    committed.delivered(DELIVERY_TIMEOUT).await.unwrap();
+    committed.completed(DELIVERY_TIMEOUT).await.unwrap();
 }
 
 /// Commits, and returns the `RollbackOnly` error that a failed call must cause.

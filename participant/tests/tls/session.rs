@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use synod::grpc::{LeaderClient, LeaderError};
 use synod::locks::LockError;
-use synod::stores::redb::{RedbOptions, RedbResource};
+use synod::stores::redb::{RedbDatabase, RedbOptions};
 use synod::tls::Tls;
-use synod::{AttachError, BoxError, Error, Participant, ParticipantBuilder, Resource};
+use synod::{AttachError, Attached, BoxError, Error, Participant, ParticipantBuilder};
 use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::security::Security;
 use synod_coordinator::server;
 use synod_proto::ids::ReplicaId;
 use synod_proto::v1;
 use synod_proto::v1::admin_client::AdminClient;
+use synod_snapshots::{assert_snapshot, transcript};
 use tokio::net::TcpListener;
 use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
@@ -63,7 +64,7 @@ impl Coordinator {
         self.builder(name).connect().await.unwrap()
     }
 
-    async fn set_owner(&self, database: &Resource<RedbResource>, name: &str) {
+    async fn set_owner(&self, database: &Attached<RedbDatabase>, name: &str) {
         let request = v1::SetOwnerRequest {
             resource: database.id().0.to_vec().into(),
             owner: identity(name),
@@ -145,6 +146,7 @@ async fn denied_session_recovers_when_its_certificate_and_role_are_fixed() {
 
 #[tokio::test]
 async fn tool_connects_with_any_client_role_and_is_limited_to_it() {
+    let transcript = transcript!();
     let coordinator = Coordinator::start().await;
     let tool = coordinator
         .builder("read-only/monitor")
@@ -152,13 +154,10 @@ async fn tool_connects_with_any_client_role_and_is_limited_to_it() {
         .connect()
         .await
         .unwrap();
-    let error = tool.attach(store()).await.unwrap_err();
-    assert!(error.to_string().contains("may not attach a database"), "{error}");
+    transcript.add("attach", tool.attach(store()).await.unwrap_err());
     let error = tool.lease(PATIENCE).await.unwrap_err();
-    assert!(
-        matches!(&error, LockError::Denied(text) if text.contains("read-only")),
-        "{error}"
-    );
+    assert!(matches!(error, LockError::Denied(_)), "{error}");
+    transcript.add("lease", error);
 }
 
 /// T20: a database serves only its owner, and a change of owner affects neither the other databases of a process
@@ -170,14 +169,9 @@ async fn t20_process_continues_without_a_database_that_changed_owner() {
     let orders = participant.attach(store()).await.unwrap();
     let stock = participant.attach(store()).await.unwrap();
     let other = coordinator.connect("service/other").await;
-    let error = other.attach(stock.manager().clone()).await.unwrap_err();
+    let error = other.attach((*stock).clone()).await.unwrap_err();
     assert!(matches!(error, AttachError::Rejected(_)), "{error}");
-    assert!(
-        error
-            .to_string()
-            .contains("belongs to spiffe://test/service/orders"),
-        "{error}"
-    );
+    assert_snapshot!(error);
     other.shutdown().await;
 
     coordinator.set_owner(&stock, "service/stock").await;
@@ -249,28 +243,25 @@ async fn from_env_reads_the_variables_of_the_cli() -> Result<(), BoxError> {
     Ok(())
 }
 
-fn store() -> RedbResource {
+fn store() -> RedbDatabase {
     in_memory(RedbOptions::default())
 }
 
 /// Commits a row, and waits until the coordinator has the acknowledgement. The branch of a failed attempt may keep
 /// its lock, so each has its own key.
-async fn write(participant: &Participant, database: &Resource<RedbResource>) -> Result<(), Error> {
+async fn write(participant: &Participant, database: &Attached<RedbDatabase>) -> Result<(), Error> {
     let txn = participant.begin();
     let key = txn.gtid().to_string();
     let mut tx = txn.begin(database).await?;
     tx.put("rows", &key, "written").await?;
     tx.end();
-    txn.commit().await?.delivered(PATIENCE).await.unwrap();
-    eventually("the row", async || {
-        row(database.manager(), "rows", &key).is_some()
-    })
-    .await;
+    txn.commit().await?.completed(PATIENCE).await.unwrap();
+    eventually("the row", async || row(&*database, "rows", &key).is_some()).await;
     Ok(())
 }
 
 /// Waits until a write fails with this reason.
-async fn assert_write_fails(participant: &Participant, database: &Resource<RedbResource>, reason: &str) {
+async fn assert_write_fails(participant: &Participant, database: &Attached<RedbDatabase>, reason: &str) {
     eventually(reason, async || {
         let error = write(participant, database).await.unwrap_err();
         error.to_string().contains(reason)

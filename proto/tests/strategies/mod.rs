@@ -15,9 +15,9 @@ use synod_proto::ids::{
     ReplicaId, RequestId, ResourceId, SharedBranchToken, UnixMillis, Version,
 };
 use synod_proto::limits::{
-    MAX_BRANCHES, MAX_CLAIM_NAMES, MAX_COMMAND_BYTES, MAX_GUARDS, MAX_HEADERS, MAX_LEASE_TTL_MS,
-    MAX_MESSAGE_KEY_BYTES, MAX_MESSAGE_TIME_MS, MAX_NAME_BYTES, MAX_RESOURCES, MAX_TEXT_BYTES,
-    MAX_TOPIC_BYTES, MAX_VALUE_BYTES, MIN_LEASE_TTL_MS,
+    MAX_BRANCHES, MAX_CLAIM_NAMES, MAX_COMMAND_BYTES, MAX_HEADERS, MAX_LEASE_TTL_MS, MAX_MESSAGE_KEY_BYTES,
+    MAX_MESSAGE_TIME_MS, MAX_NAME_BYTES, MAX_REQUIRED_LOCKS, MAX_RESOURCES, MAX_TEXT_BYTES, MAX_TOPIC_BYTES,
+    MAX_VALUE_BYTES, MIN_LEASE_TTL_MS,
 };
 use synod_proto::locks::{
     self, ForceRelease, LeaseGrant, ListKind, LockClaim, LockCommand, LockMode, LockName, LockServiceRequest,
@@ -26,7 +26,7 @@ use synod_proto::locks::{
 use synod_proto::message::{Delivery, SendError, SendErrorKind};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{
-    AbortCause, AbortKind, BranchStatus, BranchVote, Decision, DeliveryStatus, InDoubtPage, InDoubtState,
+    AbortCause, AbortKind, BranchStatus, BranchVote, CompletionStatus, Decision, InDoubtPage, InDoubtState,
     InDoubtTransaction, InquiringBranch, InquiryResult, Outcome, PendingRestore, Rejection, SessionRequest,
     SessionResponse, SharedBranch, TransactionStatus, TransactionSummary, UnreportedDatabase, Vote,
 };
@@ -105,10 +105,10 @@ pub(crate) fn abort_kind() -> impl Strategy<Value = AbortKind> {
 }
 
 pub(crate) fn cause() -> impl Strategy<Value = AbortCause> {
-    (abort_kind(), option::of((call(), execution())), text()).prop_map(|(kind, branch, text)| AbortCause {
-        kind,
-        branch,
-        text,
+    (abort_kind(), option::of((call(), execution())), text()).prop_map(|(kind, branch, text)| {
+        let mut cause = AbortCause::new(kind, text);
+        cause.branch = branch;
+        cause
     })
 }
 
@@ -123,12 +123,11 @@ fn branches_of_commit() -> impl Strategy<Value = Vec<BranchRef>> {
 /// Generates the branches of an abort, which may include several executions of one call.
 fn branches_of_abort() -> impl Strategy<Value = Vec<BranchRef>> {
     let call = prop_oneof![call(), (0..3u64).prop_map(CallId)];
-    btree_map((call, execution()), (resource(), any::<u64>()), 0..=MAX_BRANCHES).prop_map(|branches| {
-        let named = |((call, execution), (resource, proof))| BranchRef {
+    btree_map((call, execution()), resource(), 0..=MAX_BRANCHES).prop_map(|branches| {
+        let named = |((call, execution), resource)| BranchRef {
             call,
             execution,
             resource,
-            proof,
         };
         branches.into_iter().map(named).collect()
     })
@@ -251,7 +250,7 @@ fn lock_response() -> impl Strategy<Value = locks::LockServiceResponse> {
     ]
 }
 
-fn guard() -> impl Strategy<Value = RequiredLock> {
+fn required_lock() -> impl Strategy<Value = RequiredLock> {
     (lock_name(), any::<u64>()).prop_map(|(name, token)| RequiredLock {
         name,
         token: FencingToken(token),
@@ -264,14 +263,14 @@ pub(crate) fn decide() -> impl Strategy<Value = Decide> {
         gtid(),
         millis(),
         proposal(),
-        vec(guard(), 0..=MAX_GUARDS),
+        vec(required_lock(), 0..=MAX_REQUIRED_LOCKS),
     )
-        .prop_map(|(cluster_id, gtid, deadline, proposal, guards)| Decide {
+        .prop_map(|(cluster_id, gtid, deadline, proposal, required_locks)| Decide {
             cluster_id,
             gtid,
             deadline,
             proposal,
-            guards,
+            required_locks,
         })
 }
 
@@ -282,12 +281,14 @@ pub(crate) fn command() -> impl Strategy<Value = Command> {
         option::of(any::<[u8; 16]>()),
         replicas(1),
         replicas(0),
+        btree_map(any::<u8>().prop_map(ReplicaId), text(), 0..7),
     );
-    let change = change.prop_map(|(replica, id, voters, learners)| MembershipChange {
+    let change = change.prop_map(|(replica, id, voters, learners, addresses)| MembershipChange {
         replica: ReplicaId(replica),
         incarnation: id.map(Incarnation),
         voters,
         learners,
+        addresses,
     });
     prop_oneof![
         1 => Just(Command::Noop),
@@ -431,7 +432,7 @@ fn shared_branches() -> impl Strategy<Value = Vec<SharedBranch>> {
 
 fn vote() -> impl Strategy<Value = Vote> {
     prop_oneof![
-        any::<u64>().prop_map(|proof| Vote::Commit { proof }),
+        Just(Vote::Commit),
         Just(Vote::ReadOnly),
         text().prop_map(|cause| Vote::Abort { cause }),
     ]
@@ -463,19 +464,14 @@ pub(crate) fn rejection() -> impl Strategy<Value = Rejection> {
 }
 
 fn branch_status() -> impl Strategy<Value = BranchStatus> {
-    let delivery = prop_oneof![
-        Just(DeliveryStatus::Pending),
-        Just(DeliveryStatus::Acknowledged),
-        text().prop_map(DeliveryStatus::Hazard),
-        Just(DeliveryStatus::Settled),
+    let completion = prop_oneof![
+        Just(CompletionStatus::Pending),
+        Just(CompletionStatus::Acknowledged),
+        text().prop_map(CompletionStatus::Hazard),
+        Just(CompletionStatus::Settled),
     ];
-    (option::of((call(), execution())), database(), delivery).prop_map(|(id, resource, delivery)| {
-        BranchStatus {
-            id,
-            resource,
-            delivery,
-        }
-    })
+    (option::of((call(), execution())), database(), completion)
+        .prop_map(|(id, resource, completion)| BranchStatus::new(id, resource, completion))
 }
 
 pub(crate) fn status() -> impl Strategy<Value = TransactionStatus> {
@@ -578,12 +574,11 @@ pub(crate) fn response() -> impl Strategy<Value = SessionResponse> {
         (request_id(), decision())
             .prop_map(|(request, decision)| SessionResponse::Recorded { request, decision }),
         (branch(), result).prop_map(|(branch, result)| SessionResponse::InquiryResponse { branch, result }),
-        (branch(), resource(), outcome, any::<u64>()).prop_map(|(branch, resource, outcome, proof)| {
+        (branch(), resource(), outcome).prop_map(|(branch, resource, outcome)| {
             SessionResponse::Deliver {
                 branch,
                 resource,
                 outcome,
-                proof,
             }
         }),
         (branch(), resource(), any::<u64>(), any::<u32>()).prop_map(
@@ -638,18 +633,14 @@ fn delivery() -> impl Strategy<Value = Delivery> {
     ];
     let content = (name(), name(), headers, vec(any::<u8>(), 0..200));
     let metadata = (option::of(0..=MAX_MESSAGE_TIME_MS), any::<u32>(), any::<bool>());
-    (content, metadata).prop_map(
-        |((source, id, headers, body), (time, attempt, is_forced))| Delivery {
-            source,
-            id,
-            headers,
-            body: body.into(),
-            time: time.map(UnixMillis),
-            attempt,
-            is_forced,
-            ..Delivery::default()
-        },
-    )
+    (content, metadata).prop_map(|((source, id, headers, body), (time, attempt, is_forced))| {
+        Delivery::new(source, id, "")
+            .with_headers(headers)
+            .with_body(body)
+            .with_time(time.map(UnixMillis))
+            .with_attempt(attempt)
+            .with_forced(is_forced)
+    })
 }
 
 pub(crate) fn deliver_request() -> impl Strategy<Value = DeliverRequest> {

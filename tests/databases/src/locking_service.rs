@@ -7,8 +7,8 @@ use std::time::Duration;
 use sqlx::Executor;
 use synod::inbox::Inbox;
 use synod::outbox::{Consumer, Message, Outbox};
-use synod::stores::mysql::MySqlResource;
-use synod::stores::postgres::PostgresResource;
+use synod::stores::mysql::MySqlDatabase;
+use synod::stores::postgres::PostgresDatabase;
 use synod::{BoxError, Participant, TransactionOptions};
 
 /// Runs the service on a resource manager. A macro, because sqlx's connection types share no suitable trait.
@@ -37,14 +37,14 @@ macro_rules! serve {
             let consumer = Consumer::new("shop", inbox);
             let outbox = Outbox::builder(&store)
                 .consumer(consumer.topic("sales"))
-                .open()
+                .open_without_relay()
                 .await?;
             let mut tx = store.pool().begin().await?;
             outbox
-                .publish(&mut tx, Message::new("sales", "bolt", "1"))
+                .publish(&mut tx, Message::new("sales", "1").key("bolt"))
                 .await?;
             tx.commit().await?;
-            match outbox.relay().run().await {}
+            match outbox.run_relay().await {}
         } else {
             let coordinator = std::env::var("COORDINATOR")?;
             let participant = Participant::builder()
@@ -69,18 +69,15 @@ async fn idle() -> Result<(), BoxError> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), BoxError> {
-    tracing_subscriber::fmt()
-        .with_ansi(false)
-        .with_writer(std::io::stderr)
-        .init();
+    synod_processes::log_to_stderr();
     let arguments: Vec<_> = std::env::args().skip(1).collect();
     let [database, mode, seconds] = &arguments[..] else {
         return Err("usage: locking_service DATABASE branch|inbox DEADLINE_SECONDS".into());
     };
     let deadline = Duration::from_secs(seconds.parse()?);
     if database.starts_with("postgres:") {
-        serve!(PostgresResource::open(database).await?, mode, deadline)
+        serve!(PostgresDatabase::open(database).await?, mode, deadline)
     } else {
-        serve!(MySqlResource::open(database).await?, mode, deadline)
+        serve!(MySqlDatabase::open(database).await?, mode, deadline)
     }
 }

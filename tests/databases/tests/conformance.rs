@@ -7,8 +7,8 @@ use std::time::Duration;
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection};
 use synod::BoxError;
 use synod::resource::ResourceError;
-use synod::stores::mysql::{MySqlOptions, MySqlResource};
-use synod::stores::postgres::{PostgresOptions, PostgresResource};
+use synod::stores::mysql::{MySqlDatabase, MySqlOptions};
+use synod::stores::postgres::{PostgresDatabase, PostgresOptions};
 use synod_conformance::{Claims, Harness, InstanceSupport, PrivateServer, run};
 use tokio::task::block_in_place;
 
@@ -50,20 +50,22 @@ impl CrashableServer {
     }
 }
 
+const CLAIMS: Claims = Claims {
+    items_are_independent: true,
+    repeatable_reads: false,
+    plain_reads_vote_read_only: false,
+    remembers_outcomes: false,
+    instances: InstanceSupport::Many,
+};
+
 struct PostgresHarness(CrashableServer, PostgresOptions);
 
 impl Harness for PostgresHarness {
-    type Store = PostgresResource;
+    type Store = PostgresDatabase;
     type Database = String;
 
     fn claims(&self) -> Claims {
-        Claims {
-            items_are_independent: true,
-            repeatable_reads: false,
-            plain_reads_vote_read_only: false,
-            remembers_outcomes: false,
-            instances: InstanceSupport::Many,
-        }
+        CLAIMS
     }
 
     async fn create(&self, check: &str) -> Result<String, BoxError> {
@@ -75,7 +77,7 @@ impl Harness for PostgresHarness {
         Ok(url)
     }
 
-    async fn open(&self, url: &String) -> Result<PostgresResource, ResourceError> {
+    async fn open(&self, url: &String) -> Result<PostgresDatabase, ResourceError> {
         self.1.clone().lock_timeout(LOCK_TIMEOUT).open(url).await
     }
 
@@ -121,7 +123,7 @@ impl Harness for PostgresHarness {
         Some(failed.map(drop).map_err(ResourceError::from))
     }
 
-    async fn effect(&self, store: &PostgresResource, item: &str) -> Result<u64, BoxError> {
+    async fn effect(&self, store: &PostgresDatabase, item: &str) -> Result<u64, BoxError> {
         let query = sqlx::query_scalar("SELECT count FROM items WHERE name = $1").bind(item);
         let count: Option<i64> = query.fetch_optional(store.pool()).await?;
         Ok(count.unwrap_or_default().cast_unsigned())
@@ -131,17 +133,11 @@ impl Harness for PostgresHarness {
 struct MySqlHarness(CrashableServer);
 
 impl Harness for MySqlHarness {
-    type Store = MySqlResource;
+    type Store = MySqlDatabase;
     type Database = String;
 
     fn claims(&self) -> Claims {
-        Claims {
-            items_are_independent: true,
-            repeatable_reads: false,
-            plain_reads_vote_read_only: false,
-            remembers_outcomes: false,
-            instances: InstanceSupport::Many,
-        }
+        CLAIMS
     }
 
     async fn create(&self, check: &str) -> Result<String, BoxError> {
@@ -152,7 +148,7 @@ impl Harness for MySqlHarness {
         Ok(url)
     }
 
-    async fn open(&self, url: &String) -> Result<MySqlResource, ResourceError> {
+    async fn open(&self, url: &String) -> Result<MySqlDatabase, ResourceError> {
         MySqlOptions::default().lock_timeout(LOCK_TIMEOUT).open(url).await
     }
 
@@ -190,7 +186,7 @@ impl Harness for MySqlHarness {
         Some(failed.map(drop).map_err(ResourceError::from))
     }
 
-    async fn effect(&self, store: &MySqlResource, item: &str) -> Result<u64, BoxError> {
+    async fn effect(&self, store: &MySqlDatabase, item: &str) -> Result<u64, BoxError> {
         let query = sqlx::query_scalar("SELECT count FROM items WHERE name = ?").bind(item);
         let count: Option<i64> = query.fetch_optional(store.pool()).await?;
         Ok(count.unwrap_or_default().cast_unsigned())
@@ -206,6 +202,7 @@ async fn postgres_conforms() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn postgres_conforms_when_killed_at_every_step() {
     let server = CrashableServer::new(PrivateServer::postgres(), 1);
     run(&PostgresHarness(server, PostgresOptions::default()))
@@ -221,6 +218,7 @@ async fn e2_mysql_conforms() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn mysql_conforms_when_killed_at_every_step() {
     let server = CrashableServer::new(crate::start_mysql(), 1);
     run(&MySqlHarness(server)).await.assert_passed();

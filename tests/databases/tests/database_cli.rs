@@ -4,10 +4,9 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
-use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection, Row as _};
 use synod::resource::{BranchContext, ResourceManager};
-use synod::stores::mysql::MySqlResource;
-use synod::stores::postgres::{PostgresOptions, PostgresResource};
+use synod::stores::mysql::MySqlDatabase;
+use synod::stores::postgres::{PostgresDatabase, PostgresOptions};
 use synod::{ClusterId, Participant, Transaction, TransactionOptions};
 use synod_conformance::PrivateServer;
 use synod_processes::bank::MoveRequest;
@@ -16,10 +15,12 @@ use synod_processes::cluster::Cluster;
 use synod_processes::console::ConsoleProcess;
 use synod_processes::process::{ChildProcess, ReservedPort, command, run};
 use synod_processes::{STEP_TIMEOUT, eventually};
+use synod_snapshots::{assert_snapshot, transcript, without_numbers};
 use tempfile::TempDir;
 use tokio::io::AsyncBufReadExt as _;
 use tonic::transport::Endpoint;
 
+use crate::bank::{create_database, start_service};
 use crate::{CLUSTER_ID, branch};
 
 const NEXT: ClusterId = ClusterId([8; 16]);
@@ -27,21 +28,17 @@ const NEXT: ClusterId = ClusterId([8; 16]);
 /// A deadline that no test reaches.
 const LONG: Duration = Duration::from_secs(240);
 
-const TABLES: &str = "CREATE TABLE accounts (name VARCHAR(40) PRIMARY KEY, balance BIGINT NOT NULL);
-    CREATE TABLE transfers (name VARCHAR(40) PRIMARY KEY, account VARCHAR(40) NOT NULL, amount BIGINT NOT NULL);
-    INSERT INTO accounts VALUES ('ada', 0), ('bob', 0)";
-
 /// Runs a script and returns the first column of its rows, which must be text.
 pub(crate) async fn sql(url: &str, script: &str) -> Vec<String> {
-    let script = sqlx::raw_sql(AssertSqlSafe(script.to_owned()));
-    if url.starts_with("postgres:") {
-        let mut connection = PgConnection::connect(url).await.unwrap();
-        let rows = script.fetch_all(&mut connection).await.unwrap();
-        rows.iter().map(|row| row.get_unchecked(0)).collect()
-    } else {
-        let mut connection = MySqlConnection::connect(url).await.unwrap();
-        let rows = script.fetch_all(&mut connection).await.unwrap();
-        rows.iter().map(|row| row.get_unchecked(0)).collect()
+    let [rows] = crate::query(url, [script]).await.unwrap();
+    rows
+}
+
+/// Returns the name of the table `synod_resource` for a statement.
+fn resource_table(url: &str) -> &'static str {
+    match url.starts_with("postgres:") {
+        true => "synod.synod_resource",
+        false => "synod_resource",
     }
 }
 
@@ -97,16 +94,13 @@ struct Deployment {
 impl Deployment {
     async fn start(server: &PrivateServer) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let url = server.create_database("bank").unwrap();
-        sql(&url, TABLES).await;
+        let url = create_database(server, &["ada", "bob"].map(String::from), 0).await;
         let mut cluster = Cluster::new("deploy", directory.path()).with_stable_leader();
         cluster.start_all().await;
         let initiator = cluster.participant().await;
         let port = ReservedPort::take();
-        let mut service = command("bank_service");
-        service.args([&port.address(), &url, &cluster.addresses()]);
-        let mut service = ChildProcess::start("service", service, directory.path());
-        service.line("listening").await;
+        let arguments = ["grpc", &port.address(), &url, &cluster.addresses()];
+        let service = start_service("service", arguments, directory.path()).await;
         Self {
             url,
             cluster,
@@ -130,7 +124,7 @@ impl Deployment {
                 transfer: account.to_owned(),
                 account: account.to_owned(),
                 amount: 5,
-                is_shared: false,
+                ..MoveRequest::default()
             };
             let moved = txn.client(&channel, BankClient::new).r#move(leg).await;
             moved.ok().map(|_| txn)
@@ -196,13 +190,33 @@ async fn check_recipe(server: &PrivateServer, waiting: &str) {
     check_newer_schema(&url).await;
 }
 
+/// J9: in those tables, the column `schema_version` was named `version`.
+#[tokio::test(flavor = "multi_thread")]
+async fn j9_tables_from_before_the_first_release_are_rejected() {
+    for server in [&crate::postgres::SERVER, &crate::mysql::SERVER] {
+        let url = server.create_database("before_release").unwrap();
+        let (ddl, _) = database(&["schema", &url], 0).await;
+        sql(&url, &ddl.replace("schema_version", "version")).await;
+        let opened = match url.starts_with("postgres:") {
+            true => PostgresDatabase::open(&url).await.map(drop),
+            false => MySqlDatabase::open(&url).await.map(drop),
+        };
+        for error in [
+            opened.unwrap_err().to_string(),
+            database(&["in-doubt", &url], 1).await.1,
+        ] {
+            assert!(error.contains("created by a build before Synod 0.1.0"), "{error}");
+        }
+    }
+}
+
 /// The CLI can use tables that a newer library has migrated, unless that migration is incompatible.
 async fn check_newer_schema(url: &str) {
-    sql(url, "UPDATE synod_resource SET version = 99").await;
+    let table = resource_table(url);
+    sql(url, &format!("UPDATE {table} SET schema_version = 99")).await;
     database(&["in-doubt", url], 0).await;
-    sql(url, "UPDATE synod_resource SET oldest_compatible_version = 99").await;
-    let (_, error) = database(&["in-doubt", url], 1).await;
-    assert!(error.contains("require schema version 99"), "{error}");
+    sql(url, &format!("UPDATE {table} SET oldest_compatible_version = 99")).await;
+    assert_snapshot!(database(&["in-doubt", url], 1).await.1);
 }
 
 #[tokio::test]
@@ -268,26 +282,32 @@ async fn check_wrong_database_and_rebind<S: ResourceManager>(
     open: impl AsyncFn() -> S,
     prepare: impl AsyncFn(&S) -> BranchContext,
 ) {
+    let transcript = transcript!();
     let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::start("other", directory.path()).await;
     let recover = ["recover", url, "--endpoints", &cluster.addresses()];
-    let assert_all_reject = async |expected: &str| {
+    let assert_all_reject = async |case: &str| {
         for error in [
             database(&["in-doubt", url], 1).await.1,
             database(&recover, 1).await.1,
             rebind(url, &[], 1).await,
         ] {
-            assert!(error.contains(expected), "{error}");
+            // On MySQL, the schema is the database.
+            transcript.add(case, error.replace("in `shop`", "in `synod`"));
         }
     };
     let (ddl, _) = database(&["schema", url], 0).await;
-    assert_all_reject("there is no table `synod_resource`").await;
+    assert_all_reject("an empty database").await;
     assert_eq!(synod_tables(url).await, [""; 0]);
 
     sql(url, &format!("CREATE TABLE orders (sku VARCHAR(40)); {ddl}")).await;
-    assert_all_reject("no service has opened").await;
+    assert_all_reject("an unused database").await;
     assert_eq!(
-        sql(url, "SELECT 'unused' FROM synod_resource WHERE id = ''").await,
+        sql(
+            url,
+            &format!("SELECT 'unused' FROM {} WHERE id = ''", resource_table(url))
+        )
+        .await,
         ["unused"]
     );
 
@@ -302,14 +322,11 @@ async fn check_wrong_database_and_rebind<S: ResourceManager>(
 
     let first = prepare(&store).await;
     let name = first.branch.to_string();
-    let error = rebind(url, &[], 1).await;
-    assert!(error.contains("stop all processes"), "{error}");
+    transcript.add("a running service", without_numbers(rebind(url, &[], 1).await));
     drop(store);
     let (listed, error) = database(&recover, 1).await;
-    assert!(
-        error.contains(&format!("belongs to coordinator {CLUSTER_ID}")),
-        "{error}"
-    );
+    assert!(error.contains(&CLUSTER_ID.to_string()), "{error}");
+    transcript.add("another coordinator", error);
     assert!(listed.contains(&name), "{listed}");
 
     let error = rebind(url, &[], 1).await;
@@ -330,16 +347,16 @@ async fn check_wrong_database_and_rebind<S: ResourceManager>(
 async fn only_rebind_changes_the_binding_of_a_postgres_database() {
     let server = PrivateServer::postgres().unwrap();
     let url = server.create_database("shop").unwrap();
-    let open = async || PostgresResource::open(&url).await.unwrap();
-    check_wrong_database_and_rebind(&url, open, async |store: &PostgresResource| prepare_order!(store)).await;
+    let open = async || PostgresDatabase::open(&url).await.unwrap();
+    check_wrong_database_and_rebind(&url, open, async |store: &PostgresDatabase| prepare_order!(store)).await;
 }
 
 #[tokio::test]
 async fn only_rebind_changes_the_binding_of_a_mysql_database() {
     let server = crate::start_mysql().unwrap();
     let url = server.create_database("shop").unwrap();
-    let open = async || MySqlResource::open(&url).await.unwrap();
-    check_wrong_database_and_rebind(&url, open, async |store: &MySqlResource| prepare_order!(store)).await;
+    let open = async || MySqlDatabase::open(&url).await.unwrap();
+    check_wrong_database_and_rebind(&url, open, async |store: &MySqlDatabase| prepare_order!(store)).await;
 }
 
 /// The service's role needs TLS and a password, cannot create tables, and keeps Synod's in their own schema.
@@ -363,7 +380,7 @@ async fn postgres_with_tls_and_a_schema_is_recovered() {
     std::fs::write(&certificate, sql(&admin, &setup).await.concat()).unwrap();
     let (ddl, _) = database(&["schema", "postgres://", "--schema", SCHEMA], 0).await;
     let tables = format!(
-        "CREATE ROLE shop LOGIN PASSWORD 'hunter2'; CREATE TABLE orders (sku TEXT); CREATE SCHEMA \"{SCHEMA}\"; {ddl}
+        "CREATE ROLE shop LOGIN PASSWORD 'hunter2'; CREATE TABLE orders (sku TEXT); {ddl}
          GRANT USAGE ON SCHEMA \"{SCHEMA}\" TO shop; GRANT USAGE ON ALL SEQUENCES IN SCHEMA \"{SCHEMA}\" TO shop;
          GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public, \"{SCHEMA}\" TO shop"
     );
@@ -474,5 +491,5 @@ fn released_migrations_are_unchanged() {
     let postgres = include_str!("../../../participant/src/stores/postgres/migrations/0001_initial.sql");
     let mysql = include_str!("../../../participant/src/stores/mysql/migrations/0001_initial.sql");
     let digests = [postgres, mysql].map(|text| format!("{:.16x}", Sha256::digest(text)));
-    assert_eq!(digests, ["5bd43e4a371cd57b", "76c786b8da3157b3"]);
+    assert_eq!(digests, ["fb22b3af0230a4bc", "fdf7df694bcb6a59"]);
 }

@@ -15,6 +15,7 @@ use synod::{BoxError, UnixMillis};
 use synod_conformance::PrivateServer;
 use synod_processes::eventually;
 use synod_processes::process::{command, run};
+use synod_snapshots::{assert_snapshot, transcript};
 
 const TOPIC: &str = "orders";
 
@@ -76,18 +77,21 @@ async fn check_outbox<S: InboxStore>(
     store: &S,
     publish: impl AsyncFn(&Outbox<S>, Message) -> String,
 ) {
+    let transcript = transcript!();
     let open = async |consumer: Consumer| {
         let builder = Outbox::builder(store).consumer(consumer.topic(TOPIC));
-        builder.open().await.unwrap()
+        builder.open_without_relay().await.unwrap()
     };
     let accepting = || sink_fn(async |_| Ok(()));
     let failing = open(Consumer::new("billing", UnreachableSink)).await;
     let healthy = open(Consumer::new("mail", accepting())).await;
     let _stopped = open(Consumer::new("search", accepting())).await;
     // One of the two relays of `mail` stands by.
-    let relays = [&failing, &healthy, &healthy].map(|outbox| tokio::spawn(outbox.relay().run()));
-    let waiting = publish(&healthy, Message::new(TOPIC, "a", "now")).await;
-    let later = Message::new(TOPIC, "a", "later").delay(Duration::from_secs(3600));
+    let relays = [&failing, &healthy, &healthy].map(|outbox| tokio::spawn(outbox.run_relay()));
+    let waiting = publish(&healthy, Message::new(TOPIC, "now").key("a")).await;
+    let later = Message::new(TOPIC, "later")
+        .key("a")
+        .delay(Duration::from_secs(3600));
     let later = publish(&healthy, later).await;
 
     let expected = [
@@ -121,13 +125,13 @@ async fn check_outbox<S: InboxStore>(
 
     assert_eq!(cli.run(&format!("outbox show {waiting}"), 0).await.0, "now\n");
     let (_, error) = cli.change(&format!("outbox discard {waiting}"), 1).await;
-    assert!(error.contains("specify its consumer"), "{error}");
+    transcript.add("discard a message with two consumers", error);
     cli.change(&format!("outbox discard {waiting} --consumer billing"), 0)
         .await;
     let (cancelled, _) = cli.change(&format!("outbox cancel {later}"), 0).await;
     assert_eq!(cancelled, format!("cancelled message {later} for 3 consumers\n"));
     let (_, error) = cli.change("outbox unsubscribe mail --yes", 1).await;
-    assert!(error.contains("is delivering `orders` to `mail`"), "{error}");
+    transcript.add("unsubscribe a consumer with a relay", error);
     let (unsubscribed, _) = cli.change("outbox unsubscribe search --yes", 0).await;
     assert_eq!(
         unsubscribed,
@@ -142,6 +146,7 @@ async fn check_outbox<S: InboxStore>(
 /// T13: messages from before the horizon are parked as dead letters, and applied only by force. Two of them
 /// have the same id.
 async fn check_inbox<S: InboxStore>(cli: &Cli<'_>, store: &S) {
+    let transcript = transcript!();
     let applied_count = Arc::new(AtomicU32::new(0));
     let counter = applied_count.clone();
     let builder = Inbox::builder(store, "ledger").handle(TOPIC, move |_, _| {
@@ -150,14 +155,7 @@ async fn check_inbox<S: InboxStore>(cli: &Cli<'_>, store: &S) {
     });
     let inbox = builder.open().await.unwrap();
     let intake = inbox.intake().await.unwrap();
-    let message = |source: &str, time| Delivery {
-        source: source.to_owned(),
-        id: "7".to_owned(),
-        topic: TOPIC.to_owned(),
-        time: Some(UnixMillis(time)),
-        attempt: 1,
-        ..Delivery::default()
-    };
+    let message = |source: &str, time| Delivery::new(source, "7", TOPIC).with_time(Some(UnixMillis(time)));
     intake.accept(vec![message("first", 2_000)]).await;
     let retention = Retention {
         timed: Duration::from_secs(3600),
@@ -174,17 +172,13 @@ async fn check_inbox<S: InboxStore>(cli: &Cli<'_>, store: &S) {
     let dead = dead_letters().await;
     assert_eq!(dead.len(), 2, "{dead:?}");
     assert_eq!(dead[0]["consumer"], "ledger");
-    assert!(
-        dead[0]["reason"].as_str().unwrap().contains("horizon"),
-        "{dead:?}"
-    );
+    transcript.add("the dead letter's reason", dead[0]["reason"].as_str().unwrap());
     let queues = cli.rows("inbox status", "queues").await;
     assert_eq!((queues.len(), &queues[0]["dead_count"]), (1, &json!(2)));
     assert_eq!(cli.rows("outbox list", "messages").await, [Value::Null; 0]);
 
     for line in ["inbox discard 7", "inbox requeue 7 --force"] {
-        let (_, error) = cli.change(line, 1).await;
-        assert!(error.contains("different messages have the id 7"), "{error}");
+        transcript.add(line, cli.change(line, 1).await.1);
     }
     let (_, warning) = cli.change("inbox requeue --all --consumer ledger", 0).await;
     assert_eq!(warning, "");
@@ -194,8 +188,7 @@ async fn check_inbox<S: InboxStore>(cli: &Cli<'_>, store: &S) {
     .await;
 
     let force = format!("inbox requeue 7 --force --sequence {}", dead[1]["sequence"]);
-    let (_, warning) = cli.change(&force, 0).await;
-    assert!(warning.contains("possible duplicate"), "{warning}");
+    transcript.add("a forced requeue", cli.change(&force, 0).await.1);
     assert_eq!(
         cli.last_audit_record().await,
         "ann force-requeued message 7 from warehouse (dead for inbox `ledger`): checked"
@@ -235,7 +228,7 @@ async fn j7_operator_manages_messages_in_postgres() {
         .await
         .unwrap();
     let (_, error) = Cli { url, options: &[] }.run("outbox status", 1).await;
-    assert!(error.contains("there is no table `synod_resource`"), "{error}");
+    assert_snapshot!(error);
     let cli = Cli {
         url,
         options: &["--schema", "messages"],

@@ -8,12 +8,12 @@ use sqlx::AssertSqlSafe;
 use synod::inbox::store::{DedupState, InboxStore, Retention};
 use synod::outbox::DeadLetterPolicy::{self, HoldKey, Skip};
 use synod::outbox::store::{
-    AdminChange, Failure, MAX_READ_BYTES, OutboxTables, QueuedMessage, ReadRequest, RowId, Settlement, Side,
+    AdminChange, Failure, MAX_READ_BYTES, OutboxTables, QueuedMessage, ReadRequest, RelayResults, RowId, Side,
 };
 use synod::outbox::{Delivery, Message, MessageFilter, MessageState, PublishError, Queue};
 use synod::resource::{BranchContext, RetryAdvice};
-use synod::stores::mysql::MySqlResource;
-use synod::stores::postgres::{Isolation, PostgresResource};
+use synod::stores::mysql::MySqlDatabase;
+use synod::stores::postgres::{Isolation, PostgresDatabase};
 use synod::{MessageId, UnixMillis};
 use synod_processes::eventually;
 
@@ -49,14 +49,14 @@ macro_rules! check_contract {
 #[tokio::test(flavor = "multi_thread")]
 async fn postgres_keeps_the_storage_contracts() {
     let url = crate::postgres::SERVER.create_database("message_tables").unwrap();
-    let store = PostgresResource::open(&url).await.unwrap();
-    check_contract!(store, "ALTER SEQUENCE synod_outbox_sequence_seq RESTART");
+    let store = PostgresDatabase::open(&url).await.unwrap();
+    check_contract!(store, "ALTER SEQUENCE synod.synod_outbox_sequence_seq RESTART");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mysql_keeps_the_storage_contracts() {
     let url = crate::mysql::SERVER.create_database("message_tables").unwrap();
-    let store = MySqlResource::open(&url).await.unwrap();
+    let store = MySqlDatabase::open(&url).await.unwrap();
     check_contract!(store, "ALTER TABLE synod_outbox AUTO_INCREMENT = 1");
 }
 
@@ -78,14 +78,14 @@ impl<S: InboxStore> Fixture<S> {
 
     async fn check_delete_after_sequence_reuse(&self, reuse_sequences: impl AsyncFn()) {
         let (tables, queue) = (&self.tables, queue("reused"));
-        self.publish([Message::new("reused", "k", "old")]).await;
+        self.publish([Message::new("reused", "old").key("k")]).await;
         let old = self.read(&queue, HoldKey).await[0].row_id();
-        self.settle(&queue, &[&old], &[]).await;
+        self.write_results(&queue, &[&old], &[]).await;
         reuse_sequences().await;
-        self.publish([Message::new("reused", "k", "new")]).await;
+        self.publish([Message::new("reused", "new").key("k")]).await;
         let new = self.read(&queue, HoldKey).await;
         assert_eq!(new[0].sequence, old.sequence);
-        self.settle(&queue, &[&old], &[(&old, None)]).await;
+        self.write_results(&queue, &[&old], &[(&old, None)]).await;
         assert_eq!(self.read(&queue, HoldKey).await, new);
         assert_eq!(tables.content(&old).await.unwrap(), None);
         assert_eq!(
@@ -99,7 +99,7 @@ impl<S: InboxStore> Fixture<S> {
         for topic in ["Reused", "reused "] {
             let published = self
                 .store
-                .publish(&mut tx, MessageId([0; 16]), Message::new(topic, "k", ""))
+                .publish(&mut tx, MessageId([0; 16]), Message::new(topic, "").key("k"))
                 .await;
             assert!(
                 matches!(published, Err(PublishError::NoRoute { .. })),
@@ -145,9 +145,9 @@ impl<S: InboxStore> Fixture<S> {
             ("", "n2"),
             ("a", "a3"),
         ];
-        self.publish(messages.map(|(key, body)| Message::new("blocked", key, body)))
+        self.publish(messages.map(|(key, body)| Message::new("blocked", body).key(key)))
             .await;
-        let in_doubt = self.prepare([Message::new("blocked", "c", "c1")]).await;
+        let in_doubt = self.prepare([Message::new("blocked", "c1").key("c")]).await;
         let all = self.read(&queue, HoldKey).await;
         assert_eq!(bodies(&all), "a1 b1 n1 a2 b2 n2 a3");
         let rows: Vec<_> = all.iter().map(QueuedMessage::row_id).collect();
@@ -165,9 +165,9 @@ impl<S: InboxStore> Fixture<S> {
             (&rows[3], None),
             (&rows[5], Some(Duration::ZERO)),
         ];
-        self.settle(&queue, &[], &failed).await;
+        self.write_results(&queue, &[], &failed).await;
         // A dead letter ignores a further failure.
-        self.settle(&queue, &[], &[(&rows[3], Some(Duration::ZERO))])
+        self.write_results(&queue, &[], &[(&rows[3], Some(Duration::ZERO))])
             .await;
         let sendable = self.read(&queue, HoldKey).await;
         assert_eq!(bodies(&sendable), "a1 n2");
@@ -183,11 +183,9 @@ impl<S: InboxStore> Fixture<S> {
             Some((rows[1].id.clone(), failure(None).reason))
         );
         assert!(status.oldest_pending_age.unwrap() < HOUR);
-        let dead = MessageFilter {
-            state: Some(MessageState::Dead),
-            after: rows[2].sequence,
-            ..MessageFilter::default()
-        };
+        let dead = MessageFilter::default()
+            .state(MessageState::Dead)
+            .after(rows[2].sequence);
         let dead = tables.list(Side::Outbox, &dead).await.unwrap();
         let dead: Vec<_> = dead
             .iter()
@@ -196,7 +194,7 @@ impl<S: InboxStore> Fixture<S> {
         assert_eq!(dead, [(&rows[3].id, 2, 3, all[3].delivery.time)]);
 
         assert_eq!(tables.poll("a").await.unwrap(), BTreeSet::from([queue.clone()]));
-        self.settle(&queue, &[&rows[0], &rows[4], &rows[5], &rows[6]], &[])
+        self.write_results(&queue, &[&rows[0], &rows[4], &rows[5], &rows[6]], &[])
             .await;
         assert_eq!(tables.poll("a").await.unwrap(), BTreeSet::new());
         let (requeued, force) = (rows[3..].to_vec(), true);
@@ -211,21 +209,21 @@ impl<S: InboxStore> Fixture<S> {
         let state = MessageState::Dead;
         assert_eq!(self.change(AdminChange::Delete { rows, state }).await, 1);
         // A second relay reports its attempt from before the requeue.
-        self.settle(&queue, &[], &[(&all[3].row_id(), None)]).await;
+        self.write_results(&queue, &[], &[(&all[3].row_id(), None)]).await;
         let mut forced = all[3].clone();
-        forced.delivery.is_forced = true;
+        (forced.delivery.is_forced, forced.requeue_count) = (true, 1);
         assert_eq!(self.read(&queue, HoldKey).await, [forced]);
-        self.store.commit(&in_doubt.branch, 0).await.unwrap();
+        self.store.commit(&in_doubt.branch).await.unwrap();
         assert_eq!(bodies(&self.read(&queue, HoldKey).await), "a2 c1");
         let failure = Failure {
-            was_forced: true,
+            requeue_count: 1,
             ..failure(None)
         };
-        let settlement = Settlement {
+        let results = RelayResults {
             failed: vec![(all[3].row_id(), failure)],
-            ..Settlement::default()
+            ..RelayResults::default()
         };
-        tables.settle(&queue, &settlement).await.unwrap();
+        tables.write_results(&queue, &results).await.unwrap();
         assert_eq!(bodies(&self.read(&queue, HoldKey).await), "c1");
 
         let newest = tables.audit_log(None, 2).await.unwrap();
@@ -239,7 +237,7 @@ impl<S: InboxStore> Fixture<S> {
 
     async fn check_scheduled_order(&self) {
         let (tables, queue) = (&self.tables, queue("scheduled"));
-        let message = |body: &'static str| Message::new("scheduled", "k", body);
+        let message = |body: &'static str| Message::new("scheduled", body).key("k");
         let at = |body, ms| message(body).deliver_at(UnixMillis(ms));
         let far = UnixMillis(253_370_764_799_999);
         let later = message("later").delay(HOUR);
@@ -253,13 +251,11 @@ impl<S: InboxStore> Fixture<S> {
         ])
         .await;
         let in_doubt = self
-            .prepare([Message::new("other", "k", "").deliver_at(UnixMillis(0))])
+            .prepare([Message::new("other", "").key("k").deliver_at(UnixMillis(0))])
             .await;
-        let filter = MessageFilter {
-            topic: Some("scheduled".into()),
-            state: Some(MessageState::Scheduled),
-            ..MessageFilter::default()
-        };
+        let filter = MessageFilter::default()
+            .topic("scheduled")
+            .state(MessageState::Scheduled);
         let scheduled = tables.list(Side::Outbox, &filter).await.unwrap();
         assert_eq!(scheduled[1].time, Some(far));
         assert_eq!(bodies(&self.read(&queue, HoldKey).await), "0");
@@ -298,11 +294,11 @@ impl<S: InboxStore> Fixture<S> {
             consumer: "inbox:ledger".into(),
             topic: "foreign".into(),
         };
-        let parked = |id: &str, key: &'static str, body_bytes| Delivery {
-            key: key.into(),
-            headers: [("a\0".into(), "\"\0␀".into())].into(),
-            body: vec![0; body_bytes].into(),
-            ..delivery(id, None)
+        let parked = |id: &str, key: &'static str, body_bytes| {
+            delivery(id, None)
+                .with_key(key)
+                .with_headers([("a\0".into(), "\"\0␀".into())].into())
+                .with_body(vec![0; body_bytes])
         };
         let mut messages = vec![(parked("dead", "d", 0), Some(failure(None)))];
         messages.extend((0..20).map(|number| (parked(&format!("{number}\0"), "k", 0), None)));
@@ -351,7 +347,7 @@ impl<S: InboxStore> Fixture<S> {
 
     async fn publish(&self, messages: impl IntoIterator<Item = Message>) {
         let context = self.prepare(messages).await;
-        self.store.commit(&context.branch, 0).await.unwrap();
+        self.store.commit(&context.branch).await.unwrap();
     }
 
     async fn read(&self, queue: &Queue, policy: DeadLetterPolicy) -> Vec<QueuedMessage> {
@@ -364,8 +360,13 @@ impl<S: InboxStore> Fixture<S> {
         self.tables.read(queue, &request).await.unwrap()
     }
 
-    async fn settle(&self, queue: &Queue, delivered: &[&RowId], failed: &[(&RowId, Option<Duration>)]) {
-        let settlement = Settlement {
+    async fn write_results(
+        &self,
+        queue: &Queue,
+        delivered: &[&RowId],
+        failed: &[(&RowId, Option<Duration>)],
+    ) {
+        let results = RelayResults {
             delivered: delivered.iter().copied().cloned().collect(),
             failed: Vec::from_iter(
                 failed
@@ -373,7 +374,7 @@ impl<S: InboxStore> Fixture<S> {
                     .map(|&(row, retry_after)| (row.clone(), failure(retry_after))),
             ),
         };
-        self.tables.settle(queue, &settlement).await.unwrap();
+        self.tables.write_results(queue, &results).await.unwrap();
     }
 
     async fn change(&self, change: AdminChange) -> u64 {
@@ -382,10 +383,7 @@ impl<S: InboxStore> Fixture<S> {
 }
 
 async fn check_deduplication<S: InboxStore>(store: &S) {
-    let forced = Delivery {
-        is_forced: true,
-        ..delivery("forced", Some(5))
-    };
+    let forced = delivery("forced", Some(5)).with_forced(true);
     let all = [
         delivery("a\0", Some(10)),
         delivery("a?", Some(20)),
@@ -467,14 +465,7 @@ fn queue(topic: &str) -> Queue {
 }
 
 pub(crate) fn delivery(id: &str, time: Option<u64>) -> Delivery {
-    Delivery {
-        source: "warehouse".into(),
-        id: id.into(),
-        topic: "foreign".into(),
-        time: time.map(UnixMillis),
-        attempt: 1,
-        ..Delivery::default()
-    }
+    Delivery::new("warehouse", id, "foreign").with_time(time.map(UnixMillis))
 }
 
 fn failure(retry_after: Option<Duration>) -> Failure {
@@ -483,7 +474,7 @@ fn failure(retry_after: Option<Duration>) -> Failure {
         failed_count: 2,
         reason: "it's \0 broken?".into(),
         retry_after,
-        was_forced: false,
+        requeue_count: 0,
     }
 }
 

@@ -8,14 +8,14 @@ use axum::http::StatusCode;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::{Router, routing::put};
-use synod::stores::postgres::PostgresResource;
-use synod::{BoxError, IncomingCall, Participant, Resource, Retryable as _};
+use synod::stores::postgres::PostgresDatabase;
+use synod::{Attached, BoxError, IncomingCall, Participant};
 use synod_processes::Failpoint;
 
 #[derive(Clone)]
 struct Service {
     address: String,
-    database: Resource<PostgresResource>,
+    database: Attached<PostgresDatabase>,
     http: reqwest::Client,
     proxy: String,
     failpoint: Option<String>,
@@ -25,10 +25,7 @@ struct ServiceError(BoxError);
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), BoxError> {
-    tracing_subscriber::fmt()
-        .with_ansi(false)
-        .with_writer(std::io::stderr)
-        .init();
+    synod_processes::log_to_stderr();
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [listen, database, coordinator, proxy, failpoint @ ..] = &arguments[..] else {
         return Err("usage: http_service LISTEN DATABASE COORDINATOR PROXY [FAILPOINT]".into());
@@ -40,7 +37,7 @@ async fn main() -> Result<(), BoxError> {
     let service = Service {
         address: listen.clone(),
         database: participant
-            .attach(PostgresResource::open(database).await?)
+            .attach(PostgresDatabase::open(database).await?)
             .await?,
         http: reqwest::Client::builder().no_proxy().build()?,
         proxy: proxy.clone(),
@@ -113,7 +110,7 @@ impl<E: Into<BoxError>> From<E> for ServiceError {
 
 impl IntoResponse for ServiceError {
     fn into_response(self) -> Response {
-        let status = match self.0.is_retryable() {
+        let status = match synod::is_retryable(&self.0) {
             true => StatusCode::SERVICE_UNAVAILABLE,
             false => StatusCode::INTERNAL_SERVER_ERROR,
         };

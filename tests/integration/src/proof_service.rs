@@ -7,10 +7,7 @@ use synod_integration::proof::service::Service;
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> Result<(), BoxError> {
-    tracing_subscriber::fmt()
-        .with_ansi(false)
-        .with_writer(std::io::stderr)
-        .init();
+    synod_processes::log_to_stderr();
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let [role, database, announcements, broker @ ..] = &arguments[..] else {
@@ -27,11 +24,9 @@ async fn main() -> Result<(), BoxError> {
         #[cfg(feature = "kafka")]
         ("consumer", ["kafka", address]) => {
             let (config, topics) = (kafka_config(address), [synod_integration::proof::TOPIC]);
-            let source = async |inbox| {
-                let source = synod::kafka::KafkaSource::open(&config, &inbox, &topics).await?;
-                Ok::<_, BoxError>(source.run().await)
-            };
-            service.consume(source).await
+            service
+                .consume(async |inbox| synod::kafka::KafkaSource::open(&config, inbox, &topics).await)
+                .await
         }
         #[cfg(feature = "rabbitmq")]
         ("relay", ["rabbitmq", uri, exchange, _]) => {
@@ -43,14 +38,9 @@ async fn main() -> Result<(), BoxError> {
         #[cfg(feature = "rabbitmq")]
         ("consumer", ["rabbitmq", uri, _, queue]) => {
             let options = synod::rabbitmq::ConnectOptions::new(uri)?;
-            let source = async |inbox| {
-                synod::rabbitmq::RabbitMqSource::open(&options, &inbox, queue)
-                    .await?
-                    .run()
-                    .await;
-                Ok::<_, BoxError>(())
-            };
-            service.consume(source).await
+            service
+                .consume(async |inbox| synod::rabbitmq::RabbitMqSource::open(&options, inbox, queue).await)
+                .await
         }
         _ => Err(format!("unknown role or broker: {role} {broker:?}").into()),
     }

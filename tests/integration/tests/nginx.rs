@@ -9,9 +9,9 @@ use std::time::Duration;
 use reqwest::Method;
 use sqlx::PgPool;
 use synod::testing::Coordinator;
-use synod::{BoxError, Participant, RetryOptions, Transaction, TransactionOptions};
+use synod::{BoxError, Participant, Transaction, TransactionOptions};
 use synod_conformance::PrivateServer;
-use synod_processes::process::{ChildProcess, ReservedPort, command};
+use synod_processes::process::{ChildProcess, ReservedPort, command, command_in_path};
 use synod_processes::{Failpoint, STEP_TIMEOUT, eventually};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
@@ -88,8 +88,8 @@ struct CrashReport {
     total: i64,
 }
 
-/// Makes one call in [`synod::retry`], and kills the first instance at the failpoint. Asserts that exactly one
-/// write commits, that of the second instance, and that nothing stays prepared.
+/// Makes one call in [`Participant::transaction`], and kills the first instance at the failpoint. Asserts that exactly
+/// one write commits, that of the second instance, and that nothing stays prepared.
 async fn crash_during(method: Method, path: &str, failpoint: Failpoint) -> CrashReport {
     let mut fixture = Fixture::start(Some(failpoint)).await;
     let nginx = fixture.start_nginx("").await;
@@ -101,8 +101,8 @@ async fn crash_during(method: Method, path: &str, failpoint: Failpoint) -> Crash
         prepared
     };
     let errors = Mutex::new(Vec::new());
-    let options = RetryOptions::default().transaction(TransactionOptions::default().deadline(DEADLINE));
-    let work = synod::retry(&fixture.participant, options, async |txn| {
+    let options = TransactionOptions::default().deadline(DEADLINE);
+    let work = fixture.participant.transaction_with(options, async |txn| {
         let called = fixture.call(&txn, method.clone(), path).await;
         called.inspect_err(|error| errors.lock().unwrap().push(error.to_string()))?;
         Ok::<_, BoxError>(fixture.prepared_count().await)
@@ -236,12 +236,7 @@ impl Fixture {
         );
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("nginx.conf"), config).unwrap();
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        let program = std::env::split_paths(&path)
-            .map(|directory| directory.join("nginx"))
-            .find(|program| program.is_file())
-            .expect("nginx is in PATH; `./tests/run --integration nginx` installs it");
-        let mut nginx = command(program.to_str().unwrap());
+        let mut nginx = command_in_path("nginx");
         nginx.args(["-c", "nginx.conf", "-p"]).arg(directory.path());
         let mut process = ChildProcess::start("nginx", nginx, directory.path());
         eventually("nginx listens", async || {
@@ -257,7 +252,7 @@ impl Fixture {
         let response = txn.send(self.http.request(method, url)).await?;
         match response.error_for_status_ref() {
             Ok(_) => Ok(()),
-            // `retry` also sees that the call failed with a retryable status.
+            // `Participant::transaction` also sees that the call failed with a retryable status.
             Err(error) => Err(format!("{error}: {}", response.text().await?).into()),
         }
     }
@@ -272,7 +267,7 @@ impl Fixture {
         let committed = txn.commit().await;
         assert_eq!(called.is_ok(), committed.is_ok(), "{called:?}, {committed:?}");
         if let Ok(committed) = &committed {
-            committed.delivered(STEP_TIMEOUT).await.unwrap();
+            committed.completed(STEP_TIMEOUT).await.unwrap();
         }
         let expected = if committed.is_ok() { count } else { 0 };
         assert_eq!(self.take_writes().await.len(), expected, "{committed:?}");

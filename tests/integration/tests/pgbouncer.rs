@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex};
 
 use sqlx::{Connection as _, PgConnection};
 use synod::outbox::{Consumer, Message, Outbox, sink_fn};
-use synod::stores::postgres::PostgresResource;
+use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
 use synod_processes::eventually;
-use synod_processes::process::{ChildProcess, ReservedPort, command};
+use synod_processes::process::{ChildProcess, ReservedPort, command_in_path};
 use tokio::task::JoinSet;
 
 const WRITERS: usize = 8;
@@ -27,10 +27,10 @@ async fn publish_works_in_transaction_mode_while_the_store_uses_the_direct_url()
     let (port, directory) = (ReservedPort::take(), tempfile::tempdir().unwrap());
     let (_pgbouncer, pooled_url) = start_pgbouncer(&server, &port, directory.path()).await;
 
-    let rejection = PostgresResource::open(&pooled_url).await.unwrap_err().to_string();
+    let rejection = PostgresDatabase::open(&pooled_url).await.unwrap_err().to_string();
     assert!(rejection.contains("direct URL"), "{rejection}");
 
-    let store = PostgresResource::open(&direct_url).await.unwrap();
+    let store = PostgresDatabase::open(&direct_url).await.unwrap();
     let create = sqlx::raw_sql("CREATE TABLE commits (number BIGSERIAL PRIMARY KEY, id TEXT)");
     create.execute(store.pool()).await.unwrap();
     let received = Arc::new(Mutex::new(Vec::new()));
@@ -43,7 +43,6 @@ async fn publish_works_in_transaction_mode_while_the_store_uses_the_direct_url()
     });
     let outbox = Outbox::builder(&store).consumer(Consumer::new("billing", sink).topic("orders"));
     let outbox = Arc::new(outbox.open().await.unwrap());
-    tokio::spawn(outbox.relay().run());
 
     let mut writers = JoinSet::new();
     for _ in 0..WRITERS {
@@ -52,7 +51,7 @@ async fn publish_works_in_transaction_mode_while_the_store_uses_the_direct_url()
             for _ in 0..MESSAGES_PER_WRITER {
                 let mut tx = connection.begin().await.unwrap();
                 let id = outbox
-                    .publish(&mut tx, Message::new("orders", "key", ""))
+                    .publish(&mut tx, Message::new("orders", "").key("key"))
                     .await
                     .unwrap();
                 let record = sqlx::query("INSERT INTO commits (id) VALUES ($1)").bind(id.to_string());
@@ -94,12 +93,7 @@ async fn start_pgbouncer(
     );
     let config_path = directory.join("pgbouncer.ini");
     fs::write(&config_path, config).unwrap();
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let program = std::env::split_paths(&path)
-        .map(|directory| directory.join("pgbouncer"))
-        .find(|program| program.is_file())
-        .expect("pgbouncer is in PATH; `./tests/run --integration pgbouncer` installs it");
-    let mut pgbouncer = command(program.to_str().unwrap());
+    let mut pgbouncer = command_in_path("pgbouncer");
     // PgBouncer does not run as root.
     if fs::metadata(&config_path).unwrap().uid() == 0 {
         pgbouncer.args(["-u", "nobody"]);

@@ -20,12 +20,11 @@ use synod::outbox::{
     StoredMessage,
 };
 use synod::rabbitmq::{ConnectOptions, RabbitMqSink, RabbitMqSource};
-use synod::stores::postgres::PostgresResource;
+use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
 use synod_integration::proof::{self, Broker};
 use synod_integration::rabbitmq_server::{MAX_MESSAGE_BYTES, RabbitMqServer};
 use synod_processes::eventually;
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 const TOPIC: &str = proof::TOPIC;
@@ -122,11 +121,10 @@ async fn unroutable_message_is_a_dead_letter_that_names_the_cause() {
     let outbox = Outbox::builder(&store).consumer(consumer).open().await.unwrap();
     let mut tx = store.pool().begin().await.unwrap();
     outbox
-        .publish(&mut tx, Message::new("unbound", "key", "body"))
+        .publish(&mut tx, Message::new("unbound", "body").key("key"))
         .await
         .unwrap();
     tx.commit().await.unwrap();
-    let _relay = JoinSet::from_iter([outbox.relay().run()]);
     let stored = wait_for_states(&Admin::outbox(&store), &[MessageState::Dead]).await;
     assert_eq!(
         stored[0].reason,
@@ -296,20 +294,16 @@ async fn messages_of_other_producers_are_applied_once_and_need_an_id() {
     let mut applied = receiver.wait_for_bodies(2).await;
     applied.sort();
     assert_eq!(applied, ["first", "second"]);
-    let expected = Delivery {
-        source: "foreign".into(),
-        id: "1".into(),
-        topic: "foreign".into(),
-        headers: [
-            ("routing-key".into(), TOPIC.into()),
-            ("correlation-id".into(), "c".into()),
-            ("priority".into(), "7".into()),
-        ]
-        .into(),
-        body: "first".into(),
-        attempt: 1,
-        ..Delivery::default()
-    };
+    let expected = Delivery::new("foreign", "1", "foreign")
+        .with_headers(
+            [
+                ("routing-key".into(), TOPIC.into()),
+                ("correlation-id".into(), "c".into()),
+                ("priority".into(), "7".into()),
+            ]
+            .into(),
+        )
+        .with_body("first");
     let handled = receiver.handled.lock().unwrap();
     assert!(handled.contains(&expected), "{handled:?}");
 }
@@ -331,10 +325,7 @@ async fn h9_poison_message_is_parked_with_the_later_messages_of_its_key() {
     assert_eq!(receiver.wait_for_bodies(1).await, ["other"]);
 
     receiver.accepts_poison.store(true, Ordering::SeqCst);
-    let dead = MessageFilter {
-        id: Some("poison".into()),
-        ..MessageFilter::default()
-    };
+    let dead = MessageFilter::default().id("poison");
     receiver
         .admin
         .requeue(&dead, false, "test", "fixed")
@@ -374,7 +365,7 @@ async fn often_redelivered_message_is_parked_before_its_handler_runs() {
 async fn database_outage_causes_no_redelivery() {
     let route = Route::declare("outage", &[]).await;
     let server = PrivateServer::postgres().unwrap();
-    let store = PostgresResource::open(&server.create_database("outage").unwrap()).await;
+    let store = PostgresDatabase::open(&server.create_database("outage").unwrap()).await;
     let receiver = Receiver::open(store.unwrap(), route.name).await;
     let _source = receiver.consume(&route).await;
     server.kill().unwrap();
@@ -427,7 +418,7 @@ struct Route {
 
 /// An inbox that records its messages. It rejects the body `poison`, and takes 3 s for the body `slow`.
 struct Receiver {
-    store: PostgresResource,
+    store: PostgresDatabase,
     inbox: Inbox,
     admin: Admin,
     /// Includes attempts that were rolled back.
@@ -518,7 +509,7 @@ impl Route {
 }
 
 impl Receiver {
-    async fn open(store: PostgresResource, queue: &str) -> Self {
+    async fn open(store: PostgresDatabase, queue: &str) -> Self {
         let table = sqlx::raw_sql("CREATE TABLE applied (position BIGSERIAL, body TEXT)");
         table.execute(store.pool()).await.unwrap();
         let (handled, accepts_poison) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicBool::new(false)));
@@ -551,9 +542,9 @@ impl Receiver {
     }
 
     /// Runs a source until the result is dropped.
-    async fn consume(&self, route: &Route) -> JoinSet<()> {
+    async fn consume(&self, route: &Route) -> RabbitMqSource {
         let source = RabbitMqSource::open(&options(), &self.inbox, route.name).await;
-        JoinSet::from_iter([source.unwrap().run()])
+        source.unwrap()
     }
 
     /// Waits until at least `count` messages are applied, and returns their bodies in order.
@@ -575,8 +566,8 @@ fn options() -> ConnectOptions {
     ConnectOptions::new(&RABBITMQ.uri()).unwrap()
 }
 
-async fn database(name: &str) -> PostgresResource {
-    PostgresResource::open(&POSTGRES.create_database(&format!("test_{name}")).unwrap())
+async fn database(name: &str) -> PostgresDatabase {
+    PostgresDatabase::open(&POSTGRES.create_database(&format!("test_{name}")).unwrap())
         .await
         .unwrap()
 }
@@ -595,15 +586,10 @@ async fn wait_for_states(admin: &Admin, states: &[MessageState]) -> Vec<StoredMe
 }
 
 fn delivery(id: &str, body: &str) -> Delivery {
-    Delivery {
-        source: "urn:test".into(),
-        id: id.into(),
-        topic: TOPIC.into(),
-        key: format!("key-{id}").into(),
-        body: body.to_owned().into(),
-        time: Some(UnixMillis(1_700_000_000_120)),
-        ..Delivery::default()
-    }
+    Delivery::new("urn:test", id, TOPIC)
+        .with_key(format!("key-{id}"))
+        .with_body(body.to_owned())
+        .with_time(Some(UnixMillis(1_700_000_000_120)))
 }
 
 fn with_id(id: &str) -> BasicProperties {

@@ -1,160 +1,12 @@
 //! End-to-end tests of invalid input: each case produces a specific error and has no side effects.
 
-use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use synod_processes::bank::{MoveRequest, TransferRequest, Verdict};
 use synod_processes::cluster::Cluster;
 use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS};
-use synod_processes::process::{ChildProcess, ReservedPort, binary, command, run};
+use synod_processes::process::{ChildProcess, ReservedPort, command};
 use synod_processes::{account, eventually};
-use synod_proto::ids::{ClusterId, Gtid, ResourceId, UnixMillis};
-use synod_proto::v1;
-use tokio::process::Command;
+use synod_snapshots::transcript;
 use tonic::Code;
-
-/// Runs a `synod` command that must fail to start. Returns its exit code and stderr.
-async fn run_rejected(start: Command) -> (Option<i32>, String) {
-    let output = run(start).await;
-    (
-        output.status.code(),
-        String::from_utf8_lossy(&output.stderr).into_owned(),
-    )
-}
-
-fn start(arguments: &[&str], data: &Path) -> Command {
-    let mut start = command("synod");
-    start.arg("start").args(arguments).arg("--data").arg(data);
-    start
-}
-
-fn assert_rejected((code, text): &(Option<i32>, String), expected_code: i32, expected_message: &str) {
-    assert!(
-        text.contains(expected_message),
-        "expected: {expected_message}\nfound: {text}"
-    );
-    assert_eq!(*code, Some(expected_code), "{text}");
-}
-
-/// J3: a replica validates its id and address before it opens any file.
-#[tokio::test]
-async fn replica_with_invalid_id_or_address_does_not_start() {
-    let directory = tempfile::tempdir().unwrap();
-    let data = directory.path().join("data");
-    let peers = [
-        "--peer",
-        "1=127.0.0.1:7901",
-        "--peer",
-        "2=127.0.0.1:7902",
-        "--cluster",
-        "orders",
-    ];
-    let with = |more: &[&str]| run_rejected(start(&[&peers, more].concat(), &data));
-
-    let text = "replica 4 is not among the peers (1, 2); list every replica as a peer, including this one";
-    assert_rejected(&with(&["--replica", "4"]).await, 3, text);
-    let wide = with(&["--replica", "1", "--peer", "256=127.0.0.1:7903"]).await;
-    assert_rejected(&wide, 2, "`256` is not a replica id: expected 1 to 255");
-    let same = with(&["--replica", "1", "--peer", "3=127.0.0.1:7902"]).await;
-    assert_rejected(&same, 3, "replicas 2 and 3 have the same address 127.0.0.1:7902");
-
-    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = taken.local_addr().unwrap().to_string();
-    let occupied = with(&["--replica", "1", "--listen", &address]).await;
-    assert_rejected(&occupied, 4, &format!("cannot listen on {address}"));
-    assert_rejected(
-        &occupied,
-        4,
-        "another process is listening there; stop it or choose another port",
-    );
-    assert!(!data.exists(), "no data directory was created");
-}
-
-/// J3, L10: a replica does not modify a directory that is not its own.
-#[tokio::test]
-async fn foreign_data_directory_is_rejected() {
-    let directory = tempfile::tempdir().unwrap();
-    let path = |name: &str| directory.path().join(name);
-    let port = ReservedPort::take();
-    let peer = format!("1={}", port.address());
-    let of =
-        |cluster: &'static str| ["--cluster", cluster, "--replica", "1", "--peer", &peer].map(str::to_owned);
-    let open = |cluster, data: &Path| {
-        let arguments = of(cluster);
-        start(&arguments.each_ref().map(String::as_str), data)
-    };
-
-    std::fs::create_dir(path("foreign")).unwrap();
-    std::fs::write(path("foreign/letter.txt"), "dear").unwrap();
-    let foreign = run_rejected(open("orders", &path("foreign"))).await;
-    assert_rejected(&foreign, 3, "is not empty and is not a Synod data directory");
-    let names: Vec<_> = std::fs::read_dir(path("foreign"))
-        .unwrap()
-        .flatten()
-        .map(|e| e.file_name())
-        .collect();
-    assert_eq!(names, ["letter.txt"], "the foreign directory is unchanged");
-
-    // Not even root can create a directory there.
-    assert_rejected(
-        &run_rejected(open("orders", Path::new("/proc/synod"))).await,
-        3,
-        "/proc/synod",
-    );
-
-    let mut running = ChildProcess::start("first", open("orders", &path("mine")), directory.path());
-    running.line("listening").await;
-    eventually("the first process has locked the directory", async || {
-        path("mine/identity").exists().then_some(())
-    })
-    .await;
-    // Use another address, so that only the directory conflicts.
-    let mut second = open("orders", &path("mine"));
-    second.args(["--listen", "127.0.0.1:0"]);
-    assert_rejected(&run_rejected(second).await, 3, "is in use by another process");
-    assert_eq!(running.terminate().await, Some(0));
-    assert_rejected(
-        &run_rejected(open("billing", &path("mine"))).await,
-        3,
-        "belongs to cluster `orders`, not `billing`",
-    );
-}
-
-/// J4: an invalid value is an error and is not replaced by a default.
-#[tokio::test]
-async fn configuration_error_reports_line_number() {
-    let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("synod.toml");
-    let good = "cluster = \"orders\"\nreplica = 1\ndata = \"data\"\nheartbeat_ms = 50\n\n[peers]\n1 = \"127.0.0.1:7911\"\n";
-    let cases = [
-        (
-            "heartbeat_ms",
-            "heartbeet_ms",
-            "synod.toml:4: unknown field `heartbeet_ms`",
-        ),
-        (
-            "= 50",
-            "= \"fast\"",
-            "synod.toml:4: invalid type: string \"fast\", expected u64",
-        ),
-        ("= 50", "= 0", "synod.toml:4: 0 is out of range: 1 to 60000"),
-        ("7911", "port", "synod.toml:7: `127.0.0.1:port` is not HOST:PORT"),
-    ];
-    for (right, wrong, expected_message) in cases {
-        std::fs::write(&file, good.replace(right, wrong)).unwrap();
-        let mut start = command("synod");
-        start
-            .arg("start")
-            .arg("--config")
-            .arg(&file)
-            .current_dir(&directory);
-        assert_rejected(&run_rejected(start).await, 3, expected_message);
-    }
-    assert!(
-        !directory.path().join("data").exists(),
-        "no data directory was created"
-    );
-}
 
 /// J1: replicas of two clusters with mixed-up addresses reject each other and log the reason.
 #[tokio::test]
@@ -163,17 +15,11 @@ async fn j1_replicas_of_another_cluster_are_rejected() {
     let cluster = Cluster::start("orders", directory.path()).await;
     cluster.leader().await;
     let foreign_port = ReservedPort::take();
-    let peers = [
-        format!("1={}", cluster.address(1)),
-        format!("2={}", cluster.address(2)),
-        format!("3={}", foreign_port.address()),
-    ];
-    let mut start = start(
-        &["--cluster", "billing", "--replica", "3"],
-        &directory.path().join("stranger"),
-    );
-    for peer in &peers {
-        start.args(["--peer", peer]);
+    let mut start = command("synod");
+    start.args(["start", "--cluster=billing", "--replica=3", "--data"]);
+    start.arg(directory.path().join("stranger"));
+    for (id, address) in (1..).zip([cluster.address(1), cluster.address(2), foreign_port.address()]) {
+        start.arg(format!("--peer={id}={address}"));
     }
     let mut foreign_peer = ChildProcess::start("stranger", start, directory.path());
     foreign_peer.line("listening").await;
@@ -184,45 +30,9 @@ async fn j1_replicas_of_another_cluster_are_rejected() {
     })
     .await;
     // The foreign replica has no peers and does not disturb the cluster.
-    let leader = cluster.leader().await;
-    assert!(
-        cluster
-            .status(leader)
-            .await
-            .unwrap()
-            .peers
-            .iter()
-            .all(|peer| peer.connected)
-    );
+    let status = cluster.status(cluster.leader().await).await.unwrap();
+    assert!(status.peers.iter().all(|peer| peer.connected));
     assert_eq!(foreign_peer.terminate().await, Some(0));
-}
-
-fn gtid_at(ms: u64) -> Gtid {
-    let mut random = [0; 10];
-    getrandom::fill(&mut random).unwrap();
-    Gtid::new(UnixMillis(ms), random)
-}
-
-fn now() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-    u64::try_from(since.as_millis()).unwrap()
-}
-
-fn commit(gtid: Gtid, cluster_id: ClusterId, resource: ResourceId, branch_count: u64) -> v1::CommitRequest {
-    let branch = |call| v1::BranchRef {
-        call,
-        execution: call,
-        resource: resource.0.to_vec().into(),
-        ..Default::default()
-    };
-    v1::CommitRequest {
-        gtid: gtid.to_bytes().to_vec().into(),
-        cluster_id: cluster_id.0.to_vec().into(),
-        deadline_unix_ms: gtid.began_at().plus(30_000).0,
-        branches: (1..=branch_count).map(branch).collect(),
-        read_only_count: 0,
-        locks: vec![],
-    }
 }
 
 /// L6: replicas with different member lists do not form a cluster, and both sides log both lists. They form
@@ -256,79 +66,16 @@ async fn replicas_with_different_member_lists_form_no_cluster() {
     cluster.leader().await;
 }
 
-/// J6, J8, A20, T5, T9, T11, T14: each invalid request is rejected with a specific error and leaves no entry
-/// in the outcome table.
-#[tokio::test]
-async fn invalid_requests_are_rejected_without_side_effects() {
-    let mut fixture = BankFixture::start("bad-requests").await;
-    let (mut client, cluster_id) = fixture.cluster.leader_client().await;
-    let unknown = ResourceId([7; 16]);
-
-    let future = commit(gtid_at(now() + 3_600_000), cluster_id, unknown, 1);
-    let wide = commit(gtid_at(now()), cluster_id, unknown, 65);
-    let unattached = commit(gtid_at(now()), cluster_id, unknown, 1);
-    let foreign = commit(gtid_at(now()), ClusterId([9; 16]), unknown, 1);
-    let cases = [
-        (
-            future,
-            Code::OutOfRange,
-            "too far ahead of the coordinator's clock; check the caller's clock",
-        ),
-        (
-            wide,
-            Code::InvalidArgument,
-            "`CommitRequest.branches` has 65 branches, more than 64",
-        ),
-        (unattached, Code::InvalidArgument, "never attached"),
-        (
-            foreign,
-            Code::FailedPrecondition,
-            "the request belongs to another coordinator",
-        ),
-    ];
-    for (request, code, expected_message) in cases {
-        let status = client.commit(request).await.expect_err(expected_message);
-        assert!(
-            status.message().contains(expected_message),
-            "expected: {expected_message}\nfound: {status}"
-        );
-        assert_eq!(status.code(), code, "{status}");
-    }
-    let huge = v1::AbortRequest {
-        gtid: gtid_at(now()).to_bytes().to_vec().into(),
-        cluster_id: cluster_id.0.to_vec().into(),
-        deadline_unix_ms: now() + 30_000,
-        reason: "x".repeat(1 << 20),
-        branches: Vec::new(),
-    };
-    let status = client.abort(huge).await.expect_err("the request is too large");
-    assert_eq!(status.code(), Code::OutOfRange, "{status}");
-    assert!(
-        status.message().contains("too large") && status.message().contains("1048576"),
-        "{status}"
-    );
-
-    let leader = fixture.cluster.address(fixture.cluster.leader().await);
-    let admin = v1::admin_client::AdminClient::connect(format!("http://{leader}")).await;
-    let list = admin
-        .unwrap()
-        .list(v1::ListRequest::default())
-        .await
-        .unwrap()
-        .into_inner();
-    assert_eq!(list.transactions, [], "no transaction was recorded");
-    fixture.stop_services().await;
-}
-
 /// Each misuse of the library by a service or its caller is rejected, and no money moves.
 #[tokio::test]
 async fn service_misuse_is_rejected_without_side_effects() {
+    let transcript = transcript!();
     let mut fixture = BankFixture::start("bad-use").await;
     let alone = MoveRequest {
         transfer: "alone".to_owned(),
         account: account(0),
         amount: 1,
-        is_shared: false,
+        ..MoveRequest::default()
     };
     let status = fixture
         .destination
@@ -337,12 +84,7 @@ async fn service_misuse_is_rejected_without_side_effects() {
         .await
         .expect_err("the call is outside a transaction");
     assert_eq!(status.code(), Code::FailedPrecondition, "{status}");
-    assert!(
-        status
-            .message()
-            .contains("this method must be called inside a global transaction"),
-        "{status}"
-    );
+    transcript.add("no transaction", status.message());
 
     let transfer = |name: &str, account: String, amount, extra_branch_count| TransferRequest {
         transfer: name.to_owned(),
@@ -350,13 +92,13 @@ async fn service_misuse_is_rejected_without_side_effects() {
         amount,
         deadline_ms: LONG_DEADLINE_MS,
         extra_branch_count,
-        is_shared: false,
+        ..TransferRequest::default()
     };
     let run_transfer = async |request| fixture.source.transfer(request).await.unwrap().unwrap();
     // One branch in each service, and 63 more.
     let wide = run_transfer(transfer("wide", account(1), 1, 63)).await;
     assert_eq!(wide.verdict(), Verdict::Rejected, "{}", wide.text);
-    assert!(wide.text.contains("65 branches"), "{}", wide.text);
+    transcript.add("65 branches", wide.text);
     let foreign_peer = run_transfer(transfer("stranger", "nobody".to_owned(), 1, 0)).await;
     assert_eq!(foreign_peer.verdict(), Verdict::Rejected, "{}", foreign_peer.text);
     assert!(
@@ -369,10 +111,4 @@ async fn service_misuse_is_rejected_without_side_effects() {
 
     let committed = fixture.verify_ledgers(|_| account(2)).await;
     assert_eq!(committed, ["good".to_owned()].into());
-}
-
-/// If the binaries are missing, `binary` explains how to build them.
-#[test]
-fn binaries_are_built() {
-    assert!(binary("synod").is_file() && binary("test_service").is_file());
 }

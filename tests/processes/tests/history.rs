@@ -4,8 +4,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use synod::stores::redb::RedbResource;
-use synod::{BoxError, Error, Participant, Resource, RetryOptions, TransactionHandle};
+use synod::stores::redb::RedbDatabase;
+use synod::{Attached, BoxError, Error, Participant, RetryOptions, TransactionHandle};
 use synod_processes::cluster::Cluster;
 use synod_processes::process::run;
 use synod_processes::{STEP_TIMEOUT, eventually};
@@ -15,13 +15,13 @@ const DELAY: Duration = Duration::from_millis(1_050);
 
 struct Service {
     participant: Participant,
-    database: Resource<RedbResource>,
+    database: Attached<RedbDatabase>,
 }
 
 impl Service {
     async fn start(cluster: &Cluster, name: &str) -> Self {
         let participant = cluster.participant().await;
-        let store = RedbResource::open(cluster.directory().join(format!("{name}.redb"))).unwrap();
+        let store = RedbDatabase::open(cluster.directory().join(format!("{name}.redb"))).unwrap();
         let database = participant.attach(store).await.unwrap();
         Self {
             participant,
@@ -80,7 +80,7 @@ async fn text(cluster: &Cluster, arguments: &[&str]) -> String {
 async fn place([orders, stock, ledger]: &[Service; 3], order: &str) -> Vec<String> {
     let gtids = Mutex::new(Vec::new());
     let options = RetryOptions::default().timeout(STEP_TIMEOUT);
-    let placing = synod::retry(&orders.participant, options, async |txn| {
+    let placing = orders.participant.transaction_with(options, async |txn| {
         let is_first = {
             let mut gtids = gtids.lock().unwrap();
             gtids.push(txn.gtid().to_string());
@@ -104,7 +104,7 @@ async fn place([orders, stock, ledger]: &[Service; 3], order: &str) -> Vec<Strin
         }
         Ok::<_, BoxError>(())
     });
-    placing.await.unwrap().1.delivered(STEP_TIMEOUT).await.unwrap();
+    placing.await.unwrap().1.completed(STEP_TIMEOUT).await.unwrap();
     gtids.into_inner().unwrap()
 }
 

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use synod::stores::redb::RedbResource;
-use synod::{Committed, Error, Participant, Resource};
+use synod::stores::redb::RedbDatabase;
+use synod::{Attached, Committed, Error, Participant};
 use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::eventually;
 use synod_processes::process::{ChildProcess, command};
@@ -18,13 +18,13 @@ const UNLOCK_TIMEOUT: Duration = Duration::from_secs(15);
 /// A service with one database.
 struct SingleDatabaseService {
     participant: Participant,
-    stock: Resource<RedbResource>,
+    stock: Attached<RedbDatabase>,
 }
 
 impl SingleDatabaseService {
     async fn open(cluster: &Cluster) -> Self {
         let participant = cluster.participant().await;
-        let stock = RedbResource::open(cluster.directory().join("stock.redb")).unwrap();
+        let stock = RedbDatabase::open(cluster.directory().join("stock.redb")).unwrap();
         let stock = participant.attach(stock).await.unwrap();
         Self { participant, stock }
     }
@@ -135,12 +135,13 @@ async fn commit_after_clocks_were_ahead(days_at_start: u32) -> synod_proto::v1::
 
     let shop = SingleDatabaseService::open(&cluster).await;
     let committed = shop.sell().await.expect("a new transaction has not expired");
-    committed.delivered(UNLOCK_TIMEOUT).await.unwrap();
+    committed.completed(UNLOCK_TIMEOUT).await.unwrap();
     status
 }
 
 /// T14: log time does not follow the clock jump, and `synod status` warns about the clocks.
 #[tokio::test]
+#[ignore = "needs libfaketime"]
 async fn t14_cluster_recovers_from_clock_jump_under_load() {
     let status = commit_after_clocks_were_ahead(0).await;
     assert!(status.warnings.concat().contains("400 days"), "{status:?}");
@@ -149,6 +150,7 @@ async fn t14_cluster_recovers_from_clock_jump_under_load() {
 /// T14: a new cluster has no log time to check its clocks against, so it trusts them. Its watermark still
 /// lags far enough behind.
 #[tokio::test]
+#[ignore = "needs libfaketime"]
 async fn t14_cluster_recovers_from_clocks_ahead_at_bootstrap() {
     let status = commit_after_clocks_were_ahead(400).await;
     let now = synod_proto::environment::WallClock::system().now();

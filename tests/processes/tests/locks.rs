@@ -10,7 +10,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use serde_json::{Value, json};
 use synod::locks::{FenceError, FencingToken, LeaseOptions, LockAcquisition, LockError, Version};
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod::{AbortKind, Error, Transaction};
 use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::eventually;
@@ -135,7 +135,7 @@ async fn stale_lock_holder_is_fenced() {
     let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::start("fenced", directory.path()).await;
     let participant = cluster.participant().await;
-    let books = RedbResource::open(directory.path().join("books.redb")).unwrap();
+    let books = RedbDatabase::open(directory.path().join("books.redb")).unwrap();
     let books = participant.attach(books).await.unwrap();
     let options = LeaseOptions::new(Duration::from_secs(60)).holder("the first");
     let (first, second) = (
@@ -144,15 +144,15 @@ async fn stale_lock_holder_is_fenced() {
     );
     let old = first.lock("books").await.unwrap();
     let write = async |token: FencingToken| {
-        let mut tx = books.manager().begin_local().unwrap();
+        let mut tx = books.begin_local().unwrap();
         books.fence(&mut tx, "books", token).await?;
         tx.put("days", "today", "closed").await.unwrap();
         tx.commit().await.unwrap();
         Ok::<_, FenceError>(())
     };
     write(old.token()).await.expect("the token is current");
-    let guarded = participant.begin();
-    guarded.require(&old).expect("the lock is still held");
+    let with_lock = participant.begin();
+    with_lock.require(&old).expect("the lock is still held");
 
     let audit_args = ["--author", "ann", "--reason", "it hangs"];
     let taken = cluster
@@ -172,7 +172,7 @@ async fn stale_lock_holder_is_fenced() {
         tx.end();
         txn.commit().await
     };
-    let rejected = reopen(guarded).await.expect_err("another lease holds the lock");
+    let rejected = reopen(with_lock).await.expect_err("another lease holds the lock");
     assert!(
         matches!(&rejected, Error::Aborted { cause, .. } if cause.kind == AbortKind::LockLost),
         "{rejected}"

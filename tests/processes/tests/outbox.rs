@@ -104,12 +104,12 @@ async fn h9_message_that_crashes_its_own_relay_becomes_a_dead_letter() {
     loop {
         sender.start().await;
         let mut admin = sender.admin_client();
-        let is_settled = eventually("a crash or a dead letter", async || {
+        let is_done = eventually("a crash or a dead letter", async || {
             let queues = admin.list_queues(ListQueuesRequest::default()).await.ok()?;
             (queues.get_ref().queues[0].pending_count == 0).then_some(())
         });
         tokio::select! {
-            () = is_settled => break,
+            () = is_done => break,
             () = sender.wait_for_exit() => crash_count += 1,
         }
         assert!(crash_count < 50, "the message never becomes a dead letter");
@@ -181,8 +181,7 @@ async fn write(
     acknowledged
 }
 
-type SenderClient =
-    synod_processes::messaging::message_sender_client::MessageSenderClient<tonic::transport::Channel>;
+type SenderClient = synod_processes::messaging::messaging_client::MessagingClient<tonic::transport::Channel>;
 
 /// H4, H5, H7, H10: 32 writers send messages with ten keys through two processes, each with two relays, to
 /// one consumer. One process is killed repeatedly. Every committed message is applied exactly once, in
@@ -194,7 +193,7 @@ async fn exactly_once_with_many_writers_and_repeated_relay_kills() {
     let mut writers = JoinSet::new();
     for writer in 0..WRITER_COUNT {
         let sender = writer % senders.len();
-        let (client, name) = (senders[sender].sender_client(), senders[sender].name());
+        let (client, name) = (senders[sender].client(), senders[sender].name());
         writers.spawn(write(sender, client, name, writer, counts.clone()));
     }
     let killed = &mut senders[0];

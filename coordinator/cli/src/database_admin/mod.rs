@@ -14,10 +14,11 @@ use crate::service::AuditInfoArgs;
 use location::Location;
 use serde_json::json;
 use std::collections::BTreeMap;
+use synod::ClusterId;
+use synod::resource::{Database, DatabaseName};
 use synod::resource::{InDoubtBranch, Outcome, ResourceError, ResourceIdentity, ResourceManager};
 use synod::stores::redb::RedbFile;
 use synod::stores::{Identify, Provenance, Rebind};
-use synod::{ClusterId, Database, DatabaseName};
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum DatabaseSubcommand {
@@ -142,11 +143,7 @@ async fn identify(args: &IdentifyArgs) -> Result<ExitKind, CliError> {
         ),
         _ => (Provenance::Original, "the database keeps its identity\n"),
     };
-    let request = Identify {
-        provenance,
-        author: args.audit.author(false)?,
-        reason: args.audit.reason.clone(),
-    };
+    let request = Identify::new(provenance, args.audit.author(false)?, &args.audit.reason);
     match args.location.open().await? {
         Store::Postgres(store) => store.identify(request).await?,
         Store::MySql(store) => store.identify(request).await?,
@@ -172,7 +169,7 @@ impl RebindArgs {
     /// Builds the request, resolving branch names against the database's in-doubt branches.
     async fn request(&self, store: &impl ResourceManager) -> Result<Rebind, CliError> {
         let in_doubt = store.in_doubt().await?;
-        let mut settled = BTreeMap::new();
+        let mut outcomes = BTreeMap::new();
         for (names, outcome) in [
             (&self.commit, Outcome::Committed),
             (&self.abort, Outcome::Aborted),
@@ -184,19 +181,15 @@ impl RebindArgs {
                         format!("no in-doubt branch is named {name}; `synod database in-doubt` lists them");
                     return Err(CliError::new(ExitKind::Failed, text));
                 };
-                if settled.insert(branch, outcome).is_some() {
+                if outcomes.insert(branch, outcome).is_some() {
                     let text = format!("branch {name} is specified more than once");
                     return Err(CliError::new(ExitKind::Usage, text));
                 }
             }
         }
-        Ok(Rebind {
-            from: self.from,
-            to: self.to,
-            settled,
-            author: self.audit.author(false)?,
-            reason: self.audit.reason.clone(),
-        })
+        let mut request = Rebind::new(self.from, self.to, self.audit.author(false)?, &self.audit.reason);
+        request.outcomes = outcomes;
+        Ok(request)
     }
 }
 

@@ -105,6 +105,7 @@ fn command(command: &Command) -> Value {
             "incarnation": change.incarnation,
             "voters": change.voters,
             "learners": change.learners,
+            "addresses": change.addresses,
         }),
         Command::Locks(change) => locks(change),
         Command::CommitLost(gtid, branches, _) => json!({
@@ -185,9 +186,10 @@ fn decide(decide: &Decide) -> Value {
         }
     };
     fields["proposal"] = json!(proposal);
-    if !decide.guards.is_empty() {
-        let guards = decide.guards.iter();
-        fields["locks"] = texts(guards.map(|guard| format!("{} with token {}", guard.name, guard.token)));
+    if !decide.required_locks.is_empty() {
+        let required_locks = decide.required_locks.iter();
+        fields["locks"] =
+            texts(required_locks.map(|lock| format!("{} with token {}", lock.name, lock.token)));
     }
     fields["branches"] = branches.iter().map(branch).collect();
     fields
@@ -198,7 +200,6 @@ fn branch(branch: &BranchRef) -> Value {
         "call": number(branch.call.0),
         "execution": number(branch.execution.0),
         "resource": branch.resource,
-        "proof": number(branch.proof),
     })
 }
 

@@ -54,7 +54,7 @@ use bytes::Bytes;
 use synod_proto::auth::Principal;
 use synod_proto::command::Command;
 use synod_proto::ids::{ProcessNonce, ReplicaId, SessionId};
-use synod_proto::session::{DeliveryStatus, MemberAction, OperatorAction, Rejection, SessionRequest};
+use synod_proto::session::{CompletionStatus, MemberAction, OperatorAction, Rejection, SessionRequest};
 use synod_proto::version::ProtocolVersion;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,6 +69,8 @@ pub enum ReplicaInput {
         process: ProcessNonce,
         /// Newest protocol version that both sides support.
         version: ProtocolVersion,
+        /// The peer's address, which the log records if it admits this process.
+        address: String,
     },
     /// The connection to this peer process closed or timed out, so a new process of the peer may replace it.
     /// Elections ignore connection state, except in a leader transfer.
@@ -385,7 +387,8 @@ impl Replica {
                 peer,
                 process,
                 version,
-            } => self.on_peer_connected(now, peer, (process, version), effects),
+                address,
+            } => self.on_peer_connected(now, peer, (process, version, address), effects),
             ReplicaInput::PeerDisconnected { peer, process } => {
                 self.on_peer_disconnected(peer, process, effects);
             }
@@ -520,7 +523,7 @@ impl Replica {
             if check_database(&self.machine, principal, Action::Inquire, *resource, || false).is_err());
         if !self.has_diverged
             && !is_foreign
-            && let Some(response) = self.machine.query(&request, &|_| DeliveryStatus::Pending)
+            && let Some(response) = self.machine.query(&request, &|_| CompletionStatus::Pending)
         {
             return effects.respond(session, response);
         }

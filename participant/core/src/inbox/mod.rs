@@ -1,4 +1,4 @@
-//! The inbox's decisions (step 7 of a transaction): whether a delivery is applied, and which deliveries of a topic
+//! The inbox's decisions: whether a delivery is applied, and which deliveries of a topic
 //! share a local transaction.
 //!
 //! A commit costs more than most handlers, so the [`Scheduler`] combines runs into batches, each of which is applied
@@ -292,12 +292,9 @@ impl<T> Scheduler<T> {
         }
     }
 
-    fn fail(&mut self, run: Run<T>, error: SendError) {
+    fn fail(&mut self, run: Run<T>, mut error: SendError) {
         run.messages.iter().for_each(|entry| self.release(entry));
-        let error = SendError {
-            delivered_count: run.applied_count,
-            ..error
-        };
+        error.delivered_count = run.applied_count;
         self.finished.push_back((run.handle, Err(error)));
     }
 

@@ -1,5 +1,5 @@
-//! One process's scope within a global transaction (steps 2 and 3): its outgoing calls, its local branches
-//! and, unless it is the initiator, the incoming call.
+//! One process's scope within a global transaction (the work and prepare phases): its outgoing calls, its
+//! local branches and, unless it is the initiator, the incoming call.
 //!
 //! A scope has at most one branch per database. The application works on it through a guard, and may take the
 //! guard several times:
@@ -165,7 +165,7 @@ impl TransactionScope {
         self.branches.values().any(|branch| branch.id.call == call)
     }
 
-    // ---- step 2: work ----
+    // ---- work ----
 
     /// Registers an outgoing call to another service.
     ///
@@ -359,7 +359,7 @@ impl TransactionScope {
         }
     }
 
-    // ---- step 3: prepare ----
+    // ---- prepare ----
 
     /// Closes the scope after successful work: the handler has returned, or the initiator commits. Returns
     /// the branches to prepare, each of which must be followed by [`on_vote`](Self::on_vote). The driver must
@@ -423,11 +423,9 @@ impl TransactionScope {
             // The handler's error explains more than a guard that it dropped.
             let first = reply.failure.take();
             let kind = first.as_ref().map_or(AbortKind::RollbackOnly, |first| first.kind);
-            let branch = first.and_then(|first| first.branch);
-            reply.fail(AbortCause {
-                branch,
-                ..AbortCause::new(kind, text.as_str())
-            });
+            let mut cause = AbortCause::new(kind, text.as_str());
+            cause.branch = first.and_then(|first| first.branch);
+            reply.fail(cause);
         }
         if reply.failure.is_none() && reply.branch_count() == 0 {
             reply.read_only.push((incoming.call, incoming.execution));
@@ -435,7 +433,7 @@ impl TransactionScope {
         Some(reply)
     }
 
-    // ---- step 4: the outcome ----
+    // ---- decision ----
 
     /// Closes the initiator's scope without a commit, and returns the abort to propose, if any. `cause` is
     /// `None` if the transaction was dropped. The driver must drop all local transactions.

@@ -28,7 +28,7 @@ fn vote(call: CallId, execution: u64, vote: Vote) -> LocalVote {
         execution: ExecutionId(execution),
     };
     let prepared = match vote {
-        Vote::Commit { proof } => PrepareResult::Durable { proof },
+        Vote::Commit => PrepareResult::Durable,
         Vote::ReadOnly => PrepareResult::ReadOnly,
         Vote::Abort { cause } => return LocalVote::to_abort(branch, RESOURCE, cause),
     };
@@ -37,7 +37,7 @@ fn vote(call: CallId, execution: u64, vote: Vote) -> LocalVote {
 }
 
 fn to_commit() -> Vote {
-    Vote::Commit { proof: 9 }
+    Vote::Commit
 }
 
 fn to_abort() -> Vote {
@@ -104,7 +104,7 @@ fn decide(proposal: Proposal) -> Decide {
         gtid: gtid(),
         deadline: DEADLINE,
         proposal,
-        guards: vec![],
+        required_locks: vec![],
     }
 }
 
@@ -419,10 +419,10 @@ fn transaction_is_trivial_until_it_attempts_anything() {
     discarded.discard(call).unwrap();
     assert!(!discarded.is_trivial());
 
-    let mut guarded = vote_set(9);
+    let mut with_lock = vote_set(9);
     let (name, token) = ("stock".parse().unwrap(), FencingToken(1));
-    assert!(guarded.require([RequiredLock { name, token }].into_iter()));
-    assert!(!guarded.is_trivial());
+    assert!(with_lock.require([RequiredLock { name, token }].into_iter()));
+    assert!(!with_lock.is_trivial());
 
     let mut rejected = VoteSet::new(None, gtid(), DEADLINE, 1);
     assert!(rejected.is_trivial());
@@ -585,7 +585,7 @@ proptest! {
         let mut has_vote = false;
         for (call, state) in calls.iter().zip(&states) {
             match state {
-                ModelCallState::Voted(execution, Vote::Commit { .. }) => branches.push(named(*call, *execution)),
+                ModelCallState::Voted(execution, Vote::Commit) => branches.push(named(*call, *execution)),
                 ModelCallState::Voted(_, Vote::ReadOnly) => read_only_count += 1,
                 ModelCallState::Discarded | ModelCallState::Open | ModelCallState::Failed | ModelCallState::Voted(_, Vote::Abort { .. }) => {}
             }

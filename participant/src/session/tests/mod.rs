@@ -12,8 +12,9 @@ use fake::{CLUSTER_ID, FakeReplica, FakeStore, RESOURCE, branch, database, decid
 use std::sync::Arc;
 use std::time::Duration;
 use synod_participant_core::session::{RequestError, SessionConfig};
-use synod_proto::environment::{Connector, WallClock};
+use synod_proto::environment::WallClock;
 use synod_proto::ids::{BranchId, ClusterId, ExecutionId, Gtid, InstanceTag, RequestId, UnixMillis};
+use synod_proto::net::Connector;
 use synod_proto::session::{
     AbortCause, AbortKind, Decision, InquiryResult, Outcome, Rejection, SessionRequest, SessionResponse,
     TransactionStatus,
@@ -64,7 +65,6 @@ fn deliver(branch: BranchId, outcome: Outcome) -> SessionResponse {
         branch,
         resource: RESOURCE,
         outcome,
-        proof: 0,
     }
 }
 
@@ -374,7 +374,7 @@ async fn c2_failed_commit_is_retried_until_it_succeeds() {
     store.push_result(Ok(FinishResult::Unknown("no row".to_owned())));
     store.panic_next();
     store.push_result(Ok(FinishResult::Applied));
-    session.branch_prepared(&context(branch(1)), RESOURCE, 0);
+    session.branch_prepared(&context(branch(1)), RESOURCE);
     stream.send(deliver(branch(1), Outcome::Committed)).await;
     for _ in 0..4 {
         assert_eq!(store.call().await, (branch(1), Outcome::Committed));
@@ -410,7 +410,6 @@ async fn branches_from_a_previous_run_are_resolved() {
     let listed = InDoubtBranch {
         context,
         prepared_at: None,
-        proof: 0,
     };
     store.list(vec![listed]);
     let (session, mut stream) = serving(&mut fake, &store).await;

@@ -8,9 +8,10 @@ use sqlx::PgConnection;
 use synod_proto::ids::{FencingToken, MessageId, UnixMillis};
 
 use super::message_sql::{PostgresMessageSql, unnest};
-use super::{Isolation, PostgresResource, PostgresTransaction, termination};
+use super::{Isolation, PostgresDatabase, PostgresTransaction, termination};
 use crate::inbox::Delivery;
 use crate::inbox::store::{DedupState, InboxStore, Retention};
+use crate::outbox::store::sealed::Sealed;
 use crate::outbox::store::{OutboxStore, OutboxTables, Side, lock_name, source_of};
 use crate::outbox::{Message, PublishError};
 use crate::resource::{FencingStore, ResourceError};
@@ -47,7 +48,7 @@ const FENCE_GRANTS: &str =
 const PUBLISH_GRANTS: &str = "GRANT USAGE ON SCHEMA <schema> TO <role>; GRANT INSERT ON synod_outbox TO <role>; \
      GRANT SELECT ON synod_outbox_subscription TO <role>; GRANT USAGE ON synod_outbox_sequence_seq TO <role>";
 
-impl FencingStore for PostgresResource {
+impl FencingStore for PostgresDatabase {
     async fn record_token(
         &self,
         tx: &mut PgConnection,
@@ -70,7 +71,9 @@ impl FencingStore for PostgresResource {
     }
 }
 
-impl OutboxStore for PostgresResource {
+impl Sealed for PostgresDatabase {}
+
+impl OutboxStore for PostgresDatabase {
     fn outbox_tables(&self) -> Arc<dyn OutboxTables> {
         Arc::new(SqlOutboxTables::new(self.inner.sql_store.clone()))
     }
@@ -127,7 +130,7 @@ impl OutboxStore for PostgresResource {
     }
 }
 
-impl PostgresResource {
+impl PostgresDatabase {
     /// Inserts the missing deduplication rows, and then reads the horizon.
     async fn deduplicate(
         &self,
@@ -190,7 +193,7 @@ impl PostgresResource {
     }
 }
 
-impl InboxStore for PostgresResource {
+impl InboxStore for PostgresDatabase {
     type Local = PostgresTransaction;
 
     /// Each handler is a subtransaction. With more than 64 in one transaction, all queries on the server slow down.
@@ -198,7 +201,7 @@ impl InboxStore for PostgresResource {
 
     async fn begin_local_within(&self, timeout: Duration) -> Result<PostgresTransaction, ResourceError> {
         let left_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        with_timeout(self.begin_guarded(|| left_ms)).await
+        with_timeout(self.begin_protected(|| left_ms)).await
     }
 
     async fn begin_deliveries(

@@ -2,11 +2,11 @@
 //! is prepared with `PREPARE TRANSACTION`.
 //!
 //! ```no_run
-//! use synod::stores::postgres::PostgresResource;
+//! use synod::stores::postgres::PostgresDatabase;
 //! use synod::{BoxError, Participant};
 //!
 //! # async fn run(participant: &Participant) -> Result<(), BoxError> {
-//! let orders = participant.attach(PostgresResource::open("postgres://shop@127.0.0.1/orders").await?).await?;
+//! let orders = participant.attach(PostgresDatabase::open("postgres://shop@127.0.0.1/orders").await?).await?;
 //! let txn = participant.begin();
 //! let mut tx = txn.begin(&orders).await?;
 //! sqlx::query("INSERT INTO orders (id, sku) VALUES ($1, $2)").bind(7).bind("bolt").execute(&mut *tx).await?;
@@ -16,7 +16,7 @@
 //! # }
 //! ```
 //! `tx` dereferences to `sqlx::PgConnection`, so functions that take a connection, `execute(&mut *tx)` and a
-//! nested `tx.begin()` (a savepoint) work as usual. Use the [pool](PostgresResource::pool) for work outside
+//! nested `tx.begin()` (a savepoint) work as usual. Use the [pool](PostgresDatabase::pool) for work outside
 //! global transactions.
 //!
 //! # Server requirements
@@ -26,12 +26,13 @@
 //! [`open`](PostgresOptions::open) checks the former and [`attach`](crate::Participant::attach) the latter; both
 //! reject a server that cannot provide the guarantees, and report what to change. Tested with 15, 18 and 19.
 //!
-//! The `synod_*` tables are created on first start, which requires the privilege to create tables in the
-//! schema. After that, these privileges are sufficient, with the default one to use PL/pgSQL:
+//! The `synod_*` tables are created on first start, in the [schema](PostgresOptions::schema) `synod`. That requires the
+//! privilege `CREATE` on the database, or on the schema if it exists. After that, these privileges are sufficient,
+//! with the default one to use PL/pgSQL:
 //! ```sql
-//! GRANT USAGE ON SCHEMA public TO shop;
-//! GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO shop;
-//! GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO shop;
+//! GRANT USAGE ON SCHEMA synod TO shop;
+//! GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA synod TO shop;
+//! GRANT USAGE ON ALL SEQUENCES IN SCHEMA synod TO shop;
 //! ```
 //! Repeat these grants after a library upgrade that adds tables. PostgreSQL lets only the role that prepared
 //! a branch finish it, so all processes of a service must use the same role, and all branches must finish
@@ -45,7 +46,7 @@
 //! TLS, enable one of sqlx's `tls-rustls-…` features.
 //!
 //! # Connections
-//! The library's connections use the current options of the [pool](PostgresResource::pool), so a password changed with
+//! The library's connections use the current options of the [pool](PostgresDatabase::pool), so a password changed with
 //! `set_connect_options` applies to them too. The role must stay the same.
 //!
 //! **Switchover.** The server's role, its durability settings and the database's identity are checked on every new
@@ -114,7 +115,7 @@
 //!
 //! pgpool's query cache can keep a value from before the commit, so connect to the primary directly.
 //!
-//! Debezium reports only committed changes. Exclude the tables `synod_.*`, and do not give it a slot with
+//! Debezium reports only committed changes. Exclude the schema `synod`, and do not give it a slot with
 //! `two_phase`. pgvector, pg_search, pglogical, wal2json, Slony, pg_squeeze, pg_rewind and incremental backups
 //! are also compatible with two-phase commit.
 //!
@@ -130,7 +131,7 @@
 //! - Do not continue after dropping a `COPY`, for example with a timeout. sqlx misreads all later responses.
 //! - Use a savepoint only in the guard or handler that defined it.
 //! - Do not make the transaction read-only. Its snapshot is taken when it begins, so set its level with
-//!   [`isolation`](PostgresResource::isolation), not with `SET TRANSACTION`.
+//!   [`isolation`](PostgresDatabase::isolation), not with `SET TRANSACTION`.
 //! - In a branch, use no temporary tables, `LISTEN`, `NOTIFY`, cursors `WITH HOLD` or postgres_fdw tables. PostgreSQL
 //!   cannot prepare them, and every branch is prepared, even if it only reads.
 //!
@@ -201,15 +202,15 @@ pub use transaction::PostgresTransaction;
 /// Resource manager for a PostgreSQL database. See the [module documentation](self) for requirements and
 /// guarantees. Cheap to clone.
 #[derive(Clone)]
-pub struct PostgresResource {
+pub struct PostgresDatabase {
     inner: Arc<PostgresInner>,
     isolation: Isolation,
     quota: sql::Quota,
 }
 
-impl std::fmt::Debug for PostgresResource {
+impl std::fmt::Debug for PostgresDatabase {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PostgresResource")
+        f.debug_struct("PostgresDatabase")
             .field("name", &self.inner.name)
             .finish_non_exhaustive()
     }
@@ -250,7 +251,7 @@ impl PostgresInner {
     }
 }
 
-impl PostgresResource {
+impl PostgresDatabase {
     /// Opens the database at `url` with the default [options](PostgresOptions).
     ///
     /// # Errors
@@ -278,10 +279,10 @@ impl PostgresResource {
     ///
     /// # Errors
     /// - [`ResourceError::ForeignClusterId`] if the database is not bound to [`Rebind::from`].
-    /// - [`ResourceError::Invalid`] if `settled` does not list exactly the in-doubt branches, or another
+    /// - [`ResourceError::Invalid`] if `outcomes` does not list exactly the in-doubt branches, or another
     ///   process is connected.
     ///
-    /// In these cases nothing was modified. After any other error, some branches may already be settled;
+    /// In these cases nothing was modified. After any other error, some branches may already be resolved;
     /// [`in_doubt`](ResourceManager::in_doubt) lists the remaining ones.
     pub async fn rebind(&self, rebind: Rebind) -> Result<(), ResourceError> {
         sql::rebind(self, &*self.inner.sql_store, &rebind).await
@@ -307,12 +308,12 @@ impl PostgresResource {
     }
 }
 
-impl ResourceManager for PostgresResource {
+impl ResourceManager for PostgresDatabase {
     type Transaction = PostgresTransaction;
 
     async fn begin(&self, context: &BranchContext) -> Result<PostgresTransaction, ResourceError> {
         let left_ms = self.inner.sql_store.admit(context)?;
-        let beginning = self.begin_guarded(|| sql::remaining_ms(context));
+        let beginning = self.begin_protected(|| sql::remaining_ms(context));
         let begun = tokio::time::timeout(Duration::from_millis(left_ms), beginning).await;
         let Ok(begun) = begun else {
             self.inner.sql_store.connections.close_idle();
@@ -345,7 +346,7 @@ impl ResourceManager for PostgresResource {
         prepared.unwrap_or(Err(ResourceError::DeadlineExceeded))
     }
 
-    async fn commit(&self, branch: &BranchId, _proof: u64) -> Result<FinishResult, ResourceError> {
+    async fn commit(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         let (inner, branch) = (self.inner.clone(), *branch);
         spawn_on_drop(async move { inner.commit(branch).await }).await
     }

@@ -8,12 +8,12 @@ use sqlx::postgres::PgConnectOptions;
 use sqlx::{PgConnection, PgPool};
 
 use super::{
-    Isolation, PostgresInner, PostgresResource, message_sql, messages, preflight, termination, transaction,
+    Isolation, PostgresDatabase, PostgresInner, message_sql, messages, preflight, termination, transaction,
 };
 use crate::resource::ResourceError;
 use crate::stores::sql::{self, ConnectionPool, SqlConnection as _, SqlStore};
 
-/// Options for opening a [`PostgresResource`].
+/// Options for opening a [`PostgresDatabase`].
 #[derive(Clone, Debug)]
 pub struct PostgresOptions {
     name: Option<String>,
@@ -48,8 +48,8 @@ impl PostgresOptions {
         self
     }
 
-    /// Sets the schema for the `synod_*` tables. The schema must already exist. Defaults to the first schema
-    /// in the role's `search_path`.
+    /// Sets the schema for the `synod_*` tables, which is created if it does not exist. Defaults to `synod`. Services
+    /// that share a database but not their outbox or role each need their own.
     #[must_use]
     pub fn schema(mut self, schema: impl Into<String>) -> Self {
         self.schema = Some(schema.into());
@@ -123,7 +123,7 @@ impl PostgresOptions {
     /// # Errors
     /// - [`ResourceError::Unavailable`] if the server is unavailable.
     /// - [`ResourceError::Invalid`] if the server or role is unsuitable. The message says what to change.
-    pub async fn open(self, url: &str) -> Result<PostgresResource, ResourceError> {
+    pub async fn open(self, url: &str) -> Result<PostgresDatabase, ResourceError> {
         let options: PgConnectOptions = sql::parse_url(url, ["postgres", "postgresql"])?;
         let pool = self.after_connect.pool_options().connect_lazy_with(options);
         self.open_pool(&pool).await
@@ -135,7 +135,7 @@ impl PostgresOptions {
     ///
     /// # Errors
     /// Same as [`open`](Self::open).
-    pub async fn open_pool(self, pool: &PgPool) -> Result<PostgresResource, ResourceError> {
+    pub async fn open_pool(self, pool: &PgPool) -> Result<PostgresDatabase, ResourceError> {
         let options = pool.connect_options();
         let connector = || sql::Connector::new(pool, &self.after_connect);
         let name = self.name.clone();
@@ -168,7 +168,7 @@ impl PostgresOptions {
             sql::MESSAGING_CONNECTIONS,
             self.acquire_timeout,
         );
-        Ok(PostgresResource {
+        Ok(PostgresDatabase {
             inner: Arc::new(PostgresInner {
                 pool: pool.clone(),
                 name,

@@ -16,15 +16,18 @@ use super::outbox::leases::RelayLeases;
 use super::outbox::tables::{self, MessageRow, QueueReader, RowState};
 use super::outbox::write::{self, PUBLICATIONS, Publication};
 use super::system_tables::{audit_log, millis};
-use super::{RedbResource, RedbTransaction};
+use super::{RedbDatabase, RedbTransaction};
+use crate::outbox::store::sealed::Sealed;
 use crate::outbox::store::{
     AdminChange, AuditRecord, Failure, INBOX_PREFIX, MessageFilter, OutboxStore, OutboxTables, Queue,
-    QueueStatus, QueuedMessage, ReadRequest, RowId, Settlement, Side, StoredMessage, lock_name, source_of,
+    QueueStatus, QueuedMessage, ReadRequest, RelayResults, RowId, Side, StoredMessage, lock_name, source_of,
 };
 use crate::outbox::{DeadLetterPolicy, Delivery, DueTime, Message, PublishError};
 use crate::resource::{ResourceError, ResourceManager};
 
-impl OutboxStore for RedbResource {
+impl Sealed for RedbDatabase {}
+
+impl OutboxStore for RedbDatabase {
     fn outbox_tables(&self) -> Arc<dyn OutboxTables> {
         Arc::new(RedbOutboxTables(self.clone()))
     }
@@ -69,15 +72,11 @@ fn encode_publication(
         DueTime::After(delay) => now.plus(millis(delay)),
         DueTime::At(at) => at,
     });
-    let delivery = Delivery {
-        source,
-        id: id.to_string(),
-        key: message.key,
-        headers: message.headers,
-        body: message.body,
-        time: due_at.max(Some(now)),
-        ..Delivery::default()
-    };
+    let delivery = Delivery::new(source, id.to_string(), "")
+        .with_key(message.key)
+        .with_headers(message.headers)
+        .with_body(message.body)
+        .with_time(due_at.max(Some(now)));
     let (row, content) = write::split(&queues[0], delivery);
     let rows = queues.into_iter().map(|queue| MessageRow {
         consumer: queue.consumer,
@@ -90,7 +89,7 @@ fn encode_publication(
     })
 }
 
-struct RedbOutboxTables(RedbResource);
+struct RedbOutboxTables(RedbDatabase);
 
 impl RedbOutboxTables {
     /// Runs a query on a snapshot, with the current time.
@@ -190,10 +189,10 @@ impl OutboxTables for RedbOutboxTables {
             .await
     }
 
-    async fn settle(&self, queue: &Queue, settlement: &Settlement) -> Result<(), ResourceError> {
-        let (queue, settlement) = (queue.clone(), settlement.clone());
+    async fn write_results(&self, queue: &Queue, results: &RelayResults) -> Result<(), ResourceError> {
+        let (queue, results) = (queue.clone(), results.clone());
         self.0
-            .write_system_tables(move |tx, now| write::settle(tx, &queue, settlement, now))
+            .write_system_tables(move |tx, now| write::apply_results(tx, &queue, results, now))
             .await
     }
 

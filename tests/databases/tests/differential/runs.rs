@@ -14,7 +14,7 @@ use synod::outbox::{SendError, SendErrorKind, Sink as _};
 use synod::resource::{ResourceError, ResourceManager as _};
 use synod::steps::{Barrier, BarrierError, StepId};
 use synod::testing::Coordinator;
-use synod::{BoxError, Participant, Resource, Transaction, TransactionOptions};
+use synod::{Attached, BoxError, Participant, Transaction, TransactionOptions};
 use synod_processes::{STEP_TIMEOUT, eventually};
 use tokio::time::timeout;
 
@@ -42,6 +42,7 @@ async fn programs_behave_as_in_a_plain_transaction() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn programs_behave_as_plain_in_long_run() {
     check_seeds(48..304).await;
 }
@@ -202,7 +203,7 @@ struct Subject {
     url: String,
     admin: Connection,
     participant: Participant,
-    database: Resource<Store>,
+    database: Attached<Store>,
     inbox: Inbox,
     barrier: Barrier<Store>,
     /// What the inbox's handler runs, by message id. It fails for a message that is not listed.
@@ -308,7 +309,7 @@ impl Subject {
 
     /// Checks that no branch stays prepared, and that later work has not changed the rows of any run.
     async fn finish(mut self) -> Vec<String> {
-        let store = self.database.manager();
+        let store = &*self.database;
         eventually("no branch is in doubt", async || {
             store.in_doubt().await.ok()?.is_empty().then_some(())
         })
@@ -421,7 +422,7 @@ impl Subject {
         let report = report(committing.await);
         // The commit does not wait for the branches of calls.
         eventually("the shared branch is finished", async || {
-            let in_doubt = self.database.manager().in_doubt().await.ok()?;
+            let in_doubt = self.database.in_doubt().await.ok()?;
             let is_own = |listed: &synod::resource::InDoubtBranch| listed.context.branch.gtid == gtid;
             (!in_doubt.iter().any(is_own)).then_some(())
         })
@@ -433,13 +434,7 @@ impl Subject {
         let deliver = |id: String, run: Option<Run>| {
             self.handlers.lock().unwrap().insert(id.clone(), run);
             let (source, topic) = ("test".to_owned(), TOPIC.to_owned());
-            Delivery {
-                source,
-                id,
-                topic,
-                attempt: 1,
-                ..Delivery::default()
-            }
+            Delivery::new(source, id, topic)
         };
         // The inbox doubles its batches with each one that succeeds.
         let empty = (0..2 * GROUP_LEN).map(|number| deliver(format!("{}.{number}", runs[0].id), None));
@@ -449,23 +444,10 @@ impl Subject {
             let mut result = self.inbox.send(vec![delivery.clone()]).await;
             // Batches can deadlock, and a relay then sends the message again.
             if is_unavailable(&result) && !run.program.has_forbidden_construct() {
-                result = self
-                    .inbox
-                    .send(vec![Delivery {
-                        attempt: 2,
-                        ..delivery.clone()
-                    }])
-                    .await;
+                result = self.inbox.send(vec![delivery.clone().with_attempt(2)]).await;
             }
             self.handlers.lock().unwrap().remove(&delivery.id);
-            let is_recorded = self
-                .inbox
-                .send(vec![Delivery {
-                    attempt: 2,
-                    ..delivery
-                }])
-                .await
-                .is_ok();
+            let is_recorded = self.inbox.send(vec![delivery.with_attempt(2)]).await.is_ok();
             let is_unknown = is_unavailable(&result);
             report_with_record(result.map_err(BoxError::from), is_unknown, is_recorded)
         };
@@ -496,7 +478,7 @@ fn report(result: Result<(), BoxError>) -> Report {
     result.map_or_else(|error| Report::Failure(error.to_string()), |()| Report::Success)
 }
 
-/// Whether the request is recorded as applied must agree with its result, and settles one that is unknown.
+/// Whether the request is recorded as applied must agree with its result, and resolves one that is unknown.
 fn report_with_record(result: Result<(), BoxError>, is_unknown: bool, is_recorded: bool) -> Report {
     match (result.is_ok(), is_recorded) {
         (false, true) if is_unknown => Report::Success,

@@ -18,7 +18,7 @@ use synod::resource::ResourceManager as _;
 use tokio::time::sleep;
 
 use super::fixture::{Database, Instance, append, connect, insert, orders_and_billing, run, texts};
-use super::{EXCEED_STATEMENT_TIMEOUT, RAISE_DEADLOCK, SERVER, Store};
+use super::{EXCEED_STATEMENT_TIMEOUT, RAISE_DEADLOCK, SCHEMA, SERVER, Store};
 use crate::messages::{
     BILLING, TOPIC, Task, billing_at, consumer, coordinator, eventually_eq, serve, wait_for_counts,
     wait_until_empty,
@@ -26,10 +26,7 @@ use crate::messages::{
 use crate::{branch, poll_at_most};
 
 fn in_state(state: MessageState) -> MessageFilter {
-    MessageFilter {
-        state: Some(state),
-        ..MessageFilter::default()
-    }
+    MessageFilter::default().state(state)
 }
 
 /// H1, H2, H3, H4: both local transactions and branches can publish. An in-doubt branch blocks only its own key, and
@@ -41,7 +38,7 @@ async fn h2_messages_follow_their_transactions() {
     service.send("a", "1").await;
     let mut connection = connect(&orders.url).await;
     let mut tx = connection.begin().await.unwrap();
-    let message = |body: &'static str| Message::new(TOPIC, "a", body);
+    let message = |body: &'static str| Message::new(TOPIC, body).key("a");
     service.outbox.publish(&mut tx, message("never")).await.unwrap();
     tx.rollback().await.unwrap();
 
@@ -57,7 +54,7 @@ async fn h2_messages_follow_their_transactions() {
         // Gives the next publisher time to overtake the branch.
         sleep(Duration::from_millis(300)).await;
         assert_eq!(billing.list("effects", "a").await, "1");
-        orders.store.commit(&in_doubt.branch, 0).await.unwrap();
+        orders.store.commit(&in_doubt.branch).await.unwrap();
     };
     tokio::join!(service.send("a", "3"), decided);
     billing.wait_for_effects("a", "1 2 3").await;
@@ -94,10 +91,7 @@ async fn h9_operators_requeue_discard_cancel_and_unsubscribe() {
     let content = admin.content(&letters[0].id).await.unwrap().unwrap();
     assert_eq!(content.body, "poison");
     is_repaired.store(true, Ordering::SeqCst);
-    let first = MessageFilter {
-        id: Some(letters[0].id.clone()),
-        ..MessageFilter::default()
-    };
+    let first = MessageFilter::default().id(letters[0].id.clone());
     admin.requeue(&first, false, "ops", "repaired").await.unwrap();
     admin
         .discard(&letters[1].id, None, "ops", "no need")
@@ -108,8 +102,11 @@ async fn h9_operators_requeue_discard_cancel_and_unsubscribe() {
     let again = admin.discard(&letters[1].id, None, "ops", "no need").await;
     assert!(matches!(again, Err(AdminError::NotFound(_))), "{again:?}");
 
-    let later =
-        |seconds: u64| Message::new(TOPIC, "later", seconds.to_string()).delay(Duration::from_secs(seconds));
+    let later = |seconds: u64| {
+        Message::new(TOPIC, seconds.to_string())
+            .key("later")
+            .delay(Duration::from_secs(seconds))
+    };
     service.publish([later(3600), later(1)]).await;
     billing.wait_for_effects("later", "1").await;
     wait_for_counts(&admin, 0, 1, 0).await;
@@ -205,7 +202,7 @@ async fn h1_a_handler_that_ends_its_transaction_harms_no_other_message() {
         };
         let messages = bodies.iter().enumerate();
         service
-            .publish(messages.map(|(number, body)| Message::new(TOPIC, key(number), *body)))
+            .publish(messages.map(|(number, body)| Message::new(TOPIC, *body).key(key(number))))
             .await;
         wait_until_empty(&service.admin).await;
         assert_eq!(billing.count("effects").await, round * COUNT);
@@ -233,8 +230,7 @@ async fn t23_a_dropped_nested_commit_undoes_no_other_message() {
     });
     let inbox = inbox.open().await.unwrap();
     let send = async |attempt| {
-        let runs =
-            numbered_deliveries(100).map(|delivery| inbox.send(vec![Delivery { attempt, ..delivery }]));
+        let runs = numbered_deliveries(100).map(|delivery| inbox.send(vec![delivery.with_attempt(attempt)]));
         join_all(runs).await.into_iter().filter(Result::is_ok).count()
     };
     assert_eq!(send(1).await, 90);
@@ -244,12 +240,7 @@ async fn t23_a_dropped_nested_commit_undoes_no_other_message() {
 }
 
 fn numbered_deliveries(count: usize) -> impl Iterator<Item = Delivery> {
-    (0..count).map(|number| Delivery {
-        id: number.to_string(),
-        topic: TOPIC.to_owned(),
-        attempt: 1,
-        ..Delivery::default()
-    })
+    (0..count).map(|number| Delivery::new("", number.to_string(), TOPIC))
 }
 
 /// Two services share a database, and one of them is in a rolling upgrade that adds a topic. Each queue is relayed by a
@@ -275,7 +266,7 @@ async fn two_services_and_two_versions_share_a_database() {
     let mail = Instance::start(&orders.url, recording("mail")).await;
     let restarted = Instance::start(&orders.url, recording(BILLING)).await;
     restarted.send("a", "2").await;
-    mail.publish([Message::new(CANCELLED, "a", "3")]).await;
+    mail.publish([Message::new(CANCELLED, "3").key("a")]).await;
     wait_until_empty(&newer.admin).await;
     assert_eq!(
         Vec::from_iter(received.lock().unwrap().clone()),
@@ -334,12 +325,14 @@ async fn i1_a_stale_token_is_rejected() {
 async fn h8_expired_rows_are_pruned_in_parts() {
     let billing = Database::new().await;
     // 140 × 140 rows, because MariaDB limits recursion to 1000 iterations. The last 140 have not expired.
-    let many = "INSERT INTO synod_inbox (consumer, source, id, message_time, is_timed) \
+    let many = format!(
+        "INSERT INTO {SCHEMA}synod_inbox (consumer, source, id, message_time, is_timed) \
         WITH RECURSIVE n (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM n WHERE n < 140) \
         SELECT 'billing', 'other', concat(a.n, '.', b.n), \
         CASE WHEN a.n < 140 THEN TIMESTAMP '2020-01-01 00:00:00' ELSE TIMESTAMP '2200-01-01 00:00:00' END, TRUE \
-        FROM n AS a CROSS JOIN n AS b";
-    run(&mut connect(&billing.url).await, many).await.unwrap();
+        FROM n AS a CROSS JOIN n AS b"
+    );
+    run(&mut connect(&billing.url).await, &many).await.unwrap();
     let retention = Retention {
         timed: Duration::from_secs(60),
         untimed: None,
@@ -347,7 +340,7 @@ async fn h8_expired_rows_are_pruned_in_parts() {
     while let count @ 1.. = billing.store.prune(BILLING, retention).await.unwrap() {
         assert!(count <= 5000, "one call deleted {count} rows");
     }
-    assert_eq!(billing.count("synod_inbox").await, 140);
+    assert_eq!(billing.count(&format!("{SCHEMA}synod_inbox")).await, 140);
 }
 
 /// H1, H2, H4, H5, H7: writers run transactions of up to two seconds, some with two-phase commit, while the relay is
@@ -358,7 +351,7 @@ async fn h1_many_writers_while_the_relay_is_killed_again_and_again() {
     const SENT_COUNT: u64 = 12;
     let (orders, billing, address) = orders_and_billing().await;
     let outbox = Outbox::builder(&orders.store).consumer(billing_at(&address));
-    let outbox = outbox.open().await.unwrap();
+    let outbox = outbox.open_without_relay().await.unwrap();
     let is_over = AtomicBool::new(false);
     let failed_count = AtomicU64::new(0);
     let write = async |writer: u64| {
@@ -371,7 +364,7 @@ async fn h1_many_writers_while_the_relay_is_killed_again_and_again() {
             let body = format!("{writer}.{number}");
             let work = async |tx: &mut super::Connection| {
                 outbox
-                    .publish(tx, Message::new(TOPIC, &key, body.clone()))
+                    .publish(tx, Message::new(TOPIC, body.clone()).key(&key))
                     .await?;
                 insert(tx, "sent", &key, &body).await?;
                 sleep(pause).await;
@@ -384,7 +377,7 @@ async fn h1_many_writers_while_the_relay_is_killed_again_and_again() {
                     work(&mut tx).await?;
                     orders.store.prepare(&context, tx).await?;
                     sleep(pause).await;
-                    orders.store.commit(&context.branch, 0).await?;
+                    orders.store.commit(&context.branch).await?;
                 } else {
                     let mut tx = connection.begin().await?;
                     work(&mut tx).await?;
@@ -402,13 +395,13 @@ async fn h1_many_writers_while_the_relay_is_killed_again_and_again() {
     };
     let killing = async {
         while !is_over.load(Ordering::SeqCst) {
-            let relay = Task::relay(outbox.relay());
+            let relay = Task::relay(&outbox);
             sleep(Duration::from_millis(700)).await;
             relay.kill().await;
         }
     };
     tokio::join!(writing, killing);
-    let _relay = Task::relay(outbox.relay());
+    let _relay = Task::relay(&outbox);
     wait_until_empty(&Admin::outbox(&orders.store)).await;
     let sent_count = orders.count("sent").await;
     assert!(

@@ -6,10 +6,10 @@ use std::process::Command;
 use synod::inbox::Inbox;
 use synod::outbox::Message;
 use synod_conformance::PrivateServer;
+use synod_processes::proxy::Proxy;
 use tokio::sync::watch;
 
 use super::fixture::{Database, Instance, append, connect, run, texts};
-use crate::gateway::Gateway;
 use crate::messages::{BILLING, TOPIC, eventually_eq, serve, wait_until_empty};
 
 /// T13: the new primary reuses the sequence numbers of the messages that it never received. Its own messages are
@@ -37,8 +37,8 @@ async fn t13_h18_no_committed_message_is_lost_after_failover_to_a_lagging_standb
     });
     let address = serve(&inbox.open().await.unwrap()).await;
     let gateways = [
-        Gateway::to(&databases[0].url).await,
-        Gateway::to(&databases[1].url).await,
+        Proxy::to(&databases[0].url).await,
+        Proxy::to(&databases[1].url).await,
     ];
     let idle = Instance::start_two(&gateways[0].url, &address).await;
     let busy = Instance::start_two(&gateways[1].url, &address).await;
@@ -51,7 +51,7 @@ async fn t13_h18_no_committed_message_is_lost_after_failover_to_a_lagging_standb
     idle[0].send("idle", "6 7 8").await;
     billing.wait_for_effects("idle", "1 2 3 4 5 6 7 8").await;
     busy[0]
-        .publish(vec![Message::new(TOPIC, "busy", "lost"); 3])
+        .publish(vec![Message::new(TOPIC, "lost").key("busy"); 3])
         .await;
     eventually_eq(async || *is_held.borrow(), true).await;
 
@@ -119,8 +119,8 @@ async fn start_standby(primary: &PrivateServer) -> PrivateServer {
 /// Lets the standby catch up, and then disconnects it.
 async fn stop_replication(primary: &PrivateServer, standby: &PrivateServer, databases: &[Database]) {
     // A sequence is logged up to 32 values ahead. Logging its exact value makes the standby reuse the next ones.
-    let log_sequences = "SELECT setval(quote_ident(sequencename), last_value) FROM pg_sequences \
-                         WHERE last_value IS NOT NULL";
+    let log_sequences = "SELECT setval(format('%I.%I', schemaname, sequencename), last_value) \
+                         FROM pg_sequences WHERE last_value IS NOT NULL";
     for database in databases {
         let mut connection = connect(&format!("{}/{}", primary.url(), database.name)).await;
         run(&mut connection, log_sequences).await.unwrap();

@@ -7,12 +7,12 @@ use std::time::Duration;
 use synod::grpc::InboxSink;
 use synod::inbox::store::{InboxStore as _, Retention};
 use synod::outbox::{Admin, MessageFilter, Outbox, Sink as _, sink_fn};
+use synod_processes::proxy::Proxy;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::fixture::{Database, Instance, appending_inbox, orders_and_billing, send};
-use super::{Store, dump, restore};
-use crate::gateway::Gateway;
+use super::{SCHEMA, Store, dump, restore};
 use crate::messages::{
     BILLING, billing_at, consumer, eventually_eq, serve, wait_for_counts, wait_until_empty,
 };
@@ -27,7 +27,13 @@ const RECOVERY_BOUND: Duration = Duration::from_secs(30);
 async fn t13_h8_a_sender_restored_from_an_old_dump_resumes() {
     let (orders, billing, address) = orders_and_billing().await;
     let without_relay = Outbox::builder(&orders.store).consumer(billing_at(&address));
-    send(&without_relay.open().await.unwrap(), &orders.url, "a", "1 2").await;
+    send(
+        &without_relay.open_without_relay().await.unwrap(),
+        &orders.url,
+        "a",
+        "1 2",
+    )
+    .await;
     let dumps = ["first", "second"].map(|name| format!("{}_{name}", orders.name));
     for name in &dumps {
         dump(&orders.name, name).await;
@@ -47,7 +53,7 @@ async fn t13_h8_a_sender_restored_from_an_old_dump_resumes() {
     };
     let prune = async || {
         billing.store.prune(BILLING, retention).await.unwrap();
-        billing.count("synod_inbox").await
+        billing.count(&format!("{SCHEMA}synod_inbox")).await
     };
     eventually_eq(prune, 0).await;
     restore(&orders.name, &dumps[1]).await;
@@ -80,7 +86,11 @@ async fn h18_a_subscription_that_a_restore_removed_is_added_again() {
     dump(&orders.name, &name).await;
     let [first, _second] = Instance::start_two(&orders.url, &address).await;
     restore(&orders.name, &name).await;
-    eventually_eq(async || orders.count("synod_outbox_subscription").await, 1).await;
+    eventually_eq(
+        async || orders.count(&format!("{SCHEMA}synod_outbox_subscription")).await,
+        1,
+    )
+    .await;
     first.send("a", "1").await;
     billing.wait_for_effects("a", "1").await;
 }
@@ -89,7 +99,7 @@ async fn h18_a_subscription_that_a_restore_removed_is_added_again() {
 #[tokio::test]
 async fn h15_delivery_resumes_when_connections_go_silent() {
     let (orders, billing) = (Database::new().await, Database::new().await);
-    let gateways = [Gateway::to(&orders.url).await, Gateway::to(&billing.url).await];
+    let gateways = [Proxy::to(&orders.url).await, Proxy::to(&billing.url).await];
     let inbox = appending_inbox(&Store::open(&gateways[1].url).await.unwrap()).await;
     let [first, _second] = Instance::start_two(&gateways[0].url, &serve(&inbox).await).await;
     let admin = Admin::outbox(&orders.store);

@@ -13,12 +13,15 @@ mod fixture;
 use std::sync::LazyLock;
 
 use sqlx::MySqlConnection as Connection;
-use synod::stores::mysql::MySqlResource as Store;
+use synod::stores::mysql::MySqlDatabase as Store;
 use synod_conformance::PrivateServer;
 
 use fixture::{connect, run, texts};
 
 pub(super) static SERVER: LazyLock<PrivateServer> = LazyLock::new(|| crate::start_mysql().unwrap());
+
+/// Qualifies the name of one of Synod's tables.
+const SCHEMA: &str = "";
 
 const SERIAL: &str = "BIGINT AUTO_INCREMENT PRIMARY KEY";
 

@@ -23,12 +23,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, Row as _};
+use synod::BranchId;
 use synod::resource::{
     BranchContext, FinishResult, PrepareResult, ResourceError, ResourceManager as _, RetryAdvice, Watermark,
 };
-use synod::stores::mysql::{MySqlOptions, MySqlResource, MySqlTransaction};
-use synod::{BranchId, Retryable as _};
+use synod::stores::mysql::{MySqlDatabase, MySqlOptions, MySqlTransaction};
 use synod_conformance::PrivateServer;
+use synod_snapshots::{assert_snapshot, transcript};
 
 use crate::{CLUSTER_ID, COUNT, branch, retry_until_ok, savepoints};
 
@@ -40,7 +41,7 @@ pub(crate) static SERVER: LazyLock<PrivateServer> = LazyLock::new(|| crate::star
 /// The types and SQL with which `guards.rs` runs against this database.
 mod dialect {
     pub(super) use sqlx::MySqlConnection as Connection;
-    pub(super) use synod::stores::mysql::{Isolation, MySqlOptions as Options, MySqlResource as Store};
+    pub(super) use synod::stores::mysql::{Isolation, MySqlDatabase as Store, MySqlOptions as Options};
 
     pub(super) const PARAMETER: &str = "?";
     pub(super) const SLEEP: &str = "SELECT SLEEP(600)";
@@ -82,12 +83,12 @@ async fn end_backup(connection: &mut MySqlConnection) {
 /// A database with one item, `bolt`, and a stock of 3.
 struct MySqlShop {
     url: String,
-    store: MySqlResource,
+    store: MySqlDatabase,
     /// A connection that belongs to no branch.
     admin: MySqlConnection,
 }
 
-async fn open(url: &str) -> Result<MySqlResource, ResourceError> {
+async fn open(url: &str) -> Result<MySqlDatabase, ResourceError> {
     let options = MySqlOptions::default().lock_timeout(Duration::from_secs(1));
     let store = options.open(url).await?;
     store.identity(Some(CLUSTER_ID)).await?;
@@ -116,10 +117,7 @@ impl MySqlShop {
         let (context, mut tx) = self.begin().await;
         run(&mut tx, sql).await.unwrap();
         let vote = self.store.prepare(&context, tx).await;
-        assert!(
-            matches!(vote, Ok(PrepareResult::Durable { .. })),
-            "{sql}: {vote:?}"
-        );
+        assert!(matches!(vote, Ok(PrepareResult::Durable)), "{sql}: {vote:?}");
         context.branch
     }
 
@@ -137,10 +135,10 @@ async fn e1_branch_can_be_finished_with_or_without_its_connection() {
     let mut shop = MySqlShop::new(&SERVER).await;
     let other = open(&shop.url).await.unwrap();
     let branch = shop.prepared(SELL).await;
-    retry_until_ok(async || other.commit(&branch, 0).await).await;
+    retry_until_ok(async || other.commit(&branch).await).await;
     assert_eq!(shop.bolts().await, 2);
     assert_eq!(
-        shop.store.commit(&branch, 0).await.unwrap(),
+        shop.store.commit(&branch).await.unwrap(),
         FinishResult::AlreadyApplied
     );
 
@@ -153,7 +151,7 @@ async fn e1_branch_can_be_finished_with_or_without_its_connection() {
     for connection in connections {
         run(&mut shop.admin, &format!("KILL {connection}")).await.unwrap();
     }
-    retry_until_ok(async || shop.store.commit(&branch, 0).await).await;
+    retry_until_ok(async || shop.store.commit(&branch).await).await;
     assert_eq!(shop.bolts().await, 1);
 }
 
@@ -186,7 +184,7 @@ async fn e1_mariadb_connection_that_may_be_killed_is_not_reused() {
             );
             run(&mut shop.admin, &lock).await.unwrap();
         }
-        shop.store.commit(&context.branch, 0).await.unwrap();
+        shop.store.commit(&context.branch).await.unwrap();
         let (_, mut next) = shop.begin().await;
         assert_eq!(connection_id(&mut next).await == first, !is_kill_pending);
     }
@@ -198,17 +196,14 @@ async fn prepared_branch_survives_crash() {
     let mut shop = MySqlShop::new(&server).await;
     let branch = shop.prepared(SELL).await;
     server.kill().unwrap();
-    shop.store
-        .commit(&branch, 0)
-        .await
-        .expect_err("the server is down");
+    shop.store.commit(&branch).await.expect_err("the server is down");
     server.start().unwrap();
     shop.admin = connect(&shop.url).await;
     let locked = format!("SET innodb_lock_wait_timeout = 1; {SELL}");
     run(&mut shop.admin, &locked)
         .await
         .expect_err("the row is still locked");
-    retry_until_ok(async || shop.store.commit(&branch, 0).await).await;
+    retry_until_ok(async || shop.store.commit(&branch).await).await;
     assert_eq!(shop.bolts().await, 2);
     assert_eq!(shop.store.in_doubt().await.unwrap(), []);
 }
@@ -234,14 +229,7 @@ async fn non_transactional_table_fails_prepare_on_mariadb() {
     })
     .await;
     assert_eq!(shop.bolts().await, 3);
-    let rejection = open(&shop.url)
-        .await
-        .expect_err("the database has a non-transactional table")
-        .to_string();
-    assert!(
-        rejection.contains("`notes`") && rejection.contains("ENGINE = InnoDB"),
-        "{rejection}"
-    );
+    assert_snapshot!(open(&shop.url).await.expect_err("a table is not transactional"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -261,10 +249,10 @@ async fn nested_transaction_is_savepoint_and_commit_is_rejected() {
         .await
         .expect_err("DDL would commit implicitly");
     let vote = shop.store.prepare(&context, tx).await;
-    assert!(matches!(vote, Ok(PrepareResult::Durable { .. })), "{vote:?}");
+    assert!(matches!(vote, Ok(PrepareResult::Durable)), "{vote:?}");
     assert_eq!(shop.bolts().await, 2);
     assert_eq!(
-        shop.store.commit(&context.branch, 0).await.unwrap(),
+        shop.store.commit(&context.branch).await.unwrap(),
         FinishResult::Applied
     );
     assert_eq!(shop.bolts().await, 1);
@@ -299,7 +287,7 @@ async fn constraints_are_checked_although_an_earlier_branch_disabled_them() {
 async fn e7_commit_markers_are_pruned_despite_in_doubt_branch() {
     let mut shop = MySqlShop::new(&SERVER).await;
     let done = shop.prepared("INSERT INTO items VALUES ('nut', 1)").await;
-    shop.store.commit(&done, 0).await.unwrap();
+    shop.store.commit(&done).await.unwrap();
     let in_doubt = shop.prepared(SELL).await;
     let all = Watermark {
         up_to: branch(Duration::from_secs(60)).deadline,
@@ -307,15 +295,12 @@ async fn e7_commit_markers_are_pruned_despite_in_doubt_branch() {
     };
     assert_eq!(shop.store.forget(&all).await.unwrap(), 1);
     assert!(matches!(
-        shop.store.commit(&done, 0).await,
+        shop.store.commit(&done).await,
         Ok(FinishResult::Unknown { .. })
     ));
+    assert_eq!(shop.store.commit(&in_doubt).await.unwrap(), FinishResult::Applied);
     assert_eq!(
-        shop.store.commit(&in_doubt, 0).await.unwrap(),
-        FinishResult::Applied
-    );
-    assert_eq!(
-        shop.store.commit(&in_doubt, 0).await.unwrap(),
+        shop.store.commit(&in_doubt).await.unwrap(),
         FinishResult::AlreadyApplied
     );
     assert_eq!(shop.bolts().await, 2);
@@ -338,7 +323,7 @@ async fn e8_deadlock_advises_new_transaction() {
         .err()
         .or(both.1.err())
         .expect("one transaction is the deadlock victim");
-    assert!(victim.is_retryable(), "{victim}");
+    assert!(synod::is_retryable(&victim), "{victim}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -355,7 +340,7 @@ async fn transient_errors_advise_new_transaction() {
         let signal = format!("SIGNAL SQLSTATE '45000' SET MYSQL_ERRNO = {number}");
         let error = run(&mut tx, &signal).await.expect_err("SIGNAL raises an error");
         assert_eq!(
-            error.is_retryable(),
+            synod::is_retryable(&error),
             advice == RetryAdvice::RetryTransaction,
             "{number}"
         );
@@ -369,7 +354,7 @@ async fn manually_committed_branch_is_not_reported_aborted() {
     let mut shop = MySqlShop::new(&SERVER).await;
     let branch = shop.prepared(SELL).await;
     let other = open(&shop.url).await.unwrap();
-    retry_until_ok(async || other.commit(&branch, 0).await).await;
+    retry_until_ok(async || other.commit(&branch).await).await;
     let effect = other.abort(&branch).await.unwrap();
     assert!(matches!(effect, FinishResult::Unknown { .. }), "{effect:?}");
     assert_eq!(shop.bolts().await, 2);
@@ -429,28 +414,27 @@ async fn mariadb_replica_is_rejected_and_primary_warns() {
     .await;
 
     let text =
-        crate::safe_defaults::attach_warnings(async { MySqlResource::open(&shop.url).await.unwrap() }).await;
+        crate::safe_defaults::attach_warnings(async { MySqlDatabase::open(&shop.url).await.unwrap() }).await;
     assert!(text.contains("this MariaDB server has replicas"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn server_without_durable_prepare_is_rejected() {
+    let transcript = transcript!();
     let server = crate::start_mysql().unwrap();
     let url = server.create_database("shop").unwrap();
-    for (setting, value, suggested_fix) in [
-        (
-            "innodb_flush_log_at_trx_commit",
-            "2",
-            "SET GLOBAL innodb_flush_log_at_trx_commit = 1",
-        ),
-        ("sync_binlog", "0", "SET GLOBAL sync_binlog = 1"),
-        ("read_only", "1", "connect to the primary"),
+    for (setting, value) in [
+        ("innodb_flush_log_at_trx_commit", "2"),
+        ("sync_binlog", "0"),
+        ("read_only", "1"),
     ] {
         server
             .start_with(&[("log_bin", "binlog"), ("sync_binlog", "1"), (setting, value)])
             .unwrap();
-        let rejection = open(&url).await.expect_err(setting).to_string();
-        assert!(rejection.contains(suggested_fix), "{rejection}");
+        transcript.add(
+            format!("{setting} = {value}"),
+            open(&url).await.expect_err(setting),
+        );
     }
     server.start().unwrap();
     open(&url).await.unwrap();
@@ -481,7 +465,7 @@ async fn concurrent_opens_share_one_identity_and_need_only_dml_privileges() {
     let tx = seller.begin(&context).await.unwrap();
     seller.prepare(&context, tx).await.unwrap();
     assert_eq!(seller.in_doubt().await.unwrap().len(), 1);
-    seller.commit(&context.branch, 0).await.unwrap();
+    seller.commit(&context.branch).await.unwrap();
 
     let rejection = open("mysql://nobody@127.0.0.1:1/shop")
         .await

@@ -5,12 +5,13 @@ use std::time::Duration;
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection};
 use synod::outbox::{Consumer, Message, Outbox, sink_fn};
 use synod::resource::{FinishResult, ResourceError, ResourceManager as _, RetryAdvice};
-use synod::stores::mysql::MySqlResource;
+use synod::stores::mysql::MySqlDatabase;
 use synod_conformance::PrivateServer;
+use synod_processes::proxy::Proxy;
 use tokio::time::timeout;
 
 use super::{MySqlShop, MySqlTransaction, SELL, SERVER, begin_backup, connect, end_backup, open, run};
-use crate::proxy::{DatabaseProxy, disconnect_at_every_message};
+use crate::proxy::disconnect_at_every_message;
 use crate::{branch, poll_at_most, retry_until_ok};
 
 /// A `COM_RESET_CONNECTION` packet, including its length and sequence number.
@@ -32,9 +33,8 @@ async fn kill_statement(admin: &mut MySqlConnection, beginning: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn branch_is_atomic_when_connection_drops_at_any_message() {
     let mut shop = MySqlShop::new(&SERVER).await;
-    let proxy = DatabaseProxy::to(&shop.url).await;
-    let address = SERVER.url().rsplit_once('@').unwrap().1;
-    let proxied = open(&shop.url.replace(address, &proxy.address)).await.unwrap();
+    let proxy = Proxy::to(&shop.url).await;
+    let proxied = open(&proxy.url).await.unwrap();
     let work = async |tx: &mut MySqlTransaction| run(tx, SELL).await;
     let direct = shop.store.clone();
     disconnect_at_every_message(&proxy, &proxied, &direct, work, async || 3 - shop.bolts().await).await;
@@ -54,7 +54,7 @@ async fn outcome_is_applied_once_server_allows_it() {
     run(&mut shop.admin, "SET GLOBAL read_only = 1").await.unwrap();
     let rejection = shop
         .store
-        .commit(&in_doubt, 0)
+        .commit(&in_doubt)
         .await
         .expect_err("the server is read-only");
     // On MySQL the rejection comes from the library.
@@ -66,7 +66,7 @@ async fn outcome_is_applied_once_server_allows_it() {
     run(&mut shop.admin, "SET GLOBAL read_only = 0").await.unwrap();
     // The branch is busy until the server has noticed that its connection was closed.
     assert_eq!(
-        retry_until_ok(async || shop.store.commit(&in_doubt, 0).await).await,
+        retry_until_ok(async || shop.store.commit(&in_doubt).await).await,
         FinishResult::Applied
     );
 
@@ -81,17 +81,14 @@ async fn outcome_is_applied_once_server_allows_it() {
     );
     vote.expect_err("the statement was killed");
     let (committed, ()) = tokio::join!(
-        shop.store.commit(&in_doubt, 0),
+        shop.store.commit(&in_doubt),
         kill_statement(&mut shop.admin, "XA COMMIT")
     );
     committed.expect_err("the statement was killed");
     end_backup(&mut backup).await;
     let listed = shop.store.in_doubt().await.unwrap();
     assert_eq!(listed.len(), 1, "{listed:?}");
-    assert_eq!(
-        shop.store.commit(&in_doubt, 0).await.unwrap(),
-        FinishResult::Applied
-    );
+    assert_eq!(shop.store.commit(&in_doubt).await.unwrap(), FinishResult::Applied);
     assert_eq!(shop.bolts().await, 1);
 }
 
@@ -101,10 +98,9 @@ async fn outcome_is_applied_once_server_allows_it() {
 async fn mariadb_outcome_without_effect_is_not_acknowledged() {
     let server = PrivateServer::mariadb().unwrap();
     let mut shop = MySqlShop::new(&server).await;
-    let proxy = DatabaseProxy::to(&shop.url).await;
-    let address = server.url().rsplit_once('@').unwrap().1;
+    let proxy = Proxy::to(&shop.url).await;
     let other = shop.store;
-    shop.store = open(&shop.url.replace(address, &proxy.address)).await.unwrap();
+    shop.store = open(&proxy.url).await.unwrap();
     let mut branches = Vec::new();
     for number in 0..2 {
         let insert = |name| format!("INSERT INTO items VALUES ('{name} {number}', 1)");
@@ -113,7 +109,8 @@ async fn mariadb_outcome_without_effect_is_not_acknowledged() {
             shop.prepared(&insert("lost")).await,
         ]);
     }
-    proxy.inject(&RESET_CONNECTION).await;
+    proxy.inject(&RESET_CONNECTION);
+    tokio::time::sleep(Duration::from_millis(200)).await;
     for (store, [committed, aborted]) in [&other, &shop.store].into_iter().zip(&branches) {
         // The second time, the server no longer lists the branches.
         for _ in 0..2 {
@@ -123,7 +120,7 @@ async fn mariadb_outcome_without_effect_is_not_acknowledged() {
                 Err(error) => Err(error),
             })
             .await;
-            let effect = retry_until_ok(async || store.commit(committed, 0).await).await;
+            let effect = retry_until_ok(async || store.commit(committed).await).await;
             assert!(
                 matches!(&effect, FinishResult::Unknown(detail) if detail.contains("restart the server")),
                 "{effect:?}"
@@ -133,7 +130,7 @@ async fn mariadb_outcome_without_effect_is_not_acknowledged() {
     server.stop().unwrap();
     server.start().unwrap();
     for [committed, aborted] in &branches {
-        let committed = retry_until_ok(async || other.commit(committed, 0).await).await;
+        let committed = retry_until_ok(async || other.commit(committed).await).await;
         let aborted = retry_until_ok(async || other.abort(aborted).await).await;
         assert_eq!(
             [committed, aborted],
@@ -155,15 +152,18 @@ async fn restart_preserves_message_order_and_recovery_spares_other_connections()
     let server = crate::start_mysql().unwrap();
     let mut shop = MySqlShop::new(&server).await;
     let consumer = Consumer::new("billing", sink_fn(async |_| Ok(()))).topic("sold");
-    let open_outbox = async |store: &MySqlResource| {
-        let outbox = Outbox::builder(store).consumer(consumer.clone()).open().await;
+    let open_outbox = async |store: &MySqlDatabase| {
+        let outbox = Outbox::builder(store)
+            .consumer(consumer.clone())
+            .open_without_relay()
+            .await;
         outbox.unwrap()
     };
     let outbox = open_outbox(&shop.store).await;
     let (context, mut tx) = shop.begin().await;
     run(&mut tx, "SELECT * FROM items FOR UPDATE").await.unwrap();
     outbox
-        .publish(&mut tx, Message::new("sold", "bolt", "1"))
+        .publish(&mut tx, Message::new("sold", "1").key("bolt"))
         .await
         .unwrap();
     shop.store.prepare(&context, tx).await.unwrap();
@@ -177,7 +177,9 @@ async fn restart_preserves_message_order_and_recovery_spares_other_connections()
     shop.admin = connect(&shop.url).await;
     run(&mut shop.admin, &blocked).await.unwrap();
     let mut tx = shop.admin.begin().await.unwrap();
-    let second = outbox.publish(&mut tx, Message::new("sold", "bolt", "2")).await;
+    let second = outbox
+        .publish(&mut tx, Message::new("sold", "2").key("bolt"))
+        .await;
     second.expect_err("the first message's transaction is still in doubt");
     drop(tx);
 
@@ -190,17 +192,17 @@ async fn restart_preserves_message_order_and_recovery_spares_other_connections()
     let second = open(&shop.url).await.unwrap();
     let mut backup = connect(&shop.url).await;
     begin_backup(&mut backup).await;
-    let first = tokio::spawn(async move { first.commit(&context.branch, 0).await });
+    let first = tokio::spawn(async move { first.commit(&context.branch).await });
     tokio::time::sleep(Duration::from_millis(300)).await;
     // MySQL makes the second process wait for the first.
     if crate::is_mariadb() {
-        let busy = timeout(Duration::from_secs(5), second.commit(&context.branch, 0)).await;
+        let busy = timeout(Duration::from_secs(5), second.commit(&context.branch)).await;
         let busy = busy
             .unwrap()
             .expect_err("the first process is committing the branch");
         assert!(matches!(busy, ResourceError::Busy { .. }), "{busy}");
     }
-    let second = retry_until_ok(async || second.commit(&context.branch, 0).await);
+    let second = retry_until_ok(async || second.commit(&context.branch).await);
     let (second, ()) = tokio::join!(second, end_backup(&mut backup));
     assert!(!matches!(second, FinishResult::Unknown(_)), "{second:?}");
     assert_eq!(first.await.unwrap().unwrap(), FinishResult::Applied);
@@ -231,7 +233,7 @@ async fn ignored_error_fails_prepare_if_server_rolled_back() {
         run(&mut tx, SELL).await.expect_err("the row is locked");
         let vote = shop.store.prepare(&context, tx).await;
         assert_eq!(vote.is_err(), is_rejected, "{vote:?}");
-        shop.store.commit(&blocking, 0).await.unwrap();
+        shop.store.commit(&blocking).await.unwrap();
         shop.store.abort(&context.branch).await.unwrap();
     }
 }

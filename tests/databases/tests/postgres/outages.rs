@@ -7,21 +7,22 @@ use futures::StreamExt as _;
 use sqlx::Connection as _;
 use synod::outbox::{Consumer, Message, Outbox, sink_fn};
 use synod::resource::{FinishResult, ResourceManager as _, RetryAdvice};
-use synod::stores::postgres::PostgresResource;
+use synod::stores::postgres::PostgresDatabase;
 use synod::{BoxError, RetryOptions};
 use synod_conformance::PrivateServer;
+use synod_processes::proxy::Proxy;
+use synod_snapshots::assert_snapshot;
 
 use super::{PostgresShop, PostgresTransaction, SELL, SERVER, connect, open, run, text};
 use crate::messages::coordinator;
-use crate::proxy::{DatabaseProxy, disconnect_at_every_message};
+use crate::proxy::disconnect_at_every_message;
 use crate::retry_until_ok;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn branch_is_atomic_when_connection_drops_at_any_message() {
     let mut shop = PostgresShop::new(&SERVER).await;
-    let proxy = DatabaseProxy::to(&shop.url).await;
-    let address = SERVER.url().rsplit_once('@').unwrap().1;
-    let proxied = open(&shop.url.replace(address, &proxy.address)).await.unwrap();
+    let proxy = Proxy::to(&shop.url).await;
+    let proxied = open(&proxy.url).await.unwrap();
     let work = async |tx: &mut PostgresTransaction| run(tx, SELL).await;
     let direct = shop.store.clone();
     let sold = async || 3 - shop.count_of("bolt").await.parse::<i64>().unwrap();
@@ -39,18 +40,18 @@ async fn commit_blocked_by_standby_is_eventually_applied() {
         run(&mut admin, &set).await.unwrap();
         run(&mut admin, "SELECT pg_reload_conf()").await.unwrap();
     };
-    let (in_doubt, proof) = shop.prepared(SELL).await;
+    let in_doubt = shop.prepared(SELL).await;
     standby("nobody").await;
     tokio::time::sleep(Duration::from_millis(200)).await;
-    let committing = shop.store.commit(&in_doubt, proof);
+    let committing = shop.store.commit(&in_doubt);
     let waits = tokio::time::timeout(Duration::from_millis(300), committing).await;
     waits.expect_err("the standby has not acknowledged");
     shop.store
-        .commit(&in_doubt, proof)
+        .commit(&in_doubt)
         .await
         .expect_err("the branch is busy");
     standby("").await;
-    let effect = retry_until_ok(async || shop.store.commit(&in_doubt, proof).await).await;
+    let effect = retry_until_ok(async || shop.store.commit(&in_doubt).await).await;
     assert_eq!(effect, FinishResult::AlreadyApplied);
     assert_eq!(shop.count_of("bolt").await, "2");
 }
@@ -77,8 +78,8 @@ async fn checkpoint_with_many_prepared_branches_only_delays_commits() {
     let checkpoint = run(&mut admin, "CHECKPOINT");
     let outcomes = async {
         let more = prepare(COUNT).await;
-        for (branch, proof) in in_doubt.iter().chain([&more]) {
-            let effect = retry_until_ok(async || shop.store.commit(branch, *proof).await).await;
+        for branch in in_doubt.iter().chain([&more]) {
+            let effect = retry_until_ok(async || shop.store.commit(branch).await).await;
             assert_eq!(effect, FinishResult::Applied);
         }
     };
@@ -100,34 +101,42 @@ async fn existing_tables_are_kept_and_an_incompatible_schema_is_rejected() {
     let url = SERVER.create_database("of_version_1").unwrap();
     let mut admin = connect(&url).await;
     let first = include_str!("../../../../participant/src/stores/postgres/migrations/0001_initial.sql");
-    let rows = "UPDATE synod_resource SET version = 1, id = decode(repeat('07', 16), 'hex'); \
-                INSERT INTO synod_branch VALUES ('\\x01', 2, 3)";
-    run(&mut admin, &format!("{first}{rows}")).await.unwrap();
-    let store = PostgresResource::open(&url).await.unwrap();
+    let rows = "UPDATE synod.synod_resource SET schema_version = 1, id = decode(repeat('07', 16), 'hex'); \
+                INSERT INTO synod.synod_branch VALUES ('\\x01', 2, 3)";
+    run(
+        &mut admin,
+        &format!("CREATE SCHEMA synod; SET search_path = synod; {first}{rows}"),
+    )
+    .await
+    .unwrap();
+    let store = PostgresDatabase::open(&url).await.unwrap();
     let identity = store.identity(None).await.unwrap();
     assert_eq!(identity.resource.0, [7; 16]);
-    assert_eq!(text(&mut admin, "SELECT execution FROM synod_branch").await, "3");
+    assert_eq!(
+        text(&mut admin, "SELECT execution FROM synod.synod_branch").await,
+        "3"
+    );
     run(
         &mut admin,
-        "SELECT * FROM synod_fence; UPDATE synod_resource SET version = 99",
+        "SELECT * FROM synod.synod_fence; UPDATE synod.synod_resource SET schema_version = 99",
     )
     .await
     .unwrap();
-    PostgresResource::open(&url).await.unwrap();
-    assert_eq!(text(&mut admin, "SELECT version FROM synod_resource").await, "99");
+    PostgresDatabase::open(&url).await.unwrap();
+    assert_eq!(
+        text(&mut admin, "SELECT schema_version FROM synod.synod_resource").await,
+        "99"
+    );
     run(
         &mut admin,
-        "UPDATE synod_resource SET oldest_compatible_version = 2",
+        "UPDATE synod.synod_resource SET oldest_compatible_version = 2",
     )
     .await
     .unwrap();
-    let rejection = PostgresResource::open(&url)
+    let rejection = PostgresDatabase::open(&url)
         .await
         .expect_err("the schema is too new");
-    assert!(
-        rejection.to_string().contains("upgrade the application"),
-        "{rejection}"
-    );
+    assert_snapshot!(rejection);
     assert_eq!(rejection.retry_advice(), RetryAdvice::Permanent);
 }
 
@@ -138,20 +147,20 @@ async fn conflict_in_one_database_retries_both() {
     let (_directory, _cluster, participant) = coordinator("retried").await;
     let (mut orders, mut stock) = (PostgresShop::new(&SERVER).await, PostgresShop::new(&SERVER).await);
     let attach = async |url: &str| {
-        let store = PostgresResource::open(url).await.unwrap();
+        let store = PostgresDatabase::open(url).await.unwrap();
         participant.attach(store).await
     };
     for shop in [&mut orders, &mut stock] {
         // The database is bound to the cluster id that the other tests use. Unbind it so that this
         // coordinator can attach it.
-        run(&mut shop.admin, "UPDATE synod_resource SET cluster_id = ''")
+        run(&mut shop.admin, "UPDATE synod.synod_resource SET cluster_id = ''")
             .await
             .unwrap();
     }
     let one = attach(&orders.url).await.unwrap();
     let other = attach(&stock.url).await.unwrap();
     let attempt_count = AtomicU32::new(0);
-    let done = synod::retry(&participant, RetryOptions::default(), async |txn| {
+    let done = participant.transaction_with(RetryOptions::default(), async |txn| {
         let is_first = attempt_count.fetch_add(1, Ordering::Relaxed) == 0;
         let conflict = "DO $$ BEGIN RAISE EXCEPTION USING ERRCODE = '40001'; END $$";
         for (database, work) in [(&one, SELL), (&other, if is_first { conflict } else { SELL })] {
@@ -162,7 +171,7 @@ async fn conflict_in_one_database_retries_both() {
         Ok::<_, BoxError>(())
     });
     let ((), committed) = done.await.unwrap();
-    committed.delivered(Duration::from_secs(10)).await.unwrap();
+    committed.completed(Duration::from_secs(10)).await.unwrap();
     participant.shutdown().await;
     assert_eq!(attempt_count.into_inner(), 2);
     for shop in [&mut orders, &mut stock] {
@@ -176,10 +185,13 @@ async fn conflict_in_one_database_retries_both() {
 async fn publish_to_in_doubt_key_obeys_lock_timeout() {
     let mut shop = PostgresShop::new(&SERVER).await;
     let consumer = Consumer::new("billing", sink_fn(async |_| Ok(()))).topic("sold");
-    let outbox = Outbox::builder(&shop.store).consumer(consumer).open().await;
+    let outbox = Outbox::builder(&shop.store)
+        .consumer(consumer)
+        .open_without_relay()
+        .await;
     let outbox = outbox.unwrap();
     let (context, mut tx) = shop.begin().await;
-    let message = |body: &'static str| Message::new("sold", "bolt", body);
+    let message = |body: &'static str| Message::new("sold", body).key("bolt");
     outbox.publish(&mut tx, message("1")).await.unwrap();
     shop.store.prepare(&context, tx).await.unwrap();
     // PostgreSQL's default.
@@ -190,7 +202,7 @@ async fn publish_to_in_doubt_key_obeys_lock_timeout() {
         .expect("publish times out without help")
         .expect_err("the first message's transaction is still in doubt");
     tx.rollback().await.unwrap();
-    shop.store.commit(&context.branch, 0).await.unwrap();
+    shop.store.commit(&context.branch).await.unwrap();
     let mut tx = shop.admin.begin().await.unwrap();
     outbox.publish(&mut tx, message("2")).await.unwrap();
     assert_eq!(text(&mut tx, "SELECT current_setting('lock_timeout')").await, "0");

@@ -2,16 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use synod::Retryable as _;
 use synod::locks::FencingToken;
 use synod::outbox::{Consumer, Message, Outbox, PublishError, sink_fn};
 use synod::resource::{
     Continuation, FencingStore as _, FinishResult, PrepareResult, ResourceError, ResourceManager as _,
     RetryAdvice,
 };
-use synod::stores::postgres::{Isolation, PostgresOptions, PostgresResource};
+use synod::stores::postgres::{Isolation, PostgresDatabase, PostgresOptions};
 
 use synod_conformance::PrivateServer;
+use synod_snapshots::{assert_snapshot, without_numbers};
 
 use super::{PostgresShop, SELL, SERVER, connect, open, run, text};
 use crate::{branch, poll_at_most, retry_until_ok, savepoints};
@@ -84,7 +84,7 @@ async fn session_settings_are_reset_after_branch() {
     drop(tx);
 
     let set = "SET search_path = nowhere, public; SET statement_timeout = '7s'; SET ROLE clerk";
-    let (branch, _) = shop.prepared(&format!("{set}; {SELL}")).await;
+    let branch = shop.prepared(&format!("{set}; {SELL}")).await;
     shop.store.abort(&branch).await.unwrap();
     // One of these branches reuses the first branch's connection.
     let mut others = Vec::new();
@@ -109,14 +109,10 @@ async fn d4_branch_is_prepared_regardless_of_its_role_and_settings() {
         "SET search_path = nowhere; SELECT set_config('standard_conforming_strings', 'off', false) \
          WHERE current_setting('server_version_num')::int < 190000",
     ] {
-        let (branch, proof) = shop.prepared(&format!("{SELL}; {set}")).await;
+        let branch = shop.prepared(&format!("{SELL}; {set}")).await;
         assert_eq!(text(&mut shop.admin, owner).await, "postgres", "{set}");
         for expected in [FinishResult::Applied, FinishResult::AlreadyApplied] {
-            assert_eq!(
-                shop.store.commit(&branch, proof).await.unwrap(),
-                expected,
-                "{set}"
-            );
+            assert_eq!(shop.store.commit(&branch).await.unwrap(), expected, "{set}");
         }
     }
 }
@@ -169,9 +165,9 @@ async fn d5_unpreparable_transaction_reports_reason() {
         assert!(rejection.to_string().contains(expected), "{work}: {rejection}");
         assert_eq!(rejection.retry_advice(), RetryAdvice::Permanent, "{work}");
     }
-    let (branch, _) = shop.prepared(SELL).await;
+    let branch = shop.prepared(SELL).await;
     assert_eq!(shop.store.in_doubt().await.unwrap().len(), 1);
-    shop.store.commit(&branch, 0).await.unwrap();
+    shop.store.commit(&branch).await.unwrap();
     assert_eq!(shop.count_of("bolt").await, "2");
 }
 
@@ -242,7 +238,7 @@ async fn t23_deferred_trigger_may_violate_a_deferred_constraint_for_a_while() {
 }
 
 /// Runs each script as another call of a shared branch, and returns the error of the first that fails.
-async fn run_calls(store: &PostgresResource, scripts: &[&str]) -> Result<(), synod::BoxError> {
+async fn run_calls(store: &PostgresDatabase, scripts: &[&str]) -> Result<(), synod::BoxError> {
     let context = branch(Duration::from_secs(60));
     let mut tx = store.begin(&context).await?;
     for script in scripts {
@@ -283,8 +279,9 @@ async fn t23_each_call_of_a_shared_branch_has_the_initial_constraint_modes() {
     )
     .await
     .unwrap();
-    let ambiguous = run_calls(&shop.store, &[SELL]).await.unwrap_err().to_string();
-    assert!(ambiguous.contains("named public.item"), "{ambiguous}");
+    assert_snapshot!(without_numbers(
+        run_calls(&shop.store, &[SELL]).await.unwrap_err()
+    ));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -314,8 +311,8 @@ async fn t23_each_call_of_a_shared_branch_has_the_settings_of_after_connect() {
 /// Creates a role that is no superuser, and returns the URL with which it connects.
 async fn create_login(shop: &mut PostgresShop, name: &str) -> String {
     let grant = format!(
-        "CREATE ROLE {name} LOGIN IN ROLE pg_monitor; GRANT ALL ON ALL TABLES IN SCHEMA public TO {name}; \
-                         GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {name}"
+        "CREATE ROLE {name} LOGIN IN ROLE pg_monitor; GRANT ALL ON ALL TABLES IN SCHEMA public, synod TO {name}; \
+                         GRANT ALL ON ALL SEQUENCES IN SCHEMA public, synod TO {name}; GRANT USAGE ON SCHEMA synod TO {name}"
     );
     run(&mut shop.admin, &grant).await.unwrap();
     shop.url.replace("//postgres@", &format!("//{name}@"))
@@ -329,12 +326,9 @@ async fn d4_branch_is_finished_although_a_deferred_trigger_has_changed_its_role(
         .unwrap();
     let url = create_login(&mut shop, "audited").await;
     shop.store = open(&url).await.unwrap();
-    let (branch, proof) = shop.prepared(SELL).await;
+    let branch = shop.prepared(SELL).await;
     let restarted = open(&url).await.unwrap();
-    assert_eq!(
-        restarted.commit(&branch, proof).await.unwrap(),
-        FinishResult::Applied
-    );
+    assert_eq!(restarted.commit(&branch).await.unwrap(), FinishResult::Applied);
     assert_eq!(shop.count_of("bolt").await, "2");
 }
 
@@ -378,10 +372,7 @@ async fn t23_response_to_an_abandoned_copy_is_not_taken_for_a_vote() {
     for last_call in ["prepare", "publish", "fence"] {
         // Caches the statements, so that each takes one round trip.
         let (context, mut tx) = shop.begin().await;
-        outbox
-            .publish(&mut tx, Message::new("sales", "", ""))
-            .await
-            .unwrap();
+        outbox.publish(&mut tx, Message::new("sales", "")).await.unwrap();
         shop.store
             .record_token(&mut tx, "lock", FencingToken(1))
             .await
@@ -393,7 +384,7 @@ async fn t23_response_to_an_abandoned_copy_is_not_taken_for_a_vote() {
         let is_ok = match last_call {
             "prepare" => shop.store.prepare(&context, tx).await.is_ok(),
             "publish" => !matches!(
-                outbox.publish(&mut tx, Message::new("sales", "", "")).await,
+                outbox.publish(&mut tx, Message::new("sales", "")).await,
                 Err(PublishError::Resource(_))
             ),
             _ => shop
@@ -406,11 +397,11 @@ async fn t23_response_to_an_abandoned_copy_is_not_taken_for_a_vote() {
     }
 }
 
-async fn outbox(shop: &PostgresShop) -> Outbox<PostgresResource> {
+async fn outbox(shop: &PostgresShop) -> Outbox<PostgresDatabase> {
     let consumer = Consumer::new("billing", sink_fn(async |_| Ok(()))).topic("sales");
     Outbox::builder(&shop.store)
         .consumer(consumer)
-        .open()
+        .open_without_relay()
         .await
         .unwrap()
 }
@@ -424,7 +415,11 @@ async fn publish_and_fence_under_another_role_name_the_grants_that_they_need() {
             let (_, mut tx) = shop.begin().await;
             run(&mut tx, "SET LOCAL ROLE pg_monitor").await?;
             match is_publish {
-                true => drop(outbox.publish(&mut tx, Message::new("sales", "key", "")).await?),
+                true => drop(
+                    outbox
+                        .publish(&mut tx, Message::new("sales", "").key("key"))
+                        .await?,
+                ),
                 false => drop(shop.store.record_token(&mut tx, "lock", FencingToken(1)).await?),
             }
             Ok(())
@@ -452,11 +447,11 @@ async fn t15_every_branch_is_prepared_and_keeps_its_locks() {
     let (_, mut tx) = shop.begin().await;
     assert_eq!(text(&mut tx, "pg_try_advisory_xact_lock(1)").await, "false");
     for lock in ["UPDATE", "NO KEY UPDATE", "SHARE", "KEY SHARE"] {
-        let (branch, _) = shop.prepared(&format!("SELECT * FROM items FOR {lock}")).await;
+        let branch = shop.prepared(&format!("SELECT * FROM items FOR {lock}")).await;
         if lock != "KEY SHARE" {
             let (_, mut tx) = shop.begin().await;
             let rejection = run(&mut tx, SELL).await.expect_err("the row is locked");
-            assert!(rejection.is_retryable(), "{rejection}");
+            assert!(synod::is_retryable(&rejection), "{rejection}");
         }
         shop.store.abort(&branch).await.unwrap();
     }
@@ -480,7 +475,7 @@ async fn transient_errors_advise_new_transaction() {
         let raise = format!("DO $$ BEGIN RAISE EXCEPTION USING ERRCODE = '{code}'; END $$");
         let error = run(&mut tx, &raise).await.expect_err(code);
         assert_eq!(
-            error.is_retryable(),
+            synod::is_retryable(&error),
             advice == RetryAdvice::RetryTransaction,
             "{code}"
         );
@@ -501,14 +496,14 @@ async fn serializable_branch_prevents_read_only_anomaly() {
     let (sale, mut sells) = shop.begin().await;
     assert_eq!(text(&mut sells, "SELECT sum(count) FROM items").await, "6");
 
-    let (delivery, _) = shop
+    let delivery = shop
         .prepared("UPDATE items SET count = count + 9 WHERE name = 'nut'")
         .await;
-    shop.store.commit(&delivery, 0).await.unwrap();
+    shop.store.commit(&delivery).await.unwrap();
     let (reader, mut reads) = shop.begin().await;
     assert_eq!(text(&mut reads, "SELECT sum(count) FROM items").await, "15");
-    if let PrepareResult::Durable { proof } = shop.store.prepare(&reader, reads).await.unwrap() {
-        shop.store.commit(&reader.branch, proof).await.unwrap();
+    if let PrepareResult::Durable = shop.store.prepare(&reader, reads).await.unwrap() {
+        shop.store.commit(&reader.branch).await.unwrap();
     }
 
     let advice = match run(&mut sells, SELL).await {

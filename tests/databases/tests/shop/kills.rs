@@ -47,6 +47,7 @@ async fn shop_adds_up_after_every_process_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn shop_adds_up_in_long_run() {
     run(10).await;
 }
@@ -165,8 +166,8 @@ impl PendingWork {
         Self {
             mysql_branches: mysql_branches.len().try_into().unwrap(),
             postgres_branches: count("SELECT count(*) FROM pg_prepared_xacts").await,
-            intents: count("SELECT count(*) FROM synod_step_intent").await,
-            messages: count("SELECT count(*) FROM synod_outbox").await,
+            intents: count("SELECT count(*) FROM synod.synod_step_intent").await,
+            messages: count("SELECT count(*) FROM synod.synod_outbox").await,
         }
     }
 

@@ -9,17 +9,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use synod::steps::StepStore;
 use synod::steps::Steps;
-use synod::steps::store::StepStore;
-use synod::{Participant, Resource, Transaction, TransactionHandle, TransactionOptions};
+use synod::{Attached, Participant, Transaction, TransactionHandle, TransactionOptions};
 use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::connection_limit::ConnectionLimiter;
 use synod_coordinator::log::{Log, LogIdentity, LogOptions, MemoryDisk, Storage};
 use synod_coordinator::security::Security;
 use synod_coordinator::server::{Platform, load, run_on};
-use synod_processes::process::{ChildProcess, ReservedPort, command};
-use synod_proto::environment::{Connector, WallClock};
+use synod_processes::process::{ChildProcess, ReservedPort};
+use synod_proto::environment::WallClock;
 use synod_proto::ids::{Incarnation, ProcessNonce, ReplicaId};
+use synod_proto::net::Connector;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -36,7 +37,7 @@ pub(crate) fn begin(participant: &Participant) -> Transaction {
 /// An instance of the service in the test's process.
 pub(crate) struct Instance<S: StepStore> {
     pub(crate) participant: Participant,
-    pub(crate) database: Resource<S>,
+    pub(crate) database: Attached<S>,
     pub(crate) steps: Steps<S>,
     /// How far the participant's clock is ahead.
     skew_ms: Arc<AtomicU64>,
@@ -77,11 +78,9 @@ pub(crate) struct ChildInstance {
 
 impl ChildInstance {
     pub(crate) async fn start(coordinator: &Coordinator, url: &str) -> Self {
-        let (port, mut service) = (ReservedPort::take(), command("chaos_service"));
-        service.args([&*port.address(), url, &coordinator.address, "steps"]);
-        let logs = tempfile::tempdir().unwrap();
-        let mut process = ChildProcess::start("chaos_service", service, logs.path());
-        process.line("listening").await;
+        let (port, logs) = (ReservedPort::take(), tempfile::tempdir().unwrap());
+        let arguments = ["steps", &port.address(), url, &coordinator.address];
+        let process = crate::bank::start_service("service", arguments, logs.path()).await;
         Self {
             process,
             port,

@@ -1,14 +1,13 @@
 //! A cluster and a console with something to show on every page.
 
-use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use synod::locks::{Lease, LeaseOptions, Lock};
 use synod::outbox::{Consumer, Message, Outbox, SendError, sink_fn};
-use synod::stores::postgres::PostgresResource;
-use synod::stores::redb::RedbResource;
-use synod::{Error, Gtid, Participant, Resource, RetryOptions, Retryable, Transaction};
+use synod::stores::postgres::PostgresDatabase;
+use synod::stores::redb::RedbDatabase;
+use synod::{Attached, BoxError, Gtid, Participant, RetryOptions, Transaction};
 use synod_conformance::PrivateServer;
 use synod_processes::cluster::Cluster;
 use synod_processes::process::ChildProcess;
@@ -25,16 +24,12 @@ pub(crate) struct Shop {
     pub(crate) slow: Gtid,
     pub(crate) aborted: Gtid,
     participant: Participant,
-    databases: [Resource<RedbResource>; 2],
+    databases: [Attached<RedbDatabase>; 2],
     _lease: Lease,
     _lock: Lock,
     _server: PrivateServer,
     _directory: TempDir,
 }
-
-/// An error after which an order is retried.
-#[derive(Debug)]
-struct Conflict(String);
 
 impl Shop {
     pub(crate) async fn start() -> Self {
@@ -50,19 +45,20 @@ impl Shop {
         let url = console.line("console").await;
 
         let participant = cluster.participant().await;
-        let open = |file: &str| RedbResource::open(directory.path().join(file)).unwrap();
+        let open = |file: &str| RedbDatabase::open(directory.path().join(file)).unwrap();
         let databases = [
             participant.attach(open("stock.redb")).await.unwrap(),
             participant.attach(open("ledger<i>.redb")).await.unwrap(),
         ];
         let is_first_attempt = AtomicBool::new(true);
-        let retried = synod::retry(&participant, RetryOptions::default(), async |txn| {
-            order(&txn, &databases, "o-16", Duration::ZERO).await;
-            if is_first_attempt.swap(false, Ordering::Relaxed) {
-                return Err(Conflict(format!("the price of {MARKUP} changed")));
-            }
-            Ok(())
-        });
+        let retried =
+            participant.transaction_with(RetryOptions::default().retry_if(|_, _| true), async |txn| {
+                order(&txn, &databases, "o-16", Duration::ZERO).await;
+                if is_first_attempt.swap(false, Ordering::Relaxed) {
+                    return Err(BoxError::from(format!("the price of {MARKUP} changed")));
+                }
+                Ok(())
+            });
         let retried = retried.await.unwrap().1.gtid();
         let txn = participant.begin();
         order(&txn, &databases, "o-17", Duration::from_millis(1200)).await;
@@ -106,26 +102,8 @@ impl Shop {
     }
 }
 
-impl fmt::Display for Conflict {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl From<Error> for Conflict {
-    fn from(error: Error) -> Self {
-        Self(error.to_string())
-    }
-}
-
-impl Retryable for Conflict {
-    fn is_retryable(&self) -> bool {
-        true
-    }
-}
-
 /// Writes an order to each database. The first branch takes at least `delay`.
-async fn order(txn: &Transaction, databases: &[Resource<RedbResource>], id: &str, mut delay: Duration) {
+async fn order(txn: &Transaction, databases: &[Attached<RedbDatabase>], id: &str, mut delay: Duration) {
     txn.label("order", id);
     for database in databases {
         let mut tx = txn.begin(database).await.unwrap();
@@ -137,15 +115,15 @@ async fn order(txn: &Transaction, databases: &[Resource<RedbResource>], id: &str
 
 /// Publishes a message that one of its two consumers rejects.
 async fn publish_dead_letter(url: &str) {
-    let store = PostgresResource::open(url).await.unwrap();
+    let store = PostgresDatabase::open(url).await.unwrap();
     let rejecting = sink_fn(|_| async { Err(SendError::permanent(format!("unknown customer {MARKUP}"))) });
     let outbox = Outbox::builder(&store)
         .consumer(Consumer::new("billing", rejecting).topic("orders.placed"))
         .consumer(Consumer::new("shipping", sink_fn(|_| async { Ok(()) })).topic("orders.placed"));
-    let outbox = outbox.open().await.unwrap();
-    tokio::spawn(outbox.relay().run());
+    let outbox = outbox.open_without_relay().await.unwrap();
+    tokio::spawn(outbox.run_relay());
     let mut tx = store.pool().begin().await.unwrap();
-    let message = Message::new("orders.placed", MARKUP, "");
+    let message = Message::new("orders.placed", "").key(MARKUP);
     outbox.publish(&mut tx, message).await.unwrap();
     tx.commit().await.unwrap();
 }

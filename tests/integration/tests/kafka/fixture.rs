@@ -1,6 +1,5 @@
 //! A topic on the shared broker, with a database for its outbox and its inbox.
 
-use std::convert::Infallible;
 use std::fmt::Debug;
 use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, Instant};
@@ -13,10 +12,10 @@ use synod::kafka::rdkafka::producer::{FutureProducer, FutureRecord};
 use synod::kafka::rdkafka::{Offset, TopicPartitionList};
 use synod::kafka::{ClientConfig, KafkaSink, KafkaSource};
 use synod::outbox::{Admin, Consumer, Message, MessageFilter, MessageState, Outbox, StoredMessage};
-use synod::stores::postgres::PostgresResource;
+use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
 use synod_integration::kafka_broker::KafkaBroker;
-use tokio::task::{JoinHandle, block_in_place};
+use tokio::task::block_in_place;
 
 /// Covers a rebalance on a machine that is also running the proof.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
@@ -41,7 +40,7 @@ pub(crate) struct Fixture {
     /// Also the name of the database, the inbox and the consumer group.
     pub(crate) topic: &'static str,
     pub(crate) config: ClientConfig,
-    pub(crate) store: PostgresResource,
+    pub(crate) store: PostgresDatabase,
 }
 
 impl Fixture {
@@ -56,7 +55,7 @@ impl Fixture {
         let subscriber = tracing_subscriber::fmt().with_ansi(false);
         subscriber.with_writer(|| LogWriter).try_init().ok();
         let url = SERVER.create_database(topic).unwrap();
-        let store = PostgresResource::open(&url).await.unwrap();
+        let store = PostgresDatabase::open(&url).await.unwrap();
         sqlx::raw_sql(TABLES).execute(store.pool()).await.unwrap();
         let mut config = config(&BROKER.address());
         config.set("auto.commit.interval.ms", "100");
@@ -76,7 +75,7 @@ impl Fixture {
         let consumer = Consumer::new("kafka", sink).topic(self.topic).max_attempts(1);
         let outbox = Outbox::builder(&self.store)
             .consumer(consumer)
-            .open()
+            .open_without_relay()
             .await
             .unwrap();
         let mut tx = self.store.pool().begin().await.unwrap();
@@ -85,7 +84,7 @@ impl Fixture {
             ids.push(outbox.publish(&mut tx, message).await.unwrap().to_string());
         }
         tx.commit().await.unwrap();
-        tokio::spawn(outbox.relay().run());
+        tokio::spawn(outbox.run_relay());
         ids
     }
 
@@ -111,7 +110,7 @@ impl Fixture {
         }
     }
 
-    pub(crate) fn inbox(&self) -> InboxBuilder<PostgresResource> {
+    pub(crate) fn inbox(&self) -> InboxBuilder<PostgresDatabase> {
         Inbox::builder(&self.store, self.topic).handle(self.topic, async |delivery, mut tx| {
             let (key, body) = (str::from_utf8(&delivery.key)?, str::from_utf8(&delivery.body)?);
             let check = sqlx::query("SELECT nextval('failures') FROM poison WHERE body = $1");
@@ -124,10 +123,10 @@ impl Fixture {
         })
     }
 
-    pub(crate) async fn consume(&self, inbox: InboxBuilder<PostgresResource>) -> JoinHandle<Infallible> {
+    pub(crate) async fn consume(&self, inbox: InboxBuilder<PostgresDatabase>) -> KafkaSource {
         let inbox = inbox.open().await.unwrap();
         let source = KafkaSource::open(&self.config, &inbox, &[self.topic]).await;
-        tokio::spawn(source.unwrap().run())
+        source.unwrap()
     }
 
     pub(crate) async fn execute(&self, sql: &'static str) {
@@ -190,10 +189,7 @@ pub(crate) async fn create_topic(name: &str, partition_count: i32, settings: &[(
 }
 
 pub(crate) async fn list(admin: &Admin, state: MessageState) -> Vec<StoredMessage> {
-    let filter = MessageFilter {
-        state: Some(state),
-        ..MessageFilter::default()
-    };
+    let filter = MessageFilter::default().state(state);
     admin.list(&filter).await.unwrap()
 }
 

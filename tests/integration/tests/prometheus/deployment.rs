@@ -17,9 +17,9 @@ use sqlx::{Connection as _, MySqlConnection};
 use synod::inbox::{Delivery, HandlerTransaction, Inbox, Intake};
 use synod::metrics::MessageMetrics;
 use synod::outbox::{Consumer, Message, Outbox};
-use synod::stores::postgres::PostgresResource;
+use synod::stores::postgres::PostgresDatabase;
 use synod::tls::Tls;
-use synod::{BoxError, Committed, Gtid, MessageId, Participant, Resource, RetryOptions, Transaction};
+use synod::{Attached, BoxError, Committed, Gtid, MessageId, Participant, RetryOptions, Transaction};
 use synod_conformance::PrivateServer;
 use synod_processes::certificates::{Certificates, OPERATOR, tls_dir};
 use synod_processes::cluster::{Cluster, REPLICAS};
@@ -52,8 +52,8 @@ pub(crate) struct Deployment {
 
 struct Checkout {
     participant: Participant,
-    database: Resource<PostgresResource>,
-    outbox: Outbox<PostgresResource>,
+    database: Attached<PostgresDatabase>,
+    outbox: Outbox<PostgresDatabase>,
     /// Gives the inbox its queue, and therefore its series.
     _intake: Intake,
     metrics_address: String,
@@ -124,10 +124,13 @@ impl Deployment {
     }
 
     pub(crate) async fn try_order(&self, id: &str, sku: &str) -> Result<Gtid, BoxError> {
-        let ordering = synod::retry(&self.checkout.participant, RetryOptions::default(), async |txn| {
-            txn.label("order", id);
-            self.reserve_and_invoice(&txn, sku).await
-        });
+        let ordering = self
+            .checkout
+            .participant
+            .transaction_with(RetryOptions::default(), async |txn| {
+                txn.label("order", id);
+                self.reserve_and_invoice(&txn, sku).await
+            });
         Ok(ordering.await?.1.gtid())
     }
 
@@ -159,7 +162,7 @@ impl Deployment {
 
     /// Publishes an invoice, which the consumer's table rejects if the amount is negative.
     pub(crate) async fn publish_invoice(&self, cents: i64) -> MessageId {
-        let mut tx = self.checkout.database.manager().pool().begin().await.unwrap();
+        let mut tx = self.checkout.database.pool().begin().await.unwrap();
         let id = self
             .checkout
             .outbox
@@ -189,7 +192,7 @@ impl Deployment {
 
 impl Checkout {
     async fn start(cluster: &Cluster, database_url: &str) -> Result<Self, BoxError> {
-        let store = PostgresResource::open(database_url).await?;
+        let store = PostgresDatabase::open(database_url).await?;
         let schema = "CREATE TABLE invoices (cents BIGINT CONSTRAINT cents_are_positive CHECK (cents > 0))";
         sqlx::raw_sql(schema).execute(store.pool()).await?;
         let participant = Participant::builder()
@@ -205,7 +208,6 @@ impl Checkout {
             .max_attempts(3)
             .backoff(Duration::from_millis(20), Duration::from_millis(100));
         let outbox = Outbox::builder(&store).consumer(billing).open().await?;
-        tokio::spawn(outbox.relay().run());
         let _intake = inbox.intake().await?;
 
         let mut registry = Registry::default();
@@ -259,10 +261,10 @@ impl ShopService {
 }
 
 fn invoice(cents: i64) -> Message {
-    Message::new(TOPIC, "", cents.to_string())
+    Message::new(TOPIC, cents.to_string())
 }
 
-async fn bill(invoice: Delivery, mut tx: HandlerTransaction<PostgresResource>) -> Result<(), BoxError> {
+async fn bill(invoice: Delivery, mut tx: HandlerTransaction<PostgresDatabase>) -> Result<(), BoxError> {
     let cents: i64 = serde_json::from_slice(&invoice.body)?;
     sqlx::query("INSERT INTO invoices VALUES ($1)")
         .bind(cents)

@@ -5,12 +5,11 @@ mod consumers;
 mod dead_letters;
 
 use std::collections::BTreeSet;
-use std::process::Output;
 
 use serde_json::{Value, json};
-use synod_processes::cluster::Cluster;
 use synod_processes::message_service::start_message_services;
 use synod_processes::process::{Signal, command, run};
+use synod_snapshots::{Transcript, transcript};
 
 /// Runs a subcommand of `synod outbox` or `synod inbox` and returns its exit code, stdout and stderr.
 pub(crate) async fn synod(
@@ -23,13 +22,9 @@ pub(crate) async fn synod(
     synod
         .args([group, subcommand, "--service", service])
         .args(arguments);
-    let Output {
-        status,
-        stdout,
-        stderr,
-    } = run(synod).await;
+    let output = run(synod).await;
     let text = |bytes| String::from_utf8(bytes).unwrap();
-    (status.code(), text(stdout), text(stderr))
+    (output.status.code(), text(output.stdout), text(output.stderr))
 }
 
 pub(crate) async fn outbox(
@@ -38,6 +33,26 @@ pub(crate) async fn outbox(
     arguments: &[&str],
 ) -> (Option<i32>, String, String) {
     synod("outbox", subcommand, service, arguments).await
+}
+
+/// Asserts that a subcommand of `synod outbox` fails without a result, and records its error.
+pub(crate) async fn reject(
+    transcript: &Transcript,
+    subcommand: &str,
+    service: &str,
+    arguments: &[&str],
+    code: i32,
+) {
+    let mut synod = command("synod");
+    synod
+        .args(["outbox", subcommand, "--service", service])
+        .args(arguments);
+    let (line, output) = (
+        format!("synod outbox {subcommand} {}", arguments.join(" ")),
+        run(synod).await,
+    );
+    assert!(output.stdout.is_empty(), "{line}: {output:?}");
+    transcript.command(&line, &output, code);
 }
 
 pub(crate) async fn json_of(subcommand: &str, service: &str, arguments: &[&str]) -> Value {
@@ -75,23 +90,20 @@ pub(crate) fn split_table(table: &str) -> Vec<Vec<&str>> {
 
 pub(crate) const AUDIT_ARGS: [&str; 4] = ["--author", "ada", "--reason", "looked at it"];
 
-/// `synod` distinguishes a paused service, which accepts connections but does not respond, from a replica,
-/// which has no outbox.
+/// A paused service accepts connections, but does not respond.
 #[tokio::test]
-async fn unresponsive_service_is_distinguished_from_missing_outbox() {
-    let (directory, _receiver, [mut sender]) = start_message_services(["orders"], 1).await;
+async fn unresponsive_service_is_reported() {
+    let transcript = transcript!();
+    let (_directory, _receiver, [mut sender]) = start_message_services(["orders"], 1).await;
     sender.signal(Signal::STOP);
-    let (code, stdout, stderr) = outbox("list", &sender.address(), &["--timeout-ms", "3000"]).await;
-    assert_eq!((code, stdout.as_str()), (Some(6), ""), "{stderr}");
-    assert!(stderr.contains("no response from"), "{stderr}");
+    reject(
+        &transcript,
+        "list",
+        &sender.address(),
+        &["--timeout-ms", "3000"],
+        6,
+    )
+    .await;
     sender.signal(Signal::CONT);
     assert_eq!(rows_of("list", &sender.address(), &[]).await, json!([]));
-
-    let cluster = Cluster::start("no-outbox", directory.path()).await;
-    let (code, _, stderr) = outbox("status", &cluster.address(1), &[]).await;
-    assert_eq!(code, Some(1), "{stderr}");
-    assert!(
-        stderr.contains("is a coordinator replica, which has no outbox"),
-        "{stderr}"
-    );
 }

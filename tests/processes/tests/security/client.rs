@@ -10,8 +10,8 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{AlertDescription, ClientConfig, RootCertStore};
 use synod_processes::STEP_TIMEOUT;
-use synod_proto::environment::Connector;
 use synod_proto::ids::{RequestId, ResourceId};
+use synod_proto::net::Connector;
 use synod_proto::session::{Decision, Outcome, SessionRequest, SessionResponse};
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use synod_proto::{v1, wire};
@@ -29,7 +29,7 @@ use tonic::{Status, Streaming};
 
 /// Returns a configuration that trusts the bundle in `dir`, and presents its certificate if `has_certificate`.
 pub(super) fn config(dir: &Path, has_certificate: bool) -> Arc<ClientConfig> {
-    let TlsFiles { cert, key, ca } = TlsFiles::in_dir(dir);
+    let TlsFiles { cert, key, ca, .. } = TlsFiles::in_dir(dir);
     let certificates = |file| CertificateDer::pem_file_iter(file).unwrap().map(Result::unwrap);
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates(ca));
@@ -197,7 +197,6 @@ fn unpack(message: v1::SessionResponses) -> Vec<SessionResponse> {
             branch,
             resource,
             outcome: Outcome::Committed,
-            proof: 0,
         }));
     }
     responses

@@ -6,36 +6,30 @@ use synod::resource::{
     BranchContext, BranchState, FinishResult, InDoubtBranch, PrepareResult, ResourceError, ResourceIdentity,
     ResourceManager, Watermark,
 };
-use synod::stores::redb::{RedbOptions, RedbResource, RedbTransaction};
+use synod::stores::redb::{RedbDatabase, RedbOptions, RedbTransaction};
 use synod::{BranchId, ClusterId};
 use synod_conformance::MemoryDisk as Disk;
+use synod_processes::bank_handler::open_accounts;
 use synod_proto::environment::WallClock;
 
-use crate::history::{ACCOUNT_COUNT, ACCOUNTS, OPENING_BALANCE, account};
+use crate::history::{ACCOUNT_COUNT, OPENING_BALANCE, account};
 
 /// Opens the database as a starting process would, and creates the accounts if it is new.
-pub fn open(disk: &Disk, clock: WallClock) -> Result<RedbResource, ResourceError> {
+pub fn open(disk: &Disk, clock: WallClock) -> Result<RedbDatabase, ResourceError> {
     let disk = disk.clone();
     let redb = RedbOptions::default()
         .lock_timeout(std::time::Duration::from_millis(400))
         .cache_bytes(4 << 20)
         .clock(move || clock.now())
         .open_backend(move || disk.backend())?;
-    if redb.snapshot()?.get(ACCOUNTS, account(0))?.is_none() {
-        block_on(async {
-            let mut tx = redb.begin_local()?;
-            for index in 0..ACCOUNT_COUNT {
-                tx.put_u64(ACCOUNTS, &account(index), OPENING_BALANCE).await?;
-            }
-            tx.commit().await
-        })?;
-    }
+    let accounts = Vec::from_iter((0..ACCOUNT_COUNT).map(account));
+    block_on(open_accounts(&redb, &accounts, OPENING_BALANCE))?;
     Ok(redb)
 }
 
 /// A resource manager that delegates to redb and blocks until each operation completes.
 #[derive(Debug)]
-pub struct BlockingStore(pub RedbResource);
+pub struct BlockingStore(pub RedbDatabase);
 
 impl ResourceManager for BlockingStore {
     type Transaction = Box<RedbTransaction>;
@@ -52,8 +46,8 @@ impl ResourceManager for BlockingStore {
         block_on(self.0.prepare(context, tx))
     }
 
-    async fn commit(&self, branch: &BranchId, proof: u64) -> Result<FinishResult, ResourceError> {
-        block_on(self.0.commit(branch, proof))
+    async fn commit(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
+        block_on(self.0.commit(branch))
     }
 
     async fn abort(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {

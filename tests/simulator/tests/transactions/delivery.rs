@@ -5,11 +5,11 @@ use super::{attach_silent, decide, fixture, status, two_branches};
 use synod_proto::command::Proposal;
 use synod_proto::ids::ExecutionId;
 use synod_proto::session::{
-    Decision, DeliveryStatus, OperatorAction, Outcome, Rejection, SessionRequest, SessionResponse,
+    CompletionStatus, Decision, OperatorAction, Outcome, Rejection, SessionRequest, SessionResponse,
     TransactionStatus,
 };
 use synod_proto::text::AuditInfo;
-use synod_simulator::actors::databases::{RowState, proof_of};
+use synod_simulator::actors::databases::RowState;
 use synod_simulator::checkers::CheckKind;
 use synod_simulator::faults::Fault;
 use synod_simulator::run::converge_after;
@@ -65,7 +65,6 @@ fn j7_an_operator_settles_a_branch_that_never_acknowledges() -> CheckKind {
         branch: id,
         resource: silent,
         outcome: Outcome::Committed,
-        proof: proof_of(id.execution),
     };
     assert_eq!(
         responses,
@@ -90,8 +89,8 @@ fn j7_an_operator_settles_a_branch_that_never_acknowledges() -> CheckKind {
         panic!("committed")
     };
     assert_eq!(
-        branches[0].delivery,
-        DeliveryStatus::Hazard("row lock lost".to_string())
+        branches[0].completion,
+        CompletionStatus::Hazard("row lock lost".to_string())
     );
 
     let settle = |author: &str, branch| {
@@ -159,7 +158,7 @@ fn j7_an_operator_settles_a_branch_that_never_acknowledges() -> CheckKind {
     let TransactionStatus::Committed { branches, .. } = status(&mut world, &mut client, gtid) else {
         panic!("committed")
     };
-    assert_eq!(branches[0].delivery, DeliveryStatus::Settled);
+    assert_eq!(branches[0].completion, CompletionStatus::Settled);
     converge_after(&mut world, 500_000)
 }
 
@@ -225,7 +224,6 @@ fn t16_delivery_wait_resumes_at_next_leader() -> CheckKind {
             branch: id,
             resource: silent,
             outcome: Outcome::Committed,
-            proof: proof_of(id.execution),
         }),
         "{responses:?}"
     );

@@ -1,5 +1,5 @@
-//! Outcome delivery (step 5, phase 2 of two-phase commit): the leader sends a commit to each branch and
-//! retries until it is acknowledged.
+//! Outcome delivery (the completion phase of two-phase commit): the leader sends a commit to each branch
+//! and retries until it is acknowledged.
 //!
 //! The outcome goes to the instance that voted, if its routing hint is known and it has a session. Otherwise,
 //! and for retries, any session attached to the branch's database may receive it, since any instance that
@@ -30,7 +30,7 @@ use synod_proto::auth::Identity;
 use synod_proto::database::Database;
 use synod_proto::ids::{BranchId, Gtid, InstanceId, RequestId, ResourceId, SessionId};
 use synod_proto::routing::RoutedBranch;
-use synod_proto::session::{DeliveryStatus, Outcome, SessionResponse};
+use synod_proto::session::{CompletionStatus, Outcome, SessionResponse};
 use unfinished::{CommitDelivery, DeliveryTarget, DeliveryWaiters, RetrySchedule};
 use watermark::WatermarkScan;
 pub use window::MAX_DELIVERY_BURST;
@@ -102,7 +102,6 @@ impl Hash for Deliveries {
                 call,
                 execution,
                 resource,
-                proof,
                 instance,
                 state: delivery_state,
                 attempts,
@@ -114,7 +113,7 @@ impl Hash for Deliveries {
                     matches!(delivery_state, DeliveryState::Stuck(_)),
                 );
                 let attempts = (*attempts).min(STUCK_AFTER_ATTEMPTS);
-                (call, execution, resource, proof, instance, attempts, is_sent).hash(state);
+                (call, execution, resource, instance, attempts, is_sent).hash(state);
             }
         }
         (unfinished.len(), resources, sessions, awaiting, backlog).hash(state);
@@ -213,7 +212,6 @@ impl Deliveries {
                     call: named.call,
                     execution: named.execution,
                     resource: named.resource,
-                    proof: named.proof,
                     instance,
                     state: DeliveryState::Waiting,
                     attempts: 0,
@@ -292,7 +290,6 @@ impl Deliveries {
                 branch,
                 resource,
                 outcome: Outcome::Aborted,
-                proof: 0,
             };
             effects.respond(session, response);
         }
@@ -438,17 +435,17 @@ impl Deliveries {
             .collect()
     }
 
-    pub(super) fn status(&self, branch: BranchId) -> DeliveryStatus {
+    pub(super) fn status(&self, branch: BranchId) -> CompletionStatus {
         let Some(target) = self.target(branch) else {
             return match self.is_in_backlog(branch.gtid) {
-                true => DeliveryStatus::Pending,
-                false => DeliveryStatus::Acknowledged,
+                true => CompletionStatus::Pending,
+                false => CompletionStatus::Acknowledged,
             };
         };
         let resource = self.resources.get(&target.resource);
         let hazard = resource.and_then(|resource| resource.hazards.get(&branch));
-        hazard.map_or(DeliveryStatus::Pending, |text| {
-            DeliveryStatus::Hazard(text.clone())
+        hazard.map_or(CompletionStatus::Pending, |text| {
+            CompletionStatus::Hazard(text.clone())
         })
     }
 

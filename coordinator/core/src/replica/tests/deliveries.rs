@@ -1,10 +1,10 @@
-//! Outcome delivery (step 5): session selection, retries and completion.
+//! Outcome delivery: session selection, retries and completion.
 
 use super::*;
 use crate::replica::DatabaseStatus;
 use synod_proto::database::DatabaseName;
 use synod_proto::limits::MAX_BRANCHES;
-use synod_proto::session::{BranchStatus, DeliveryStatus};
+use synod_proto::session::{BranchStatus, CompletionStatus};
 
 const LATER: SessionId = SessionId(6);
 const OTHER_DATABASE: ResourceId = ResourceId([4; 16]);
@@ -38,7 +38,6 @@ fn session_closed_during_attach_receives_nothing() {
         branch: branch(1),
         resource: OTHER_DATABASE,
         outcome: Outcome::Committed,
-        proof: named(1).proof,
     };
     let expected = vec![at_session(next, attached(9)), sent_to(next, response)];
     assert_eq!(
@@ -108,14 +107,16 @@ fn b6_a_hazard_after_the_commit_changes_no_outcome() {
     let inquiry = inquire(branch(1), WALL.plus(30_000));
     let response = inquiry_response(branch(1), InquiryResult::Committed);
     assert_eq!(bench.send_request(inquiry).responses, vec![response]);
-    let status = |call: u64, delivery| BranchStatus {
-        id: Some((CallId(call), named(call).execution)),
-        resource: DATABASE.into(),
-        delivery,
+    let status = |call: u64, completion| {
+        BranchStatus::new(
+            Some((CallId(call), named(call).execution)),
+            DATABASE.into(),
+            completion,
+        )
     };
     let branches = [
-        status(1, DeliveryStatus::Hazard("rolled back by hand".to_string())),
-        status(2, DeliveryStatus::Pending),
+        status(1, CompletionStatus::Hazard("rolled back by hand".to_string())),
+        status(2, CompletionStatus::Pending),
     ];
     assert_eq!(reported_branches(&bench.send_request(query_outcome(2))), branches);
 }
@@ -164,7 +165,6 @@ fn b20_stuck_branches_do_not_block_others() {
         branch,
         resource: DATABASE,
         outcome: Outcome::Committed,
-        proof: named(1).proof,
     });
     let waited_s = (0..60).find(|_| bench.wait(1_000_000).responses.contains(&deliver));
     assert!(

@@ -4,6 +4,7 @@ use super::*;
 use alloc::collections::BTreeSet;
 use synod_proto::command::MembershipChange;
 use synod_proto::session::MemberAction;
+use synod_snapshots::{assert_snapshot, transcript};
 
 /// Incarnation of replica 3 after its rejection. `NEWCOMER` is its process.
 const RENEWED: Incarnation = Incarnation([0x33; 16]);
@@ -15,6 +16,7 @@ fn readmit(replica: u8, incarnation: Incarnation) -> Bytes {
         incarnation: Some(incarnation),
         voters: [1, 2, 3].map(ReplicaId).into(),
         learners: [].into(),
+        addresses: [].into(),
     })
 }
 
@@ -29,6 +31,7 @@ pub(super) fn without_replica_1(learners: &[u8]) -> Bytes {
         incarnation: None,
         voters: [2, 3].map(ReplicaId).into(),
         learners: learners.iter().copied().map(ReplicaId).collect(),
+        addresses: [].into(),
     })
 }
 
@@ -39,7 +42,6 @@ fn hello_renewed(claim: AdmissionClaim, start: u64) -> PeerMessage {
         cluster_identity: cluster_identity(),
         start,
         process: NEWCOMER,
-        promised: Ballot::ZERO,
         accepted_up_to: Slot::ZERO,
     }
 }
@@ -106,12 +108,78 @@ fn l6_a_readmission_is_a_barrier_that_the_others_decide() {
 
 #[test]
 fn a_readmission_that_would_change_nothing_is_rejected() {
+    let transcript = transcript!();
     let (mut bench, _) = with_applicant();
-    assert!(rejection(&request_readmission(&mut bench, 2)).contains("is already admitted and reachable"));
-    assert!(rejection(&request_readmission(&mut bench, 1)).contains("is already admitted and reachable"));
-    assert!(rejection(&request_readmission(&mut bench, 9)).contains("replica 9 is not a member"));
+    transcript.add("a follower", rejection(&request_readmission(&mut bench, 2)));
+    transcript.add("the leader", rejection(&request_readmission(&mut bench, 1)));
+    transcript.add("a stranger", rejection(&request_readmission(&mut bench, 9)));
     bench.step(disconnect(3, NEWCOMER));
-    assert!(rejection(&request_readmission(&mut bench, 3)).contains("has not requested admission; start it"));
+    transcript.add(
+        "a disconnected replica",
+        rejection(&request_readmission(&mut bench, 3)),
+    );
+}
+
+/// Lets replica 2 accept the leader's proposal, and returns the addresses that the log then records.
+fn decide_addresses(
+    bench: &mut ReplicaFixture,
+    ballot: Ballot,
+    proposed: &StepOutput,
+) -> Vec<Option<String>> {
+    bench.sync(proposed);
+    let slot = bench.replica.status().decided_up_to.next();
+    let decided = bench.receive(2, PeerMessage::Accepted { ballot, slot });
+    assert_eq!(decided.responses, [members_changed(slot.0)]);
+    bench.replica.member_addresses().into_values().collect()
+}
+
+/// Connects a process that applies for admission as this replica.
+fn apply_from(bench: &mut ReplicaFixture, replica: u8, address: &str) {
+    bench.step(ReplicaInput::PeerConnected {
+        peer: ReplicaId(replica),
+        process: NEWCOMER,
+        version: ProtocolVersion::NEWEST,
+        address: address.into(),
+    });
+    bench.receive(replica, hello_renewed(AdmissionClaim::Rejected, 1));
+}
+
+#[test]
+fn l6_change_records_the_configured_addresses_and_that_of_the_admitted_replica() {
+    let some = |address: &str| Some(String::from(address));
+    let mut bench = ReplicaFixture::fresh(3);
+    let own = bench.serve();
+    heartbeat_round(&mut bench, own, &[2, 3], 0);
+    bench.replica.config.addresses = [(ReplicaId(1), "a:1".into()), (ReplicaId(2), "b:1".into())].into();
+    assert_eq!(
+        Vec::from_iter(bench.replica.member_addresses().into_values()),
+        [None, None, None]
+    );
+
+    apply_from(&mut bench, 4, "d:1");
+    let added = change(&mut bench, MemberAction::Add, 4);
+    assert_eq!(
+        decide_addresses(&mut bench, own, &added),
+        [some("a:1"), some("b:1"), None, some("d:1")]
+    );
+
+    // Replica 2 has moved, replica 1 is no longer configured, and another process claims to be replica 4.
+    bench.replica.config.addresses = [(ReplicaId(2), "moved:1".into())].into();
+    apply_from(&mut bench, 4, "impostor:1");
+    let removed = change(&mut bench, MemberAction::Remove, 3);
+    assert_eq!(
+        decide_addresses(&mut bench, own, &removed),
+        [some("a:1"), some("moved:1"), some("d:1")]
+    );
+}
+
+/// A20: the peer chooses the address, and no replica could decode an entry with this one.
+#[test]
+fn a20_oversized_address_is_not_recorded() {
+    let (mut bench, own) = with_applicant();
+    apply_from(&mut bench, 3, &"x".repeat(70_000));
+    let readmitted = request_readmission(&mut bench, 3);
+    assert_eq!(decide_addresses(&mut bench, own, &readmitted), [None, None, None]);
 }
 
 /// Returns a replica 1 that knows replica 3's old data directory and has learned of its readmission on a new
@@ -353,7 +421,7 @@ fn a14_l6_a_new_replica_learns_before_it_counts() {
     let added = decide(&mut bench, &requested, own, 2, &[2]);
     assert_eq!(members(&bench), (vec![1, 2, 3], vec![4]));
     assert_eq!(added.responses, [members_changed(2)]);
-    assert!(rejection(&change(&mut bench, MemberAction::Promote, 4)).contains("up to slot 0 of 2"));
+    assert_snapshot!(rejection(&change(&mut bench, MemberAction::Promote, 4)));
     bench.receive(4, hello_renewed(AdmissionClaim::Admitted(Slot(2)), 1));
     heartbeat_round(&mut bench, own, &[2, 3, 4], 2);
     let requested = change(&mut bench, MemberAction::Promote, 4);
@@ -381,7 +449,7 @@ fn removed_replica_can_be_added_once_it_reapplies() {
     decide(&mut bench, &requested, own, 2, &[2]);
     let requested = change(&mut bench, MemberAction::Remove, 4);
     decide(&mut bench, &requested, own, 3, &[2]);
-    assert!(rejection(&change(&mut bench, MemberAction::Add, 4)).contains("has not requested admission"));
+    assert_snapshot!(rejection(&change(&mut bench, MemberAction::Add, 4)));
     bench.receive(4, hello_renewed(AdmissionClaim::Rejected, 2));
     let requested = change(&mut bench, MemberAction::Add, 4);
     decide(&mut bench, &requested, own, 4, &[2]);
@@ -402,20 +470,21 @@ fn learner_without_a_leader_polls_for_decided_slots() {
 /// A change that would leave no majority is rejected. A completed change gets the same response again.
 #[test]
 fn l6_a_change_that_would_cost_the_majority_is_rejected() {
+    let transcript = transcript!();
     let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
     heartbeat_round(&mut bench, own, &[2], 1);
     bench.wait(450_000);
     heartbeat_round(&mut bench, own, &[2], 1);
-    assert!(
-        rejection(&change(&mut bench, MemberAction::Remove, 2))
-            .contains("could not reach an up-to-date majority")
-    );
-    assert!(rejection(&change(&mut bench, MemberAction::Add, 4)).contains("has not requested admission"));
-    let is_down = change(&mut bench, MemberAction::Add, 3);
-    assert!(rejection(&is_down).contains("is already a voter"));
-    assert!(rejection(&change(&mut bench, MemberAction::Promote, 4)).contains("is not a member"));
-    assert!(rejection(&change(&mut bench, MemberAction::Remove, 9)).contains("is not a member"));
+    for (case, action, replica) in [
+        ("remove the only reachable follower", MemberAction::Remove, 2),
+        ("add an absent replica", MemberAction::Add, 4),
+        ("add a voter that is down", MemberAction::Add, 3),
+        ("promote a stranger", MemberAction::Promote, 4),
+        ("remove a stranger", MemberAction::Remove, 9),
+    ] {
+        transcript.add(case, rejection(&change(&mut bench, action, replica)));
+    }
     let requested = change(&mut bench, MemberAction::Remove, 3);
     decide(&mut bench, &requested, own, 2, &[2]);
     assert_eq!(members(&bench), (vec![1, 2], vec![]));
@@ -493,21 +562,22 @@ fn failed_leader_transfer_is_reported() {
     let (mut bench, _) = following();
     change(&mut bench, MemberAction::Lead, 1);
     let out = bench.wait(500_000);
-    assert!(rejection(&out).contains("lost the election: phase 1 timed out without a quorum"));
+    assert_snapshot!(rejection(&out));
 }
 
 /// The cluster would have no leader during the attempt.
 #[test]
 fn transfer_target_that_cannot_win_does_not_campaign() {
-    let rejected = |prepare: &dyn Fn(&mut ReplicaFixture)| {
+    let transcript = transcript!();
+    let check = |case: &str, prepare: &dyn Fn(&mut ReplicaFixture)| {
         let (mut bench, _) = following();
         prepare(&mut bench);
         let out = change(&mut bench, MemberAction::Lead, 1);
         assert_eq!((&out.early, &out.gated), (&vec![], &vec![]));
         assert_eq!(bench.replica.leader(), Some(ReplicaId(2)));
-        rejection(&out)
+        transcript.add(case, rejection(&out));
     };
-    let lags = rejected(&|bench| {
+    check("it lags", &|bench| {
         let ahead = PeerMessage::Heartbeat {
             ballot: ballot(5, 2),
             decided_up_to: Slot(9),
@@ -516,15 +586,13 @@ fn transfer_target_that_cannot_win_does_not_campaign() {
         };
         bench.receive(2, ahead);
     });
-    assert!(lags.contains("is still catching up"), "{lags}");
-    let alone = rejected(&|bench| {
+    check("it is disconnected", &|bench| {
         for peer in [2, 3].map(ReplicaId) {
             let process = ProcessNonce(peer.0.into());
             bench.step(ReplicaInput::PeerDisconnected { peer, process });
         }
     });
-    assert!(alone.contains("not connected to a majority"), "{alone}");
-    let learns = rejected(&|bench| {
+    check("it is a learner", &|bench| {
         let message = PeerMessage::Decided {
             first: Slot(1),
             values: vec![without_replica_1(&[1])],
@@ -532,7 +600,6 @@ fn transfer_target_that_cannot_win_does_not_campaign() {
         };
         bench.receive(2, message);
     });
-    assert!(learns.contains("is not a voter"), "{learns}");
 }
 
 /// The leader redirects the client to the transfer target and then follows it.
@@ -555,7 +622,7 @@ fn leader_redirects_a_transfer_request_to_its_target() {
         response(&bench.receive(2, PeerMessage::Accepted { ballot: own, slot })),
         SessionResponse::MembersChanged { request, slot: 2 }
     );
-    assert!(rejection(&to_lead(&mut bench, 3)).contains("is unreachable"));
+    assert_snapshot!(rejection(&to_lead(&mut bench, 3)));
     let leader = Some(ReplicaId(2));
     let rejection = Rejection::NotLeader { leader };
     assert_eq!(
@@ -593,9 +660,7 @@ fn removed_replica_does_not_disrupt_the_cluster() {
     );
     bench.step(connect(3, ProcessNonce(3)));
     match handshake_result(&bench.receive(3, hello(3, 2, ProcessNonce(3)))) {
-        HandshakeResult::NotAMember(text) => {
-            assert!(text.contains("was removed from the cluster in slot 2"), "{text}");
-        }
+        HandshakeResult::NotAMember(text) => assert_snapshot!(text),
         other => panic!("{other:?}"),
     }
 
@@ -642,11 +707,7 @@ fn l6_replicas_with_different_initial_members_do_not_admit_each_other() {
     let out = bench.receive(2, other);
     assert_eq!(out.gated, vec![]);
     match &out.notices[..] {
-        [Notice::PeerContradicted { contradiction }] => {
-            assert!(
-                contradiction.starts_with("initial members differ: replica 2 was started with replicas 1, 2")
-            );
-        }
+        [Notice::PeerContradicted { contradiction }] => assert_snapshot!(contradiction),
         other => panic!("{other:?}"),
     }
 }
@@ -741,6 +802,7 @@ fn l10_wiped_replica_is_not_admitted_by_an_old_single_member_configuration() {
         incarnation: None,
         voters: [1].map(ReplicaId).into(),
         learners: BTreeSet::new(),
+        addresses: [].into(),
     });
     bench.step(connect(2, ProcessNonce(2)));
     bench.receive(2, hello(2, 1, ProcessNonce(2)));
@@ -760,6 +822,7 @@ fn l10_replica_that_cannot_read_its_admission_keeps_its_incarnation() {
         incarnation: Some(incarnation),
         voters: [1, 2, 3].map(ReplicaId).into(),
         learners: BTreeSet::new(),
+        addresses: [].into(),
     };
     let records = vec![
         accepted(1, ballot(1, 2), establish(1)),

@@ -47,13 +47,14 @@ impl QueueReader {
                 candidates.extend(self.successor(sequence, &row)?);
             }
             if row.is_ready(now) && !excluded_rows.contains(&(sequence, &*row.id)) {
-                let failed_count = row.failed_count;
+                let (failed_count, requeue_count) = (row.failed_count, row.requeue_count);
                 let delivery = self.delivery(row)?;
                 byte_count += delivery.body.len();
                 messages.push(QueuedMessage {
                     sequence,
                     delivery,
                     failed_count,
+                    requeue_count,
                 });
             }
         }
@@ -163,17 +164,13 @@ impl QueueReader {
 
     pub(crate) fn delivery(&self, row: MessageRow) -> Result<Delivery, AccessError> {
         let content = self.content(&row)?;
-        Ok(Delivery {
-            source: row.source,
-            id: row.id,
-            topic: row.topic,
-            key: row.key,
-            headers: content.headers,
-            body: content.body,
-            time: row.time,
-            attempt: row.attempt_count.saturating_add(1),
-            is_forced: row.is_forced,
-        })
+        Ok(Delivery::new(row.source, row.id, row.topic)
+            .with_key(row.key)
+            .with_headers(content.headers)
+            .with_body(content.body)
+            .with_time(row.time)
+            .with_attempt(row.attempt_count.saturating_add(1))
+            .with_forced(row.is_forced))
     }
 }
 

@@ -6,14 +6,14 @@ use std::time::Duration;
 use sqlx::Row as _;
 use synod::BoxError;
 use synod::resource::{FinishResult, ResourceError, ResourceManager as _, RetryAdvice};
-use synod::stores::mysql::MySqlResource;
+use synod::stores::mysql::MySqlDatabase;
 use synod_conformance::PrivateServer;
 use synod_processes::eventually;
+use synod_processes::proxy::Proxy;
 use tokio::time::{sleep, timeout};
 
 use super::{MySqlShop, SELL, connect, open, run};
 use crate::bank::{Bank, restart};
-use crate::gateway::Gateway;
 use crate::{branch, retry_until_ok};
 
 const PRIMARY: &[(&str, &str)] = &[
@@ -78,7 +78,7 @@ async fn e5_total_balance_is_conserved_when_a_replica_is_promoted() -> Result<()
     let (primary, replica) = start_pair().await?;
     let replica = Arc::new(replica);
     let mut bank = Bank::new([Some(primary), Some(PrivateServer::postgres()?)]).await?;
-    let gateway = Gateway::to(&bank.nodes[0].database).await;
+    let gateway = Proxy::to(&bank.nodes[0].database).await;
     bank.nodes[0].database.clone_from(&gateway.url);
 
     let inject = async |bank: &mut Bank, fault: usize| {
@@ -124,13 +124,13 @@ async fn d13_branch_is_finished_only_on_a_writable_primary() -> Result<(), BoxEr
     let (primary, replica) = start_pair().await?;
     let mut shop = MySqlShop::new(&primary).await;
     let replica_url = shop.url.replace(primary.url(), replica.url());
-    let gateway = Gateway::to(&shop.url).await;
+    let gateway = Proxy::to(&shop.url).await;
     shop.store = open(&gateway.url).await?;
     let in_doubt = shop.prepared(SELL).await;
 
     // The connection has just been checked.
     set_read_only(&primary, true).await?;
-    assert_rejected(shop.store.commit(&in_doubt, 0).await, "read-only");
+    assert_rejected(shop.store.commit(&in_doubt).await, "read-only");
     assert_rejected(shop.store.abort(&in_doubt).await, "read-only");
 
     eventually("the replica has the branch", async || {
@@ -142,14 +142,14 @@ async fn d13_branch_is_finished_only_on_a_writable_primary() -> Result<(), BoxEr
     .await;
     gateway.move_to(replica.url());
     set_read_only(&replica, false).await?;
-    assert_rejected(shop.store.commit(&in_doubt, 0).await, "is a replica");
-    let rejection = MySqlResource::open(&replica_url)
+    assert_rejected(shop.store.commit(&in_doubt).await, "is a replica");
+    let rejection = MySqlDatabase::open(&replica_url)
         .await
         .expect_err("it replicates");
     assert!(rejection.to_string().contains("is a replica"), "{rejection}");
 
     drain(&replica).await?;
-    assert_eq!(shop.store.commit(&in_doubt, 0).await?, FinishResult::Applied);
+    assert_eq!(shop.store.commit(&in_doubt).await?, FinishResult::Applied);
     assert_eq!(shop.bolts().await, 3, "the old primary is unchanged");
     shop.admin = connect(&replica_url).await;
     assert_eq!(shop.bolts().await, 2);
@@ -171,8 +171,7 @@ async fn votes_and_acknowledgements_wait_for_the_replica() -> Result<(), BoxErro
     let context = branch(Duration::from_secs(10));
     let mut tx = shop.store.begin(&context).await?;
     run(&mut tx, SELL).await?;
-    let commit =
-        async |store: &MySqlResource| timeout(Duration::from_secs(8), store.commit(&in_doubt, 0)).await;
+    let commit = async |store: &MySqlDatabase| timeout(Duration::from_secs(8), store.commit(&in_doubt)).await;
     let (vote, first, second) = tokio::join!(
         shop.store.prepare(&context, tx),
         commit(&shop.store),
@@ -191,7 +190,7 @@ async fn votes_and_acknowledgements_wait_for_the_replica() -> Result<(), BoxErro
         matches!(&other.in_doubt().await.ok()?[..], [one] if one.context == context).then_some(())
     })
     .await;
-    assert_eq!(other.commit(&in_doubt, 0).await?, FinishResult::AlreadyApplied);
+    assert_eq!(other.commit(&in_doubt).await?, FinishResult::AlreadyApplied);
     retry_until_ok(async || other.abort(&context.branch).await).await;
     assert_eq!(shop.bolts().await, 3);
     Ok(())

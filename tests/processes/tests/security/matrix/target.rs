@@ -288,7 +288,6 @@ impl Target {
             call: CallId(number),
             execution: ExecutionId(number),
             resource: self.resource(),
-            proof: 0,
         };
         Decide {
             cluster_id: self.cluster_id,
@@ -298,7 +297,7 @@ impl Target {
                 branches: (1..=branch_count).map(branch).collect(),
                 read_only_count: 1,
             },
-            guards: Vec::new(),
+            required_locks: Vec::new(),
         }
     }
 

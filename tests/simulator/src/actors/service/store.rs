@@ -2,7 +2,7 @@
 
 use super::process_state::ProcessState;
 use super::tasks::VirtualClock;
-use crate::actors::databases::{ModelDatabases, RowState, proof_of};
+use crate::actors::databases::{ModelDatabases, RowState};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use synod::resource::{
     BranchContext, BranchState, InDoubtBranch, PrepareResult, ResourceError, ResourceManager,
 };
-use synod::stores::redb::{RedbOptions, RedbResource, RedbTransaction, Snapshot};
+use synod::stores::redb::{RedbDatabase, RedbOptions, RedbTransaction, Snapshot};
 use synod_conformance::MemoryDisk;
 use synod_proto::ids::{BranchId, ResourceId};
 
@@ -33,7 +33,7 @@ pub struct StoreProfile {
 }
 
 pub(super) struct SimStore {
-    pub(super) redb: RedbResource,
+    pub(super) redb: RedbDatabase,
     pub(super) resource: ResourceId,
     hide_ppm: u64,
     /// Branches that are temporarily reported as unknown, and until when.
@@ -64,7 +64,7 @@ pub(super) fn open(
     clock: &VirtualClock,
     resource: ResourceId,
     quick_repair: bool,
-) -> Result<RedbResource, ResourceError> {
+) -> Result<RedbDatabase, ResourceError> {
     let (disk, walls, timers) = (disk.clone(), clock.clone(), clock.clone());
     RedbOptions::default()
         .inline()
@@ -85,7 +85,7 @@ pub(super) fn open(
 
 impl SimStore {
     pub(super) fn new(
-        redb: RedbResource,
+        redb: RedbDatabase,
         resource: ResourceId,
         profile: StoreProfile,
         is_quiescing: &Rc<Cell<bool>>,
@@ -120,7 +120,6 @@ impl SimStore {
         matches!(state, Ok(BranchState::Prepared))
     }
 
-    /// Prepares a branch and adds a proof to its vote, as a database server may; redb itself provides none.
     pub(super) async fn prepare(
         &self,
         context: &BranchContext,
@@ -128,19 +127,11 @@ impl SimStore {
     ) -> Result<PrepareResult, ResourceError> {
         let prepared = self.redb.prepare(context, tx).await;
         self.touch(context.branch, Some(context.clone()));
-        let proof = proof_of(context.branch.execution);
-        Ok(match prepared? {
-            PrepareResult::Durable { .. } => PrepareResult::Durable { proof },
-            PrepareResult::ReadOnly => PrepareResult::ReadOnly,
-        })
+        prepared
     }
 
     pub(super) async fn in_doubt(&self) -> Result<Vec<InDoubtBranch>, ResourceError> {
-        let mut listed = self.redb.in_doubt().await?;
-        for one in &mut listed {
-            one.proof = proof_of(one.context.branch.execution);
-        }
-        Ok(listed)
+        self.redb.in_doubt().await
     }
 
     /// Records that a branch was modified and reads its rows immediately, since another write may fail the

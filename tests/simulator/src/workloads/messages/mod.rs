@@ -23,9 +23,9 @@ use checker::{AppliedMessage, Subscription};
 use futures::FutureExt as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use synod::outbox::store::OutboxStore as _;
+use synod::outbox::OutboxStore as _;
 use synod::resource::ResourceError;
-use synod::stores::redb::RedbResource;
+use synod::stores::redb::RedbDatabase;
 use synod_coordinator_core::random::Random;
 use synod_participant_core::relay::{DeadLetterPolicy, RelayOptions};
 use synod_proto::ids::ResourceId;
@@ -79,8 +79,8 @@ pub(super) const REQUIRED: &[&str] = &[
     "scheduled message delivered",
     "sender failed over under its relays",
     "sender restored from a backup",
-    "settlement failed",
-    "settlement named a reused sequence number",
+    "writing results failed",
+    "results named a reused sequence number",
 ];
 
 pub(super) fn are_drawn(seed: u64) -> bool {
@@ -237,7 +237,7 @@ impl Workload for MessagingWorkload {
 }
 
 /// Returns the messages that a sender's audit log lists as discarded for a consumer.
-fn discarded(store: &RedbResource, consumer: &str) -> Result<BTreeSet<String>, ResourceError> {
+fn discarded(store: &RedbDatabase, consumer: &str) -> Result<BTreeSet<String>, ResourceError> {
     let tables = store.outbox_tables();
     let records = tables.audit_log(None, 10_000).now_or_never();
     let records = records.expect("a simulated database does not wait")?;
