@@ -71,14 +71,8 @@ async fn j9_a_data_directory_or_backup_of_format_1_is_rejected() {
     );
     let backup = old.join("checkpoint-0000000001-0000100000000003-0000100000000003-0000000001.state");
     let [old, new, backup] = [&old, &new, &backup].map(|path| path.to_str().expect("UTF-8"));
-    let own = [
-        "--cluster",
-        "before",
-        "--replica",
-        "1",
-        "--peer",
-        "1=127.0.0.1:7401",
-    ];
+    let own = "--cluster=before --replica=1 --peer=1=127.0.0.1:7401 --listen=127.0.0.1:0";
+    let own: Vec<_> = own.split(' ').collect();
     for (command, expected) in [
         (
             &["start", "--data", old][..],
