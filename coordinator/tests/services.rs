@@ -67,8 +67,9 @@ async fn j8_invalid_calls_are_rejected_with_specific_errors() {
             ..Default::default()
         };
         let status = client.abort(huge).await.expect_err("the request is too large");
+        assert_eq!(status.code(), Code::OutOfRange, "{status}");
         assert!(
-            status.code() == Code::OutOfRange && status.message().contains("1048576"),
+            status.message().contains("too large") && status.message().contains("1048576"),
             "{status}"
         );
         let list = cluster
