@@ -215,7 +215,8 @@ async fn l9_full_disk_makes_the_replica_read_only_until_space_is_freed() {
     else {
         panic!("{rejected:?}")
     };
-    assert_snapshot!(text);
+    // The segment's number depends on how the requests were batched.
+    assert_snapshot!(synod_snapshots::without_numbers(text));
     replica.wait_for_health(ReplicaHealth::NotServing).await;
     replica.disk.limit(None);
     replica.wait_for_health(ReplicaHealth::Serving).await;

@@ -139,7 +139,7 @@ pub(super) async fn foreign_and_expired_is_rejected<H: Harness>(fixture: CheckFi
         let context = fixture.context_of(fixture.branch(limit_ms), limit_ms);
         match fixture.work(&context, "item").await {
             Ok(tx) => break (context, tx),
-            Err(_) if context.deadline < now() && limit_ms < 8_000 => limit_ms *= 2,
+            Err(_) if context.deadline <= now() && limit_ms < 8_000 => limit_ms *= 2,
             Err(stop) => return Err(stop),
         }
     };
