@@ -108,6 +108,8 @@ EOF
     java -cp "$KAFKA_LIBS/*" kafka.Kafka --version 2>/dev/null || die "cannot run Kafka $version; it needs Java 17 or later in PATH"
 }
 
+install_tutorial() { :; }
+
 # Debian packages only MariaDB. Puts no server in PATH, but lists the directory of each version in `mysql_prefixes`.
 install_mysql() {
     local version prefix

@@ -15,7 +15,7 @@ use tokio::process::Command;
 const TUTORIAL: &str = include_str!("../../../participant/README.md");
 
 #[tokio::test]
-#[ignore = "slow"]
+#[ignore = "tutorial"]
 async fn http_services_build_without_grpc_and_match_the_transcript() {
     let dependencies = blocks(TUTORIAL, "toml").next().unwrap();
     for name in ["tonic", "prost", "grpc"] {
