@@ -85,7 +85,14 @@ install_kafka() {
     directory=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/kafka-$version")
     export KAFKA_LIBS=$directory/libs
     install_cxx_tools
+    pkg-config --exists openssl || install_packages libssl-dev pkg-config
     command -v java >/dev/null || install_packages default-jre-headless
+    export CLOUDEVENTS_SDK=$directory/cloudevents-2.2.0
+    if [ ! -d "$CLOUDEVENTS_SDK" ]; then
+        python3 -m pip --version >/dev/null 2>&1 || install_packages python3-pip
+        python3 -m pip install --quiet --upgrade --target "$CLOUDEVENTS_SDK.partial" cloudevents==2.2.0 || die "cannot install the CloudEvents SDK from PyPI"
+        mv "$CLOUDEVENTS_SDK.partial" "$CLOUDEVENTS_SDK"
+    fi
     if [ ! -d "$KAFKA_LIBS" ]; then
         command -v mvn >/dev/null || install_packages maven
         mkdir -p "$directory"

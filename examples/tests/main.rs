@@ -5,5 +5,3 @@ mod order_inventory;
 mod order_inventory_databases;
 mod single_runner;
 mod support;
-#[cfg(feature = "webhook")]
-mod webhook;

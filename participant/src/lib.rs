@@ -18,6 +18,7 @@
 //! | `redb`, `postgres`, `mysql` | the modules of the same names in [`stores`] |
 //! | `kafka` | the module `kafka`: an outbox sink and an inbox source for Apache Kafka |
 //! | `rabbitmq` | the module `rabbitmq`: the same for RabbitMQ |
+//! | `http` | in the module `cloudevents`: the same for webhooks; implies `axum` and `reqwest` |
 //! | `prometheus` | the module `metrics`: collectors for a `prometheus_client` registry |
 //! | `opentelemetry` | W3C trace context in calls and messages; see [Tracing](#tracing) |
 //! | `testing` | the module `testing`: an in-process coordinator |
@@ -158,6 +159,8 @@
 // `Participant::begin` is in `transaction`, and `Participant::grpc_layer` is in `grpc`.
 
 // Helpers and errors.
+#[cfg(any(feature = "grpc", feature = "http"))]
+mod access;
 mod admin;
 mod clock;
 mod error;
@@ -195,8 +198,8 @@ pub mod outbox;
 pub mod steps;
 
 // Message brokers.
-#[cfg(any(feature = "kafka", feature = "rabbitmq"))]
-mod cloudevents;
+#[cfg(any(feature = "http", feature = "kafka", feature = "rabbitmq"))]
+pub mod cloudevents;
 #[cfg(feature = "kafka")]
 pub mod kafka;
 #[cfg(feature = "rabbitmq")]

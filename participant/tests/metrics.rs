@@ -130,7 +130,11 @@ async fn backlogs_are_sampled_and_keep_their_values_while_the_database_is_unavai
     let billing_id = billing.store.identity(None).await.unwrap().resource;
     let store = in_memory(options().name("orders"));
     let orders = Sender::open(&store, &[billing.consumer().max_attempts(1)]).await;
-    let registry = register(MessageMetrics::of(&orders.store).and(&billing.store));
+    let registry = register(
+        MessageMetrics::of(&orders.store)
+            .and(&billing.store)
+            .inbox(&billing.inbox),
+    );
 
     let _relay = orders.relay();
     let scheduled = message("b", 1).delay(3600 * SECOND);
@@ -142,7 +146,13 @@ async fn backlogs_are_sampled_and_keep_their_values_while_the_database_is_unavai
     ];
     orders.publish_all(messages).await;
     let intake = billing.inbox.intake().await.unwrap();
-    intake.accept(vec![delivery("c", "poison")]).await;
+    intake
+        .accept(vec![
+            delivery("c", "poison"),
+            delivery("d", "1"),
+            delivery("d", "1"),
+        ])
+        .await;
     sleep(32 * SECOND).await;
 
     let outbox = |name: &str| scrape(&registry, &format!("synod_outbox_{name}"));
@@ -160,6 +170,8 @@ async fn backlogs_are_sampled_and_keep_their_values_while_the_database_is_unavai
             parked("pending_messages", "0.0"),
             parked("oldest_pending_message_age_seconds", "0.0"),
             parked("dead_letters", "1.0"),
+            parked("source_gaps", "0.0"),
+            r#"duplicates_total{consumer="billing"} 1"#.to_owned(),
         ]
     );
 

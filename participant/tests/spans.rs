@@ -57,7 +57,7 @@ request
   transaction #3: the transaction was dropped without a commit
     branch orders #3
 send placed
-send steps:orders
+send steps:orders:payment
   confirm payment #2
 ";
 
@@ -136,6 +136,10 @@ impl Step for Payment {
     type Error = BoxError;
 
     async fn on_try(&self, _: StepContext, _: &String) -> Result<(), BoxError> {
+        Ok(())
+    }
+
+    async fn on_confirm(&self, _: StepContext, _: String, _: Self::Output) -> Result<(), BoxError> {
         Ok(())
     }
 

@@ -11,7 +11,12 @@ use crate::text::{redact_urls, truncate_text};
 /// Starts the [`Delivery::source`] of every message from an outbox.
 pub const SOURCE_PREFIX: &str = "urn:synod:";
 
-/// A message in flight to a sink or a handler. `source` and `id` together identify it, as in CloudEvents.
+/// The header that holds [`Delivery::event_type`].
+pub const EVENT_TYPE_HEADER: &str = "ce-type";
+/// The header that holds [`Delivery::subject`].
+pub const SUBJECT_HEADER: &str = "ce-subject";
+
+/// A message in flight to a sink or a handler. Within a topic, `source` and `id` identify it, as in CloudEvents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Delivery {
@@ -91,6 +96,18 @@ impl Delivery {
         self
     }
 
+    /// Returns the kind of event, such as `booking.cancelled`: CloudEvents' `type`. Defaults to the topic.
+    #[must_use]
+    pub fn event_type(&self) -> &str {
+        self.headers.get(EVENT_TYPE_HEADER).unwrap_or(&self.topic)
+    }
+
+    /// Returns what the event is about, such as the id of a booking: CloudEvents' `subject`.
+    #[must_use]
+    pub fn subject(&self) -> Option<&str> {
+        self.headers.get(SUBJECT_HEADER).map(String::as_str)
+    }
+
     /// Returns the total size of the variable-length fields, in bytes.
     #[must_use]
     pub fn byte_count(&self) -> usize {
@@ -116,6 +133,9 @@ pub struct SendError {
     pub kind: SendErrorKind,
     /// Stored with the message and shown to operators. At most [`MAX_TEXT_BYTES`](crate::limits::MAX_TEXT_BYTES).
     pub reason: String,
+    /// Limits the backoff before the next attempt. It applies only within the relay's process, and is not transmitted.
+    #[doc(hidden)]
+    pub max_backoff: Option<core::time::Duration>,
 }
 
 /// The effect of a [`SendError`] on its message.
@@ -139,6 +159,7 @@ impl SendError {
     pub fn new(kind: SendErrorKind, reason: impl fmt::Display) -> Self {
         Self {
             delivered_count: 0,
+            max_backoff: None,
             kind,
             reason: truncate_text(redact_urls(&reason.to_string())),
         }

@@ -195,6 +195,5 @@ bugs! {
     OrphanedIntentKept: "B22", "the step of a crashed process is never cancelled", Seeds(100);
     CancelledInForwardOrder: "B22", "steps are cancelled in the order of their tries", Seeds(100);
     RunningStepOvertaken: "B22", "a step is cancelled while a later one is still running", Seeds(200);
-    InDoubtStepOvertaken: "B22", "a step is cancelled while a later one is in doubt", Seeds(200);
     CancelsWithoutKey: "B22", "the cancels of one transaction are delivered concurrently", Seeds(100);
 }

@@ -390,6 +390,20 @@ tests:
               runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synoddeadletters
       - { alertname: SynodDeadLetters, eval_time: 4m, exp_alerts: [] }
 
+  # A gap is reported until an operator discards it.
+  - interval: 1m
+    input_series:
+      - { series: 'synod_inbox_source_gaps{job="billing",instance="a",database="billing",consumer="billing"}', values: 1 1 0 }
+    alert_rule_test:
+      - alertname: SynodInboxSourceGap
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: billing, database: billing, consumer: billing }
+            exp_annotations:
+              summary: A broker deleted messages before the inbox billing had consumed them.
+              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodinboxsourcegap
+      - { alertname: SynodInboxSourceGap, eval_time: 2m, exp_alerts: [] }
+
   # One instance that reads the database is enough.
   - interval: 1m
     input_series:

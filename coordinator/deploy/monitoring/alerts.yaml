@@ -202,6 +202,13 @@ groups:
           summary: The {{ $labels.side }} of the database {{ $labels.database }} has dead letters for {{ $labels.consumer }}.
           runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synoddeadletters
 
+      - alert: SynodInboxSourceGap
+        expr: max by (job, database, consumer) (synod_inbox_source_gaps) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: A broker deleted messages before the inbox {{ $labels.consumer }} had consumed them.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodinboxsourcegap
+
       - alert: SynodMessageMetricsStale
         expr: min by (job, database) (synod_outbox_sample_age_seconds) > 300
         for: 1m

@@ -365,11 +365,17 @@ mod tests {
             preadv2(&file.file, slices, BLOCK_BYTES as u64, ReadWriteFlags::NOWAIT)
         };
         let before = from_memory();
-        file.drop_cached();
         // Some file systems cannot report what is cached, and an in-memory one has only the cache.
         let reports_cache_state = before == Ok(BLOCK_BYTES) && !folder.path().starts_with("/dev/shm");
         if reports_cache_state {
-            assert_eq!(from_memory(), Err(Errno::AGAIN));
+            // The kernel skips a page that is in use, and a read that misses the cache starts to fill it.
+            let is_evicted = |_| {
+                file.drop_cached();
+                let result = from_memory();
+                std::thread::sleep(std::time::Duration::from_millis(10));
+                result == Err(Errno::AGAIN)
+            };
+            assert!((0..100).any(is_evicted));
         }
         let mut block = [0; BLOCK_BYTES];
         file.read_at(&mut block, 0).expect("readable");

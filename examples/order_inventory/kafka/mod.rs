@@ -38,7 +38,8 @@ pub(crate) async fn open_source(topic: &KafkaTopic, inbox: &Inbox) -> Result<Kaf
         .set("session.timeout.ms", "6000")
         .set("heartbeat.interval.ms", "1000")
         .set("auto.commit.interval.ms", "100");
-    KafkaSource::open(&config, inbox, &[&topic.name]).await
+    let by_topic = synod::cloudevents::SourceOptions::default().route_by_message_topic();
+    KafkaSource::open_with(&config, inbox, &[&topic.name], by_topic).await
 }
 
 /// Creates a topic for this run, so that the consumers receive no orders from earlier runs.

@@ -7,7 +7,8 @@ use prometheus_client::{encoding::prometheus_text, registry::Registry};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::{sync::Arc, time::Duration};
-use synod::outbox::{Consumer, Delivery, Message, Outbox, SendError, sink_fn};
+use synod::cloudevents::HttpSink;
+use synod::outbox::{Consumer, Message, Outbox, SendError};
 use synod::steps::{Step, StepContext, Steps};
 use synod::{Attached, BoxError, Participant, TransactionOptions, stores::postgres::PostgresDatabase};
 use tokio::signal::unix::{SignalKind, signal};
@@ -53,8 +54,8 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     let db = synod.attach(PostgresDatabase::open(&env("DATABASE_URL")?).await?).await?;
     sqlx::raw_sql(SCHEMA).execute(db.pool()).await?;
     let steps = Steps::builder(&db, "orders").step(Payment(http.clone(), env("PAYMENTS_URL")?)).open().await?;
-    let (client, url) = (http.clone(), format!("{}/events", env("SHIPPING_URL")?));
-    let shipping = Consumer::new("shipping", sink_fn(move |event| send_event(client.post(&url), event)));
+    let events = HttpSink::with_client(env("SHIPPING_URL")? + "/events", reqwest::Client::builder().no_proxy())?;
+    let shipping = Consumer::new("shipping", events);
     let outbox = Outbox::builder(&db).consumer(shipping.topic("orders.placed")).open().await?;
     let mut registry = Registry::default();
     registry.register_collector(synod.metrics());
@@ -150,19 +151,6 @@ async fn post(Payment(http, url): &Payment, action: &str, step: StepContext, cha
         // Makes a capture or void a dead letter. After any other error, it is retried until it succeeds.
         StatusCode::CONFLICT => Err(SendError::permanent(response.text().await?).into()),
         _ => Ok(response.error_for_status().map(drop)?),
-    }
-}
-
-/// Sends an event with the fields by which the consumer's inbox detects duplicates. The headers carry the trace context.
-async fn send_event(request: reqwest::RequestBuilder, event: Delivery) -> Result<(), SendError> {
-    let Delivery { source, id, topic, time, is_forced, headers, body, .. } = event;
-    let json = json!({ "source": source, "id": id, "topic": topic, "time": time, "is_forced": is_forced,
-        "headers": headers, "body": str::from_utf8(&body).map_err(SendError::permanent)? });
-    let response = request.json(&json).send().await.map_err(SendError::unavailable)?;
-    match response.status().as_u16() {
-        200..300 => Ok(()),
-        502..=504 => Err(SendError::unavailable(response.status())),
-        _ => Err(SendError::rejected(response.text().await.unwrap_or_default())),
     }
 }
 

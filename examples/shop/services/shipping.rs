@@ -3,16 +3,14 @@
 //!
 //! Environment: `LISTEN`, `DATABASE_URL`.
 
-use std::collections::BTreeMap;
-
 use axum::extract::{Path, State};
-use axum::{Json, Router, http::StatusCode, routing::get, routing::post};
+use axum::{Json, Router, http::StatusCode, routing::get};
 use serde::{Deserialize, Serialize};
 use sqlx::PgPool;
+use synod::BoxError;
+use synod::cloudevents::{HttpAccess, InboxRoute};
 use synod::inbox::{Delivery, HandlerTransaction, Inbox};
-use synod::outbox::{SendErrorKind, Sink};
 use synod::stores::postgres::PostgresDatabase;
-use synod::{BoxError, UnixMillis};
 use tokio::signal::unix::{SignalKind, signal};
 
 const SCHEMA: &str = "
@@ -24,18 +22,6 @@ const SCHEMA: &str = "
         quantity INT NOT NULL
     );
     CREATE INDEX IF NOT EXISTS shipments_order_id ON shipments (order_id)";
-
-/// The fields of a [`Delivery`] that the sender passes on.
-#[derive(Deserialize)]
-struct Event {
-    source: String,
-    id: String,
-    topic: String,
-    time: Option<UnixMillis>,
-    is_forced: bool,
-    headers: BTreeMap<String, String>,
-    body: String,
-}
 
 #[derive(Deserialize)]
 struct Order {
@@ -59,26 +45,14 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     sqlx::raw_sql(SCHEMA).execute(db.pool()).await?;
     let inbox = Inbox::builder(&db, "shipping").handle("orders.placed", ship).open().await?;
 
+    // Like all routes of the shop, it trusts the network. Otherwise use a bearer token or mutual TLS.
+    let events = InboxRoute::new(&inbox, "orders.placed", HttpAccess::Insecure)?;
     let routes = Router::new()
-        .route("/events", post(receive).with_state(inbox))
+        .route_service("/events", events)
         .route("/shipments/{order_id}", get(show).with_state(db.pool().clone()));
     let mut sigterm = signal(SignalKind::terminate())?;
     let listener = tokio::net::TcpListener::bind(env("LISTEN")?).await?;
     Ok(axum::serve(listener, routes).with_graceful_shutdown(async move { _ = sigterm.recv().await }).await?)
-}
-
-/// Responds with 200 once the event's effect has committed, now or earlier. The sender then deletes the event.
-async fn receive(State(inbox): State<Inbox>, Json(event): Json<Event>) -> Result<(), (StatusCode, String)> {
-    let Event { source, id, topic, time, is_forced, headers, body } = event;
-    let delivery = Delivery::new(source, id, topic).with_headers(headers).with_body(body);
-    inbox.send(vec![delivery.with_time(time).with_forced(is_forced)]).await.map_err(|error| {
-        tracing::warn!(%error, "cannot apply an event");
-        // The sender retries a 503 without limit. Other errors eventually make the event a dead letter.
-        match error.kind {
-            SendErrorKind::Unavailable | SendErrorKind::Interrupted => (StatusCode::SERVICE_UNAVAILABLE, error.reason),
-            SendErrorKind::Rejected | SendErrorKind::Permanent => (StatusCode::INTERNAL_SERVER_ERROR, error.reason),
-        }
-    })
 }
 
 /// The inbox commits `tx` together with its record of the event.

@@ -1,4 +1,9 @@
-use super::*;
+use bytes::Bytes;
+use synod_proto::ids::UnixMillis;
+
+use super::SourceOptions;
+use super::wire::*;
+use crate::inbox::{DEFECT_HEADER, Delivery};
 
 fn message(headers: &[(&str, &[u8])]) -> BrokerMessage {
     BrokerMessage {
@@ -14,7 +19,7 @@ fn message(headers: &[(&str, &[u8])]) -> BrokerMessage {
 }
 
 fn decoded(message: BrokerMessage) -> Delivery {
-    decode("ce_", message, |_| true)
+    decode(message, &SourceOptions::default().route_by_message_topic())
 }
 
 fn pairs<'a>(headers: impl IntoIterator<Item = (&'a String, &'a String)>) -> Vec<(&'a str, &'a str)> {
@@ -27,6 +32,7 @@ fn pairs<'a>(headers: impl IntoIterator<Item = (&'a String, &'a String)>) -> Vec
 fn delivery(key: &'static [u8]) -> Delivery {
     Delivery::new("urn:synod:1", "7", "orders.placed")
         .with_key(key)
+        .with_headers([(CONTENT_TYPE.into(), "text/plain".into())].into())
         .with_time(Some(UnixMillis(1_700_000_000_120)))
 }
 
@@ -36,10 +42,12 @@ fn attributes_are_string_headers() {
     assert_eq!(
         pairs(headers.iter().map(|(name, value)| (name, value))),
         [
+            ("content-type", "text/plain"),
             ("ce-specversion", "1.0"),
             ("ce-id", "7"),
             ("ce-source", "urn:synod:1"),
             ("ce-type", "orders.placed"),
+            ("ce-synodtopic", "orders.placed"),
             ("ce-time", "2023-11-14T22:13:20.120Z"),
             ("ce-partitionkey", "alice"),
         ]
@@ -48,7 +56,7 @@ fn attributes_are_string_headers() {
 
 #[test]
 fn delivery_survives_a_round_trip_with_any_key() {
-    for key in [&b"alice"[..], b"", b"\0\0\0\x07", b"\xff\xfe"] {
+    for key in [&b"alice"[..], b"", b"\0\0\0\x07", b"\xff\xfe", b"a %20"] {
         let mut received = message(&[("id", b"7")]);
         let attributes = encode("ce_", &delivery(key)).into_iter();
         received
@@ -68,13 +76,13 @@ fn trace_context_is_an_attribute_and_a_header_that_takes_precedence() {
     .into();
     let attributes = encode("ce_", &traced);
     assert_eq!(
-        pairs(attributes[5..].iter().map(|(name, value)| (name, value))),
+        pairs(attributes[9..].iter().map(|(name, value)| (name, value))),
         [("ce_traceparent", "a"), ("ce_tracestate", "b")]
     );
     let restored = [("traceparent", "a"), ("tracestate", "b")];
     let replaced = [
-        ("ce_traceparent", "a"),
-        ("ce_tracestate", "b"),
+        ("ce-traceparent", "a"),
+        ("ce-tracestate", "b"),
         ("traceparent", "c"),
     ];
     for (header, expected) in [
@@ -92,18 +100,80 @@ fn trace_context_is_an_attribute_and_a_header_that_takes_precedence() {
 
 #[test]
 fn id_is_the_first_that_is_present_and_the_source_defaults_to_the_origin() {
-    for (headers, id) in [
-        (&[("ce_id", &b"a"[..]), ("id", b"b")][..], "a"),
-        (&[("ce_id", b""), ("id", b"b")], "b"),
-        (&[("id", b"b"), ("id", b"last")], "last"),
-        (&[], "c"),
+    let (default, cap) = (
+        SourceOptions::default(),
+        SourceOptions::default().id_header("cap-msg-id"),
+    );
+    for (options, headers, message_id, id) in [
+        (&default, &[("ce_id", &b"a"[..]), ("id", b"b")][..], "c", "a"),
+        (&default, &[("ce_id", b"stale"), ("Ce-Id", b"a")], "", "a"),
+        (&default, &[("ce_id", b""), ("id", b"b")], "c", "c"),
+        (&default, &[("id", b"b"), ("id", b"last")], "", "last"),
+        (&cap, &[("Cap-Msg-Id", b"a"), ("ce_id", b"b")], "c", "a"),
+        (&cap, &[("id", b"b")], "", "placeholder"),
     ] {
-        let delivery = decoded(BrokerMessage {
-            fallback_id: Some("c".into()),
-            ..message(headers)
-        });
+        let message_id = Some(message_id.into());
+        let delivery = decode(
+            BrokerMessage {
+                message_id,
+                ..message(headers)
+            },
+            options,
+        );
         assert_eq!((&*delivery.source, &*delivery.id), ("events", id));
-        assert!(!delivery.headers.contains_key(DEFECT_HEADER));
+        assert_eq!(delivery.headers.contains_key(DEFECT_HEADER), id == "placeholder");
+    }
+}
+
+#[test]
+fn structured_event_has_only_the_attributes_of_its_body() {
+    let structured = |body: String| {
+        let content_type = (
+            "Content-Type",
+            &b"application/cloudevents+json; charset=UTF-8"[..],
+        );
+        let headers = [("ce_id", &b"stale"[..]), ("ce_subject", b"stale"), content_type];
+        decoded(BrokerMessage {
+            body: Some(body.into()),
+            ..message(&headers)
+        })
+    };
+    let vendor = r#""datacontenttype": "application/vnd.order+json""#;
+    for (members, data) in [
+        (r#""data": {"n": 1e3}"#.to_owned(), r#"{"n": 1e3}"#),
+        (r#""data": "12""#.into(), r#""12""#),
+        (
+            r#""datacontenttype": "text/plain", "data": "a\"b""#.into(),
+            "a\"b",
+        ),
+        (format!(r#"{vendor}, "data": {{"n":1}}"#), r#"{"n":1}"#),
+        (format!(r#"{vendor}, "data": "{{\"n\":1}}""#), r#"{"n":1}"#),
+        (
+            format!(r#"{vendor}, "data_base64": "eyJuIjoxfQ==""#),
+            r#"{"n":1}"#,
+        ),
+        (r#""subject": null"#.into(), ""),
+    ] {
+        let event = structured(format!(
+            r#"{{"id": "1", "source": "shop", "type": "placed", {members}}}"#
+        ));
+        assert_eq!(
+            (&*event.id, &*event.source, event.event_type(), event.subject()),
+            ("1", "shop", "placed", None)
+        );
+        assert_eq!(event.body, data);
+    }
+    for body in [
+        "",
+        "[]",
+        r#"{"source": "shop"}"#,
+        r#"{"id": "1", "data_base64": "?"}"#,
+    ] {
+        let event = structured(body.into());
+        assert!(
+            event.id == "placeholder" && event.headers.contains_key(DEFECT_HEADER),
+            "{event:?}"
+        );
     }
 }
 
@@ -146,7 +216,7 @@ fn time_is_rfc_3339_or_absent() {
     ] {
         let delivery = decoded(message(&[("id", b"a"), ("ce_time", text.as_bytes())]));
         assert_eq!(delivery.time, time, "{text}");
-        assert_eq!(delivery.headers.contains_key("ce_time"), time.is_none());
+        assert_eq!(delivery.headers.contains_key("ce-time"), time.is_none());
     }
     assert_eq!(decoded(message(&[("id", b"a")])).time, None);
 }
@@ -175,23 +245,25 @@ fn foreign_headers_are_kept_but_not_trusted() {
 }
 
 #[test]
-fn topic_is_the_origin_unless_the_message_is_from_an_outbox() {
-    for (source, event_type, handlers, topic) in [
-        ("urn:synod:1", "placed", &["placed", "events"][..], "placed"),
-        ("urn:synod:1", "placed", &["events"], "events"),
-        ("urn:synod:1", "placed", &[], "placed"),
-        ("urn:synod:1", "", &[], "events"),
-        ("urn:synod:1", "a\0", &[], "events"),
-        ("shop", "placed", &["placed", "events"], "events"),
-        ("shop", "placed", &["placed"], "events"),
+fn topic_is_the_origin_unless_the_source_routes_an_outboxs_message_by_its_own() {
+    let by_topic = SourceOptions::default().route_by_message_topic();
+    for (options, source, published, topic) in [
+        (&SourceOptions::default(), "urn:synod:1", "orders", "events"),
+        (&by_topic, "urn:synod:1", "orders", "orders"),
+        (&by_topic, "urn:synod:1", "", "events"),
+        (&by_topic, "urn:synod:1", "a\0", "events"),
+        (&by_topic, "shop", "orders", "events"),
     ] {
-        let received = message(&[
-            ("id", b"a"),
-            ("ce_source", source.as_bytes()),
-            ("ce_type", event_type.as_bytes()),
-        ]);
-        let delivery = decode("ce_", received, |topic| handlers.contains(&topic));
-        assert_eq!(delivery.topic, topic);
-        assert_eq!(delivery.headers.contains_key("ce_type"), topic != event_type);
+        let headers = [
+            ("id", "a"),
+            ("ce_source", source),
+            ("ce_type", "placed"),
+            ("ce_synodtopic", published),
+        ];
+        let delivery = decode(
+            message(&headers.map(|(name, value)| (name, value.as_bytes()))),
+            options,
+        );
+        assert_eq!((&*delivery.topic, delivery.event_type()), (topic, "placed"));
     }
 }

@@ -63,10 +63,10 @@ fn is_transient_at_server(error: &dyn DatabaseError) -> bool {
 }
 
 /// Returns whether an inbox handler that gets this error would probably get it in every attempt, although its retry
-/// advice says otherwise: it exceeded a limit on time or memory, or wrote after it had ended its transaction.
+/// advice says otherwise: it exceeded a limit of the server or the driver, or wrote after it had ended its transaction.
 pub(crate) fn is_fault_of_handler(error: &sqlx::Error) -> bool {
     let Some(error) = error.as_database_error() else {
-        return false;
+        return matches!(error, sqlx::Error::Protocol(_));
     };
     // `max_statement_time`, and MySQL's `max_execution_time`.
     #[cfg(feature = "mysql")]

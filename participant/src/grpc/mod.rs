@@ -43,7 +43,6 @@
 //! | `INTERNAL` | the method panicked |
 //! | `UNKNOWN` | the method began a transaction of its own, which may have committed |
 
-mod access;
 mod admin;
 mod client;
 mod header_limits;
@@ -53,7 +52,7 @@ mod leader;
 mod server;
 mod status;
 
-pub use access::{AdminAccess, InboxAccess};
+pub use crate::access::{AdminAccess, InboxAccess};
 pub use admin::AdminService;
 pub use client::{BoundChannel, ResponseBody, call_id};
 pub use inbox::InboxService;

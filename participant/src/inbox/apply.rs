@@ -1,17 +1,17 @@
 //! Applies a batch of deliveries in one local transaction: deduplicates them, runs their handlers, and commits.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
-use synod_participant_core::inbox::{BatchError, admit};
+use synod_participant_core::inbox::{BatchError, FREE_TRANSIENT_ATTEMPTS, admit};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
-use super::store::InboxStore;
+use super::store::{InboxStore, digest};
 use super::{Delivery, HandlerTransaction, KEPT_TRANSACTION};
 use crate::error::BoxError;
 use crate::error::text::error_message;
@@ -36,11 +36,15 @@ pub(super) async fn apply_with_handler<S: InboxStore>(
     deliveries: &[&Delivery],
     handler: &Handler<S>,
     handler_timeout: Duration,
-) -> Result<(), BatchError> {
-    let run = |delivery, tx| {
-        let handler = handler.clone();
+) -> Result<usize, BatchError> {
+    let run = |delivery: Delivery, tx| {
+        let (handler, attempt) = (handler.clone(), delivery.attempt);
         // Formatting the error runs the application's code too.
-        let handling = async move { handler(delivery, tx).await.map_err(classify_handler_error) };
+        let handling = async move {
+            handler(delivery, tx)
+                .await
+                .map_err(|error| classify_handler_error(error, attempt))
+        };
         crate::panic::catch(handling).map(|handled| handled.unwrap_or_else(|panic| Err(panicked(&panic))))
     };
     if deliveries.len() == 1 {
@@ -74,6 +78,7 @@ fn panicked(message: &str) -> SendError {
 }
 
 /// Applies those of the deliveries that are not duplicates, in order and atomically. `handle` runs the handler of one.
+/// Returns the number of duplicates.
 ///
 /// # Errors
 /// The transaction was rolled back, or the result of its commit is unknown.
@@ -83,24 +88,44 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), SendError>>>(
     deliveries: &[&Delivery],
     timeout: Duration,
     mut handle: impl FnMut(Delivery, HandlerTransaction<S>) -> Fut,
-) -> Result<(), BatchError> {
+) -> Result<usize, BatchError> {
     let failed = |index, error| BatchError { index, error };
+    // In a batch, this only makes the scheduler retry the delivery alone.
+    let conflict = |index| failed(Some(index), SendError::rejected("the message's id is not unique"));
     // Two relays can send the same message at once.
-    let mut seen = BTreeSet::new();
+    let mut seen = BTreeMap::new();
     let (mut indexes, mut distinct) = (Vec::new(), Vec::new());
-    for (index, delivery) in deliveries.iter().enumerate() {
-        if seen.insert((&delivery.id, &delivery.source)) {
-            indexes.push(index);
-            distinct.push(*delivery);
+    for (index, &delivery) in deliveries.iter().enumerate() {
+        match seen.insert((&delivery.id, &delivery.source), delivery) {
+            Some(earlier) if (&earlier.key, &earlier.body) != (&delivery.key, &delivery.body) => {
+                return Err(conflict(index));
+            }
+            Some(_) => {}
+            None => {
+                indexes.push(index);
+                distinct.push(delivery);
+            }
         }
     }
     let begun = store.begin_deliveries(inbox, &distinct, timeout).await;
-    let (mut tx, found) = begun.map_err(|error| failed(None, database_unavailable(&error)))?;
+    let (mut tx, mut found) = begun.map_err(|error| failed(None, database_unavailable(&error)))?;
+    let is_conflict = found.conflict.is_some();
+    if let Some(position) = found.conflict {
+        let [delivery] = deliveries else {
+            return Err(conflict(indexes[position]));
+        };
+        drop(tx);
+        let begun = store
+            .begin_deliveries(inbox, &[&variant(delivery)], timeout)
+            .await;
+        (tx, found) = begun.map_err(|error| failed(None, database_unavailable(&error)))?;
+    }
     let mut is_new = found.is_new.into_iter();
     indexes.retain(|_| is_new.next() == Some(true));
     for &index in &indexes {
-        admit(deliveries[index], found.horizon).map_err(|error| failed(Some(index), error))?;
+        admit(deliveries[index], found.horizon, is_conflict).map_err(|error| failed(Some(index), error))?;
     }
+    let (duplicate_count, attempt) = (deliveries.len() - indexes.len(), deliveries[0].attempt);
     if indexes.len() > 1 {
         let shared = S::share(&mut tx).await;
         if !shared.map_err(|error| failed(None, database_unavailable(&error)))? {
@@ -114,7 +139,7 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), SendError>>>(
     for index in indexes {
         if previous.is_some() {
             let continued = S::between_deliveries(&mut tx).await;
-            continued.map_err(|error| failed(previous, classify_commit_error(&error)))?;
+            continued.map_err(|error| failed(previous, classify_commit_error(&error, attempt)))?;
         }
         previous = Some(index);
         let mut span =
@@ -131,25 +156,40 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), SendError>>>(
     for mut span in handled_spans {
         span.set_result(&committed);
     }
-    committed.map_err(|error| failed(None, classify_commit_error(&error)))
+    committed.map_err(|error| failed(None, classify_commit_error(&error, attempt)))?;
+    Ok(duplicate_count)
+}
+
+/// Returns the identity under which a message is deduplicated if another one has taken its id, so that it too is applied
+/// once when it is forced.
+fn variant(delivery: &Delivery) -> Delivery {
+    let mut variant = delivery.clone();
+    variant.body = format!("{:x}\0{}", digest(delivery), delivery.id).into();
+    variant.id = format!("synod-conflict-{:016x}", digest(&variant));
+    variant
 }
 
 /// Determines whether a handler's error counts as an attempt.
 #[must_use]
-pub fn classify_handler_error(error: BoxError) -> SendError {
+pub fn classify_handler_error(error: BoxError, attempt: u32) -> SendError {
     let error = ResourceError::from_driver_error(error).map_or_else(|error| error, BoxError::from);
     if let Some(error) = error.downcast_ref::<SendError>() {
         return error.clone();
     }
     let reason = error_message(&*error);
-    match is_transient(&*error) {
+    match is_transient(&*error) && attempt <= FREE_TRANSIENT_ATTEMPTS {
         true => SendError::unavailable(format!("the handler got a transient database error: {reason}")),
         false => SendError::rejected(reason),
     }
 }
 
-fn classify_commit_error(error: &ResourceError) -> SendError {
-    match is_transient(error) {
+fn classify_commit_error(error: &ResourceError, attempt: u32) -> SendError {
+    // A handler can break an SQL connection and ignore the error. A full disk in redb shows only at the commit.
+    #[cfg(any(feature = "postgres", feature = "mysql"))]
+    let may_be_handler = crate::error::caused_by::<sqlx::Error>(error).is_some();
+    #[cfg(not(any(feature = "postgres", feature = "mysql")))]
+    let may_be_handler = false;
+    match is_transient(error) && !(may_be_handler && attempt > FREE_TRANSIENT_ATTEMPTS) {
         true => database_unavailable(error),
         // The handler violated a deferred constraint, ended the transaction, or ignored an error that had ended it.
         false => SendError::rejected(format!("cannot commit the handler's transaction: {error}")),

@@ -9,11 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use futures::future::join_all;
 use synod_participant_core::relay::Failure;
 use synod_proto::limits::{MAX_MESSAGE_ID_BYTES, MAX_MESSAGE_KEY_BYTES, MAX_TOPIC_BYTES};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::worker::STALL_TIMEOUT;
 use super::{Delivery, Inbox};
 use crate::outbox::store::{INBOX_PREFIX, Queue};
 use crate::outbox::{Consumer, Relay, SendError, SendErrorKind, Sink as _};
@@ -22,6 +24,12 @@ use crate::resource::ResourceError;
 /// The backoff while the database is unavailable.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
+
+/// How long a message may take in a stalled topic before it is parked. The others may be stuck on their own keys.
+const MIN_APPLY_TIME: Duration = Duration::from_millis(20);
+
+/// The topic of the dead letters that [report a gap](Intake::report_gap). It has no handler.
+pub const GAP_TOPIC: &str = "synod.source-gap";
 
 /// Passes messages from a broker to an [`Inbox`]. The Kafka and RabbitMQ sources are built on it. Parked messages are
 /// retried while an intake or one of its clones exists.
@@ -63,8 +71,9 @@ impl Intake {
     /// Applies messages in order per key. Returns when each one is durably applied or parked, and may then be
     /// acknowledged to the broker. While the database is unavailable, it logs the error and retries.
     ///
-    /// A message is parked if it fails, or if an earlier message of its key is parked. Pass the messages of a key only
-    /// after the call with its earlier ones has returned. After the future is dropped, pass its messages again.
+    /// A message is parked if it fails, if its topic has committed nothing for 1 s, or if an earlier message of its key
+    /// is parked. Pass the messages of a key only after the call with its earlier ones has returned. After the future is
+    /// dropped, pass its messages again.
     ///
     /// # Panics
     /// If a message's source, id or topic is empty, or one of these or its key exceeds the
@@ -81,6 +90,24 @@ impl Intake {
         for (topic, messages) in by_topic(messages) {
             let consumer = self.inbox.parking_consumer();
             let parked: Vec<_> = messages.into_iter().map(|message| (message, None)).collect();
+            self.append(&Queue { consumer, topic }, &parked).await;
+        }
+    }
+
+    /// Records that the broker has lost or deleted messages before they were consumed. This logs an error, and stores a
+    /// dead letter of [`GAP_TOPIC`], which raises an alert until an operator discards it. `id` identifies the gap within
+    /// `source`, so that it is stored once.
+    ///
+    /// # Panics
+    /// If `source` or `id` is empty or too long, as in [`accept`](Self::accept).
+    pub async fn report_gap(&self, source: &str, id: &str, description: &str) {
+        tracing::error!(inbox = self.inbox.name(), source, "{description}");
+        let error = SendError::permanent(format!(
+            "{description}; recover them from their producer, then discard this"
+        ));
+        for (topic, mut gap) in by_topic(vec![Delivery::new(source, id, GAP_TOPIC)]) {
+            let consumer = self.inbox.parking_consumer();
+            let parked = [(gap.remove(0), Some(self.first_failure(error.clone())))];
             self.append(&Queue { consumer, topic }, &parked).await;
         }
     }
@@ -115,8 +142,16 @@ impl Intake {
         let runs = runs
             .into_values()
             .chain(keyless.into_iter().map(|message| vec![message]));
+        let stalled = async {
+            tokio::time::sleep(MIN_APPLY_TIME).await;
+            match self.inbox.inner.topics.get(&queue.topic) {
+                Some(worker) => worker.stalled().await,
+                None => std::future::pending().await,
+            }
+        };
+        let stalled = stalled.shared();
         parked.extend(
-            join_all(runs.map(|run| self.apply(run)))
+            join_all(runs.map(|run| self.apply(run, stalled.clone())))
                 .await
                 .into_iter()
                 .flatten(),
@@ -132,9 +167,20 @@ impl Intake {
         self.relay.on_published(&queue.topic);
     }
 
-    /// Returns the messages to park.
-    async fn apply(&self, run: Vec<Delivery>) -> Vec<(Delivery, Option<Failure>)> {
-        let Err(error) = self.inbox.send(run.clone()).await else {
+    /// Returns the messages to park. Those of a stalled run may still be applied, which makes their copies duplicates.
+    async fn apply(
+        &self,
+        run: Vec<Delivery>,
+        stalled: impl Future<Output = ()>,
+    ) -> Vec<(Delivery, Option<Failure>)> {
+        let applied = tokio::select! {
+            biased;
+            applied = self.inbox.send(run.clone()) => applied,
+            () = stalled => Err(SendError::unavailable(format!(
+                "the topic's handler is slow or blocked: it has committed nothing for {STALL_TIMEOUT:?}"
+            ))),
+        };
+        let Err(error) = applied else {
             return Vec::new();
         };
         let mut rest: Vec<_> = run

@@ -24,23 +24,30 @@
 //! |---|---|---|
 //! | Kafka | `synod::kafka::KafkaSource` | `kafka` |
 //! | RabbitMQ | `synod::rabbitmq::RabbitMqSource` | `rabbitmq` |
+//! | HTTP requests with CloudEvents | `synod::cloudevents::InboxRoute` | `http` |
 //! | another broker | [`Inbox::intake`] | |
 //! | another service's outbox | `Inbox::server`, a tonic service | `grpc` |
 //! | an outbox in this process | [`Consumer::new`](crate::outbox::Consumer::new), since an inbox is a [`Sink`] | |
 //!
 //! # Guarantees
-//! - **Exactly once** per inbox name, source and id, for effects in this database, including messages that the handler
-//!   publishes. Effects elsewhere may be repeated; pass them the message's id.
-//! - **No dependence on timing.** Deduplication rows are pruned after the [retention](InboxBuilder::retention), by the
-//!   time in the message. A message older than the pruned rows is neither applied nor dropped: it becomes a dead letter,
-//!   and an operator decides.
+//! - **Exactly once** per inbox name, topic, source and id, for effects in this database, including messages that the
+//!   handler publishes. Effects elsewhere may be repeated; pass them the message's id.
+//! - **Only duplicates are dropped**, and they are [counted](Inbox::duplicate_count). A message that repeats an id with
+//!   another key or body becomes a dead letter, which `requeue --force` applies.
+//! - **No dependence on timing.** Deduplication rows are pruned after the [retention](InboxBuilder::retention). A
+//!   message that is no newer than a pruned one is neither applied nor dropped: it becomes a dead letter, and an operator
+//!   decides.
 //! - **Order** per topic and key, also across several processes.
 //! - **Retries.** If a handler fails, panics or times out, its writes are rolled back and the message is retried until
 //!   it becomes a dead letter. That happens in the sender's outbox. A message from a broker is parked in this database
 //!   instead, where [`Admin::inbox`](crate::outbox::Admin::inbox) and `synod inbox` manage it.
-//! - **Transient errors cost no attempt**: a lock timeout, a deadlock, an unavailable database, a missing handler.
-//!   Return database errors with `?`, not as text, so that they are recognized. A handler can also choose by returning
-//!   a [`SendError`].
+//! - **Outages cost no attempt**: a database that cannot begin the transaction, or a missing handler. A lock timeout, a
+//!   deadlock or a broken connection in the handler is free only in a message's first five attempts, so a handler that
+//!   always fails ends in a dead letter. Return database errors with `?`, not as text, so that they are recognized. A
+//!   handler can also choose by returning a [`SendError`].
+//! - **A slow topic delays no other.** Each topic can always run one transaction, and an inbox uses at most three quarters
+//!   of the database's `max_connections`, which should be at least twice the number of topics. When a topic has committed
+//!   nothing for 1 s, its messages from a broker are parked, and show in `synod inbox status`.
 //!
 //! # Writing handlers
 //! Up to 256 messages of a topic (PostgreSQL: 64) share a transaction while the handler is fast. If one fails, or they
@@ -76,10 +83,12 @@ pub mod simulation {
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use synod_participant_core::inbox::shared_batch_count;
 use synod_participant_core::relay::RelayOptions;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::BoxError;
@@ -89,9 +98,9 @@ use crate::outbox::{DeadLetterPolicy, SendError, Sink, check_name};
 use crate::transaction::AsDatabase;
 use apply::Handler;
 use store::Retention;
-use worker::{RunSender, TopicWorker};
+use worker::{TopicHandle, TopicWorker};
 
-pub use intake::Intake;
+pub use intake::{GAP_TOPIC, Intake};
 pub use store::InboxStore;
 pub use synod_participant_core::inbox::DEFECT_HEADER;
 pub use synod_proto::message::Delivery;
@@ -118,11 +127,12 @@ pub struct Inbox {
 
 struct InboxInner {
     name: String,
-    topics: BTreeMap<String, RunSender>,
+    topics: BTreeMap<String, TopicHandle>,
     /// Holds the parked messages.
     tables: Arc<dyn OutboxTables>,
     /// Applies to parked messages.
     retries: RelayOptions,
+    duplicate_count: Arc<AtomicU64>,
     _pruning: AbortOnDropHandle<()>,
 }
 
@@ -162,6 +172,18 @@ impl Inbox {
         &self.inner.name
     }
 
+    /// Returns the number of duplicates that this process has dropped because their message was applied already.
+    #[must_use]
+    pub fn duplicate_count(&self) -> u64 {
+        self.inner.duplicate_count.load(Ordering::Relaxed)
+    }
+
+    /// Returns the name and the counter of duplicates, which do not keep the inbox running.
+    #[cfg(feature = "prometheus")]
+    pub(crate) fn counter(&self) -> (String, Arc<AtomicU64>) {
+        (self.inner.name.clone(), self.inner.duplicate_count.clone())
+    }
+
     /// Returns whether the inbox has a handler for the topic.
     #[must_use]
     pub fn has_handler(&self, topic: &str) -> bool {
@@ -182,7 +204,7 @@ impl Sink for Inbox {
         };
         let (reply, result) = oneshot::channel();
         // If the worker is gone, `reply` is dropped.
-        let _ = worker.send((reply, run));
+        let _ = worker.runs.send((reply, run));
         result
             .await
             .unwrap_or_else(|_| Err(SendError::unavailable("the inbox is shutting down")))
@@ -240,8 +262,9 @@ impl<S: InboxStore> InboxBuilder<S> {
         self
     }
 
-    /// Sets how long deduplication rows are kept after their message's [time](Delivery::time). Defaults to 30 days. A
-    /// message that arrives later than that may become a dead letter, but is never applied twice.
+    /// Sets how long deduplication rows are kept after their message was applied, or after its [time](Delivery::time) if
+    /// that is later. Defaults to 30 days. A message that arrives later than that may become a dead letter, but is never
+    /// applied twice.
     pub fn retention(mut self, retention: Duration) -> Self {
         self.retention.timed = retention.min(MAX_DURATION);
         self
@@ -283,6 +306,13 @@ impl<S: InboxStore> InboxBuilder<S> {
             check_name("topic", topic).map_err(InboxError::Invalid)?;
         }
         self.store.enforce_deadlines();
+        let (shared_batches, duplicate_count) = (
+            Arc::new(Semaphore::new(shared_batch_count(
+                self.store.connection_count(),
+                self.handlers.len(),
+            ))),
+            Arc::<AtomicU64>::default(),
+        );
         let topics = self.handlers.into_iter().map(|(topic, handler)| {
             let worker = TopicWorker {
                 store: self.store.clone(),
@@ -290,6 +320,8 @@ impl<S: InboxStore> InboxBuilder<S> {
                 handler,
                 handler_timeout: self.handler_timeout,
                 max_batch_len: self.max_batch_len,
+                shared_batches: shared_batches.clone(),
+                duplicate_count: duplicate_count.clone(),
             };
             (topic, worker.spawn())
         });
@@ -299,6 +331,7 @@ impl<S: InboxStore> InboxBuilder<S> {
             name: self.name,
             tables: self.store.outbox_tables(),
             retries: self.retries,
+            duplicate_count,
             _pruning: AbortOnDropHandle::new(tokio::spawn(pruning)),
         };
         Ok(Inbox {

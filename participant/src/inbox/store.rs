@@ -1,17 +1,18 @@
-//! The storage contract of the inbox: a deduplication row for each applied message, keyed by inbox name, source and id,
-//! and a *horizon* for each inbox.
+//! The storage contract of the inbox: a deduplication row for each applied message, keyed by inbox name, topic, source
+//! and id, and a *horizon* for each inbox.
 //!
 //! # Contract
-//! 1. A row stores its message's time. A forced message's row stores the current time instead, so that it is not pruned
-//!    at once. The row of a message without a time stores the current time and is marked as untimed.
-//! 2. The horizon starts at 0 and never decreases. A timed row is deleted only after a horizon above its time has been
-//!    committed.
+//! 1. A row stores its message's [`digest`] and time, if it has one. Its retention starts at the later of that time and
+//!    the time of the insert.
+//! 2. The horizon starts at 0 and never decreases. A timed row is deleted only after a horizon above its message's time
+//!    has been committed.
 //! 3. A transaction reads the latest committed horizon after it has inserted its rows, at every isolation level. If an
 //!    insert succeeded only because the row had been pruned, the transaction therefore sees that.
 
 use std::ops::DerefMut;
 use std::time::Duration;
 
+use sha2::{Digest as _, Sha256};
 use synod_proto::ids::UnixMillis;
 
 use super::Delivery;
@@ -31,6 +32,12 @@ pub trait InboxStore: OutboxStore {
     #[doc(hidden)]
     const MAX_BATCH_LEN: usize = synod_participant_core::inbox::MAX_BATCH_LEN;
 
+    /// Returns the maximum number of concurrent local transactions. The default is for a database without connections.
+    #[doc(hidden)]
+    fn connection_count(&self) -> usize {
+        1024
+    }
+
     /// Begins a local transaction. After `timeout`, the database or another process may roll it back.
     ///
     /// # Errors
@@ -41,8 +48,10 @@ pub trait InboxStore: OutboxStore {
         timeout: Duration,
     ) -> impl Future<Output = Result<Self::Local, ResourceError>> + Send;
 
-    /// Begins the local transaction for one or more deliveries with distinct identities, and inserts their missing
-    /// deduplication rows. Waits for a concurrent transaction that has inserted one of them. After `timeout`, the
+    /// Begins the local transaction for one or more deliveries of one topic with distinct identities, and inserts their
+    /// missing deduplication rows.
+    ///
+    /// Waits for a concurrent transaction that has inserted one of them. After `timeout`, the
     /// database or another process may roll the transaction back.
     ///
     /// # Errors
@@ -89,7 +98,7 @@ pub trait InboxStore: OutboxStore {
 
     /// Deletes up to a few thousand of the oldest rows that have exceeded their retention, and returns their number.
     ///
-    /// First raises the horizon to 1 ms after the newest timed row among them, and no further: a database clock that
+    /// First raises the horizon to 1 ms after the newest message time among them, and no further: a database clock that
     /// jumps ahead then cannot expire future messages.
     ///
     /// # Errors
@@ -107,15 +116,43 @@ pub trait InboxStore: OutboxStore {
 pub struct DedupState {
     /// For each delivery, whether it had no row.
     pub is_new: Vec<bool>,
+    /// The index of the first delivery whose row has another [`digest`].
+    pub conflict: Option<usize>,
     /// The rows of messages with an earlier time may have been pruned.
     pub horizon: UnixMillis,
 }
 
-/// How long deduplication rows are kept, measured from their stored time.
+/// How long deduplication rows are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention {
     /// For messages with a time.
     pub timed: Duration,
     /// For messages without one. `None` keeps the rows forever.
     pub untimed: Option<Duration>,
+}
+
+impl DedupState {
+    /// `stored` holds the digest in each delivery's row, or `None` if it had no row.
+    #[cfg(any(feature = "redb", feature = "postgres", feature = "mysql"))]
+    pub(crate) fn new(deliveries: &[&Delivery], stored: &[Option<u64>], horizon: UnixMillis) -> Self {
+        let mut rows = deliveries.iter().zip(stored);
+        Self {
+            is_new: stored.iter().map(Option::is_none).collect(),
+            conflict: rows
+                .position(|(delivery, stored)| stored.is_some_and(|stored| stored != digest(delivery))),
+            horizon,
+        }
+    }
+}
+
+/// Returns 64 bits of the SHA-256 of a message's key and body, which tell a duplicate from another message with the same
+/// id. The headers and the time are left out, because libraries that forward a message change them.
+#[must_use]
+pub fn digest(delivery: &Delivery) -> u64 {
+    let hash = Sha256::new_with_prefix((delivery.key.len() as u64).to_be_bytes());
+    let hash = hash
+        .chain_update(&delivery.key)
+        .chain_update(&delivery.body)
+        .finalize();
+    u64::from_be_bytes(*hash.first_chunk().expect("SHA-256 has 32 bytes"))
 }

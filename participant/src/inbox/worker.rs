@@ -1,11 +1,13 @@
 //! The inbox's background tasks: one drives the scheduler of each topic, and one prunes the deduplication rows.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use synod_participant_core::inbox::{Batch, BatchError, Scheduler};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Delivery;
@@ -22,8 +24,29 @@ const MAX_PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 /// Receives the result of a run.
 type Reply = oneshot::Sender<Result<(), SendError>>;
 
-/// The queue is unbounded because its receiver never waits, and the scheduler enforces the limit.
-pub(super) type RunSender = mpsc::UnboundedSender<(Reply, Vec<Delivery>)>;
+/// A topic is stalled if it has had work for this long without a commit.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The inbox's end of a [`TopicWorker`], which runs until this is dropped.
+pub(super) struct TopicHandle {
+    /// The queue is unbounded because its receiver never waits, and the scheduler enforces the limit.
+    pub(super) runs: mpsc::UnboundedSender<(Reply, Vec<Delivery>)>,
+    /// The time of the last commit or, if later, the end of the last idle period. `None` while idle.
+    progress: watch::Receiver<Option<Instant>>,
+}
+
+impl TopicHandle {
+    /// Returns when the topic is [stalled](STALL_TIMEOUT).
+    pub(super) async fn stalled(&self) {
+        loop {
+            let busy_for = self.progress.borrow().map_or(Duration::ZERO, |at| at.elapsed());
+            match STALL_TIMEOUT.checked_sub(busy_for).filter(|left| !left.is_zero()) {
+                Some(left) => tokio::time::sleep(left).await,
+                None => return,
+            }
+        }
+    }
+}
 
 pub(super) struct TopicWorker<S: InboxStore> {
     pub(super) store: S,
@@ -31,19 +54,26 @@ pub(super) struct TopicWorker<S: InboxStore> {
     pub(super) handler: Handler<S>,
     pub(super) handler_timeout: Duration,
     pub(super) max_batch_len: usize,
+    /// Limits the transactions of all topics, beyond the first of each.
+    pub(super) shared_batches: Arc<Semaphore>,
+    pub(super) duplicate_count: Arc<AtomicU64>,
 }
 
 impl<S: InboxStore> TopicWorker<S> {
-    /// Starts a task that runs until the returned sender is dropped.
-    pub(super) fn spawn(self) -> RunSender {
-        let (sender, receiver) = mpsc::unbounded_channel();
-        tokio::spawn(Arc::new(self).run(receiver));
-        sender
+    pub(super) fn spawn(self) -> TopicHandle {
+        let ((runs, receiver), (sender, progress)) = (mpsc::unbounded_channel(), watch::channel(None));
+        tokio::spawn(Arc::new(self).run(receiver, sender));
+        TopicHandle { runs, progress }
     }
 
-    async fn run(self: Arc<Self>, mut runs: mpsc::UnboundedReceiver<(Reply, Vec<Delivery>)>) {
+    async fn run(
+        self: Arc<Self>,
+        mut runs: mpsc::UnboundedReceiver<(Reply, Vec<Delivery>)>,
+        progress: watch::Sender<Option<Instant>>,
+    ) {
         let clock = Clock::start();
         let mut scheduler = Scheduler::<Reply>::new(self.max_batch_len);
+        let reserved = Arc::new(Semaphore::new(1));
         let mut batches = FuturesUnordered::new();
         loop {
             while let Ok((reply, run)) = runs.try_recv() {
@@ -53,25 +83,40 @@ impl<S: InboxStore> TopicWorker<S> {
                 // The sender may have timed out. It then sends the run again.
                 let _ = reply.send(result);
             }
+            scheduler.drop_abandoned(Reply::is_closed);
             while let Some(batch) = scheduler.poll_batch(clock.now()) {
-                batches.push(AbortOnDropHandle::new(tokio::spawn(self.clone().apply(batch))));
+                let applying = self.clone().apply(batch, reserved.clone());
+                batches.push(AbortOnDropHandle::new(tokio::spawn(applying)));
             }
+            progress.send_modify(|at| *at = (!scheduler.is_idle()).then(|| at.unwrap_or_else(Instant::now)));
             tokio::select! {
                 received = runs.recv() => match received {
                     Some((reply, run)) => scheduler.submit(reply, run),
                     None => return,
                 },
-                Some(joined) = batches.next() => match joined {
-                    Ok((batch, result)) => scheduler.on_applied(clock.now(), batch, result),
+                Some(joined) = batches.next() => {
                     // The runtime is shutting down.
-                    Err(_) => return,
-                },
+                    let Ok((batch, result)) = joined else { return };
+                    if result.is_ok() {
+                        progress.send_replace(None);
+                    }
+                    scheduler.on_applied(clock.now(), batch, result);
+                }
                 () = clock.sleep_until(scheduler.next_timeout()) => {}
             }
         }
     }
 
-    async fn apply(self: Arc<Self>, batch: Batch<Reply>) -> (Batch<Reply>, Result<(), BatchError>) {
+    async fn apply(
+        self: Arc<Self>,
+        batch: Batch<Reply>,
+        reserved: Arc<Semaphore>,
+    ) -> (Batch<Reply>, Result<(), BatchError>) {
+        let _permit = tokio::select! {
+            biased;
+            permit = reserved.acquire() => permit,
+            permit = self.shared_batches.acquire() => permit,
+        };
         let deliveries = batch.deliveries();
         let applying = apply_with_handler(
             &self.store,
@@ -84,7 +129,12 @@ impl<S: InboxStore> TopicWorker<S> {
             let error = SendError::rejected(format!("the inbox panicked: {panic}"));
             Err(BatchError { index: None, error })
         });
-        (batch, result)
+        let count = |duplicates| {
+            _ = self
+                .duplicate_count
+                .fetch_add(duplicates as u64, Ordering::Relaxed);
+        };
+        (batch, result.map(count))
     }
 }
 

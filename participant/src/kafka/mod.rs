@@ -38,26 +38,18 @@
 //! - **Inbound: exactly once**, in order per topic and key. A message whose handler fails is parked in the inbox's
 //!   database with the later messages of its key, and is retried from there, so its partition continues. An offset is
 //!   committed only when every earlier message of the partition is applied or parked.
+//! - **No silent gaps.** If retention deletes records before the group has consumed them, the source logs an error and
+//!   continues. It [stores a dead letter](crate::inbox::Intake::report_gap) that names the offsets, which raises the alert
+//!   `SynodInboxSourceGap`. In a topic with Kafka transactions, these may have held only markers and aborted records.
 //!
 //! # Records
-//! Records are CloudEvents in binary mode. The record's key and value are the message's key and body.
+//! Records are [CloudEvents](crate::cloudevents), whose key and value are the message's key and body. The sink repeats the
+//! id in the header `id`, for consumers of Debezium's outbox router. The source passes a tombstone as an empty body with
+//! the header `synod-tombstone`.
 //!
-//! | header | the sink writes | if the source does not find it |
-//! |---|---|---|
-//! | `ce_id` | the message id | it uses `id` |
-//! | `id` | the same, for consumers of Debezium's outbox router | without either, the message is a dead letter |
-//! | `ce_source` | [`Delivery::source`](crate::outbox::Delivery::source) | it uses the Kafka topic |
-//! | `ce_type` | the message's topic | it uses the Kafka topic |
-//! | `ce_time` | [`Delivery::time`](crate::outbox::Delivery::time) | the deduplication row is kept forever by default |
-//! | `ce_partitionkey` | the key, or `ce_partitionkeybase64` if it is not text | the record's key takes precedence anyway |
-//! | `ce_traceparent`, `ce_tracestate` | copies of the headers `traceparent` and `tracestate`, if any | those headers take precedence anyway |
-//! | `ce_specversion` | `1.0` | |
-//!
-//! Other headers, such as `content-type`, pass unchanged. The source passes a value that is not UTF-8 in base64 under the
-//! name `NAME-bin`, and a tombstone as an empty body with the header `synod-tombstone`.
-//!
-//! A message from a Synod outbox goes to the handler for its topic if there is one. Any other message goes to the handler
-//! for the Kafka topic, with `ce_type` among its headers, so that a key keeps its order across types.
+//! A message goes to the handler for its Kafka topic, so that a key keeps its order across types. With a
+//! [topic template](KafkaSink::topic_template), see
+//! [`route_by_message_topic`](crate::cloudevents::SourceOptions::route_by_message_topic).
 //!
 //! # Settings
 //! [`ClientConfig`] takes [librdkafka's settings], including those for TLS and SASL. TLS and SCRAM need OpenSSL: add
@@ -76,7 +68,10 @@
 //! | source | `isolation.level=read_committed` | aborted Kafka transactions have no effect |
 //! | both | `allow.auto.create.topics=false` | a misspelled topic is an error |
 //!
-//! `linger.ms` defaults to 0, because a key has one message in flight, and `group.id` defaults to the inbox's name.
+//! `linger.ms` defaults to 0, and `group.id` to the inbox's name. The source appends the topic to a `group.instance.id`.
+//!
+//! A backlog of one key goes in batches through a second producer, with `enable.gapless.guarantee=true` and without limits
+//! on time and retries. It stops at the first rejection, after which the sink sends the rest of its messages singly.
 //!
 //! # Limitations
 //! - Kafka acknowledges before it syncs, so durability comes from replication. The sink warns at startup if a topic has
@@ -91,6 +86,7 @@
 //! [librdkafka's settings]: https://github.com/confluentinc/librdkafka/blob/master/CONFIGURATION.md
 
 mod client;
+mod gaps;
 mod settings;
 mod sink;
 mod source;

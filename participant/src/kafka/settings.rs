@@ -1,6 +1,11 @@
 //! The client settings that the guarantees depend on. The module's documentation gives the reasons.
 
+use std::time::Duration;
+
 use rdkafka::ClientConfig;
+
+/// The value of `message.timeout.ms`.
+pub(super) const MESSAGE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A setting's names and its accepted values, with all their aliases. The first of each is the one that is set.
 type ForcedSetting = (&'static [&'static str], &'static [&'static str]);
@@ -16,6 +21,7 @@ const PRODUCER: &[ForcedSetting] = &[
         &["max.in.flight", "max.in.flight.requests.per.connection"],
         &["1"],
     ),
+    (&["enable.gapless.guarantee"], FALSE),
     (&["partitioner"], &["murmur2_random"]),
     (&["message.timeout.ms", "delivery.timeout.ms"], &["15000"]),
     (&["allow.auto.create.topics"], FALSE),
@@ -44,10 +50,39 @@ pub(super) fn producer_config(config: &ClientConfig) -> Result<ClientConfig, Str
     Ok(config)
 }
 
-pub(super) fn consumer_config(config: &ClientConfig, default_group: &str) -> Result<ClientConfig, String> {
+/// Returns the settings of a producer that stops at its first rejected message, instead of storing later ones. That
+/// guarantee does not cover a message that times out or exhausts its retries, so neither has a limit.
+pub(super) fn gapless_config(producer: &ClientConfig) -> ClientConfig {
+    let mut config = producer.clone();
+    for alias in [
+        "delivery.timeout.ms",
+        "topic.delivery.timeout.ms",
+        "topic.message.timeout.ms",
+        "retries",
+    ] {
+        config.remove(alias);
+    }
+    config
+        .set("enable.gapless.guarantee", "true")
+        .set("message.timeout.ms", "0");
+    config.set("message.send.max.retries", i32::MAX.to_string());
+    config
+}
+
+pub(super) fn consumer_config(
+    config: &ClientConfig,
+    default_group: &str,
+    topic: &str,
+) -> Result<ClientConfig, String> {
     let mut config = with_forced(config, CONSUMER)?;
     if config.get("group.id").is_none() {
         config.set("group.id", default_group);
+    }
+    if let Some(instance) = config
+        .get("group.instance.id")
+        .map(|instance| format!("{instance}-{topic}"))
+    {
+        config.set("group.instance.id", instance);
     }
     Ok(config)
 }

@@ -11,11 +11,16 @@ use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{FutureProducer, FutureRecord, Producer as _};
 
+use tokio::time::{Instant, timeout_at};
+
 use super::client::{KafkaClient, LastError, METADATA_TIMEOUT, TopicError, fetch_replica_count, lock};
-use super::settings::producer_config;
-use crate::cloudevents;
+use super::settings::{MESSAGE_TIMEOUT, gapless_config, producer_config};
+use crate::cloudevents::wire;
 use crate::error::BoxError;
 use crate::outbox::{Delivery, OutboxError, SendError, SendErrorKind, Sink};
+
+/// A shorter run would save no round trip.
+const MIN_GAPLESS_RUN_LEN: usize = 3;
 
 /// A [`Sink`] that writes each message to the Kafka topic of the same name. See the [module](super) for its guarantees.
 ///
@@ -27,6 +32,8 @@ pub struct KafkaSink {
     batching: Producer,
     /// Sends each message in a batch of its own.
     unbatched: Producer,
+    /// Sends the messages of one key without awaiting each. See [`gapless_config`].
+    gapless: Producer,
     /// The Kafka topics whose durability has been checked.
     checked_topics: Mutex<BTreeSet<String>>,
 }
@@ -42,6 +49,7 @@ impl KafkaSink {
         unbatched.set("batch.num.messages", "1");
         let sink = Self {
             topic_template: "{topic}".into(),
+            gapless: Producer::new(gapless_config(&config)),
             batching: Producer::new(config),
             unbatched: Producer::new(unbatched),
             checked_topics: Mutex::default(),
@@ -71,8 +79,15 @@ impl KafkaSink {
 
 impl Sink for KafkaSink {
     async fn send(&self, run: Vec<Delivery>) -> Result<(), SendError> {
-        // One at a time, because Kafka stores the later messages of a key even after one has failed.
-        for (index, message) in run.iter().enumerate() {
+        let mut delivered_count = 0;
+        if run.len() >= MIN_GAPLESS_RUN_LEN {
+            delivered_count = self
+                .gapless
+                .send_run(&self.kafka_topic(&run[0].topic), &run)
+                .await?;
+        }
+        // One at a time, because these producers store the later messages of a key even after one has failed.
+        for (index, message) in run.iter().enumerate().skip(delivered_count) {
             let topic = self.kafka_topic(&message.topic);
             let sent = match self.batching.send(&topic, message).await {
                 // Kafka rejects a batch as a whole, so another message may be the cause.
@@ -150,14 +165,45 @@ impl Producer {
             .clone())
     }
 
+    /// Sends messages of one key, and returns the length of the prefix that is known to be stored. Whatever else Kafka
+    /// stores, now or later, continues that prefix without a gap.
+    ///
+    /// After a shorter prefix the cause is unknown, since it may be another key's message. The caller sends the rest singly.
+    async fn send_run(&self, topic: &str, run: &[Delivery]) -> Result<usize, SendError> {
+        let client = self.client().map_err(SendError::unavailable)?;
+        let (deadline, mut stored_count) = (Instant::now() + MESSAGE_TIMEOUT, 0);
+        // Until the client knows the topic, a message can fail without stopping it, so the first one goes ahead.
+        let (first, rest) = run.split_at(1);
+        for part in [first, rest] {
+            let reports = Vec::from_iter(
+                part.iter()
+                    .map_while(|message| client.send_result(record(topic, message)).ok()),
+            );
+            let is_complete = reports.len() == part.len();
+            for report in reports {
+                match timeout_at(deadline, report).await {
+                    Ok(Ok(Ok(stored))) if stored.offset >= 0 => stored_count += 1,
+                    Ok(_) => return Ok(stored_count),
+                    Err(_) => {
+                        // Its messages never expire. They are purged together when its last user has dropped it.
+                        lock(&self.client).take_if(|current| Arc::ptr_eq(current, &client));
+                        let reason = format!("cannot write to the Kafka topic `{topic}`: timed out");
+                        return Err(
+                            SendError::unavailable(self.last_error.explain(reason)).after(stored_count)
+                        );
+                    }
+                }
+            }
+            if !is_complete {
+                break;
+            }
+        }
+        Ok(stored_count)
+    }
+
     async fn send(&self, topic: &str, message: &Delivery) -> Result<(), SendError> {
         let client = self.client().map_err(SendError::unavailable)?;
-        // The record's timestamp is left to the client: retention would delete an old message at once.
-        let mut record = FutureRecord::<[u8], [u8]>::to(topic)
-            .payload(&message.body)
-            .headers(headers(message));
-        record.key = Some(&message.key[..]).filter(|key| !key.is_empty());
-        match client.send(record, Duration::ZERO).await {
+        match client.send(record(topic, message), Duration::ZERO).await {
             Ok(stored) if stored.offset >= 0 => Ok(()),
             // librdkafka reports this when it only infers that the message was stored, and it can be wrong.
             Ok(_) => Err(SendError::unavailable(format!(
@@ -176,12 +222,23 @@ impl Producer {
     }
 }
 
+/// The record's timestamp is left to the client: retention would delete an old message at once.
+fn record<'a>(topic: &'a str, message: &'a Delivery) -> FutureRecord<'a, [u8], [u8]> {
+    let mut record = FutureRecord::<[u8], [u8]>::to(topic)
+        .payload(&message.body)
+        .headers(headers(message));
+    record.key = Some(&message.key[..]).filter(|key| !key.is_empty());
+    record
+}
+
 fn headers(message: &Delivery) -> OwnedHeaders {
-    let attributes = cloudevents::encode("ce_", message);
-    let mut headers = OwnedHeaders::new_with_capacity(message.headers.len() + attributes.len() + 1);
-    let own = message.headers.iter().map(|(name, value)| (name.as_str(), value));
-    let attributes = attributes.iter().map(|(name, value)| (name.as_str(), value));
-    for (key, value) in own.chain(attributes).chain([("id", &message.id)]) {
+    let encoded = wire::encode("ce_", message);
+    let mut headers = OwnedHeaders::new_with_capacity(encoded.len() + 1);
+    for (key, value) in encoded
+        .iter()
+        .map(|(name, value)| (&**name, value))
+        .chain([("id", &message.id)])
+    {
         let value = Some(value);
         headers = headers.insert(Header { key, value });
     }

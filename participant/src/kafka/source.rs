@@ -1,6 +1,6 @@
 //! Consumes Kafka topics into an inbox.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -8,15 +8,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
+use futures::future::try_join_all;
 use rdkafka::consumer::{Consumer as _, StreamConsumer};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::client::{KafkaClient, LastError, TopicError, fetch_replica_count};
+use super::gaps::{Gap, GapDetector};
 use super::settings::consumer_config;
-use crate::cloudevents::{self, BrokerMessage};
+use crate::cloudevents::SourceOptions;
+use crate::cloudevents::wire::{self, BrokerMessage};
 use crate::inbox::{Delivery, Inbox, InboxError, Intake};
 
 /// The limits of a batch. Larger batches share more commits, but delay a rebalance, which waits for the current one.
@@ -26,26 +30,30 @@ const MAX_BATCH_BYTES: usize = 8 << 20;
 /// The delay before a consumer is replaced after a fatal error.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
 
-type ConsumerClient = Arc<KafkaClient<StreamConsumer<LastError>>>;
+/// A consumer without messages checks this often whether Kafka has deleted them.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A member of a consumer group that passes the messages of Kafka topics to an [`Inbox`]. See the [module](super) for
-/// its guarantees. Open one in each instance of a service; the group divides the partitions among them.
+pub(super) type ConsumerClient = Arc<KafkaClient<StreamConsumer<LastError>>>;
+
+/// Consumes Kafka topics into an [`Inbox`]. See the [module](super) for its guarantees. Open one in each instance of a
+/// service; the consumer group divides the partitions among them. Each topic has its own member of the group, so that a
+/// slow one delays no other.
 ///
 /// It consumes in the background until it is dropped, which commits the offsets of the processed messages and leaves the
 /// group. Errors are logged and retried.
 #[derive(Debug)]
 #[must_use = "dropping a source stops it"]
 pub struct KafkaSource {
-    _task: AbortOnDropHandle<Infallible>,
+    _tasks: Vec<AbortOnDropHandle<Infallible>>,
 }
 
 struct GroupMember {
     config: ClientConfig,
-    topics: Vec<String>,
+    topic: String,
+    options: SourceOptions,
     consumer: ConsumerClient,
     last_error: LastError,
     inbox: Inbox,
-    intake: Intake,
 }
 
 /// Consecutive messages of each partition.
@@ -53,8 +61,8 @@ struct GroupMember {
 struct Batch {
     deliveries: Vec<Delivery>,
     byte_count: usize,
-    /// The offset after the last message, by topic and partition.
-    next_offsets: BTreeMap<(String, i32), i64>,
+    /// The partition and offset of each.
+    offsets: Vec<(i32, i64)>,
 }
 
 impl KafkaSource {
@@ -63,41 +71,69 @@ impl KafkaSource {
     ///
     /// # Errors
     /// [`InboxError::Invalid`] if a setting is invalid or overrides a [required one](super#settings), authentication
-    /// fails, or a topic is missing or forbidden. [`InboxError::Resource`] if the database is unavailable.
+    /// fails, or a topic is missing, forbidden or has no handler. [`InboxError::Resource`] if the database is unavailable.
     pub async fn open(config: &ClientConfig, inbox: &Inbox, topics: &[&str]) -> Result<Self, InboxError> {
+        Self::open_with(config, inbox, topics, SourceOptions::default()).await
+    }
+
+    /// Like [`open`](Self::open), with options for reading the messages.
+    ///
+    /// # Errors
+    /// Same as `open`.
+    pub async fn open_with(
+        config: &ClientConfig,
+        inbox: &Inbox,
+        topics: &[&str],
+        options: SourceOptions,
+    ) -> Result<Self, InboxError> {
         if topics.is_empty() {
             return Err(InboxError::Invalid(
                 "a Kafka source needs at least one topic".into(),
             ));
         }
-        let config = consumer_config(config, inbox.name()).map_err(InboxError::Invalid)?;
-        let topics: Vec<_> = topics.iter().map(|&topic| topic.to_owned()).collect();
+        let topics = BTreeSet::from_iter(topics).into_iter();
+        let members =
+            try_join_all(topics.map(|topic| GroupMember::new(config, inbox, topic, &options))).await?;
+        let intake = inbox.intake().await?;
+        let spawn = |member: GroupMember| AbortOnDropHandle::new(tokio::spawn(member.run(intake.clone())));
+        Ok(Self {
+            _tasks: members.into_iter().map(spawn).collect(),
+        })
+    }
+}
+
+impl GroupMember {
+    async fn new(
+        config: &ClientConfig,
+        inbox: &Inbox,
+        topic: &str,
+        options: &SourceOptions,
+    ) -> Result<Self, InboxError> {
+        let config = consumer_config(config, inbox.name(), topic).map_err(InboxError::Invalid)?;
         let last_error = LastError::default();
         let consumer = KafkaClient::new(&config, &last_error).map_err(InboxError::Invalid)?;
-        match check_topics(&consumer, topics.clone(), &last_error).await {
+        match check_topic(&consumer, topic.to_owned(), &last_error).await {
             Ok(()) => {}
             Err(TopicError::Unusable(reason)) => return Err(InboxError::Invalid(reason)),
             Err(TopicError::Unavailable(reason)) => {
                 tracing::warn!(inbox = inbox.name(), "{}", last_error.explain(reason));
             }
         }
-        let member = GroupMember {
+        options.check_handler(inbox, topic)?;
+        let (topic, options, inbox) = (topic.to_owned(), options.clone(), inbox.clone());
+        Ok(Self {
             config,
-            topics,
+            topic,
+            options,
             consumer,
             last_error,
-            inbox: inbox.clone(),
-            intake: inbox.intake().await?,
-        };
-        let _task = AbortOnDropHandle::new(tokio::spawn(member.run()));
-        Ok(Self { _task })
+            inbox,
+        })
     }
-}
 
-impl GroupMember {
-    async fn run(mut self) -> Infallible {
+    async fn run(mut self, intake: Intake) -> Infallible {
         loop {
-            let cause = self.consume().await;
+            let Err(cause) = self.consume(&intake).await;
             tracing::warn!(inbox = self.inbox.name(), %cause, "replacing the Kafka consumer after a fatal error");
             // The failed consumer may have skipped the messages of an unfinished batch, so it is never used again.
             self.consumer = loop {
@@ -114,21 +150,38 @@ impl GroupMember {
     ///
     /// A rebalance needs no handling. Every owner of a partition starts at a committed offset and processes the messages
     /// in order, so any offset that it stores is safe, and a former owner that finishes its batch only causes duplicates.
-    async fn consume(&self) -> String {
-        let topics: Vec<_> = self.topics.iter().map(String::as_str).collect();
-        if let Err(error) = self.consumer.subscribe(&topics) {
-            return error.to_string();
-        }
+    async fn consume(&self, intake: &Intake) -> Result<Infallible, String> {
+        self.consumer
+            .subscribe(&[&self.topic])
+            .map_err(|error| error.to_string())?;
+        let mut gaps = GapDetector::new(self.consumer.clone(), &self.config, self.topic.clone())?;
         loop {
-            let batch = match self.receive_batch().await {
-                Ok(batch) => batch,
-                Err(cause) => return cause,
+            let batch = match timeout(IDLE_CHECK_INTERVAL, self.receive_batch()).await {
+                Ok(batch) => batch?,
+                Err(_) => Batch::default(),
             };
-            self.intake.accept(batch.deliveries).await;
+            let mut next_offsets = BTreeMap::new();
+            for Gap { partition, offsets } in gaps.on_received(&batch.offsets).await {
+                let (topic, first, last) = (&self.topic, offsets.start, offsets.end - 1);
+                let description = format!(
+                    "Kafka deleted the offsets {first} to {last} of partition {partition} of the topic `{topic}` before \
+                     they were consumed, so their messages are lost"
+                );
+                let id = format!("partition-{partition}-offsets-{first}-{last}");
+                intake.report_gap(topic, &id, &description).await;
+                next_offsets.insert(partition, offsets.end);
+            }
+            intake.accept(batch.deliveries).await;
+            next_offsets.extend(
+                batch
+                    .offsets
+                    .iter()
+                    .map(|&(partition, offset)| (partition, offset + 1)),
+            );
             let mut offsets = TopicPartitionList::new();
-            for ((topic, partition), offset) in batch.next_offsets {
+            for (partition, offset) in next_offsets {
                 offsets
-                    .add_partition_offset(&topic, partition, Offset::Offset(offset))
+                    .add_partition_offset(&self.topic, partition, Offset::Offset(offset))
                     .ok();
             }
             // Fails for partitions that were revoked.
@@ -148,13 +201,10 @@ impl GroupMember {
             match received {
                 None => break,
                 Some(Ok(record)) => {
-                    let delivery = cloudevents::decode("ce_", broker_message(&record), |topic| {
-                        self.inbox.has_handler(topic)
-                    });
+                    let delivery = wire::decode(broker_message(&record), &self.options);
                     batch.byte_count += delivery.byte_count();
                     batch.deliveries.push(delivery);
-                    let partition = (record.topic().to_owned(), record.partition());
-                    batch.next_offsets.insert(partition, record.offset() + 1);
+                    batch.offsets.push((record.partition(), record.offset()));
                 }
                 Some(Err(
                     KafkaError::PartitionEOF(_)
@@ -173,15 +223,14 @@ impl GroupMember {
     }
 }
 
-async fn check_topics(
+async fn check_topic(
     consumer: &ConsumerClient,
-    topics: Vec<String>,
+    topic: String,
     last_error: &LastError,
 ) -> Result<(), TopicError> {
     let client = consumer.clone();
-    let mut lookup = tokio::task::spawn_blocking(move || {
-        (topics.iter()).try_for_each(|topic| fetch_replica_count(client.client(), topic).map(drop))
-    });
+    let mut lookup =
+        tokio::task::spawn_blocking(move || fetch_replica_count(client.client(), &topic).map(drop));
     loop {
         tokio::select! {
             checked = &mut lookup => return checked.unwrap_or_else(|error| Err(TopicError::Unavailable(error.to_string()))),

@@ -3,10 +3,13 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
+use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use synod_proto::database::DatabaseName;
 use tokio::sync::watch;
@@ -15,6 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::encode_family;
 use crate::error::BoxError;
+use crate::inbox::{GAP_TOPIC, Inbox};
 use crate::outbox::QueueStatus;
 use crate::outbox::store::{INBOX_PREFIX, OutboxStore, Side};
 use crate::transaction::AsDatabase;
@@ -38,6 +42,8 @@ const SAMPLE_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub struct MessageMetrics {
     samplers: Vec<Sampler>,
+    /// The name and the number of duplicates of each inbox.
+    inboxes: Vec<(String, Arc<AtomicU64>)>,
 }
 
 #[derive(Debug)]
@@ -61,6 +67,7 @@ struct Backlog {
     pending_count: u64,
     scheduled_count: u64,
     dead_count: u64,
+    gap_count: u64,
     oldest_pending_age: Duration,
 }
 
@@ -74,7 +81,10 @@ impl MessageMetrics {
     #[must_use]
     pub fn of(database: &impl AsDatabase<Database: OutboxStore>) -> Box<Self> {
         let samplers = vec![Sampler::start(database.as_database())];
-        Box::new(Self { samplers })
+        Box::new(Self {
+            samplers,
+            inboxes: Vec::new(),
+        })
     }
 
     /// Adds another database. Two collectors in one registry would declare each metric twice.
@@ -84,6 +94,13 @@ impl MessageMetrics {
     #[must_use]
     pub fn and(mut self: Box<Self>, database: &impl AsDatabase<Database: OutboxStore>) -> Box<Self> {
         self.samplers.push(Sampler::start(database.as_database()));
+        self
+    }
+
+    /// Adds the duplicates that an inbox drops in this process.
+    #[must_use]
+    pub fn inbox(mut self: Box<Self>, inbox: &Inbox) -> Box<Self> {
+        self.inboxes.push(inbox.counter());
         self
     }
 }
@@ -118,8 +135,26 @@ impl Collector for MessageMetrics {
                     "Messages that are not yet due.",
                     |backlog| backlog.scheduled_count as f64,
                 )?;
+            } else {
+                gauge(
+                    "source_gaps",
+                    "Ranges of messages that a broker deleted before they were consumed, until an operator discards the reports.",
+                    |backlog| backlog.gap_count as f64,
+                )?;
             }
         }
+        let mut duplicates = BTreeMap::<_, u64>::new();
+        for (name, count) in &self.inboxes {
+            *duplicates.entry([("consumer", &**name)]).or_default() += count.load(Ordering::Relaxed);
+        }
+        encode_family(
+            &mut encoder,
+            "synod_inbox_duplicates",
+            "Messages that this process dropped because they were applied already.",
+            duplicates
+                .into_iter()
+                .map(|(labels, count)| (labels, ConstCounter::new(count))),
+        )?;
 
         let mut ages = BTreeMap::<_, Duration>::new();
         for sample in &samples {
@@ -150,6 +185,9 @@ fn backlogs(samples: &[QueueSample], side: Side) -> BTreeMap<BacklogLabels<'_>, 
             backlog.pending_count += status.pending_count;
             backlog.scheduled_count += status.scheduled_count;
             backlog.dead_count += status.dead_count;
+            if status.queue.topic == GAP_TOPIC {
+                backlog.gap_count += status.dead_count + status.pending_count;
+            }
             let age = status.oldest_pending_age.unwrap_or_default();
             backlog.oldest_pending_age = backlog.oldest_pending_age.max(age);
         }

@@ -23,7 +23,7 @@ pub struct Consumer {
     pub(super) name: String,
     pub(super) sink: Arc<dyn DynSink>,
     pub(super) topics: BTreeSet<String>,
-    pub(super) options: RelayOptions,
+    pub(crate) options: RelayOptions,
     pub(super) timeout: Duration,
 }
 

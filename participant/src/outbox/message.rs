@@ -9,7 +9,7 @@ use synod_proto::ids::UnixMillis;
 use synod_proto::limits::{
     MAX_HEADER_BYTES, MAX_HEADERS, MAX_MESSAGE_BODY_BYTES, MAX_MESSAGE_KEY_BYTES, MAX_TOPIC_BYTES,
 };
-use synod_proto::message::header_bytes;
+use synod_proto::message::{EVENT_TYPE_HEADER, SUBJECT_HEADER, header_bytes};
 
 use crate::error::PublishError;
 
@@ -71,6 +71,19 @@ impl Message {
         self
     }
 
+    /// Sets the [event type](super::Delivery::event_type). Events of different types keep their order if they have the
+    /// same topic and key. It is stored as the header `ce-type`.
+    #[must_use]
+    pub fn event_type(self, event_type: impl Into<String>) -> Self {
+        self.header(EVENT_TYPE_HEADER, event_type)
+    }
+
+    /// Sets the [subject](super::Delivery::subject). It is stored as the header `ce-subject`.
+    #[must_use]
+    pub fn subject(self, subject: impl Into<String>) -> Self {
+        self.header(SUBJECT_HEADER, subject)
+    }
+
     /// Sets a header, such as `content-type`. These names are reserved for brokers and for Synod, in any letter case:
     /// `id`, `cc`, `bcc`, and those that start with `ce_`, `ce-` or `synod-`.
     #[must_use]
@@ -118,13 +131,19 @@ impl Message {
         if self.headers.len() > MAX_HEADERS {
             return invalid(format!("a message can have at most {MAX_HEADERS} headers"));
         }
-        for name in self.headers.keys() {
+        for (name, value) in &self.headers {
             if name.is_empty() || name.len() > MAX_HEADER_NAME_BYTES || name.contains('\0') {
                 return invalid(format!(
                     "invalid header name {name:?}; it must be 1 to {MAX_HEADER_NAME_BYTES} bytes long, without NUL"
                 ));
             }
-            if is_reserved_header(name) {
+            if [EVENT_TYPE_HEADER, SUBJECT_HEADER].contains(&&**name) {
+                if value.is_empty() || value.contains(char::is_control) {
+                    return invalid(format!(
+                        "the header `{name}` must be text without control characters, and not empty"
+                    ));
+                }
+            } else if is_reserved_header(name) {
                 return invalid(format!("the header `{name}` is reserved; use another name"));
             }
         }

@@ -24,14 +24,44 @@
 //! The same call publishes in a branch of a global transaction, or in an inbox's handler. Behind PgBouncer in
 //! transaction mode, open the database with a direct URL, and publish on the pooled connections.
 //!
+//! # Publishing from SQL
+//! Any language, ORM or trigger can publish in its own transaction, once a relay has subscribed to the topic:
+//! ```sql
+//! -- PostgreSQL. The body is text, bytea, or json or jsonb, which set the content type. Returns the id.
+//! SELECT synod.publish('orders', jsonb_build_object('id', 17), key => 'customer-7', headers => '{"ce-type": "placed"}');
+//! -- MySQL and MariaDB. Sets @synod.message_id.
+//! CALL synod_publish('orders', '{"id": 17}', 'customer-7', '{"content-type": "application/json"}', NULL);
+//! ```
+//! The arguments are the topic, the body, the key, the headers as a JSON object of strings, and the
+//! [due time](Message::deliver_at), in UTC on MySQL. The last three may be null. The headers `ce-type` and `ce-subject` set
+//! the event type and the subject. The key lock, the limits and the error messages are those of [`Outbox::publish`], and a
+//! relay reads the message within 250 ms of the commit. The SQLSTATE of an error is 45000 on MySQL; on PostgreSQL it is
+//! 42704 without a consumer, 54000 above a size limit, and otherwise 22023. Both run with the caller's privileges:
+//! ```sql
+//! -- PostgreSQL
+//! GRANT USAGE ON SCHEMA synod TO app;
+//! GRANT SELECT ON synod.synod_resource, synod.synod_outbox_subscription TO app;
+//! GRANT INSERT ON synod.synod_outbox TO app;
+//! GRANT USAGE ON synod.synod_outbox_sequence_seq TO app;
+//! -- MySQL and MariaDB
+//! GRANT EXECUTE ON PROCEDURE synod_publish TO app;
+//! GRANT SELECT ON synod_resource TO app;
+//! GRANT SELECT ON synod_outbox_subscription TO app;
+//! GRANT SELECT, INSERT, UPDATE ON synod_outbox_lock TO app;
+//! GRANT INSERT ON synod_outbox TO app;
+//! ```
+//! On MySQL and MariaDB, opening the database creates the procedure if the role has `CREATE ROUTINE`. Otherwise run
+//! `participant/src/stores/mysql/publish.sql` once. Call it in a transaction, since it has several statements.
+//!
 //! # Sinks
 //! | destination | sink | feature |
 //! |---|---|---|
 //! | Kafka | `synod::kafka::KafkaSink` | `kafka` |
 //! | RabbitMQ | `synod::rabbitmq::RabbitMqSink` | `rabbitmq` |
+//! | a webhook, as CloudEvents | `synod::cloudevents::HttpSink` | `http` |
 //! | an inbox in another service | `synod::grpc::InboxSink` | `grpc` |
 //! | an inbox in this process | the [`Inbox`](crate::inbox::Inbox) itself | |
-//! | anything else | [`sink_fn`], or an implementation of [`Sink`] as in `examples/webhook.rs` | |
+//! | anything else | [`sink_fn`], or an implementation of [`Sink`] | |
 //!
 //! # Guarantees
 //! - **At least once.** A message is delivered if and only if its transaction commits, to each consumer that was
@@ -39,7 +69,8 @@
 //!   applies a message exactly once.
 //! - **Order per topic and key.** First occurrences arrive in commit order; a duplicate may arrive late. A publisher
 //!   locks the key until its transaction ends, so an in-doubt branch blocks the keys that it wrote. On MySQL and
-//!   MariaDB, each of them shares its lock with one in 16,384 of the other keys.
+//!   MariaDB, each of them shares its lock with one in 16,384 of the other keys. On PostgreSQL, a transaction that has
+//!   locked 512 keys locks the whole topic of any further one, which can deadlock with its other publishers.
 //! - **No expiry.** A message is deleted only when it is delivered, or by an [operator](Admin). One that is rejected
 //!   repeatedly becomes a dead letter, and so does one that keeps crashing its handler's process. An unavailable sink
 //!   causes no dead letters.
@@ -48,9 +79,9 @@
 //! # Limitations
 //! - A subscription outlives the code that configures it, since another service or version may share the database.
 //!   Messages accumulate for it until it is [removed](Admin::unsubscribe).
-//! - In an SQL database, each read steps over the messages that wait behind a blocked key, and over deleted rows that an
-//!   old transaction keeps from being vacuumed. In PostgreSQL, 100,000 of either add about 250 ms to their topic's
-//!   latency, and keep up to a core busy.
+//! - On MySQL and MariaDB, each read steps over the messages that wait behind a blocked key, and over deleted rows that an
+//!   old transaction keeps from being purged. PostgreSQL does so once a minute, unless the queue has more than 1,024 dead
+//!   letters and waiting retries; 100,000 such rows then add about 250 ms to the topic's latency.
 //! - A consumer's database that is restored or failed over loses the messages that it applied since. The outbox has
 //!   deleted them, and does not detect this.
 //! - A body has at most 512 KiB, a key 512 bytes, a name 249 bytes, and another producer's source or id 255 bytes.
@@ -61,6 +92,7 @@ mod admin;
 mod consumer;
 mod error;
 mod message;
+mod poller;
 mod relay;
 mod send_spans;
 mod sink;
@@ -96,7 +128,7 @@ pub use synod_proto::message::{Delivery, SendError, SendErrorKind};
 ///
 /// It relays the messages of its consumers in the background until its last clone is dropped, which loses nothing. Of
 /// the processes that configure a consumer and topic, one relays those messages, and another takes over within about 5 s
-/// if it fails. Errors are logged and retried, and `synod outbox status` shows those that stop a queue.
+/// if it dies, or keeps failing to deliver them. Errors are logged and retried, and `synod outbox status` shows those that stop a queue.
 #[derive(Clone)]
 #[must_use = "dropping an outbox stops its relay"]
 pub struct Outbox<S> {

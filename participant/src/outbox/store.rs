@@ -6,7 +6,8 @@
 //! # Contract
 //! 1. A row gets its sequence number while its publisher holds the lock on its topic and key, which lasts until the
 //!    transaction ends, even if it is in doubt. Within a key, sequence order is therefore commit order. Across keys it
-//!    is not, so no reader may remember a position in a queue.
+//!    is not, so a reader may remember a position only as a
+//!    [`ReadBound`](synod_participant_core::relay::ReadBound).
 //! 2. A failover or a restore can reuse sequence numbers, so every write identifies its rows by [`RowId`].
 //! 3. Every method is idempotent, because a call that fails may have taken effect and is repeated.
 //! 4. No method waits for an open or in-doubt publisher, or holds a lock while it waits for its own process, which may
@@ -23,12 +24,17 @@ use synod_proto::message::SOURCE_PREFIX;
 
 pub use synod_participant_core::relay::{Failure, QueuedMessage, ReadRequest, RelayResults, RowId};
 
+pub use super::poller::PollerSlot;
+
 use self::sealed::Sealed;
 use super::{DeadLetterPolicy, Delivery, Message, PublishError};
 use crate::resource::{Connection, ResourceError, ResourceManager};
 
 /// Starts the consumer name of an inbox's queues. A publisher never writes to them.
 pub const INBOX_PREFIX: &str = "inbox:";
+
+/// The consumer of the confirms and cancels of steps.
+pub const STEPS_CONSUMER: &str = "steps";
 
 /// Size of the bodies at which a read stops early, in bytes.
 pub const MAX_READ_BYTES: usize = 8 << 20;
@@ -78,30 +84,40 @@ pub struct Queue {
 /// The tables of the outbox. See the [module documentation](self) for the contract.
 #[tonic::async_trait]
 pub trait OutboxTables: Send + Sync {
+    /// Returns the place through which the relays of this database share their periodic statements, if those cost anything.
+    fn shared_poller(&self) -> Option<&PollerSlot> {
+        None
+    }
+
+    /// Returns all subscriptions.
+    async fn subscriptions(&self) -> Result<BTreeSet<Queue>, ResourceError>;
+
     /// Adds the subscriptions that do not exist yet. Writes nothing if all exist.
     async fn subscribe(&self, queues: &[Queue]) -> Result<(), ResourceError>;
 
-    /// Acquires or renews the lease on each of these subscriptions, unless another relay holds an unexpired one.
-    /// Returns the queues whose lease `relay` now holds. `relay` is ASCII text of at most 64 bytes.
+    /// Acquires or renews the lease on each of these subscriptions, unless another relay holds an unexpired one. A
+    /// claim that `is_failing` yields to any that is not. Returns the queues whose lease `relay` now holds. `relay` is
+    /// ASCII text of at most 64 bytes.
     async fn claim(
         &self,
         relay: &str,
         queues: &[Queue],
+        is_failing: bool,
         ttl: Duration,
     ) -> Result<BTreeSet<Queue>, ResourceError>;
 
-    /// Gives up all leases of `relay`.
-    async fn resign(&self, relay: &str) -> Result<(), ResourceError>;
+    /// Gives up those of these leases that `relay` holds.
+    async fn resign(&self, relay: &str, queues: &[Queue]) -> Result<(), ResourceError>;
 
-    /// Records why the queue's relay makes no progress. An empty text clears the error.
-    async fn report(&self, queue: &Queue, error: &str) -> Result<(), ResourceError>;
+    /// Records why `relay` makes no progress, unless another one has taken its lease. An empty text clears the error.
+    async fn report(&self, relay: &str, queue: &Queue, error: &str) -> Result<(), ResourceError>;
 
-    /// Releases scheduled messages that are due in the queues leased to `relay`, and returns those of these queues that
-    /// have a row that is not scheduled, dead or waiting for a retry.
+    /// Releases scheduled messages that are due in these queues, and returns those that may have a message to send. It
+    /// omits those that have only scheduled, dead and waiting rows.
     ///
     /// A released message gets a new sequence number, in order of due time and then of the old number. If many are due,
     /// a call may release only the first thousand or so of each queue.
-    async fn poll(&self, relay: &str) -> Result<BTreeSet<Queue>, ResourceError>;
+    async fn poll(&self, queues: &[(Queue, DeadLetterPolicy)]) -> Result<BTreeSet<Queue>, ResourceError>;
 
     /// See [`ReadRequest`]. The result may end early, with the row that reaches [`MAX_READ_BYTES`].
     async fn read(&self, queue: &Queue, request: &ReadRequest) -> Result<Vec<QueuedMessage>, ResourceError>;
@@ -110,14 +126,15 @@ pub trait OutboxTables: Send + Sync {
     async fn write_results(&self, queue: &Queue, results: &RelayResults) -> Result<(), ResourceError>;
 
     /// Appends messages from a broker to an inbox's queue, durably and in order, even if it has no subscription. Skips
-    /// a message that the queue already holds with the same source, id and key.
+    /// a message that the queue already holds with the same source, id, key and body.
     async fn park(
         &self,
         queue: &Queue,
         messages: &[(Delivery, Option<Failure>)],
     ) -> Result<(), ResourceError>;
 
-    /// Returns those of the keys that have a row in the queue. With [`DeadLetterPolicy::Skip`], dead letters are ignored.
+    /// Returns those of the keys that have a row in a queue of an inbox or of [`STEPS_CONSUMER`]. With
+    /// [`DeadLetterPolicy::Skip`], dead letters are ignored.
     async fn parked_keys(
         &self,
         queue: &Queue,
@@ -326,6 +343,7 @@ pub struct AuditRecord {
 }
 
 /// Encodes the name of the lock on a topic and key.
+#[cfg(any(feature = "redb", feature = "mysql"))]
 pub(crate) fn lock_name(topic: &str, key: &[u8]) -> Vec<u8> {
     // A topic contains no NUL.
     [topic.as_bytes(), &[0], key].concat()

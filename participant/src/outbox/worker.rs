@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, Fuse, FutureExt as _};
@@ -9,11 +10,12 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use synod_participant_core::relay::{self, Operation, QueuedMessage, RelayOptions, RelayResults, RunId};
 use synod_proto::text::{redact_urls, truncate_text};
 use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
+use super::poller::{Poller, QueueLease};
 use super::send_spans::SendSpans;
 use super::sink::{DynSink, catch_panic};
-use super::store::{OutboxTables, Queue};
+use super::store::Queue;
 use super::{Consumer, Delivery, SendError};
 use crate::clock::Clock;
 use crate::error::text::error_message;
@@ -22,16 +24,16 @@ use crate::random::random_u64;
 /// A failing message is logged at this attempt, which the default backoff reaches after a few seconds.
 const LOGGED_ATTEMPT: u32 = 5;
 
+/// Interval at which a worker without other events asks whether its relay is failing.
+const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
+
 pub(super) struct QueueWorker {
-    tables: Arc<dyn OutboxTables>,
     queue: Queue,
     sink: Arc<dyn DynSink>,
     options: RelayOptions,
     timeout: Duration,
     /// A transaction of this process has published to the queue.
     pub(super) published: Notify,
-    /// A poll has found a message.
-    pub(super) ready: Notify,
 }
 
 /// The result of a successful [`Operation`].
@@ -52,32 +54,59 @@ struct ErrorReport {
 type OperationResult = (Option<Completion>, ErrorReport);
 
 impl QueueWorker {
-    pub(super) fn new(tables: Arc<dyn OutboxTables>, queue: Queue, consumer: &Consumer) -> Self {
+    pub(super) fn new(queue: Queue, consumer: &Consumer) -> Self {
         Self {
-            tables,
             queue,
             sink: consumer.sink.clone(),
             options: consumer.options.clone(),
             timeout: consumer.timeout,
             published: Notify::new(),
-            ready: Notify::new(),
         }
     }
 
-    pub(super) async fn run(self: Arc<Self>) -> Infallible {
+    pub(super) fn new_lease(&self) -> Arc<QueueLease> {
+        let policy = self.options.policy;
+        Arc::new(QueueLease {
+            policy,
+            ..QueueLease::default()
+        })
+    }
+
+    /// Relays whenever the process holds the lease.
+    pub(super) async fn run(self: Arc<Self>, poller: Arc<Poller>, lease: Arc<QueueLease>) -> Infallible {
+        loop {
+            let Err(panic) = crate::panic::catch(self.relay(&poller, &lease)).await;
+            tracing::error!(
+                consumer = self.queue.consumer,
+                topic = self.queue.topic,
+                panic,
+                "the relay panicked; restarting it"
+            );
+            sleep(HEALTH_INTERVAL).await;
+        }
+    }
+
+    async fn relay(&self, poller: &Poller, lease: &QueueLease) -> Infallible {
+        let mut is_held = lease.is_held.subscribe();
+        let mut health = tokio::time::interval(HEALTH_INTERVAL);
+        health.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let clock = Clock::start();
         let mut core = relay::Relay::new(clock.now(), self.options.clone(), random_u64());
         let mut runs = FuturesUnordered::new();
         let mut operation = Fuse::<BoxFuture<'_, OperationResult>>::terminated();
-        let mut report = ErrorReport::default();
+        let (mut report, mut has_lease_changed) = (ErrorReport::default(), false);
         loop {
             let now = clock.now();
+            let has_lease = *is_held.borrow_and_update();
+            core.on_lease(now, has_lease);
+            lease.is_failing.store(core.is_failing(now), Ordering::Relaxed);
             while let Some((id, run)) = core.poll_run(now) {
                 runs.push(self.send(id, run));
             }
             if let Some(next) = core.poll_operation(now) {
+                report.is_recorded &= !std::mem::take(&mut has_lease_changed);
                 operation = self
-                    .perform_and_report(next, std::mem::take(&mut report))
+                    .perform_and_report(poller, next, std::mem::take(&mut report))
                     .boxed()
                     .fuse();
             }
@@ -99,7 +128,9 @@ impl QueueWorker {
                     }
                 }
                 () = self.published.notified() => core.on_published(clock.now()),
-                () = self.ready.notified() => core.on_ready(clock.now()),
+                () = lease.ready.notified() => core.on_ready(clock.now()),
+                _ = is_held.changed() => has_lease_changed = true,
+                _ = health.tick(), if has_lease => {}
                 () = clock.sleep_until(core.next_timeout()) => {}
             }
         }
@@ -121,8 +152,13 @@ impl QueueWorker {
         format!("the sink did not respond within {:?}", self.timeout)
     }
 
-    async fn perform_and_report(&self, operation: Operation, mut report: ErrorReport) -> OperationResult {
-        let performed = crate::panic::catch(self.perform(operation)).await;
+    async fn perform_and_report(
+        &self,
+        poller: &Poller,
+        operation: Operation,
+        mut report: ErrorReport,
+    ) -> OperationResult {
+        let performed = crate::panic::catch(self.perform(poller, operation)).await;
         let performed = performed.unwrap_or_else(|panic| Err(format!("the relay panicked: {panic}")));
         let error = truncate_text(performed.as_ref().err().cloned().unwrap_or_default());
         let Queue { consumer, topic } = &self.queue;
@@ -135,13 +171,17 @@ impl QueueWorker {
             report.is_recorded = false;
         }
         if !report.is_recorded {
-            report.is_recorded = self.tables.report(&self.queue, &error).await.is_ok();
+            report.is_recorded = poller
+                .tables
+                .report(&poller.name, &self.queue, &error)
+                .await
+                .is_ok();
         }
         report.logged = Some(error);
         (performed.ok(), report)
     }
 
-    async fn perform(&self, operation: Operation) -> Result<Completion, String> {
+    async fn perform(&self, poller: &Poller, operation: Operation) -> Result<Completion, String> {
         match operation {
             Operation::CheckSink => {
                 let checked = timeout(self.timeout, self.sink.ready(&self.queue.topic)).await;
@@ -150,13 +190,13 @@ impl QueueWorker {
                 Ok(Completion::SinkReady)
             }
             Operation::Read(request) => {
-                let read = self.tables.read(&self.queue, &request).await;
+                let read = poller.tables.read(&self.queue, &request).await;
                 Ok(Completion::Read(
                     read.map_err(|error| format!("cannot read the outbox: {error}"))?,
                 ))
             }
             Operation::Write(results) => {
-                let written = self.tables.write_results(&self.queue, &results).await;
+                let written = poller.tables.write_results(&self.queue, &results).await;
                 written.map_err(|error| format!("cannot update the outbox: {error}"))?;
                 self.log_failures(&results);
                 Ok(Completion::Written)

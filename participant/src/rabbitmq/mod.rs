@@ -14,9 +14,9 @@
 //! let rabbitmq = Consumer::new("rabbitmq", RabbitMqSink::new(&options, "events")).topic("orders.placed");
 //! let outbox = Outbox::builder(&orders).consumer(rabbitmq).open().await?;
 //!
-//! // In the service that consumes.
+//! // In the service that consumes. The handler has the name of the queue.
 //! let inbox = Inbox::builder(&billing, "billing")
-//!     .handle("orders.placed", async |delivery, mut tx| {
+//!     .handle("billing", async |delivery, mut tx| {
 //!         tx.put_u64("invoices", &delivery.id, 1).await?;
 //!         Ok(())
 //!     })
@@ -34,7 +34,7 @@
 //!
 //! | setting | reason |
 //! |---|---|
-//! | `x-queue-type=quorum` | **Only quorum queues are durable.** Classic queues and streams confirm a message before they sync it. |
+//! | `x-queue-type=quorum` | **Only quorum queues are durable.** A classic queue confirms a message before it syncs it. The source rejects a stream. |
 //! | `x-single-active-consumer=true` | **Order requires a quorum queue with a single active consumer.** Otherwise the instances of a service receive a key's messages concurrently. |
 //! | `x-overflow=reject-publish`, if there is a length limit | A full queue then leaves messages in the outbox. By default it drops its oldest ones, and so does a quorum queue with `reject-publish-dlx`. |
 //! | `x-dead-letter-exchange` | A quorum queue drops a message after 20 deliveries, and every lost connection counts for all prefetched messages. Keep this limit: without one, redelivered messages lose their order. |
@@ -50,23 +50,14 @@
 //!   so that one that crashes the process becomes a dead letter before the queue drops it and its neighbors.
 //!
 //! # Messages
-//! Messages are CloudEvents in binary mode, with string headers and an unchanged body.
+//! Messages are [CloudEvents](crate::cloudevents). The sink repeats the id and the event type in the properties
+//! `message_id` and `type`, and `content-type` travels as a property too.
 //!
-//! | header | the sink writes | if the source does not find it |
-//! |---|---|---|
-//! | `ce-id` | the message id, also as the property `message_id` | it uses the header `id`, then that property; without any, the message is a dead letter |
-//! | `ce-source` | [`Delivery::source`](crate::outbox::Delivery::source) | it uses the queue's name |
-//! | `ce-type` | the topic, also as the property `type` | it uses the queue's name |
-//! | `ce-time` | [`Delivery::time`](crate::outbox::Delivery::time) | the deduplication row is kept forever by default |
-//! | `ce-partitionkey` | the key, or `ce-partitionkeybase64` if it is not text | the message has no order |
-//! | `ce-traceparent`, `ce-tracestate` | copies of the headers `traceparent` and `tracestate`, if any | those headers take precedence anyway |
-//! | `ce-specversion` | `1.0` | |
-//!
-//! The header `content-type` travels as the property of that name, and other headers pass unchanged.
-//!
-//! A message from a Synod outbox goes to the handler for its topic if there is one. Any other message goes to the handler
-//! for the queue's name, so that a key keeps its order across types. Its header values are converted to text, and it gets
-//! the headers `routing-key`, `type`, `content-encoding`, `correlation-id`, `reply-to`, `user-id` and `app-id`.
+//! A message goes to the handler for its queue's name, so that a key keeps its order across types, and two queues of one
+//! exchange each get their copy. For a queue that collects several topics of an outbox, see
+//! [`route_by_message_topic`](crate::cloudevents::SourceOptions::route_by_message_topic). Header values are converted to
+//! text, and the handler also gets the headers `routing-key`, `type`, `content-encoding`, `correlation-id`, `reply-to`,
+//! `user-id` and `app-id`.
 //!
 //! lapin cannot decode a message whose routing key, header names or string properties are not UTF-8. Such a message
 //! breaks the source's connection until the queue's delivery limit moves it to the dead-letter exchange. Meanwhile the

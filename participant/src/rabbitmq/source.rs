@@ -6,14 +6,16 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions};
 use lapin::protocol::constants::REPLY_SUCCESS;
-use lapin::types::FieldTable;
-use lapin::{Channel, Consumer};
+use lapin::types::{AMQPValue, FieldTable};
+use lapin::{Channel, Connection, Consumer};
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::connection::{ConnectOptions, is_configuration_error, short_string, with_timeout};
 use super::wire;
+use crate::cloudevents::SourceOptions;
 use crate::inbox::{Inbox, InboxError, Intake};
+use crate::outbox::check_name;
 
 /// Larger batches share more commits, but a crash counts against the delivery limit of every prefetched message.
 const MAX_BATCH_COUNT: u16 = 128;
@@ -46,7 +48,7 @@ pub struct RabbitMqSource {
 struct QueueConsumer {
     options: ConnectOptions,
     queue: String,
-    inbox: Inbox,
+    source_options: SourceOptions,
     intake: Intake,
 }
 
@@ -72,10 +74,27 @@ impl RabbitMqSource {
     /// service can start during an outage.
     ///
     /// # Errors
-    /// [`InboxError::Invalid`] if authentication fails or the queue is missing. Also fails if [`Inbox::intake`] does.
+    /// [`InboxError::Invalid`] if the inbox has no handler with the queue's name, authentication fails, or the queue is
+    /// missing or a stream. Also fails if [`Inbox::intake`] does.
     pub async fn open(options: &ConnectOptions, inbox: &Inbox, queue: &str) -> Result<Self, InboxError> {
-        match with_timeout(check_queue(options, queue)).await {
-            Ok(()) => {}
+        Self::open_with(options, inbox, queue, SourceOptions::default()).await
+    }
+
+    /// Like [`open`](Self::open), with options for reading the messages.
+    ///
+    /// # Errors
+    /// Same as `open`.
+    pub async fn open_with(
+        options: &ConnectOptions,
+        inbox: &Inbox,
+        queue: &str,
+        source_options: SourceOptions,
+    ) -> Result<Self, InboxError> {
+        check_name("queue", queue).map_err(InboxError::Invalid)?;
+        source_options.check_handler(inbox, queue)?;
+        match with_timeout(async { is_stream(&options.connect().await?, queue).await }).await {
+            Ok(false) => {}
+            Ok(true) => return Err(InboxError::Invalid(stream_error(queue))),
             Err(error) if is_configuration_error(&error) => {
                 return Err(InboxError::Invalid(options.explain(&error)));
             }
@@ -84,7 +103,7 @@ impl RabbitMqSource {
         let consumer = QueueConsumer {
             options: options.clone(),
             queue: queue.to_owned(),
-            inbox: inbox.clone(),
+            source_options,
             intake: inbox.intake().await?,
         };
         let _task = AbortOnDropHandle::new(tokio::spawn(consumer.run()));
@@ -122,7 +141,7 @@ impl QueueConsumer {
             let last_tag = batch[batch.len() - 1].delivery_tag;
             let is_suspect =
                 (batch.iter()).any(|message| wire::delivery_count(message) >= MAX_DELIVERY_COUNT);
-            let decode = |message| wire::decode(message, &self.queue, |topic| self.inbox.has_handler(topic));
+            let decode = |message| wire::decode(message, &self.queue, &self.source_options);
             let deliveries = batch.into_iter().map(decode).collect();
             if is_suspect {
                 self.intake.park(deliveries).await;
@@ -146,8 +165,12 @@ impl QueueConsumer {
     }
 
     async fn subscribe(&self, prefetch_count: u16) -> lapin::Result<Subscription> {
+        let connection = self.options.connect().await?;
+        if is_stream(&connection, &self.queue).await? {
+            return Err(io::Error::other(stream_error(&self.queue)).into());
+        }
         // The connection stays open for as long as its channel.
-        let channel = self.options.connect().await?.create_channel().await?;
+        let channel = connection.create_channel().await?;
         channel
             .basic_qos(prefetch_count, BasicQosOptions::default())
             .await?;
@@ -171,15 +194,30 @@ impl Drop for Subscription {
     }
 }
 
-async fn check_queue(options: &ConnectOptions, queue: &str) -> lapin::Result<()> {
+/// Fails if the queue is missing. AMQP does not report a queue's type, but only a stream accepts a consumer with an offset.
+async fn is_stream(connection: &Connection, queue: &str) -> lapin::Result<bool> {
     let queue = short_string(queue)?;
-    let channel = options.connect().await?.create_channel().await?;
+    let channel = connection.create_channel().await?;
     let passive = QueueDeclareOptions {
         passive: true,
         ..QueueDeclareOptions::default()
     };
     channel
-        .queue_declare(queue, passive, FieldTable::default())
+        .queue_declare(queue.clone(), passive, FieldTable::default())
         .await?;
-    Ok(())
+    channel.basic_qos(1, BasicQosOptions::default()).await?;
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-stream-offset".into(), AMQPValue::LongString("next".into()));
+    let options = BasicConsumeOptions::default();
+    match channel.basic_consume(queue, "".into(), options, arguments).await {
+        Ok(_) => Ok(true),
+        Err(error) if error.to_string().contains("invalid arg 'x-stream-offset'") => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+fn stream_error(queue: &str) -> String {
+    format!(
+        "the queue `{queue}` is a stream, from which a consumer misses what is published while it is down; use a quorum queue"
+    )
 }

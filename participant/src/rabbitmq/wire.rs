@@ -5,13 +5,12 @@ use lapin::message::Delivery as AmqpMessage;
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 
 use super::connection::short_string;
-use crate::cloudevents::{self, BrokerMessage};
+use crate::cloudevents::SourceOptions;
+use crate::cloudevents::wire::{self, BrokerMessage, CONTENT_TYPE};
 use crate::outbox::Delivery;
 use crate::random::random_id;
 
 const ATTRIBUTE_PREFIX: &str = "ce-";
-
-const CONTENT_TYPE: &str = "content-type";
 
 /// The delivery mode of a message that is written to disk.
 const PERSISTENT: u8 = 2;
@@ -20,11 +19,12 @@ const PERSISTENT: u8 = 2;
 pub(super) fn encode(message: &Delivery) -> lapin::Result<BasicProperties> {
     let mut properties = BasicProperties::default()
         .with_delivery_mode(PERSISTENT)
-        .with_message_id(short_string(&message.id)?)
-        .with_type(short_string(&message.topic)?);
+        .with_message_id(short_string(&message.id)?);
+    if let Ok(event_type) = short_string(message.event_type()) {
+        properties = properties.with_type(event_type);
+    }
     let mut headers = FieldTable::default();
-    let attributes = cloudevents::encode(ATTRIBUTE_PREFIX, message);
-    for (name, value) in message.headers.clone().into_iter().chain(attributes) {
+    for (name, value) in wire::encode(ATTRIBUTE_PREFIX, message) {
         if name == CONTENT_TYPE && lapin::types::is_sendable_short_string(&value) {
             properties = properties.with_content_type(value.into());
         } else {
@@ -35,7 +35,7 @@ pub(super) fn encode(message: &Delivery) -> lapin::Result<BasicProperties> {
 }
 
 /// Converts a message from any producer.
-pub(super) fn decode(message: AmqpMessage, queue: &str, has_handler: impl Fn(&str) -> bool) -> Delivery {
+pub(super) fn decode(message: AmqpMessage, queue: &str, options: &SourceOptions) -> Delivery {
     let properties = &message.properties;
     let text_properties = [
         (CONTENT_TYPE, properties.content_type()),
@@ -52,24 +52,23 @@ pub(super) fn decode(message: AmqpMessage, queue: &str, has_handler: impl Fn(&st
     let headers = headers.map(|(name, value)| (name.to_string(), header_value(value)));
     let routing_key = ("routing-key".to_owned(), message.routing_key.as_str().into());
     let mut headers: Vec<(String, Vec<u8>)> = headers.chain(text_properties).chain([routing_key]).collect();
-    // A message from an outbox repeats its topic in both, and should arrive with the headers that it was published with.
-    let event_type = headers
-        .iter()
-        .find(|(name, _)| name == "ce-type")
-        .map(|(_, value)| value.clone());
-    headers.retain(|(name, value)| {
-        !(["type", "routing-key"].contains(&&**name) && Some(value) == event_type.as_ref())
-    });
+    // A message from an outbox repeats two attributes, and should arrive with the headers that it was published with.
+    for (repetition, attribute) in [("type", "ce-type"), ("routing-key", "ce-synodtopic")] {
+        let original = headers.iter().find(|(name, _)| name == attribute).cloned();
+        headers.retain(|(name, value)| {
+            name != repetition || original.as_ref().is_none_or(|(_, original)| original != value)
+        });
+    }
     let message = BrokerMessage {
         origin: queue.to_owned(),
         headers,
-        fallback_id: properties.message_id().as_ref().map(ShortString::to_string),
+        message_id: properties.message_id().as_ref().map(ShortString::to_string),
         // A message has no position in its queue.
         placeholder_id: format!("unidentified-{:032x}", u128::from_be_bytes(random_id())),
         body: Some(message.data.into()),
         ..BrokerMessage::default()
     };
-    cloudevents::decode(ATTRIBUTE_PREFIX, message, has_handler)
+    wire::decode(message, options)
 }
 
 /// Returns the number of earlier deliveries, which only a quorum queue counts.

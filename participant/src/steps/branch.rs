@@ -4,12 +4,12 @@
 //! occupies no connection during a try, sees the intents whatever the application's isolation level, and is out of reach
 //! of the application's savepoints.
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 
 use super::canceller::StepGuard;
 use super::intents;
 use super::store::StepStore;
+use crate::outbox::Message;
 use crate::resource::{BranchContext, PrepareResult, ResourceError};
 use crate::session::WorkGuard;
 use crate::transaction::{Attached, IdleBranch};
@@ -18,8 +18,8 @@ pub(super) struct StepBranch<S: StepStore> {
     pub(super) database: Attached<S>,
     pub(super) context: BranchContext,
     pub(super) work: WorkGuard,
-    /// The steps whose try has succeeded, each with the body of its confirm message.
-    pub(super) steps: Vec<(StepGuard<S>, Bytes)>,
+    /// The steps whose try has succeeded, each with its confirm message, if it needs one.
+    pub(super) steps: Vec<(StepGuard<S>, Option<Message>)>,
 }
 
 impl<S: StepStore> IdleBranch for StepBranch<S> {
@@ -35,8 +35,8 @@ impl<S: StepStore> IdleBranch for StepBranch<S> {
             let mut tx = store.begin(&context).await?;
             // The driver does not probe these statements, so a silent connection would hold them forever.
             let confirming = async {
-                for (step, body) in &steps {
-                    intents::confirm(store, &mut tx, &step.canceller.topic, step.id, body.clone()).await?;
+                for (step, message) in &steps {
+                    intents::confirm(store, &mut tx, step.id, message.clone()).await?;
                 }
                 Ok::<(), ResourceError>(())
             };
@@ -46,8 +46,10 @@ impl<S: StepStore> IdleBranch for StepBranch<S> {
                 .map_err(|_| ResourceError::DeadlineExceeded)??;
             let prepared = database.prepare(&context, tx).await?;
             drop(work);
-            for (step, _) in &steps {
-                step.canceller.relay.on_published(&step.canceller.topic);
+            for (step, message) in &steps {
+                message
+                    .iter()
+                    .for_each(|message| step.canceller.relay.on_published(&message.topic));
             }
             Ok(prepared)
         })

@@ -10,15 +10,19 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
 use synod_participant_core::step::{StepId, plan_cancellations};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::intents;
 use super::store::StepStore;
-use crate::outbox::Relay;
+use super::{dispatch, intents};
+use crate::outbox::{DeadLetterPolicy, Relay};
 use crate::resource::ResourceError;
 use crate::transaction::Attached;
 
-/// Interval at which the intents are listed.
+/// Interval at which the intents are listed while there are none, and this process releases no step.
+const IDLE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Interval at which they are listed otherwise.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Limit to which the interval grows while rounds are slow, for example with many branches in doubt.
@@ -29,10 +33,13 @@ const MAX_CONCURRENT_CANCELLATIONS: usize = 4;
 
 pub(super) struct Canceller<S: StepStore> {
     pub(super) database: Attached<S>,
+    /// The topic of the intents. That of a message also has the name of its step.
     pub(super) topic: String,
+    pub(super) policy: DeadLetterPolicy,
     pub(super) relay: Relay,
     /// See [`plan_cancellations`].
     pub(super) released: Mutex<BTreeSet<StepId>>,
+    pub(super) on_release: Notify,
 }
 
 /// Keeps a step from being cancelled before its deadline. Dropping it releases the step.
@@ -44,6 +51,7 @@ pub(super) struct StepGuard<S: StepStore> {
 impl<S: StepStore> Drop for StepGuard<S> {
     fn drop(&mut self) {
         self.canceller.released().insert(self.id);
+        self.canceller.on_release.notify_one();
     }
 }
 
@@ -58,35 +66,48 @@ impl<S: StepStore> Canceller<S> {
             }
             is_failing = result.is_err();
             sleep(started_at.elapsed().clamp(POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
+            if matches!(result, Ok(0)) {
+                _ = timeout(IDLE_INTERVAL, self.on_release.notified()).await;
+            }
         }
     }
 
-    async fn cancel_steps(&self) -> Result<(), ResourceError> {
+    pub(super) fn topic_of(&self, step: &str) -> String {
+        format!("{}:{step}", self.topic)
+    }
+
+    /// Returns the number of intents that it found.
+    async fn cancel_steps(&self) -> Result<usize, ResourceError> {
         // Copied first, so that a step that is missing from the list has ended, and was not merely inserted later.
         let mut released = self.released().clone();
         let intents = self.database.list_intents(&self.topic).await?;
-        let plan = plan_cancellations(&intents, &released, self.database.participant().now());
+        let mut plan = plan_cancellations(&intents, &released, self.database.participant().now());
         for intent in &intents {
             released.remove(&intent.id);
         }
         self.released().retain(|id| !released.contains(id));
-        let results = stream::iter(plan).map(|steps| self.cancel(steps));
+        intents::remove_waiting(&*self.database, &self.topic_of(""), self.policy, &mut plan).await?;
+        let results = stream::iter(plan).map(|id| self.cancel(id));
         let results: Vec<_> = results
             .buffer_unordered(MAX_CONCURRENT_CANCELLATIONS)
             .collect()
             .await;
-        results.into_iter().collect()
+        results
+            .into_iter()
+            .collect::<Result<(), _>>()
+            .map(|()| intents.len())
     }
 
-    async fn cancel(&self, steps: Vec<StepId>) -> Result<(), ResourceError> {
-        let cancelling = intents::cancel(&*self.database, &self.topic, &steps);
+    async fn cancel(&self, id: StepId) -> Result<(), ResourceError> {
+        let cancelling = intents::cancel(&*self.database, id, |body| {
+            self.topic_of(&dispatch::step_name(body))
+        });
         let silent = |_| ResourceError::Unavailable("the database did not respond".into());
-        if timeout(intents::CANCEL_TIMEOUT * 2, cancelling)
+        if let Some(topic) = timeout(intents::CANCEL_TIMEOUT * 2, cancelling)
             .await
             .map_err(silent)??
-            > 0
         {
-            self.relay.on_published(&self.topic);
+            self.relay.on_published(&topic);
         }
         Ok(())
     }

@@ -1,14 +1,18 @@
 //! The confirm and cancel messages, and the sink that passes them to their steps.
 
-use std::any::Any;
+use std::any::{Any, type_name};
 use std::collections::BTreeMap;
+use std::marker::PhantomData;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures::TryFutureExt as _;
 use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use synod_proto::environment::WallClock;
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
 use tracing::Span;
 
@@ -18,6 +22,9 @@ use crate::error::{BoxError, caused_by};
 use crate::outbox::{Delivery, Message, SendError, Sink, sink_fn};
 use crate::trace::{self, PendingSpan, spans};
 use crate::transaction::Error;
+
+/// For this long, a message that cannot be decoded is taken to be from another version of the service.
+const ROLLOUT_MS: u64 = 60 * 60 * 1000;
 
 /// The steps of a service, by name.
 pub(super) type Registry = BTreeMap<&'static str, Arc<dyn DynStep>>;
@@ -122,18 +129,24 @@ pub(super) fn with_headers(mut message: Message) -> Message {
     message
 }
 
+/// Returns the name of a message's step, or an empty one, which has no queue.
+pub(super) fn step_name(body: &[u8]) -> String {
+    serde_json::from_slice(body).map_or_else(|_| String::new(), |Envelope { step, .. }| step)
+}
+
 pub(super) fn sink(steps: Arc<Registry>) -> impl Sink {
     sink_fn(move |message: Delivery| {
         let steps = steps.clone();
         async move {
-            let Envelope { step, id, phase } = decode(&message.body)?;
+            let Envelope { step, id, phase } = decode(&message)?;
             let Some(registered) = steps.get(&*step) else {
-                return Err(SendError::unavailable(format!(
-                    "this process has no step `{step}`; keep a step registered until all its messages are delivered"
-                )));
+                return Err(undecodable(
+                    &message,
+                    &format_args!("this process has no step `{step}`"),
+                ));
             };
             let finishing = registered
-                .finish(id, phase, &message.body)
+                .finish(id, phase, &message)
                 .map_err(|error| classify(&error));
             PendingSpan::new(spans::step(id, &step, phase))
                 .run(finishing)
@@ -142,22 +155,52 @@ pub(super) fn sink(steps: Arc<Registry>) -> impl Sink {
     })
 }
 
+/// The future of the default [`Step::on_confirm`].
+pub(super) struct NoConfirm<T: ?Sized>(pub(super) PhantomData<fn(&T)>);
+
+impl<T: ?Sized> Future for NoConfirm<T> {
+    type Output = Result<(), BoxError>;
+
+    fn poll(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Self::Output> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// Returns whether a step has its own `on_confirm`. A flag could contradict the method, and skip a real confirm. The names
+/// are compared because `TypeId` requires `'static`; should they differ for the same type, an empty confirm is harmless.
+pub(super) fn has_confirm<T: Step>() -> bool {
+    fn future_name<'a, T: Step, F>(_: fn(&'a T, StepContext, T::Input, T::Output) -> F) -> &'static str {
+        type_name::<F>()
+    }
+    future_name(T::on_confirm) != type_name::<NoConfirm<T>>()
+}
+
 /// The object-safe form of [`Step`].
 pub(super) trait DynStep: Any + Send + Sync {
-    fn finish<'a>(&'a self, id: StepId, phase: Phase, body: &'a [u8]) -> BoxFuture<'a, Result<(), BoxError>>;
+    fn finish<'a>(
+        &'a self,
+        id: StepId,
+        phase: Phase,
+        message: &'a Delivery,
+    ) -> BoxFuture<'a, Result<(), BoxError>>;
 }
 
 impl<T: Step> DynStep for RegisteredStep<T> {
-    fn finish<'a>(&'a self, id: StepId, phase: Phase, body: &'a [u8]) -> BoxFuture<'a, Result<(), BoxError>> {
+    fn finish<'a>(
+        &'a self,
+        id: StepId,
+        phase: Phase,
+        message: &'a Delivery,
+    ) -> BoxFuture<'a, Result<(), BoxError>> {
         Box::pin(async move {
             let context = StepContext::new(id, phase);
             match phase {
                 Phase::Confirm => {
-                    let ConfirmArguments { input, output } = decode(body)?;
+                    let ConfirmArguments { input, output } = decode(message)?;
                     self.step.on_confirm(context, input, output).await
                 }
                 Phase::Cancel => {
-                    let CancelArguments { input } = decode(body)?;
+                    let CancelArguments { input } = decode(message)?;
                     self.step.on_cancel(context, input).await
                 }
                 Phase::Try => Err(SendError::permanent("a try cannot be delivered as a message").into()),
@@ -166,10 +209,25 @@ impl<T: Step> DynStep for RegisteredStep<T> {
     }
 }
 
-/// A failure is retried, because another version of the service may be able to read the message.
-fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, SendError> {
-    serde_json::from_slice(body)
-        .map_err(|error| SendError::rejected(format!("cannot decode the step's message: {error}")))
+fn decode<T: DeserializeOwned>(message: &Delivery) -> Result<T, SendError> {
+    serde_json::from_slice(&message.body).map_err(|error| undecodable(message, &error))
+}
+
+/// An unavailable message makes this process offer its lease, so that another version of the service gets to try.
+fn undecodable(message: &Delivery, cause: &dyn std::fmt::Display) -> SendError {
+    let reason = format!("cannot decode the step's message: {cause}");
+    let mut error = match message
+        .time
+        .is_some_and(|time| WallClock::system().now() < time.plus(ROLLOUT_MS))
+    {
+        true => SendError::unavailable(format!(
+            "{reason}; waiting up to an hour for a version of the service that can"
+        )),
+        false => SendError::rejected(reason),
+    };
+    // The next holder of the lease must find the message due.
+    error.max_backoff = Some(std::time::Duration::from_secs(2));
+    error
 }
 
 /// Only the step can tell a final rejection from an outage, a rate limit or a proxy's error page.

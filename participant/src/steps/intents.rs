@@ -1,6 +1,7 @@
 //! The two ways in which an intent ends: it is replaced by a confirm message in a branch, or by a cancel message in a
 //! local transaction.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,22 +9,22 @@ use synod_participant_core::step::{Phase, StepId};
 
 use super::dispatch::with_headers;
 use super::store::StepStore;
-use crate::outbox::{Message, PublishError};
+use crate::outbox::store::STEPS_CONSUMER;
+use crate::outbox::{DeadLetterPolicy, Message, PublishError};
 use crate::resource::{Connection, ResourceError, RetryAdvice};
 
 /// Time after which another process may end the transaction of one that was paused while it cancelled steps.
 pub(super) const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Replaces a step's intent by its confirm message, in the branch `tx`.
+/// Replaces a step's intent by its confirm message, if it has one, in the branch `tx`.
 ///
 /// # Errors
 /// The branch must vote to abort. That includes a step that is being cancelled or was cancelled.
 pub async fn confirm<S: StepStore>(
     store: &S,
     tx: &mut Connection<S>,
-    topic: &str,
     id: StepId,
-    body: Bytes,
+    message: Option<Message>,
 ) -> Result<(), ResourceError> {
     if store.take_intent(tx, id).await?.is_none() {
         return Err(retryable(format!(
@@ -32,31 +33,62 @@ pub async fn confirm<S: StepStore>(
         )));
     }
     // With the gtid as its key, it would wait for another prepared branch of its own transaction.
-    let message = Message::new(topic, body);
+    let Some(message) = message else { return Ok(()) };
     let published = store.publish(tx, id.message_id(Phase::Confirm), with_headers(message));
     published.await.map_err(not_published)
 }
 
-/// Replaces the intents of one transaction by their cancel messages, in the given order, up to the first one that is
-/// locked or missing. Returns their number.
+/// Removes the steps whose transaction has an undelivered cancel in a topic that starts with `prefix`. Call it after
+/// listing the intents, so that a later step is seen either as an intent or as a message.
 ///
 /// # Errors
-/// Either none of them was replaced, or all.
-pub async fn cancel<S: StepStore>(store: &S, topic: &str, steps: &[StepId]) -> Result<usize, ResourceError> {
+/// The database is unavailable.
+pub async fn remove_waiting<S: StepStore>(
+    store: &S,
+    prefix: &str,
+    policy: DeadLetterPolicy,
+    steps: &mut Vec<StepId>,
+) -> Result<(), ResourceError> {
+    if steps.is_empty() {
+        return Ok(());
+    }
+    let (tables, keys) = (
+        store.outbox_tables(),
+        Vec::from_iter(steps.iter().map(cancel_key)),
+    );
+    let mut waiting = BTreeSet::new();
+    for queue in tables.subscriptions().await? {
+        if queue.consumer == STEPS_CONSUMER && queue.topic.starts_with(prefix) {
+            waiting.extend(tables.parked_keys(&queue, &keys, policy).await?);
+        }
+    }
+    steps.retain(|id| !waiting.contains(&cancel_key(id)));
+    Ok(())
+}
+
+/// Replaces an intent by its cancel message, unless it is locked or missing. `topic_of` finds the message's topic from its
+/// body. Returns that topic.
+///
+/// # Errors
+/// The intent may or may not have been replaced.
+pub async fn cancel<S: StepStore>(
+    store: &S,
+    id: StepId,
+    topic_of: impl FnOnce(&[u8]) -> String,
+) -> Result<Option<String>, ResourceError> {
     let mut tx = store.begin_local_within(CANCEL_TIMEOUT).await?;
-    let mut count = 0;
-    for &id in steps {
-        let Some(body) = store.take_intent(&mut tx, id).await? else {
-            break;
-        };
-        // The key makes the relay send each only after the previous one has succeeded.
-        let message = Message::new(topic, body).key(id.branch.gtid.to_string());
+    let mut topic = None;
+    if let Some(body) = store.take_intent(&mut tx, id).await? {
+        let message = Message::new(&*topic.insert(topic_of(&body)), body).key(cancel_key(&id));
         let published = store.publish(&mut tx, id.message_id(Phase::Cancel), with_headers(message));
         published.await.map_err(not_published)?;
-        count += 1;
     }
     S::commit_local(tx).await?;
-    Ok(count)
+    Ok(topic)
+}
+
+fn cancel_key(id: &StepId) -> Bytes {
+    id.branch.gtid.to_string().into()
 }
 
 fn not_published(error: PublishError) -> ResourceError {

@@ -58,12 +58,16 @@
 //! - **A try that fails** or outlasts the deadline prevents the commit, and is cancelled, since it may have taken effect.
 //! - **Retries.** Confirm and cancel are [outbox](crate::outbox) messages of the consumer `steps`, which `synod outbox`
 //!   shows and manages. A confirm that is rejected permanently becomes a dead letter, and never a cancel.
+//! - **Isolation.** Each step has its own topic, `steps:NAME:STEP`, so a slow provider delays no other step of another
+//!   transaction.
+//! - **Rolling upgrades.** A process delivers only the steps that it has registered. If it cannot decode a message, it
+//!   offers the step to other processes; the attempts count only once the message is an hour old.
 //! - **Reverse order.** The steps of one transaction and one [`Steps`] name are cancelled latest first, also across
 //!   processes, and each only after the previous cancel has succeeded. Confirms have no order, and neither have the steps
 //!   of different services.
 //!
 //! A cancel starts within a fraction of a second of the rollback. If the process that ran the try has died, it starts
-//! at the transaction's deadline. While the transaction is in doubt, neither confirm nor cancel runs. Because of the
+//! within about 2 s of the transaction's deadline. While the transaction is in doubt, neither confirm nor cancel runs. Because of the
 //! reverse order, the cancel of an optional step or a discarded call may also wait for the outcome of later steps.
 //!
 //! # What the provider must handle
@@ -115,7 +119,7 @@ pub mod store;
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub mod simulation {
-    pub use crate::steps::intents::{cancel, confirm};
+    pub use crate::steps::intents::{cancel, confirm, remove_waiting};
 }
 
 use std::any::Any;
@@ -125,13 +129,15 @@ use std::sync::{Arc, Mutex};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use synod_participant_core::step::Intent;
+use tokio::sync::Notify;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
 use crate::error::text::error_message;
 use crate::error::{AsError, BoxError};
-use crate::outbox::{Consumer, Outbox, OutboxError, check_name};
+use crate::outbox::store::STEPS_CONSUMER;
+use crate::outbox::{Consumer, Message, Outbox, OutboxError, check_name};
 use crate::trace::{PendingSpan, spans};
 use crate::transaction::{Attached, Error, PendingTry, TransactionHandle};
 use branch::StepBranch;
@@ -143,9 +149,6 @@ pub use barrier::{Barrier, BarrierBuilder};
 pub use barrier_store::BarrierStore;
 pub use store::StepStore;
 pub use synod_participant_core::step::{ParseStepIdError, Phase, StepId};
-
-/// The name under which operators see the messages of steps.
-const CONSUMER: &str = "steps";
 
 /// An operation that cannot be prepared. See the [module documentation](self) for its guarantees.
 ///
@@ -179,8 +182,8 @@ pub trait Step: Send + Sync + 'static {
         input: &Self::Input,
     ) -> impl Future<Output = Result<Self::Output, Self::Error>> + Send;
 
-    /// Completes the work after the commit, in any process of the service. Must be idempotent. The default does
-    /// nothing, which suits a saga step.
+    /// Completes the work after the commit, in any process of the service. Must be idempotent. A saga step omits it, and
+    /// then writes no message when its transaction commits.
     fn on_confirm(
         &self,
         step: StepContext,
@@ -188,7 +191,7 @@ pub trait Step: Send + Sync + 'static {
         output: Self::Output,
     ) -> impl Future<Output = Result<(), BoxError>> + Send {
         let _ = (step, input, output);
-        async { Ok(()) }
+        dispatch::NoConfirm::<Self>(std::marker::PhantomData)
     }
 
     /// Undoes the try, in any process of the service. Must be idempotent, and must succeed if the try had no effect. It
@@ -281,14 +284,27 @@ impl<S: StepStore> StepsBuilder<S> {
         if let Some(name) = self.duplicate {
             return Err(OutboxError::Invalid(format!("two steps have the name `{name}`")));
         }
-        let (topic, registry) = (format!("{CONSUMER}:{}", self.name), Arc::new(self.registry));
-        let consumer =
-            (self.configure)(Consumer::new(CONSUMER, dispatch::sink(registry.clone()))).topic(&topic);
-        let outbox = Outbox::builder(&self.database).consumer(consumer).open().await?;
+        if self.name.contains(':') {
+            return Err(OutboxError::Invalid(format!(
+                "invalid steps name {:?}; it must not contain `:`",
+                self.name
+            )));
+        }
+        let (topic, registry) = (format!("{STEPS_CONSUMER}:{}", self.name), Arc::new(self.registry));
+        let consumer = (self.configure)(Consumer::new(STEPS_CONSUMER, dispatch::sink(registry.clone())));
+        let policy = consumer.options.policy;
+        let mut outbox = Outbox::builder(&self.database);
+        if !registry.is_empty() {
+            let topics = registry.keys().map(|step| format!("{topic}:{step}"));
+            outbox = outbox.consumer(topics.fold(consumer, Consumer::topic));
+        }
+        let outbox = outbox.open().await?;
         let canceller = Arc::new(Canceller {
             database: self.database.with(S::for_steps),
             topic,
+            policy,
             relay: outbox.relay().clone(),
+            on_release: Notify::new(),
             released: Mutex::default(),
         });
         let running = canceller.clone();
@@ -403,7 +419,10 @@ impl<S: StepStore> Steps<S> {
             .await
             .map_err(expired)??;
 
-        let confirm = dispatch::encode_confirm::<T>(id, input, &output)?;
+        let confirm = dispatch::has_confirm::<T>().then(|| dispatch::encode_confirm::<T>(id, input, &output));
+        let confirm = confirm
+            .transpose()?
+            .map(|body| Message::new(self.canceller.topic_of(T::NAME), body));
         let new_branch = |work| StepBranch {
             database: database.clone(),
             context,

@@ -58,16 +58,18 @@ async fn t13_dead_letter_requeued_after_the_horizon_is_applied_only_by_force() {
     assert_snapshot!(record.text);
 }
 
-/// T13: a forced message's row is kept for the whole retention, although the message is older than that.
+/// T13: a row is kept for the whole retention, although its message is older than that. So a replay of old events does not
+/// raise the horizon above those that are still to come.
 #[tokio::test(start_paused = true)]
-async fn t13_forced_message_is_still_deduplicated() {
+async fn t13_old_events_are_retained_from_the_time_of_their_application() {
     let billing = Receiver::open(&memory(), short_retention).await;
-    let forced = timed("1", UnixMillis(1)).with_forced(true);
-    billing.inbox.send(vec![forced.clone()]).await.unwrap();
+    let (newer, older) = (timed("1", UnixMillis(2)), timed("2", UnixMillis(1)));
+    billing.inbox.send(vec![newer.clone()]).await.unwrap();
     sleep(RETENTION - SECOND).await;
-    billing.inbox.send(vec![forced]).await.unwrap();
-    assert_eq!(billing.effects("a"), "1");
+    billing.inbox.send(vec![newer, older]).await.unwrap();
     wait_for_pruning(&billing).await;
+    billing.inbox.send(vec![timed("3", UnixMillis(3))]).await.unwrap();
+    assert_eq!(billing.effects("a"), "1 2 3");
 }
 
 /// T11, T13: the copy holds a message that was delivered since, and reuses the sequence number of another.
@@ -119,7 +121,7 @@ async fn t13_delivery_that_waited_for_a_pruned_row_sees_the_horizon() {
     let pruning = async {
         sleep(SECOND).await;
         let retention = Retention {
-            timed: RETENTION,
+            timed: SECOND / 2,
             untimed: None,
         };
         assert_eq!(store.prune("mail", retention).await.unwrap(), 0);
@@ -161,7 +163,7 @@ async fn h16_pruning_continues_until_no_expired_row_is_left() {
         .await
         .unwrap();
     tx.commit().await.unwrap();
-    // Only one round of pruning starts within this time.
-    sleep(RETENTION - SECOND).await;
+    // Only one round of pruning starts after they have expired.
+    sleep(2 * RETENTION - SECOND).await;
     assert_eq!(row_count(&billing.store, "synod:inbox"), 0);
 }

@@ -4,6 +4,7 @@
 
 mod admin;
 mod dead_letters;
+mod duplicates;
 mod handlers;
 mod horizon;
 mod intake;
@@ -12,4 +13,6 @@ mod publishing;
 mod relays;
 mod scheduling;
 mod sinks;
+mod slowness;
 pub(crate) mod support;
+mod webhook;

@@ -206,10 +206,9 @@ async fn power_loss_at_every_operation_while_messages_come_due() {
         let messages = times.map(|(key, at)| message(key, "x").deliver_at(UnixMillis(at)));
         let ids = orders.publish_all(messages.into()).await;
         let (tables, queue) = (orders.store.outbox_tables(), orders.status().await.queue);
-        tables.claim("relay", &[queue], SECOND).await.unwrap();
         fail_after(&disk, operation);
         let is_cancelled = orders.admin.cancel(&ids[3], "ops", "obsolete").await.is_ok();
-        let _ = tables.poll("relay").await;
+        let _ = tables.poll(&[(queue, Default::default())]).await;
         let has_failed = lose_power_if_failed(&disk, operation);
         let _ = orders.store.close().await;
 
@@ -360,6 +359,7 @@ async fn t13_power_loss_at_every_operation_while_pruning() {
         let old = vec![delivery("a", "1").with_time(Some(UnixMillis(1)))];
         let billing = Receiver::open(&open(&disk), |builder| builder).await;
         billing.inbox.send(old.clone()).await.unwrap();
+        tokio::time::sleep(2 * SECOND).await;
         fail_after(&disk, operation);
         let retention = Retention {
             timed: SECOND,

@@ -37,7 +37,7 @@ async fn h21_standby_relay_takes_over_from_a_paused_or_stopped_one() {
     assert_eq!(orders.status().await.relay, None);
     let tables = orders.store.outbox_tables();
     tables
-        .claim("paused", &[billing_queue()], 4 * SECOND)
+        .claim("paused", &[billing_queue()], false, 4 * SECOND)
         .await
         .unwrap();
     let relay = orders.relay();

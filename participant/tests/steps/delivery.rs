@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use synod::BoxError;
 use synod::outbox::{Admin, MessageFilter, MessageState, StoredMessage};
-use synod::steps::Steps;
+use synod::steps::{Step, StepContext, Steps};
 
 use super::Orders;
 use super::provider::{Fault, MAX_ATTEMPTS, Provider};
@@ -120,12 +121,9 @@ async fn g5_messages_of_a_step_that_a_deployment_removed_wait_for_its_return() {
     orders.steps = Provider::builder(&orders.database).open().await.unwrap();
     commit(committed).await;
     orders.pass_deadlines();
-    let is_waiting = |message: &StoredMessage| {
-        message.attempt_count as usize > 2 * MAX_ATTEMPTS && message.reason.contains("has no step `payment`")
-    };
-    eventually("both messages are retried", async || {
-        let messages = admin(&orders).list(&MessageFilter::default()).await.unwrap();
-        (messages.len() == 2 && messages.iter().all(is_waiting)).then_some(())
+    eventually("both messages wait for a relay", async || {
+        let status = admin(&orders).status().await.unwrap().remove(0);
+        (status.pending_count == 2 && status.relay.is_none()).then_some(())
     })
     .await;
 
@@ -136,6 +134,95 @@ async fn g5_messages_of_a_step_that_a_deployment_removed_wait_for_its_return() {
         matches!(rest, Some("confirm a, cancel b" | "cancel b, confirm a")),
         "{effects}"
     );
+}
+
+/// A saga step on its own provider. `KIND` 1 is an older version of [`Provider`], with another input.
+struct Saga<const KIND: u8>(Provider);
+
+impl<const KIND: u8> Step for Saga<KIND> {
+    const NAME: &str = if KIND == 1 { Provider::NAME } else { "seat" };
+    type Input = u32;
+    type Output = ();
+    type Error = BoxError;
+
+    async fn on_try(&self, _: StepContext, _: &u32) -> Result<(), BoxError> {
+        Ok(())
+    }
+
+    async fn on_cancel(&self, step: StepContext, seat: u32) -> Result<(), BoxError> {
+        self.0.on_cancel(step, seat.to_string()).await
+    }
+}
+
+#[tokio::test]
+async fn b22_hung_provider_delays_only_its_own_step_and_earlier_ones_of_its_transactions() {
+    let (mut orders, seats) = (Orders::start().await, Provider::default());
+    // No call of the hung provider ends during the test.
+    let steps =
+        Steps::builder(&orders.database, "orders").delivery(|consumer| consumer.timeout(super::DEADLINE));
+    orders.steps = steps
+        .step(orders.provider.clone())
+        .step(Saga::<0>(seats.clone()))
+        .open()
+        .await
+        .unwrap();
+    orders.provider.fail("cancel a", Fault::Hang);
+    for _ in 0..40 {
+        let txn = orders.begin();
+        orders.steps.run::<Saga<0>>(&txn, &1).await.unwrap();
+        orders.pay(&txn, "a").await.unwrap();
+    }
+    orders.provider.wait_for_requests("cancel a", 16).await;
+    orders.steps.run::<Saga<0>>(&orders.begin(), &2).await.unwrap();
+    seats.wait_for_requests("cancel 2", 1).await;
+    assert_eq!(seats.effects(), "cancel 2");
+}
+
+#[tokio::test]
+async fn saga_step_writes_no_confirm() {
+    let (mut orders, seats) = (Orders::start().await, Provider::default());
+    let open = async || {
+        Provider::builder(&orders.database)
+            .step(Saga::<0>(seats.clone()))
+            .open()
+            .await
+            .unwrap()
+    };
+    let (steps, txn) = (open().await, orders.begin());
+    steps.run::<Saga<0>>(&txn, &1).await.unwrap();
+    // Without a relay, a confirm would stay.
+    drop(steps);
+    orders.steps = Provider::builder(&orders.database).open().await.unwrap();
+    commit(txn).await;
+    assert_eq!(admin(&orders).list(&MessageFilter::default()).await.unwrap(), []);
+    assert_eq!(seats.idle(&orders.database).await, "");
+}
+
+/// The old version holds the lease.
+#[tokio::test]
+async fn g5_message_that_one_version_cannot_decode_goes_to_another() {
+    let mut orders = Orders::start().await;
+    let txn = orders.begin();
+    orders.pay(&txn, "a").await.unwrap();
+    orders.steps = Provider::builder(&orders.database)
+        .step(Saga::<1>(Provider::default()))
+        .open()
+        .await
+        .unwrap();
+    commit(txn).await;
+    eventually("the old version has failed repeatedly", async || {
+        let message = admin(&orders)
+            .list(&MessageFilter::default())
+            .await
+            .unwrap()
+            .pop()?;
+        assert_eq!(message.state, MessageState::Pending);
+        (message.attempt_count as usize > 2 * MAX_ATTEMPTS && message.reason.starts_with("cannot decode"))
+            .then_some(())
+    })
+    .await;
+    let _new = orders.provider.open(&orders.database).await;
+    assert_eq!(orders.idle().await, "try a, confirm a");
 }
 
 #[tokio::test]

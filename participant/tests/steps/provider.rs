@@ -89,7 +89,8 @@ impl Provider {
         let has_no_intent = async || store.list_intents(TOPIC).await.is_ok_and(|all| all.is_empty());
         self.wait_until("no intent", has_no_intent).await;
         let admin = Admin::outbox(store);
-        let is_done = |status: &QueueStatus| status.queue.topic != TOPIC || status.pending_count == 0;
+        let is_done =
+            |status: &QueueStatus| !status.queue.topic.starts_with(TOPIC) || status.pending_count == 0;
         let has_no_message = async || admin.status().await.is_ok_and(|all| all.iter().all(is_done));
         self.wait_until("no pending message", has_no_message).await;
         self.effects()

@@ -142,6 +142,10 @@ impl Step for Echo {
         Ok(input.1.clone())
     }
 
+    async fn on_confirm(&self, _: StepContext, _: Self::Input, _: Value) -> Result<(), BoxError> {
+        Ok(())
+    }
+
     async fn on_cancel(&self, step: StepContext, _: Self::Input) -> Result<(), BoxError> {
         self.0.on_cancel(step, "echo".into()).await
     }

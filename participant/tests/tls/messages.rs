@@ -8,6 +8,7 @@ use protox::prost_reflect::DescriptorPool;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
+use synod::cloudevents::{HttpAccess, InboxRoute};
 use synod::grpc::{AdminAccess, InboxAccess, InboxSink};
 use synod::stores::redb::RedbDatabase;
 use synod::tls::Tls;
@@ -23,7 +24,9 @@ use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
 use super::{Certificates, ROLES, authority, identity, tomorrow};
-use crate::messages::support::{Receiver, RecordingSink, Sender, consumer, eventually, memory, numbers};
+use crate::messages::support::{
+    Receiver, RecordingSink, Sender, TOPIC, consumer, eventually, memory, numbers,
+};
 use crate::support::log_capture::LogCapture;
 
 const SENDER: &str = "service/orders";
@@ -42,6 +45,31 @@ const MATRIX: [(&str, &str, Code); 10] = [
     ("MessageAdmin/CountUndelivered", OPERATOR, Code::InvalidArgument),
     ("MessageAdmin/ListAuditRecords", OPERATOR, Code::Ok),
 ];
+
+/// J5: the HTTP route on the same server has the same rule.
+#[tokio::test]
+async fn j5_http_route_admits_only_its_senders() {
+    let (certificates, billing) = (Certificates::new(), Receiver::start().await);
+    let access = HttpAccess::Senders(vec![identity(SENDER).parse().unwrap()]);
+    let route = InboxRoute::new(&billing.inbox, TOPIC, access).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let server = Server::builder()
+        .accept_http1(true)
+        .add_routes(axum::Router::new().route_service("/", route).into());
+    tokio::spawn(
+        server.serve_with_incoming(certificates.valid("service/billing").incoming(listener).unwrap()),
+    );
+    for (name, status) in [(OPERATOR, 403), (SENDER, 204)] {
+        let request = http::Request::post("/")
+            .header("ce-id", "1")
+            .body(tonic::body::Body::empty())
+            .unwrap();
+        let response =
+            tower::ServiceExt::oneshot(channel(&certificates.valid(name).connector(), &address), request);
+        assert_eq!(response.await.unwrap().status(), status);
+    }
+}
 
 /// J5: every RPC is denied to every client but the one that is meant to call it.
 #[tokio::test]

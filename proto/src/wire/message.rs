@@ -180,6 +180,7 @@ fn read_error(wire: v1::RunError) -> Result<SendError, MalformedMessage> {
         v1::RunErrorKind::Permanent => SendErrorKind::Permanent,
     };
     Ok(SendError {
+        max_backoff: None,
         delivered_count: wire.delivered_count as usize,
         kind,
         reason: text("RunError.reason", wire.reason)?,

@@ -158,9 +158,10 @@ async fn check_inbox<S: InboxStore>(cli: &Cli<'_>, store: &S) {
     let message = |source: &str, time| Delivery::new(source, "7", TOPIC).with_time(Some(UnixMillis(time)));
     intake.accept(vec![message("first", 2_000)]).await;
     let retention = Retention {
-        timed: Duration::from_secs(3600),
+        timed: Duration::ZERO,
         untimed: None,
     };
+    tokio::time::sleep(Duration::from_millis(5)).await;
     store.prune("ledger", retention).await.unwrap();
     for source in ["shop", "warehouse"] {
         intake.accept(vec![message(source, 1_000)]).await;

@@ -15,7 +15,6 @@ use synod::resource::{BranchContext, RetryAdvice};
 use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::{Isolation, PostgresDatabase};
 use synod::{MessageId, UnixMillis};
-use synod_processes::eventually;
 
 use crate::{CLUSTER_ID, branch};
 
@@ -36,6 +35,7 @@ macro_rules! check_contract {
         fixture.check_blocked_keys().await;
         fixture.check_scheduled_order().await;
         fixture.check_parking().await;
+        fixture.check_messages_below_a_polled_position().await;
         check_deduplication(&store).await;
         check_horizon_after_concurrent_pruning(&store, "committed").await;
         check_horizon_after_concurrent_pruning(
@@ -51,6 +51,37 @@ async fn postgres_keeps_the_storage_contracts() {
     let url = crate::postgres::SERVER.create_database("message_tables").unwrap();
     let store = PostgresDatabase::open(&url).await.unwrap();
     check_contract!(store, "ALTER SEQUENCE synod.synod_outbox_sequence_seq RESTART");
+}
+
+/// H1: a message is published while a poll of two queues has read the next transaction id for the first. The second one's
+/// bound used to pass it.
+#[tokio::test(flavor = "multi_thread")]
+async fn h1_message_published_during_a_poll_is_not_skipped() {
+    let url = crate::postgres::SERVER.create_database("slow_poll").unwrap();
+    let store = PostgresDatabase::open(&url).await.unwrap();
+    let pause = "ALTER FUNCTION pg_catalog.age(xid) RENAME TO real_age; \
+        CREATE FUNCTION pg_catalog.age(xid) RETURNS int LANGUAGE plpgsql AS \
+        $$ DECLARE age int := real_age($1); BEGIN PERFORM pg_sleep(0.1); RETURN age; END $$";
+    sqlx::raw_sql(pause).execute(store.pool()).await.unwrap();
+    let (fixture, queues) = (
+        Fixture::new(&store).await,
+        ["other", "blocked"].map(|topic| (queue(topic), HoldKey)),
+    );
+    for _ in 0..6 {
+        let publishing = async {
+            tokio::time::sleep(Duration::from_millis(40)).await;
+            sqlx::raw_sql("SELECT synod.publish('blocked', '{}'::json)")
+                .execute(store.pool())
+                .await
+                .unwrap();
+        };
+        tokio::join!(fixture.tables.poll(&queues), publishing).0.unwrap();
+        let read = fixture.read(&queues[1].0, HoldKey).await;
+        assert_eq!(bodies(&read), "{}");
+        fixture
+            .write_results(&queues[1].0, &[&read[0].row_id()], &[])
+            .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -81,6 +112,9 @@ impl<S: InboxStore> Fixture<S> {
         self.publish([Message::new("reused", "old").key("k")]).await;
         let old = self.read(&queue, HoldKey).await[0].row_id();
         self.write_results(&queue, &[&old], &[]).await;
+        for _ in 0..8 {
+            tables.poll(&[(queue.clone(), HoldKey)]).await.unwrap();
+        }
         reuse_sequences().await;
         self.publish([Message::new("reused", "new").key("k")]).await;
         let new = self.read(&queue, HoldKey).await;
@@ -117,20 +151,37 @@ impl<S: InboxStore> Fixture<S> {
     async fn check_leases(&self) {
         let (tables, queues) = (&self.tables, ["blocked", "reused"].map(queue));
         let subscribed = BTreeSet::from([queue("blocked")]);
-        assert_eq!(tables.claim("a", &queues, HOUR).await.unwrap(), subscribed);
-        assert_eq!(tables.claim("b", &queues, HOUR).await.unwrap(), BTreeSet::new());
-        tables.report(&queues[0], "no\0 ␀0 sink").await.unwrap();
+        assert_eq!(tables.claim("a", &queues, false, HOUR).await.unwrap(), subscribed);
+        assert_eq!(
+            tables.claim("b", &queues, false, HOUR).await.unwrap(),
+            BTreeSet::new()
+        );
+        tables.report("a", &queues[0], "no\0 ␀0 sink").await.unwrap();
+        tables.report("b", &queues[0], "not the holder").await.unwrap();
         let status = tables.status().await.unwrap().remove(0);
         assert_eq!(
             (status.relay.as_deref(), &*status.relay_error),
             (Some("a"), "no\0 ␀0 sink")
         );
-        tables.claim("a", &queues, Duration::ZERO).await.unwrap();
-        assert_eq!(tables.claim("b", &queues, HOUR).await.unwrap(), subscribed);
-        tables.resign("a").await.unwrap();
-        assert_eq!(tables.claim("a", &queues, HOUR).await.unwrap(), BTreeSet::new());
-        tables.resign("b").await.unwrap();
-        assert_eq!(tables.claim("a", &queues, HOUR).await.unwrap(), subscribed);
+        tables.claim("a", &queues, false, Duration::ZERO).await.unwrap();
+        assert_eq!(tables.claim("b", &queues, false, HOUR).await.unwrap(), subscribed);
+        tables.resign("a", &queues).await.unwrap();
+        assert_eq!(
+            tables.claim("a", &queues, false, HOUR).await.unwrap(),
+            BTreeSet::new()
+        );
+        tables.resign("b", &queues).await.unwrap();
+        assert_eq!(tables.claim("a", &queues, false, HOUR).await.unwrap(), subscribed);
+        // A failing relay yields, but only to one that is not failing.
+        for (relay, is_failing, is_held) in [
+            ("a", true, true),
+            ("b", true, false),
+            ("b", false, true),
+            ("a", false, false),
+        ] {
+            let held = tables.claim(relay, &queues, is_failing, HOUR).await.unwrap();
+            assert_eq!(!held.is_empty(), is_held, "{relay} {is_failing}");
+        }
     }
 
     /// The rows lie next to that of a publisher in doubt, which must not delay any call.
@@ -193,10 +244,16 @@ impl<S: InboxStore> Fixture<S> {
             .collect();
         assert_eq!(dead, [(&rows[3].id, 2, 3, all[3].delivery.time)]);
 
-        assert_eq!(tables.poll("a").await.unwrap(), BTreeSet::from([queue.clone()]));
+        assert_eq!(
+            tables.poll(&[(queue.clone(), HoldKey)]).await.unwrap(),
+            BTreeSet::from([queue.clone()])
+        );
         self.write_results(&queue, &[&rows[0], &rows[4], &rows[5], &rows[6]], &[])
             .await;
-        assert_eq!(tables.poll("a").await.unwrap(), BTreeSet::new());
+        assert_eq!(
+            tables.poll(&[(queue.clone(), HoldKey)]).await.unwrap(),
+            BTreeSet::new()
+        );
         let (requeued, force) = (rows[3..].to_vec(), true);
         assert_eq!(
             self.change(AdminChange::Requeue {
@@ -235,6 +292,74 @@ impl<S: InboxStore> Fixture<S> {
         assert!(newest[0].recorded_at.0.abs_diff(in_doubt.deadline.0) < 3_000_000);
     }
 
+    /// H1, H2: each kind of message that appears before those that polls have seen is read, without another poll.
+    async fn check_messages_below_a_polled_position(&self) {
+        let (tables, queue) = (&self.tables, queue("other"));
+        let message = |key: &str, body: &'static str| Message::new("other", body).key(key);
+        let poll = async || {
+            for _ in 0..8 {
+                assert!(tables.poll(&[(queue.clone(), HoldKey)]).await.is_ok());
+            }
+        };
+        let deliver = async |expected: &str| {
+            let read = self.read(&queue, HoldKey).await;
+            assert_eq!(bodies(&read), expected);
+            let rows = Vec::from_iter(read.iter().map(QueuedMessage::row_id));
+            self.write_results(&queue, &Vec::from_iter(&rows), &[]).await;
+            poll().await;
+        };
+        poll().await;
+        let in_doubt = self.prepare([message("late", "prepared")]).await;
+        let mut open = self.store.begin_local_within(HOUR).await.unwrap();
+        self.store
+            .publish(&mut open, MessageId([7; 16]), message("", "open"))
+            .await
+            .unwrap();
+        self.publish(
+            ["requeued", "discarded", "due", "delivered"]
+                .into_iter()
+                .flat_map(|key| [message(key, key), message(key, "next")]),
+        )
+        .await;
+        let rows = Vec::from_iter(
+            self.read(&queue, HoldKey)
+                .await
+                .iter()
+                .step_by(2)
+                .map(QueuedMessage::row_id),
+        );
+        let failed = Vec::from_iter(rows.iter().zip([None, None, Some(HOUR), Some(HOUR)]));
+        self.write_results(&queue, &[], &failed).await;
+        self.publish([message("healthy", "healthy")]).await;
+        poll().await;
+        deliver("healthy").await;
+
+        self.store.commit(&in_doubt.branch).await.unwrap();
+        self.publish([message("late", "next")]).await;
+        deliver("prepared next").await;
+        S::commit_local(open).await.unwrap();
+        deliver("open").await;
+        self.change(AdminChange::Requeue {
+            rows: rows[..1].to_vec(),
+            force: false,
+        })
+        .await;
+        deliver("requeued next").await;
+        self.change(AdminChange::Delete {
+            rows: rows[1..2].to_vec(),
+            state: MessageState::Dead,
+        })
+        .await;
+        deliver("next").await;
+        self.write_results(&queue, &[], &[(&rows[2], Some(Duration::from_millis(300)))])
+            .await;
+        poll().await;
+        tokio::time::sleep(Duration::from_millis(310)).await;
+        deliver("due next").await;
+        self.write_results(&queue, &[&rows[3]], &[]).await;
+        deliver("next").await;
+    }
+
     async fn check_scheduled_order(&self) {
         let (tables, queue) = (&self.tables, queue("scheduled"));
         let message = |body: &'static str| Message::new("scheduled", body).key("k");
@@ -260,11 +385,8 @@ impl<S: InboxStore> Fixture<S> {
         assert_eq!(scheduled[1].time, Some(far));
         assert_eq!(bodies(&self.read(&queue, HoldKey).await), "0");
 
-        tables
-            .claim("s", &[queue.clone(), self::queue("other")], HOUR)
-            .await
-            .unwrap();
-        let (first, second) = tokio::join!(tables.poll("s"), tables.poll("s"));
+        let polled = [(queue.clone(), HoldKey), (self::queue("other"), HoldKey)];
+        let (first, second) = tokio::join!(tables.poll(&polled), tables.poll(&polled));
         assert_eq!(
             [first.unwrap(), second.unwrap()],
             [(); 2].map(|()| BTreeSet::from([queue.clone()]))
@@ -309,6 +431,11 @@ impl<S: InboxStore> Fixture<S> {
             .await
             .unwrap();
         tables.park(&queue, &messages).await.unwrap();
+        let conflicting = (parked("dead", "d", 1), Some(failure(None)));
+        tables
+            .park(&queue, &[messages[0].clone(), conflicting.clone(), conflicting])
+            .await
+            .unwrap();
         let read = self.read(&queue, HoldKey).await;
         let expected = messages[1..22].iter().map(|(message, _)| message);
         assert!(
@@ -322,7 +449,7 @@ impl<S: InboxStore> Fixture<S> {
                 .await
                 .unwrap()
                 .len(),
-            23
+            24
         );
         let keys = ["d".into(), "k".into(), "z".into()];
         for (policy, expected) in [(HoldKey, &keys[..2]), (Skip, &keys[1..2])] {
@@ -383,15 +510,15 @@ impl<S: InboxStore> Fixture<S> {
 }
 
 async fn check_deduplication<S: InboxStore>(store: &S) {
-    let forced = delivery("forced", Some(5)).with_forced(true);
     let all = [
         delivery("a\0", Some(10)),
         delivery("a?", Some(20)),
         delivery("untimed", None),
-        forced,
+        delivery("future", Some(1 << 45)),
     ];
     let state = |is_new: [bool; 4], horizon| DedupState {
         is_new: is_new.into(),
+        conflict: None,
         horizon: UnixMillis(horizon),
     };
     drop(
@@ -406,17 +533,33 @@ async fn check_deduplication<S: InboxStore>(store: &S) {
         state([true, false, true, true], 0)
     );
     assert_eq!(apply(store, "Ledger", &all).await, state([true; 4], 0));
-    assert_eq!(store.prune("ledger", retention(None)).await.unwrap(), 2);
-    assert_eq!(apply(store, "Ledger", &all).await, state([false; 4], 0));
-    eventually("the untimed row is pruned", async || {
-        (store
-            .prune("ledger", retention(Some(Duration::ZERO)))
+    let mut changed = all.clone();
+    changed[2].body = "other".into();
+    assert_eq!(apply(store, "ledger", &changed).await.conflict, Some(2));
+    changed[2].topic = "other".into();
+    assert_eq!(apply(store, "Ledger", &changed[2..3]).await.is_new, [true]);
+
+    assert_eq!(
+        store.prune("ledger", retention(HOUR, None)).await.unwrap(),
+        0,
+        "old events were just applied"
+    );
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    assert_eq!(
+        store
+            .prune("ledger", retention(Duration::ZERO, None))
             .await
-            .unwrap()
-            == 1)
-            .then_some(())
-    })
-    .await;
+            .unwrap(),
+        2
+    );
+    assert_eq!(apply(store, "Ledger", &all).await, state([false; 4], 0));
+    assert_eq!(
+        store
+            .prune("ledger", retention(HOUR, Some(Duration::ZERO)))
+            .await
+            .unwrap(),
+        1
+    );
     assert_eq!(
         apply(store, "ledger", &all).await,
         state([true, true, true, false], 21)
@@ -433,7 +576,10 @@ async fn check_horizon_after_concurrent_pruning<S: InboxStore>(store: &S, inbox:
         let blocker = store.begin_deliveries(inbox, &both[..1], HOUR).await.unwrap();
         let pruning = async {
             tokio::time::sleep(Duration::from_millis(200)).await;
-            assert_eq!(store.prune(inbox, retention(None)).await.unwrap(), 1);
+            assert_eq!(
+                store.prune(inbox, retention(Duration::ZERO, None)).await.unwrap(),
+                1
+            );
             drop(blocker);
         };
         match tokio::join!(store.begin_deliveries(inbox, &both, HOUR), pruning).0 {
@@ -478,8 +624,8 @@ fn failure(retry_after: Option<Duration>) -> Failure {
     }
 }
 
-fn retention(untimed: Option<Duration>) -> Retention {
-    Retention { timed: HOUR, untimed }
+fn retention(timed: Duration, untimed: Option<Duration>) -> Retention {
+    Retention { timed, untimed }
 }
 
 fn bodies(messages: &[QueuedMessage]) -> String {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use synod_processes::process::ReservedPort;
 use tempfile::TempDir;
 
-/// The SASL/PLAIN account of [`KafkaBroker::sasl_address`].
+/// The account of [`KafkaBroker::sasl_address`].
 pub const USER: &str = "synod";
 pub const PASSWORD: &str = "secret";
 
@@ -33,6 +33,11 @@ pub struct KafkaBroker {
 impl KafkaBroker {
     /// Formats a new cluster and starts it, which takes about 6 s.
     pub fn start() -> Self {
+        Self::start_advertising(str::to_owned)
+    }
+
+    /// Like [`start`](Self::start), but plaintext clients are sent to the address that `advertise` returns for the broker's.
+    pub fn start_advertising(advertise: impl FnOnce(&str) -> String) -> Self {
         let mut broker = Self {
             directory: tempfile::tempdir().unwrap(),
             ports: std::array::from_fn(|_| ReservedPort::take()),
@@ -40,17 +45,28 @@ impl KafkaBroker {
         };
         let [plain, sasl, controller] = broker.ports.each_ref().map(ReservedPort::address);
         let (data, file) = (broker.path("data"), broker.path("server.properties"));
+        let (advertised, keystore) = (advertise(&plain), broker.path("keystore.pem"));
+        let certify = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout key.pem -out ca.pem \
+            -subj /CN=test -addext subjectAltName=IP:127.0.0.1 && cat key.pem ca.pem >keystore.pem";
+        let output = Command::new("sh")
+            .args(["-c", certify])
+            .current_dir(&broker.directory)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
         // The short timeouts let a killed broker or consumer be replaced within seconds.
         let settings = format!(
-            r#"process.roles=broker,controller
+            "process.roles=broker,controller
             node.id=1
-            listeners=PLAINTEXT://{plain},SASL_PLAINTEXT://{sasl},CONTROLLER://{controller}
-            listener.security.protocol.map=PLAINTEXT:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT
+            listeners=PLAINTEXT://{plain},SASL_SSL://{sasl},CONTROLLER://{controller}
+            advertised.listeners=PLAINTEXT://{advertised},SASL_SSL://{sasl},CONTROLLER://{controller}
+            listener.security.protocol.map=PLAINTEXT:PLAINTEXT,SASL_SSL:SASL_SSL,CONTROLLER:PLAINTEXT
             controller.listener.names=CONTROLLER
             controller.quorum.voters=1@{controller}
-            sasl.enabled.mechanisms=PLAIN
-            listener.name.sasl_plaintext.plain.sasl.jaas.config=\
-                org.apache.kafka.common.security.plain.PlainLoginModule required user_{USER}="{PASSWORD}";
+            ssl.keystore.type=PEM
+            ssl.keystore.location={keystore}
+            sasl.enabled.mechanisms=SCRAM-SHA-512
+            listener.name.sasl_ssl.scram-sha-512.sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required;
             log.dirs={data}
             log.cleaner.dedupe.buffer.size=4194304
             offsets.topic.replication.factor=1
@@ -58,10 +74,19 @@ impl KafkaBroker {
             group.initial.rebalance.delay.ms=0
             group.min.session.timeout.ms=1000
             broker.session.timeout.ms=6000
-            broker.heartbeat.interval.ms=500"#
+            broker.heartbeat.interval.ms=500"
         );
         fs::write(&file, settings).unwrap();
-        let format = ["format", "-t", "AAAAAAAAAAAAAAAAAAAAAg", "-c", &file];
+        let account = format!("SCRAM-SHA-512=[name={USER},password={PASSWORD}]");
+        let format = [
+            "format",
+            "-t",
+            "AAAAAAAAAAAAAAAAAAAAAg",
+            "-c",
+            &file,
+            "--add-scram",
+            &account,
+        ];
         run_java("kafka.tools.StorageTool", &format, "");
         broker.restart();
         broker
@@ -72,9 +97,14 @@ impl KafkaBroker {
         self.ports[0].address()
     }
 
-    /// Returns the listener that requires SASL/PLAIN.
+    /// Returns the listener that requires TLS and SCRAM-SHA-512.
     pub fn sasl_address(&self) -> String {
         self.ports[1].address()
+    }
+
+    /// Returns the file with that listener's self-signed certificate.
+    pub fn certificate_path(&self) -> String {
+        self.path("ca.pem")
     }
 
     /// Kills the broker with SIGKILL.

@@ -38,8 +38,11 @@ async fn main() -> Result<(), BoxError> {
         #[cfg(feature = "rabbitmq")]
         ("consumer", ["rabbitmq", uri, _, queue]) => {
             let options = synod::rabbitmq::ConnectOptions::new(uri)?;
+            let by_topic = synod::cloudevents::SourceOptions::default().route_by_message_topic();
             service
-                .consume(async |inbox| synod::rabbitmq::RabbitMqSource::open(&options, inbox, queue).await)
+                .consume(async |inbox| {
+                    synod::rabbitmq::RabbitMqSource::open_with(&options, inbox, queue, by_topic).await
+                })
                 .await
         }
         _ => Err(format!("unknown role or broker: {role} {broker:?}").into()),

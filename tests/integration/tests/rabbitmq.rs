@@ -14,6 +14,7 @@ use lapin::tcp::OwnedTLSConfig;
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Channel, Connection, ConnectionProperties, ExchangeKind};
 use synod::UnixMillis;
+use synod::cloudevents::SourceOptions;
 use synod::inbox::Inbox;
 use synod::outbox::{
     Admin, Consumer, Delivery, Message, MessageFilter, MessageState, Outbox, SendErrorKind, Sink as _,
@@ -93,6 +94,7 @@ async fn plain_consumer_reads_persistent_cloudevents() {
         ("ce-id", "7"),
         ("ce-source", "urn:test"),
         ("ce-type", TOPIC),
+        ("ce-synodtopic", TOPIC),
         ("ce-time", "2023-11-14T22:13:20.120Z"),
         ("ce-partitionkey", "key-7"),
         ("tenant", "acme"),
@@ -220,13 +222,18 @@ async fn configuration_errors_name_the_cause_but_not_the_password() {
             "missing",
             ["no exchange 'missing'", "no queue 'missing'"],
         ),
-        (&options(), &long, ["invalid name"; 2]),
+        (&options(), &long, ["invalid name", "invalid queue name"]),
     ] {
         let sink = RabbitMqSink::new(options, name);
         let (ready, sent, opened) = tokio::join!(
             sink.ready(TOPIC),
             sink.send(vec![delivery("1", "")]),
-            RabbitMqSource::open(options, &inbox, name)
+            RabbitMqSource::open_with(
+                options,
+                &inbox,
+                name,
+                SourceOptions::default().route_by_message_topic()
+            )
         );
         assert_eq!(sent.as_ref().unwrap_err().kind, SendErrorKind::Unavailable);
         for (error, cause) in [
@@ -306,6 +313,61 @@ async fn messages_of_other_producers_are_applied_once_and_need_an_id() {
         .with_body("first");
     let handled = receiver.handled.lock().unwrap();
     assert!(handled.contains(&expected), "{handled:?}");
+}
+
+/// The messages also share a header `id`, which `message_id` outranks.
+#[tokio::test(flavor = "multi_thread")]
+async fn each_queue_of_an_exchange_gets_its_copy() {
+    let routes = [
+        Route::declare("left", &[]).await,
+        Route::declare("right", &[]).await,
+    ];
+    routes[1].bind("left", FieldTable::default()).await;
+    let (store, handled) = (
+        database("fanout").await,
+        Arc::new(Mutex::new(std::collections::BTreeSet::new())),
+    );
+    let inbox = routes
+        .iter()
+        .fold(Inbox::builder(&store, "fanout"), |inbox, route| {
+            let handled = handled.clone();
+            inbox.handle(route.name, move |message, _| {
+                handled.lock().unwrap().insert((message.topic, message.id));
+                async { Ok(()) }
+            })
+        });
+    let (inbox, options) = (inbox.open().await.unwrap(), options());
+    let _sources = join_all(
+        routes
+            .iter()
+            .map(|route| RabbitMqSource::open(&options, &inbox, route.name)),
+    )
+    .await;
+    routes[0].sink().send(vec![delivery("outbox", "")]).await.unwrap();
+    for id in ["1", "2"] {
+        routes[0]
+            .publish("", with_id(id).with_headers(text_table(&[("id", "7")])))
+            .await;
+    }
+    eventually("each handler has run thrice", async || {
+        (handled.lock().unwrap().len() == 6).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stream_is_rejected_and_a_classic_queue_is_not() {
+    for (name, is_rejected) in [("stream", true), ("classic", false)] {
+        Route::declare(name, &[("x-queue-type", text(name))]).await;
+        let receiver = Receiver::open(database(name).await, name).await;
+        let error = RabbitMqSource::open(&options(), &receiver.inbox, name)
+            .await
+            .err();
+        assert_eq!(
+            error.map(|error| error.to_string().contains("is a stream")),
+            is_rejected.then_some(true)
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

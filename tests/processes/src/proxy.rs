@@ -55,6 +55,7 @@ struct ProxyState {
     cut_at: Option<Instant>,
     is_dropping_responses: bool,
     is_hiding_disconnects: bool,
+    response_delay: Option<std::time::Duration>,
 }
 
 impl Proxy {
@@ -133,6 +134,11 @@ impl Proxy {
     /// Drops responses, but continues to forward requests, until the next [`cut`](Self::cut).
     pub fn drop_responses(&self) {
         self.state.send_modify(|state| state.is_dropping_responses = true);
+    }
+
+    /// Holds back each read from the server for at least this long.
+    pub fn delay_responses(&self, delay: std::time::Duration) {
+        self.state.send_modify(|state| state.response_delay = Some(delay));
     }
 
     /// Stops telling clients that the server has closed a connection, as if it had lost power.
@@ -248,6 +254,10 @@ async fn forward(
                 Ok(0) => return to_client.shutdown().await,
                 count => count?,
             };
+            let delay = state.borrow().response_delay;
+            if let Some(delay) = delay {
+                tokio::time::sleep(delay).await;
+            }
             if !discards_response.swap(false, Ordering::Relaxed) && !state.borrow().is_dropping_responses {
                 to_client.write_all(&buffer[..count]).await?;
             }

@@ -31,7 +31,7 @@ fn counts(spec: &RunSpec) -> (u64, impl Fn(&str) -> u64 + use<>) {
 /// H6, H7: without faults every published message is applied, and no run is interrupted.
 #[test]
 fn all_messages_are_delivered_without_faults() {
-    let mut spec = spec(3);
+    let mut spec = spec(2);
     spec.schedule.clear();
     spec.setup.client_network.loss_ppm = 0;
     spec.majority_heal_seed = None;
@@ -46,11 +46,12 @@ fn all_messages_are_delivered_without_faults() {
 /// makes these seeds miss one, choose others from the statistics of `cargo sim --seed N`.
 #[test]
 fn h7_h8_h17_h18_messages_take_effect_once_under_faults() {
-    let runs = [1, 13, 63].map(|seed| counts(&spec(seed)).1);
+    let runs = [1, 11, 13].map(|seed| counts(&spec(seed)).1);
     for point in [
         "dead letter forced",
         "duplicate detected by the inbox",
         "duplicate from before the horizon",
+        "failing relay offered its lease",
         "message sent by two relays at once",
         "run arrived late",
         "sender restored from a backup",

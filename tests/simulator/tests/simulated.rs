@@ -10,6 +10,7 @@ mod messages;
 mod partitions;
 mod plans;
 mod random;
+mod read_bound;
 mod reordering;
 mod scenarios;
 mod scripted;

@@ -21,11 +21,14 @@ use synod_proto::time::Timestamp;
 /// an id. Its value is the cause. The inbox makes the message a dead letter, and applies it only if it is forced.
 pub const DEFECT_HEADER: &str = "synod-defect";
 
+/// A handler's lock timeout, deadlock or broken connection costs no attempt in a message's first attempts. Later ones
+/// count: the database has begun each of their transactions, so it is not down, and the handler may be the cause.
+pub const FREE_TRANSIENT_ATTEMPTS: u32 = 5;
+
 /// Maximum number of messages in one transaction.
 pub const MAX_BATCH_LEN: usize = 256;
 
-/// Maximum number of concurrent transactions per topic. Half of an SQL store's default connections, so that a topic
-/// whose handler hangs leaves some for others.
+/// Maximum number of concurrent transactions per topic. Half of an SQL database's default connections.
 pub const MAX_CONCURRENT_BATCHES: usize = 16;
 
 /// A run is unavailable if this many messages of its topic, or [`MAX_QUEUED_BYTES`], are queued or being applied.
@@ -46,16 +49,30 @@ const STALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// this long.
 const SERIAL_PERIOD: Duration = Duration::from_secs(30);
 
-/// Decides whether a delivery that has no deduplication row may be applied.
+/// Returns how many transactions an inbox's topics may run together, in addition to one each. If all of them hang, other
+/// work still has a quarter of the connections, unless there are more topics than half the connections.
+#[must_use]
+pub fn shared_batch_count(connection_count: usize, topic_count: usize) -> usize {
+    (connection_count * 3 / 4)
+        .saturating_sub(topic_count)
+        .max(connection_count / 4)
+}
+
+/// Decides whether a delivery that has no deduplication row may be applied. `is_conflict` says that a message with the
+/// same topic, source and id, but another key or body, was applied.
 ///
 /// # Errors
 /// It may not, because it could be a duplicate. The error is permanent.
-pub fn admit(delivery: &Delivery, horizon: UnixMillis) -> Result<(), SendError> {
+pub fn admit(delivery: &Delivery, horizon: UnixMillis, is_conflict: bool) -> Result<(), SendError> {
     if delivery.is_forced {
         return Ok(());
     }
     let cause = match (delivery.headers.get(DEFECT_HEADER), delivery.time) {
         (Some(defect), _) => defect.clone(),
+        (None, _) if is_conflict => {
+            "a message with the same topic, source and id, but another key or body, was applied already"
+                .into()
+        }
         (None, Some(time)) if time < horizon => format!(
             "the message is from before the inbox's deduplication horizon (Unix times {} and {} ms), so it may have \
              been applied already",
@@ -176,6 +193,16 @@ impl<T> Scheduler<T> {
             messages: entries.collect(),
             applied_count: 0,
         });
+    }
+
+    /// Drops the waiting runs whose result is no longer awaited. [`poll_result`](Self::poll_result) does not return them.
+    pub fn drop_abandoned(&mut self, is_abandoned: impl Fn(&T) -> bool) {
+        for run in core::mem::take(&mut self.waiting) {
+            match is_abandoned(&run.handle) {
+                true => run.messages.iter().for_each(|entry| self.release(entry)),
+                false => self.waiting.push_back(run),
+            }
+        }
     }
 
     /// Returns the next batch to apply. The driver returns it with [`on_applied`](Self::on_applied).

@@ -94,13 +94,13 @@ fn h8_message_from_before_the_horizon_or_with_a_defect_is_applied_only_if_forced
                     .map(|text| (DEFECT_HEADER.into(), text.to_string()))
                     .collect(),
             );
-        match (admit(&delivery, UnixMillis(100)), cause) {
+        match (admit(&delivery, UnixMillis(100), false), cause) {
             (Ok(()), None) => {}
             (Err(error), Some(cause)) if error.kind == Permanent && error.reason.contains(cause) => {}
             (result, _) => panic!("{delivery:?}: {result:?}"),
         }
         delivery.is_forced = true;
-        assert_eq!(admit(&delivery, UnixMillis(100)), Ok(()));
+        assert_eq!(admit(&delivery, UnixMillis(100), false), Ok(()));
     }
 }
 

@@ -6,8 +6,9 @@
 //! backlog, the relay reads the next round while the sink works, and sends it only if the current one has succeeded.
 //!
 //! **Order.** A message is sent only if every earlier message of its key was delivered or precedes it in its run. The
-//! store evaluates this in one snapshot, and the relay keeps no position between reads. First occurrences are therefore
-//! in order even if two relays run at once, or the database returns to an earlier state.
+//! store evaluates this in one snapshot, and the relay keeps no position between reads (a store may keep a
+//! [`ReadBound`], which changes no result). First occurrences are therefore in order even if two relays run at once, or
+//! the database returns to an earlier state.
 //!
 //! **Messages that crash a process.** Such a message produces no result, and neither do the messages in flight with it.
 //! At its start and after an interrupted run, the relay therefore sends a single message as a *probe*, and records a
@@ -15,9 +16,13 @@
 //! start. Only the message that causes the crashes keeps accumulating attempts. The backoff of an interrupted
 //! probe starts again when the sink has recovered, so that other keys are sent before the next crash.
 //!
+//! **Yielding.** The cause of a failure may be local to the process, such as its network or its version. A relay that
+//! [is failing](Relay::is_failing) therefore offers its lease, and continues until another one takes it.
+//!
 //! After every input, the driver calls [`poll_run`](Relay::poll_run) until it returns `None`, and then
 //! [`poll_operation`](Relay::poll_operation).
 
+mod read_bound;
 #[cfg(test)]
 mod tests;
 mod types;
@@ -31,6 +36,7 @@ use synod_proto::message::{Delivery, SendError, SendErrorKind};
 use synod_proto::random::Random;
 use synod_proto::time::Timestamp;
 
+pub use read_bound::{QueueSnapshot, ReadBound};
 pub use types::{
     DeadLetterPolicy, Failure, Operation, QueuedMessage, ReadRequest, RelayOptions, RelayResults, RowId,
     RunId,
@@ -75,6 +81,22 @@ const MAX_OPERATION_BACKOFF: Duration = Duration::from_secs(2);
 /// Each unavailable run delays the next read by this much, so that a backlog is not retried at full speed.
 const UNAVAILABLE_PAUSE: Duration = Duration::from_millis(1);
 
+/// A relay offers its lease after this long with failures and without a delivery.
+const YIELD_AFTER: Duration = Duration::from_secs(2);
+
+/// The same with runs in flight and without a delivery. It is longer, because the next holder repeats calls that may only be
+/// slow.
+const YIELD_AFTER_SILENCE: Duration = Duration::from_secs(10);
+
+/// It also does so, for [`YIELD_PERIOD`], when one message is unavailable at this attempt or a later one. Another version
+/// of the service may be able to deliver it.
+const YIELD_ATTEMPT: u32 = 4;
+/// Covers the holder's next renewal, and the other processes' next claim.
+const YIELD_PERIOD: Duration = Duration::from_secs(4);
+
+/// A relay that has yielded waits this long before it checks the sink and competes again, so that the others get their turns.
+const YIELD_PAUSE: Duration = Duration::from_secs(10);
+
 /// The reason that is recorded before a probe.
 pub const NO_RESULT: &str = "the attempt has no result, so the message may have taken effect; if this repeats, the \
                              message may be crashing the process that handles it";
@@ -102,6 +124,14 @@ pub struct Relay {
     failure_count: u32,
     retry_at: Timestamp,
     needs_check: bool,
+
+    has_lease: bool,
+    /// The first failure since the last delivery.
+    failing_since: Option<Timestamp>,
+    delivered_at: Timestamp,
+    yield_until: Timestamp,
+    /// When to check the sink while the relay is failing and has no lease.
+    recheck_at: Timestamp,
 
     /// Size of the next read. A read of one message is a probe.
     window: usize,
@@ -156,12 +186,13 @@ enum ReadAhead {
 
 #[derive(Clone, Debug)]
 enum ActiveOperation {
-    CheckSink,
+    CheckSink { started_at: Timestamp },
     Read { started_at: Timestamp, max_count: usize },
     Write(RelayResults),
 }
 
 impl Relay {
+    /// Creates a relay that has the lease.
     #[must_use]
     pub fn new(now: Timestamp, options: RelayOptions, seed: u64) -> Self {
         Self {
@@ -179,6 +210,11 @@ impl Relay {
             failure_count: 0,
             retry_at: now,
             needs_check: true,
+            has_lease: true,
+            failing_since: None,
+            delivered_at: now,
+            yield_until: now,
+            recheck_at: now,
             window: 1,
             max_run_len: INITIAL_RUN_LEN,
             round: Round::default(),
@@ -237,8 +273,12 @@ impl Relay {
             if !self.results.is_empty() && !matches!(self.read_ahead, ReadAhead::Reading) {
                 let results = core::mem::take(&mut self.results);
                 (ActiveOperation::Write(results.clone()), Operation::Write(results))
-            } else if core::mem::take(&mut self.needs_check) {
-                (ActiveOperation::CheckSink, Operation::CheckSink)
+            } else if core::mem::take(&mut self.needs_check) || !self.has_lease {
+                self.recheck_at = now.plus_duration(YIELD_PAUSE);
+                (
+                    ActiveOperation::CheckSink { started_at: now },
+                    Operation::CheckSink,
+                )
             } else {
                 self.read_at = None;
                 let active = ActiveOperation::Read {
@@ -258,6 +298,13 @@ impl Relay {
             return None;
         }
         let mut at = self.retry_at;
+        if !self.has_lease {
+            let check_at = self
+                .failing_since
+                .filter(|_| self.is_drained())
+                .map(|_| at.max(self.recheck_at));
+            return (!self.results.is_empty()).then_some(at).or(check_at);
+        }
         if self.is_ahead_step_due() {
             return Some(at);
         }
@@ -281,6 +328,39 @@ impl Relay {
         self.buffered_count == 0 && self.results.is_empty() && !is_writing
     }
 
+    /// Returns whether the relay should offer its lease to other processes.
+    #[must_use]
+    pub fn is_failing(&self, now: Timestamp) -> bool {
+        let checking_since = match self.operation {
+            Some(ActiveOperation::CheckSink { started_at }) => Some(started_at),
+            _ => None,
+        };
+        let since = self.failing_since.or(checking_since);
+        let waiting_since = self
+            .in_flight
+            .values()
+            .next()
+            .map(|run| run.sent_at.max(self.delivered_at));
+        if waiting_since.is_some_and(|since| now.duration_since(since) >= YIELD_AFTER_SILENCE) {
+            return true;
+        }
+        now < self.yield_until || since.is_some_and(|since| now.duration_since(since) >= YIELD_AFTER)
+    }
+
+    /// The process has acquired or lost the queue's lease. Without it, the relay only finishes the runs in flight, since a
+    /// slow call that was cancelled at each change of the lease would never complete.
+    pub fn on_lease(&mut self, now: Timestamp, has_lease: bool) {
+        if core::mem::replace(&mut self.has_lease, has_lease) == has_lease {
+            return;
+        }
+        // A message may have crashed the previous holder, so the relay starts with a probe.
+        (self.needs_check, self.window, self.suspect) = (true, 1, None);
+        self.read_ahead = ReadAhead::Off;
+        self.recheck_at = now.plus_duration(YIELD_PAUSE);
+        self.drop_waiting();
+        self.read_by(now);
+    }
+
     /// A transaction has published to the queue, and may commit soon.
     pub fn on_published(&mut self, now: Timestamp) {
         self.poll_interval = MIN_POLL_INTERVAL;
@@ -295,7 +375,9 @@ impl Relay {
     /// Completes [`Operation::CheckSink`].
     pub fn on_sink_ready(&mut self) {
         self.end_operation();
-        if let Some(suspect) = self.suspect.take() {
+        if !self.has_lease {
+            (self.failing_since, self.suspect) = (None, None);
+        } else if let Some(suspect) = self.suspect.take() {
             self.record_no_result(&suspect);
         }
     }
@@ -312,8 +394,8 @@ impl Relay {
         else {
             panic!("no read is in progress");
         };
-        if self.window < max_count {
-            // A run was interrupted during the read, so the next message must be a probe.
+        if self.window < max_count || !self.has_lease {
+            // After a run was interrupted during the read, the next message must be a probe.
             self.read_ahead = ReadAhead::Off;
             return self.read_by(now);
         }
@@ -358,6 +440,9 @@ impl Relay {
         let delivered_count = result
             .as_ref()
             .map_or_else(|error| error.delivered_count.min(len - 1), |()| len);
+        if delivered_count > 0 {
+            (self.failing_since, self.delivered_at) = (None, now);
+        }
         for message in lane.messages.drain(..delivered_count) {
             self.release(&message);
             self.results.delivered.push(RowId {
@@ -366,7 +451,7 @@ impl Relay {
             });
         }
         match result {
-            Ok(()) if !lane.messages.is_empty() => return self.waiting.push_back(lane),
+            Ok(()) if !lane.messages.is_empty() && self.has_lease => return self.waiting.push_back(lane),
             Ok(()) => {}
             Err(error) => self.on_send_error(now, &lane.messages[0], error),
         }
@@ -388,7 +473,10 @@ impl Relay {
     pub fn on_operation_failed(&mut self, now: Timestamp) {
         self.read_ahead = ReadAhead::Off;
         match self.operation.take().expect("an operation is in progress") {
-            ActiveOperation::CheckSink => self.needs_check = true,
+            ActiveOperation::CheckSink { started_at } => {
+                self.needs_check = true;
+                self.failing_since.get_or_insert(started_at);
+            }
             ActiveOperation::Read { .. } => self.read_by(now),
             ActiveOperation::Write(unwritten) => {
                 self.results.delivered.extend(unwritten.delivered);
@@ -401,6 +489,7 @@ impl Relay {
             MAX_OPERATION_BACKOFF,
         );
         self.retry_at = now.plus_duration(backoff);
+        self.failing_since.get_or_insert(now);
         self.failure_count = self.failure_count.saturating_add(1);
     }
 
@@ -502,6 +591,12 @@ impl Relay {
         }
     }
 
+    fn drop_waiting(&mut self) {
+        while let Some(lane) = self.waiting.pop_front() {
+            self.end_lane(&lane);
+        }
+    }
+
     fn release(&mut self, message: &QueuedMessage) {
         self.buffered_count -= 1;
         self.buffered_bytes -= message.delivery.byte_count();
@@ -509,18 +604,26 @@ impl Relay {
 
     fn on_send_error(&mut self, now: Timestamp, message: &QueuedMessage, error: SendError) {
         let failed_count = message.failed_count.saturating_add(1);
+        if error.kind != SendErrorKind::Permanent {
+            self.failing_since.get_or_insert(now);
+        }
         match error.kind {
             SendErrorKind::Unavailable => {
+                if message.delivery.attempt >= YIELD_ATTEMPT {
+                    self.yield_until = now.plus_duration(YIELD_PERIOD);
+                }
                 self.needs_check = true;
                 self.pause_reads(now, UNAVAILABLE_PAUSE);
                 self.record_failure(message, message.failed_count, error.reason, false);
+                if let (Some((_, failure)), Some(limit)) = (self.results.failed.last_mut(), error.max_backoff)
+                {
+                    failure.retry_after = failure.retry_after.min(Some(limit));
+                }
             }
             SendErrorKind::Interrupted => {
                 (self.needs_check, self.window) = (true, 1);
                 self.read_by(now);
-                while let Some(lane) = self.waiting.pop_front() {
-                    self.end_lane(&lane);
-                }
+                self.drop_waiting();
             }
             SendErrorKind::Rejected => {
                 let is_dead = failed_count >= self.options.max_attempts;

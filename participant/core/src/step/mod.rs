@@ -145,27 +145,21 @@ const MAX_REMAINING_MS: u64 = 2 * MAX_DEADLINE_MS;
 /// are the steps that this process no longer works on: their try failed, or their branch was prepared or rolled back.
 /// Other steps may be running in any process, and are left alone until their deadline, if that is plausible.
 ///
-/// Returns one list per transaction, latest step first. The driver must cancel each list in order, and stop at the first
-/// step whose row is locked or missing. No step is then cancelled while a later one of its transaction is undecided.
+/// Returns at most one step per transaction, its latest. The driver skips it if its row is locked or missing, or if the
+/// outbox, read after the intents, still holds a cancel of the transaction. So no step is cancelled while a later one is
+/// undecided, or before that one's cancel has succeeded.
 #[must_use]
-pub fn plan_cancellations(
-    intents: &[Intent],
-    released: &BTreeSet<StepId>,
-    wall: UnixMillis,
-) -> Vec<Vec<StepId>> {
-    let mut transactions = BTreeMap::<Gtid, Vec<StepId>>::new();
-    for intent in intents {
-        let steps = transactions.entry(intent.id.branch.gtid).or_default();
-        let may_be_running = wall < intent.deadline && intent.deadline <= wall.plus(MAX_REMAINING_MS);
-        match released.contains(&intent.id) || !may_be_running {
-            true => steps.insert(0, intent.id),
-            false => steps.clear(),
-        }
-    }
-    transactions
+pub fn plan_cancellations(intents: &[Intent], released: &BTreeSet<StepId>, wall: UnixMillis) -> Vec<StepId> {
+    let latest: BTreeMap<Gtid, _> = intents
+        .iter()
+        .map(|intent| (intent.id.branch.gtid, intent))
+        .collect();
+    let may_be_running =
+        |intent: &Intent| wall < intent.deadline && intent.deadline <= wall.plus(MAX_REMAINING_MS);
+    let due = latest
         .into_values()
-        .filter(|steps| !steps.is_empty())
-        .collect()
+        .filter(|intent| released.contains(&intent.id) || !may_be_running(intent));
+    due.map(|intent| intent.id).collect()
 }
 
 #[cfg(test)]

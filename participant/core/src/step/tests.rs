@@ -1,5 +1,4 @@
 use super::*;
-use alloc::vec;
 
 fn step(transaction: u8, number: u32) -> StepId {
     let branch = BranchId {
@@ -10,7 +9,7 @@ fn step(transaction: u8, number: u32) -> StepId {
     StepId { branch, number }
 }
 
-fn plan(begun: &[StepId], released: &[StepId], wall: u64) -> Vec<Vec<StepId>> {
+fn plan(begun: &[StepId], released: &[StepId], wall: u64) -> Vec<StepId> {
     let deadline = UnixMillis(10);
     let intents: Vec<_> = begun.iter().map(|&id| Intent { id, deadline }).collect();
     plan_cancellations(&intents, &released.iter().copied().collect(), UnixMillis(wall))
@@ -47,11 +46,8 @@ fn an_id_round_trips_through_text() {
 #[test]
 fn a_running_step_is_not_cancelled_before_its_deadline() {
     let (running, released) = (step(1, 1), step(2, 1));
-    assert_eq!(plan(&[running, released], &[released], 9), [vec![released]]);
-    assert_eq!(
-        plan(&[running, released], &[], 10),
-        [vec![running], vec![released]]
-    );
+    assert_eq!(plan(&[running, released], &[released], 9), [released]);
+    assert_eq!(plan(&[running, released], &[], 10), [running, released]);
 }
 
 /// T14: the step of a process that crashed while its clock was far ahead used to wait until that time.
@@ -63,7 +59,7 @@ fn an_implausible_deadline_is_not_awaited() {
         plan_cancellations(&[Intent { id, deadline }], &BTreeSet::new(), UnixMillis(0))
     };
     assert!(plan(MAX_REMAINING_MS).is_empty());
-    assert_eq!(plan(MAX_REMAINING_MS + 1), [vec![id]]);
+    assert_eq!(plan(MAX_REMAINING_MS + 1), [id]);
 }
 
 /// B22: the order is that of the intents, since numbers restart in each branch.
@@ -71,7 +67,8 @@ fn an_implausible_deadline_is_not_awaited() {
 fn steps_are_cancelled_in_reverse_order() {
     let [first, second, third] = [step(1, 2), step(1, 3), step(1, 1)];
     let begun = [first, second, third];
-    assert_eq!(plan(&begun, &begun, 0), [vec![third, second, first]]);
-    assert_eq!(plan(&begun, &[first, third], 0), [vec![third]]);
+    assert_eq!(plan(&begun, &begun, 0), [third]);
+    assert_eq!(plan(&begun, &[first, third], 0), [third]);
+    assert_eq!(plan(&begun[..2], &begun, 0), [second]);
     assert!(plan(&begun, &[first, second], 0).is_empty());
 }

@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use crate::outbox::DeadLetterPolicy;
 use crate::outbox::store::{Failure, MAX_READ_BYTES, Queue, ReadRequest, RowId};
 use crate::stores::sql::{
-    MESSAGE_COLUMNS, MessageSql, SqlValue, Statement, duration_value, in_queue, statement,
+    MESSAGE_COLUMNS, MessageSql, ServerBound, SqlValue, Statement, duration_value, in_queue, statement,
 };
 
 /// Configures a connection for these statements. `READ COMMITTED` takes no gap locks. MariaDB would turn a long
@@ -77,6 +77,7 @@ impl MessageSql for MySqlMessageSql {
         queue: &Queue,
         request: &ReadRequest,
         is_candidate: Statement,
+        _bound: Option<&ServerBound>,
         columns: Statement,
     ) -> Statement {
         let follows_none = |is_blocked: Statement| {
@@ -113,6 +114,19 @@ impl MessageSql for MySqlMessageSql {
             is_candidate,
             is_unblocked,
             request.max_count
+        )
+    }
+
+    fn poll(
+        &self,
+        _: &Queue,
+        _: DeadLetterPolicy,
+        is_ready: Statement,
+        _: Option<&ServerBound>,
+    ) -> Statement {
+        statement!(
+            "SELECT coalesce((SELECT sequence FROM synod_outbox FORCE INDEX (by_order) WHERE ? LIMIT 1), 0) AS first_ready, '' AS bound",
+            is_ready
         )
     }
 
@@ -171,15 +185,16 @@ impl MessageSql for MySqlMessageSql {
         &self,
         inbox: &str,
         _selection: Statement,
-        rows: Vec<[SqlValue; 2]>,
+        rows: Vec<[SqlValue; 3]>,
         condition: Statement,
     ) -> Vec<Statement> {
         let mut variables = Variables::default();
         let common = variables.substitute(statement!("consumer = ? AND ?", inbox, condition));
         // For a list of keys with a common prefix, MariaDB may lock all rows with that prefix.
-        let deletes = rows.into_iter().map(|[source, id]| {
+        let deletes = rows.into_iter().map(|[topic, source, id]| {
             statement!(
-                "DELETE FROM synod_inbox WHERE source = ? AND id = ? AND ?",
+                "DELETE FROM synod_inbox WHERE topic = ? AND source = ? AND id = ? AND ?",
+                topic,
                 source,
                 id,
                 common.clone()

@@ -1,6 +1,6 @@
 //! Publishing, the inbox's transactions and fencing tokens.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,15 +10,15 @@ use synod_proto::ids::{FencingToken, MessageId, UnixMillis};
 use super::message_sql::{MySqlMessageSql, Variables};
 use super::{MySqlDatabase, MySqlTransaction, row_locks, termination};
 use crate::inbox::Delivery;
-use crate::inbox::store::{DedupState, InboxStore, Retention};
+use crate::inbox::store::{DedupState, InboxStore, Retention, digest};
 use crate::outbox::store::sealed::Sealed;
 use crate::outbox::store::{OutboxStore, OutboxTables, Side, lock_name, source_of};
 use crate::outbox::{Message, PublishError};
 use crate::resource::{FencingStore, ResourceError};
 use crate::stores::sql::{
-    Dialect, MESSAGE_COLUMNS, SAVEPOINT, SqlConnection as _, SqlOutboxTables, SqlValue, Statement,
-    dedup_time_sql, horizon_sql, in_lock_order, is_on_side, prune, published_values, statement, time_value,
-    with_timeout,
+    DEDUP_TIME_COLUMNS, Dialect, MESSAGE_COLUMNS, SAVEPOINT, SqlConnection as _, SqlOutboxTables, SqlValue,
+    Statement, dedup_times_sql, horizon_sql, in_lock_order, is_on_side, prune, published_values, statement,
+    time_value, with_timeout,
 };
 
 pub(super) static DIALECT: Dialect = Dialect {
@@ -108,8 +108,8 @@ impl OutboxStore for MySqlDatabase {
 
 /// The statements of an inbox's transaction. They refer to user variables.
 struct DeliveriesSql<'a> {
-    /// Inserts or locks the deduplication rows, and then selects the source and id of those that are applied, and the
-    /// horizon. Only then is the transaction's snapshot taken, so the horizon needs no locking read.
+    /// Inserts or locks the deduplication rows, and then selects the source, id and digest of those that are applied,
+    /// and the horizon. Only then is the transaction's snapshot taken, so the horizon needs no locking read.
     begin: Vec<Statement>,
     /// For each source and id, the condition that selects its row.
     is_row: BTreeMap<(&'a str, &'a str), Statement>,
@@ -119,47 +119,39 @@ impl<'a> DeliveriesSql<'a> {
     fn new(inbox: &str, deliveries: &[&'a Delivery]) -> Self {
         let mut variables = Variables::default();
         let inbox = variables.substitute(inbox.into());
+        let topic = variables.substitute(deliveries[0].topic.as_bytes().into());
         let (mut rows, mut is_row) = (Vec::new(), BTreeMap::new());
         for delivery in in_lock_order(deliveries) {
             let identity = (&*delivery.source, &*delivery.id);
             let [source, id] =
                 [identity.0, identity.1].map(|text| variables.substitute(text.as_bytes().into()));
-            let is_current = u32::from(delivery.is_forced || delivery.time.is_none());
-            let time = dedup_time_sql(
-                &MySqlMessageSql,
-                time_value(delivery.time).into(),
-                is_current.into(),
-            );
-            let is_timed = u32::from(delivery.time.is_some());
+            let times = dedup_times_sql(&MySqlMessageSql, &time_value(delivery.time).into());
+            let key = [inbox.clone(), topic.clone(), source, id];
             rows.push(statement!(
-                "(?, ?, ?, ?, ?)",
-                inbox.clone(),
-                source.clone(),
-                id.clone(),
-                time,
-                is_timed
+                "(?, ?, ?)",
+                Statement::join(", ", key.clone()),
+                digest(delivery),
+                times
             ));
-            is_row.insert(
-                identity,
-                statement!(
-                    "consumer = ? AND source = ? AND id = ?",
-                    inbox.clone(),
-                    source,
-                    id
-                ),
-            );
+            let condition = "consumer = ? AND topic = ? AND source = ? AND id = ?";
+            is_row.insert(identity, Statement::compose(condition, key.into()));
         }
         // For a list of keys, MariaDB may read all rows of the inbox.
         let select = |is_row: &Statement| {
             statement!(
-                "SELECT source, id FROM synod_inbox WHERE ? AND is_applied",
+                "SELECT source, id, digest FROM synod_inbox WHERE ? AND is_applied",
                 is_row.clone()
             )
         };
+        let replaced = ["digest"].into_iter().chain(DEDUP_TIME_COLUMNS.split(", "));
+        let replaced =
+            Vec::from_iter(replaced.map(|name| format!("{name} = IF(is_applied, {name}, VALUES({name}))")));
         let begin = variables.then(statement!(
-            "INSERT INTO synod_inbox (consumer, source, id, message_time, is_timed) VALUES ? \
-                 ON DUPLICATE KEY UPDATE message_time = IF(is_applied, message_time, VALUES(message_time)), \
-                 is_timed = IF(is_applied, is_timed, VALUES(is_timed)); ?; SELECT ?",
+            format!(
+                "INSERT INTO synod_inbox (consumer, topic, source, id, digest, {DEDUP_TIME_COLUMNS}) VALUES ? \
+                 ON DUPLICATE KEY UPDATE {}; ?; SELECT ?",
+                replaced.join(", ")
+            ),
             Statement::join(", ", rows),
             Statement::join(" UNION ALL ", is_row.values().map(select)),
             horizon_sql(&MySqlMessageSql, inbox)
@@ -170,6 +162,10 @@ impl<'a> DeliveriesSql<'a> {
 
 impl InboxStore for MySqlDatabase {
     type Local = MySqlTransaction;
+
+    fn connection_count(&self) -> usize {
+        self.inner.sql_store.connections.max_connections
+    }
 
     async fn begin_local_within(&self, timeout: Duration) -> Result<MySqlTransaction, ResourceError> {
         let left_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
@@ -197,7 +193,11 @@ impl InboxStore for MySqlDatabase {
         let store = &self.inner.sql_store;
         let mut tx = self.begin_local_within(timeout).await?;
         let DeliveriesSql { begin, is_row } = DeliveriesSql::new(inbox, deliveries);
-        let rows = Vec::from_iter(is_row.keys().map(|&(source, id)| [inbox, source, id]));
+        let rows = Vec::from_iter(
+            is_row
+                .keys()
+                .map(|&(source, id)| [inbox, &deliveries[0].topic, source, id]),
+        );
         row_locks::take_turn(tx.pooled(), rows).await?;
         let mut found = match with_timeout(store.tables.run_each(tx.pooled(), begin)).await {
             Ok(found) => found,
@@ -207,20 +207,17 @@ impl InboxStore for MySqlDatabase {
             }
         };
         let horizon = found.rows.pop().unwrap_or_default();
-        let applied: Vec<[SqlValue; 2]> = found.into_arrays().collect();
-        let applied: BTreeSet<_> = applied
+        let horizon = UnixMillis(horizon.first().map_or(0, SqlValue::integer));
+        let applied: Vec<[SqlValue; 3]> = found.into_arrays().collect();
+        let applied: BTreeMap<_, _> = applied
             .iter()
-            .map(|[source, id]| (source.text(), id.text()))
+            .map(|[source, id, digest]| ((source.text(), id.text()), digest.integer()))
             .collect();
-        let mut state = DedupState {
-            is_new: Vec::new(),
-            horizon: UnixMillis(horizon.first().map_or(0, SqlValue::integer)),
-        };
+        let mut stored = Vec::new();
         for delivery in deliveries {
             let identity = (&*delivery.source, &*delivery.id);
-            let is_new = !applied.contains(&identity);
-            state.is_new.push(is_new);
-            if is_new {
+            stored.push(applied.get(&identity).copied());
+            if !applied.contains_key(&identity) {
                 let update = format!(
                     "UPDATE synod_inbox SET is_applied = TRUE WHERE {};",
                     is_row[&identity].sql
@@ -228,7 +225,7 @@ impl InboxStore for MySqlDatabase {
                 tx.applied.push_back(store.tables.sql(&update));
             }
         }
-        Ok((tx, state))
+        Ok((tx, DedupState::new(deliveries, &stored, horizon)))
     }
 
     async fn prune(&self, inbox: &str, retention: Retention) -> Result<u64, ResourceError> {

@@ -48,9 +48,38 @@ pub(super) async fn open(
     }
     check_privileges(&mut connection, &tables, schema).await?;
     row_locks::insert_key_slots(&mut connection, &tables).await?;
+    create_procedure(&mut connection, &tables, schema).await?;
     let identity = tables.identity(&mut connection).await?;
     connection.recycle();
     Ok((report.flavor, tables, identity))
+}
+
+/// Creates `synod_publish` if it is missing. No migration does, because `mysqldump` omits procedures by default.
+async fn create_procedure(
+    connection: &mut dyn SqlConnection,
+    tables: &SystemTables,
+    schema: &str,
+) -> Result<(), ResourceError> {
+    let find = "SELECT 1 FROM information_schema.routines WHERE routine_schema = ? AND routine_name = 'synod_publish'";
+    if !connection
+        .run(find.to_owned(), vec![schema.into()])
+        .await?
+        .rows
+        .is_empty()
+    {
+        return Ok(());
+    }
+    match connection
+        .run_script(tables.sql(include_str!("publish.sql")))
+        .await
+    {
+        // The library itself does not need it.
+        Err(error @ sqlx::Error::Database(_)) => {
+            tracing::info!(%error, "cannot create the procedure `synod_publish`; to publish from SQL, grant CREATE ROUTINE");
+        }
+        created => drop(created?),
+    }
+    Ok(())
 }
 
 /// Validates the server and Synod's tables, without writing.

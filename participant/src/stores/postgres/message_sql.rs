@@ -4,7 +4,8 @@
 use crate::outbox::DeadLetterPolicy;
 use crate::outbox::store::{Failure, MAX_READ_BYTES, Queue, ReadRequest, RowId};
 use crate::stores::sql::{
-    MESSAGE_COLUMNS, MessageSql, SqlValue, Statement, duration_value, in_queue, statement, unindexed,
+    MAX_BLOCKERS, MESSAGE_COLUMNS, MessageSql, ServerBound, SqlValue, Statement, duration_value, in_queue,
+    statement, unindexed,
 };
 
 /// Configures a connection for these statements. Each is planned once, perhaps while its table is empty, and the
@@ -13,7 +14,14 @@ use crate::stores::sql::{
 pub(super) const SESSION_SETTINGS: &str = "SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; \
      SET enable_bitmapscan = off; SET enable_sort = off; SET enable_incremental_sort = off; SET jit = off; \
      SET max_parallel_workers_per_gather = 0; SET default_transaction_isolation = 'read committed'; \
-     SET lock_timeout = '5s'; SET statement_timeout = '120s'; SET bytea_output = hex;";
+     SET lock_timeout = '5s'; SET statement_timeout = '120s'; SET bytea_output = hex; \
+     DO $$ BEGIN PERFORM set_config('synod.connected_at', (extract(epoch FROM now()) * 1000000)::bigint::text, false); END $$;";
+
+/// See [`ServerBound::server`]. `TRUNCATE`, a restore and `ALTER SEQUENCE … RESTART` change a file node.
+const SERVER: &str = "concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()), \
+     pg_relation_filenode('synod_outbox'), pg_relation_filenode('synod_outbox_sequence_seq'))";
+
+const LAST_SEQUENCE: &str = "coalesce(pg_sequence_last_value('synod_outbox_sequence_seq'), 0)";
 
 pub(super) struct PostgresMessageSql;
 
@@ -59,36 +67,60 @@ impl MessageSql for PostgresMessageSql {
         queue: &Queue,
         request: &ReadRequest,
         is_candidate: Statement,
+        bound: Option<&ServerBound>,
         columns: Statement,
     ) -> Statement {
-        // `+ 0` keeps the planner from searching the primary key.
-        let follows_none = |is_blocked: Statement| {
-            statement!(
-                "NOT EXISTS (SELECT FROM synod_outbox WHERE ? AND message_key = head.message_key AND ? \
-                 AND sequence + 0 < head.sequence)",
-                in_queue(queue),
-                is_blocked
-            )
-        };
-        let mut is_unblocked = follows_none(statement!("retry_at > ?", self.now()));
-        if request.policy == DeadLetterPolicy::HoldKey {
-            is_unblocked = statement!("? AND ?", follows_none(statement!("is_dead")), is_unblocked);
-        }
         // The first subquery runs once, and usually makes the others unnecessary. Only the queue's index yields the
         // order by `deliver_at`. `octet_length` does not fetch a large body.
         statement!(
             format!(
                 "SELECT ? FROM (SELECT *, sum(octet_length(body)) OVER (ORDER BY deliver_at, sequence \
-                 ROWS UNBOUNDED PRECEDING) AS total_bytes FROM (SELECT * FROM synod_outbox AS head WHERE ? \
+                 ROWS UNBOUNDED PRECEDING) AS total_bytes FROM (SELECT * FROM synod_outbox AS head WHERE ? AND sequence >= ? \
                  AND (NOT EXISTS (SELECT FROM synod_outbox WHERE ? AND (is_dead OR retry_at IS NOT NULL)) \
                  OR message_key = '' OR ?) ORDER BY deliver_at, sequence LIMIT ?) AS sendable) AS sized \
                  WHERE total_bytes - octet_length(body) < {MAX_READ_BYTES}"
             ),
             columns,
             is_candidate,
+            start_sql(queue, bound),
             in_queue(queue),
-            is_unblocked,
+            is_unblocked(queue, request.policy),
             request.max_count
+        )
+    }
+
+    /// `age` counts from the next transaction id, which it reads once per transaction. The last sequence number must be read
+    /// before that, so it too is read once for all queues.
+    fn poll_prefix(&self) -> Statement {
+        statement!(format!(
+            "WITH drawn AS MATERIALIZED (SELECT {LAST_SEQUENCE} AS last_sequence, pg_snapshot_xmax(pg_current_snapshot()) AS xmax)"
+        ))
+    }
+
+    fn poll(
+        &self,
+        queue: &Queue,
+        policy: DeadLetterPolicy,
+        is_ready: Statement,
+        bound: Option<&ServerBound>,
+    ) -> Statement {
+        // With too many blockers there is no bound, and any ready row is reported, which is cheaper.
+        statement!(
+            format!(
+                "WITH found AS MATERIALIZED (SELECT ARRAY(?) AS blockers) \
+                 SELECT coalesce((SELECT sequence FROM synod_outbox AS head WHERE ? AND sequence >= ? \
+                 AND (cardinality(blockers) NOT BETWEEN 1 AND {MAX_BLOCKERS} OR message_key = '' OR ?) \
+                 ORDER BY deliver_at, sequence LIMIT 1), 0), \
+                 json_build_object('is_valid', ?, 'server', {SERVER}, 'last_sequence', last_sequence, 'blockers', blockers, \
+                 'observed_at', (extract(epoch FROM statement_timestamp()) * 1000000)::bigint, \
+                 'xip', ARRAY(SELECT pg_snapshot_xip(pg_current_snapshot())::text::bigint), 'xmax', xmax::text::bigint, \
+                 'next_xid', xmax::text::bigint + age(xmax::xid))::text FROM found, drawn"
+            ),
+            blockers_sql(queue),
+            is_ready,
+            start_sql(queue, bound),
+            is_unblocked(queue, policy),
+            is_valid(bound)
         )
     }
 
@@ -142,7 +174,7 @@ impl MessageSql for PostgresMessageSql {
         &self,
         _inbox: &str,
         selection: Statement,
-        _rows: Vec<[SqlValue; 2]>,
+        _rows: Vec<[SqlValue; 3]>,
         condition: Statement,
     ) -> Vec<Statement> {
         vec![statement!(
@@ -151,6 +183,74 @@ impl MessageSql for PostgresMessageSql {
             unindexed(condition)
         )]
     }
+}
+
+/// Returns the condition that the row `head` follows no blocked row of its key.
+fn is_unblocked(queue: &Queue, policy: DeadLetterPolicy) -> Statement {
+    // `+ 0` keeps the planner from searching the primary key.
+    let follows_none = |is_blocked: Statement| {
+        statement!(
+            "NOT EXISTS (SELECT FROM synod_outbox WHERE ? AND message_key = head.message_key AND ? \
+             AND sequence + 0 < head.sequence)",
+            in_queue(queue),
+            is_blocked
+        )
+    };
+    let follows_no_retry = follows_none(statement!("retry_at > ?", PostgresMessageSql.now()));
+    match policy {
+        DeadLetterPolicy::HoldKey => {
+            statement!("? AND ?", follows_none(statement!("is_dead")), follows_no_retry)
+        }
+        DeadLetterPolicy::Skip => follows_no_retry,
+    }
+}
+
+/// Returns the expression for [`ReadBound::start_in`](synod_participant_core::relay::ReadBound::start_in).
+fn start_sql(queue: &Queue, known: Option<&ServerBound>) -> Statement {
+    let Some(ServerBound { bound, .. }) = known else {
+        return statement!("0");
+    };
+    // As text, because an array parameter cannot be empty.
+    let array = |numbers: &mut dyn Iterator<Item = u64>| {
+        let numbers = Vec::from_iter(numbers.map(|number| number.to_string()));
+        SqlValue::Text(format!("{{{}}}", numbers.join(",")))
+    };
+    statement!(
+        "(SELECT CASE WHEN ? THEN least(?, \
+         (SELECT min(floor) FROM unnest(?::xid8[], ?::bigint[]) AS writer (xid, floor) \
+         WHERE pg_visible_in_snapshot(xid, pg_current_snapshot())), \
+         (SELECT min(blocker) / 2 FROM unnest(?::bigint[]) AS blocker WHERE blocker NOT IN (?))) ELSE 0 END)",
+        is_valid(known),
+        bound.start.0,
+        array(&mut bound.writers.keys().copied()),
+        array(&mut bound.writers.values().map(|floor| floor.0)),
+        array(&mut bound.blockers.iter().copied()),
+        blockers_sql(queue)
+    )
+}
+
+/// Returns the condition that the database has not returned to an earlier state since the bound was found.
+fn is_valid(known: Option<&ServerBound>) -> Statement {
+    known.map_or(statement!("FALSE"), |known| {
+        statement!(
+            format!("({SERVER} = ? AND current_setting('synod.connected_at')::bigint < ? AND {LAST_SEQUENCE} >= ?)"),
+            &*known.server,
+            known.observed_at,
+            known.bound.last_sequence.0
+        )
+    })
+}
+
+/// Returns the query for [`QueueSnapshot::blockers`](synod_participant_core::relay::QueueSnapshot::blockers).
+fn blockers_sql(queue: &Queue) -> Statement {
+    statement!(
+        format!(
+            "SELECT 2 * sequence + is_dead::int FROM synod_outbox WHERE ? AND (is_dead OR retry_at IS NOT NULL) \
+             AND coalesce(retry_at > ?, TRUE) LIMIT {MAX_BLOCKERS} + 1"
+        ),
+        in_queue(queue),
+        PostgresMessageSql.now()
+    )
 }
 
 /// Returns a table of the rows, which are not empty.

@@ -1,6 +1,6 @@
 //! Publishing, the inbox's transactions and fencing tokens on PostgreSQL.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,15 +10,15 @@ use synod_proto::ids::{FencingToken, MessageId, UnixMillis};
 use super::message_sql::{PostgresMessageSql, unnest};
 use super::{Isolation, PostgresDatabase, PostgresTransaction, termination};
 use crate::inbox::Delivery;
-use crate::inbox::store::{DedupState, InboxStore, Retention};
+use crate::inbox::store::{DedupState, InboxStore, Retention, digest};
 use crate::outbox::store::sealed::Sealed;
-use crate::outbox::store::{OutboxStore, OutboxTables, Side, lock_name, source_of};
+use crate::outbox::store::{OutboxStore, OutboxTables, Side, source_of};
 use crate::outbox::{Message, PublishError};
 use crate::resource::{FencingStore, ResourceError};
 use crate::stores::sql::{
-    Dialect, MESSAGE_COLUMNS, PooledConnection, SqlConnection as _, SqlOutboxTables, SqlValue,
-    dedup_time_sql, horizon_sql, in_lock_order, is_on_side, prune, published_values, statement, time_value,
-    with_timeout, work_error,
+    DEDUP_TIME_COLUMNS, Dialect, MESSAGE_COLUMNS, PooledConnection, SqlConnection as _, SqlOutboxTables,
+    SqlValue, dedup_times_sql, horizon_sql, in_lock_order, is_on_side, prune, published_values, statement,
+    time_value, with_timeout, work_error,
 };
 
 pub(super) static DIALECT: Dialect = Dialect {
@@ -98,23 +98,16 @@ impl OutboxStore for PostgresDatabase {
         );
         let publish = match message.key.is_empty() {
             true => insert,
-            // The join draws the sequence numbers after the lock is granted. A branch in doubt may hold the lock for a
-            // long time, so the wait has a limit even if the application has set none.
-            false => {
-                let table = store.tables.sql("synod_outbox");
-                let name = [table.as_bytes(), &[0], &lock_name(&message.topic, &message.key)].concat();
-                statement!(
-                    format!(
-                        "WITH held AS MATERIALIZED (SELECT current_setting('lock_timeout') AS before, \
-                         set_config('lock_timeout', coalesce(nullif(current_setting('lock_timeout'), '0'), '{}'), true), \
-                         pg_advisory_xact_lock(hashtextextended(encode(?, 'hex'), 0))) \
-                         ?, held WHERE set_config('lock_timeout', before, true) = before",
-                        self.inner.lock_timeout_ms
-                    ),
-                    SqlValue::Bytes(name),
-                    insert
-                )
-            }
+            // The join draws the sequence numbers after the lock is granted.
+            false => statement!(
+                format!(
+                    "WITH held AS MATERIALIZED (SELECT synod_lock_key(?, ?, '{}') AS is_held) ?, held WHERE is_held",
+                    self.inner.lock_timeout_ms
+                ),
+                &*message.topic,
+                &message.key[..],
+                insert
+            ),
         };
         let publish = |nonce: u64| vec![statement!("? RETURNING ?::bigint", publish, nonce)];
         match store
@@ -143,32 +136,55 @@ impl PostgresDatabase {
                 (&*delivery.source).into(),
                 (&*delivery.id).into(),
                 time_value(delivery.time).into(),
-                u32::from(delivery.is_forced).into(),
+                digest(delivery).into(),
             ]
         });
-        let is_current = statement!("unix_ms < 0 OR forced = 1");
+        let topic = &*deliveries[0].topic;
         let insert = statement!(
-            "INSERT INTO synod_inbox (consumer, source, id, message_time, is_timed) SELECT ?, source, id, ?, \
-             unix_ms >= 0 FROM ? AS given (source, id, unix_ms, forced) ON CONFLICT DO NOTHING RETURNING source, id",
+            format!(
+                "INSERT INTO synod_inbox (consumer, topic, source, id, digest, {DEDUP_TIME_COLUMNS}) \
+                 SELECT ?, ?, source, id, digest, ? FROM ? AS given (source, id, unix_ms, digest) \
+                 ON CONFLICT DO NOTHING RETURNING source, id"
+            ),
             inbox,
-            dedup_time_sql(&PostgresMessageSql, statement!("unix_ms"), is_current),
+            topic,
+            dedup_times_sql(&PostgresMessageSql, &statement!("unix_ms")),
             unnest(rows.collect())
         );
         let tables = &self.inner.sql_store.tables;
         let inserted = tables.run(connection, &insert.sql, insert.values).await?;
-        let horizon = self.read_horizon(connection, inbox).await?;
+        let identities = deliveries
+            .iter()
+            .map(|delivery| (&*delivery.id, &*delivery.source));
+        // The positions of the deliveries that had a row.
+        let mut known: BTreeMap<_, _> = identities.zip(0..deliveries.len()).collect();
         let inserted: Vec<[SqlValue; 2]> = inserted.into_arrays().collect();
-        let inserted: BTreeSet<_> = inserted
-            .iter()
-            .map(|[source, id]| (id.text(), source.text()))
-            .collect();
-        let is_new = deliveries
-            .iter()
-            .map(|delivery| inserted.contains(&(&*delivery.id, &*delivery.source)));
-        Ok(DedupState {
-            is_new: is_new.collect(),
-            horizon,
-        })
+        for [source, id] in &inserted {
+            known.remove(&(id.text(), source.text()));
+        }
+        let mut stored = vec![None; deliveries.len()];
+        if !known.is_empty() {
+            let rows = known
+                .iter()
+                .map(|(&(id, source), &index)| vec![id.into(), source.into(), index.into()]);
+            // A row that has been pruned meanwhile counts as a conflict.
+            let select = statement!(
+                "SELECT index, coalesce((SELECT digest FROM synod_inbox WHERE id = given.id AND source = given.source \
+                 AND topic = ? AND consumer || '' = ?), 0) FROM ? AS given (id, source, index)",
+                topic,
+                inbox,
+                unnest(rows.collect())
+            );
+            for [index, digest] in tables
+                .run(connection, &select.sql, select.values)
+                .await?
+                .into_arrays()
+            {
+                stored[usize::try_from(index.integer()).expect("it was a `usize`")] = Some(digest.integer());
+            }
+        }
+        let horizon = self.read_horizon(connection, inbox).await?;
+        Ok(DedupState::new(deliveries, &stored, horizon))
     }
 
     /// Reads the latest committed horizon, after the transaction has inserted its rows.
@@ -198,6 +214,10 @@ impl InboxStore for PostgresDatabase {
 
     /// Each handler is a subtransaction. With more than 64 in one transaction, all queries on the server slow down.
     const MAX_BATCH_LEN: usize = 64;
+
+    fn connection_count(&self) -> usize {
+        self.inner.sql_store.connections.max_connections
+    }
 
     async fn begin_local_within(&self, timeout: Duration) -> Result<PostgresTransaction, ResourceError> {
         let left_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);

@@ -2,8 +2,8 @@
 //!
 //! | table | key | value |
 //! |---|---|---|
-//! | `synod:inbox` | inbox, source, id | none: the deduplication row |
-//! | `synod:inbox_time` | inbox, whether the row is timed, its time, source, id | none: the index for pruning |
+//! | `synod:inbox` | inbox, topic, source, id | the digest: the deduplication row |
+//! | `synod:inbox_time` | inbox, whether the row is timed, the start of its retention, topic, source, id | the message's time: the index for pruning |
 //! | `synod:inbox_horizon` | inbox | the horizon |
 //!
 //! Pruning takes no row locks. It raises the horizon and deletes the rows in one redb transaction, and a delivery reads
@@ -21,7 +21,7 @@ use super::snapshot::{Snapshot, failed};
 use super::system_tables::{MAX_SWEEP_ROWS, last_number, millis, numbered_key};
 use super::{LocalTransaction, RedbDatabase};
 use crate::inbox::Delivery;
-use crate::inbox::store::{DedupState, InboxStore, Retention};
+use crate::inbox::store::{DedupState, InboxStore, Retention, digest};
 use crate::resource::ResourceError;
 
 const APPLIED_NAME: &str = "synod:inbox";
@@ -54,13 +54,16 @@ impl InboxStore for RedbDatabase {
         for key in sorted {
             tx.lock_system_row(APPLIED_NAME, key).await?;
         }
-        let state = dedup_state(&self.snapshot()?, inbox, &keys)?;
+        let state = dedup_state(&self.snapshot()?, inbox, deliveries, &keys)?;
         let now = self.inner.core.now();
         for (index, key) in keys.iter().enumerate() {
             if state.is_new[index] {
                 let time_key = time_key(inbox, deliveries[index], now);
-                tx.put_system_row(APPLIED_NAME, key, Bytes::new()).await?;
-                tx.put_system_row(TIMES_NAME, &time_key, Bytes::new()).await?;
+                let number = |number: u64| Bytes::copy_from_slice(&number.to_be_bytes());
+                let time = deliveries[index].time.map_or(0, |time| time.0);
+                tx.put_system_row(APPLIED_NAME, key, number(digest(deliveries[index])))
+                    .await?;
+                tx.put_system_row(TIMES_NAME, &time_key, number(time)).await?;
             }
         }
         Ok((tx, state))
@@ -95,13 +98,23 @@ pub(super) fn create_tables(tx: &WriteTransaction) -> Result<(), AccessError> {
     Ok(())
 }
 
-fn dedup_state(snapshot: &Snapshot, inbox: &str, keys: &[Bytes]) -> Result<DedupState, AccessError> {
+fn dedup_state(
+    snapshot: &Snapshot,
+    inbox: &str,
+    deliveries: &[&Delivery],
+    keys: &[Bytes],
+) -> Result<DedupState, AccessError> {
     let applied = snapshot.tx().open_table(APPLIED)?;
-    let is_new = keys.iter().map(|key| Ok(applied.get(&key[..])?.is_none()));
-    Ok(DedupState {
-        is_new: is_new.collect::<Result<_, AccessError>>()?,
-        horizon: horizon(&snapshot.tx().open_table(HORIZONS)?, inbox)?,
-    })
+    let mut stored = Vec::new();
+    for key in keys {
+        let row = applied.get(&key[..])?;
+        stored.push(
+            row.map(|row| last_number(APPLIED_NAME, row.value()))
+                .transpose()?,
+        );
+    }
+    let horizon = horizon(&snapshot.tx().open_table(HORIZONS)?, inbox)?;
+    Ok(DedupState::new(deliveries, &stored, horizon))
 }
 
 pub(super) fn horizon(
@@ -125,13 +138,14 @@ fn prune(
     let (name, timed_prefix) = (codec::encode(&inbox), time_prefix(inbox, true));
     let expired = expired(&times, inbox, retention, now, MAX_SWEEP_ROWS)?;
     for key in &expired {
-        let parts = key[timed_prefix.len()..].split_first_chunk();
-        let (time, identity) = parts.ok_or(CorruptRow::new(TIMES_NAME, "its key is too short"))?;
-        if key.starts_with(&timed_prefix) {
-            horizon = horizon.max(UnixMillis(u64::from_be_bytes(*time) + 1));
-        }
+        let identity = key.get(timed_prefix.len() + size_of::<u64>()..);
+        let identity = identity.ok_or(CorruptRow::new(TIMES_NAME, "its key is too short"))?;
         applied.remove(&[&name[..], identity].concat()[..])?;
-        times.remove(&key[..])?;
+        if let Some(time) = times.remove(&key[..])?
+            && key.starts_with(&timed_prefix)
+        {
+            horizon = horizon.max(UnixMillis(last_number(TIMES_NAME, time.value())? + 1));
+        }
     }
     horizons.insert(inbox.as_bytes(), &horizon.0.to_be_bytes()[..])?;
     Ok(expired.len() as u64)
@@ -161,7 +175,7 @@ fn expired(
 }
 
 fn row_key(inbox: &str, delivery: &Delivery) -> Bytes {
-    codec::encode(&(inbox, &delivery.source, &delivery.id))
+    codec::encode(&(inbox, &delivery.topic, &delivery.source, &delivery.id))
 }
 
 fn time_prefix(inbox: &str, is_timed: bool) -> Bytes {
@@ -169,14 +183,9 @@ fn time_prefix(inbox: &str, is_timed: bool) -> Bytes {
 }
 
 fn time_key(inbox: &str, delivery: &Delivery, now: UnixMillis) -> Vec<u8> {
-    let time = match delivery.time {
-        // Never before the message's own time, which the horizon must pass when the row is pruned.
-        Some(time) if delivery.is_forced => time.max(now),
-        Some(time) => time,
-        None => now,
-    };
+    let time = delivery.time.map_or(now, |time| time.max(now));
     let mut key = numbered_key(&time_prefix(inbox, delivery.time.is_some()), time.0);
-    key.extend_from_slice(&codec::encode(&(&delivery.source, &delivery.id)));
+    key.extend_from_slice(&codec::encode(&(&delivery.topic, &delivery.source, &delivery.id)));
     key
 }
 
@@ -187,9 +196,10 @@ mod tests {
     /// J9: increment `FORMAT` when these bytes change.
     #[test]
     fn row_encoding_is_stable() {
-        let delivery = Delivery::new("s", "i", "").with_time(Some(UnixMillis(258)));
-        assert_eq!(row_key("n", &delivery)[..], b"\x01n\x01s\x01i"[..]);
+        let delivery = Delivery::new("s", "i", "t").with_time(Some(UnixMillis(258)));
+        assert_eq!(row_key("n", &delivery)[..], b"\x01n\x01t\x01s\x01i"[..]);
         let key = time_key("n", &delivery, UnixMillis(0));
-        assert_eq!(key, b"\x01n\x01\0\0\0\0\0\0\x01\x02\x01s\x01i");
+        assert_eq!(key, b"\x01n\x01\0\0\0\0\0\0\x01\x02\x01t\x01s\x01i");
+        assert_eq!(digest(&delivery.with_key("k").with_body("b")), 0x29448f28a878ec68);
     }
 }

@@ -111,6 +111,11 @@ impl RedbOutboxTables {
 
 #[tonic::async_trait]
 impl OutboxTables for RedbOutboxTables {
+    async fn subscriptions(&self) -> Result<BTreeSet<Queue>, ResourceError> {
+        self.query(|tables, _| tables.subscriptions().map(BTreeSet::from_iter))
+            .await
+    }
+
     async fn subscribe(&self, queues: &[Queue]) -> Result<(), ResourceError> {
         let mut missing = Vec::new();
         {
@@ -134,6 +139,7 @@ impl OutboxTables for RedbOutboxTables {
         &self,
         relay: &str,
         queues: &[Queue],
+        is_failing: bool,
         ttl: Duration,
     ) -> Result<BTreeSet<Queue>, ResourceError> {
         // The snapshot is taken under the lock, so that no lease outlives its subscription.
@@ -143,28 +149,28 @@ impl OutboxTables for RedbOutboxTables {
         let now = self.0.inner.core.now();
         let mut claimed = BTreeSet::new();
         for queue in queues {
-            if tables.is_subscribed(queue)? && leases.claim(queue, relay, millis(ttl), now) {
+            if tables.is_subscribed(queue)? && leases.claim(queue, relay, is_failing, millis(ttl), now) {
                 claimed.insert(queue.clone());
             }
         }
         Ok(claimed)
     }
 
-    async fn resign(&self, relay: &str) -> Result<(), ResourceError> {
-        self.leases().resign(relay);
+    async fn resign(&self, relay: &str, queues: &[Queue]) -> Result<(), ResourceError> {
+        self.leases().resign(relay, queues);
         Ok(())
     }
 
-    async fn report(&self, queue: &Queue, error: &str) -> Result<(), ResourceError> {
-        self.leases().report(queue, error);
+    async fn report(&self, relay: &str, queue: &Queue, error: &str) -> Result<(), ResourceError> {
+        self.leases().report(relay, queue, error);
         Ok(())
     }
 
-    async fn poll(&self, relay: &str) -> Result<BTreeSet<Queue>, ResourceError> {
-        let queues = self.leases().queues_of(relay);
+    async fn poll(&self, queues: &[(Queue, DeadLetterPolicy)]) -> Result<BTreeSet<Queue>, ResourceError> {
+        let queues = queues.to_vec();
         let polling = self.query(move |tables, now| {
             let (mut ready, mut due) = (BTreeSet::new(), Vec::new());
-            for queue in queues {
+            for (queue, _) in queues {
                 if tables.due(&queue, now)?.next().is_some() {
                     due.push(queue);
                 } else if tables.has_ready_row(&queue, now)? {

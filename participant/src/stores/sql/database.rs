@@ -12,6 +12,7 @@ use super::{
     CheckSettings, ConnectionPool, MessageSql, PooledConnection, QueryResult, SqlConnection, SqlValue,
     Statement, SystemTables, now, with_timeout,
 };
+use crate::outbox::store::PollerSlot;
 use crate::resource::{BranchContext, ResourceError, ResourceIdentity};
 use crate::stores::check_cluster_id;
 
@@ -83,6 +84,8 @@ impl Dialect {
 pub(in crate::stores) trait SystemDatabase: Send + Sync {
     fn dialect(&self) -> &'static Dialect;
 
+    fn poller(&self) -> &PollerSlot;
+
     async fn count_other_connections(&self) -> Result<usize, ResourceError>;
 
     /// Runs statements without placeholders, in one local transaction and one round trip.
@@ -107,6 +110,7 @@ pub(in crate::stores) struct SqlStore<C: Connection> {
     /// The runtime that opened the database. An inbox may be built outside it.
     pub(super) runtime: tokio::runtime::Handle,
     pub(super) deadline_task: Once,
+    poller: PollerSlot,
 }
 
 impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
@@ -139,6 +143,7 @@ where
             identity: Mutex::new(identity),
             runtime: tokio::runtime::Handle::current(),
             deadline_task: Once::new(),
+            poller: PollerSlot::default(),
         })
     }
 
@@ -214,6 +219,10 @@ where
 {
     fn dialect(&self) -> &'static Dialect {
         self.dialect
+    }
+
+    fn poller(&self) -> &PollerSlot {
+        &self.poller
     }
 
     async fn count_other_connections(&self) -> Result<usize, ResourceError> {

@@ -9,6 +9,8 @@ use crate::inbox::Delivery;
 use crate::inbox::store::Retention;
 use crate::resource::ResourceError;
 
+pub(in crate::stores) const DEDUP_TIME_COLUMNS: &str = "is_timed, message_time, retained_since";
+
 /// Returns the deliveries in the order in which their rows are inserted. All transactions use the same order, so
 /// those with common messages do not deadlock.
 pub(in crate::stores) fn in_lock_order<'a>(deliveries: &[&'a Delivery]) -> Vec<&'a Delivery> {
@@ -17,19 +19,15 @@ pub(in crate::stores) fn in_lock_order<'a>(deliveries: &[&'a Delivery]) -> Vec<&
     sorted
 }
 
-/// Returns the time of a deduplication row. `unix_ms` is the message's [`time_value`], and `is_current` is true for
-/// a message that is forced or has no time. A row is never older than its message.
-pub(in crate::stores) fn dedup_time_sql(
-    sql: &dyn MessageSql,
-    unix_ms: Statement,
-    is_current: Statement,
-) -> Statement {
+/// Returns the values for [`DEDUP_TIME_COLUMNS`]. `unix_ms` is the message's [`time_value`].
+pub(in crate::stores) fn dedup_times_sql(sql: &dyn MessageSql, unix_ms: &Statement) -> Statement {
+    let time = sql.add_ms(sql.epoch(), unix_ms.clone());
     statement!(
-        "greatest(?, CASE WHEN ? THEN ? ELSE ? END)",
-        sql.add_ms(sql.epoch(), unix_ms),
-        is_current,
-        sql.now(),
-        sql.epoch()
+        "? >= 0, ?, greatest(?, ?)",
+        unix_ms.clone(),
+        time.clone(),
+        time,
+        sql.now()
     )
 }
 
@@ -55,33 +53,34 @@ pub(in crate::stores) async fn prune(
         let cutoff = sql.add_ms(sql.now(), (-duration_value(Some(retention))).into());
         let selection = statement!(
             format!(
-                "FROM ? WHERE consumer = ? AND is_timed = {is_timed} AND message_time < ? \
-                 ORDER BY message_time LIMIT {MAX_STATEMENT_ROWS}"
+                "FROM ? WHERE consumer = ? AND is_timed = {is_timed} AND retained_since < ? \
+                 ORDER BY retained_since LIMIT {MAX_STATEMENT_ROWS}"
             ),
             sql.indexed("synod_inbox", "by_time"),
             inbox,
             cutoff.clone()
         );
-        let time = sql.unix_ms(statement!("message_time"));
-        let select = statement!("SELECT source, id, ? ?", time, selection.clone());
+        let time = sql.unix_ms(statement!("greatest(message_time, ?)", sql.epoch()));
+        let select = statement!("SELECT topic, source, id, ? ?", time, selection.clone());
         let found = database.run_messaging(vec![select]).await?;
-        let expired: Vec<[SqlValue; 3]> = found.into_arrays().collect();
-        let Some([_, _, newest]) = expired.last() else {
+        let expired: Vec<[SqlValue; 4]> = found.into_arrays().collect();
+        let Some(newest) = expired.iter().map(|[.., time]| time.integer()).max() else {
             continue;
         };
-        let (mut statements, limit) = match is_timed {
-            true => {
-                let raise = raise_horizon_sql(database, inbox, UnixMillis(newest.integer() + 1));
-                let horizon = statement!(
-                    "(SELECT horizon FROM synod_inbox_horizon WHERE consumer = ?)",
-                    inbox
-                );
-                (raise, horizon)
-            }
-            false => (Vec::new(), cutoff),
-        };
-        let rows = expired.into_iter().map(|[source, id, _]| [source, id]).collect();
-        let is_expired = statement!(format!("is_timed = {is_timed} AND message_time < ?"), limit);
+        let mut is_expired = statement!(format!("is_timed = {is_timed} AND retained_since < ?"), cutoff);
+        let mut statements = Vec::new();
+        if is_timed {
+            statements = raise_horizon_sql(database, inbox, UnixMillis(newest + 1));
+            is_expired = statement!(
+                "? AND message_time < (SELECT horizon FROM synod_inbox_horizon WHERE consumer = ?)",
+                is_expired,
+                inbox
+            );
+        }
+        let rows = expired
+            .into_iter()
+            .map(|[topic, source, id, _]| [topic, source, id])
+            .collect();
         statements.extend(sql.delete_dedup_rows(inbox, selection, rows, is_expired));
         deleted_count += database.run_messaging(statements).await?.rows_affected;
     }

@@ -16,6 +16,7 @@ mod outbox;
 mod outbox_rows;
 mod pool;
 mod probe;
+mod read_bound;
 mod rebind;
 mod server_check;
 mod statement;
@@ -33,13 +34,16 @@ pub(crate) use connection::{QueryResult, SqlConnection, SqlValue};
 pub(super) use connector::{AfterConnect, Connector};
 pub(super) use database::{Dialect, MESSAGING_CONNECTIONS, SqlStore, SystemDatabase};
 pub(super) use foreign_branches::ForeignBranches;
-pub(super) use inbox::{dedup_time_sql, horizon_sql, in_lock_order, prune};
+pub(super) use inbox::{DEDUP_TIME_COLUMNS, dedup_times_sql, horizon_sql, in_lock_order, prune};
 pub(super) use outbox::SqlOutboxTables;
 pub(super) use outbox_rows::{MESSAGE_COLUMNS, in_queue, is_on_side, published_values};
 pub(super) use pool::{
     ConnectionPool, DEFAULT_ACQUIRE_TIMEOUT, PooledConnection, QueryFuture, Quota, SessionSql, timeout_error,
     with_timeout,
 };
+#[cfg(feature = "postgres")]
+pub(super) use read_bound::MAX_BLOCKERS;
+pub(super) use read_bound::ServerBound;
 pub(super) use rebind::rebind;
 pub(super) use server_check::{CheckSettings, ServerAccess};
 #[cfg(feature = "postgres")]

@@ -1,7 +1,7 @@
 //! The outbox's tables in an SQL database. Each database's `0001_initial.sql` describes them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,16 +12,21 @@ use super::outbox_rows::{
     queued_columns, queued_message, row_values, time_column,
 };
 use super::statement::{duration_value, unindexed};
-use super::{MessageSql, QueryResult, SqlValue, Statement, SystemDatabase, audit_log, statement};
+use super::{
+    MessageSql, QueryResult, ServerBound, SqlValue, Statement, SystemDatabase, audit_log, statement,
+};
 use crate::outbox::store::{
-    AdminChange, AuditRecord, Failure, MessageFilter, MessageState, OutboxTables, Queue, QueueStatus,
-    QueuedMessage, ReadRequest, RelayResults, RowId, Side, StoredMessage,
+    AdminChange, AuditRecord, Failure, MessageFilter, MessageState, OutboxTables, PollerSlot, Queue,
+    QueueStatus, QueuedMessage, ReadRequest, RelayResults, RowId, STEPS_CONSUMER, Side, StoredMessage,
 };
 use crate::outbox::{DeadLetterPolicy, Delivery};
 use crate::resource::ResourceError;
 
 /// Maximum number of rows that one statement names. MySQL allows 65,535 parameters.
 pub(super) const MAX_STATEMENT_ROWS: usize = 1024;
+
+/// Maximum number of queues that one statement polls.
+const MAX_POLLED_QUEUES: usize = 32;
 
 /// Maximum number of messages that one statement parks. Each count is a separate prepared statement.
 const MAX_PARK_ROWS: usize = 16;
@@ -32,12 +37,18 @@ const MAX_PARK_BYTES: usize = 1 << 20;
 pub(in crate::stores) struct SqlOutboxTables {
     database: Arc<dyn SystemDatabase>,
     sql: &'static dyn MessageSql,
+    /// Of the queues in the last poll. A queue's bound is therefore reset when its lease changes.
+    bounds: Mutex<BTreeMap<Queue, (DeadLetterPolicy, Arc<ServerBound>)>>,
 }
 
 impl SqlOutboxTables {
     pub(in crate::stores) fn new(database: Arc<dyn SystemDatabase>) -> Self {
         let sql = database.dialect().messages;
-        Self { database, sql }
+        Self {
+            database,
+            sql,
+            bounds: Mutex::default(),
+        }
     }
 
     async fn run(&self, statement: Statement) -> Result<QueryResult, ResourceError> {
@@ -48,14 +59,30 @@ impl SqlOutboxTables {
         self.sql.indexed("synod_outbox", index)
     }
 
-    fn subscriptions(&self) -> Statement {
+    fn subscription_table(&self) -> Statement {
         self.sql.indexed("synod_outbox_subscription", "PRIMARY")
     }
 
-    fn leased_queues_sql(&self, relay: &str) -> Statement {
+    fn is_any_queue(&self, queues: &[Queue]) -> Statement {
+        let names = queues
+            .iter()
+            .map(|queue| vec![(&*queue.consumer).into(), (&*queue.topic).into()]);
+        self.sql.is_among("consumer, topic", names.collect())
+    }
+
+    /// Returns the queue's bound, if it was found with this policy and is not too old.
+    fn bound(&self, queue: &Queue, policy: DeadLetterPolicy) -> Option<Arc<ServerBound>> {
+        let bounds = self.bounds.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = bounds
+            .get(queue)
+            .filter(|(known_policy, bound)| *known_policy == policy && !bound.is_expired());
+        known.map(|(_, bound)| bound.clone())
+    }
+
+    fn is_due(&self, queue: &Queue) -> Statement {
         statement!(
-            "SELECT consumer, topic FROM synod_outbox_subscription WHERE relay = ? AND lease_until > ?",
-            relay,
+            "? AND is_dead = FALSE AND deliver_at <= ?",
+            in_queue(queue),
             self.sql.now()
         )
     }
@@ -70,46 +97,36 @@ impl SqlOutboxTables {
         )
     }
 
-    /// Releases the queue's due messages, and returns whether it has a ready row.
-    async fn poll_queue(&self, queue: &Queue) -> Result<bool, ResourceError> {
+    async fn release_due(&self, queue: &Queue) -> Result<(), ResourceError> {
         let select = statement!(
             format!(
-                "(SELECT sequence, id, 1 FROM ? WHERE ? AND is_dead = FALSE AND deliver_at <= ? \
-                 ORDER BY deliver_at, sequence LIMIT {MAX_STATEMENT_ROWS}) \
-                 UNION ALL (SELECT sequence, id, 0 FROM ? WHERE ? LIMIT 1)"
+                "SELECT sequence, id FROM ? WHERE ? ORDER BY deliver_at, sequence LIMIT {MAX_STATEMENT_ROWS}"
             ),
             self.outbox("by_order"),
-            in_queue(queue),
-            self.sql.now(),
-            self.outbox("by_order"),
-            self.is_ready(queue)
+            self.is_due(queue)
         );
-        let found = self.run(select).await?;
-        let has_ready = !found.rows.is_empty();
-        let due = found.into_arrays().filter(|[_, _, is_due]| is_due.integer() == 1);
-        let due = due.map(|[sequence, id, _]| RowId {
+        let due = self.run(select).await?.into_arrays().map(|[sequence, id]| RowId {
             sequence: Sequence(sequence.integer()),
             id: id.into_text(),
         });
-        let due: Vec<_> = due.collect();
-        if !due.is_empty() {
-            let is_scheduled = statement!("? AND ?", in_queue(queue), in_state(MessageState::Scheduled));
-            let release = self.sql.release(is_one_of(self.sql, &due, is_scheduled));
-            self.database.run_messaging(release).await?;
-        }
-        Ok(has_ready)
+        let is_scheduled = statement!("? AND ?", in_queue(queue), in_state(MessageState::Scheduled));
+        let release = self
+            .sql
+            .release(is_one_of(self.sql, &Vec::from_iter(due), is_scheduled));
+        self.database.run_messaging(release).await.map(drop)
     }
 
     async fn is_parked(&self, queue: &Queue, message: &Delivery) -> Result<bool, ResourceError> {
         let select = statement!(
-            "SELECT sequence FROM ? WHERE ? AND ? AND message_key = ? AND ? AND id = ? AND source = ? LIMIT 1",
+            "SELECT sequence FROM ? WHERE ? AND ? AND message_key = ? AND ? AND id = ? AND source = ? AND body = ? LIMIT 1",
             self.outbox("by_key"),
             is_on_side(Side::Inbox),
             in_queue(queue),
             &message.key[..],
             statement!(self.database.dialect().any_failure_state),
             &*message.id,
-            &*message.source
+            &*message.source,
+            &message.body[..]
         );
         Ok(!self.run(select).await?.rows.is_empty())
     }
@@ -161,9 +178,17 @@ impl SqlOutboxTables {
 
 #[tonic::async_trait]
 impl OutboxTables for SqlOutboxTables {
-    async fn subscribe(&self, queues: &[Queue]) -> Result<(), ResourceError> {
+    fn shared_poller(&self) -> Option<&PollerSlot> {
+        Some(self.database.poller())
+    }
+
+    async fn subscriptions(&self) -> Result<BTreeSet<Queue>, ResourceError> {
         let select = statement!("SELECT consumer, topic FROM synod_outbox_subscription");
-        let known = decode_queues(self.run(select).await?);
+        Ok(decode_queues(self.run(select).await?))
+    }
+
+    async fn subscribe(&self, queues: &[Queue]) -> Result<(), ResourceError> {
+        let known = self.subscriptions().await?;
         let (insert, if_absent) = self.database.dialect().insert_if_absent;
         for queue in queues.iter().filter(|queue| !known.contains(queue)) {
             let insert =
@@ -178,61 +203,107 @@ impl OutboxTables for SqlOutboxTables {
         &self,
         relay: &str,
         queues: &[Queue],
+        is_failing: bool,
         ttl: Duration,
     ) -> Result<BTreeSet<Queue>, ResourceError> {
         if queues.is_empty() {
             return Ok(BTreeSet::new());
         }
-        let names = queues
-            .iter()
-            .map(|queue| vec![(&*queue.consumer).into(), (&*queue.topic).into()]);
         let update = statement!(
-            "UPDATE ? SET relay = ?, lease_until = ? WHERE ? AND (relay = ? OR lease_until IS NULL OR lease_until <= ?)",
-            self.subscriptions(),
+            format!(
+                "UPDATE ? SET is_failing = {is_failing}, relay = ?, lease_until = ? \
+                 WHERE ? AND (relay = ? OR lease_until IS NULL OR lease_until <= ? OR (is_failing AND NOT {is_failing}))"
+            ),
+            self.subscription_table(),
             relay,
             self.sql.after(duration_value(Some(ttl)).into()),
-            self.sql.is_among("consumer, topic", names.collect()),
+            self.is_any_queue(queues),
             relay,
             self.sql.now()
         );
-        let claim = vec![update, self.leased_queues_sql(relay)];
-        let mut leased = decode_queues(self.database.run_lease(claim).await?);
+        match self.database.run_lease(vec![update]).await?.rows_affected {
+            0 => return Ok(BTreeSet::new()),
+            count if count == queues.len() as u64 => return Ok(queues.iter().cloned().collect()),
+            _ => {}
+        }
+        let select = statement!(
+            "SELECT consumer, topic FROM synod_outbox_subscription WHERE relay = ?",
+            relay
+        );
+        let mut leased = decode_queues(self.database.run_lease(vec![select]).await?);
         leased.retain(|queue| queues.contains(queue));
         Ok(leased)
     }
 
-    async fn resign(&self, relay: &str) -> Result<(), ResourceError> {
+    async fn resign(&self, relay: &str, queues: &[Queue]) -> Result<(), ResourceError> {
         let update = statement!(
-            "UPDATE ? SET relay = '', lease_until = NULL WHERE relay = ?",
-            self.subscriptions(),
+            "UPDATE ? SET relay = '', lease_until = NULL WHERE ? AND relay = ?",
+            self.subscription_table(),
+            self.is_any_queue(queues),
             relay
         );
         self.database.run_lease(vec![update]).await.map(drop)
     }
 
-    async fn report(&self, queue: &Queue, error: &str) -> Result<(), ResourceError> {
+    async fn report(&self, relay: &str, queue: &Queue, error: &str) -> Result<(), ResourceError> {
         let update = statement!(
-            "UPDATE ? SET last_error = ? WHERE ?",
-            self.subscriptions(),
+            "UPDATE ? SET last_error = ? WHERE ? AND relay = ?",
+            self.subscription_table(),
             error,
-            in_queue(queue)
+            in_queue(queue),
+            relay
         );
         self.run(update).await.map(drop)
     }
 
-    async fn poll(&self, relay: &str) -> Result<BTreeSet<Queue>, ResourceError> {
-        let mut ready = BTreeSet::new();
-        for queue in decode_queues(self.run(self.leased_queues_sql(relay)).await?) {
-            // One queue's error must not hide the others. Its relay then reads, and reports an error of its own.
-            let is_ready = self.poll_queue(&queue).await.unwrap_or_else(|error| {
-                let Queue { consumer, topic } = &queue;
-                tracing::warn!(consumer, topic, %error, "cannot poll the queue or release its due messages; retrying");
-                true
-            });
-            if is_ready {
-                ready.insert(queue);
+    async fn poll(&self, queues: &[(Queue, DeadLetterPolicy)]) -> Result<BTreeSet<Queue>, ResourceError> {
+        let (mut ready, mut bounds) = (BTreeSet::new(), BTreeMap::new());
+        for queues in queues.chunks(MAX_POLLED_QUEUES) {
+            let known = Vec::from_iter(queues.iter().map(|(queue, policy)| self.bound(queue, *policy)));
+            let selects = queues
+                .iter()
+                .zip(&known)
+                .enumerate()
+                .map(|(index, ((queue, policy), bound))| {
+                    statement!(
+                        format!(
+                            "SELECT {index}, EXISTS (SELECT 1 FROM ? WHERE ?), polled.* FROM (?) AS polled"
+                        ),
+                        self.outbox("by_order"),
+                        self.is_due(queue),
+                        self.sql
+                            .poll(queue, *policy, self.is_ready(queue), bound.as_deref())
+                    )
+                });
+            let mut rows: Vec<[_; 4]> = self
+                .run(statement!(
+                    "? ?",
+                    self.sql.poll_prefix(),
+                    Statement::join(" UNION ALL ", selects)
+                ))
+                .await?
+                .into_arrays()
+                .collect();
+            rows.sort_by_key(|[index, ..]| index.integer());
+            for (((queue, policy), known), [_, is_due, first, snapshot]) in queues.iter().zip(known).zip(rows)
+            {
+                let (is_due, first) = (
+                    is_due.integer() == 1,
+                    Some(Sequence(first.integer())).filter(|first| first.0 > 0),
+                );
+                // One queue's error must not hide the others.
+                if is_due && let Err(error) = self.release_due(queue).await {
+                    let Queue { consumer, topic } = queue;
+                    tracing::warn!(consumer, topic, %error, "cannot release the queue's due messages; retrying");
+                }
+                if is_due || first.is_some() {
+                    ready.insert(queue.clone());
+                }
+                let bound = ServerBound::advance(known, first, snapshot.text());
+                bounds.extend(bound.map(|bound| (queue.clone(), (*policy, bound))));
             }
         }
+        *self.bounds.lock().unwrap_or_else(PoisonError::into_inner) = bounds;
         Ok(ready)
     }
 
@@ -252,9 +323,14 @@ impl OutboxTables for SqlOutboxTables {
                 is_candidate = statement!("? AND NOT ?", is_candidate, is_excluded);
             }
         }
-        let select = self
-            .sql
-            .read(queue, request, is_candidate, queued_columns(self.sql));
+        let bound = self.bound(queue, request.policy);
+        let select = self.sql.read(
+            queue,
+            request,
+            is_candidate,
+            bound.as_deref(),
+            queued_columns(self.sql),
+        );
         let messages = self.run(select).await?.into_arrays().map(queued_message);
         let mut messages = messages.collect::<Result<Vec<_>, _>>()?;
         messages.sort_by_key(|message| message.sequence);
@@ -282,7 +358,7 @@ impl OutboxTables for SqlOutboxTables {
         let (mut seen, mut batch, mut batch_bytes) = (BTreeSet::new(), Vec::new(), 0);
         for entry in messages {
             let message = &entry.0;
-            let is_first = seen.insert((&message.source, &message.id, &message.key));
+            let is_first = seen.insert((&message.source, &message.id, &message.key, &message.body));
             if !is_first || self.is_parked(queue, message).await? {
                 continue;
             }
@@ -311,6 +387,11 @@ impl OutboxTables for SqlOutboxTables {
             DeadLetterPolicy::HoldKey => "TRUE",
             DeadLetterPolicy::Skip => self.database.dialect().is_not_dead,
         };
+        // PostgreSQL uses a partial index only if the query repeats its predicate.
+        let is_indexed = match &*queue.consumer {
+            STEPS_CONSUMER => format!("consumer = '{STEPS_CONSUMER}' AND message_key <> ''"),
+            _ => is_on_side(Side::Inbox).sql,
+        };
         let mut parked = BTreeSet::new();
         for keys in keys.chunks(MAX_STATEMENT_ROWS) {
             // A scalar subquery stops at the key's first row, and cannot become a join.
@@ -319,7 +400,7 @@ impl OutboxTables for SqlOutboxTables {
                  WHERE (SELECT 1 FROM ? WHERE ? AND ? AND message_key = items.item AND ? LIMIT 1) = 1",
                 self.sql.items(keys.iter().map(|key| key[..].into()).collect()),
                 self.outbox("by_key"),
-                is_on_side(Side::Inbox),
+                statement!(is_indexed),
                 in_queue(queue),
                 statement!(holds_key)
             );

@@ -91,6 +91,7 @@ pub(in crate::stores) struct ConnectionPool<C: Connection> {
     pub(super) released: Notify,
     /// Serves branches in order of arrival while the server refuses connections.
     pub(super) queue: tokio::sync::Mutex<()>,
+    pub(in crate::stores) max_connections: usize,
     working: Arc<Semaphore>,
     finishing: Arc<Semaphore>,
     steps: Arc<Semaphore>,
@@ -142,6 +143,7 @@ where
             state: Mutex::new(PoolState::new()),
             released: Notify::new(),
             queue: tokio::sync::Mutex::default(),
+            max_connections,
             working: Arc::new(Semaphore::new(max_connections)),
             finishing: Arc::new(Semaphore::new(RESERVED_CONNECTIONS)),
             steps: Arc::new(Semaphore::new(STEP_CONNECTIONS)),

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use synod_proto::ids::UnixMillis;
 
-use super::SqlValue;
+use super::{ServerBound, SqlValue};
+use crate::outbox::DeadLetterPolicy;
 use crate::outbox::store::{Failure, Queue, ReadRequest, RowId};
 
 /// The end of the year 9999, the last time that every database can store. Later times are stored as this one.
@@ -98,7 +99,23 @@ pub(in crate::stores) trait MessageSql: Sync {
         queue: &Queue,
         request: &ReadRequest,
         is_candidate: Statement,
+        bound: Option<&ServerBound>,
         columns: Statement,
+    ) -> Statement;
+
+    /// Returns what precedes the union of a poll's queries.
+    fn poll_prefix(&self) -> Statement {
+        Statement::default()
+    }
+
+    /// Returns a query for one row. It has the number of a message that may be sendable, or 0 if none is, and the text for
+    /// [`ServerBound::advance`], which is empty if the database has no bound.
+    fn poll(
+        &self,
+        queue: &Queue,
+        policy: DeadLetterPolicy,
+        is_ready: Statement,
+        bound: Option<&ServerBound>,
     ) -> Statement;
 
     /// Atomically replaces scheduled rows by unscheduled copies, numbered in order of due time.
@@ -112,12 +129,12 @@ pub(in crate::stores) trait MessageSql: Sync {
     fn count_changes(&self, change: Statement, others: [Statement; 2]) -> Vec<Statement>;
 
     /// Deletes the deduplication rows of an inbox that a query has just returned, if they still meet the condition.
-    /// `selection` is that query from `FROM` on, and `rows` holds the source and id of each row.
+    /// `selection` is that query from `FROM` on, and `rows` holds the topic, source and id of each row.
     fn delete_dedup_rows(
         &self,
         inbox: &str,
         selection: Statement,
-        rows: Vec<[SqlValue; 2]>,
+        rows: Vec<[SqlValue; 3]>,
         condition: Statement,
     ) -> Vec<Statement>;
 

@@ -10,7 +10,8 @@ use crate::resource::{ResourceError, ResourceIdentity};
 use crate::stores::RESTORE_COUNT_KEY;
 
 /// Synod's system tables in one schema. Statements use unqualified `synod_…` names, which are qualified
-/// before execution because the user's transaction may have a different search path.
+/// before execution because the user's transaction may have a different search path. Another name is qualified as
+/// `<schema>.name`.
 #[derive(Clone)]
 pub(crate) struct SystemTables {
     dialect: &'static Dialect,
@@ -34,7 +35,17 @@ impl SystemTables {
     }
 
     pub(crate) fn sql(&self, statement: &str) -> String {
-        statement.replace("synod_", &self.prefix)
+        let mut parts = statement.split("synod_");
+        let mut sql = parts.next().unwrap_or_default().to_owned();
+        for part in parts {
+            match sql.ends_with('\'') {
+                // The name is a literal, such as a `regclass`.
+                true => sql.push_str(&self.prefix.replace('\'', "''")),
+                false => sql.push_str(&self.prefix),
+            }
+            sql.push_str(part);
+        }
+        sql.replace("<schema>", self.quoted_schema())
     }
 
     pub(crate) async fn run(
@@ -164,10 +175,9 @@ impl SystemTables {
         if !self.exist(connection).await? {
             return Ok(0);
         }
-        match self
-            .run(connection, "SELECT schema_version FROM synod_resource", vec![])
-            .await
-        {
+        // Builds before 0.1.0 lacked one of the two columns.
+        let select = "SELECT schema_version FROM synod_resource WHERE NOT EXISTS (SELECT digest FROM synod_inbox WHERE FALSE)";
+        match self.run(connection, select, vec![]).await {
             // The SQLSTATEs of PostgreSQL and MySQL for an unknown column.
             Err(error) if matches!(sql_state(&error).as_deref(), Some("42703" | "42S22")) => {
                 Err(ResourceError::Invalid(format!(

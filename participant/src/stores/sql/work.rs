@@ -125,7 +125,7 @@ impl SystemTables {
             Err(error) if matches!(error_code(&error).as_deref(), Some("42501" | "1142")) => {
                 Err(ResourceError::Invalid(format!(
                     "{error}; the transaction's current role needs these privileges: {}",
-                    self.sql(grants).replace("<schema>", self.quoted_schema())
+                    self.sql(grants)
                 )))
             }
             result => Ok(result?),

@@ -4,7 +4,7 @@
 use super::sender::{Load, Relays, Sender};
 use super::servers::Servers;
 use super::warehouse::Warehouse;
-use super::{Variant, WARM_UP, WRITE_TIME};
+use super::{Scenario, TOPIC, Variant, WARM_UP, WRITE_TIME};
 use crate::ComparisonError;
 use crate::results::{Spread, percentile};
 use crate::shop::{CUSTOMER_COUNT, ROW_COUNT};
@@ -25,11 +25,6 @@ struct Pipeline {
 /// Returns each round's median and p99 at 100 messages per second, in milliseconds.
 pub(super) async fn measure(servers: &Servers, round_count: u32) -> Result<[Spread; 2], ComparisonError> {
     let mut pipeline = Pipeline::start(servers, None).await?;
-    let load = |duration| Load {
-        duration,
-        key_count: CUSTOMER_COUNT,
-        interval: Some(Duration::from_millis(10)),
-    };
     pipeline.run(load(WARM_UP)).await?;
     let mut rounds = Vec::new();
     for _ in 0..round_count {
@@ -39,6 +34,53 @@ pub(super) async fn measure(servers: &Servers, round_count: u32) -> Result<[Spre
     pipeline.sender.verify().await?;
     let spread = |percent| Spread::of(rounds.iter().map(|round| percentile(round, percent)));
     Ok([50, 99].map(|percent| spread(percent).expect("at least one round ran")))
+}
+
+/// Returns the median latency with an obstacle in the queue, relative to that before. Its rows are written directly.
+pub(super) async fn slowdown(servers: &Servers, obstacle: Scenario) -> Result<f64, ComparisonError> {
+    let mut pipeline = Pipeline::start(servers, None).await?;
+    let before = pipeline.median_ms().await?;
+    let insert = |count, is_dead| {
+        format!(
+            "INSERT INTO synod.synod_outbox (consumer, topic, source, id, message_key, headers, body, is_dead) \
+             SELECT 'warehouse', '{TOPIC}', 'obstacle', n, 'obstacle', '{{}}', '', {is_dead} FROM generate_series(1, {count}) AS n"
+        )
+    };
+    let (mut old, mut connection) = (
+        PgConnection::connect(&pipeline.urls[0]).await?,
+        PgConnection::connect(&pipeline.urls[0]).await?,
+    );
+    if obstacle == Scenario::BlockedBacklog {
+        raw_sql(AssertSqlSafe(insert(100_000, "n = 1")))
+            .execute(&mut connection)
+            .await?;
+        pipeline.sender.expect_blocked(99_999);
+    } else {
+        raw_sql("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT pg_current_xact_id()")
+            .execute(&mut old)
+            .await?;
+        // The relay must not send these rows.
+        pipeline.relays.shutdown().await;
+        raw_sql(AssertSqlSafe(insert(300_000, "FALSE")))
+            .execute(&mut connection)
+            .await?;
+        raw_sql("DELETE FROM synod.synod_outbox")
+            .execute(&mut connection)
+            .await?;
+        pipeline.relays = pipeline.sender.start_relays();
+    }
+    let after = pipeline.median_ms().await?;
+    eprintln!("{obstacle:?}: {before:.1} ms before, {after:.1} ms after");
+    pipeline.sender.verify().await?;
+    Ok(after / before)
+}
+
+fn load(duration: Duration) -> Load {
+    Load {
+        duration,
+        key_count: CUSTOMER_COUNT,
+        interval: Some(Duration::from_millis(10)),
+    }
 }
 
 /// Sends `rate` messages per second and prints a row for each minute. The inbox prunes rows after a minute, and an open
@@ -110,6 +152,12 @@ impl Pipeline {
         let count = self.sender.write(load).await?;
         self.sender.drain(&mut self.relays).await?;
         Ok(count)
+    }
+
+    async fn median_ms(&mut self) -> Result<f64, ComparisonError> {
+        self.run(load(WARM_UP)).await?;
+        let count = self.run(load(WRITE_TIME)).await?;
+        Ok(percentile(&self.latencies_ms(count).await?, 50))
     }
 
     /// Returns the sorted latencies of the last `count` messages. Rows are paired by their order within each key.

@@ -1,6 +1,7 @@
 //! Compares Synod's outbox with a [plain, hand-written one](plain). Both carry the same messages from the sales
 //! database to the same [`Destination`], one after the other, in the same process. `README.md` describes the method.
 
+mod idle;
 #[cfg(feature = "kafka")]
 mod kafka;
 mod latency;
@@ -67,12 +68,26 @@ enum Scenario {
     Backlog1,
     /// A backlog over 1,000 keys, sent to Kafka
     Kafka,
+    /// A backlog of one key, sent to a Kafka that is 2 ms away, compared with one message at a time
+    KafkaOneKey,
     /// The time from commit to applied at 100 messages per second
     Latency,
+    /// The same beside 100,000 messages behind a dead letter
+    BlockedBacklog,
+    /// The same after 300,000 messages beside an old open transaction
+    OldTransaction,
+    /// The statements of an idle service
+    Idle,
+}
+
+impl Scenario {
+    fn needs_kafka(self) -> bool {
+        matches!(self, Self::Kafka | Self::KafkaOneKey)
+    }
 }
 
 /// The scenarios that measure throughput, each with its label in the table and its key in JSON.
-const COMPARISONS: [(Scenario, &str, &str); 4] = [
+const COMPARISONS: [(Scenario, &str, &str); 5] = [
     (
         Scenario::Writers,
         "16 writers, until applied",
@@ -88,6 +103,11 @@ const COMPARISONS: [(Scenario, &str, &str); 4] = [
         Scenario::Kafka,
         "backlog over 1,000 keys, to Kafka",
         "outbox_ratio_kafka",
+    ),
+    (
+        Scenario::KafkaOneKey,
+        "backlog of one key, to Kafka at 2 ms",
+        "kafka_one_key_speedup",
     ),
 ];
 
@@ -146,8 +166,8 @@ pub(crate) fn compare(args: &OutboxArgs) -> Result<(), ComparisonError> {
     if let Some(minutes) = args.minutes {
         return isolated(latency::long_run(&servers, minutes, args.rate, args.json));
     }
-    let is_selected = |scenario| match args.scenario.is_empty() {
-        true => scenario != Scenario::Kafka || (cfg!(feature = "kafka") && !args.quick),
+    let is_selected = |scenario: Scenario| match args.scenario.is_empty() {
+        true => !scenario.needs_kafka() || (cfg!(feature = "kafka") && !args.quick),
         false => args.scenario.contains(&scenario),
     };
     let round_count = args.rounds.unwrap_or(if args.quick { 3 } else { 5 });
@@ -177,6 +197,26 @@ pub(crate) fn compare(args: &OutboxArgs) -> Result<(), ComparisonError> {
         median_ms = Some(median.median);
     }
     json.insert("outbox_latency_ms".into(), median_ms.into());
+    for (scenario, key) in [
+        (Scenario::BlockedBacklog, "blocked_backlog_slowdown"),
+        (Scenario::OldTransaction, "old_transaction_slowdown"),
+    ] {
+        let rounds = (0..round_count)
+            .filter(|_| is_selected(scenario))
+            .map(|_| isolated(latency::slowdown(&servers, scenario)));
+        let slowdown = Spread::of(rounds.collect::<Result<Vec<_>, _>>()?);
+        slowdown.inspect(|slowdown| {
+            println!("{scenario:?}: the median latency is {slowdown} times that without it.");
+        });
+        json.insert(key.into(), slowdown.map(|slowdown| slowdown.median).into());
+    }
+    let idle = is_selected(Scenario::Idle)
+        .then(|| isolated(idle::statements_per_second()))
+        .transpose()?;
+    idle.inspect(|rate| {
+        println!("An idle service with steps, an outbox and an inbox runs {rate:.1} statements per second.");
+    });
+    json.insert("idle_statements_per_s".into(), idle.into());
     if args.json {
         println!("{}", serde_json::Value::from(json));
     }
@@ -192,9 +232,9 @@ fn run_rounds(
 ) -> Result<BTreeMap<Variant, Vec<RunStats>>, ComparisonError> {
     let mut order = [Variant::Plain, Variant::Synod];
     let mut runs = BTreeMap::from(order.map(|variant| (variant, Vec::new())));
-    if scenario == Scenario::Kafka {
+    if scenario.needs_kafka() {
         // An unmeasured run lets the broker's JVM compile its hot code.
-        isolated(measure(servers, scenario, Variant::Plain))?;
+        isolated(measure(servers, scenario, Variant::Synod))?;
     }
     for _ in 0..round_count {
         for variant in order {
@@ -224,11 +264,32 @@ async fn measure(
         Scenario::Kafka => {
             measure_backlog(servers, variant, MANY_KEYS, kafka::KafkaTopic::create().await?).await
         }
+        #[cfg(feature = "kafka")]
+        Scenario::KafkaOneKey => {
+            let message_count = if variant == Variant::Plain {
+                1000
+            } else {
+                MANY_KEYS.message_count
+            };
+            let topic = kafka::KafkaTopic::create_distant(variant).await?;
+            measure_backlog(
+                servers,
+                Variant::Synod,
+                Backlog {
+                    message_count,
+                    key_count: 1,
+                },
+                topic,
+            )
+            .await
+        }
         #[cfg(not(feature = "kafka"))]
-        Scenario::Kafka => {
+        Scenario::Kafka | Scenario::KafkaOneKey => {
             Err("this build has no Kafka client; add `--features synod-benchmarks/kafka`".into())
         }
-        Scenario::Latency => unreachable!("the latency is not compared"),
+        Scenario::Latency | Scenario::BlockedBacklog | Scenario::OldTransaction | Scenario::Idle => {
+            unreachable!("it has no plain variant")
+        }
     }
 }
 
@@ -264,7 +325,11 @@ async fn measure_backlog(
     destination: impl Destination,
 ) -> Result<RunStats, ComparisonError> {
     // Publishing a backlog takes longer than relaying it, so every round copies the same database.
-    let template = format!("backlog_{variant:?}_{}", backlog.key_count).to_lowercase();
+    let template = format!(
+        "backlog_{variant:?}_{}_{}",
+        backlog.key_count, backlog.message_count
+    )
+    .to_lowercase();
     if !servers.has_template(&template).await? {
         let url = servers.create_sales(None).await?;
         sender::publish_backlog(variant, &url, backlog).await?;

@@ -6,7 +6,7 @@ use crate::shop::{CUSTOMER_COUNT, sell};
 use sqlx::{Connection as _, PgConnection};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicI32, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use synod::BoxError;
 use synod::outbox::{Admin, Consumer, Delivery, Message, Outbox, SendError, Sink, sink_fn};
@@ -44,6 +44,8 @@ pub(super) struct Sender<D> {
     /// One for each writer.
     connections: Vec<Mutex<PgConnection>>,
     published_count: AtomicI32,
+    /// Messages that stay in the outbox.
+    blocked_count: AtomicU64,
     /// Spares the database from being polled during a run. Includes duplicates.
     delivered_count: Arc<AtomicUsize>,
 }
@@ -83,6 +85,7 @@ impl<D: Destination> Sender<D> {
             destination,
             connections,
             published_count: AtomicI32::new(0),
+            blocked_count: AtomicU64::new(0),
             delivered_count,
         }))
     }
@@ -91,6 +94,10 @@ impl<D: Destination> Sender<D> {
     pub(super) fn expect_backlog(&self, backlog: Backlog) {
         self.published_count
             .store(backlog.message_count, Ordering::Relaxed);
+    }
+
+    pub(super) fn expect_blocked(&self, count: u64) {
+        self.blocked_count.store(count, Ordering::Relaxed);
     }
 
     pub(super) fn start_relays(&self) -> Relays {
@@ -181,7 +188,11 @@ impl<D: Destination> Sender<D> {
     async fn is_empty(&self) -> Result<bool, ComparisonError> {
         Ok(match &self.publisher {
             Publisher::Plain => plain::is_empty(&mut *self.connections[0].lock().await).await?,
-            Publisher::Synod(_, admin) => admin.status().await?.iter().all(|queue| queue.pending_count == 0),
+            Publisher::Synod(_, admin) => admin
+                .status()
+                .await?
+                .iter()
+                .all(|queue| queue.pending_count == self.blocked_count.load(Ordering::Relaxed)),
         })
     }
 }

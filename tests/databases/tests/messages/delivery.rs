@@ -131,8 +131,8 @@ async fn h9_operators_requeue_discard_cancel_and_unsubscribe() {
     assert_eq!(admin.status().await.unwrap().len(), 1);
 }
 
-/// H9: a deadlock in a handler's own statement never counts as a failed attempt, however often it occurs. A statement
-/// timeout does, because it may never go away.
+/// H9: a few deadlocks in a handler's own statement do not count as failed attempts. A statement timeout does, because it
+/// may never go away.
 #[tokio::test]
 async fn h9_a_statement_timeout_makes_a_dead_letter_and_a_deadlock_does_not() {
     let (orders, billing) = (Database::new().await, Database::new().await);
@@ -163,6 +163,58 @@ async fn h9_a_statement_timeout_makes_a_dead_letter_and_a_deadlock_does_not() {
         .await
         .unwrap();
     billing.wait_for_effects("a", "deadlock 1").await;
+}
+
+/// H9: the database is up, so these handlers are not retried forever.
+#[tokio::test]
+async fn h9_handler_that_always_gets_a_transient_error_ends_in_a_dead_letter() {
+    let (orders, billing) = (Database::new().await, Database::new().await);
+    let inbox = Inbox::builder(&billing.store, BILLING).handle(TOPIC, async |delivery, mut tx| {
+        match &delivery.key[..] {
+            b"deadlock" => run(&mut tx, RAISE_DEADLOCK).await?,
+            b"killed" => run(&mut tx, super::KILL_OWN_CONNECTION).await?,
+            b"ignored" => drop(run(&mut tx, super::KILL_OWN_CONNECTION).await),
+            _ => {
+                (0..70_000)
+                    .fold(sqlx::query("SELECT 1"), sqlx::query::Query::bind)
+                    .execute(&mut *tx)
+                    .await?;
+            }
+        }
+        Ok(())
+    });
+    let service = Instance::start(&orders.url, consumer(BILLING, inbox.open().await.unwrap())).await;
+    for key in ["deadlock", "killed", "ignored", "parameters"] {
+        service.send(key, "1").await;
+    }
+    wait_for_counts(&service.admin, 0, 0, 4).await;
+}
+
+/// H9: 12 topics have more messages than there are connections, and no handler of theirs returns.
+#[tokio::test]
+async fn h9_hung_topics_leave_connections_for_a_healthy_one() {
+    let (billing, topics) = (
+        Database::new().await,
+        Vec::from_iter((0..12).map(|topic| topic.to_string())),
+    );
+    let inbox = Inbox::builder(&billing.store, BILLING).handler_timeout(Duration::from_secs(300));
+    let inbox = inbox.handle(TOPIC, async |delivery, mut tx| append(&delivery, &mut tx).await);
+    let inbox = topics.iter().fold(inbox, |inbox, topic| {
+        inbox.handle(topic, async |_, _tx| std::future::pending().await)
+    });
+    let intake = inbox.open().await.unwrap().intake().await.unwrap();
+    let message = |topic: &str, id: u32| synod::inbox::Delivery::new("shop", id.to_string(), topic);
+    intake
+        .accept(Vec::from_iter(
+            topics
+                .iter()
+                .flat_map(|topic| (0..4).map(|id| message(topic, id))),
+        ))
+        .await;
+    intake
+        .accept(vec![message(TOPIC, 1).with_key("a").with_body("1")])
+        .await;
+    billing.wait_for_effects("a", "1").await;
 }
 
 /// H1: fast handlers share a local transaction. Even if one of them ends it, every message is applied exactly once.
@@ -326,9 +378,9 @@ async fn h8_expired_rows_are_pruned_in_parts() {
     let billing = Database::new().await;
     // 140 × 140 rows, because MariaDB limits recursion to 1000 iterations. The last 140 have not expired.
     let many = format!(
-        "INSERT INTO {SCHEMA}synod_inbox (consumer, source, id, message_time, is_timed) \
+        "INSERT INTO {SCHEMA}synod_inbox (consumer, topic, source, id, digest, message_time, retained_since, is_timed) \
         WITH RECURSIVE n (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM n WHERE n < 140) \
-        SELECT 'billing', 'other', concat(a.n, '.', b.n), \
+        SELECT 'billing', 'topic', 'other', concat(a.n, '.', b.n), 0, TIMESTAMP '2019-01-01 00:00:00', \
         CASE WHEN a.n < 140 THEN TIMESTAMP '2020-01-01 00:00:00' ELSE TIMESTAMP '2200-01-01 00:00:00' END, TRUE \
         FROM n AS a CROSS JOIN n AS b"
     );

@@ -9,6 +9,9 @@ mod faults;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "fixture.rs"]
 mod fixture;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "publishing.rs"]
+mod publishing;
 
 use std::sync::LazyLock;
 
@@ -22,6 +25,20 @@ pub(super) static SERVER: LazyLock<PrivateServer> = LazyLock::new(|| crate::star
 
 /// Qualifies the name of one of Synod's tables.
 const SCHEMA: &str = "";
+
+const PUBLISH: &str =
+    "CALL synod_publish(?, ?, ?, ?, TIMESTAMP '1970-01-01 00:00:00' + INTERVAL ? * 1000 MICROSECOND)";
+
+/// Publishes every new row of `sent`.
+const CREATE_TRIGGER: &str = "CREATE TRIGGER announce AFTER INSERT ON sent FOR EACH ROW \
+    CALL synod_publish('orders.placed', NEW.body, NEW.name, NULL, NULL)";
+
+/// The number of key locks is fixed, so a few hundred keys show all that more would.
+const INSERT_MANY_KEYS: &str = "INSERT INTO sent (name, body) WITH RECURSIVE n (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM n WHERE n < 600) \
+    SELECT n, '' FROM n";
+
+/// Fails in every attempt, with an error that an outage could also cause.
+const KILL_OWN_CONNECTION: &str = "KILL CONNECTION_ID()";
 
 const SERIAL: &str = "BIGINT AUTO_INCREMENT PRIMARY KEY";
 

@@ -11,6 +11,9 @@ mod faults;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "fixture.rs"]
 mod fixture;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "publishing.rs"]
+mod publishing;
 
 use std::sync::LazyLock;
 
@@ -24,6 +27,20 @@ static SERVER: LazyLock<PrivateServer> = LazyLock::new(|| PrivateServer::postgre
 
 /// Qualifies the name of one of Synod's tables.
 const SCHEMA: &str = "synod.";
+
+const PUBLISH: &str = "SELECT synod.publish($1, $2, $3, $4::jsonb, to_timestamp($5::bigint / 1000.0))";
+
+/// Publishes every new row of `sent`.
+const CREATE_TRIGGER: &str = "CREATE FUNCTION announce() RETURNS trigger LANGUAGE plpgsql AS \
+    $$ BEGIN PERFORM synod.publish('orders.placed', NEW.body, key => NEW.name); RETURN NEW; END $$; \
+    CREATE TRIGGER announce AFTER INSERT ON sent FOR EACH ROW EXECUTE FUNCTION announce()";
+
+/// More keys than the server's lock table holds.
+const INSERT_MANY_KEYS: &str =
+    "INSERT INTO sent (name, body) SELECT n, '' FROM generate_series(1, 30000) AS n";
+
+/// Fails in every attempt, with an error that an outage could also cause.
+const KILL_OWN_CONNECTION: &str = "SELECT pg_terminate_backend(pg_backend_pid())";
 
 const SERIAL: &str = "SERIAL";
 

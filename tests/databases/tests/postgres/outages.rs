@@ -101,6 +101,7 @@ async fn existing_tables_are_kept_and_an_incompatible_schema_is_rejected() {
     let url = SERVER.create_database("of_version_1").unwrap();
     let mut admin = connect(&url).await;
     let first = include_str!("../../../../participant/src/stores/postgres/migrations/0001_initial.sql");
+    let first = first.replace("<schema>", "synod");
     let rows = "UPDATE synod.synod_resource SET schema_version = 1, id = decode(repeat('07', 16), 'hex'); \
                 INSERT INTO synod.synod_branch VALUES ('\\x01', 2, 3)";
     run(

@@ -1,4 +1,4 @@
-//! The load: concurrent transactions that publish numbered messages on shared keys.
+//! The load: concurrent transactions that publish numbered messages on shared keys, a third of them from SQL.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -204,9 +204,19 @@ impl SharedState {
     async fn publish(&self, tx: &mut PgConnection, plan: &Plan) -> Result<(), BoxError> {
         sleep(plan.pauses[0]).await;
         for (key, number) in &plan.messages {
-            self.outbox
-                .publish(tx, Message::new(TOPIC, number.to_string()).key(key))
-                .await?;
+            if number % 3 == 0 {
+                let publish = sqlx::query("SELECT synod.publish($1, $2::text, $3)");
+                publish
+                    .bind(TOPIC)
+                    .bind(number.to_string())
+                    .bind(key)
+                    .execute(&mut *tx)
+                    .await?;
+            } else {
+                self.outbox
+                    .publish(tx, Message::new(TOPIC, number.to_string()).key(key))
+                    .await?;
+            }
             let insert = sqlx::query("INSERT INTO published (key, number) VALUES ($1, $2)");
             insert.bind(key).bind(number).execute(&mut *tx).await?;
         }

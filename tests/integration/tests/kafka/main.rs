@@ -1,25 +1,15 @@
 //! The outbox and the inbox with a real Apache Kafka. The proof has its own broker, which it kills. The other tests
 //! share one, except for those that inject a broker's responses with librdkafka's mock.
 
-// Runs the module's unit tests, which the regular suite does not build.
-#[path = "../../../../participant/src/cloudevents/mod.rs"]
-mod cloudevents;
 mod fixture;
+mod order;
+mod python_sdk;
 mod sink;
 mod source;
-
-/// The library's private names that `cloudevents` imports.
-mod trace {
-    pub(crate) mod headers {
-        pub(crate) const TRACEPARENT: &str = "traceparent";
-        pub(crate) const TRACESTATE: &str = "tracestate";
-    }
-}
 
 use std::process::Stdio;
 
 use serde_json::Value;
-use synod::inbox;
 use synod_integration::kafka_broker::KafkaBroker;
 use synod_integration::proof;
 use synod_processes::process::{ChildProcess, command};

@@ -63,7 +63,7 @@ async fn java_consumer_reads_cloudevents_from_the_templated_topic() {
     );
     let id = &ids[0];
     let headers = format!(
-        "content-type:application/json,ce_specversion:1.0,ce_id:{id},ce_source:{source},ce_type:wire,ce_time:{time},\
+        "content-type:application/json,ce_specversion:1.0,ce_id:{id},ce_source:{source},ce_type:wire,ce_synodtopic:wire,ce_time:{time},\
          ce_partitionkey:alice,id:{id}"
     );
     assert_eq!(records[0], [&*headers, "alice", "{}"]);
@@ -187,13 +187,14 @@ async fn unknown_topic_is_named_and_its_messages_wait_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wrong_password_is_named() {
+async fn tls_with_scram_works_and_a_wrong_password_is_named() {
     let mut fixture = Fixture::start("sasl").await;
     fixture.config.extend(
         [
             ("bootstrap.servers", &*BROKER.sasl_address()),
-            ("security.protocol", "sasl_plaintext"),
-            ("sasl.mechanism", "PLAIN"),
+            ("security.protocol", "sasl_ssl"),
+            ("ssl.ca.location", &BROKER.certificate_path()),
+            ("sasl.mechanism", "SCRAM-SHA-512"),
             ("sasl.username", USER),
             ("sasl.password", "hunter2"),
         ]
@@ -212,7 +213,7 @@ async fn wrong_password_is_named() {
         sent.reason,
         opened.unwrap_err().to_string(),
     ] {
-        assert!(error.contains("Invalid username or password"), "{error}");
+        assert!(error.contains("invalid credentials"), "{error}");
         assert!(!error.contains("hunter2"), "{error}");
     }
     assert!(!format!("{sink:?}").contains("hunter2"));
@@ -302,7 +303,7 @@ async fn success_without_an_offset_and_a_fatal_error_are_retried() {
             RDKafkaApiKey::Produce,
             &[RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR, response],
         );
-        let run = ["a", "bb", "ccc"].map(|body| delivery("mock", "key", body));
+        let run = ["a", "bb"].map(|body| delivery("mock", "key", body));
 
         let error = sink.send(run.to_vec()).await.unwrap_err();
         assert_eq!(

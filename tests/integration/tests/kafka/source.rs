@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use synod::inbox::Inbox;
+use synod::inbox::{GAP_TOPIC, Inbox};
 use synod::kafka::KafkaSource;
 use synod::kafka::rdkafka::Offset;
+use synod::kafka::rdkafka::admin::{AdminClient, AdminOptions};
 use synod::kafka::rdkafka::consumer::{CommitMode, Consumer as _};
 use synod::outbox::{Admin, Message, MessageFilter, MessageState};
 use synod::stores::redb::RedbDatabase;
@@ -12,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
 
-use crate::fixture::{BROKER, Fixture, TIMEOUT, await_eq, list, log_count};
+use crate::fixture::{BROKER, Fixture, TIMEOUT, await_eq, create_topic, list, log_count};
 
 /// Stops a source, and sets its group's offset. The latter succeeds only when the source has left the group.
 async fn stop_and_rewind(fixture: &Fixture, source: KafkaSource) {
@@ -29,8 +30,8 @@ async fn inbox_reads_the_java_producer_and_parks_a_message_without_an_id() {
     let fixture = Fixture::start("console").await;
     let records = "ce_id:1,ce_source:shop,ce_type:placed\ta\ta1\n\
                    id:1\ta\ta2\n\
-                   ce_id:1,ce_source:shop\ta\tduplicate\n\
-                   id:1\ta\tduplicate\n\
+                   ce_id:1,ce_source:shop\ta\ta1\n\
+                   id:1\ta\ta2\n\
                    trace:7\tb\tb1\n\
                    id:2,synod-defect:forged\tc\tc1\n";
     let arguments = "--topic console --compression-codec gzip \
@@ -172,6 +173,82 @@ async fn h19_dropped_source_commits_no_unprocessed_message() {
     assert_eq!(fixture.applied().await, bodies);
 }
 
+/// Deleting records moves the start of the log, as retention does.
+#[tokio::test(flavor = "multi_thread")]
+async fn records_deleted_before_they_are_consumed_are_reported() {
+    let fixture = Fixture::start("gap").await;
+    let client: AdminClient<_> = fixture.config.create().unwrap();
+    let delete_up_to = async |offset| {
+        let (_, partitions) = fixture.group(Offset::Offset(offset));
+        client
+            .delete_records(&partitions, &AdminOptions::new())
+            .await
+            .unwrap();
+    };
+    let admin = Admin::inbox(&fixture.store);
+    let gaps = async || {
+        Vec::from_iter(
+            admin
+                .list(&MessageFilter::default().topic(GAP_TOPIC))
+                .await
+                .unwrap()
+                .into_iter()
+                .map(|gap| gap.id),
+        )
+    };
+    let mut expected = Vec::new();
+    // A new group has lost nothing. The second gap is followed by a record, and the third is not.
+    for (bodies, log_start, end, gap) in [
+        (["0", "1"], 1, 2, None),
+        (["2", "3"], 3, 4, Some("2-2")),
+        (["4", "5"], 6, 6, Some("4-5")),
+    ] {
+        fixture.produce(&bodies.map(|body| ("a", body))).await;
+        delete_up_to(log_start).await;
+        let source = fixture.consume(fixture.inbox()).await;
+        await_eq(Some(end), async || fixture.committed_offset()).await;
+        expected.extend(gap.map(|gap| format!("partition-0-offsets-{gap}")));
+        assert_eq!(gaps().await, expected);
+        drop(source);
+        // Succeeds only when the source has left the group.
+        let (consumer, end) = fixture.group(Offset::Offset(end));
+        await_eq(Ok(()), async || {
+            block_in_place(|| consumer.commit(&end, CommitMode::Sync))
+        })
+        .await;
+    }
+    assert_eq!(fixture.applied().await, ["1", "3"]);
+    assert_eq!(
+        log_count(&["ERROR", "of the topic `gap` before they were consumed"]),
+        2
+    );
+}
+
+/// The hung handler never times out.
+#[tokio::test(flavor = "multi_thread")]
+async fn hung_topic_is_parked_and_delays_no_other() {
+    let mut fixture = Fixture::start("healthy").await;
+    create_topic("hung", 1, &[]).await;
+    let inbox = fixture
+        .inbox()
+        .handler_timeout(2 * TIMEOUT)
+        .handle("hung", async |_, _tx| std::future::pending().await);
+    let inbox = inbox.open().await.unwrap();
+    let _source = KafkaSource::open(&fixture.config, &inbox, &["hung", "healthy"])
+        .await
+        .unwrap();
+    let keys = Vec::from_iter((0..64).map(|key| key.to_string()));
+    fixture.topic = "hung";
+    fixture
+        .produce(&Vec::from_iter(keys.iter().map(|key| (&**key, &**key))))
+        .await;
+    let admin = Admin::inbox(&fixture.store);
+    await_eq(64, async || list(&admin, MessageState::Pending).await.len()).await;
+    fixture.topic = "healthy";
+    fixture.produce(&[("1", "1")]).await;
+    await_eq(["1"], async || fixture.applied().await).await;
+}
+
 /// A second member with the same `group.instance.id` fences the first, which is fatal to its client.
 #[tokio::test(flavor = "multi_thread")]
 async fn source_continues_after_a_fatal_error() {
@@ -195,7 +272,11 @@ async fn source_continues_after_a_fatal_error() {
             .unwrap();
         let _source = runtime.block_on(async {
             let db = RedbDatabase::open(directory.path().join("intruder.redb")).unwrap();
-            let inbox = Inbox::builder(&db, "fenced").open().await.unwrap();
+            let inbox = Inbox::builder(&db, "fenced")
+                .handle("fenced", async |_, _| Ok(()))
+                .open()
+                .await
+                .unwrap();
             let source = KafkaSource::open(&config, &inbox, &["fenced"]).await.unwrap();
             tokio::task::yield_now().await;
             source

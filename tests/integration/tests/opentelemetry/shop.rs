@@ -38,7 +38,7 @@ orders server POST /orders
         orders client prepare shop_orders
           orders client delivery shop_orders
       orders internal try payment
-        orders client send steps:orders
+        orders client send steps:orders:payment
           orders internal confirm payment
       orders producer publish orders.placed
         orders client send orders.placed
@@ -54,7 +54,7 @@ orders server POST /orders
           inventory internal branch shop_inventory: the local transaction was dropped without `end`
       orders internal branch shop_orders
       orders internal try payment
-        orders client send steps:orders
+        orders client send steps:orders:payment
           orders internal cancel payment
       orders producer publish orders.placed
 ";

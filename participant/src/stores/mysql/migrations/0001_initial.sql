@@ -24,6 +24,8 @@ CREATE TABLE IF NOT EXISTS synod_outbox_subscription (
     -- The last relay that held the queue's lease.
     relay VARBINARY(64) NOT NULL DEFAULT '',
     lease_until DATETIME(3),
+    -- Whether that relay offers its lease to others.
+    is_failing BOOLEAN NOT NULL DEFAULT FALSE,
     -- Why that relay makes no progress.
     last_error MEDIUMTEXT CHARACTER SET utf8mb4,
     PRIMARY KEY (consumer, topic),
@@ -71,17 +73,21 @@ CREATE TABLE IF NOT EXISTS synod_outbox (
 -- Applied messages, kept for deduplication. The consumer is the name of the inbox.
 CREATE TABLE IF NOT EXISTS synod_inbox (
     consumer VARBINARY(255) NOT NULL,
+    topic VARBINARY(255) NOT NULL,
     source VARBINARY(255) NOT NULL,
     id VARBINARY(255) NOT NULL,
-    -- The time from which the row's retention is measured.
-    message_time DATETIME(3) NOT NULL,
+    -- Of the key and the body, to tell a duplicate from another message with the same id.
+    digest BIGINT NOT NULL,
     -- Whether the message has a time.
     is_timed BOOLEAN NOT NULL,
+    message_time DATETIME(3) NOT NULL,
+    -- The later of the message's time and the time at which it was applied.
+    retained_since DATETIME(3) NOT NULL,
     -- False until the message's handler has returned. Such a row is committed only if a handler ends the transaction,
     -- and counts as missing.
     is_applied BOOLEAN NOT NULL DEFAULT FALSE,
-    PRIMARY KEY (consumer, source, id),
-    INDEX by_time (consumer, is_timed, message_time)
+    PRIMARY KEY (consumer, topic, source, id),
+    INDEX by_time (consumer, is_timed, retained_since)
 ) ENGINE = InnoDB;
 -- The rows of messages from before an inbox's horizon may have been pruned.
 CREATE TABLE IF NOT EXISTS synod_inbox_horizon (

@@ -35,6 +35,8 @@ CREATE TABLE synod_outbox_subscription (
     -- The last relay that held the queue's lease.
     relay TEXT NOT NULL DEFAULT '',
     lease_until TIMESTAMPTZ(3),
+    -- Whether that relay offers its lease to others.
+    is_failing BOOLEAN NOT NULL DEFAULT FALSE,
     -- Why that relay makes no progress.
     last_error TEXT,
     PRIMARY KEY (topic, consumer)
@@ -64,26 +66,146 @@ CREATE TABLE synod_outbox (
     is_forced BOOLEAN NOT NULL DEFAULT FALSE,
     reason TEXT
 );
+-- A relay's read bound requires that a transaction has its id before it draws a number.
+ALTER TABLE synod_outbox ALTER sequence
+    SET DEFAULT CASE WHEN pg_current_xact_id() > '0' THEN nextval('synod_outbox_sequence_seq') END;
 -- The order of a queue. An ordinary message is only in this index and in the primary key.
 CREATE INDEX ON synod_outbox (consumer, topic, deliver_at, sequence) WHERE NOT is_dead;
 -- The rows that may block their key.
 CREATE INDEX ON synod_outbox (consumer, topic, message_key, retry_at) WHERE is_dead OR retry_at IS NOT NULL;
 -- Parked messages.
 CREATE INDEX ON synod_outbox (consumer, topic, message_key, id) WHERE consumer LIKE 'inbox:%';
+-- The cancels of steps.
+CREATE INDEX ON synod_outbox (topic, message_key) WHERE consumer = 'steps' AND message_key <> '';
+
+-- Locks a message's key until the transaction ends. The lock table is small, so a transaction that holds 512 keys locks
+-- the topic of any further one instead. A branch in doubt may hold a lock for a long time, so the wait has a limit even if
+-- the application has set none.
+CREATE FUNCTION synod_lock_key(topic TEXT, key BYTEA, default_timeout TEXT) RETURNS BOOLEAN LANGUAGE plpgsql AS $body$
+DECLARE
+    timeout TEXT := current_setting('lock_timeout');
+    topic_lock BIGINT := hashtextextended(topic, 'synod_outbox'::regclass::oid::bigint);
+    key_lock BIGINT := hashtextextended(encode(key, 'hex'), topic_lock);
+    entry TEXT := lpad(to_hex(key_lock), 16, '0');
+    held TEXT := coalesce(current_setting('synod.key_locks', TRUE), '');
+    ignored TEXT := set_config('lock_timeout', coalesce(nullif(timeout, '0'), default_timeout), TRUE);
+BEGIN
+    IF strpos(held, entry) = 0 AND octet_length(held) < 512 * 16 THEN
+        held := set_config('synod.key_locks', held || entry, TRUE);
+    END IF;
+    -- Unlike `PERFORM`, an assignment needs no executor.
+    IF strpos(held, entry) > 0 THEN
+        ignored := pg_advisory_xact_lock_shared(topic_lock)::text;
+        ignored := pg_advisory_xact_lock(key_lock)::text;
+    ELSE
+        ignored := pg_advisory_xact_lock(topic_lock)::text;
+    END IF;
+    RETURN set_config('lock_timeout', timeout, TRUE) IS NOT NULL;
+END
+$body$;
+
+-- Publishes a message in the current transaction, and returns its id. It repeats the checks of `Outbox::publish`.
+CREATE FUNCTION <schema>.publish(
+    topic TEXT, body BYTEA, key TEXT DEFAULT NULL, headers JSONB DEFAULT NULL, deliver_at TIMESTAMPTZ DEFAULT NULL
+) RETURNS UUID LANGUAGE plpgsql AS $body$
+#variable_conflict use_variable
+DECLARE
+    key_bytes BYTEA := convert_to(coalesce(key, ''), 'UTF8');
+    header_bytes BIGINT := 0;
+    header_count INT := 0;
+    header RECORD;
+    -- The library stores NUL as U+2400 and '0', and therefore U+2400 as itself and '1'.
+    stored_topic TEXT := replace(topic, chr(9216), chr(9216) || '1');
+    stored_headers TEXT := replace(coalesce(headers, '{}')::text, chr(9216), chr(9216) || '1');
+    problem TEXT;
+    -- A UUIDv7.
+    random TEXT := replace(gen_random_uuid()::text, '-', '');
+    id UUID := lpad(to_hex((extract(epoch FROM clock_timestamp()) * 1000)::bigint), 12, '0') || '7' || substr(random, 14);
+    due TIMESTAMPTZ := CASE WHEN deliver_at < 'epoch' THEN 'epoch' ELSE deliver_at END;
+BEGIN
+    IF jsonb_typeof(headers) <> 'object' THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'the headers must be a JSON object of strings';
+    END IF;
+    FOR header IN SELECT item.key AS name, item.value #>> '{}' AS value, jsonb_typeof(item.value) AS type FROM jsonb_each(headers) AS item LOOP
+        header_count := header_count + 1;
+        header_bytes := header_bytes + octet_length(convert_to(header.name || header.value, 'UTF8'));
+        problem := coalesce(problem, CASE
+            WHEN header.type <> 'string' THEN 'the headers must be a JSON object of strings'
+            WHEN octet_length(convert_to(header.name, 'UTF8')) NOT BETWEEN 1 AND 255
+                THEN format('invalid header name %s; it must be 1 to 255 bytes long, without NUL', to_json(header.name))
+            WHEN header.name IN ('ce-type', 'ce-subject') THEN CASE WHEN header.value ~ E'^$|[\\x01-\\x1f\\x7f-\\x9f]'
+                THEN format('the header `%s` must be text without control characters, and not empty', header.name) END
+            WHEN lower(header.name COLLATE "C") ~ '^(id$|cc$|bcc$|ce_|ce-|synod-)'
+                THEN format('the header `%s` is reserved; use another name', header.name)
+        END);
+    END LOOP;
+    IF coalesce(octet_length(convert_to(topic, 'UTF8')), 0) NOT BETWEEN 1 AND 249 THEN
+        RAISE invalid_parameter_value USING MESSAGE =
+            format('invalid topic name %s; it must be 1 to 249 bytes long, without NUL', coalesce(to_json(topic), 'null'));
+    ELSIF octet_length(key_bytes) > 512 THEN
+        RAISE program_limit_exceeded USING MESSAGE = format('the message''s key: %s bytes, but the limit is 512', octet_length(key_bytes));
+    ELSIF octet_length(body) > 524288 THEN
+        RAISE program_limit_exceeded USING MESSAGE = format('the message''s body: %s bytes, but the limit is 524288', octet_length(body));
+    ELSIF header_bytes > 8192 THEN
+        RAISE program_limit_exceeded USING MESSAGE = format('the message''s headers: %s bytes, but the limit is 8192', header_bytes);
+    END IF;
+    problem := CASE
+        WHEN body IS NULL THEN 'the message''s body is null; pass an empty one instead'
+        WHEN header_count > 64 THEN 'a message can have at most 64 headers'
+        WHEN problem IS NOT NULL THEN problem
+        WHEN due >= '9999-01-01 00:00:00+00' THEN 'the due time is after the year 9998'
+    END;
+    IF problem IS NOT NULL THEN
+        RAISE invalid_parameter_value USING MESSAGE = problem;
+    END IF;
+    IF key_bytes <> '' THEN
+        PERFORM synod_lock_key(stored_topic, key_bytes, '5s');
+    END IF;
+    INSERT INTO synod_outbox (consumer, topic, source, id, message_key, headers, body, message_time, deliver_at)
+    SELECT subscription.consumer, stored_topic, (SELECT 'urn:synod:' || encode(own.id, 'hex')::uuid FROM synod_resource AS own),
+        id, key_bytes, stored_headers, body, greatest(clock_timestamp(), due), due
+    FROM synod_outbox_subscription AS subscription
+    WHERE subscription.topic = stored_topic COLLATE "C" AND subscription.consumer NOT LIKE 'inbox:%';
+    IF NOT FOUND THEN
+        RAISE undefined_object USING MESSAGE =
+            format('no consumer subscribes to the topic `%s`; add one where the outbox is opened', topic);
+    END IF;
+    RETURN id;
+END
+$body$;
+CREATE FUNCTION <schema>.publish(
+    topic TEXT, body TEXT, key TEXT DEFAULT NULL, headers JSONB DEFAULT NULL, deliver_at TIMESTAMPTZ DEFAULT NULL
+) RETURNS UUID LANGUAGE sql AS $body$
+    SELECT <schema>.publish(topic, convert_to(body, 'UTF8'), key, headers, deliver_at)
+$body$;
+CREATE FUNCTION <schema>.publish(
+    topic TEXT, body JSONB, key TEXT DEFAULT NULL, headers JSONB DEFAULT NULL, deliver_at TIMESTAMPTZ DEFAULT NULL
+) RETURNS UUID LANGUAGE sql AS $body$
+    SELECT <schema>.publish(topic, body::text, key, '{"content-type": "application/json"}' || coalesce(headers, '{}'), deliver_at)
+$body$;
+CREATE FUNCTION <schema>.publish(
+    topic TEXT, body JSON, key TEXT DEFAULT NULL, headers JSONB DEFAULT NULL, deliver_at TIMESTAMPTZ DEFAULT NULL
+) RETURNS UUID LANGUAGE sql AS $body$
+    SELECT <schema>.publish(topic, body::jsonb, key, headers, deliver_at)
+$body$;
 
 -- Applied messages, kept for deduplication. The consumer is the name of the inbox.
 CREATE TABLE synod_inbox (
     consumer TEXT COLLATE "C" NOT NULL,
+    topic TEXT COLLATE "C" NOT NULL,
     source TEXT COLLATE "C" NOT NULL,
     id TEXT COLLATE "C" NOT NULL,
-    -- The time from which the row's retention is measured.
-    message_time TIMESTAMPTZ(3) NOT NULL,
+    -- Of the key and the body, to tell a duplicate from another message with the same id.
+    digest BIGINT NOT NULL,
     -- Whether the message has a time.
     is_timed BOOLEAN NOT NULL,
+    message_time TIMESTAMPTZ(3) NOT NULL,
+    -- The later of the message's time and the time at which it was applied.
+    retained_since TIMESTAMPTZ(3) NOT NULL,
     -- The id comes first, because it usually decides a comparison.
-    PRIMARY KEY (id, source, consumer)
+    PRIMARY KEY (id, source, topic, consumer)
 );
-CREATE INDEX ON synod_inbox (consumer, is_timed, message_time);
+CREATE INDEX ON synod_inbox (consumer, is_timed, retained_since);
 -- The rows of messages from before an inbox's horizon may have been pruned.
 CREATE TABLE synod_inbox_horizon (
     consumer TEXT COLLATE "C" PRIMARY KEY,

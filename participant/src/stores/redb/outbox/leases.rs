@@ -16,40 +16,47 @@ struct QueueLease {
     relay: String,
     renewed_at: UnixMillis,
     ttl_ms: u64,
+    is_failing: bool,
 }
 
 impl RelayLeases {
     /// Acquires or renews a lease. Returns `false` if another relay holds it.
-    pub(crate) fn claim(&mut self, queue: &Queue, relay: &str, ttl_ms: u64, now: UnixMillis) -> bool {
-        if self.holder(queue, now).is_some_and(|holder| holder != relay) {
+    pub(crate) fn claim(
+        &mut self,
+        queue: &Queue,
+        relay: &str,
+        is_failing: bool,
+        ttl_ms: u64,
+        now: UnixMillis,
+    ) -> bool {
+        let is_yielded = !is_failing && self.leases.get(queue).is_some_and(|lease| lease.is_failing);
+        if self.holder(queue, now).is_some_and(|holder| holder != relay) && !is_yielded {
             return false;
         }
         let lease = QueueLease {
             relay: relay.to_owned(),
             renewed_at: now,
             ttl_ms,
+            is_failing,
         };
         self.leases.insert(queue.clone(), lease);
         true
     }
 
-    pub(crate) fn resign(&mut self, relay: &str) {
-        self.leases.retain(|_, lease| lease.relay != relay);
+    pub(crate) fn resign(&mut self, relay: &str, queues: &[Queue]) {
+        self.leases
+            .retain(|queue, lease| lease.relay != relay || !queues.contains(queue));
     }
 
-    pub(crate) fn report(&mut self, queue: &Queue, error: &str) {
-        self.errors.insert(queue.clone(), error.to_owned());
+    pub(crate) fn report(&mut self, relay: &str, queue: &Queue, error: &str) {
+        if self.leases.get(queue).is_some_and(|lease| lease.relay == relay) {
+            self.errors.insert(queue.clone(), error.to_owned());
+        }
     }
 
     pub(crate) fn remove(&mut self, queue: &Queue) {
         self.leases.remove(queue);
         self.errors.remove(queue);
-    }
-
-    /// Returns the queues that `relay` was the last to claim.
-    pub(crate) fn queues_of(&self, relay: &str) -> Vec<Queue> {
-        let own = self.leases.iter().filter(|(_, lease)| lease.relay == relay);
-        own.map(|(queue, _)| queue.clone()).collect()
     }
 
     /// Fills in the relay and its error.

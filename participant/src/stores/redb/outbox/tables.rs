@@ -7,7 +7,7 @@
 //! | `synod:outbox_key` | queue, key, sequence number | index of the rows that are not scheduled |
 //! | `synod:outbox_head` | queue, sequence number | index of the first of those per key, and all without a key |
 //! | `synod:outbox_due` | queue, due time, sequence number | index of the scheduled rows |
-//! | `synod:outbox_parked` | queue, key, source, id | index of the parked rows |
+//! | `synod:outbox_parked` | queue, key, source, id, sequence number | index of the parked rows |
 //! | `synod:outbox_subscription` | topic, consumer | none |
 //!
 //! In a key, names are length-prefixed and numbers are big-endian.
@@ -276,11 +276,11 @@ impl<'tx> QueueWriter<'tx> {
         tx: &WriteTransaction,
         mut row: MessageRow,
         content: &[u8],
-    ) -> Result<(), AccessError> {
+    ) -> Result<Sequence, AccessError> {
         let sequence = Sequence(next_counter(tx, COUNTER_SEQUENCE)?);
         row.first_sequence = sequence;
         self.contents.insert(&sequence.0.to_be_bytes()[..], content)?;
-        self.link(sequence, &row)
+        self.link(sequence, &row).map(|()| sequence)
     }
 
     /// Like [`append`](Self::append), unless the queue already holds the message.
@@ -288,12 +288,18 @@ impl<'tx> QueueWriter<'tx> {
         &mut self,
         tx: &WriteTransaction,
         row: MessageRow,
-        content: &[u8],
+        content: &MessageContent,
     ) -> Result<(), AccessError> {
-        if self.parked.insert(&row.parked_key()[..], EMPTY)?.is_some() {
-            return Ok(());
+        let identity = row.parked_key();
+        for sequence in Sequences::numbered(&self.parked, &identity, 0)? {
+            if self.content(&self.row(sequence?)?)?.body == content.body {
+                return Ok(());
+            }
         }
-        self.append(tx, row, content)
+        let sequence = self.append(tx, row, &codec::encode(content))?;
+        self.parked
+            .insert(&numbered_key(&identity, sequence.0)[..], EMPTY)?;
+        Ok(())
     }
 
     /// Moves a scheduled row to the end of its queue.
@@ -313,7 +319,8 @@ impl<'tx> QueueWriter<'tx> {
 
     pub(crate) fn delete(&mut self, sequence: Sequence, row: &MessageRow) -> Result<(), AccessError> {
         self.contents.remove(&row.first_sequence.0.to_be_bytes()[..])?;
-        self.parked.remove(&row.parked_key()[..])?;
+        self.parked
+            .remove(&numbered_key(&row.parked_key(), sequence.0)[..])?;
         self.unlink(sequence, row)
     }
 

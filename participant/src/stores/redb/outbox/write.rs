@@ -2,7 +2,6 @@
 
 use ::redb::WriteTransaction;
 use serde::{Deserialize, Serialize};
-use synod_proto::codec;
 use synod_proto::ids::{Sequence, UnixMillis};
 
 use super::tables::{MessageContent, MessageRow, QueueWriter, RowState};
@@ -90,7 +89,7 @@ pub(crate) fn park(
         if let Some(failure) = failure {
             record_failure(&mut row, failure, now);
         }
-        tables.park(tx, row, &codec::encode(&content))?;
+        tables.park(tx, row, &content)?;
     }
     Ok(())
 }

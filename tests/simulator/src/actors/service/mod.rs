@@ -39,7 +39,7 @@ pub use message::ServiceMessage;
 pub(crate) use messages::{APPLIED, DISCARD_REASON, TOPICS, committed_messages};
 pub use messages::{ConsumerSetup, MessageHistory, MessageSetup, PublishedMessage, SharedMessageHistory};
 pub use process_state::CallResponse;
-pub(crate) use steps::STEP_TOPIC;
+pub(crate) use steps::STEP_TOPICS;
 pub use steps::{ReceivedPhase, SharedStepHistory, StepHistory, StepRecord, StepSetup};
 pub use store::{MAX_HEALTHY_DISK_US, StoreProfile};
 

@@ -55,6 +55,7 @@ pub(super) const REQUIRED: &[&str] = &[
     "deduplication rows pruned",
     "duplicate detected by the inbox",
     "duplicate from before the horizon",
+    "failing relay offered its lease",
     "handler timed out",
     "local transaction failed to publish",
     "local transaction published",
@@ -151,7 +152,12 @@ pub(super) fn setup_of(
         },
         timeout_us: random.between(1_000_000, 4_000_000),
         relay_count: pick(&mut random, &[1, 1, 1, 2]),
+        has_cut_off_relay: false,
         may_discard: true,
+    });
+    let consumers = consumers.map(|consumer| ConsumerSetup {
+        has_cut_off_relay: consumer.relay_count == 2 && consumer.timeout_us % 2 == 0,
+        ..consumer
     });
     let poison_ppm = match random.between(0, 2) {
         0 => 0,

@@ -10,7 +10,7 @@ use super::bank::BankWorkload;
 use crate::actors::ActorId;
 use crate::actors::databases::RowState;
 use crate::actors::provider::Provider;
-use crate::actors::service::{ConsumerSetup, STEP_TOPIC, ServiceSetup, SharedStepHistory, StepSetup};
+use crate::actors::service::{ConsumerSetup, STEP_TOPICS, ServiceSetup, SharedStepHistory, StepSetup};
 use crate::checkers::CheckKind;
 use crate::checkers::outcomes::branch_of;
 use crate::faults::{FaultSchedule, client_links};
@@ -32,6 +32,7 @@ pub const REQUIRED: &[&str] = &[
     "branch voted to abort because its intent was taken",
     "cancel after a failed try",
     "cancel after a successful try",
+    "cancel waited for that of a later step",
     "cancel without try",
     "cancellation failed",
     "cancelled after its release",
@@ -104,7 +105,7 @@ pub(super) fn enable(setup: &mut ServiceSetup, provider: ActorId, history: &Shar
     messages.consumers.push(ConsumerSetup {
         name: "steps".to_string(),
         to: provider,
-        topics: &[STEP_TOPIC],
+        topics: &STEP_TOPICS,
         options: RelayOptions {
             max_attempts: 2,
             max_backoff: Duration::from_secs(2),
@@ -112,6 +113,7 @@ pub(super) fn enable(setup: &mut ServiceSetup, provider: ActorId, history: &Shar
         },
         timeout_us: random.between(500_000, 2_000_000),
         relay_count: pick(&mut random, &[1, 1, 2]),
+        has_cut_off_relay: false,
         may_discard: false,
     });
     setup.steps = Some(StepSetup {

@@ -99,7 +99,9 @@ async fn apply(messages: &Rc<Messaging>, process: &Rc<ProcessState>, batch: Batc
         messages.handle(process, delivery, tx)
     };
     // redb ignores the timeout.
-    let result = simulation::apply(&store, &messages.setup.name, &deliveries, Duration::MAX, handle).await;
+    let result = simulation::apply(&store, &messages.setup.name, &deliveries, Duration::MAX, handle)
+        .await
+        .map(drop);
     record(messages, &deliveries, handled_count, &result);
     if let Some(retention) = messages.setup.retention
         && !inbox.is_prune_planned.replace(true)

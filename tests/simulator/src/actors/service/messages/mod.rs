@@ -3,7 +3,7 @@
 //!
 //! | file | simulates |
 //! |---|---|
-//! | this one | `outbox/relay.rs`: subscribing and polling |
+//! | this one | `outbox/poller.rs`: subscribing and polling |
 //! | `relay` | `outbox/worker.rs` and a sink: one relay of one queue |
 //! | `inbox` | `inbox`: scheduling, applying and pruning |
 //! | `operator` | an operator who resolves dead letters |
@@ -32,7 +32,6 @@ use std::cell::{Cell, RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
-use std::time::Duration;
 use synod::outbox::SendError;
 use synod::outbox::store::{OutboxStore as _, Queue};
 use synod::resource::ResourceError;
@@ -56,6 +55,8 @@ pub struct ConsumerSetup {
     pub timeout_us: Micros,
     /// Number of relays per queue. They share one lease, as if each believed that it held it.
     pub relay_count: usize,
+    /// The relays compete for the lease instead, and the first one can never reach the consumer.
+    pub has_cut_off_relay: bool,
     /// Whether the operator may discard its dead letters.
     pub may_discard: bool,
 }
@@ -171,7 +172,8 @@ impl Messaging {
                 process.clock.sleep(POLL_INTERVAL_US).await;
             }
             for (consumer, queue) in own.queues() {
-                let relays = (0..consumer.relay_count).map(|_| SimRelay::new(&process, consumer, &queue));
+                let relays =
+                    (0..consumer.relay_count).map(|number| SimRelay::new(&process, consumer, &queue, number));
                 own.relays.borrow_mut().extend(relays);
             }
             own.publish_periodically(&process).await;
@@ -291,10 +293,15 @@ impl Messaging {
             self.empty_at.set(Some(self.disk.borrow().operation_count()));
             return Ok(());
         }
-        let (tables, name) = (store.outbox_tables(), &self.setup.name);
-        let queues: Vec<Queue> = self.queues().map(|(_, queue)| queue).collect();
-        tables.claim(name, &queues, Duration::from_secs(4)).await?;
-        let ready = tables.poll(name).await?;
+        let tables = store.outbox_tables();
+        let relays = self.relays.borrow().clone();
+        for relay in relays {
+            relay.claim(self, process, &*tables).await?;
+        }
+        let queues = self
+            .queues()
+            .map(|(consumer, queue)| (queue, consumer.options.policy));
+        let ready = tables.poll(&Vec::from_iter(queues)).await?;
         for relay in self
             .relays
             .borrow()

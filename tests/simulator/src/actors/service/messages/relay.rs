@@ -11,8 +11,10 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
-use synod::outbox::store::{MessageFilter, OutboxStore as _, Queue, Side};
+use std::time::Duration;
+use synod::outbox::store::{MessageFilter, OutboxStore as _, OutboxTables, Queue, Side};
 use synod::outbox::{Delivery, SendError, SendErrorKind};
+use synod::resource::ResourceError;
 use synod_coordinator_core::random::Random;
 use synod_participant_core::Timestamp;
 use synod_participant_core::relay::{Operation, Relay, RelayResults, RunId};
@@ -22,20 +24,31 @@ use synod_proto::ids::Sequence;
 const LATE_PPM: u64 = 40_000;
 const MAX_LATE_US: Micros = 10_000_000;
 
+/// As in the library.
+const LEASE_TTL: Duration = Duration::from_secs(4);
+
 pub(super) struct SimRelay {
     pub(super) queue: Queue,
     consumer: ConsumerSetup,
+    /// Among the relays of its queue.
+    number: usize,
     core: RefCell<Relay>,
     /// The first message of each run in flight.
     in_flight: RefCell<BTreeMap<RunId, String>>,
 }
 
 impl SimRelay {
-    pub(super) fn new(process: &ProcessState, consumer: &ConsumerSetup, queue: &Queue) -> Rc<Self> {
+    pub(super) fn new(
+        process: &ProcessState,
+        consumer: &ConsumerSetup,
+        queue: &Queue,
+        number: usize,
+    ) -> Rc<Self> {
         let seed = process.random(Random::next_u64);
         Rc::new(Self {
             queue: queue.clone(),
             consumer: consumer.clone(),
+            number,
             core: RefCell::new(Relay::new(process.now(), consumer.options.clone(), seed)),
             in_flight: RefCell::default(),
         })
@@ -59,6 +72,29 @@ impl SimRelay {
 
     pub(super) fn on_ready(&self, process: &ProcessState) {
         self.core.borrow_mut().on_ready(process.now());
+    }
+
+    /// Competes for the lease, unless the relays of the queue share it.
+    pub(super) async fn claim(
+        &self,
+        messages: &Messaging,
+        process: &ProcessState,
+        tables: &dyn OutboxTables,
+    ) -> Result<(), ResourceError> {
+        if !self.consumer.has_cut_off_relay {
+            return Ok(());
+        }
+        let (name, queues) = (self.number.to_string(), [self.queue.clone()]);
+        let is_failing = self.core.borrow().is_failing(process.now());
+        let has_lease = !tables
+            .claim(&name, &queues, is_failing, LEASE_TTL)
+            .await?
+            .is_empty();
+        if is_failing && has_lease {
+            messages.count("failing relay offered its lease");
+        }
+        self.core.borrow_mut().on_lease(process.now(), has_lease);
+        Ok(())
     }
 
     /// Starts the runs and the operation that are due.
@@ -126,6 +162,9 @@ impl SimRelay {
         process: &ProcessState,
         run: Vec<Delivery>,
     ) -> Result<(), SendError> {
+        if self.consumer.has_cut_off_relay && self.number == 0 {
+            return Err(SendError::unavailable("cut off"));
+        }
         let (number, (responder, response)) = (process.next(), oneshot::channel());
         messages.calls.borrow_mut().insert(number, responder);
         process.send(self.consumer.to, ServiceMessage::Deliver { number, run });

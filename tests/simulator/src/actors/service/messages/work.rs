@@ -183,7 +183,8 @@ impl Messaging {
             seen.handler_count += 1;
             (number, *seen)
         };
-        let classify = |error: ResourceError| simulation::classify_handler_error(error.into());
+        let classify =
+            |error: ResourceError| simulation::classify_handler_error(error.into(), delivery.attempt);
         let row = [&[u8::from(delivery.is_forced)], delivery.id.as_bytes()].concat();
         tx.put(APPLIED, number.to_be_bytes(), row)
             .await

@@ -1,11 +1,12 @@
 //! Drives the cancellation plan, for this process and for another instance of its service. This module makes no
 //! decisions.
 
-use super::{STEP_TOPIC, SimSteps};
+use super::{STEP_TOPIC, SimSteps, topic_of};
 use crate::actors::service::process_state::ProcessState;
 use crate::schedule::Micros;
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use synod::outbox::DeadLetterPolicy;
 use synod::resource::{BranchState, ResourceError, ResourceManager as _};
 use synod::steps::StepStore as _;
 use synod::steps::simulation;
@@ -42,24 +43,28 @@ impl SimSteps {
         };
         let intents = store.redb.list_intents(STEP_TOPIC).await?;
         self.is_known_empty.set(intents.is_empty());
-        let plan = plan_cancellations(&intents, &released, process.clock.wall().plus(skew_ms));
-        for &id in plan.iter().flatten() {
+        let mut plan = plan_cancellations(&intents, &released, process.clock.wall().plus(skew_ms));
+        for &id in &plan {
             self.history().note_selected(id);
         }
-        for steps in plan {
+        process.disk_latency().await;
+        let planned_count = plan.len();
+        simulation::remove_waiting(&store.redb, STEP_TOPIC, DeadLetterPolicy::HoldKey, &mut plan).await?;
+        if plan.len() < planned_count {
+            self.count("cancel waited for that of a later step");
+        }
+        for id in plan {
             // The rows can change before the canceller locks them.
             process.disk_latency().await;
-            let cancelled_count = simulation::cancel(&store.redb, STEP_TOPIC, &steps).await?;
-            let (cancelled, skipped) = steps.split_at(cancelled_count);
-            for id in cancelled {
-                self.count(self.cause_of_cancellation(id, &released));
-            }
-            if let Some(id) = skipped.first() {
-                self.count(match store.redb.status(&id.branch).await? {
-                    BranchState::Prepared => "canceller skipped an in-doubt intent",
-                    _ => "canceller found an intent taken",
-                });
-            }
+            self.count(
+                match simulation::cancel(&store.redb, id, |_| topic_of(id)).await? {
+                    Some(_) => self.cause_of_cancellation(&id, &released),
+                    None => match store.redb.status(&id.branch).await? {
+                        BranchState::Prepared => "canceller skipped an in-doubt intent",
+                        _ => "canceller found an intent taken",
+                    },
+                },
+            );
         }
         Ok(())
     }

@@ -34,8 +34,11 @@ use synod_participant_core::scope::StepStart;
 use synod_participant_core::step::{Intent, Phase, StepId};
 use synod_proto::ids::BranchId;
 
-/// The topic of confirms and cancels.
-pub(crate) const STEP_TOPIC: &str = "steps:bank";
+/// The topic of the intents.
+const STEP_TOPIC: &str = "steps:bank";
+
+/// The topics of confirms and cancels. Consecutive steps are of different kinds.
+pub(crate) const STEP_TOPICS: [&str; 2] = ["steps:bank:even", "steps:bank:odd"];
 
 /// Configuration of a service's steps.
 #[derive(Clone, Debug)]
@@ -192,7 +195,8 @@ impl SimStepBranch {
         let confirming = async {
             let mut tx = store.begin(&context).await?;
             for &SimStepGuard { id, .. } in &steps {
-                simulation::confirm(store, &mut tx, STEP_TOPIC, id, encode(Phase::Confirm, id)).await?;
+                let message = synod::outbox::Message::new(topic_of(id), encode(Phase::Confirm, id));
+                simulation::confirm(store, &mut tx, id, Some(message)).await?;
             }
             Ok::<_, ResourceError>(tx)
         };
@@ -232,6 +236,10 @@ fn admit(scope: &SimScope, branch: BranchId) -> Result<BranchContext, String> {
         return Err("the transaction has ended".to_string());
     }
     scope.context_of(branch)
+}
+
+fn topic_of(id: StepId) -> String {
+    STEP_TOPICS[id.number as usize % 2].to_owned()
 }
 
 /// Returns the body of a confirm or cancel message.

@@ -1,0 +1,218 @@
+//! Passes the CloudEvents of HTTP requests to an inbox.
+
+use std::convert::Infallible;
+use std::task::{Context, Poll};
+
+use axum_core::extract::Request;
+use axum_core::response::{IntoResponse as _, Response};
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, StreamExt as _};
+use http::header::{ALLOW, RETRY_AFTER, WWW_AUTHENTICATE};
+use http::{HeaderValue, Method, StatusCode};
+use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
+
+use super::wire::{self, BrokerMessage, CONTENT_TYPE};
+use super::{HttpAccess, SourceOptions};
+use crate::inbox::{DEFECT_HEADER, Delivery, Inbox, InboxError};
+use crate::outbox::{SendErrorKind, Sink as _, check_name};
+
+/// The fields of a [`Delivery`] that are not part of the event, because they differ between attempts.
+pub(super) const ATTEMPT_HEADER: &str = "synod-attempt";
+pub(super) const FORCED_HEADER: &str = "synod-forced";
+
+/// The headers that describe a request or its sender, and not the message.
+pub(super) const TRANSPORT_HEADERS: [&str; 10] = [
+    "authorization",
+    "connection",
+    "content-length",
+    "cookie",
+    "expect",
+    "host",
+    "proxy-authorization",
+    "te",
+    "transfer-encoding",
+    "upgrade",
+];
+
+/// Leaves space for the largest message in structured mode, as base64 or as a string with escapes.
+const MAX_REQUEST_BYTES: usize = 4 * MAX_MESSAGE_BODY_BYTES;
+
+/// An axum route that passes [CloudEvents](super) in binary or structured mode to an [`Inbox`], following the HTTP binding
+/// and the webhook specification 1.0. Cheap to clone.
+///
+/// ```
+/// use synod::cloudevents::{HttpAccess, InboxRoute};
+///
+/// # fn run(inbox: synod::inbox::Inbox, token: String) -> Result<(), synod::BoxError> {
+/// let events = InboxRoute::new(&inbox, "orders.placed", HttpAccess::BearerToken(token))?;
+/// let routes: axum::Router = axum::Router::new().route_service("/events", events);
+/// # Ok(())
+/// # }
+/// ```
+/// | status | meaning |
+/// |---|---|
+/// | 204 | The message's effect has committed, now or earlier. |
+/// | 400, 413, 415 | The request is not a CloudEvent with an id, exceeds 2 MiB, or is a batch or in another format than JSON. |
+/// | 401, 403 | The sender is not authorized. |
+/// | 422 | The message needs an operator, for example because it repeats an id with another body. |
+/// | 500 | The handler has failed. |
+/// | 503, with `Retry-After` | The inbox's database is unavailable, or its queue is full. |
+///
+/// The sender keeps a message until it gets 204, and retries it; nothing is parked. A key's messages are in order if the
+/// sender awaits each response. `OPTIONS` is answered as the specification's abuse protection asks. The header
+/// `synod-forced: true` carries `requeue --force`, and any authorized sender can set it.
+#[derive(Clone, Debug)]
+pub struct InboxRoute {
+    inbox: Inbox,
+    topic: String,
+    access: HttpAccess,
+    options: SourceOptions,
+}
+
+type Rejection = (StatusCode, String);
+
+impl InboxRoute {
+    /// Creates a route whose messages go to the handler for `topic`.
+    ///
+    /// # Errors
+    /// [`InboxError::Invalid`] if the inbox has no such handler, or the bearer token is empty.
+    pub fn new(inbox: &Inbox, topic: &str, access: HttpAccess) -> Result<Self, InboxError> {
+        Self::with_options(inbox, topic, access, SourceOptions::default())
+    }
+
+    /// Like [`new`](Self::new), with options.
+    ///
+    /// # Errors
+    /// Same as `new`.
+    pub fn with_options(
+        inbox: &Inbox,
+        topic: &str,
+        access: HttpAccess,
+        options: SourceOptions,
+    ) -> Result<Self, InboxError> {
+        check_name("topic", topic)
+            .and(access.check())
+            .map_err(InboxError::Invalid)?;
+        options.check_handler(inbox, topic)?;
+        let (inbox, topic) = (inbox.clone(), topic.to_owned());
+        Ok(Self {
+            inbox,
+            topic,
+            access,
+            options,
+        })
+    }
+
+    async fn respond(self, request: Request) -> Response {
+        let origin = request.headers().get("webhook-request-origin").cloned();
+        let is_handshake = request.method() == Method::OPTIONS;
+        let handled = match self.access.authorize(request.headers(), request.extensions()) {
+            Ok(()) if is_handshake => Ok(()),
+            Ok(()) if request.method() == Method::POST => self.apply(request).await,
+            Ok(()) => Err((StatusCode::METHOD_NOT_ALLOWED, "use POST".into())),
+            Err(denial) => Err(denial),
+        };
+        let mut response = handled.map(|()| StatusCode::NO_CONTENT).into_response();
+        let (status, headers) = (response.status(), response.headers_mut());
+        headers.insert(ALLOW, HeaderValue::from_static("OPTIONS, POST"));
+        match (status, origin) {
+            (StatusCode::UNAUTHORIZED, _) => {
+                _ = headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+            }
+            (StatusCode::SERVICE_UNAVAILABLE, _) => _ = headers.insert(RETRY_AFTER, 1.into()),
+            (StatusCode::NO_CONTENT, Some(origin)) if is_handshake => {
+                headers.insert("webhook-allowed-origin", origin);
+                headers.insert("webhook-allowed-rate", HeaderValue::from_static("*"));
+            }
+            _ => {}
+        }
+        response
+    }
+
+    async fn apply(&self, request: Request) -> Result<(), Rejection> {
+        let applied = self.inbox.send(vec![self.decode(request).await?]).await;
+        applied.map_err(|error| {
+            let status = match error.kind {
+                SendErrorKind::Unavailable | SendErrorKind::Interrupted => StatusCode::SERVICE_UNAVAILABLE,
+                SendErrorKind::Rejected => StatusCode::INTERNAL_SERVER_ERROR,
+                SendErrorKind::Permanent => StatusCode::UNPROCESSABLE_ENTITY,
+            };
+            (status, error.reason)
+        })
+    }
+
+    async fn decode(&self, request: Request) -> Result<Delivery, Rejection> {
+        let (parts, body) = request.into_parts();
+        let text = |name| parts.headers.get(name).and_then(|value| value.to_str().ok());
+        let media_type = wire::media_type(text(CONTENT_TYPE).unwrap_or_default());
+        if media_type.starts_with("application/cloudevents") && media_type != "application/cloudevents+json" {
+            let reason = "send one event per request, in binary mode or as `application/cloudevents+json`";
+            return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, reason.into()));
+        }
+        let (mut chunks, mut body) = (body.into_data_stream(), Vec::new());
+        while let Some(chunk) = chunks.next().await {
+            body.extend_from_slice(&chunk.map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()))?);
+            if body.len() > MAX_REQUEST_BYTES {
+                return Err((
+                    StatusCode::PAYLOAD_TOO_LARGE,
+                    format!("the limit is {MAX_REQUEST_BYTES} bytes"),
+                ));
+            }
+        }
+        let headers = parts
+            .headers
+            .iter()
+            .filter_map(|(name, value)| match name.as_str() {
+                ATTEMPT_HEADER | FORCED_HEADER | "accept" | "accept-encoding" => None,
+                name if TRANSPORT_HEADERS.contains(&name) => None,
+                name if name.starts_with("ce-") => Some((name.to_owned(), percent_decode(value.as_bytes()))),
+                name => Some((name.to_owned(), value.as_bytes().to_vec())),
+            });
+        let message = BrokerMessage {
+            origin: self.topic.clone(),
+            headers: headers.collect(),
+            body: Some(body.into()),
+            ..BrokerMessage::default()
+        };
+        let mut delivery = wire::decode(message, &self.options);
+        if let Some(defect) = delivery.headers.remove(DEFECT_HEADER) {
+            return Err((StatusCode::BAD_REQUEST, defect));
+        }
+        let attempt = text(ATTEMPT_HEADER).and_then(|attempt| attempt.parse().ok());
+        Ok(delivery
+            .with_attempt(attempt.unwrap_or(1))
+            .with_forced(text(FORCED_HEADER) == Some("true")))
+    }
+}
+
+impl tower::Service<Request> for InboxRoute {
+    type Response = Response;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request) -> Self::Future {
+        self.clone().respond(request).map(Ok).boxed()
+    }
+}
+
+/// Keeps a `%` that starts no escape, because most SDKs do not encode it.
+fn percent_decode(mut bytes: &[u8]) -> Vec<u8> {
+    let digit = |byte: &u8| u8::try_from(char::from(*byte).to_digit(16)?).ok();
+    let mut decoded = Vec::with_capacity(bytes.len());
+    while let [first, rest @ ..] = bytes {
+        bytes = rest;
+        if let (b'%', [high, low, rest @ ..]) = (first, rest)
+            && let Some((high, low)) = digit(high).zip(digit(low))
+        {
+            decoded.push(high << 4 | low);
+            bytes = rest;
+        } else {
+            decoded.push(*first);
+        }
+    }
+    decoded
+}

@@ -1,0 +1,163 @@
+//! Publishing from SQL, compared with the library.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use sqlx::Connection as _;
+use synod::outbox::{Admin, Message, MessageFilter, Outbox, sink_fn};
+use synod::{MessageId, UnixMillis};
+use tokio::time::sleep;
+
+use super::fixture::{Database, connect, insert, run};
+use super::{CREATE_TRIGGER, Connection, INSERT_MANY_KEYS, PUBLISH, SERVER, Store};
+use crate::messages::{TOPIC, consumer};
+
+#[derive(Clone, Debug, Default)]
+struct Case {
+    topic: String,
+    key: String,
+    body: Vec<u8>,
+    headers: BTreeMap<String, String>,
+    due_ms: Option<u64>,
+}
+
+fn cases() -> Vec<Case> {
+    let case = |change: &dyn Fn(&mut Case)| {
+        let mut case = Case {
+            topic: TOPIC.into(),
+            ..Case::default()
+        };
+        change(&mut case);
+        case
+    };
+    let mut cases = Vec::new();
+    for topic in ["", "Orders.placed", "orders.placed ", "␀0 ü"] {
+        cases.push(case(&|case| case.topic = topic.into()));
+    }
+    for extra in [0, 1] {
+        cases.extend([
+            case(&|case| case.topic = "t".repeat(249 + extra)),
+            case(&|case| case.key = "ü".repeat(256) + &"k".repeat(extra)),
+            case(&|case| case.body = vec![0xff; (512 << 10) + extra]),
+            case(&|case| case.headers = [("n".repeat(255 + extra), String::new())].into()),
+            case(&|case| case.headers = [("n".into(), "ü".repeat(4095) + &"v".repeat(1 + extra))].into()),
+            case(&|case| {
+                case.headers = (0..64 + extra)
+                    .map(|name| (name.to_string(), String::new()))
+                    .collect();
+            }),
+            case(&|case| case.due_ms = Some(253_370_764_799_999 + extra as u64)),
+        ]);
+    }
+    for name in [
+        "",
+        "ID",
+        "idea",
+        "bcc",
+        "CE_x",
+        "ce-id",
+        "Ce-Type",
+        "ce-type",
+        "ce-subject",
+        "synod-a",
+        "a \"b\".*",
+    ] {
+        for value in ["", "a\n", "␀0 \\ \" 🦀"] {
+            cases.push(case(&|case| case.headers = [(name.into(), value.into())].into()));
+        }
+    }
+    cases
+}
+
+async fn open() -> (Database, Outbox<Store>, String) {
+    let orders = Database::new().await;
+    let outbox = ["billing", "mail"]
+        .into_iter()
+        .fold(Outbox::builder(&orders.store), |outbox, name| {
+            outbox.consumer(consumer(name, sink_fn(async |_| Ok(()))).topic("␀0 ü"))
+        });
+    let owner_url = format!("{}/{}", SERVER.url(), orders.name);
+    (orders, outbox.open_without_relay().await.unwrap(), owner_url)
+}
+
+async fn publish_in_sql(tx: &mut Connection, case: &Case) -> Result<(), sqlx::Error> {
+    let query = sqlx::query(PUBLISH)
+        .bind(&case.topic)
+        .bind(&case.body)
+        .bind(&case.key);
+    let query = query.bind(serde_json::to_string(&case.headers).unwrap());
+    query
+        .bind(case.due_ms.map(u64::cast_signed))
+        .execute(tx)
+        .await
+        .map(drop)
+}
+
+#[tokio::test]
+async fn sql_and_the_library_store_the_same_messages_and_raise_the_same_errors() {
+    let (orders, outbox, owner_url) = open().await;
+    let (admin, mut connection) = (Admin::outbox(&orders.store), connect(&owner_url).await);
+    let mut filter = MessageFilter::default();
+    for case in cases() {
+        let mut message = Message::new(&case.topic, case.body.clone()).key(&case.key);
+        message = case
+            .headers
+            .iter()
+            .fold(message, |message, (name, value)| message.header(name, value));
+        message = case
+            .due_ms
+            .into_iter()
+            .fold(message, |message, ms| message.deliver_at(UnixMillis(ms)));
+        let mut tx = connection.begin().await.unwrap();
+        let results = (
+            outbox.publish(&mut tx, message).await,
+            publish_in_sql(&mut tx, &case).await,
+        );
+        match results {
+            (Ok(_), Ok(())) => tx.commit().await.unwrap(),
+            (Err(expected), Err(sqlx::Error::Database(found))) => {
+                // MySQL cuts a message to 128 characters, and only the library has a time in milliseconds.
+                let is_same = expected.to_string().starts_with(found.message())
+                    || found.message().starts_with("the due time");
+                assert!(is_same, "{expected} / {found}");
+                continue;
+            }
+            results => panic!("{results:?} for {:?} {:?}", case.topic, case.headers),
+        }
+        let rows = admin.list(&filter).await.unwrap();
+        assert_eq!((rows.len(), rows[0].state), (4, rows[3].state));
+        filter.after = rows[3].sequence;
+        let [library, mut sql] = [admin.content(&rows[0].id).await, admin.content(&rows[3].id).await]
+            .map(|found| found.unwrap().unwrap());
+        assert_eq!(sql.id.parse::<MessageId>().unwrap().to_string(), sql.id);
+        assert!(sql.time.unwrap().0.abs_diff(library.time.unwrap().0) < 60_000);
+        (sql.id, sql.time) = (library.id.clone(), library.time);
+        assert_eq!(sql, library);
+    }
+}
+
+/// H4: also after so many keys that PostgreSQL locks the topic instead.
+#[tokio::test]
+async fn h4_trigger_takes_the_same_key_lock_as_the_library() {
+    let (orders, outbox, owner_url) = open().await;
+    let (admin, mut first, mut second) = (
+        Admin::outbox(&orders.store),
+        connect(&owner_url).await,
+        connect(&orders.url).await,
+    );
+    run(&mut first, CREATE_TRIGGER).await.unwrap();
+    for (key, before) in [("few", "SELECT 1"), ("many", INSERT_MANY_KEYS)] {
+        let mut tx = first.begin().await.unwrap();
+        run(&mut tx, before).await.unwrap();
+        insert(&mut tx, "sent", key, "1").await.unwrap();
+        let mut waiting = second.begin().await.unwrap();
+        let mut publishing = Box::pin(outbox.publish(&mut waiting, Message::new(TOPIC, "2").key(key)));
+        tokio::select! {
+            published = &mut publishing => panic!("it did not wait: {published:?}"),
+            () = sleep(Duration::from_millis(300)) => tx.commit().await.unwrap(),
+        }
+        let id = publishing.await.unwrap().to_string();
+        waiting.commit().await.unwrap();
+        assert_eq!(admin.content(&id).await.unwrap().unwrap().body, "2");
+    }
+}
