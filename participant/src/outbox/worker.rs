@@ -99,7 +99,8 @@ impl QueueWorker {
             let now = clock.now();
             let has_lease = *is_held.borrow_and_update();
             core.on_lease(now, has_lease);
-            lease.is_failing.store(core.is_failing(now), Ordering::Relaxed);
+            let is_failing = core.is_failing(now);
+            lease.is_failing.store(is_failing, Ordering::Relaxed);
             while let Some((id, run)) = core.poll_run(now) {
                 runs.push(self.send(id, run));
             }
@@ -130,7 +131,7 @@ impl QueueWorker {
                 () = self.published.notified() => core.on_published(clock.now()),
                 () = lease.ready.notified() => core.on_ready(clock.now()),
                 _ = is_held.changed() => has_lease_changed = true,
-                _ = health.tick(), if has_lease => {}
+                _ = health.tick(), if has_lease || is_failing => {}
                 () = clock.sleep_until(core.next_timeout()) => {}
             }
         }

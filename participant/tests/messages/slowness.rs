@@ -110,18 +110,26 @@ async fn relay_yields_for_one_unavailable_message_although_it_delivers_others() 
             Ok(())
         }
     });
-    let (first, _relay) = Sender::start(consumer("billing", old)).await;
+    let (first, _relay) = Sender::start(consumer("billing", old.clone())).await;
     sleep(SECOND / 10).await;
-    let new = RecordingSink::accepting();
-    let _relay = Sender::open(&first.store, &[consumer("billing", new.clone())])
-        .await
-        .relay();
+    let new = RecordingSink::new(|message| match &message.key[..] {
+        b"obsolete" => Err(SendError::unavailable("unknown")),
+        _ => Ok(()),
+    });
+    let second = Sender::open(&first.store, &[consumer("billing", new.clone())]).await;
+    let _relay = second.relay();
     first.publish("new", "1").await;
     for _ in 0..50 {
         first.publish("old", "1").await;
         sleep(SECOND / 10).await;
     }
     assert_eq!(new.delivered("new"), "1");
+
+    // The old relay takes the lease back, although nothing in its process has happened since.
+    sleep(20 * SECOND).await;
+    second.publish("obsolete", "1").await;
+    sleep(10 * SECOND).await;
+    assert_eq!(old.delivered("obsolete"), "1");
 }
 
 /// Both relays keep failing on one key, so the lease keeps moving.
