@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _};
 use http::header::{ALLOW, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderValue, Method, StatusCode};
+use percent_encoding::percent_decode;
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
 
 use super::wire::{self, BrokerMessage, CONTENT_TYPE};
@@ -165,7 +166,9 @@ impl InboxRoute {
             .filter_map(|(name, value)| match name.as_str() {
                 ATTEMPT_HEADER | FORCED_HEADER | "accept" | "accept-encoding" => None,
                 name if TRANSPORT_HEADERS.contains(&name) => None,
-                name if name.starts_with("ce-") => Some((name.to_owned(), percent_decode(value.as_bytes()))),
+                name if name.starts_with("ce-") => {
+                    Some((name.to_owned(), percent_decode(value.as_bytes()).collect()))
+                }
                 name => Some((name.to_owned(), value.as_bytes().to_vec())),
             });
         let message = BrokerMessage {
@@ -197,22 +200,4 @@ impl tower::Service<Request> for InboxRoute {
     fn call(&mut self, request: Request) -> Self::Future {
         self.clone().respond(request).map(Ok).boxed()
     }
-}
-
-/// Keeps a `%` that starts no escape, because most SDKs do not encode it.
-fn percent_decode(mut bytes: &[u8]) -> Vec<u8> {
-    let digit = |byte: &u8| u8::try_from(char::from(*byte).to_digit(16)?).ok();
-    let mut decoded = Vec::with_capacity(bytes.len());
-    while let [first, rest @ ..] = bytes {
-        bytes = rest;
-        if let (b'%', [high, low, rest @ ..]) = (first, rest)
-            && let Some((high, low)) = digit(high).zip(digit(low))
-        {
-            decoded.push(high << 4 | low);
-            bytes = rest;
-        } else {
-            decoded.push(*first);
-        }
-    }
-    decoded
 }

@@ -1,13 +1,14 @@
 //! Posts an outbox's messages to a webhook.
 
 use std::collections::BTreeMap;
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use http::header::{AUTHORIZATION, RETRY_AFTER};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use jiff::fmt::rfc2822::DateTimeParser;
+use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{Client, ClientBuilder, Url, redirect};
 use tokio::time::Instant;
 
@@ -19,6 +20,14 @@ use crate::outbox::{Delivery, OutboxError, SendError, SendErrorKind, Sink};
 
 /// The pause after `410 Gone`, and the longest that `Retry-After` can ask for.
 const MAX_PAUSE: Duration = Duration::from_secs(60 * 60);
+
+/// The ASCII characters that the HTTP binding percent-encodes (section 3.1.3.2), and all but RFC 3986's unreserved ones.
+const ESCAPED_IN_ATTRIBUTE: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
+const ESCAPED_IN_URL: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
 
 /// A [`Sink`] that posts each message as a [CloudEvent](super) in binary mode, following the HTTP binding and the webhook
 /// specification 1.0.
@@ -141,10 +150,9 @@ impl HttpSink {
 
     /// Returns the URL of a topic, unless it is paused.
     fn url(&self, topic: &str) -> Result<String, String> {
-        let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
         let url = self
             .url_template
-            .replace("{topic}", &percent_encode(topic, is_unreserved));
+            .replace("{topic}", &utf8_percent_encode(topic, ESCAPED_IN_URL).to_string());
         match self.pauses().get(&url) {
             Some((end, status)) if Instant::now() < *end => Err(format!(
                 "the webhook responded with {status}, and asked for a pause"
@@ -181,7 +189,7 @@ fn headers(message: &Delivery) -> Result<HeaderMap, SendError> {
     let mut headers = HeaderMap::new();
     for (name, mut value) in wire::encode("ce-", message) {
         if name.starts_with("ce-") {
-            value = percent_encode(&value, wire::is_plain);
+            value = utf8_percent_encode(&value, ESCAPED_IN_ATTRIBUTE).to_string();
         }
         match (HeaderName::try_from(&name), HeaderValue::try_from(value)) {
             (Ok(name), Ok(value)) if !TRANSPORT_HEADERS.contains(&name.as_str()) => {
@@ -199,17 +207,6 @@ fn headers(message: &Delivery) -> Result<HeaderMap, SendError> {
         headers.insert(FORCED_HEADER, HeaderValue::from_static("true"));
     }
     Ok(headers)
-}
-
-fn percent_encode(text: &str, is_kept: impl Fn(u8) -> bool) -> String {
-    let mut encoded = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match is_kept(byte) {
-            true => encoded.push(byte.into()),
-            false => _ = write!(encoded, "%{byte:02X}"),
-        }
-    }
-    encoded
 }
 
 /// Parses a number of seconds, or a date (RFC 9110, section 10.2.3).

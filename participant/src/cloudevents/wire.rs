@@ -224,7 +224,7 @@ pub(crate) fn decode(mut message: BrokerMessage, options: &SourceOptions) -> Del
 }
 
 /// Returns whether a byte needs no percent-encoding in an HTTP header. Most SDKs do not decode it.
-pub(super) fn is_plain(byte: u8) -> bool {
+fn is_plain(byte: u8) -> bool {
     byte.is_ascii_graphic() && !b"\"%".contains(&byte)
 }
 

@@ -73,7 +73,7 @@ impl<S: StepStore> Canceller<S> {
     }
 
     pub(super) fn topic_of(&self, step: &str) -> String {
-        format!("{}:{step}", self.topic)
+        step_topic(&self.topic, step)
     }
 
     /// Returns the number of intents that it found.
@@ -115,4 +115,9 @@ impl<S: StepStore> Canceller<S> {
     fn released(&self) -> MutexGuard<'_, BTreeSet<StepId>> {
         self.released.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Returns the topic of a step's confirms and cancels, given that of the intents.
+pub(super) fn step_topic(intent_topic: &str, step: &str) -> String {
+    format!("{intent_topic}:{step}")
 }

@@ -67,8 +67,9 @@
 //!   of different services.
 //!
 //! A cancel starts within a fraction of a second of the rollback. If the process that ran the try has died, it starts
-//! within about 2 s of the transaction's deadline. While the transaction is in doubt, neither confirm nor cancel runs. Because of the
-//! reverse order, the cancel of an optional step or a discarded call may also wait for the outcome of later steps.
+//! within about 2 s of the transaction's deadline. While the transaction is in doubt, neither confirm nor cancel runs.
+//! Because of the reverse order, the cancel of an optional step or a discarded call may also wait for the outcome of
+//! later steps.
 //!
 //! # What the provider must handle
 //! | anomaly | cause | required behavior |
@@ -141,7 +142,7 @@ use crate::outbox::{Consumer, Message, Outbox, OutboxError, check_name};
 use crate::trace::{PendingSpan, spans};
 use crate::transaction::{Attached, Error, PendingTry, TransactionHandle};
 use branch::StepBranch;
-use canceller::{Canceller, StepGuard};
+use canceller::{Canceller, StepGuard, step_topic};
 use dispatch::{RegisteredStep, Registry};
 
 pub use crate::error::BarrierError;
@@ -295,7 +296,7 @@ impl<S: StepStore> StepsBuilder<S> {
         let policy = consumer.options.policy;
         let mut outbox = Outbox::builder(&self.database);
         if !registry.is_empty() {
-            let topics = registry.keys().map(|step| format!("{topic}:{step}"));
+            let topics = registry.keys().map(|step| step_topic(&topic, step));
             outbox = outbox.consumer(topics.fold(consumer, Consumer::topic));
         }
         let outbox = outbox.open().await?;

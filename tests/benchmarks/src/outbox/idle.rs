@@ -14,9 +14,9 @@ use tokio::time::sleep;
 
 const DURATION: Duration = Duration::from_secs(20);
 
-struct Unused;
+struct IdleStep;
 
-impl Step for Unused {
+impl Step for IdleStep {
     const NAME: &str = "unused";
     type Input = ();
     type Output = ();
@@ -41,7 +41,7 @@ pub(super) async fn statements_per_second() -> Result<f64, ComparisonError> {
     let db = participant
         .attach(PostgresDatabase::open(&server.create_database("idle")?).await?)
         .await?;
-    let _steps = Steps::builder(&db, "idle").step(Unused).open().await?;
+    let _steps = Steps::builder(&db, "idle").step(IdleStep).open().await?;
     let inbox = Inbox::builder(&db, "idle")
         .handle("idle", async |_, _| Ok(()))
         .open()
