@@ -62,6 +62,8 @@ async fn survivor_of_a_lost_quorum_is_live_but_not_ready() {
     let mut pods = Deployment::of(manifests::kubernetes).await;
     pods.start_and_publish_all().await;
     let survivor = pods.wait_until_healthy(&pods.endpoints()).await;
+    // The probes read a periodic snapshot. One from before the election would pass for the loss of the quorum.
+    pods.wait_until_ready(&[survivor]).await;
     for ordinal in ORDINALS.into_iter().filter(|ordinal| *ordinal != survivor) {
         pods.take(ordinal).kill().await;
     }
