@@ -187,7 +187,11 @@ impl fmt::Debug for HttpSink {
 
 fn headers(message: &Delivery) -> Result<HeaderMap, SendError> {
     let mut headers = HeaderMap::new();
-    for (name, mut value) in wire::encode("ce-", message) {
+    let mut encoded = Vec::new();
+    wire::encode("ce-", message, |name, value| {
+        encoded.push((name.to_owned(), value.to_owned()));
+    });
+    for (name, mut value) in encoded {
         if name.starts_with("ce-") {
             value = utf8_percent_encode(&value, ESCAPED_IN_ATTRIBUTE).to_string();
         }

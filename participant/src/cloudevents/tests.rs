@@ -36,6 +36,14 @@ fn delivery(key: &'static [u8]) -> Delivery {
         .with_time(Some(UnixMillis(1_700_000_000_120)))
 }
 
+fn encode(prefix: &str, delivery: &Delivery) -> Vec<(String, String)> {
+    let mut headers = Vec::new();
+    super::wire::encode(prefix, delivery, |name, value| {
+        headers.push((name.into(), value.into()));
+    });
+    headers
+}
+
 #[test]
 fn attributes_are_string_headers() {
     let headers = encode("ce-", &delivery(b"alice"));

@@ -59,47 +59,48 @@ pub(crate) struct BrokerMessage {
     pub(crate) defect: Option<String>,
 }
 
-/// Returns all headers of a delivery in binary mode. The names of the attributes start with `prefix`.
-pub(crate) fn encode(prefix: &str, delivery: &Delivery) -> Vec<(String, String)> {
+/// Passes the name and value of each header of a delivery in binary mode to `put`. The names of the attributes start with
+/// `prefix`.
+pub(crate) fn encode(prefix: &str, delivery: &Delivery, mut put: impl FnMut(&str, &str)) {
     let is_attribute = |name: &str| [EVENT_TYPE_HEADER, SUBJECT_HEADER].contains(&name);
-    let mut headers = Vec::with_capacity(delivery.headers.len() + 9);
     let mut content_type = None;
     for (name, value) in delivery.headers.iter().filter(|(name, _)| !is_attribute(name)) {
         match name.eq_ignore_ascii_case(CONTENT_TYPE) {
             true if value.is_empty() => {}
             // A spelling with capitals comes first, and overrides the one that `Message::json` has set.
             true => content_type = content_type.or(Some(&**value)),
-            false => headers.push((name.clone(), value.clone())),
+            false => put(name, value),
         }
     }
-    headers.push((
-        CONTENT_TYPE.into(),
-        content_type.unwrap_or("application/octet-stream").into(),
-    ));
-    let mut add = |attribute, value: String| headers.push(([prefix, attribute].concat(), value));
-    add("specversion", "1.0".into());
-    add("id", delivery.id.clone());
-    add("source", delivery.source.clone());
-    add("type", delivery.event_type().into());
-    add(TOPIC_ATTRIBUTE, delivery.topic.clone());
+    put(CONTENT_TYPE, content_type.unwrap_or("application/octet-stream"));
+    let mut name = String::with_capacity(prefix.len() + BASE64_KEY_ATTRIBUTE.len());
+    let mut add = |attribute, value: &str| {
+        name.clear();
+        name.extend([prefix, attribute]);
+        put(&name, value);
+    };
+    add("specversion", "1.0");
+    add("id", &delivery.id);
+    add("source", &delivery.source);
+    add("type", delivery.event_type());
+    add(TOPIC_ATTRIBUTE, &delivery.topic);
     if let Some(subject) = delivery.subject() {
-        add("subject", subject.into());
+        add("subject", subject);
     }
     if let Some(time) = delivery.time.and_then(format_time) {
-        add("time", time);
+        add("time", &time);
     }
     match str::from_utf8(&delivery.key) {
         Ok("") => {}
-        Ok(key) if key.bytes().all(is_plain) => add("partitionkey", key.into()),
-        _ => add(BASE64_KEY_ATTRIBUTE, BASE64.encode(&delivery.key)),
+        Ok(key) if key.bytes().all(is_plain) => add("partitionkey", key),
+        _ => add(BASE64_KEY_ATTRIBUTE, &BASE64.encode(&delivery.key)),
     }
     for attribute in TRACE_ATTRIBUTES {
         let value = delivery.headers.get(attribute);
         if let Some(value) = value.filter(|value| !value.is_empty() && !value.contains(char::is_control)) {
-            add(attribute, value.clone());
+            add(attribute, value);
         }
     }
-    headers
 }
 
 /// Converts a broker's message without losing any of its content. A message that the inbox cannot deduplicate or order

@@ -232,17 +232,16 @@ fn record<'a>(topic: &'a str, message: &'a Delivery) -> FutureRecord<'a, [u8], [
 }
 
 fn headers(message: &Delivery) -> OwnedHeaders {
-    let encoded = wire::encode("ce_", message);
-    let mut headers = OwnedHeaders::new_with_capacity(encoded.len() + 1);
-    for (key, value) in encoded
-        .iter()
-        .map(|(name, value)| (&**name, value))
-        .chain([("id", &message.id)])
-    {
+    let mut headers = Some(OwnedHeaders::new_with_capacity(message.headers.len() + 10));
+    let mut put = |key: &str, value: &str| {
         let value = Some(value);
-        headers = headers.insert(Header { key, value });
-    }
-    headers
+        headers = headers
+            .take()
+            .map(|headers| headers.insert(Header { key, value }));
+    };
+    wire::encode("ce_", message, &mut put);
+    put("id", &message.id);
+    headers.unwrap_or_default()
 }
 
 /// Returns whether an error is caused by the content of a batch.

@@ -24,7 +24,11 @@ pub(super) fn encode(message: &Delivery) -> lapin::Result<BasicProperties> {
         properties = properties.with_type(event_type);
     }
     let mut headers = FieldTable::default();
-    for (name, value) in wire::encode(ATTRIBUTE_PREFIX, message) {
+    let mut encoded = Vec::new();
+    wire::encode(ATTRIBUTE_PREFIX, message, |name, value| {
+        encoded.push((name.to_owned(), value.to_owned()));
+    });
+    for (name, value) in encoded {
         if name == CONTENT_TYPE && lapin::types::is_sendable_short_string(&value) {
             properties = properties.with_content_type(value.into());
         } else {

@@ -153,11 +153,13 @@ struct Lane {
     is_probe: bool,
 }
 
-/// A lane whose first `len` messages are in flight.
+/// A lane whose first `len` messages are in flight. The sink has their content, since a failed message is read again.
 #[derive(Clone, Debug)]
 struct Run {
     lane: Lane,
     len: usize,
+    /// The size of that content.
+    content_bytes: usize,
     sent_at: Timestamp,
 }
 
@@ -238,23 +240,26 @@ impl Relay {
         if self.in_flight.len() >= self.options.max_concurrent_runs {
             return None;
         }
-        let lane = self.waiting.pop_front()?;
+        let mut lane = self.waiting.pop_front()?;
         // A message that has failed is retried alone, in case it was blamed for a later one.
         let len = match lane.messages[0].failed_count {
             0 => lane.messages.len().min(self.max_run_len),
             _ => 1,
         };
-        let deliveries = lane
-            .messages
-            .range(..len)
-            .map(|message| message.delivery.clone())
-            .collect();
+        let mut content_bytes = 0;
+        let take_content = |QueuedMessage { delivery, .. }: &mut QueuedMessage| {
+            let rest = Delivery::new("", &*delivery.id, "").with_key(delivery.key.clone());
+            content_bytes += delivery.byte_count() - rest.byte_count();
+            core::mem::replace(delivery, rest.with_attempt(delivery.attempt))
+        };
+        let deliveries = lane.messages.range_mut(..len).map(take_content).collect();
         self.last_run.0 += 1;
         self.in_flight.insert(
             self.last_run,
             Run {
                 lane,
                 len,
+                content_bytes,
                 sent_at: now,
             },
         );
@@ -430,8 +435,10 @@ impl Relay {
         let Run {
             mut lane,
             len,
+            content_bytes,
             sent_at,
         } = self.in_flight.remove(&run).expect("the run is in flight");
+        self.buffered_bytes -= content_bytes;
         if lane.is_probe && matches!(&result, Err(error) if error.kind == SendErrorKind::Interrupted) {
             self.suspect = Some(lane.messages[0].clone());
         }
