@@ -259,14 +259,19 @@ impl LeaderState {
         self.queue.has_barrier() || self.paxos.has_barrier()
     }
 
-    /// Batches the queued commands into an entry if the pipeline has capacity. There is no batching delay.
+    /// Batches the queued commands into an entry if the pipeline has capacity, and they are not held back.
     pub(crate) fn next_entry(&mut self, cx: &LeaderContext<'_>) -> Option<(Bytes, Option<LogBarrier>)> {
         let limits = &cx.config.limits;
-        if !self.is_serving || !self.paxos.can_propose(limits.pipeline_depth) {
+        if self.queue.is_held(cx.now.monotonic)
+            || !self.is_serving
+            || !self.paxos.can_propose(limits.pipeline_depth)
+        {
             return None;
         }
         let slot = self.paxos.next_slot();
-        let next = self.queue.take_entry(slot, limits.max_entry_bytes)?;
+        let next = self
+            .queue
+            .take_entry(cx.now.monotonic, slot, limits.max_entry_bytes)?;
         let (now, time, reached) = (cx.now.monotonic, self.log_time(cx), cx.machine.watermark());
         self.clock.detect_pause(now, self.paxos.heartbeat_at, reached);
         self.clock.record_timestamp(now, time, reached);

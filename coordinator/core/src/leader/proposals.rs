@@ -51,7 +51,10 @@ impl LeaderState {
         };
         if self.has_outcome_capacity(cx, reserve) {
             let origin = CommandOrigin::Proposal(session, request, hints, report, cx.now.monotonic);
-            return self.queue.push(command, origin, limits);
+            let age_ms = cx.now.wall.0.saturating_sub(decide.gtid.began_at().0);
+            return self
+                .queue
+                .push_outcome((cx.now.monotonic, age_ms), command, origin, limits);
         }
         if is_operator_abort(&decide) {
             return Err(outcome_table_full());

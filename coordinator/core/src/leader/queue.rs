@@ -22,6 +22,17 @@ use synod_proto::version::ProtocolVersion;
 /// outcome table, for a bulk abort. Further requests are rejected as overloaded.
 pub const MAX_PARKED: usize = 16_384;
 
+/// While outcomes arrive concurrently, an entry is written at most this often, because it costs the replicas far more CPU
+/// than an outcome in it.
+const BATCH_INTERVAL_US: u64 = 3_000;
+
+/// An outcome waits for others for at most its transaction's age divided by this. A client that runs short transactions
+/// one after another therefore keeps its rate.
+const AGE_PER_WAIT: u64 = 2;
+
+/// This many commands share an entry's cost well enough, and do not wait.
+const FULL_BATCH_LEN: usize = 16;
+
 /// The proposer of a command, which gets a response when it is applied.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum CommandOrigin {
@@ -84,6 +95,10 @@ pub(crate) struct ProposalQueue {
     delivered_is_due: bool,
     /// Origins by slot, in command order. Entries recovered in phase 1 have none.
     in_flight: BTreeMap<Slot, Vec<CommandOrigin>>,
+    /// Set while the waiting commands are held back for a larger entry.
+    held_until: Option<Timestamp>,
+    /// The last entry with outcomes: when it was taken, and whether it had several.
+    last_entry: (Timestamp, bool),
 }
 
 impl ProposalQueue {
@@ -103,11 +118,46 @@ impl ProposalQueue {
         }
         self.bytes += command.len();
         self.waiting.push_back((command, origin));
+        self.held_until = None;
         Ok(())
+    }
+
+    /// Queues an outcome of a transaction that began `age_ms` ago. It waits for others only if it is not alone.
+    pub(super) fn push_outcome(
+        &mut self,
+        (now, age_ms): (Timestamp, u64),
+        command: Bytes,
+        origin: CommandOrigin,
+        limits: &Limits,
+    ) -> Result<(), Rejection> {
+        let (last_at, was_shared) = self.last_entry;
+        let is_in_flight = |origins: &Vec<CommandOrigin>| origins.iter().any(|one| one.queued_at().is_some());
+        let until = match self.waiting.len() {
+            0 if was_shared || self.in_flight.values().any(is_in_flight) => {
+                Some(last_at.plus(BATCH_INTERVAL_US))
+            }
+            len if len + 1 < FULL_BATCH_LEN => self.held_until,
+            _ => None,
+        };
+        self.push(command, origin, limits)?;
+        self.held_until = until.min(Some(now.plus(age_ms.saturating_mul(1_000) / AGE_PER_WAIT)));
+        Ok(())
+    }
+
+    /// Returns whether the waiting commands are still held back.
+    pub(super) fn is_held(&mut self, now: Timestamp) -> bool {
+        self.held_until
+            .take_if(|until| *until <= now || self.change.is_some());
+        self.held_until.is_some()
+    }
+
+    pub(crate) fn held_until(&self) -> Option<Timestamp> {
+        self.held_until
     }
 
     /// Queues a no-op unless other commands are queued.
     pub(super) fn push_noop(&mut self) {
+        self.held_until = None;
         if self.waiting.is_empty() {
             let command = Command::Noop.encode();
             self.bytes += command.len();
@@ -154,7 +204,12 @@ impl ProposalQueue {
     }
 
     /// Takes the commands for this slot's entry, if any are queued.
-    pub(super) fn take_entry(&mut self, slot: Slot, max_bytes: usize) -> Option<CommandBatch> {
+    pub(super) fn take_entry(
+        &mut self,
+        now: Timestamp,
+        slot: Slot,
+        max_bytes: usize,
+    ) -> Option<CommandBatch> {
         if let Some(change) = self.change.take() {
             self.in_flight.insert(slot, vec![change.origin]);
             return Some(CommandBatch {
@@ -188,6 +243,10 @@ impl ProposalQueue {
                 commands.push(command);
                 origins.push(origin);
             }
+        }
+        let outcome_count = origins.iter().filter_map(CommandOrigin::queued_at).count();
+        if outcome_count > 0 {
+            self.last_entry = (now, outcome_count > 1);
         }
         self.in_flight.insert(slot, origins);
         Some(CommandBatch {

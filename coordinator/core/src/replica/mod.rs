@@ -425,7 +425,13 @@ impl Replica {
         let own = match &self.role {
             PaxosRole::Follower { .. } => self.election.deadline,
             PaxosRole::Candidate(candidate) => candidate.deadline,
-            PaxosRole::Leader(leadership) => leadership.paxos.heartbeat_at,
+            PaxosRole::Leader(leadership) => {
+                let heartbeat_at = leadership.paxos.heartbeat_at;
+                leadership
+                    .queue
+                    .held_until()
+                    .map_or(heartbeat_at, |at| at.min(heartbeat_at))
+            }
         };
         match self.has_pending_handshake() {
             true => Some(own.min(self.hello_at)),

@@ -76,7 +76,7 @@ fn a13_slot_above_a_gap_is_applied_after_it() {
     let mut bench = ReplicaFixture::fresh(3);
     let own = bench.serve();
     for number in [1, 2] {
-        let decide = bench.own(of(at(0, number), abort()));
+        let decide = bench.own(abort_at(bench.now.wall, number));
         let out = bench.send_request(propose_as(number.into(), &decide));
         bench.sync(&out);
     }

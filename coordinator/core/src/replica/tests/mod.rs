@@ -6,6 +6,7 @@
 
 mod arbitrary;
 mod authorization;
+mod batching;
 mod checkpoints;
 mod consensus;
 mod coordinator;

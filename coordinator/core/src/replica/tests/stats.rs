@@ -12,7 +12,7 @@ fn outcome_counts(bench: &ReplicaFixture) -> (u64, Vec<(AbortKind, u64)>) {
 
 #[test]
 fn an_outcome_is_counted_once_by_the_leader_that_proposed_it() {
-    let [replayed, recovered, new] = [11, 12, 13].map(|number| of(at(0, number), commit(&[1])));
+    let [replayed, recovered, new] = [at(0, 11), at(0, 12), at(600, 13)].map(|gtid| of(gtid, commit(&[1])));
     let (disk, values) = disk(log(&[Command::Decide(replayed), Command::Decide(recovered)]), 3);
     let mut bench = ReplicaFixture::admitted(1, disk, values);
     bench.wait_and_sync(600_000);
