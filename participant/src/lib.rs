@@ -165,6 +165,7 @@ mod admin;
 mod clock;
 mod error;
 mod panic;
+mod pruning;
 mod random;
 mod spawn_on_drop;
 

@@ -172,6 +172,7 @@ async fn backlogs_are_sampled_and_keep_their_values_while_the_database_is_unavai
             parked("dead_letters", "1.0"),
             parked("source_gaps", "0.0"),
             r#"duplicates_total{consumer="billing"} 1"#.to_owned(),
+            r#"pruning_lag_seconds{consumer="billing"} 0.0"#.to_owned(),
         ]
     );
 

@@ -364,8 +364,7 @@ async fn long_history_is_forgotten_in_batches() {
         up_to: UnixMillis(NOW.0 + 7),
         unfinished: vec![],
     };
-    assert_eq!(store.forget(&watermark).await.unwrap(), 10_000);
-    assert_eq!(store.forget(&watermark).await.unwrap(), 300);
+    assert_eq!(store.forget(&watermark).await.unwrap(), 10_300);
     // Below the watermark, late work is rejected without a marker row.
     assert_eq!(
         store.abort(&branch(1)).await.unwrap(),

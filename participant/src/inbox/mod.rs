@@ -95,6 +95,7 @@ use crate::error::BoxError;
 use crate::error::text::impl_debug_as_display;
 use crate::outbox::store::OutboxTables;
 use crate::outbox::{DeadLetterPolicy, SendError, Sink, check_name};
+use crate::pruning::Pruner;
 use crate::transaction::AsDatabase;
 use apply::Handler;
 use store::Retention;
@@ -107,7 +108,6 @@ pub use synod_proto::message::Delivery;
 pub use transaction::HandlerTransaction;
 
 pub(crate) use transaction::KEPT_TRANSACTION;
-pub(crate) use worker::prune_forever;
 
 /// Shorter than a consumer's default timeout.
 pub(crate) const DEFAULT_HANDLER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -133,6 +133,11 @@ struct InboxInner {
     /// Applies to parked messages.
     retries: RelayOptions,
     duplicate_count: Arc<AtomicU64>,
+    #[cfg_attr(
+        not(feature = "prometheus"),
+        expect(dead_code, reason = "only metrics read it")
+    )]
+    pruner: Arc<Pruner>,
     _pruning: AbortOnDropHandle<()>,
 }
 
@@ -178,10 +183,14 @@ impl Inbox {
         self.inner.duplicate_count.load(Ordering::Relaxed)
     }
 
-    /// Returns the name and the counter of duplicates, which do not keep the inbox running.
+    /// Returns the name, the counter of duplicates and the pruner, which do not keep the inbox running.
     #[cfg(feature = "prometheus")]
-    pub(crate) fn counter(&self) -> (String, Arc<AtomicU64>) {
-        (self.inner.name.clone(), self.inner.duplicate_count.clone())
+    pub(crate) fn counter(&self) -> (String, Arc<AtomicU64>, Arc<Pruner>) {
+        (
+            self.inner.name.clone(),
+            self.inner.duplicate_count.clone(),
+            self.inner.pruner.clone(),
+        )
     }
 
     /// Returns whether the inbox has a handler for the topic.
@@ -325,13 +334,22 @@ impl<S: InboxStore> InboxBuilder<S> {
             };
             (topic, worker.spawn())
         });
-        let pruning = worker::prune(self.store.clone(), self.name.clone(), self.retention);
+        let (store, name, retention) = (self.store.clone(), self.name.clone(), self.retention);
+        let shortest = retention.timed.min(retention.untimed.unwrap_or(Duration::MAX));
+        let pruner = Arc::<Pruner>::default();
+        let running = pruner.clone();
+        let pruning = async move {
+            running
+                .run_forever(&name, shortest, || store.prune(&name, retention))
+                .await;
+        };
         let inner = InboxInner {
             topics: topics.collect(),
             name: self.name,
             tables: self.store.outbox_tables(),
             retries: self.retries,
             duplicate_count,
+            pruner,
             _pruning: AbortOnDropHandle::new(tokio::spawn(pruning)),
         };
         Ok(Inbox {

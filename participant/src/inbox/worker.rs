@@ -1,4 +1,4 @@
-//! The inbox's background tasks: one drives the scheduler of each topic, and one prunes the deduplication rows.
+//! The task that drives the scheduler of one of an inbox's topics.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,14 +12,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Delivery;
 use super::apply::{Handler, apply_with_handler};
-use super::store::{InboxStore, Retention};
+use super::store::InboxStore;
 use crate::clock::Clock;
 use crate::outbox::SendError;
-use crate::resource::ResourceError;
-
-/// Bounds on the interval between two rounds of pruning, which is otherwise half the retention.
-const MIN_PRUNE_INTERVAL: Duration = Duration::from_millis(50);
-const MAX_PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Receives the result of a run.
 type Reply = oneshot::Sender<Result<(), SendError>>;
@@ -135,33 +130,5 @@ impl<S: InboxStore> TopicWorker<S> {
                 .fetch_add(duplicates as u64, Ordering::Relaxed);
         };
         (batch, result.map(count))
-    }
-}
-
-/// Prunes an inbox's deduplication rows forever.
-pub(super) async fn prune<S: InboxStore>(store: S, inbox: String, retention: Retention) {
-    let shortest = retention.timed.min(retention.untimed.unwrap_or(Duration::MAX));
-    prune_forever(&inbox, shortest, || store.prune(&inbox, retention)).await;
-}
-
-/// Periodically calls `prune` until it finds no rows to delete. Every process of a service does this, which is harmless.
-pub(crate) async fn prune_forever<Fut: Future<Output = Result<u64, ResourceError>>>(
-    name: &str,
-    retention: Duration,
-    prune: impl Fn() -> Fut,
-) {
-    let interval = (retention / 2).clamp(MIN_PRUNE_INTERVAL, MAX_PRUNE_INTERVAL);
-    loop {
-        tokio::time::sleep(interval).await;
-        loop {
-            match prune().await {
-                Ok(0) => break,
-                Ok(_) => tokio::time::sleep(MIN_PRUNE_INTERVAL).await,
-                Err(error) => {
-                    tracing::warn!(name, %error, "cannot prune deduplication rows; retrying later");
-                    break;
-                }
-            }
-        }
     }
 }

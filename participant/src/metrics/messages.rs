@@ -21,6 +21,8 @@ use crate::error::BoxError;
 use crate::inbox::{GAP_TOPIC, Inbox};
 use crate::outbox::QueueStatus;
 use crate::outbox::store::{INBOX_PREFIX, OutboxStore, Side};
+use crate::pruning::Pruner;
+use crate::steps::{Barrier, BarrierStore};
 use crate::transaction::AsDatabase;
 
 /// A sample scans every stored message. The pause after it is this many times as long as the scan, within the bounds
@@ -44,6 +46,8 @@ pub struct MessageMetrics {
     samplers: Vec<Sampler>,
     /// The name and the number of duplicates of each inbox.
     inboxes: Vec<(String, Arc<AtomicU64>)>,
+    /// Of each inbox and barrier.
+    pruners: Vec<(String, Arc<Pruner>)>,
 }
 
 #[derive(Debug)]
@@ -84,6 +88,7 @@ impl MessageMetrics {
         Box::new(Self {
             samplers,
             inboxes: Vec::new(),
+            pruners: Vec::new(),
         })
     }
 
@@ -97,10 +102,19 @@ impl MessageMetrics {
         self
     }
 
-    /// Adds the duplicates that an inbox drops in this process.
+    /// Adds the duplicates that an inbox drops in this process, and the lag of its pruning.
     #[must_use]
     pub fn inbox(mut self: Box<Self>, inbox: &Inbox) -> Box<Self> {
-        self.inboxes.push(inbox.counter());
+        let (name, duplicate_count, pruner) = inbox.counter();
+        self.inboxes.push((name.clone(), duplicate_count));
+        self.pruners.push((name, pruner));
+        self
+    }
+
+    /// Adds the lag of a barrier's pruning.
+    #[must_use]
+    pub fn barrier<S: BarrierStore>(mut self: Box<Self>, barrier: &Barrier<S>) -> Box<Self> {
+        self.pruners.push(barrier.pruner());
         self
     }
 }
@@ -154,6 +168,19 @@ impl Collector for MessageMetrics {
             duplicates
                 .into_iter()
                 .map(|(labels, count)| (labels, ConstCounter::new(count))),
+        )?;
+
+        let mut lags = BTreeMap::<_, Duration>::new();
+        for (name, pruner) in &self.pruners {
+            let lag = lags.entry([("consumer", &**name)]).or_default();
+            *lag = pruner.lag().max(*lag);
+        }
+        encode_family(
+            &mut encoder,
+            "synod_inbox_pruning_lag_seconds",
+            "Time for which this process has been deleting expired rows, or failing to; 0 if it has caught up.",
+            lags.into_iter()
+                .map(|(labels, lag)| (labels, ConstGauge::new(lag.as_secs_f64()))),
         )?;
 
         let mut ages = BTreeMap::<_, Duration>::new();

@@ -43,6 +43,7 @@ struct DatabaseSample {
     branch_durations: Histogram,
     prepared_count: u64,
     oldest_prepared_age: Duration,
+    pruning_lag: Duration,
 }
 
 impl Collector for ParticipantMetrics {
@@ -105,6 +106,12 @@ impl Collector for ParticipantMetrics {
             "Age of the oldest prepared branch, or 0 if there is none.",
             databases()
                 .map(|(labels, sample)| (labels, ConstGauge::new(sample.oldest_prepared_age.as_secs_f64()))),
+        )?;
+        encode_family(
+            &mut encoder,
+            "synod_participant_pruning_lag_seconds",
+            "Time for which this process has been deleting expired commit markers, or failing to; 0 if it has caught up.",
+            databases().map(|(labels, sample)| (labels, ConstGauge::new(sample.pruning_lag.as_secs_f64()))),
         )
     }
 }
@@ -120,8 +127,10 @@ impl ParticipantMetrics {
                 branch_durations: series.branch_durations,
                 prepared_count: 0,
                 oldest_prepared_age: Duration::ZERO,
+                pruning_lag: Duration::ZERO,
             });
             sample.is_attached &= session.attached_cluster_id(id).is_some();
+            sample.pruning_lag = sample.pruning_lag.max(session.pruning_lag(id));
             for (.., age) in in_doubt.iter().filter(|(_, resource, _)| *resource == id) {
                 sample.prepared_count += 1;
                 sample.oldest_prepared_age = sample.oldest_prepared_age.max(*age);

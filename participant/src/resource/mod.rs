@@ -230,8 +230,9 @@ pub trait ResourceManager: Send + Sync + 'static {
 
     /// Records the watermark and deletes proofs of commit below it, except for the transactions it lists as
     /// unfinished. New work below the watermark is then rejected. A watermark lower than the recorded one is
-    /// not recorded, but may still delete rows. Returns the number of rows deleted; a store may leave some
-    /// for the next call.
+    /// not recorded, but may still delete rows. Returns the number of rows deleted.
+    ///
+    /// It should delete all of them, since it is called only every few seconds, but in pieces that block no branch.
     ///
     /// # Errors
     /// Fails if the store is unavailable.

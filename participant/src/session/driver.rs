@@ -7,6 +7,7 @@ use super::resource::ErasedResource;
 use super::shared_branch::SharedBranchRegistry;
 use super::stream::{self, RequestQueue};
 use crate::error::AttachError;
+use crate::pruning::Pruner;
 use crate::random::{random_id, random_u64};
 use crate::resource::{InDoubtBranch, ResourceError, Watermark};
 use crate::trace::PrepareSpans;
@@ -91,6 +92,8 @@ pub(super) struct SharedSessionState {
     pub(super) outage_began: Notify,
     pub(super) shared_branches: SharedBranchRegistry,
     pub(super) recorder: MetricsRecorder,
+    /// Of each database's commit markers.
+    pruners: Mutex<BTreeMap<ResourceId, Arc<Pruner>>>,
 }
 
 impl SharedSessionState {
@@ -124,6 +127,10 @@ impl SharedSessionState {
         let name = self.resource(id).map(|store| store.database_name());
         let name = name.unwrap_or_default();
         Database { id, name }
+    }
+
+    pub(super) fn pruner(&self, id: ResourceId) -> Arc<Pruner> {
+        unpoisoned(self.pruners.lock()).entry(id).or_default().clone()
     }
 
     pub(super) fn resource(&self, id: ResourceId) -> Option<Arc<dyn ErasedResource>> {
@@ -168,6 +175,7 @@ pub(super) fn spawn(config: SessionConfig, options: SessionOptions) -> SessionCh
         prepare_spans: PrepareSpans::default(),
         outage_began: Notify::new(),
         recorder: MetricsRecorder::new(),
+        pruners: Mutex::default(),
     });
     let driver = SessionDriver {
         shared: shared.clone(),
@@ -583,8 +591,9 @@ impl SessionDriver {
     }
 
     fn forget(&self, resource: ResourceId, watermark: Watermark) {
+        let pruner = self.shared.pruner(resource);
         self.spawn_store_call(resource, move |store| async move {
-            match store.forget_below(watermark).await {
+            match pruner.run(store.forget_below(watermark)).await? {
                 Ok(count) => tracing::debug!(%resource, count, "deleted commit markers below the watermark"),
                 // The coordinator resends the watermark. Until then, the rows only use disk space.
                 Err(error) => {

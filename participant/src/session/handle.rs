@@ -287,6 +287,11 @@ impl SessionHandle {
         &self.shared.recorder
     }
 
+    #[cfg(feature = "prometheus")]
+    pub(crate) fn pruning_lag(&self, resource: ResourceId) -> Duration {
+        self.shared.pruner(resource).lag()
+    }
+
     /// Registers the start of a branch's work. `decided` is cancelled if the transaction is decided without
     /// this branch. Dropping the guard marks the end of the work, which does not affect a prepared branch.
     pub(crate) fn branch_started(

@@ -16,9 +16,9 @@ use super::json;
 use crate::error::BarrierError;
 use crate::inbox::{
     DEFAULT_HANDLER_TIMEOUT, DEFAULT_RETENTION, HandlerTransaction, KEPT_TRANSACTION, MAX_DURATION,
-    prune_forever,
 };
 use crate::outbox::check_name;
+use crate::pruning::Pruner;
 use crate::resource::ResourceError;
 use crate::transaction::AsDatabase;
 
@@ -102,6 +102,11 @@ pub struct Barrier<S: BarrierStore> {
     /// `barrier:NAME`, because the table of horizons is shared with inboxes.
     name: Arc<str>,
     handler_timeout: Duration,
+    #[cfg_attr(
+        not(feature = "prometheus"),
+        expect(dead_code, reason = "only metrics read it")
+    )]
+    pruner: Arc<Pruner>,
     _pruning: Arc<AbortOnDropHandle<()>>,
 }
 
@@ -150,21 +155,35 @@ impl<S: BarrierStore> BarrierBuilder<S> {
             check_name("barrier", name).map_err(BarrierError::Invalid)?;
         }
         self.store.enforce_deadlines();
-        let pruning = tokio::spawn(prune(self.store.clone(), name.clone(), self.retention));
+        let pruner = Arc::<Pruner>::default();
+        let pruning = tokio::spawn(prune(
+            pruner.clone(),
+            self.store.clone(),
+            name.clone(),
+            self.retention,
+        ));
         Ok(Barrier {
             store: self.store,
             name,
             handler_timeout: self.handler_timeout,
+            pruner,
             _pruning: Arc::new(AbortOnDropHandle::new(pruning)),
         })
     }
 }
 
-async fn prune<S: BarrierStore>(store: S, name: Arc<str>, retention: Duration) {
-    prune_forever(&name, retention, || store.prune_steps(&name, retention)).await;
+async fn prune<S: BarrierStore>(pruner: Arc<Pruner>, store: S, name: Arc<str>, retention: Duration) {
+    pruner
+        .run_forever(&name, retention, || store.prune_steps(&name, retention))
+        .await;
 }
 
 impl<S: BarrierStore> Barrier<S> {
+    #[cfg(feature = "prometheus")]
+    pub(crate) fn pruner(&self) -> (String, Arc<Pruner>) {
+        (self.name.to_string(), self.pruner.clone())
+    }
+
     /// Starts configuring a barrier. Steps are recorded under `name`, so all processes of a service must use the same
     /// one, and it must never change. A database can hold several barriers.
     pub fn builder(database: &impl AsDatabase<Database = S>, name: impl Into<String>) -> BarrierBuilder<S> {

@@ -18,6 +18,7 @@ mod messages;
 mod mysql;
 mod postgres;
 mod proxy;
+mod pruning;
 mod retryable_outages;
 mod safe_defaults;
 mod savepoints;

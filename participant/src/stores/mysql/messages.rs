@@ -25,8 +25,7 @@ pub(super) static DIALECT: Dialect = Dialect {
     begin: "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; START TRANSACTION",
     bytes: ("x'", "'"),
     text: ("_utf8mb4 x'", "'"),
-    // The next branch on the connection sets its own timeout.
-    short_lock_timeout: "SET SESSION innodb_lock_wait_timeout = 1;",
+    may_delete_range: false,
     insert_if_absent: ("INSERT IGNORE INTO", ""),
     body_bytes: "body_bytes",
     is_not_dead: "is_dead = FALSE",

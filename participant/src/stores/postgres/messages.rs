@@ -29,7 +29,7 @@ pub(super) static DIALECT: Dialect = Dialect {
         "(convert_from(decode('",
         "', 'hex'), 'UTF8') COLLATE pg_catalog.\"default\")",
     ),
-    short_lock_timeout: "",
+    may_delete_range: true,
     insert_if_absent: ("INSERT INTO", "ON CONFLICT DO NOTHING"),
     body_bytes: "octet_length(body)",
     // `NOT is_dead` would let the planner choose the index on the whole queue.

@@ -455,11 +455,18 @@ impl ResourceManager for RedbDatabase {
     }
 
     async fn forget(&self, watermark: &Watermark) -> Result<u64, ResourceError> {
-        let (watermark, up_to) = (watermark.clone(), watermark.up_to);
-        let update_state =
-            move |state: &mut RedbState, _: &_| state.watermark = next_watermark(state.watermark, up_to);
-        let forget = move |rows: &mut RedbWriteBatch<'_>| rows.forget(&watermark).map(Ok);
-        self.inner.change(0, forget, update_state).await
+        let mut total = 0;
+        loop {
+            let (watermark, up_to) = (watermark.clone(), watermark.up_to);
+            let update_state =
+                move |state: &mut RedbState, _: &_| state.watermark = next_watermark(state.watermark, up_to);
+            let forget = move |rows: &mut RedbWriteBatch<'_>| rows.forget(&watermark).map(Ok);
+            let count = self.inner.change(0, forget, update_state).await?;
+            total += count;
+            if count < rows::MAX_FORGET_ROWS as u64 {
+                return Ok(total);
+            }
+        }
     }
 
     async fn committed(&self, gtids: &[Gtid]) -> Result<Vec<BranchId>, ResourceError> {

@@ -21,7 +21,7 @@ use crate::resource::{FinishResult, ResourceError, ResourceIdentity, Watermark};
 use crate::stores::{Rebind, check_cluster_id};
 
 /// Maximum number of markers deleted by one `forget`, so that other requests can run between batches.
-const MAX_FORGET_ROWS: usize = 10_000;
+pub(super) const MAX_FORGET_ROWS: usize = 10_000;
 
 impl RedbOptions {
     /// Begins a write transaction whose commit is atomic and immediately durable.

@@ -3,11 +3,9 @@
 
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid};
 
-use super::{Dialect, SqlValue, SystemDatabase};
+use super::outbox::MAX_STATEMENT_ROWS;
+use super::{Dialect, SqlValue, Statement, SystemDatabase, statement};
 use crate::resource::{ResourceError, Watermark};
-
-/// Maximum number of transactions whose markers one statement deletes.
-const MAX_FORGET_BATCH: usize = 4096;
 
 fn values(branch: BranchId) -> [SqlValue; 3] {
     let gtid = branch.gtid.to_bytes();
@@ -64,35 +62,47 @@ pub(in crate::stores) async fn committed(
     Ok(found.rows.iter().filter_map(branch).collect())
 }
 
-/// Deletes markers below the watermark and returns how many were deleted.
+/// Deletes the markers below the watermark and returns how many were deleted. Each piece is a short transaction, and starts
+/// where the previous one ended, so that it does not step over deleted rows.
 pub(in crate::stores) async fn forget(
     database: &dyn SystemDatabase,
     watermark: &Watermark,
 ) -> Result<u64, ResourceError> {
     let dialect = database.dialect();
-    // Gtids sort by begin time. Include the lower bound in the list, because SQL does not allow an empty
-    // list.
+    let list = |gtids: &[SqlValue]| dialect.fill(&vec!["?"; gtids.len()].join(", "), gtids);
+    // Gtids sort by begin time. The upper bound is in the list, because SQL does not allow an empty one.
     let first_kept = Gtid::new(watermark.up_to, [0; 10]);
     let kept = [first_kept]
         .into_iter()
         .chain(watermark.unfinished.iter().copied());
     let kept: Vec<SqlValue> = kept.map(|gtid| gtid.to_bytes()[..].into()).collect();
-    let select = format!(
-        "SELECT DISTINCT gtid FROM synod_branch WHERE gtid < ? AND gtid NOT IN ({}) ORDER BY gtid LIMIT {MAX_FORGET_BATCH}",
-        vec!["?"; kept.len()].join(", ")
-    );
-    let select = dialect.fill(&select, &[&kept[..1], &kept[..]].concat());
-    let expired: Vec<_> = database.change(&[select]).await?.rows.concat();
-    if expired.is_empty() {
-        return Ok(0);
+    let (end, kept) = (list(&kept[..1]), list(&kept));
+    let (mut after, mut deleted_count) = (list(&[SqlValue::Bytes(Vec::new())]), 0);
+    loop {
+        let is_left = format!("gtid > {after} AND gtid NOT IN ({kept})");
+        let mut select = format!(
+            "SELECT gtid FROM synod_branch WHERE {is_left} AND gtid < {end} ORDER BY gtid LIMIT {MAX_STATEMENT_ROWS}"
+        );
+        if dialect.may_delete_range {
+            select = format!("SELECT gtid FROM ({select}) AS piece ORDER BY gtid DESC LIMIT 1");
+        }
+        let expired = database.change(&[select]).await?.rows.concat();
+        let Some(last) = expired.last() else {
+            return Ok(deleted_count);
+        };
+        after = list(std::slice::from_ref(last));
+        let deleted = if dialect.may_delete_range {
+            let delete = format!("DELETE FROM synod_branch WHERE {is_left} AND gtid <= {after}");
+            database.change(&[delete]).await?
+        } else {
+            // For a list of keys, MariaDB may scan the table in spite of an index hint.
+            let is_key = |gtid| statement!(dialect.fill("gtid = ?", gtid));
+            let deletes = expired
+                .chunks(1)
+                .map(|gtid| dialect.messages.delete("synod_branch", is_key(gtid)));
+            let script = statement!("START TRANSACTION; ?; COMMIT", Statement::join("; ", deletes));
+            database.run_messaging(vec![script]).await?
+        };
+        deleted_count += deleted.rows_affected;
     }
-    // Delete by key after a non-locking select: a range `DELETE` would block on the rows of prepared
-    // branches.
-    let delete = format!(
-        "{} DELETE FROM synod_branch WHERE gtid IN ({})",
-        dialect.short_lock_timeout,
-        vec!["?"; expired.len()].join(", ")
-    );
-    let deleted = database.change(&[dialect.fill(&delete, &expired)]).await?;
-    Ok(deleted.rows_affected)
 }

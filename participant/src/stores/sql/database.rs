@@ -27,8 +27,8 @@ pub(in crate::stores) struct Dialect {
     pub(in crate::stores) bytes: (&'static str, &'static str),
     /// Prefix and suffix of a hex-encoded UTF-8 text literal.
     pub(in crate::stores) text: (&'static str, &'static str),
-    /// Statement prefix that sets a short lock timeout.
-    pub(in crate::stores) short_lock_timeout: &'static str,
+    /// Whether a `DELETE` of a range passes over the rows of prepared branches, instead of blocking on them.
+    pub(in crate::stores) may_delete_range: bool,
     /// Prefix and suffix of an `INSERT` that does nothing if the row exists.
     pub(in crate::stores) insert_if_absent: (&'static str, &'static str),
     /// Expression for the size of a message's body that does not fetch the body.
