@@ -34,7 +34,7 @@ pub async fn confirm<S: StepStore>(
     }
     // With the gtid as its key, it would wait for another prepared branch of its own transaction.
     let Some(message) = message else { return Ok(()) };
-    let published = store.publish(tx, id.message_id(Phase::Confirm), with_headers(message));
+    let published = store.publish(tx, id.message_id(Phase::Confirm), message);
     published.await.map_err(not_published)
 }
 

@@ -86,6 +86,8 @@
 //! A late try is then a duplicate, for as long as the provider keeps its keys.
 //!
 //! # Limitations
+//! - On PostgreSQL, a step's input and output can be part of the SQL text that prepares the application's branch, in
+//!   hexadecimal. The server logs that text if it fails, and sqlx if it is slow, so pass references instead of secrets.
 //! - **A step is atomic, but not isolated.** Others see the effect of a try before the outcome, and a confirm or cancel
 //!   takes effect after the transaction has ended. [`Committed::completed`](crate::Committed::completed) does not wait
 //!   for it. Prefer a reservation, which others can tell from a final change, to a compensation.
@@ -423,14 +425,19 @@ impl<S: StepStore> Steps<S> {
         let confirm = dispatch::has_confirm::<T>().then(|| dispatch::encode_confirm::<T>(id, input, &output));
         let confirm = confirm
             .transpose()?
-            .map(|body| Message::new(self.canceller.topic_of(T::NAME), body));
+            .map(|body| dispatch::with_headers(Message::new(self.canceller.topic_of(T::NAME), body)));
         let new_branch = |work| StepBranch {
             database: database.clone(),
             context,
             work,
             steps: Vec::new(),
+            guards: Vec::new(),
+            is_delegated: false,
         };
-        pending.complete(new_branch, |branch| branch.steps.push((guard, confirm)))?;
+        pending.complete(new_branch, |branch| {
+            branch.steps.push((id, confirm));
+            branch.guards.push(guard);
+        })?;
         Ok(output)
     }
 

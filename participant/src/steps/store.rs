@@ -10,6 +10,7 @@ use bytes::Bytes;
 use synod_participant_core::step::{Intent, StepId};
 
 use crate::inbox::store::InboxStore;
+use crate::outbox::Message;
 use crate::resource::{Connection, ResourceError};
 
 /// A database that can record [`Steps`](super::Steps). Use it as a bound in code that works with any of them.
@@ -24,6 +25,14 @@ pub trait StepStore: InboxStore {
     #[doc(hidden)]
     fn for_steps(self) -> Self {
         self
+    }
+
+    /// Arranges that preparing the application's branch `tx` also takes each row and publishes its confirm message, after
+    /// all the application's statements. The prepare fails if a row is missing or locked. Returns `false`, and changes
+    /// nothing, if the steps need a branch of their own.
+    #[doc(hidden)]
+    fn confirm_at_prepare(&self, _tx: &mut Self::Transaction, _steps: &[(StepId, Option<Message>)]) -> bool {
+        false
     }
 
     /// Inserts a row durably, in a local transaction. Does not wait for a connection that a branch can occupy, since

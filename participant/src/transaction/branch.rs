@@ -47,8 +47,8 @@ struct DedicatedBranch<R: ResourceManager> {
     work: WorkGuard,
 }
 
-struct IdleTransaction<R: ResourceManager> {
-    tx: R::Transaction,
+pub(crate) struct IdleTransaction<R: ResourceManager> {
+    pub(crate) tx: R::Transaction,
     branch: DedicatedBranch<R>,
 }
 

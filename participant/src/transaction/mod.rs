@@ -25,6 +25,7 @@ mod shared_branch;
 mod step;
 
 pub use branch::BranchTransaction;
+pub(crate) use branch::IdleTransaction;
 pub use database::{AsDatabase, Attached};
 pub use error::Error;
 pub use handle::TransactionHandle;

@@ -40,6 +40,12 @@ pub(super) const NOT_ENDED: &str = "the local transaction was dropped without `e
 
 /// A local transaction that no guard holds, with its type erased. Dropping it rolls it back.
 pub(crate) trait IdleBranch: Any + Send {
+    /// Offers this branch's work to the scope's other branch on the same database. If that accepts, this one is prepared
+    /// only after it, and votes read-only.
+    fn delegate_to(&mut self, _other: &mut dyn IdleBranch) -> bool {
+        false
+    }
+
     fn prepare(self: Box<Self>) -> BoxFuture<'static, Result<PrepareResult, ResourceError>>;
 }
 
@@ -347,13 +353,27 @@ impl Scope {
     /// # Errors
     /// Returns the first failure in the scope, if there is one.
     pub(crate) async fn prepare(&self, batch: PrepareBatch) -> Result<(), Error> {
-        let results = join_all(
-            batch
-                .0
-                .into_iter()
-                .map(|(pending, tx)| self.prepare_one(pending, tx)),
-        )
-        .await;
+        // The application's branch on a database precedes that of the steps.
+        let mut branches = batch.0.into_iter().peekable();
+        let preparing = std::iter::from_fn(|| {
+            let (pending, mut tx) = branches.next()?;
+            let is_delegated = |(next, steps): &mut (PendingPrepare, Box<dyn IdleBranch>)| {
+                next.resource() == pending.resource() && steps.delegate_to(&mut *tx)
+            };
+            let delegated = branches
+                .peek_mut()
+                .is_some_and(is_delegated)
+                .then(|| branches.next())
+                .flatten();
+            Some(async move {
+                let mut result = self.prepare_one(pending, tx).await;
+                if let Some((pending, steps)) = delegated {
+                    result = result.and(self.prepare_one(pending, steps).await);
+                }
+                result
+            })
+        });
+        let results = join_all(preparing).await;
         results.into_iter().collect::<Result<(), _>>()?;
         let state = self.state();
         let Some(failed) = state.core.votes.failure() else {

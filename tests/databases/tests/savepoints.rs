@@ -36,19 +36,24 @@ where
     );
 }
 
-/// Drops the future of `begin`, after which sqlx 0.9.1 rolls back more than the savepoint. No bolt may be
-/// sold.
+/// Drops the future of `begin`, after which sqlx 0.9.1 rolls back more than the savepoint. The same
+/// happens on PostgreSQL when `begin` follows a failed statement. No bolt may be sold.
 pub(crate) async fn check_cancelled_savepoint_commits_nothing<S, C>(store: &S)
 where
     S: ResourceManager<Transaction: DerefMut<Target = C>>,
     C: Connection,
     for<'c> &'c mut C: Executor<'c, Database = C::Database>,
 {
-    for _ in 0..3 {
+    // The last count takes sqlx below any depth that it was made to assume.
+    for count in [1, 3, 3, 40] {
         let context = branch(Duration::from_secs(60));
         let mut tx = store.begin(&context).await.unwrap();
-        for _ in 0..3 {
+        for number in 0..count {
             drop(tx.begin().now_or_never());
+            if number % 2 == 1 {
+                tx.execute(AssertSqlSafe("SELECT * FROM missing")).await.ok();
+                tx.begin().await.ok();
+            }
             tx.execute(AssertSqlSafe(SELL)).await.ok();
             if let Ok(mut inner) = tx.begin().await {
                 inner.execute(AssertSqlSafe(SELL)).await.ok();

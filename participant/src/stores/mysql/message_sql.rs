@@ -51,8 +51,11 @@ impl MessageSql for MySqlMessageSql {
         statement!(format!("{column} IN (?)"), list(padded(values)))
     }
 
-    fn is_among(&self, columns: &str, rows: Vec<Vec<SqlValue>>) -> Statement {
-        let rows = padded(rows).into_iter().map(|row| statement!("(?)", list(row)));
+    fn is_among(&self, columns: &str, lists: Vec<Vec<SqlValue>>) -> Statement {
+        let rows = (0..lists[0].len()).map(|at| Vec::from_iter(lists.iter().map(|list| list[at].clone())));
+        let rows = padded(rows.collect())
+            .into_iter()
+            .map(|row| statement!("(?)", list(row)));
         statement!(format!("({columns}) IN (?)"), Statement::join(", ", rows))
     }
 

@@ -9,7 +9,10 @@ use sqlx::{MySqlConnection, MySqlPool};
 
 use super::preflight::{self, MIGRATIONS};
 use super::server::{self, Usage};
-use super::{Isolation, MySqlDatabase, MySqlInner, message_sql, messages, process_list, quoted, termination};
+use super::{
+    Isolation, MySqlDatabase, MySqlInner, message_sql, messages, process_list, quoted, termination,
+    transaction,
+};
 use crate::resource::ResourceError;
 use crate::stores::sql::{self, ConnectionPool, SqlStore};
 
@@ -114,12 +117,13 @@ impl MySqlOptions {
                 "the URL names no database; expected `mysql://user@host/database`".into(),
             ));
         };
-        let new_pool = |settings: &str, max_connections: usize| {
+        let new_pool = |settings: &str, base_depth, max_connections: usize| {
             let session_sql = sql::SessionSql {
                 init: format!(
-                    "{OVERRIDDEN_DEFAULTS} {settings} {}",
+                    "{OVERRIDDEN_DEFAULTS} ROLLBACK; {settings} {}",
                     termination::connection_id_sql()
                 ),
+                base_depth,
                 are_running: process_list::are_running,
                 other_connections: process_list::other_connections,
                 kill: termination::kill_sql,
@@ -127,8 +131,8 @@ impl MySqlOptions {
             let connector = sql::Connector::new(pool, &self.after_connect);
             ConnectionPool::new(connector, session_sql, max_connections, self.acquire_timeout)
         };
-        let connections = new_pool("", self.max_connections as usize);
-        let messaging_connections = new_pool(message_sql::SESSION_SETTINGS, sql::MESSAGING_CONNECTIONS);
+        let connections = new_pool("", transaction::BASE_DEPTH, self.max_connections as usize);
+        let messaging_connections = new_pool(message_sql::SESSION_SETTINGS, 0, sql::MESSAGING_CONNECTIONS);
         let (usage, (flavor, tables, identity)) = match self.must_exist {
             true => (
                 Usage::Recovery,

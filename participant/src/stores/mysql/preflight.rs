@@ -118,7 +118,7 @@ async fn check_server(
     connection: &mut PooledConnection<MySqlConnection>,
     usage: Usage,
 ) -> Result<ServerReport, ResourceError> {
-    let checking = connection.query(|connection| Box::pin(server::check(connection, usage).map(Ok)));
+    let checking = connection.query(|connection| Box::pin(server::check(connection, usage, "0").map(Ok)));
     checking.await?
 }
 

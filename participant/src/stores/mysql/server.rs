@@ -22,6 +22,8 @@ pub(super) enum Usage {
 pub(super) struct ServerReport {
     pub(super) flavor: Flavor,
     pub(super) access: ServerAccess,
+    /// The value of the expression that was given to [`check`].
+    value: u64,
     rolls_back_on_timeout: bool,
     replication_warning: Option<&'static str>,
 }
@@ -42,14 +44,19 @@ impl ServerReport {
 
 /// Returns the checks that are repeated while the service runs. `usage` applies once the database is attached.
 pub(super) fn recheck(flavor: Flavor, usage: Usage) -> CheckSettings<MySqlConnection> {
-    Box::new(move |connection, is_attached| {
+    Box::new(move |connection, is_attached, expression| {
         Box::pin(async move {
-            let report = check(connection, if is_attached { usage } else { Usage::Messages }).await?;
+            let report = check(
+                connection,
+                if is_attached { usage } else { Usage::Messages },
+                expression,
+            )
+            .await?;
             if report.flavor != flavor {
                 let text = "the server has changed between MySQL and MariaDB; restart the service";
                 return Err(Invalid(text.into()));
             }
-            Ok(report.access)
+            Ok((report.access, report.value))
         })
     })
 }
@@ -57,12 +64,22 @@ pub(super) fn recheck(flavor: Flavor, usage: Usage) -> CheckSettings<MySqlConnec
 pub(super) async fn check(
     connection: &mut MySqlConnection,
     usage: Usage,
+    expression: &str,
 ) -> Result<ServerReport, ResourceError> {
     let text = "SELECT VERSION(), @@GLOBAL.innodb_flush_log_at_trx_commit, @@GLOBAL.read_only, @@GLOBAL.innodb_rollback_on_timeout, \
                 @@GLOBAL.log_bin AND @@GLOBAL.sync_binlog <> 1, FIND_IN_SET('EMPTY_STRING_IS_NULL', @@SESSION.sql_mode)";
-    let result = connection.run_script(text.to_owned()).await?;
-    let Some([version, flush, is_read_only, rolls_back, loses_log, empty_is_null]) =
-        result.rows.first().map(Vec::as_slice)
+    let result = connection.run_script(format!("{text}, {expression}")).await?;
+    let Some(
+        [
+            version,
+            flush,
+            is_read_only,
+            rolls_back,
+            loses_log,
+            empty_is_null,
+            value,
+        ],
+    ) = result.rows.first().map(Vec::as_slice)
     else {
         return Err(Invalid(
             "the server did not report its version and settings".into(),
@@ -99,6 +116,7 @@ pub(super) async fn check(
     Ok(ServerReport {
         flavor,
         access,
+        value: value.integer(),
         rolls_back_on_timeout: rolls_back.integer() != 0,
         replication_warning,
     })

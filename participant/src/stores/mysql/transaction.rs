@@ -10,6 +10,10 @@ use super::{AUTOCOMMIT, MySqlInner, termination, xid};
 use crate::resource::{BranchContext, ResourceError};
 use crate::stores::sql::{BranchName, PooledConnection, SAVEPOINT, release_sql, work_error};
 
+/// See [`base_depth`](crate::stores::sql::SessionSql::base_depth). Nothing stops a handler from committing a transaction
+/// of its own, so sqlx must not get that far.
+pub(super) const BASE_DEPTH: usize = 32;
+
 /// The session variables that change what a statement does, by the type of their value. The server has no statement that
 /// resets them all.
 const TEXT_VARIABLES: [&str; 7] = [

@@ -39,7 +39,8 @@ impl MessageSql for PostgresMessageSql {
     }
 
     fn unix_ms(&self, timestamp: Statement) -> Statement {
-        statement!("(extract(epoch FROM ?) * 1000)::bigint", timestamp)
+        // `extract` would compute with `numeric`. A double holds every millisecond up to the year 9999.
+        statement!("(date_part('epoch', ?) * 1000)::bigint", timestamp)
     }
 
     fn indexed(&self, table: &str, _index: &str) -> Statement {
@@ -50,8 +51,8 @@ impl MessageSql for PostgresMessageSql {
         statement!(format!("{column} = ANY (?)"), SqlValue::Array(values))
     }
 
-    fn is_among(&self, columns: &str, rows: Vec<Vec<SqlValue>>) -> Statement {
-        statement!(format!("({columns}) IN (SELECT * FROM ?)"), unnest(rows))
+    fn is_among(&self, columns: &str, lists: Vec<Vec<SqlValue>>) -> Statement {
+        statement!(format!("({columns}) IN (SELECT * FROM ?)"), unnest_columns(lists))
     }
 
     fn items(&self, values: Vec<SqlValue>) -> Statement {
@@ -261,6 +262,10 @@ pub(super) fn unnest(rows: Vec<Vec<SqlValue>>) -> Statement {
             column.push(value);
         }
     }
+    unnest_columns(columns)
+}
+
+fn unnest_columns(columns: Vec<Vec<SqlValue>>) -> Statement {
     let arrays = columns
         .into_iter()
         .map(|column| Statement::from(SqlValue::Array(column)));

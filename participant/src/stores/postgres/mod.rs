@@ -28,7 +28,7 @@
 //!
 //! The `synod_*` tables are created on first start, in the [schema](PostgresOptions::schema) `synod`. That requires the
 //! privilege `CREATE` on the database, or on the schema if it exists. After that, these privileges are sufficient,
-//! with the default one to use PL/pgSQL:
+//! with the default ones to use PL/pgSQL and to execute the schema's functions:
 //! ```sql
 //! GRANT USAGE ON SCHEMA synod TO shop;
 //! GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA synod TO shop;
@@ -141,15 +141,17 @@
 //!   back, and silently undoes the writes since.
 //! - Do not get around the checks with `CLOSE ALL` or `ROLLBACK AND CHAIN`, followed by `COMMIT`. What that commits
 //!   persists, and in an inbox the former can record the batch's later messages as applied.
-//! - After a `ROLLBACK` or a rejected `COMMIT`, do not make the connection writable again with `RESET ALL` or
-//!   `BEGIN READ WRITE`. The work is rejected, but its further writes persist.
+//! - Do not continue after a `ROLLBACK`, a rejected `COMMIT`, or the third nested `begin` that fails or is dropped, at which
+//!   sqlx issues a `ROLLBACK`. The work is rejected, but its further reads run **without its `SET LOCAL` role and
+//!   settings**. If it makes the connection writable again, with `RESET ALL` or `READ WRITE`, its further writes persist.
 //! - Use `pg_advisory_xact_lock` instead of `pg_advisory_lock`, which would remain held by the connection.
 //! - Above `READ COMMITTED`, `LOCK TABLE` comes after the snapshot. Rely on `SERIALIZABLE` instead.
 //!
 //! A role and settings last until the handler returns or the initiator commits, and deferred constraints and triggers
 //! run under them. In a shared branch, that happens as soon as another call begins its guard. If the role has changed, or
 //! at such a change of calls, the writes of a deferred trigger are checked statement by statement. `publish` and `fence`
-//! run under the current role, and their errors name the grants that it lacks.
+//! run under the current role, and their errors name the grants that it lacks. The first branch of a process that ends
+//! under another role makes the server log a harmless division by zero.
 //!
 //! # Limitations
 //! - Do not use `DEALLOCATE ALL`. The connection is closed after the first transaction that fails because of it.
@@ -181,6 +183,7 @@ mod termination;
 mod transaction;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -226,6 +229,8 @@ struct PostgresInner {
     sql_store: Arc<SqlStore<PgConnection>>,
     /// This process's branches, plus other processes' prepared branches as listed by the database.
     branches: Mutex<BTreeMap<BranchId, PgBranchPhase>>,
+    /// Whether a branch has ended under another role than the login's.
+    has_seen_role_change: AtomicBool,
 }
 
 #[derive(Clone, Debug)]

@@ -1,5 +1,6 @@
 //! The options of a PostgreSQL database, and opening it with them.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -146,25 +147,29 @@ impl PostgresOptions {
                 .to_owned()
         });
         let lock_timeout_ms = u64::try_from(self.lock_timeout.as_millis()).unwrap_or(u64::MAX);
-        let session_sql_with = |text: &str| sql::SessionSql {
+        let session_sql_with = |text: &str, base_depth| sql::SessionSql {
             init: format!("{text} {}", termination::connection_id_sql()),
+            base_depth,
             are_running: termination::are_running,
             other_connections: termination::other_connections,
             kill: termination::kill_sql,
         };
         // Run the checks first: a statement cannot be prepared behind a pooler.
-        let probing = ConnectionPool::new(connector(), session_sql_with(""), 1, self.acquire_timeout);
+        let probing = ConnectionPool::new(connector(), session_sql_with("", 0), 1, self.acquire_timeout);
         let (tables, identity) = preflight::open(&probing, &self).await?;
         let deadline_settings = termination::DeadlineSettings::read(&mut probing.acquire().await?).await?;
         let connections = ConnectionPool::new(
             connector(),
-            session_sql_with(transaction::DEFINE_CACHE_CHECK),
+            session_sql_with(
+                &format!("ROLLBACK; {}", transaction::DEFINE_ROLE_CHECK),
+                transaction::BASE_DEPTH,
+            ),
             self.max_connections as usize,
             self.acquire_timeout,
         );
         let messaging_connections = ConnectionPool::new(
             connector(),
-            session_sql_with(message_sql::SESSION_SETTINGS),
+            session_sql_with(message_sql::SESSION_SETTINGS, 0),
             sql::MESSAGING_CONNECTIONS,
             self.acquire_timeout,
         );
@@ -184,6 +189,7 @@ impl PostgresOptions {
                 ),
                 foreign: sql::ForeignBranches::default(),
                 branches: Mutex::default(),
+                has_seen_role_change: AtomicBool::new(false),
                 options: self,
             }),
             isolation: Isolation::default(),

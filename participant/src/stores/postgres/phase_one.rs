@@ -3,16 +3,25 @@
 //! Every branch is prepared (T15). The server cannot tell whether one only read: a write to a foreign table assigns no
 //! transaction id.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use sqlx::PgConnection;
 use synod_proto::ids::BranchId;
 
+use super::transaction::RESET_ROLE;
 use super::{PgBranchPhase, PostgresInner, PostgresTransaction, termination};
 use crate::resource::{BranchContext, PrepareResult, ResourceError, RetryAdvice};
-use crate::stores::sql::{self, BranchName};
+use crate::stores::sql::{self, BranchName, PooledConnection, error_code};
 
 /// The SQLSTATE for a prepared statement that does not exist.
 const NO_STATEMENT: &str = "26000";
+const DIVISION_BY_ZERO: &str = "22012";
+const NO_TRANSACTION: &str = "25P01";
+
+/// See [`DEFINE_ROLE_CHECK`](super::transaction::DEFINE_ROLE_CHECK). The savepoint lets the branch continue after it fails.
+const CHECK_ROLE: &str = "SAVEPOINT synod$role; EXECUTE synod_same_role; RELEASE synod$role;";
+const UNDO_ROLE_CHECK: &str = "ROLLBACK TO synod$role; RELEASE synod$role;";
 
 /// Interval at which a terminated connection is checked until it has ended.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -38,22 +47,23 @@ impl PostgresInner {
         let BranchName { global, branch: rest } =
             BranchName::new(self.sql_store.identity().resource, context);
         let name = format!("{global}_{rest}");
-        let end_work = tx.end_work_sql();
+        let (end_work, confirm) = (tx.end_work_sql(), std::mem::take(&mut tx.confirm_sql));
         let mut connection = tx.into_connection();
-        let script = format!(
-            "{end_work} {} RESET synchronous_commit; {} PREPARE TRANSACTION '{name}'; {}",
-            connection.restore_sql,
-            self.insert_marker_sql(branch, connection.has_marker_statement),
-            self.reset_sql()
-        );
-        let Err(error) = connection.run_after_work(&script).await else {
+        let prepare = |connection: &PooledConnection<_>, nonce| {
+            let insert = self.insert_marker_sql(branch, connection.has_marker_statement, nonce);
+            let reset = self.reset_sql();
+            format!(
+                "{confirm} RESET synchronous_commit; {insert} PREPARE TRANSACTION '{name}'; {RESET_ROLE} {reset}"
+            )
+        };
+        let Err(error) = self.run_as_login_role(&mut connection, &end_work, prepare).await else {
             connection.has_marker_statement = true;
             connection.recycle();
             self.branches().insert(branch, PgBranchPhase::Prepared(name));
             return Ok(PrepareResult::Durable);
         };
         self.branches().remove(&branch);
-        let code = error.as_database_error().and_then(|error| error.code());
+        let code = error_code(&error);
         // User code ran `DEALLOCATE` on this connection.
         let is_deallocated = code.as_deref() == Some(NO_STATEMENT);
         // Only on a connection that is in sync is the error the script's own.
@@ -78,6 +88,37 @@ impl PostgresInner {
         })
     }
 
+    /// Ends the work, and runs a script under the login role. Most services never change the role, so until one does, it is
+    /// only checked.
+    async fn run_as_login_role(
+        &self,
+        connection: &mut PooledConnection<PgConnection>,
+        end_work: &str,
+        script: impl Fn(&PooledConnection<PgConnection>, u64) -> String,
+    ) -> Result<(), sqlx::Error> {
+        let restore_after = |first: &str, connection: &PooledConnection<_>, nonce| {
+            format!("{first} {} {}", connection.restore_sql, script(connection, nonce))
+        };
+        if self.has_seen_role_change.load(Ordering::Relaxed) {
+            let restore = |connection: &_, nonce| restore_after(end_work, connection, nonce);
+            return connection.run_after_work_with(restore).await;
+        }
+        let check = |connection: &_, nonce| format!("{end_work} {CHECK_ROLE} {}", script(connection, nonce));
+        let error = match connection.run_after_work_with(check).await {
+            Err(error) if error_code(&error).as_deref() == Some(DIVISION_BY_ZERO) => error,
+            result => return result,
+        };
+        let restore = |connection: &_, nonce| restore_after(UNDO_ROLE_CHECK, connection, nonce);
+        match connection.run_after_work_with(restore).await {
+            // The division was a deferred trigger's, and has ended the transaction.
+            Err(again) if error_code(&again).as_deref() == Some(NO_TRANSACTION) => Err(error),
+            result => {
+                self.has_seen_role_change.store(true, Ordering::Relaxed);
+                result
+            }
+        }
+    }
+
     /// Rolls back a branch that the connection with this id may have prepared, or may be about to.
     async fn abort_unverified(&self, id: u64, branch: BranchId) -> Result<(), ResourceError> {
         while !self
@@ -92,21 +133,24 @@ impl PostgresInner {
         self.abort(branch).await.map(drop)
     }
 
-    /// The insert is a prepared statement, because parsing and planning it takes longer than running it.
+    /// Returns the SQL that inserts the marker and returns the nonce. The insert is a prepared statement, because parsing
+    /// and planning it takes longer than running it.
     ///
     /// A connection's first branch defines the statement, which locks the table. Doing so on connect would
     /// make phase 2 wait for a `VACUUM FULL` that itself waits for a prepared branch.
-    fn insert_marker_sql(&self, branch: BranchId, has_marker_statement: bool) -> String {
+    fn insert_marker_sql(&self, branch: BranchId, has_marker_statement: bool, nonce: u64) -> String {
         let definition = match has_marker_statement {
             true => String::new(),
             false => {
                 let table = self.sql_store.tables.sql("synod_branch");
-                format!("PREPARE synod_marker AS INSERT INTO {table} VALUES ($1, $2, $3); ")
+                format!(
+                    "PREPARE synod_marker AS INSERT INTO {table} VALUES ($1, $2, $3) RETURNING $4::bigint; "
+                )
             }
         };
         let gtid = u128::from_be_bytes(branch.gtid.to_bytes());
         let (call, execution) = (branch.call.0.cast_signed(), branch.execution.0.cast_signed());
         // An `E` string means the same whatever the branch has set `standard_conforming_strings` to.
-        format!("{definition}EXECUTE synod_marker (E'\\\\x{gtid:032x}', {call}, {execution});")
+        format!("{definition}EXECUTE synod_marker (E'\\\\x{gtid:032x}', {call}, {execution}, {nonce});")
     }
 }

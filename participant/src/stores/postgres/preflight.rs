@@ -29,7 +29,7 @@ pub(super) async fn open(
     options: &PostgresOptions,
 ) -> Result<(SystemTables, ResourceIdentity), ResourceError> {
     let mut connection = connections.acquire().await?;
-    check_server(&mut connection, None).await?;
+    check_server(&mut connection, None, "0").await?;
     check_pooler(connections, &mut connection).await?;
     check_session(&mut connection).await?;
     let (schema, tables) = tables(&mut connection, options).await?;
@@ -46,7 +46,7 @@ pub(super) async fn open(
 pub(super) async fn check_two_phase(inner: &PostgresInner) -> Result<(), ResourceError> {
     let mut connection = inner.sql_store.connections.acquire_reserved().await?;
     with_timeout(async {
-        check_server(&mut connection, Some(inner.options.max_connections)).await?;
+        check_server(&mut connection, Some(inner.options.max_connections), "0").await?;
         check_role(&mut connection, &inner.sql_store.identity()).await?;
         match inner.options.must_exist {
             true => Ok(()),
@@ -60,21 +60,27 @@ pub(super) async fn check_two_phase(inner: &PostgresInner) -> Result<(), Resourc
 
 /// Returns the checks that are repeated while the service runs.
 pub(super) fn recheck(max_branches: u32) -> CheckSettings<PgConnection> {
-    Box::new(move |connection, is_attached| {
-        Box::pin(check_server(connection, is_attached.then_some(max_branches)))
+    Box::new(move |connection, is_attached, expression| {
+        Box::pin(check_server(
+            connection,
+            is_attached.then_some(max_branches),
+            expression,
+        ))
     })
 }
 
-/// `max_branches` is the number of concurrent branches, or `None` if the database is not attached.
+/// `max_branches` is the number of concurrent branches, or `None` if the database is not attached. Also returns the
+/// value of an integer expression.
 async fn check_server(
     connection: &mut dyn SqlConnection,
     max_branches: Option<u32>,
-) -> Result<ServerAccess, ResourceError> {
+    expression: &str,
+) -> Result<(ServerAccess, u64), ResourceError> {
     let text = "SELECT current_setting('server_version_num')::bigint, current_setting('max_prepared_transactions')::bigint, \
                 (current_setting('fsync') = 'on')::int::bigint, pg_is_in_recovery()::int::bigint, current_setting('server_version'), \
                 current_setting('server_encoding'), (current_setting('synchronous_commit') = 'off')::int::bigint, quote_ident(current_user), \
                 current_setting('default_transaction_read_only')";
-    let result = connection.run_script(text.to_owned()).await?;
+    let result = connection.run_script(format!("{text}, {expression}")).await?;
     let row = result.rows.first().map(Vec::as_slice);
     let Some(
         [
@@ -87,6 +93,7 @@ async fn check_server(
             is_async_commit,
             role,
             read_only,
+            value,
         ],
     ) = row
     else {
@@ -135,10 +142,11 @@ async fn check_server(
              services share the server, add up their requirements)"
         )));
     }
-    Ok(match read_only.text() {
+    let access = match read_only.text() {
         "on" => ServerAccess::ReadOnly,
         _ => ServerAccess::ReadWrite,
-    })
+    };
+    Ok((access, value.integer()))
 }
 
 /// Checks what the library's statements need of the role, besides its privileges on the tables.

@@ -1,10 +1,15 @@
 //! Steps on PostgreSQL.
 
+use std::fmt::Write as _;
+use std::sync::Arc;
+
 use bytes::Bytes;
 use sqlx::PgConnection;
-use synod_participant_core::step::{Intent, StepId};
+use synod_participant_core::step::{Intent, Phase, StepId};
 
-use super::{Isolation, PostgresDatabase};
+use super::{Isolation, PostgresDatabase, PostgresTransaction};
+use crate::outbox::Message;
+use crate::outbox::store::source_of;
 use crate::resource::ResourceError;
 use crate::steps::store::StepStore;
 use crate::stores::sql;
@@ -13,6 +18,34 @@ impl StepStore for PostgresDatabase {
     fn for_steps(mut self) -> Self {
         self.quota = sql::Quota::Steps;
         self.isolation(Isolation::ReadCommitted)
+    }
+
+    fn confirm_at_prepare(&self, tx: &mut PostgresTransaction, steps: &[(StepId, Option<Message>)]) -> bool {
+        // A stricter level's snapshot may be older than the intents.
+        if tx.isolation != Isolation::ReadCommitted || !Arc::ptr_eq(&tx.store, &self.inner) {
+            return false;
+        }
+        let store = &self.inner.sql_store;
+        let source = source_of(store.identity().resource);
+        // An `E` string of hexadecimal digits means the same under any settings.
+        let literal = |bytes: &[u8]| format!("E'\\\\x{}'", hex(bytes));
+        let text = |text: &str| literal(sql::escape_nul(text.to_owned()).as_bytes());
+        for (id, message) in steps {
+            let mut arguments = format!("'{id}'");
+            if let Some(message) = message {
+                let _ = write!(
+                    arguments,
+                    ", '{source}', '{}', {}, {}, {}",
+                    id.message_id(Phase::Confirm),
+                    text(&message.topic),
+                    text(sql::encode_headers(&message.headers).text()),
+                    literal(&message.body)
+                );
+            }
+            let schema = store.tables.quoted_schema();
+            let _ = write!(tx.confirm_sql, "SELECT {schema}.synod_confirm_step({arguments});");
+        }
+        true
     }
 
     async fn insert_intent(&self, topic: &str, intent: Intent, cancel: Bytes) -> Result<(), ResourceError> {
@@ -26,4 +59,11 @@ impl StepStore for PostgresDatabase {
     async fn take_intent(&self, tx: &mut PgConnection, id: StepId) -> Result<Option<Bytes>, ResourceError> {
         sql::take_intent(&self.inner.sql_store.tables, tx, id).await
     }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits
+        .map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)]))
+        .collect()
 }

@@ -5,23 +5,28 @@ use std::sync::Arc;
 
 use sqlx::PgConnection;
 
-use super::{PostgresDatabase, PostgresInner};
+use super::{Isolation, PostgresDatabase, PostgresInner};
 use crate::resource::{BranchContext, ResourceError, RetryAdvice};
 use crate::stores::sql::{
     PooledConnection, SAVEPOINT, SqlConnection as _, SqlValue, release_sql, with_timeout, work_error,
 };
 
-/// Makes the connection read-only outside the transaction that follows, so that if the work rolls it back, further
-/// writes fail. Returns whether the server itself is read-only.
+/// See [`base_depth`](crate::stores::sql::SessionSql::base_depth). After fewer failures than this, all statements fail.
+/// After more, [`FORBID_OTHER_WRITES`] still stops writes.
+pub(super) const BASE_DEPTH: usize = 3;
+
+/// Makes the connection read-only outside the transaction, so that if the work rolls it back, further writes fail. The
+/// setting needs a commit, after which the transaction begins again with the same modes. Returns whether the server itself
+/// is read-only.
 const FORBID_OTHER_WRITES: &str =
-    "BEGIN; SHOW default_transaction_read_only; SET default_transaction_read_only = on; COMMIT;";
+    "SHOW default_transaction_read_only; SET default_transaction_read_only = on; COMMIT AND CHAIN;";
 
 /// Declares a cursor whose query fails. `COMMIT` runs that query, so the work cannot commit while the cursor is open.
-const FORBID_COMMIT: &str = "DECLARE synod_open CURSOR WITH HOLD FOR SELECT (current_setting('server_version_num') \
-                             || ' synod: the work may not end its local transaction, use a nested `begin`')::bigint;";
+const FORBID_COMMIT: &str = "DECLARE synod_open CURSOR WITH HOLD FOR \
+     SELECT current_setting('synod: the work may not end its local transaction, use a nested `begin`');";
 
 /// Restores the login role, which `RESET ALL` does not do.
-const RESET_ROLE: &str = "RESET SESSION AUTHORIZATION; RESET ROLE;";
+pub(super) const RESET_ROLE: &str = "RESET SESSION AUTHORIZATION; RESET ROLE;";
 
 /// The work may have turned off the wait for the disk or for a standby. Only the strongest level is kept.
 const RESET_DURABILITY: &str = "SELECT set_config('synchronous_commit', NULL, true) \
@@ -43,9 +48,13 @@ pub(super) const RESTORE_CONSTRAINTS: &str = "SET CONSTRAINTS ALL DEFERRED; DO $
      initially deferred; rename the others', one.name; END IF; \
      EXECUTE format('SET CONSTRAINTS %s IMMEDIATE', one.name); END LOOP; END $$;";
 
-/// Defines a statement on a new connection, which each rollback executes. After `DEALLOCATE ALL` that fails, and the
-/// connection is closed. Otherwise the statements in the driver's cache would keep failing.
-pub(super) const DEFINE_CACHE_CHECK: &str = "PREPARE synod_cached AS SELECT WHERE FALSE;";
+/// Defines a statement on a new connection, which divides by zero if the role has changed. It takes a fraction of the time
+/// of [`RESTORE_SQL`], which the server compiles each time.
+///
+/// Each rollback executes it too. After `DEALLOCATE ALL` that fails, and the connection is closed. Otherwise the statements
+/// in the driver's cache would keep failing.
+pub(super) const DEFINE_ROLE_CHECK: &str = "DO $$ BEGIN EXECUTE format('PREPARE synod_same_role AS \
+     SELECT 1 / (current_user = %L AND session_user = %L)::int', current_user, session_user); END $$;";
 
 /// A local PostgreSQL transaction. Dereferences to the sqlx connection, and rolls back when dropped.
 pub struct PostgresTransaction {
@@ -56,6 +65,9 @@ pub struct PostgresTransaction {
     left_ms: u64,
     /// Whether the current work began with a [`SAVEPOINT`]. Work that has its transaction to itself needs none.
     has_savepoint: bool,
+    pub(super) isolation: Isolation,
+    /// Confirms steps as part of the prepare.
+    pub(super) confirm_sql: String,
 }
 
 impl std::fmt::Debug for PostgresTransaction {
@@ -76,9 +88,7 @@ impl PostgresDatabase {
         let inner = &self.inner;
         let text = |_| {
             let (isolation, timeouts) = (self.isolation.sql(), inner.timeouts_sql(left_ms()));
-            format!(
-                "{FORBID_OTHER_WRITES} BEGIN ISOLATION LEVEL {isolation} READ WRITE; {timeouts} {FORBID_COMMIT}"
-            )
+            format!("BEGIN ISOLATION LEVEL {isolation}; {FORBID_OTHER_WRITES} {timeouts} {FORBID_COMMIT}")
         };
         let (connection, is_read_only) = inner.sql_store.connections.begin(self.quota, text).await?;
         if is_read_only.value().map(SqlValue::text) == Some("on") {
@@ -90,6 +100,8 @@ impl PostgresDatabase {
             context: None,
             left_ms: left_ms(),
             has_savepoint: false,
+            isolation: self.isolation,
+            confirm_sql: String::new(),
         })
     }
 }
@@ -116,7 +128,7 @@ impl PostgresInner {
     /// A rollback alone would not undo what the work set after its own `ROLLBACK`.
     pub(super) fn rollback_sql(&self) -> String {
         format!(
-            "ROLLBACK; {RESET_ROLE} {} EXECUTE synod_cached;",
+            "ROLLBACK; {RESET_ROLE} {} EXECUTE synod_same_role;",
             self.reset_sql()
         )
     }

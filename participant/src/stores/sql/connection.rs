@@ -219,7 +219,7 @@ fn postgres_query(
 /// PostgreSQL cannot store NUL in text, but a foreign message's id or a handler's error may contain one. It is stored
 /// as `␀0`, and `␀` itself as `␀1`, so distinct texts stay distinct.
 #[cfg(feature = "postgres")]
-fn escape_nul(text: String) -> String {
+pub(in crate::stores) fn escape_nul(text: String) -> String {
     match text.contains('\0') || text.contains('␀') {
         true => text.replace('␀', "␀1").replace('\0', "␀0"),
         false => text,

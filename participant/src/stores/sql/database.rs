@@ -127,6 +127,7 @@ where
     ) -> Arc<Self> {
         let server_check = Arc::new(ServerCheck {
             settings: check_settings,
+            dialect,
             tables: tables.clone(),
             identity: Mutex::new(identity.clone()),
             is_attached: AtomicBool::new(false),

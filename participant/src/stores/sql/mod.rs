@@ -30,12 +30,16 @@ pub(super) use branch_name::BranchName;
 pub(super) use commit_marker::{committed, forget, has_commit_marker};
 #[cfg(feature = "mysql")]
 pub(super) use commit_marker::{insert_marker_sql, select_marker_sql};
+#[cfg(feature = "postgres")]
+pub(super) use connection::escape_nul;
 pub(crate) use connection::{QueryResult, SqlConnection, SqlValue};
 pub(super) use connector::{AfterConnect, Connector};
 pub(super) use database::{Dialect, MESSAGING_CONNECTIONS, SqlStore, SystemDatabase};
 pub(super) use foreign_branches::ForeignBranches;
 pub(super) use inbox::{DEDUP_TIME_COLUMNS, dedup_times_sql, horizon_sql, in_lock_order, prune};
 pub(super) use outbox::SqlOutboxTables;
+#[cfg(feature = "postgres")]
+pub(super) use outbox_rows::encode_headers;
 pub(super) use outbox_rows::{MESSAGE_COLUMNS, in_queue, is_on_side, published_values};
 pub(super) use pool::{
     ConnectionPool, DEFAULT_ACQUIRE_TIMEOUT, PooledConnection, QueryFuture, Quota, SessionSql, timeout_error,
@@ -53,6 +57,8 @@ pub(super) use steps::{insert_intent, list_intents, take_intent};
 pub(crate) use tables::SystemTables;
 pub(super) use tables::{ddl, record_restore_count};
 pub(super) use termination::termination_delay_ms;
+#[cfg(feature = "postgres")]
+pub(super) use work::error_code;
 pub(super) use work::{SAVEPOINT, release_sql, work_error};
 
 use std::str::FromStr;

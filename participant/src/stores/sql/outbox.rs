@@ -66,8 +66,9 @@ impl SqlOutboxTables {
     fn is_any_queue(&self, queues: &[Queue]) -> Statement {
         let names = queues
             .iter()
-            .map(|queue| vec![(&*queue.consumer).into(), (&*queue.topic).into()]);
-        self.sql.is_among("consumer, topic", names.collect())
+            .map(|queue| ((&*queue.consumer).into(), (&*queue.topic).into()));
+        let (consumers, topics) = names.unzip();
+        self.sql.is_among("consumer, topic", vec![consumers, topics])
     }
 
     /// Returns the queue's bound, if it was found with this policy and is not too old.
@@ -308,17 +309,15 @@ impl OutboxTables for SqlOutboxTables {
     }
 
     async fn read(&self, queue: &Queue, request: &ReadRequest) -> Result<Vec<QueuedMessage>, ResourceError> {
-        let keys: Vec<Vec<SqlValue>> = request
-            .excluded_keys
-            .iter()
-            .map(|key| vec![key[..].into()])
-            .collect();
+        let keys = vec![Vec::from_iter(
+            request.excluded_keys.iter().map(|key| key[..].into()),
+        )];
         let mut is_candidate = self.is_ready(queue);
         for (column, excluded) in [
             ("message_key", keys),
             ("sequence, id", row_values(&request.excluded_rows)),
         ] {
-            if !excluded.is_empty() {
+            if !excluded[0].is_empty() {
                 let is_excluded = unindexed(self.sql.is_among(column, excluded));
                 is_candidate = statement!("? AND NOT ?", is_candidate, is_excluded);
             }

@@ -175,17 +175,19 @@ pub(super) fn is_one_of(sql: &dyn MessageSql, rows: &[RowId], condition: Stateme
     )
 }
 
-/// Returns the sequence number and id of each row.
+/// Returns the rows' sequence numbers, and their ids.
 pub(super) fn row_values(rows: &[RowId]) -> Vec<Vec<SqlValue>> {
-    rows.iter()
-        .map(|row| vec![row.sequence.0.into(), (&*row.id).into()])
-        .collect()
+    let sequences = rows.iter().map(|row| row.sequence.0.into());
+    vec![
+        sequences.collect(),
+        rows.iter().map(|row| (&*row.id).into()).collect(),
+    ]
 }
 
 pub(super) fn boolean(value: bool) -> Statement {
     statement!("(? = 1)", u32::from(value))
 }
 
-fn encode_headers(headers: &BTreeMap<String, String>) -> SqlValue {
+pub(in crate::stores) fn encode_headers(headers: &BTreeMap<String, String>) -> SqlValue {
     SqlValue::Text(serde_json::to_string(headers).expect("a map of strings is valid JSON"))
 }

@@ -43,13 +43,6 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// a lock.
 const ROLLBACK_GRACE: Duration = Duration::from_millis(100);
 
-/// Transaction depth that sqlx is made to assume on an idle connection, so that a `begin` in user code
-/// creates a savepoint.
-///
-/// If such a `begin` fails or its future is dropped, sqlx 0.9.1 rolls back one level too many, and the work is
-/// rejected. It takes this many failures for sqlx to end the transaction. Each level costs a round trip when the connection is opened.
-const BASE_TRANSACTION_DEPTH: usize = 32;
-
 fn depth<C: Connection>(connection: &C) -> usize {
     <C::Database as Database>::TransactionManager::get_transaction_depth(connection)
 }
@@ -60,8 +53,14 @@ pub(in crate::stores) type QueryFuture<'a, T> = BoxFuture<'a, Result<T, sqlx::Er
 pub(in crate::stores) struct SessionSql<C> {
     /// Initializes a new connection and returns its id, which is not reused after a server restart or failover.
     /// The low 32 bits are the server's own id for the connection. The second column is its
-    /// [`restore_sql`](PooledConnection::restore_sql).
+    /// [`restore_sql`](PooledConnection::restore_sql). With a `base_depth`, it must roll back the transaction that built it.
     pub(in crate::stores) init: String,
+    /// Transaction depth that sqlx is made to assume on an idle connection, so that a `begin` in user code creates a
+    /// savepoint. Each level costs a round trip when the connection is opened.
+    ///
+    /// If such a `begin` fails or its future is dropped, sqlx 0.9.1 rolls back one level too many, and the work is
+    /// rejected. After this many failures sqlx ends the transaction, and the next `begin` starts one of its own.
+    pub(in crate::stores) base_depth: usize,
     /// Returns whether each connection with one of the given ids is running a statement.
     pub(in crate::stores) are_running: for<'a> fn(&'a mut C, &'a [u64]) -> QueryFuture<'a, Vec<bool>>,
     /// Returns the server's own ids of the other connections to the database.
@@ -254,13 +253,12 @@ where
     pub(super) async fn connect(&self, timeout: Duration) -> Result<(C, u64, String), sqlx::Error> {
         let mut connection = within_connect_timeout(timeout, self.connector.log_in()).await?;
         within_connect_timeout(timeout, self.connector.after_connect.run(&mut connection)).await?;
-        let init = connection.run_script(self.session_sql.init.clone());
-        let session = within_connect_timeout(timeout, init).await?;
-        // Our transactions are begun and ended with raw SQL, which sqlx does not track; see `BASE_TRANSACTION_DEPTH`.
-        while depth(&connection) < BASE_TRANSACTION_DEPTH {
+        // Our transactions are begun and ended with raw SQL, which sqlx does not track.
+        while depth(&connection) < self.session_sql.base_depth {
             std::mem::forget(within_connect_timeout(timeout, connection.begin()).await?);
         }
-        within_connect_timeout(timeout, connection.run_script("ROLLBACK".to_owned())).await?;
+        let init = connection.run_script(self.session_sql.init.clone());
+        let session = within_connect_timeout(timeout, init).await?;
         let [id, restore_sql] = session.into_arrays().next().ok_or(sqlx::Error::RowNotFound)?;
         Ok((connection, id.integer(), restore_sql.into_text()))
     }
@@ -386,7 +384,7 @@ where
 
     /// Returns whether sqlx has ended exactly the nested transactions that it began.
     pub(super) fn is_at_base_depth(&self) -> bool {
-        depth(&**self) == BASE_TRANSACTION_DEPTH
+        depth(&**self) == self.connections.session_sql.base_depth
     }
 
     /// Returns the connection to the pool. It must have no open transaction or statement in progress.

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use futures::future::BoxFuture;
 
-use super::{SqlConnection, SqlValue, SystemTables};
+use super::{Dialect, SystemTables};
 use crate::resource::{ResourceError, ResourceIdentity};
 
 /// What a server that passes the checks accepts.
@@ -18,12 +18,17 @@ pub(in crate::stores) enum ServerAccess {
     ReadOnly,
 }
 
-/// Checks the server's role and settings, and also those for two-phase commit if the flag is set.
-pub(in crate::stores) type CheckSettings<C> =
-    Box<dyn Fn(&mut C, bool) -> BoxFuture<'_, Result<ServerAccess, ResourceError>> + Send + Sync>;
+/// Checks the server's role and settings, and also those for two-phase commit if the flag is set. The same query
+/// evaluates the given integer expression, whose value is returned.
+pub(in crate::stores) type CheckSettings<C> = Box<
+    dyn for<'a> Fn(&'a mut C, bool, &'a str) -> BoxFuture<'a, Result<(ServerAccess, u64), ResourceError>>
+        + Send
+        + Sync,
+>;
 
 pub(super) struct ServerCheck<C> {
     pub(super) settings: CheckSettings<C>,
+    pub(super) dialect: &'static Dialect,
     pub(super) tables: SystemTables,
     /// Without a cluster id, any cluster id passes.
     pub(super) identity: Mutex<ResourceIdentity>,
@@ -31,7 +36,7 @@ pub(super) struct ServerCheck<C> {
     pub(super) is_attached: AtomicBool,
 }
 
-impl<C: SqlConnection> ServerCheck<C> {
+impl<C> ServerCheck<C> {
     pub(super) fn expect(&self, identity: ResourceIdentity) {
         *self.identity.lock().unwrap_or_else(PoisonError::into_inner) = identity;
     }
@@ -43,15 +48,24 @@ impl<C: SqlConnection> ServerCheck<C> {
     }
 
     async fn check(&self, connection: &mut C) -> Result<ServerAccess, ResourceError> {
-        let access = (self.settings)(connection, self.is_attached.load(Ordering::Relaxed)).await?;
-        let select = self.tables.sql("SELECT id, cluster_id FROM synod_resource");
-        // A script's bytes would be formatted according to PostgreSQL's `bytea_output`.
-        let found = connection.run(select, Vec::new()).await?;
-        let column = |at: usize| found.rows.first()?.get(at).map(SqlValue::bytes);
-        let expected = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
-        let (what, expected) = match expected.cluster_id {
-            _ if column(0) != Some(&expected.resource.0) => ("resource id", expected.resource.to_string()),
-            Some(cluster_id) if column(1) != Some(&cluster_id.0) => ("cluster id", cluster_id.to_string()),
+        let expected = self
+            .identity
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
+        let cluster_id = expected.cluster_id.map_or([0; 16], |id| id.0);
+        let matching = self.dialect.fill(
+            "coalesce((SELECT CASE WHEN cluster_id = ? THEN 2 ELSE 1 END FROM synod_resource WHERE id = ?), 0)",
+            &[cluster_id[..].into(), expected.resource.0[..].into()],
+        );
+        let (is_attached, matching) = (
+            self.is_attached.load(Ordering::Relaxed),
+            self.tables.sql(&matching),
+        );
+        let (access, matching_count) = (self.settings)(connection, is_attached, &matching).await?;
+        let (what, expected) = match (matching_count, expected.cluster_id) {
+            (0, _) => ("resource id", expected.resource.to_string()),
+            (1, Some(cluster_id)) => ("cluster id", cluster_id.to_string()),
             _ => return Ok(access),
         };
         Err(ResourceError::Invalid(format!(

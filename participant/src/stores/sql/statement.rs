@@ -83,8 +83,8 @@ pub(in crate::stores) trait MessageSql: Sync {
     /// Returns a condition that looks up each value in an index on the column. `values` is not empty.
     fn is_any(&self, column: &str, values: Vec<SqlValue>) -> Statement;
 
-    /// Returns a condition that the columns equal one of the rows, which are not empty.
-    fn is_among(&self, columns: &str, rows: Vec<Vec<SqlValue>>) -> Statement;
+    /// Returns a condition that the columns equal one of the rows, which are given as one list per column and are not empty.
+    fn is_among(&self, columns: &str, lists: Vec<Vec<SqlValue>>) -> Statement;
 
     /// Returns a derived table with the column `item`. `values` is not empty, and may be repeated in the table.
     fn items(&self, values: Vec<SqlValue>) -> Statement;

@@ -6,6 +6,8 @@
 //! or reports a false success. Each statement therefore returns a nonce, which only its own response can contain.
 
 use std::panic::AssertUnwindSafe;
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::FutureExt as _;
 use sqlx::Connection;
@@ -28,8 +30,10 @@ pub(in crate::stores) fn release_sql(has_savepoint: bool) -> &'static str {
     }
 }
 
+/// Only the first nonce is random, which keeps all of them apart from the application's data.
 fn new_nonce() -> u64 {
-    random_u64() >> 1
+    static NEXT: LazyLock<AtomicU64> = LazyLock::new(|| AtomicU64::new(random_u64() >> 2));
+    NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
 /// Awaits a statement whose last row, if it has any, must end with the nonce.
@@ -57,7 +61,16 @@ pub(super) async fn run_verified(
     script: &str,
 ) -> Result<(), sqlx::Error> {
     let nonce = new_nonce();
-    let result = verify(nonce, connection.run_script(format!("{script} SELECT {nonce}"))).await?;
+    run_with_nonce(connection, format!("{script} SELECT {nonce}"), nonce).await
+}
+
+/// Like [`run_verified`], for a script whose last row ends with the nonce.
+async fn run_with_nonce(
+    connection: &mut impl SqlConnection,
+    script: String,
+    nonce: u64,
+) -> Result<(), sqlx::Error> {
+    let result = verify(nonce, connection.run_script(script)).await?;
     result.rows.last().map(drop).ok_or_else(out_of_sync)
 }
 
@@ -67,12 +80,23 @@ where
 {
     /// Like [`run_verified`], after work that is to be kept. Convert the error with [`work_error`].
     pub(in crate::stores) async fn run_after_work(&mut self, script: &str) -> Result<(), sqlx::Error> {
+        self.run_after_work_with(|_, nonce| format!("{script} SELECT {nonce}"))
+            .await
+    }
+
+    /// Like [`run_after_work`](Self::run_after_work), for a script whose last row ends with the nonce that it is given.
+    pub(in crate::stores) async fn run_after_work_with(
+        &mut self,
+        script: impl FnOnce(&Self, u64) -> String,
+    ) -> Result<(), sqlx::Error> {
         if !self.is_at_base_depth() {
             let text =
                 "a nested `begin` failed or its future was dropped, after which sqlx rolls back too much";
             return Err(sqlx::Error::Protocol(text.to_owned()));
         }
-        with_timeout(run_verified(self, script)).await
+        let nonce = new_nonce();
+        let script = script(self, nonce);
+        with_timeout(run_with_nonce(self, script, nonce)).await
     }
 }
 
@@ -99,7 +123,7 @@ pub(in crate::stores) fn work_error(error: sqlx::Error) -> ResourceError {
 }
 
 /// Returns PostgreSQL's SQLSTATE, or MySQL's error number.
-fn error_code(error: &sqlx::Error) -> Option<String> {
+pub(in crate::stores) fn error_code(error: &sqlx::Error) -> Option<String> {
     let error = error.as_database_error()?;
     #[cfg(feature = "mysql")]
     if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {

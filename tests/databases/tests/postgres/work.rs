@@ -103,18 +103,40 @@ async fn d4_branch_is_prepared_regardless_of_its_role_and_settings() {
     for set in [
         "SET ROLE pg_monitor",
         "SET LOCAL ROLE pg_monitor",
+        "SET ROLE pg_monitor; SET LOCAL ROLE postgres",
         "SET SESSION AUTHORIZATION pg_monitor; SET ROLE pg_read_all_stats",
         "SET SESSION AUTHORIZATION pg_monitor; SET LOCAL SESSION AUTHORIZATION postgres",
         // PostgreSQL 19 no longer allows nonstandard strings.
         "SET search_path = nowhere; SELECT set_config('standard_conforming_strings', 'off', false) \
          WHERE current_setting('server_version_num')::int < 190000",
     ] {
-        let branch = shop.prepared(&format!("{SELL}; {set}")).await;
-        assert_eq!(text(&mut shop.admin, owner).await, "postgres", "{set}");
-        for expected in [FinishResult::Applied, FinishResult::AlreadyApplied] {
-            assert_eq!(shop.store.commit(&branch).await.unwrap(), expected, "{set}");
+        // A store that has seen a change of role prepares with another script.
+        shop.store = open(&shop.url).await.unwrap();
+        for _ in 0..2 {
+            let branch = shop
+                .prepared(&format!("UPDATE items SET count = count; {set}"))
+                .await;
+            assert_eq!(text(&mut shop.admin, owner).await, "postgres", "{set}");
+            for expected in [FinishResult::Applied, FinishResult::AlreadyApplied] {
+                assert_eq!(shop.store.commit(&branch).await.unwrap(), expected, "{set}");
+            }
+            let (_, mut tx) = shop.begin().await;
+            let roles = text(&mut tx, "SELECT current_user || ' ' || session_user").await;
+            assert_eq!(roles, "postgres postgres", "{set}");
         }
     }
+}
+
+/// The check of the role fails with the same SQLSTATE.
+#[tokio::test(flavor = "multi_thread")]
+async fn division_by_zero_in_a_deferred_trigger_aborts_the_branch() {
+    let mut shop = PostgresShop::new(&SERVER).await;
+    run(&mut shop.admin, &deferred_trigger("PERFORM 1 / 0"))
+        .await
+        .unwrap();
+    let error = shop.branch(SELL).await.1.unwrap_err().to_string();
+    assert!(error.contains("division by zero"), "{error}");
+    assert_eq!(shop.store.in_doubt().await.unwrap(), []);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -89,6 +89,49 @@ async fn steps_work_at_every_isolation_level() {
     }
 }
 
+/// PostgreSQL confirms the steps in the application's branch, after whatever that has done.
+#[tokio::test]
+async fn t18_steps_survive_the_savepoints_and_settings_of_the_applications_branch() {
+    let shop = Shop::new(&SERVER, "hosted").await;
+    let instance = shop.instance().await;
+    let txn = begin(&instance.participant);
+    let mut tx = txn.begin(&instance.database).await.unwrap();
+    run(&mut tx, &format!("{SELL}; SAVEPOINT before_step"))
+        .await
+        .unwrap();
+    for name in ["a", "'\\é␀"] {
+        instance.pay(&txn, name).await;
+    }
+    run(&mut tx, "ROLLBACK TO SAVEPOINT before_step").await.unwrap();
+    if shop.url.starts_with("postgres") {
+        let settings = "SET LOCAL search_path = ''; SET LOCAL standard_conforming_strings = off; \
+                        SET LOCAL ROLE pg_monitor";
+        run(&mut tx, settings).await.unwrap();
+    }
+    tx.end();
+    txn.commit().await.unwrap();
+    let effects = shop.provider.idle(&instance.database).await;
+    let mut effects = Vec::from_iter(effects.split(", "));
+    effects.sort_unstable();
+    assert_eq!(effects, ["confirm '\\é␀", "confirm a", "try '\\é␀", "try a"]);
+
+    // A branch that cannot be prepared takes the confirm with it.
+    let txn = begin(&instance.participant);
+    sell(&instance, &txn, "b").await;
+    let mut tx = txn.begin(&instance.database).await.unwrap();
+    run(
+        &mut tx,
+        "ROLLBACK TO SAVEPOINT synod$work; RELEASE SAVEPOINT synod$work",
+    )
+    .await
+    .unwrap();
+    tx.end();
+    txn.commit().await.unwrap_err();
+    let effects = shop.provider.idle(&instance.database).await;
+    assert!(effects.ends_with("try b, cancel b"), "{effects}");
+    assert_eq!(shop.stock().await, 99);
+}
+
 /// Under load, the pool is full of branches that wait for the rows of a transaction that is about to commit. A shared
 /// branch keeps its connection until its own transaction's step branch has voted.
 #[tokio::test]

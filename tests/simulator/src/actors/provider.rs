@@ -75,7 +75,7 @@ impl Provider {
             serde_json::from_slice(&delivery.body).expect("the body is a phase and an id");
         let mut history = self.history.borrow_mut();
         let step = history.step(id).clone();
-        let state = context.databases.state(step.resource, id.branch);
+        let state = context.databases.state(step.resource, step.branch);
         let violation = if delivery.id != id.idempotency_key(phase) {
             Some("has a message whose id is not its idempotency key")
         } else if phase == Phase::Confirm && state != Some(RowState::Committed) {

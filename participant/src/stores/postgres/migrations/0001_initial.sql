@@ -224,6 +224,32 @@ CREATE TABLE synod_step_intent (
 );
 CREATE INDEX ON synod_step_intent (topic, sequence);
 
+-- Replaces an intent by its confirm message, if it has one, at the end of the application's branch. The table is mostly
+-- dead rows, so its statistics would lead to a scan.
+CREATE FUNCTION synod_confirm_step(
+    step TEXT, origin TEXT DEFAULT NULL, message_id TEXT DEFAULT NULL, topic_bytes BYTEA DEFAULT NULL,
+    header_bytes BYTEA DEFAULT NULL, payload BYTEA DEFAULT NULL
+) RETURNS BOOLEAN LANGUAGE plpgsql SET enable_seqscan = off SET jit = off AS $body$
+BEGIN
+    DELETE FROM synod_step_intent
+    WHERE ctid = (SELECT ctid FROM synod_step_intent WHERE id = step COLLATE "C" FOR UPDATE SKIP LOCKED);
+    IF NOT FOUND THEN
+        RAISE lock_not_available USING MESSAGE = format('the step %s was cancelled before its branch was prepared; if the '
+            'deadline had not expired, check the clocks of this service''s processes', step);
+    END IF;
+    IF payload IS NOT NULL THEN
+        INSERT INTO synod_outbox (consumer, topic, source, id, message_key, headers, body, message_time)
+        SELECT consumer, topic, origin, message_id, '', convert_from(header_bytes, 'UTF8'), payload, statement_timestamp()
+        FROM synod_outbox_subscription WHERE consumer = 'steps' AND topic = convert_from(topic_bytes, 'UTF8');
+        IF NOT FOUND THEN
+            RAISE lock_not_available USING MESSAGE = format('the topic of the step %s has no subscription; its relay '
+                'restores it', step);
+        END IF;
+    END IF;
+    RETURN TRUE;
+END
+$body$;
+
 -- The steps that a provider has seen. A barrier is stored as 'barrier:NAME', also in the table of horizons.
 CREATE TABLE synod_barrier (
     barrier TEXT COLLATE "C" NOT NULL,

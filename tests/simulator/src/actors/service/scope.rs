@@ -269,12 +269,17 @@ impl SimScope {
             let index = prepares
                 .iter()
                 .position(|pending| pending.branch() == branch.id())?;
-            Some(branch.prepare(&self.state, prepares.remove(index)))
+            Some((branch, prepares.remove(index)))
         });
-        let work = prepares.pop().zip(self.idle.take());
+        let mut work = prepares.pop().zip(self.idle.take());
+        let steps = steps.map(|(branch, pending)| {
+            // Only some databases and isolation levels can do this. The gtid is random.
+            let host = work.take_if(|_| self.gtid.to_bytes()[15].is_multiple_of(2));
+            branch.prepare(&self.state, pending, host)
+        });
         let work = work.map(|(pending, idle)| idle.prepare(&self.state, pending));
         let (work, steps) = join(OptionFuture::from(work), OptionFuture::from(steps)).await;
-        for voted in work.into_iter().chain(steps) {
+        for voted in work.into_iter().chain(steps.into_iter().flatten()) {
             let instance = self.state.core.borrow().instance();
             let _is_first = self.part.borrow_mut().on_vote(voted, instance);
         }

@@ -33,7 +33,7 @@ pub(super) fn check(
         let has_new_keys = [Try, Confirm, Cancel].map(|phase| keys.insert(id.idempotency_key(phase)));
         require_that(has_new_keys == [true; 3], "repeats an idempotency key")?;
 
-        let fate = fate_of(step.resource, id.branch);
+        let fate = fate_of(step.resource, step.branch);
         let is_named = |branch: &BranchId| fate_of(step.resource, *branch) != BranchFate::Aborted;
         if step.scope_branches.iter().any(is_named) && (step.is_required || step.has_succeeded) {
             let is_included = step.has_succeeded && fate != BranchFate::Aborted;

@@ -51,6 +51,7 @@ pub const REQUIRED: &[&str] = &[
     "optional step failed",
     "response to a try lost",
     "step not awaited",
+    "steps confirmed in the application's branch",
     "try after cancel",
     "try lost",
     "try outlasted the deadline",

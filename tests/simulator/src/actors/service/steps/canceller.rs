@@ -56,10 +56,11 @@ impl SimSteps {
         for id in plan {
             // The rows can change before the canceller locks them.
             process.disk_latency().await;
+            let branch = self.history().step(id).branch;
             self.count(
                 match simulation::cancel(&store.redb, id, |_| topic_of(id)).await? {
                     Some(_) => self.cause_of_cancellation(&id, &released),
-                    None => match store.redb.status(&id.branch).await? {
+                    None => match store.redb.status(&branch).await? {
                         BranchState::Prepared => "canceller skipped an in-doubt intent",
                         _ => "canceller found an intent taken",
                     },

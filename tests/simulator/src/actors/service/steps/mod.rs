@@ -26,7 +26,7 @@ use std::cell::{Cell, RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::rc::Rc;
-use synod::resource::{BranchContext, ResourceError, ResourceManager as _};
+use synod::resource::{BranchContext, PrepareResult, ResourceManager as _};
 use synod::steps::StepStore as _;
 use synod::steps::simulation;
 use synod_participant_core::branch::{LocalVote, PendingPrepare};
@@ -187,31 +187,41 @@ impl SimStepBranch {
         self.context.branch
     }
 
-    /// Replaces the intents by confirm messages, prepares the branch, and then releases the steps.
-    pub(super) async fn prepare(self, state: &ProcessState, pending: PendingPrepare) -> LocalVote {
+    /// Replaces the intents by confirm messages, prepares the branch, and then releases the steps. With the application's
+    /// branch as its `host`, that one does the work, and this one votes read-only.
+    pub(super) async fn prepare(
+        self,
+        state: &ProcessState,
+        pending: PendingPrepare,
+        host: Option<(PendingPrepare, SimIdleBranch)>,
+    ) -> Vec<LocalVote> {
         let Self { context, work, steps } = self;
-        let store = &state.own_store().redb;
+        let (store, own) = (&state.own_store().redb, state.own_steps());
         state.disk_latency().await;
-        let confirming = async {
-            let mut tx = store.begin(&context).await?;
-            for &SimStepGuard { id, .. } in &steps {
-                let message = synod::outbox::Message::new(topic_of(id), encode(Phase::Confirm, id));
-                simulation::confirm(store, &mut tx, id, Some(message)).await?;
+        let (mut votes, (pending, mut branch)) = match host {
+            Some(host) => {
+                own.count("steps confirmed in the application's branch");
+                (vec![pending.complete(PrepareResult::ReadOnly)], host)
             }
-            Ok::<_, ResourceError>(tx)
+            None => match store.begin(&context).await {
+                Ok(tx) => (Vec::new(), (pending, SimIdleBranch { tx, context, work })),
+                Err(error) => return vec![pending.fail(error.to_string())],
+            },
         };
-        let confirmed = confirming.await;
-        match confirmed {
-            Ok(tx) => SimIdleBranch { tx, context, work }.prepare(state, pending).await,
-            Err(error) => {
+        for &SimStepGuard { id, .. } in &steps {
+            own.history().step(id).branch = pending.branch();
+            let message = synod::outbox::Message::new(topic_of(id), encode(Phase::Confirm, id));
+            if let Err(error) = simulation::confirm(store, &mut branch.tx, id, Some(message)).await {
                 let cause = error.to_string();
                 if cause.contains("was cancelled") {
-                    let own = state.own_steps();
                     own.count("branch voted to abort because its intent was taken");
                 }
-                pending.fail(cause)
+                votes.push(pending.fail(cause));
+                return votes;
             }
         }
+        votes.push(branch.prepare(state, pending).await);
+        votes
     }
 }
 

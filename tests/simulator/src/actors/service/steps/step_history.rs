@@ -24,6 +24,8 @@ pub type SharedStepHistory = Rc<RefCell<StepHistory>>;
 pub struct StepRecord {
     /// The database that holds its intent.
     pub resource: ResourceId,
+    /// The branch that takes its intent: the one in its id, or the application's.
+    pub branch: BranchId,
     pub is_required: bool,
     /// When its intent was committed. An insertion that failed may have taken effect too.
     pub inserted_at: Option<u64>,
@@ -52,6 +54,7 @@ impl StepHistory {
     pub(crate) fn note_begun(&mut self, id: StepId, resource: ResourceId, is_required: bool) {
         let record = StepRecord {
             resource,
+            branch: id.branch,
             is_required,
             inserted_at: None,
             selected_at: None,
