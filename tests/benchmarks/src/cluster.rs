@@ -245,16 +245,10 @@ impl BenchCluster {
 
     /// Returns the resident memory of each replica, in bytes.
     pub(crate) fn memory(&self) -> Result<Vec<u64>, ComparisonError> {
-        let resident = REPLICAS.into_iter().map(|id| {
-            let status = std::fs::read_to_string(format!("/proc/{}/statm", self.replicas.process_id(id)))?;
-            let pages: u64 = status
-                .split(' ')
-                .nth(1)
-                .ok_or("statm has no resident page count")?
-                .parse()?;
-            Ok(pages * rustix::param::page_size() as u64)
-        });
-        resident.collect()
+        REPLICAS
+            .into_iter()
+            .map(|id| memory_of(self.replicas.process_id(id)))
+            .collect()
     }
 
     /// Returns the size of each replica's data directory, in bytes.
@@ -377,13 +371,28 @@ pub(crate) fn cpu_of(process: u32) -> Result<Duration, ComparisonError> {
 
 /// Returns the user and system CPU time of a process and its children, including those that have exited.
 pub(crate) fn cpu_with_children(process: u32) -> Result<Duration, ComparisonError> {
-    let running = std::fs::read_dir("/proc")?.flatten();
-    let running = running.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     // Skip processes that have just exited.
-    let children = running.filter_map(|child| parent_and_cpu(child).ok());
-    let children = children.filter(|(parent, _)| *parent == process);
+    let children = children_of(process)?.filter_map(|child| parent_and_cpu(child).ok());
     let family = children.chain([parent_and_cpu(process)?]);
     Ok(family.flat_map(|(_, cpu)| cpu).sum())
+}
+
+pub(crate) fn children_of(process: u32) -> Result<impl Iterator<Item = u32>, ComparisonError> {
+    let running = std::fs::read_dir("/proc")?.flatten();
+    let running = running.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    Ok(running.filter(move |child| parent_and_cpu(*child).is_ok_and(|(parent, _)| parent == process)))
+}
+
+/// Returns the resident memory of a process in bytes, with its share of the pages that others map too.
+pub(crate) fn memory_of(process: u32) -> Result<u64, ComparisonError> {
+    let rollup = std::fs::read_to_string(format!("/proc/{process}/smaps_rollup"))?;
+    let line = rollup.lines().find_map(|line| line.strip_prefix("Pss:"));
+    let kib: u64 = line
+        .ok_or("smaps_rollup has no Pss")?
+        .trim_end_matches("kB")
+        .trim()
+        .parse()?;
+    Ok(kib * 1024)
 }
 
 /// Returns a process's parent, its own CPU time, and that of the children that it has reaped.

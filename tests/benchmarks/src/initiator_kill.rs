@@ -135,7 +135,9 @@ mod tests {
             format!("--synod={}", binary("synod").display()),
             format!("--data={}", data.path().display()),
         ];
-        let ComparisonSubcommand::Postgres { paths, .. } = ComparisonSubcommand::parse_from(arguments) else {
+        let ComparisonSubcommand::Postgres(crate::purchases::PurchaseArgs { paths, .. }) =
+            ComparisonSubcommand::parse_from(arguments)
+        else {
             unreachable!("the subcommand is `postgres`")
         };
         let cluster = BenchCluster::start(&paths, System::Synod).await?;

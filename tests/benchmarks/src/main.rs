@@ -15,7 +15,7 @@ mod etcd;
 mod initiator_kill;
 mod locks;
 mod outbox;
-mod postgres;
+mod purchases;
 mod results;
 mod shop;
 mod soak;
@@ -39,17 +39,8 @@ type ComparisonError = synod::BoxError;
 enum ComparisonSubcommand {
     /// Compare Synod with etcd
     Run(CompareArgs),
-    /// Compare purchases across two PostgreSQL databases through Synod with hand-written two-phase commit
-    Postgres {
-        #[command(flatten)]
-        paths: ComparisonPaths,
-        /// Measure only uncontended purchases, in three rounds
-        #[arg(long)]
-        quick: bool,
-        /// Print one line of JSON at the end
-        #[arg(long)]
-        json: bool,
-    },
+    /// Compare purchases across two SQL databases through Synod with hand-written two-phase commit
+    Postgres(purchases::PurchaseArgs),
     /// Compare Synod with mutual TLS to Synod without it, and to etcd with mutual TLS
     Tls {
         #[command(flatten)]
@@ -206,9 +197,7 @@ fn main() -> Result<(), ComparisonError> {
         }
         ComparisonSubcommand::Outbox(args) => return outbox::compare(&args),
         // Use a multi-threaded runtime, as a service would.
-        ComparisonSubcommand::Postgres { paths, quick, json } => {
-            return Runtime::new()?.block_on(postgres::compare(&paths, quick, json));
-        }
+        ComparisonSubcommand::Postgres(args) => return Runtime::new()?.block_on(purchases::compare(&args)),
         ComparisonSubcommand::Initiator(args) => return runtime.block_on(initiator_kill::initiate(&args)),
         ComparisonSubcommand::EtcdLoad(args) => runtime.block_on(etcd::load(&args))?,
         ComparisonSubcommand::DatabasesLoad(args) => runtime.block_on(databases::load(&args))?,
