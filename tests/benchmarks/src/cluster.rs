@@ -245,10 +245,16 @@ impl BenchCluster {
 
     /// Returns the resident memory of each replica, in bytes.
     pub(crate) fn memory(&self) -> Result<Vec<u64>, ComparisonError> {
-        REPLICAS
-            .into_iter()
-            .map(|id| memory_of(self.replicas.process_id(id)))
-            .collect()
+        let resident = REPLICAS.into_iter().map(|id| {
+            let status = std::fs::read_to_string(format!("/proc/{}/statm", self.replicas.process_id(id)))?;
+            let pages: u64 = status
+                .split(' ')
+                .nth(1)
+                .ok_or("statm has no resident page count")?
+                .parse()?;
+            Ok(pages * rustix::param::page_size() as u64)
+        });
+        resident.collect()
     }
 
     /// Returns the size of each replica's data directory, in bytes.
