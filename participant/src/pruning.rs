@@ -34,7 +34,8 @@ impl Pruner {
         Some(round.await.inspect(|_| *self.behind_since() = None))
     }
 
-    /// Periodically calls `prune`, which deletes a piece, until it has caught up. Every process of a service does this, which is harmless.
+    /// Periodically calls `prune`, which deletes a piece, until it has caught up. Every process of a service does this,
+    /// which is harmless.
     pub(crate) async fn run_forever<Fut: Future<Output = Result<u64, ResourceError>>>(
         &self,
         name: &str,

@@ -113,7 +113,7 @@ mod dispatch;
     not(feature = "simulation"),
     allow(unreachable_pub, reason = "`simulation` exports it")
 )]
-mod intents;
+pub(crate) mod intents;
 mod json;
 #[doc(hidden)]
 pub mod store;

@@ -8,6 +8,7 @@ use sqlx::MySqlConnection;
 use synod_proto::ids::{FencingToken, MessageId, UnixMillis};
 
 use super::message_sql::{MySqlMessageSql, Variables};
+use super::transaction::HANDLER_DEPTH;
 use super::{MySqlDatabase, MySqlTransaction, row_locks, termination};
 use crate::inbox::Delivery;
 use crate::inbox::store::{DedupState, InboxStore, Retention, digest};
@@ -174,11 +175,13 @@ impl InboxStore for MySqlDatabase {
             self.reset_settings_sql(left_ms)
         );
         let connections = &self.inner.sql_store.connections;
-        let (connection, _) = with_timeout(connections.begin(self.quota, |_| text.clone())).await?;
+        let (mut connection, _) = with_timeout(connections.begin(self.quota, |_| text.clone())).await?;
+        with_timeout(connection.raise_base_depth(HANDLER_DEPTH, &text)).await?;
         Ok(MySqlTransaction::new(
             connection,
             self.inner.clone(),
             None,
+            self.isolation,
             left_ms,
         ))
     }

@@ -363,6 +363,7 @@ impl ResourceManager for MySqlDatabase {
             connection,
             self.inner.clone(),
             Some((context.clone(), name)),
+            self.isolation,
             left_ms,
         ))
     }
@@ -380,8 +381,7 @@ impl ResourceManager for MySqlDatabase {
             ));
         }
         let left_ms = context.deadline.0.saturating_sub(sql::now().0);
-        let (inner, context) = (self.inner.clone(), context.clone());
-        let preparing = spawn_on_drop(async move { inner.prepare(&context, tx).await });
+        let preparing = spawn_on_drop(self.clone().end_branch(context.clone(), tx));
         // The server may be blocked on a backup lock or a replica. If it prepares the branch after the timeout, `in_doubt`
         // lists the branch and it is aborted.
         let prepared = tokio::time::timeout(Duration::from_millis(left_ms), preparing).await;

@@ -131,7 +131,7 @@ impl MySqlOptions {
             let connector = sql::Connector::new(pool, &self.after_connect);
             ConnectionPool::new(connector, session_sql, max_connections, self.acquire_timeout)
         };
-        let connections = new_pool("", transaction::BASE_DEPTH, self.max_connections as usize);
+        let connections = new_pool("", transaction::BRANCH_DEPTH, self.max_connections as usize);
         let messaging_connections = new_pool(message_sql::SESSION_SETTINGS, 0, sql::MESSAGING_CONNECTIONS);
         let (usage, (flavor, tables, identity)) = match self.must_exist {
             true => (

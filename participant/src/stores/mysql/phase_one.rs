@@ -1,12 +1,14 @@
 //! Beginning and preparing branches.
 
 use sqlx::MySqlConnection;
+use synod_proto::ids::BranchId;
 
 use super::phase_two::PreparedBranch;
 use super::{
     AUTOCOMMIT, MySqlDatabase, MySqlInner, MySqlTransaction, XaBranchPhase, messages, termination, xid,
 };
 use crate::resource::{BranchContext, PrepareResult, ResourceError};
+use crate::steps::intents;
 use crate::stores::sql::{self, BranchName, PooledConnection, SqlConnection as _};
 
 impl MySqlDatabase {
@@ -14,11 +16,29 @@ impl MySqlDatabase {
     /// changed, and publishes the deadline.
     pub(super) fn reset_settings_sql(&self, left_ms: u64) -> String {
         format!(
-            "{}; {}; SET SESSION TRANSACTION ISOLATION LEVEL {}, READ WRITE",
+            "{}, {}; SET SESSION TRANSACTION ISOLATION LEVEL {}, READ WRITE",
             self.inner.settings_sql(left_ms),
             termination::publish_deadline_sql(self.inner.flavor, left_ms),
             self.isolation.sql()
         )
+    }
+
+    /// Checks the work, confirms its steps and prepares it.
+    pub(super) async fn end_branch(
+        self,
+        context: BranchContext,
+        mut tx: MySqlTransaction,
+    ) -> Result<PrepareResult, ResourceError> {
+        self.inner.sql_store.admit(&context)?;
+        let ending = async {
+            tx.end_work().await?;
+            for (id, message) in std::mem::take(&mut tx.steps) {
+                Box::pin(intents::confirm(&self, &mut tx, id, message)).await?;
+            }
+            Ok(())
+        };
+        sql::before_deadline(&context, ending).await?;
+        self.inner.prepare(context.branch, tx).await
     }
 
     pub(super) async fn begin_on(
@@ -46,7 +66,8 @@ impl MySqlDatabase {
 }
 
 impl MySqlInner {
-    /// Returns the SQL that sets the default database, the lock timeouts and the constraint checks.
+    /// Returns the SQL that sets the default database, the lock timeouts and the constraint checks. Further assignments
+    /// may follow it.
     pub(super) fn settings_sql(&self, left_ms: u64) -> String {
         let lock_timeout = self.lock_timeout.min(left_ms.div_ceil(1000));
         // On MySQL, assigning `DEFAULT` would turn both checks off.
@@ -57,14 +78,7 @@ impl MySqlInner {
         )
     }
 
-    pub(super) async fn prepare(
-        &self,
-        context: &BranchContext,
-        mut tx: MySqlTransaction,
-    ) -> Result<PrepareResult, ResourceError> {
-        let branch = context.branch;
-        self.sql_store.admit(context)?;
-        sql::before_deadline(context, tx.end_work()).await?;
+    async fn prepare(&self, branch: BranchId, tx: MySqlTransaction) -> Result<PrepareResult, ResourceError> {
         match self.branches().get_mut(&branch) {
             Some(stage @ XaBranchPhase::Working) => *stage = XaBranchPhase::Preparing,
             _ => return Err(ResourceError::Aborted { branch }),
@@ -77,9 +91,8 @@ impl MySqlInner {
         // cannot be rolled back. Neither server warns about other non-transactional engines, so those are
         // checked when the database is opened.
         let xid = xid(&name);
-        // The work may have disabled both checks, and InnoDB then loads an empty table without undo records.
         let mut text = format!(
-            "SET SESSION foreign_key_checks = 1, unique_checks = 1; {}; {}; XA END {xid}; XA PREPARE {xid}; SHOW WARNINGS",
+            "{}; {}; XA END {xid}; XA PREPARE {xid}; SHOW WARNINGS",
             self.sql_store
                 .tables
                 .sql(&sql::insert_marker_sql(&messages::DIALECT, branch)),

@@ -8,7 +8,7 @@ use synod_proto::ids::BranchId;
 
 use super::messages::DIALECT;
 use super::termination::kill_sql;
-use super::{AUTOCOMMIT, MySqlInner, XaBranchPhase, error_number, server, xid};
+use super::{MySqlInner, XaBranchPhase, error_number, server, xid};
 use crate::resource::{BranchContext, FinishResult, ResourceError};
 use crate::stores::sql::{
     BranchName, PooledConnection, QueryResult, SqlConnection as _, SqlValue, has_commit_marker,
@@ -117,12 +117,12 @@ impl MySqlInner {
         let (xid, lock) = (xid(&name), kill_lock(connection.id));
         let id = connection.id;
         let text =
-            format!("XA {command} {xid}; {AUTOCOMMIT}; SELECT IS_FREE_LOCK({lock}), @synod.id <=> {id}");
+            format!("XA {command} {xid}; SELECT IS_FREE_LOCK({lock}) AND @@autocommit, @synod.id <=> {id}");
         Some(match with_timeout(connection.run_script(text)).await {
             // The session has been reset since the prepare, so the server's OK proves nothing.
             Ok(result) if result.integers().nth(1) != Some(1) => return None,
-            Ok(is_free) => {
-                if is_free.value() == Some(&SqlValue::Integer(1)) {
+            Ok(is_reusable) => {
+                if is_reusable.value() == Some(&SqlValue::Integer(1)) {
                     connection.recycle();
                 }
                 Ok(())

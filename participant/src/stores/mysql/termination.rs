@@ -39,27 +39,31 @@ pub(super) fn kill_sql(id: u64) -> String {
 const DEADLINE_UNITS: [u64; 3] = [1, PROBES_PER_UNIT, PROBES_PER_UNIT * PROBES_PER_UNIT];
 const PROBES_PER_UNIT: u64 = 32;
 
-/// Returns the SQL that releases the named locks of earlier work, publishes the deadline of the next transaction
-/// and sets the server's timeouts. Shorter global timeouts still apply.
+/// Returns the assignments that release the named locks of earlier work, publish the deadline of the next transaction and
+/// set the server's timeouts. Shorter global timeouts still apply.
+///
+/// The locks are taken in an assignment, because the server sends a response for each statement of a script.
 pub(super) fn publish_deadline_sql(flavor: Flavor, left_ms: u64) -> String {
     let delay = termination_delay_ms(left_ms).div_ceil(1000);
     let locks = DEADLINE_UNITS.map(|unit| {
         format!("GET_LOCK(CONCAT('synod.due.', CONNECTION_ID(), '.{unit}.', (UNIX_TIMESTAMP() + {delay}) DIV {unit} + 1), 0)")
     });
     format!(
-        "DO RELEASE_ALL_LOCKS(), {HOLD_ID}, {}, GET_LOCK(CONCAT('synod.open.', CONNECTION_ID()), 0); \
-         SET SESSION {}, net_write_timeout = CAST(LEAST(@@GLOBAL.net_write_timeout, {delay}) AS UNSIGNED)",
+        "{}, net_write_timeout = CAST(LEAST(@@GLOBAL.net_write_timeout, {delay}) AS UNSIGNED), \
+         @synod.unused = RELEASE_ALL_LOCKS(), \
+         @synod.unused = CONCAT_WS('', {HOLD_ID}, {}, GET_LOCK(CONCAT('synod.open.', CONNECTION_ID()), 0))",
+        flavor.set_idle_timeout_sql(delay),
         locks.join(", "),
-        flavor.set_idle_timeout_sql(delay)
     )
 }
 
-/// Returns the SQL that withdraws the deadline, the fencing tokens and the turn when a transaction ends or is
+/// Returns the statement that withdraws the deadline, the fencing tokens and the turn when a transaction ends or is
 /// prepared. It takes the connection's own lock again, which user code may have released.
 pub(super) fn withdraw_sql(flavor: Flavor) -> String {
     format!(
-        "DO RELEASE_LOCK(CONCAT('synod.open.', CONNECTION_ID())), RELEASE_LOCK(COALESCE(@synod.fence, 'synod.fence')), {END_TURN}, {HOLD_ID}; \
-         SET @synod.fence = NULL, @synod.has_turn = NULL, SESSION {}, SESSION net_write_timeout = DEFAULT",
+        "SET @synod.unused = CONCAT_WS('', RELEASE_LOCK(CONCAT('synod.open.', CONNECTION_ID())), \
+         RELEASE_LOCK(COALESCE(@synod.fence, 'synod.fence')), {END_TURN}), @synod.unused = {HOLD_ID}, \
+         @synod.fence = NULL, @synod.has_turn = NULL, SESSION {}, SESSION net_write_timeout = DEFAULT",
         flavor.clear_idle_timeout_sql()
     )
 }

@@ -5,14 +5,20 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use sqlx::MySqlConnection;
+use synod_participant_core::step::StepId;
 
-use super::{AUTOCOMMIT, MySqlInner, termination, xid};
+use super::{AUTOCOMMIT, Isolation, MySqlInner, termination, xid};
+use crate::outbox::Message;
 use crate::resource::{BranchContext, ResourceError};
 use crate::stores::sql::{BranchName, PooledConnection, SAVEPOINT, release_sql, work_error};
 
-/// See [`base_depth`](crate::stores::sql::SessionSql::base_depth). Nothing stops a handler from committing a transaction
-/// of its own, so sqlx must not get that far.
-pub(super) const BASE_DEPTH: usize = 32;
+/// See [`base_depth`](crate::stores::sql::SessionSql::base_depth). In a branch, the server rejects `BEGIN`, `COMMIT` and
+/// `ROLLBACK`.
+pub(super) const BRANCH_DEPTH: usize = 1;
+
+/// The base depth of a connection from its first handler on. Nothing stops a handler from committing a transaction of its
+/// own, so sqlx must not get that far.
+pub(super) const HANDLER_DEPTH: usize = 32;
 
 /// The session variables that change what a statement does, by the type of their value. The server has no statement that
 /// resets them all.
@@ -40,11 +46,13 @@ const NUMBER_VARIABLES: [&str; 10] = [
 
 /// Returns an expression for a new connection's [`restore_sql`](PooledConnection::restore_sql), which restores its role
 /// and its variables. MariaDB executes the comments that start with `M!`, and MySQL the others.
+///
+/// It also enables both constraint checks. Without them, InnoDB loads an empty table without undo records.
 pub(super) fn restore_sql() -> String {
     let texts = TEXT_VARIABLES.map(|name| format!("', {name} = ', QUOTE(@@{name}), "));
     let numbers = NUMBER_VARIABLES.map(|name| format!("', {name} = ', @@{name}, "));
     format!(
-        "CONCAT('SET timestamp = DEFAULT', {}{} \
+        "CONCAT('SET timestamp = DEFAULT, foreign_key_checks = 1, unique_checks = 1', {}{} \
          /*M! ', check_constraint_checks = ', @@check_constraint_checks, ', max_statement_time = ', @@max_statement_time, \
          '; SET ROLE ', COALESCE(CONCAT('`', REPLACE(CURRENT_ROLE(), '`', '``'), '`'), 'NONE'), */ \
          /*!80400 ', max_execution_time = ', @@max_execution_time, '; SET ROLE ', CURRENT_ROLE(), */ ';')",
@@ -62,6 +70,9 @@ pub struct MySqlTransaction {
     /// For each new inbox message or barrier request, the statement that records it as applied. Runs after its handler
     /// returns.
     pub(super) applied: VecDeque<String>,
+    pub(super) isolation: Isolation,
+    /// The steps to confirm before the prepare, each with its message.
+    pub(super) steps: Vec<(StepId, Option<Message>)>,
     /// The time that the transaction was given when it began.
     left_ms: u64,
     /// Whether the current work began with a [`SAVEPOINT`]. Outside a branch it always does, because the server does not
@@ -83,9 +94,12 @@ impl MySqlTransaction {
         connection: PooledConnection<MySqlConnection>,
         store: Arc<MySqlInner>,
         branch: Option<(BranchContext, BranchName)>,
+        isolation: Isolation,
         left_ms: u64,
     ) -> Self {
         Self {
+            isolation,
+            steps: Vec::new(),
             left_ms,
             has_savepoint: branch.is_none(),
             connection: Some(connection),

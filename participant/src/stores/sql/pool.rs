@@ -235,6 +235,7 @@ where
     ) -> PooledConnection<C> {
         *state.count_mut(purpose) += 1;
         PooledConnection {
+            base_depth: depth(&idle.connection),
             connection: Some(idle.connection),
             id: idle.id,
             was_idle: true,
@@ -301,6 +302,8 @@ pub(in crate::stores) struct PooledConnection<C: Connection> {
     /// The connection id; see [`SessionSql::init`].
     pub(in crate::stores) id: u64,
     pub(super) was_idle: bool,
+    /// At least [`SessionSql::base_depth`].
+    base_depth: usize,
     is_silent: bool,
     pub(super) access: ServerAccess,
     /// When the server must be checked again.
@@ -325,6 +328,26 @@ where
     pub(in crate::stores) fn pin(&mut self) {
         self.permit = None;
         self.release(None);
+    }
+
+    /// Raises the [base depth](SessionSql::base_depth) to at least `target`. That ends the transaction, which `begin` has
+    /// just started, so it runs again.
+    #[cfg(feature = "mysql")]
+    pub(in crate::stores) async fn raise_base_depth(
+        &mut self,
+        target: usize,
+        begin: &str,
+    ) -> Result<(), sqlx::Error> {
+        if self.base_depth < target {
+            self.run_script("BEGIN".to_owned()).await?;
+            while self.base_depth < target {
+                self.query(|connection| Box::pin(async { connection.begin().await.map(std::mem::forget) }))
+                    .await?;
+                self.base_depth += 1;
+            }
+            self.run_script(format!("ROLLBACK; {begin}")).await?;
+        }
+        Ok(())
     }
 
     pub(super) fn is_needed_as_reserve(&self) -> bool {
@@ -384,7 +407,7 @@ where
 
     /// Returns whether sqlx has ended exactly the nested transactions that it began.
     pub(super) fn is_at_base_depth(&self) -> bool {
-        depth(&**self) == self.connections.session_sql.base_depth
+        depth(&**self) == self.base_depth
     }
 
     /// Returns the connection to the pool. It must have no open transaction or statement in progress.

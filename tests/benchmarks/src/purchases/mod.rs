@@ -264,6 +264,17 @@ impl<E: Engine> BenchShop<E> {
         println!();
         Ok(comparison)
     }
+
+    /// Returns the databases' CPU time for a branch with a step, relative to one without.
+    async fn compare_steps(
+        self: &Arc<Self>,
+        setup: (&BenchCluster, u32),
+    ) -> Result<Option<Spread>, ComparisonError> {
+        let steps = Steps::builder(&self.sales, "sales").step(Payment { is_hanging: true });
+        let variants = [false, true].map(|has_step| Purchase::OneBranch { has_step });
+        let compared = self.compare(setup, variants, Some(&steps.open().await?)).await?;
+        Ok(compared.ratio(|run| run.cpu_us[2]))
+    }
 }
 
 impl Comparison {
@@ -296,14 +307,10 @@ pub(crate) async fn compare(args: &PurchaseArgs) -> Result<(), ComparisonError> 
     let (mut hot_row, mut step_cpu, mut mariadb) = (None, None, None);
     if !args.quick {
         hot_row = shop.compare(setup, variants(true), None).await?.ratio(rate);
-        let steps = Steps::builder(&shop.sales, "sales").step(Payment { is_hanging: true });
-        let with_and_without = [false, true].map(|has_step| Purchase::OneBranch { has_step });
-        let compared = shop
-            .compare(setup, with_and_without, Some(&steps.open().await?))
-            .await?;
-        step_cpu = compared.ratio(|run| run.cpu_us[2]);
+        step_cpu = shop.compare_steps(setup).await?;
         let shop = Arc::new(BenchShop::<MySqlDatabase>::open(&cluster).await?);
         mariadb = shop.compare(setup, variants(false), None).await?.ratio(rate);
+        shop.compare_steps(setup).await?;
         shop.participant.shutdown().await;
     }
     let round_trips = connect_round_trips(&shop).await?;

@@ -89,7 +89,7 @@ async fn steps_work_at_every_isolation_level() {
     }
 }
 
-/// PostgreSQL confirms the steps in the application's branch, after whatever that has done.
+/// The steps are confirmed in the application's branch, after whatever that has done.
 #[tokio::test]
 async fn t18_steps_survive_the_savepoints_and_settings_of_the_applications_branch() {
     let shop = Shop::new(&SERVER, "hosted").await;
@@ -106,6 +106,10 @@ async fn t18_steps_survive_the_savepoints_and_settings_of_the_applications_branc
     if shop.url.starts_with("postgres") {
         let settings = "SET LOCAL search_path = ''; SET LOCAL standard_conforming_strings = off; \
                         SET LOCAL ROLE pg_monitor";
+        run(&mut tx, settings).await.unwrap();
+    } else {
+        let settings = "SET NAMES latin1, sql_mode = 'ANSI,NO_BACKSLASH_ESCAPES', sql_select_limit = 0, \
+                        unique_checks = 0, foreign_key_checks = 0; USE information_schema";
         run(&mut tx, settings).await.unwrap();
     }
     tx.end();
