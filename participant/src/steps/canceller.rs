@@ -80,7 +80,7 @@ impl<S: StepStore> Canceller<S> {
     async fn cancel_steps(&self) -> Result<usize, ResourceError> {
         // Copied first, so that a step that is missing from the list has ended, and was not merely inserted later.
         let mut released = self.released().clone();
-        let intents = self.database.list_intents(&self.topic).await?;
+        let intents = self.database.list_intents(&self.topic, None).await?;
         let mut plan = plan_cancellations(&intents, &released, self.database.participant().now());
         for intent in &intents {
             released.remove(&intent.id);
@@ -99,7 +99,7 @@ impl<S: StepStore> Canceller<S> {
     }
 
     async fn cancel(&self, id: StepId) -> Result<(), ResourceError> {
-        let cancelling = intents::cancel(&*self.database, id, |body| {
+        let cancelling = intents::cancel(&*self.database, &self.topic, self.policy, id, |body| {
             self.topic_of(&dispatch::step_name(body))
         });
         let silent = |_| ResourceError::Unavailable("the database did not respond".into());

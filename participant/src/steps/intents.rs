@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use synod_participant_core::step::{Phase, StepId};
+use synod_participant_core::step::{Phase, StepId, plan_cancellations};
+use synod_proto::ids::UnixMillis;
 
 use super::dispatch::with_headers;
 use super::store::StepStore;
@@ -66,19 +67,28 @@ pub async fn remove_waiting<S: StepStore>(
     Ok(())
 }
 
-/// Replaces an intent by its cancel message, unless it is locked or missing. `topic_of` finds the message's topic from its
-/// body. Returns that topic.
+/// Replaces an intent of `intent_topic` by its cancel message, unless it is locked or missing, or must wait for a later step.
+/// `topic_of` finds the message's topic from its body. Returns that topic.
 ///
 /// # Errors
 /// The intent may or may not have been replaced.
 pub async fn cancel<S: StepStore>(
     store: &S,
+    intent_topic: &str,
+    policy: DeadLetterPolicy,
     id: StepId,
     topic_of: impl FnOnce(&[u8]) -> String,
 ) -> Result<Option<String>, ResourceError> {
     let mut tx = store.begin_local_within(CANCEL_TIMEOUT).await?;
     let mut topic = None;
     if let Some(body) = store.take_intent(&mut tx, id).await? {
+        // The plan may be from a time when the row was still locked, and the transaction has run further steps since.
+        let intents = store.list_intents(intent_topic, Some(id.branch.gtid)).await?;
+        let mut plan = plan_cancellations(&intents, &BTreeSet::from([id]), UnixMillis(0));
+        remove_waiting(store, &format!("{intent_topic}:"), policy, &mut plan).await?;
+        if plan != [id] {
+            return Ok(None);
+        }
         let message = Message::new(&*topic.insert(topic_of(&body)), body).key(cancel_key(&id));
         let published = store.publish(&mut tx, id.message_id(Phase::Cancel), with_headers(message));
         published.await.map_err(not_published)?;

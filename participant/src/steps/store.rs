@@ -8,6 +8,7 @@
 
 use bytes::Bytes;
 use synod_participant_core::step::{Intent, StepId};
+use synod_proto::ids::Gtid;
 
 use crate::inbox::store::InboxStore;
 use crate::outbox::Message;
@@ -48,13 +49,17 @@ pub trait StepStore: InboxStore {
         cancel: Bytes,
     ) -> impl Future<Output = Result<(), ResourceError>> + Send;
 
-    /// Returns the committed rows of a topic, including locked ones. Those of one transaction are in the order of their
-    /// insertion.
+    /// Returns the committed rows of a topic, including locked ones, or only those of one transaction. A transaction's rows
+    /// are in the order of their insertion.
     ///
     /// # Errors
     /// Fails if the store is unavailable.
     #[doc(hidden)]
-    fn list_intents(&self, topic: &str) -> impl Future<Output = Result<Vec<Intent>, ResourceError>> + Send;
+    fn list_intents(
+        &self,
+        topic: &str,
+        gtid: Option<Gtid>,
+    ) -> impl Future<Output = Result<Vec<Intent>, ResourceError>> + Send;
 
     /// Deletes a row in `tx`, and returns its cancel message. Returns `None` if the row is missing or locked.
     ///

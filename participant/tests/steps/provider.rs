@@ -86,7 +86,12 @@ impl Provider {
     pub(crate) async fn idle<S: StepStore>(&self, database: &Attached<S>) -> String {
         let store = &**database;
         // In this order, because an intent turns into a message.
-        let has_no_intent = async || store.list_intents(TOPIC).await.is_ok_and(|all| all.is_empty());
+        let has_no_intent = async || {
+            store
+                .list_intents(TOPIC, None)
+                .await
+                .is_ok_and(|all| all.is_empty())
+        };
         self.wait_until("no intent", has_no_intent).await;
         let admin = Admin::outbox(store);
         let is_done =

@@ -145,9 +145,9 @@ const MAX_REMAINING_MS: u64 = 2 * MAX_DEADLINE_MS;
 /// are the steps that this process no longer works on: their try failed, or their branch was prepared or rolled back.
 /// Other steps may be running in any process, and are left alone until their deadline, if that is plausible.
 ///
-/// Returns at most one step per transaction, its latest. The driver skips it if its row is locked or missing, or if the
-/// outbox, read after the intents, still holds a cancel of the transaction. So no step is cancelled while a later one is
-/// undecided, or before that one's cancel has succeeded.
+/// Returns at most one step per transaction, its latest. The driver skips it if its row is locked or missing. With the
+/// row's lock, it plans again, and skips it if the outbox, read after the intents, still holds a cancel of the transaction. So
+/// no step is cancelled while a later one is undecided, or before that one's cancel has succeeded.
 #[must_use]
 pub fn plan_cancellations(intents: &[Intent], released: &BTreeSet<StepId>, wall: UnixMillis) -> Vec<StepId> {
     let latest: BTreeMap<Gtid, _> = intents

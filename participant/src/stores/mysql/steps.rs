@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sqlx::MySqlConnection;
 use synod_participant_core::step::{Intent, StepId};
+use synod_proto::ids::Gtid;
 
 use super::{Isolation, MySqlDatabase, MySqlTransaction};
 use crate::outbox::Message;
@@ -31,8 +32,8 @@ impl StepStore for MySqlDatabase {
         sql::insert_intent(&*self.inner.sql_store, topic, intent, &cancel).await
     }
 
-    async fn list_intents(&self, topic: &str) -> Result<Vec<Intent>, ResourceError> {
-        sql::list_intents(&*self.inner.sql_store, topic).await
+    async fn list_intents(&self, topic: &str, gtid: Option<Gtid>) -> Result<Vec<Intent>, ResourceError> {
+        sql::list_intents(&*self.inner.sql_store, topic, gtid).await
     }
 
     async fn take_intent(

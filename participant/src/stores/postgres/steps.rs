@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sqlx::PgConnection;
 use synod_participant_core::step::{Intent, Phase, StepId};
+use synod_proto::ids::Gtid;
 
 use super::{Isolation, PostgresDatabase, PostgresTransaction};
 use crate::outbox::Message;
@@ -52,8 +53,8 @@ impl StepStore for PostgresDatabase {
         sql::insert_intent(&*self.inner.sql_store, topic, intent, &cancel).await
     }
 
-    async fn list_intents(&self, topic: &str) -> Result<Vec<Intent>, ResourceError> {
-        sql::list_intents(&*self.inner.sql_store, topic).await
+    async fn list_intents(&self, topic: &str, gtid: Option<Gtid>) -> Result<Vec<Intent>, ResourceError> {
+        sql::list_intents(&*self.inner.sql_store, topic, gtid).await
     }
 
     async fn take_intent(&self, tx: &mut PgConnection, id: StepId) -> Result<Option<Bytes>, ResourceError> {

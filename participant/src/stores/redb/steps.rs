@@ -5,7 +5,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use synod_participant_core::step::{Intent, StepId};
 use synod_proto::codec;
-use synod_proto::ids::UnixMillis;
+use synod_proto::ids::{Gtid, UnixMillis};
 
 use super::format::{WriteIntent, read_row};
 use super::snapshot::corrupt;
@@ -53,9 +53,12 @@ impl StepStore for RedbDatabase {
         tx.commit().await
     }
 
-    async fn list_intents(&self, topic: &str) -> Result<Vec<Intent>, ResourceError> {
-        let mut intents = Vec::new();
-        for row in self.snapshot()?.rows(INTENTS, &[], None)? {
+    async fn list_intents(&self, topic: &str, gtid: Option<Gtid>) -> Result<Vec<Intent>, ResourceError> {
+        let (mut intents, prefix) = (
+            Vec::new(),
+            gtid.map(|gtid| format!("{gtid}/")).unwrap_or_default(),
+        );
+        for row in self.snapshot()?.rows(INTENTS, prefix.as_bytes(), None)? {
             let (_, value) = row?;
             let IntentRow {
                 position,

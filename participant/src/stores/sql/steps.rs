@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use synod_participant_core::step::{Intent, StepId};
-use synod_proto::ids::UnixMillis;
+use synod_proto::ids::{Gtid, UnixMillis};
 
 use super::{SqlConnection, SqlValue, SystemDatabase, SystemTables, statement};
 use crate::resource::ResourceError;
@@ -26,10 +26,17 @@ pub(in crate::stores) async fn insert_intent(
 pub(in crate::stores) async fn list_intents(
     database: &dyn SystemDatabase,
     topic: &str,
+    gtid: Option<Gtid>,
 ) -> Result<Vec<Intent>, ResourceError> {
+    let is_wanted = match gtid {
+        // An id starts with its gtid and `/`, and `0` is the next character.
+        Some(gtid) => statement!("id > ? AND id < ?", &*format!("{gtid}/"), &*format!("{gtid}0")),
+        None => statement!("TRUE"),
+    };
     let select = statement!(
-        "SELECT id, deadline_ms FROM synod_step_intent WHERE topic = ? ORDER BY sequence",
-        topic
+        "SELECT id, deadline_ms FROM synod_step_intent WHERE topic = ? AND ? ORDER BY sequence",
+        topic,
+        is_wanted
     );
     let rows = database.run_messaging(vec![select]).await?.into_arrays();
     rows.map(|[id, deadline]| {

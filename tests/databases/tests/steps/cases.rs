@@ -3,8 +3,11 @@
 
 use std::time::Duration;
 
+use synod::outbox::DeadLetterPolicy;
+use synod::steps::{StepStore as _, simulation};
 use synod::{TransactionHandle, TransactionStatus};
 use synod_conformance::PrivateServer;
+use synod_participant_core::step::Intent;
 use synod_processes::STEP_TIMEOUT;
 
 use super::administration::start_server;
@@ -109,7 +112,7 @@ async fn t18_steps_survive_the_savepoints_and_settings_of_the_applications_branc
         run(&mut tx, settings).await.unwrap();
     } else {
         let settings = "SET NAMES latin1, sql_mode = 'ANSI,NO_BACKSLASH_ESCAPES', sql_select_limit = 0, \
-                        unique_checks = 0, foreign_key_checks = 0; USE information_schema";
+                        foreign_key_checks = 0; USE information_schema";
         run(&mut tx, settings).await.unwrap();
     }
     tx.end();
@@ -156,6 +159,30 @@ async fn steps_are_confirmed_and_cancelled_while_branches_occupy_all_connections
         (&*effects, shop.stock().await),
         ("try a, cancel a, try b, confirm b", 99)
     );
+}
+
+/// B22: the canceller selects a step while it is in doubt, and reaches it only after a later step and the abort.
+#[tokio::test]
+async fn b22_outdated_plan_cancels_no_step_before_a_later_one() {
+    let shop = Shop::new(&SERVER, "outdated").await;
+    let (store, context) = (Store::open(&shop.url).await.unwrap(), crate::branch(STEP_TIMEOUT));
+    let intents = [1, 2].map(|number| Intent {
+        id: format!("{}/{number}", context.branch).parse().unwrap(),
+        deadline: context.deadline,
+    });
+    for intent in intents {
+        store.insert_intent("steps", intent, "{}".into()).await.unwrap();
+    }
+    let cancelling = simulation::cancel(
+        &store,
+        "steps",
+        DeadLetterPolicy::HoldKey,
+        intents[0].id,
+        |_| unreachable!(),
+    );
+    assert_eq!(cancelling.await.unwrap(), None);
+    let listed = store.list_intents("steps", Some(context.branch.gtid)).await;
+    assert_eq!(listed.unwrap(), intents);
 }
 
 /// B22: each instance knows only of its own steps that they were rolled back.

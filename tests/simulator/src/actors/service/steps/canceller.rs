@@ -41,7 +41,7 @@ impl SimSteps {
             Some(_) if store.is_quiescing.get() => (BTreeSet::new(), 0),
             Some(skew_ms) => (BTreeSet::new(), skew_ms),
         };
-        let intents = store.redb.list_intents(STEP_TOPIC).await?;
+        let intents = store.redb.list_intents(STEP_TOPIC, None).await?;
         self.is_known_empty.set(intents.is_empty());
         let mut plan = plan_cancellations(&intents, &released, process.clock.wall().plus(skew_ms));
         for &id in &plan {
@@ -57,15 +57,17 @@ impl SimSteps {
             // The rows can change before the canceller locks them.
             process.disk_latency().await;
             let branch = self.history().step(id).branch;
-            self.count(
-                match simulation::cancel(&store.redb, id, |_| topic_of(id)).await? {
-                    Some(_) => self.cause_of_cancellation(&id, &released),
-                    None => match store.redb.status(&branch).await? {
-                        BranchState::Prepared => "canceller skipped an in-doubt intent",
-                        _ => "canceller found an intent taken",
-                    },
+            let cancelling =
+                simulation::cancel(&store.redb, STEP_TOPIC, DeadLetterPolicy::HoldKey, id, |_| {
+                    topic_of(id)
+                });
+            self.count(match cancelling.await? {
+                Some(_) => self.cause_of_cancellation(&id, &released),
+                None => match store.redb.status(&branch).await? {
+                    BranchState::Prepared => "canceller skipped an in-doubt intent",
+                    _ => "canceller found an intent taken",
                 },
-            );
+            });
         }
         Ok(())
     }
