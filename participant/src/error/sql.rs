@@ -68,10 +68,10 @@ pub(crate) fn is_fault_of_handler(error: &sqlx::Error) -> bool {
     let Some(error) = error.as_database_error() else {
         return matches!(error, sqlx::Error::Protocol(_));
     };
-    // `max_statement_time`, and MySQL's `max_execution_time`.
+    // `max_statement_time`, MySQL's `max_execution_time`, and a write outside the inbox's transaction.
     #[cfg(feature = "mysql")]
     if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {
-        return [1969, 3024].contains(&error.number());
+        return [1969, 3024, 1792].contains(&error.number());
     }
     // `statement_timeout`, `idle_in_transaction_session_timeout`, `transaction_timeout`, out of memory or locks, and a
     // write outside the inbox's transaction, which does not begin on a read-only server.

@@ -173,7 +173,12 @@ async fn d12_silent_idle_connections_are_replaced() {
 #[tokio::test(flavor = "multi_thread")]
 async fn d12_connection_that_goes_silent_while_it_is_opened_is_replaced() {
     let database = Database::new(&SERVER).await;
-    let requests = [&database.name, admin::SET_TENANT, "SAVEPOINT", "synod_resource"];
+    let setup = if database.url.starts_with("postgres") {
+        "SAVEPOINT"
+    } else {
+        "BEGIN"
+    };
+    let requests = [&database.name, admin::SET_TENANT, setup, "synod_resource"];
     join_all(requests.map(async |request| {
         let gateway = Proxy::to(&database.url).await;
         let options =

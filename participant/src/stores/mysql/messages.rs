@@ -8,7 +8,7 @@ use sqlx::MySqlConnection;
 use synod_proto::ids::{FencingToken, MessageId, UnixMillis};
 
 use super::message_sql::{MySqlMessageSql, Variables};
-use super::transaction::HANDLER_DEPTH;
+use super::transaction::{END_HANDLER, HANDLER_DEPTH};
 use super::{MySqlDatabase, MySqlTransaction, row_locks, termination};
 use crate::inbox::Delivery;
 use crate::inbox::store::{DedupState, InboxStore, Retention, digest};
@@ -169,9 +169,10 @@ impl InboxStore for MySqlDatabase {
 
     async fn begin_local_within(&self, timeout: Duration) -> Result<MySqlTransaction, ResourceError> {
         let left_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        // A deadlock rolls the transaction back. With autocommit off, the handler's later statements do not commit.
+        // A deadlock rolls the transaction back, and sqlx may begin and commit one of its own. Neither that nor the handler's
+        // later statements can write.
         let text = format!(
-            "{}; SET autocommit = 0; {SAVEPOINT}",
+            "{}; SET autocommit = 0; SET SESSION TRANSACTION READ ONLY; START TRANSACTION READ WRITE; {SAVEPOINT}",
             self.reset_settings_sql(left_ms)
         );
         let connections = &self.inner.sql_store.connections;
@@ -240,7 +241,7 @@ impl InboxStore for MySqlDatabase {
 
     async fn commit_local(mut tx: MySqlTransaction) -> Result<(), ResourceError> {
         let commit = format!(
-            "COMMIT; SET autocommit = 1; {}",
+            "COMMIT; {END_HANDLER}; {}",
             termination::withdraw_sql(tx.store.flavor)
         );
         tx.end_work().await?;

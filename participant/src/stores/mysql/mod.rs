@@ -142,10 +142,15 @@
 //!   server has `innodb_rollback_on_timeout = 1`, a branch that ignored error 1205 is rejected.
 //! - If you cancel a query or a nested `begin`, for example with a timeout, fail the work too. sqlx's MySQL driver may
 //!   misread the responses to later queries on that connection. The library detects this, and rejects the work. It also
-//!   rejects work that rolls back to a savepoint of an earlier guard or handler.
+//!   rejects work that rolls back to a savepoint of an earlier guard or handler. After exactly 31 such failures within
+//!   a nested transaction of a handler, sqlx sends that one's `commit` as a real `COMMIT`.
+//! - **On MariaDB, never turn off both `unique_checks` and `foreign_key_checks`.** A duplicate key in a table that was
+//!   empty then silently undoes all earlier writes of the transaction. Work that ends with both off is rejected, and so is
+//!   a handler whose deduplication row was undone. If a branch turns them on again, the loss is not detected.
 //! - The role, the default database, the constraint checks, the timeouts, `sql_mode`, `time_zone`, the character set and
 //!   other common variables are restored after each handler or call. Other variables, user variables and temporary
-//!   tables persist on the connection, as in any pool. MySQL rejects temporary tables in a branch.
+//!   tables persist on the connection, as in any pool, and named locks until its next transaction. MySQL rejects
+//!   temporary tables in a branch.
 //!
 //! # Limitations
 //! - If two calls of one transaction lock the same row, the second waits until its lock timeout. Use a

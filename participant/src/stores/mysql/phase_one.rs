@@ -70,10 +70,10 @@ impl MySqlInner {
     /// may follow it.
     pub(super) fn settings_sql(&self, left_ms: u64) -> String {
         let lock_timeout = self.lock_timeout.min(left_ms.div_ceil(1000));
-        // On MySQL, assigning `DEFAULT` would turn both checks off.
+        // On MySQL, assigning `DEFAULT` would turn a check off.
         format!(
             "USE {}; SET SESSION innodb_lock_wait_timeout = {lock_timeout}, lock_wait_timeout = {lock_timeout}, \
-             foreign_key_checks = @@GLOBAL.foreign_key_checks, unique_checks = @@GLOBAL.unique_checks",
+             foreign_key_checks = @@GLOBAL.foreign_key_checks, unique_checks = 1",
             self.schema
         )
     }

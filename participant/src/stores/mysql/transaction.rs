@@ -7,6 +7,7 @@ use std::sync::Arc;
 use sqlx::MySqlConnection;
 use synod_participant_core::step::StepId;
 
+use super::flavor::Flavor;
 use super::{AUTOCOMMIT, Isolation, MySqlInner, termination, xid};
 use crate::outbox::Message;
 use crate::resource::{BranchContext, ResourceError};
@@ -16,9 +17,20 @@ use crate::stores::sql::{BranchName, PooledConnection, SAVEPOINT, release_sql, w
 /// `ROLLBACK`.
 pub(super) const BRANCH_DEPTH: usize = 1;
 
-/// The base depth of a connection from its first handler on. Nothing stops a handler from committing a transaction of its
-/// own, so sqlx must not get that far.
+/// The base depth of a connection from its first handler on. Nothing stops a handler's `COMMIT`, which sqlx sends for
+/// a nested `commit` at depth 1.
 pub(super) const HANDLER_DEPTH: usize = 32;
+
+/// Restores the session after a transaction that is not a branch.
+pub(super) const END_HANDLER: &str = "SET autocommit = 1; SET SESSION TRANSACTION READ WRITE";
+
+/// Fails with error 1242 if both constraint checks are off. MariaDB then loads an empty table without undo records, and a
+/// duplicate key silently undoes all earlier writes, even with `INSERT IGNORE`.
+const REQUIRE_CHECKS: &str =
+    "SET @synod.unused = IF(@@unique_checks OR @@foreign_key_checks, 0, (SELECT 1 UNION SELECT 2));";
+
+/// Fails with error 1242 unless the previous statement matched a row. MariaDB would ignore the error in a `DO`.
+const REQUIRE_ROW: &str = "SET @synod.unused = IF(ROW_COUNT() > 0, 0, (SELECT 1 UNION SELECT 2));";
 
 /// The session variables that change what a statement does, by the type of their value. The server has no statement that
 /// resets them all.
@@ -118,7 +130,7 @@ impl MySqlTransaction {
                 self.end_work_sql(),
                 self.store.settings_sql(self.left_ms)
             ),
-            false => format!("{} {SAVEPOINT}", release_sql(self.has_savepoint)),
+            false => format!("{} {SAVEPOINT}", self.check_sql()),
         };
         self.has_savepoint = true;
         self.pooled().run_after_work(&script).await.map_err(work_error)
@@ -133,11 +145,18 @@ impl MySqlTransaction {
 
     /// Returns the SQL that fails if the transaction has ended, and otherwise records the handler as applied.
     fn end_work_sql(&mut self) -> String {
-        let (release, applied) = (
-            release_sql(self.has_savepoint),
-            self.applied.pop_front().unwrap_or_default(),
-        );
-        format!("{release} {} {applied}", self.pooled().restore_sql)
+        // The row was written before the work, so it shows that the earlier writes still exist.
+        let applied = self.applied.pop_front().map(|update| update + REQUIRE_ROW);
+        let (check, applied) = (self.check_sql(), applied.unwrap_or_default());
+        format!("{check} {} {applied}", self.pooled().restore_sql)
+    }
+
+    fn check_sql(&self) -> String {
+        let release = release_sql(self.has_savepoint);
+        match self.store.flavor {
+            Flavor::MariaDb => format!("{release} {REQUIRE_CHECKS}"),
+            Flavor::MySql => release.to_owned(),
+        }
     }
 
     /// Returns the connection for the library's own statements, which are probed.
@@ -181,7 +200,7 @@ impl Drop for MySqlTransaction {
                 // `XA END` fails after a deadlock. The connection is then closed, which rolls back too.
                 format!("XA END {0}; XA ROLLBACK {0}; {AUTOCOMMIT}", xid(name))
             }
-            None => format!("ROLLBACK; {AUTOCOMMIT}"),
+            None => format!("ROLLBACK; {END_HANDLER}"),
         };
         // Without a runtime, the connection is closed and the server rolls back.
         if let Some(connection) = self.connection.take()

@@ -151,7 +151,8 @@
 //! run under them. In a shared branch, that happens as soon as another call begins its guard. If the role has changed, or
 //! at such a change of calls, the writes of a deferred trigger are checked statement by statement. `publish` and `fence`
 //! run under the current role, and their errors name the grants that it lacks. The first branch of a process that ends
-//! under another role makes the server log a harmless division by zero.
+//! under another role makes the server log a harmless division by zero. Settings can last longer with
+//! [`after_connect`](PostgresOptions::after_connect).
 //!
 //! # Limitations
 //! - Do not use `DEALLOCATE ALL`. The connection is closed after the first transaction that fails because of it.

@@ -114,6 +114,10 @@ pub(in crate::stores) fn work_error(error: sqlx::Error) -> ResourceError {
             "the work used a savepoint that is not its own, as sqlx does when a nested `commit` is dropped, or it ended \
              its local transaction; on MySQL, a statement such as `TRUNCATE` or an ignored deadlock ends it too"
         }
+        (_, Some("1242")) => {
+            "the work turned off both `unique_checks` and `foreign_key_checks`, with which MariaDB can silently undo \
+             earlier writes, or it deleted a row of Synod's; leave one of the checks on"
+        }
         (_, Some("25006")) => {
             "the work made its transaction read-only, so Synod cannot record it; remove `SET TRANSACTION READ ONLY`"
         }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use futures::future::join_all;
 use sqlx::Connection as _;
 use synod::BoxError;
@@ -289,6 +290,29 @@ async fn t23_a_dropped_nested_commit_undoes_no_other_message() {
     assert_eq!(billing.count("effects").await, 90);
     assert_eq!(send(2).await, 100);
     assert_eq!(billing.count("effects").await, 100);
+}
+
+/// After enough failures, sqlx sends a real `BEGIN` and `COMMIT`.
+#[tokio::test]
+async fn t23_a_handler_commits_nothing_after_many_failed_nested_begins() {
+    let billing = Database::new().await;
+    let inbox = Inbox::builder(&billing.store, BILLING).handle(TOPIC, async |delivery, mut tx| {
+        append(&delivery, &mut tx).await?;
+        for _ in 0..if delivery.attempt == 1 { 40 } else { 0 } {
+            drop(tx.begin().now_or_never());
+            if let Ok(mut inner) = tx.begin().await {
+                append(&delivery, &mut inner).await.ok();
+                inner.commit().await.ok();
+            }
+        }
+        Ok(())
+    });
+    let inbox = inbox.open().await.unwrap();
+    let send = |attempt| inbox.send(vec![Delivery::new("", "1", TOPIC).with_attempt(attempt)]);
+    send(1).await.unwrap_err();
+    assert_eq!(billing.count("effects").await, 0);
+    send(2).await.unwrap();
+    assert_eq!(billing.count("effects").await, 1);
 }
 
 fn numbered_deliveries(count: usize) -> impl Iterator<Item = Delivery> {

@@ -281,6 +281,39 @@ async fn constraints_are_checked_although_an_earlier_branch_disabled_them() {
     }
 }
 
+/// MySQL has no such bulk load, and keeps the earlier write.
+#[tokio::test(flavor = "multi_thread")]
+async fn t23_a_bulk_load_undoes_no_write_unnoticed() {
+    const LOAD: &str = "SET unique_checks = 0, foreign_key_checks = 0; \
+                        INSERT IGNORE INTO loaded VALUES (1); INSERT IGNORE INTO loaded VALUES (1)";
+    const CREATE: &str = "CREATE TABLE loaded (id INT PRIMARY KEY)";
+    let mut shop = MySqlShop::new(&SERVER).await;
+    run(&mut shop.admin, CREATE).await.unwrap();
+    let inbox = synod::inbox::Inbox::builder(&shop.store, "stock").handle("sold", async |_, mut tx| {
+        Ok(run(&mut tx, &format!("{SELL}; {LOAD}; SET unique_checks = 1")).await?)
+    });
+    let (inbox, delivery) = (
+        inbox.open().await.unwrap(),
+        synod::inbox::Delivery::new("", "1", "sold"),
+    );
+    let mut sold_count = i64::from(synod::outbox::Sink::send(&inbox, vec![delivery]).await.is_ok());
+    assert_eq!(shop.bolts().await, 3 - sold_count);
+
+    run(&mut shop.admin, &format!("DROP TABLE loaded; {CREATE}"))
+        .await
+        .unwrap();
+    let (context, mut tx) = shop.begin().await;
+    run(&mut tx, &format!("{SELL}; {LOAD}")).await.unwrap();
+    match shop.store.prepare(&context, tx).await {
+        Ok(_) => sold_count += i64::from(shop.store.commit(&context.branch).await.is_ok()),
+        Err(error) => assert!(
+            error.to_string().contains("leave one of the checks on"),
+            "{error}"
+        ),
+    }
+    assert_eq!(shop.bolts().await, 3 - sold_count);
+}
+
 /// E7: `forget` deletes the commit markers of finished branches, but not the locked marker of an in-doubt
 /// branch.
 #[tokio::test(flavor = "multi_thread")]
