@@ -8,6 +8,7 @@ use crate::databases::{begin, commit_until_visible};
 use crate::results::percentile;
 use crate::shop::CUSTOMER_COUNT;
 use futures::future::try_join_all;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use synod::inbox::Inbox;
@@ -17,6 +18,9 @@ use synod::steps::Steps;
 const TOPIC: &str = "orders.placed";
 
 const INBOX_RETENTION: Duration = Duration::from_secs(120);
+
+/// This customer uses bare two-phase commit. Its rate follows the speed of the machine.
+const CONTROL: i32 = CUSTOMER_COUNT - 1;
 
 /// The tables that grow with traffic, each with the index of its database.
 const TABLES: [(usize, &str); 5] = [
@@ -37,7 +41,7 @@ pub(super) async fn run<E: Engine>(cluster: &BenchCluster, minutes: u32) -> Resu
     let (steps, outbox) = (steps.open().await?, outbox.open().await?);
     let ends_at = Instant::now() + Duration::from_secs(60) * minutes;
     let latencies_ms = Arc::new(Mutex::new(Vec::new()));
-    let customers = try_join_all((0..CUSTOMER_COUNT).map(|customer| {
+    let customers = try_join_all((0..CONTROL).map(|customer| {
         let (shop, steps, outbox, latencies_ms) =
             (shop.clone(), steps.clone(), outbox.clone(), latencies_ms.clone());
         let buying = tokio::spawn(async move {
@@ -60,17 +64,26 @@ pub(super) async fn run<E: Engine>(cluster: &BenchCluster, minutes: u32) -> Resu
         });
         async { buying.await? }
     }));
+    let control = async {
+        while Instant::now() < ends_at {
+            shop.buy_in_two_phases(CONTROL, CONTROL).await?;
+        }
+        Ok(())
+    };
     let report = async {
         println!(
-            "| {}: minute | per second | p99 ms | table MiB, sales: markers, intents, outbox | warehouse: markers, inbox \
-             | memory MiB: service | replicas | servers |\n|--:|--:|--:|--:|--:|--:|--:|--:|",
+            "| {}: minute | per second | to the control | p99 ms | table MiB, sales: markers, intents, outbox \
+             | warehouse: markers, inbox | memory MiB: service | replicas | servers |\n|--:|--:|--:|--:|--:|--:|--:|--:|--:|",
             E::NAME
         );
         let (mut connections, started_at) = (shop.connections[0].lock().await, tokio::time::Instant::now());
+        let mut control_count = 0;
         for minute in 1..=minutes {
             tokio::time::sleep_until(started_at + Duration::from_secs(60) * minute).await;
             let mut sorted =
                 std::mem::take(&mut *latencies_ms.lock().unwrap_or_else(PoisonError::into_inner));
+            let before = std::mem::replace(&mut control_count, shop.purchase_count.load(Ordering::Relaxed));
+            let ratio = sorted.len() as f64 / f64::from(control_count - before);
             sorted.sort_unstable_by(f64::total_cmp);
             let mut sizes = Vec::new();
             for (database, table) in TABLES {
@@ -87,11 +100,14 @@ pub(super) async fn run<E: Engine>(cluster: &BenchCluster, minutes: u32) -> Resu
             let (rate, p99) = (sorted.len() / 60, percentile(&sorted, 99));
             let service = [memory_of(std::process::id())?];
             let columns = [&sizes[..3], &sizes[3..], &service, &cluster.memory()?, &servers].map(mebibytes);
-            println!("| {minute} | {rate} | {p99:.0} | {} |", columns.join(" | "));
+            println!(
+                "| {minute} | {rate} | {ratio:.2} | {p99:.0} | {} |",
+                columns.join(" | ")
+            );
         }
         Ok(())
     };
-    tokio::try_join!(customers, report).map(drop)
+    tokio::try_join!(customers, control, report).map(drop)
 }
 
 fn mebibytes(sizes: &[u64]) -> String {
