@@ -5,7 +5,7 @@
 FROM rust:1.95-trixie AS build
 WORKDIR /source
 COPY . .
-RUN cargo install --locked --path coordinator/cli --root /usr/local
+RUN cargo install --locked --path coordinator/cli --features vendored --root /usr/local
 
 FROM debian:trixie-slim
 # `synod database` verifies database servers against the system's CAs.

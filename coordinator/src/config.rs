@@ -38,6 +38,8 @@ pub struct ReplicaSettings {
     pub segment_bytes: u64,
     pub watermark_lag_ms: u64,
     pub max_outcomes: u64,
+    /// The id of a new cluster, instead of a random one. Only for development.
+    pub cluster_id: Option<synod_proto::ids::ClusterId>,
 }
 
 impl ReplicaSettings {
@@ -62,6 +64,7 @@ impl ReplicaSettings {
             segment_bytes: SEGMENT_BYTES_DEFAULT,
             watermark_lag_ms: DEFAULT_WATERMARK_LAG_MS,
             max_outcomes: DEFAULT_MAX_OUTCOMES,
+            cluster_id: None,
         }
     }
 

@@ -252,6 +252,7 @@ pub fn load<D: Disk>(
     config.timing.heartbeat_us = settings.heartbeat_ms * 1_000;
     config.timing.min_election_timeout_us = settings.min_election_timeout_ms * 1_000;
     config.timing.max_election_timeout_us = settings.max_election_timeout_ms * 1_000;
+    config.cluster_id = settings.cluster_id;
     config.watermark_lag_ms = settings.watermark_lag_ms;
     config.limits.max_outcomes = usize::try_from(settings.max_outcomes).unwrap_or(usize::MAX);
     let mut replica = Replica::new(config, recovered, process, seed);

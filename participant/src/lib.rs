@@ -221,6 +221,11 @@ pub mod stores;
 #[cfg(feature = "prometheus")]
 pub mod metrics;
 
+// The server behind the SDKs for other languages.
+#[cfg(feature = "agent")]
+#[doc(hidden)]
+pub mod agent;
+
 // An in-process coordinator.
 #[cfg(feature = "testing")]
 pub mod testing;

@@ -1,5 +1,6 @@
-//! `synod dev`: runs a three-replica cluster in one process, for development.
+//! `synod dev`: runs a three-replica cluster and optionally an agent in one process, for development.
 
+use super::agent::{self, Access, AgentConfig, AgentListener, DatabaseConfig};
 use super::client;
 use super::console;
 use super::exit::{CliError, ExitKind};
@@ -19,13 +20,13 @@ use synod_coordinator::data_dir::{DataDirError, LOST_AND_FOUND};
 use synod_coordinator::monitor::SnapshotSender;
 use synod_coordinator::security::Security;
 use synod_coordinator::server::{self, RunError};
-use synod_proto::ids::ReplicaId;
+use synod_proto::ids::{ClusterId, ReplicaId};
 use synod_proto::net::Connector;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 pub(super) struct DevArgs {
     /// Directory for the replicas' data. By default, a temporary directory that is removed on exit.
     #[arg(long, value_name = "DIR")]
@@ -38,7 +39,21 @@ pub(super) struct DevArgs {
         default_value = "7401,7402,7403"
     )]
     ports: Vec<u16>,
+    /// Also run an agent for this `postgres://` or `mysql://` database. Repeat it for several, each as NAME=URL.
+    #[arg(long = "database", value_name = "URL")]
+    databases: Vec<String>,
+    /// The agent's socket, or its HOST:PORT, with the token SYNOD_TOKEN or a random one.
+    #[arg(
+        long,
+        value_name = "ADDRESS",
+        requires = "databases",
+        default_value = "127.0.0.1:7404"
+    )]
+    listen: String,
 }
+
+/// The id of every cluster that runs an agent on temporary data, so that the next one can use the same databases.
+const TEMPORARY_CLUSTER_ID: ClusterId = ClusterId([0xde; 16]);
 
 pub(super) fn run(args: &DevArgs) -> Result<ExitKind, CliError> {
     client::block_on(serve(args))
@@ -58,8 +73,9 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
             "--ports lists {port} twice; give each replica its own port, or 0 for any free port"
         ));
     }
-    let shutdown = CancellationToken::new();
-    shut_down_on_signal(shutdown.clone())?;
+    // The agent stops first, because it needs the cluster to finish its branches.
+    let (stop, shutdown) = (CancellationToken::new(), CancellationToken::new());
+    shut_down_on_signal(stop.clone())?;
     // Dropping this removes the directory, after the replicas have stopped.
     let temporary;
     let data = match &args.data {
@@ -96,7 +112,9 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
     let mut metrics_addresses = Vec::new();
     for ((replica, listener), port) in listeners.into_iter().zip(&args.ports) {
         let directory = data.join(directory_name(replica));
-        let settings = ReplicaSettings::new(Clone::clone(&cluster), replica, peers.clone(), directory);
+        let mut settings = ReplicaSettings::new(Clone::clone(&cluster), replica, peers.clone(), directory);
+        settings.cluster_id =
+            (args.data.is_none() && !args.databases.is_empty()).then_some(TEMPORARY_CLUSTER_ID);
         let metrics = open_metrics_port(*port, &settings, &shutdown).await?;
         metrics_addresses.push(metrics.address);
         threads.push(spawn(
@@ -113,7 +131,7 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
     // A cluster on arbitrary ports leaves the conventional one to others.
     let console_port = args.ports.contains(&0).then_some(0);
     let mut unopened_count = addresses.len();
-    let mut result = Ok(ExitKind::Success);
+    let (mut result, mut agent) = (Ok(ExitKind::Success), None);
     while let Some(event) = received.recv().await {
         match event {
             DevReplicaEvent::Opened => {
@@ -122,12 +140,21 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
                     announce(format!("listening {}\n", addresses.join(",")));
                     announce(format!("metrics {}\n", metrics_addresses.join(",")));
                     tokio::spawn(announce_leader_and_serve_console(addresses.clone(), console_port));
+                    let (running, shutdown) = (
+                        run_agent(args.clone(), addresses.clone(), stop.clone()),
+                        shutdown.clone(),
+                    );
+                    agent = Some(tokio::spawn(async move {
+                        let _shutdown = shutdown.drop_guard();
+                        running.await
+                    }));
                 }
             }
             // Stop all three replicas if one fails; otherwise the developer would not notice.
             DevReplicaEvent::Stopped(replica, Err(error)) => {
                 let CliError { exit, message } = error.into();
                 result = result.and(Err(CliError::new(exit, format!("replica {replica}: {message}"))));
+                stop.cancel();
                 shutdown.cancel();
             }
             DevReplicaEvent::Stopped(_, Ok(())) => {}
@@ -136,7 +163,79 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
     for thread in threads {
         let _ = thread.join();
     }
-    result
+    match agent {
+        Some(agent) => result.and(agent.await.unwrap_or(Ok(ExitKind::Failed))),
+        None => result,
+    }
+}
+
+/// Runs the agent, if there is a database, until `stop` is cancelled.
+async fn run_agent(
+    args: DevArgs,
+    endpoints: Vec<String>,
+    stop: CancellationToken,
+) -> Result<ExitKind, CliError> {
+    if args.databases.is_empty() {
+        stop.cancelled().await;
+        return Ok(ExitKind::Success);
+    }
+    let mut config = AgentConfig {
+        endpoints,
+        ..AgentConfig::default()
+    };
+    for database in args.databases {
+        match database
+            .split_once('=')
+            .filter(|(name, _)| !name.contains([':', '@']))
+        {
+            Some((name, url)) => {
+                let url = url.to_owned();
+                config.databases.insert(
+                    name.to_owned(),
+                    DatabaseConfig {
+                        url,
+                        ..DatabaseConfig::default()
+                    },
+                );
+            }
+            None if config.database_url.is_some() => {
+                return Err(CliError::new(
+                    ExitKind::Usage,
+                    "give each of several databases as --database NAME=URL",
+                ));
+            }
+            None => config.database_url = Some(database),
+        }
+    }
+    let token = std::env::var("SYNOD_TOKEN").unwrap_or_else(|_| {
+        let random = || getrandom::u64().expect("the operating system provides random bytes");
+        format!("{:016x}{:016x}", random(), random())
+    });
+    let listener = AgentListener::bind(&args.listen, Some(Access::Development(token.clone()))).await?;
+    if !["unix:", "tcp://127.", "tcp://[::1]"]
+        .iter()
+        .any(|local| listener.url.starts_with(local))
+    {
+        tracing::warn!("the agent listens beyond loopback without TLS; use this only for development");
+    }
+    let url = listener
+        .url
+        .replace("tcp://0.0.0.0", "tcp://127.0.0.1")
+        .replace("tcp://", &format!("tcp://{token}@"));
+    stop.run_until_cancelled(wait_for_leader(&config.endpoints)).await;
+    agent::serve(
+        config,
+        None,
+        Some(listener),
+        &format!("export SYNOD_AGENT={url}"),
+        stop,
+    )
+    .await
+}
+
+async fn wait_for_leader(addresses: &[String]) {
+    let client = LeaderClient::new(addresses, client::LEADER_TIMEOUT);
+    while client.find().await.is_err() {}
 }
 
 /// Opens a replica's metrics port at its own port plus 100 if that is free, and otherwise at any free port.
@@ -236,8 +335,7 @@ fn spawn(
 }
 
 async fn announce_leader_and_serve_console(addresses: Vec<String>, port: Option<u16>) {
-    let client = LeaderClient::new(&addresses, client::LEADER_TIMEOUT);
-    while client.find().await.is_err() {}
+    wait_for_leader(&addresses).await;
     announce(format!("ready {}\n", addresses.join(",")));
     let console = Console {
         flags: ConnectionFlags::plaintext(&addresses),

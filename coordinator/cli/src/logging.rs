@@ -29,6 +29,31 @@ pub(super) fn select_format(format: Option<LogFormat>) {
 }
 
 pub(super) fn init_logging(filter: &str) -> Result<(), CliError> {
+    init(filter, tracing_subscriber::layer::Identity::new())
+}
+
+/// Also exports the library's spans with OTLP over gRPC if `OTEL_EXPORTER_OTLP_ENDPOINT` is set, until the result is dropped.
+/// Needs a runtime.
+pub(super) fn init_with_traces(filter: &str) -> Result<Box<dyn Send>, CliError> {
+    #[cfg(feature = "full")]
+    if std::env::var_os("OTEL_EXPORTER_OTLP_ENDPOINT").is_some() {
+        use opentelemetry::trace::TracerProvider as _;
+        let exporter = opentelemetry_otlp::SpanExporter::builder().with_tonic().build();
+        let exporter = exporter.map_err(|error| CliError::new(ExitKind::Configuration, error.to_string()))?;
+        let provider = opentelemetry_sdk::trace::SdkTracerProvider::builder()
+            .with_batch_exporter(exporter)
+            .build();
+        let exported = tracing_subscriber::filter::Targets::new().with_target("synod::trace", Level::DEBUG);
+        let spans = tracing_opentelemetry::layer().with_tracer(provider.tracer("synod"));
+        return init(filter, spans.with_filter(exported)).map(|()| Box::new(provider) as _);
+    }
+    init_logging(filter).map(|()| Box::new(()) as _)
+}
+
+fn init(
+    filter: &str,
+    spans: impl tracing_subscriber::Layer<tracing_subscriber::Registry> + Send + Sync,
+) -> Result<(), CliError> {
     let filter = config::log_filter(filter).map_err(|text| CliError::new(ExitKind::Configuration, text))?;
     // sqlx logs a malformed line of `~/.pgpass` with its password.
     let filter = filter.with_target("sqlx_postgres::options::pgpass", Level::ERROR);
@@ -41,6 +66,7 @@ pub(super) fn init_logging(filter: &str) -> Result<(), CliError> {
         Some(LogFormat::Text) | None => lines.with_ansi(io::stderr().is_terminal()).boxed(),
     };
     tracing_subscriber::registry()
+        .with(spans)
         .with(lines.with_filter(filter))
         .init();
     Ok(())

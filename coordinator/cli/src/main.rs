@@ -5,7 +5,7 @@
 //! They are stable.
 //!
 //! The log filter comes from `--log`, the environment variable `SYNOD_LOG` or the configuration key
-//! `log`, in that order. It defaults to `info` for `start` and to `warn` for the other subcommands.
+//! `log`, in that order. It defaults to `info` for `start` and `agent`, and to `warn` for the other subcommands.
 //!
 //! For ids such as T11 in tests, see `tests/FAILURE_MODES.md`.
 
@@ -13,6 +13,7 @@
 // `println!` blocks on a slow reader and panics on a closed pipe; see `synod_coordinator::stderr`.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
+mod agent;
 mod audit_log;
 mod bench;
 mod cert;
@@ -79,6 +80,8 @@ enum CliSubcommand {
     Dev(dev::DevArgs),
     /// Run one replica.
     Start(start::StartArgs),
+    /// Take part in transactions for a service in another language, or relay a database's outbox.
+    Agent(agent::AgentArgs),
     /// Create a CA, issue certificates for mutual TLS, and rotate them.
     Cert(cert::CertArgs),
     /// Show the status of every replica.
@@ -171,8 +174,8 @@ fn redacted(error: clap::Error) -> clap::Error {
 }
 
 fn run(subcommand: CliSubcommand, log: Option<&str>) -> Result<ExitCode, CliError> {
-    // `start` takes the log filter from its configuration.
-    if !matches!(subcommand, CliSubcommand::Start(_)) {
+    // These take the log filter from their configuration.
+    if !matches!(subcommand, CliSubcommand::Start(_) | CliSubcommand::Agent(_)) {
         let variable = std::env::var("SYNOD_LOG").ok();
         init_logging(log.or(variable.as_deref()).unwrap_or("warn"))?;
     }
@@ -183,6 +186,7 @@ fn run(subcommand: CliSubcommand, log: Option<&str>) -> Result<ExitCode, CliErro
         CliSubcommand::Lease(subcommand) => locks::lease(subcommand),
         CliSubcommand::Value(subcommand) => locks::value(subcommand),
         CliSubcommand::Start(args) => start::run(args, log),
+        CliSubcommand::Agent(args) => agent::run(args, log),
         CliSubcommand::Cert(args) => cert::run(args),
         CliSubcommand::Dev(args) => dev::run(&args),
         CliSubcommand::Status(args) => status::run(&args),

@@ -24,6 +24,8 @@ pub struct Config {
     pub watermark_lag_ms: u64,
     /// The newest protocol version that this replica supports. Tests raise it to simulate a newer binary.
     pub newest_version: ProtocolVersion,
+    /// The id that this replica gives a new cluster, instead of a random one.
+    pub cluster_id: Option<synod_proto::ids::ClusterId>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -80,6 +82,7 @@ impl Config {
             timing: Timing::default(),
             limits: Limits::default(),
             watermark_lag_ms: limits::DEFAULT_WATERMARK_LAG_MS,
+            cluster_id: None,
             newest_version: ProtocolVersion::NEWEST,
         }
     }

@@ -62,6 +62,17 @@ fn is_transient_at_server(error: &dyn DatabaseError) -> bool {
     is_transient
 }
 
+/// Classifies an error that another process got from a server, by its SQLSTATE (PostgreSQL) or its number (MySQL).
+#[cfg(feature = "agent")]
+pub(crate) fn is_transient_code(code: &str) -> bool {
+    // Such a process is read-only after it has ended its own transaction. Class 08 is a broken connection.
+    (TRANSIENT_POSTGRES_CODES.contains(&code) && code != "25006")
+        || (code.len() == 5 && code.starts_with("08"))
+        || code
+            .parse()
+            .is_ok_and(|number| TRANSIENT_MYSQL_CODES.contains(&number))
+}
+
 /// Returns whether an inbox handler that gets this error would probably get it in every attempt, although its retry
 /// advice says otherwise: it exceeded a limit of the server or the driver, or wrote after it had ended its transaction.
 pub(crate) fn is_fault_of_handler(error: &sqlx::Error) -> bool {

@@ -29,14 +29,33 @@ const NOT_COMMITTED: &str = "the inbox's transaction was rolled back";
 pub(super) type Handler<S> =
     Arc<dyn Fn(Delivery, HandlerTransaction<S>) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
 
+/// How the deliveries of a topic are applied.
+pub(super) enum Applier<S: InboxStore> {
+    Handler(Handler<S>),
+    /// Has another process deduplicate and apply one delivery. Returns whether it was a duplicate.
+    #[cfg(feature = "agent")]
+    External(Box<dyn Fn(Delivery) -> BoxFuture<'static, Result<bool, SendError>> + Send + Sync>),
+}
+
 /// Applies deliveries with the application's handler.
 pub(super) async fn apply_with_handler<S: InboxStore>(
     store: &S,
     inbox: &str,
     deliveries: &[&Delivery],
-    handler: &Handler<S>,
+    applier: &Applier<S>,
     handler_timeout: Duration,
 ) -> Result<usize, BatchError> {
+    let handler = match applier {
+        Applier::Handler(handler) => handler,
+        #[cfg(feature = "agent")]
+        Applier::External(apply) => {
+            let applied = apply(deliveries[0].clone()).await.map(usize::from);
+            return applied.map_err(|error| BatchError {
+                index: Some(0),
+                error,
+            });
+        }
+    };
     let run = |delivery: Delivery, tx| {
         let (handler, attempt) = (handler.clone(), delivery.attempt);
         // Formatting the error runs the application's code too.
@@ -162,7 +181,7 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), SendError>>>(
 
 /// Returns the identity under which a message is deduplicated if another one has taken its id, so that it too is applied
 /// once when it is forced.
-fn variant(delivery: &Delivery) -> Delivery {
+pub(crate) fn variant(delivery: &Delivery) -> Delivery {
     let mut variant = delivery.clone();
     variant.body = format!("{:x}\0{}", digest(delivery), delivery.id).into();
     variant.id = format!("synod-conflict-{:016x}", digest(&variant));

@@ -97,7 +97,7 @@ use crate::outbox::store::OutboxTables;
 use crate::outbox::{DeadLetterPolicy, SendError, Sink, check_name};
 use crate::pruning::Pruner;
 use crate::transaction::AsDatabase;
-use apply::Handler;
+use apply::{Applier, Handler};
 use store::Retention;
 use worker::{TopicHandle, TopicWorker};
 
@@ -107,6 +107,8 @@ pub use synod_participant_core::inbox::DEFECT_HEADER;
 pub use synod_proto::message::Delivery;
 pub use transaction::HandlerTransaction;
 
+#[cfg(feature = "agent")]
+pub(crate) use apply::variant;
 pub(crate) use transaction::KEPT_TRANSACTION;
 
 /// Shorter than a consumer's default timeout.
@@ -229,7 +231,7 @@ impl Sink for Inbox {
 pub struct InboxBuilder<S: InboxStore> {
     store: S,
     name: String,
-    handlers: BTreeMap<String, Handler<S>>,
+    handlers: BTreeMap<String, Applier<S>>,
     handler_timeout: Duration,
     max_batch_len: usize,
     retention: Retention,
@@ -253,8 +255,23 @@ impl<S: InboxStore> InboxBuilder<S> {
         Fut: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
         let handler: Handler<S> = Arc::new(move |delivery, tx| Box::pin(handler(delivery, tx)));
-        self.handlers.insert(topic.into(), handler);
+        self.handlers.insert(topic.into(), Applier::Handler(handler));
         self
+    }
+
+    /// See [`Applier::External`].
+    #[cfg(feature = "agent")]
+    pub(crate) fn handle_externally(
+        mut self,
+        topic: &str,
+        apply: impl Fn(Delivery) -> futures::future::BoxFuture<'static, Result<bool, SendError>>
+        + Send
+        + Sync
+        + 'static,
+    ) -> Self {
+        self.handlers
+            .insert(topic.to_owned(), Applier::External(Box::new(apply)));
+        self.transaction_per_message()
     }
 
     /// Sets how long a handler may run before it is cancelled and counts as failed. Defaults to 20 s. In PostgreSQL,

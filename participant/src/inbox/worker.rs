@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Delivery;
-use super::apply::{Handler, apply_with_handler};
+use super::apply::{Applier, apply_with_handler};
 use super::store::InboxStore;
 use crate::clock::Clock;
 use crate::outbox::SendError;
@@ -46,7 +46,7 @@ impl TopicHandle {
 pub(super) struct TopicWorker<S: InboxStore> {
     pub(super) store: S,
     pub(super) inbox: String,
-    pub(super) handler: Handler<S>,
+    pub(super) handler: Applier<S>,
     pub(super) handler_timeout: Duration,
     pub(super) max_batch_len: usize,
     /// Limits the transactions of all topics, beyond the first of each.

@@ -100,7 +100,7 @@ const MAX_LOCK_ATTEMPTS: u32 = 8;
 pub struct Barrier<S: BarrierStore> {
     store: S,
     /// `barrier:NAME`, because the table of horizons is shared with inboxes.
-    name: Arc<str>,
+    pub(super) name: Arc<str>,
     handler_timeout: Duration,
     #[cfg_attr(
         not(feature = "prometheus"),
@@ -279,7 +279,7 @@ impl<S: BarrierStore> Barrier<S> {
     }
 
     /// Locks the step, and returns what to do and the row that records it.
-    async fn begin(
+    pub(super) async fn begin(
         &self,
         id: StepId,
         phase: Phase,
@@ -323,7 +323,7 @@ impl<S: BarrierStore> Barrier<S> {
         lock().await
     }
 
-    async fn commit(&self, tx: S::Local, id: StepId, row: BarrierRow) -> Result<(), BarrierError> {
+    pub(super) async fn commit(&self, tx: S::Local, id: StepId, row: BarrierRow) -> Result<(), BarrierError> {
         Ok(self.store.commit_step(tx, &self.name, id, row).await?)
     }
 }

@@ -38,16 +38,16 @@ pub(super) struct RegisteredStep<T: Step> {
 
 /// The body of a message, as JSON, so that an operator can read it. It is stored, so its format must stay readable.
 #[derive(Serialize)]
-struct Body<'a, I, O> {
-    step: &'a str,
-    id: StepId,
-    phase: Phase,
-    input: &'a I,
+pub(super) struct Body<'a, I, O> {
+    pub(super) step: &'a str,
+    pub(super) id: StepId,
+    pub(super) phase: Phase,
+    pub(super) input: &'a I,
     #[serde(skip_serializing_if = "Option::is_none")]
-    output: Option<&'a O>,
+    pub(super) output: Option<&'a O>,
     /// The trace context of the try. It is in the body because an intent has no headers.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    headers: BTreeMap<String, String>,
+    pub(super) headers: BTreeMap<String, String>,
 }
 
 #[derive(Deserialize)]
@@ -96,11 +96,6 @@ fn encode<T: Step, Arguments: DeserializeOwned>(
     is_restored: impl FnOnce(Arguments) -> bool,
 ) -> Result<Bytes, Error> {
     let step = T::NAME;
-    let invalid = |cause: &dyn std::fmt::Display| {
-        Error::Invalid(format!(
-            "cannot store the input or output of the step `{step}` as JSON: {cause}"
-        ))
-    };
     let mut headers = BTreeMap::new();
     trace::headers::write_to_message(&Span::current(), &mut headers);
     let body = Body {
@@ -111,7 +106,17 @@ fn encode<T: Step, Arguments: DeserializeOwned>(
         output,
         headers,
     };
-    let body = json::encode(&body, is_restored).map_err(|error| invalid(&error))?;
+    checked_body(step, json::encode(&body, is_restored))
+}
+
+/// Explains why a body could not be encoded, or is too large.
+pub(super) fn checked_body(step: &str, encoded: serde_json::Result<String>) -> Result<Bytes, Error> {
+    let invalid = |cause: &dyn std::fmt::Display| {
+        Error::Invalid(format!(
+            "cannot store the input or output of the step `{step}` as JSON: {cause}"
+        ))
+    };
+    let body = encoded.map_err(|error| invalid(&error))?;
     if body.len() > MAX_MESSAGE_BODY_BYTES {
         return Err(invalid(&format_args!(
             "{} bytes, but the limit is {MAX_MESSAGE_BODY_BYTES}",

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use synod_participant_core::step::{Phase, StepId, plan_cancellations};
 use synod_proto::ids::UnixMillis;
 
+use super::canceller::step_topic;
 use super::dispatch::with_headers;
 use super::store::StepStore;
 use crate::outbox::store::STEPS_CONSUMER;
@@ -85,7 +86,7 @@ pub async fn cancel<S: StepStore>(
         // The plan may be from a time when the row was still locked, and the transaction has run further steps since.
         let intents = store.list_intents(intent_topic, Some(id.branch.gtid)).await?;
         let mut plan = plan_cancellations(&intents, &BTreeSet::from([id]), UnixMillis(0));
-        remove_waiting(store, &format!("{intent_topic}:"), policy, &mut plan).await?;
+        remove_waiting(store, &step_topic(intent_topic, ""), policy, &mut plan).await?;
         if plan != [id] {
             return Ok(None);
         }

@@ -29,10 +29,14 @@ pub(super) fn encode<D: DeserializeOwned>(
 /// Returns the SHA-256 digest of a step's input. Unequal inputs have different digests, and the order in which a map is
 /// serialized does not matter.
 pub(super) fn digest<I: Serialize + DeserializeOwned + PartialEq>(id: StepId, input: &I) -> Result<Bytes> {
-    let json = encode(input, |decoded: I| decoded == *input)?;
+    digest_json(id, &encode(input, |decoded: I| decoded == *input)?)
+}
+
+/// Like [`digest`], for an input that is encoded already.
+pub(super) fn digest_json(id: StepId, json: &str) -> Result<Bytes> {
     // The id is a salt: the table does not show which steps had the same input.
     let mut hasher = Sha256::new_with_prefix(format!("{id} "));
-    hash_sorted(&mut hasher, &json)?;
+    hash_sorted(&mut hasher, json)?;
     Ok(hasher.finalize().to_vec().into())
 }
 

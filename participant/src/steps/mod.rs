@@ -109,6 +109,8 @@ pub mod barrier_store;
 mod branch;
 mod canceller;
 mod dispatch;
+#[cfg(feature = "agent")]
+pub(crate) mod external;
 #[cfg_attr(
     not(feature = "simulation"),
     allow(unreachable_pub, reason = "`simulation` exports it")
@@ -129,6 +131,7 @@ use std::any::Any;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 
+use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use synod_participant_core::step::Intent;
@@ -141,6 +144,7 @@ use crate::error::text::error_message;
 use crate::error::{AsError, BoxError};
 use crate::outbox::store::STEPS_CONSUMER;
 use crate::outbox::{Consumer, Message, Outbox, OutboxError, check_name};
+use crate::resource::BranchContext;
 use crate::trace::{PendingSpan, spans};
 use crate::transaction::{Attached, Error, PendingTry, TransactionHandle};
 use branch::StepBranch;
@@ -400,45 +404,33 @@ impl<S: StepStore> Steps<S> {
         input: &T::Input,
     ) -> Result<T::Output, T::Error> {
         let id = pending.id();
-        let Canceller { database, topic, .. } = &*self.canceller;
-        let deadline = pending.admit(database)?.deadline;
         let cancel = dispatch::encode_cancel::<T>(id, input)?;
+        let intent = self.begin_try(pending, cancel).await?;
+        let trying = step.on_try(StepContext::new(id, Phase::Try), input);
+        let output = timeout(pending.scope().remaining(), trying)
+            .await
+            .map_err(|_| Error::DeadlineExceeded { gtid: id.branch.gtid })??;
+        let confirm = dispatch::has_confirm::<T>().then(|| dispatch::encode_confirm::<T>(id, input, &output));
+        intent.complete(pending, T::NAME, confirm.transpose()?)?;
+        Ok(output)
+    }
+
+    /// Commits a step's intent, after which its try may start.
+    async fn begin_try(&self, pending: &mut PendingTry, cancel: Bytes) -> Result<StoredIntent<S>, Error> {
+        let Canceller { database, topic, .. } = &*self.canceller;
+        let (id, deadline) = (pending.id(), pending.admit(database)?.deadline);
         let guard = StepGuard {
             canceller: self.canceller.clone(),
             id,
         };
-        let expired = |_| Error::DeadlineExceeded { gtid: id.branch.gtid };
         let inserting = database.insert_intent(topic, Intent { id, deadline }, cancel);
-        let inserted = timeout(pending.scope().remaining(), inserting)
+        timeout(pending.scope().remaining(), inserting)
             .await
-            .map_err(expired)?;
-        inserted.map_err(Error::from)?;
-
+            .map_err(|_| Error::DeadlineExceeded { gtid: id.branch.gtid })??;
         // After the deadline, another process may already have cancelled the step.
         let context = pending.admit(database)?;
         pending.scope().record_step();
-        let trying = step.on_try(StepContext::new(id, Phase::Try), input);
-        let output = timeout(pending.scope().remaining(), trying)
-            .await
-            .map_err(expired)??;
-
-        let confirm = dispatch::has_confirm::<T>().then(|| dispatch::encode_confirm::<T>(id, input, &output));
-        let confirm = confirm
-            .transpose()?
-            .map(|body| dispatch::with_headers(Message::new(self.canceller.topic_of(T::NAME), body)));
-        let new_branch = |work| StepBranch {
-            database: database.clone(),
-            context,
-            work,
-            steps: Vec::new(),
-            guards: Vec::new(),
-            is_delegated: false,
-        };
-        pending.complete(new_branch, |branch| {
-            branch.steps.push((id, confirm));
-            branch.guards.push(guard);
-        })?;
-        Ok(output)
+        Ok(StoredIntent { guard, context })
     }
 
     fn find<T: Step>(&self) -> Result<&RegisteredStep<T>, Error> {
@@ -450,5 +442,33 @@ impl<S: StepStore> Steps<S> {
                     T::NAME
                 ))
             })
+    }
+}
+
+/// The intent of a try that is running.
+struct StoredIntent<S: StepStore> {
+    guard: StepGuard<S>,
+    context: BranchContext,
+}
+
+impl<S: StepStore> StoredIntent<S> {
+    /// Hands a step whose try has succeeded to its branch. `confirm` is the body of its message, if it needs one.
+    fn complete(self, pending: &mut PendingTry, name: &str, confirm: Option<Bytes>) -> Result<(), Error> {
+        let Self { guard, context } = self;
+        let canceller = guard.canceller.clone();
+        let confirm =
+            confirm.map(|body| dispatch::with_headers(Message::new(canceller.topic_of(name), body)));
+        let new_branch = |work| StepBranch {
+            database: canceller.database.clone(),
+            context,
+            work,
+            steps: Vec::new(),
+            guards: Vec::new(),
+            is_delegated: false,
+        };
+        pending.complete(new_branch, |branch| {
+            branch.steps.push((guard.id, confirm));
+            branch.guards.push(guard);
+        })
     }
 }

@@ -12,7 +12,7 @@ mod rebind;
 #[cfg(feature = "redb")]
 pub mod redb;
 #[cfg(any(feature = "postgres", feature = "mysql"))]
-mod sql;
+pub(crate) mod sql;
 
 use synod_proto::ids::ClusterId;
 

@@ -32,6 +32,12 @@ pub(crate) fn transaction(gtid: Option<Gtid>) -> Span {
     span!("transaction", gtid = gtid.map(field::display))
 }
 
+/// Continues the trace of an application that uses the agent.
+#[cfg(feature = "agent")]
+pub(crate) fn agent(caller: Option<&TraceContext>) -> Span {
+    adopted(span!("agent", otel.kind = "server"), caller)
+}
+
 pub(super) fn attempt(gtid: Gtid, attempt: u32) -> Span {
     span!("attempt", %gtid, attempt = i64::from(attempt))
 }

@@ -144,14 +144,22 @@ impl<R: ResourceManager> Attached<R> {
         context: &BranchContext,
         tx: R::Transaction,
     ) -> Result<PrepareResult, ResourceError> {
+        self.prepare_with(context, self.manager.prepare(context, tx))
+            .await
+    }
+
+    /// Like [`prepare`](Self::prepare), for a branch that `preparing` prepares, or finds prepared.
+    pub(crate) async fn prepare_with(
+        &self,
+        context: &BranchContext,
+        preparing: impl Future<Output = Result<PrepareResult, ResourceError>>,
+    ) -> Result<PrepareResult, ResourceError> {
         if self.participant.session().is_closing() {
             let cause = "this process has shut down its session".to_owned();
             return Err(ResourceError::RolledBack { cause });
         }
         let span = spans::prepare(context.branch.gtid, &self.display_name());
-        let prepared = PendingSpan::new(span.clone())
-            .run(self.manager.prepare(context, tx))
-            .await?;
+        let prepared = PendingSpan::new(span.clone()).run(preparing).await?;
         if let PrepareResult::Durable = prepared {
             let session = self.participant.session();
             session.prepare_spans().insert(context.branch, &span);

@@ -7,6 +7,8 @@ use synod_proto::ids::{CallId, Gtid};
 
 use super::{Attached, BranchTransaction, Error, Scope};
 use crate::resource::ResourceManager;
+#[cfg(feature = "agent")]
+use {super::IdleBranch, crate::resource::BranchContext, crate::session::WorkGuard};
 
 /// Adds work to a global transaction: branches on this service's databases, and calls to other services.
 ///
@@ -87,6 +89,32 @@ impl TransactionHandle {
         database: &Attached<R>,
     ) -> Result<BranchTransaction<R>, Error> {
         BranchTransaction::begin(&self.scope, database, BranchMode::Shared).await
+    }
+
+    /// Begins a branch whose local transaction another process runs. `start` returns what stands for it in the scope.
+    #[cfg(feature = "agent")]
+    pub(crate) async fn begin_external<
+        R: ResourceManager,
+        T,
+        Fut: Future<Output = Result<(Box<dyn IdleBranch>, T), Error>>,
+    >(
+        &self,
+        database: &Attached<R>,
+        start: impl FnOnce(BranchContext, WorkGuard) -> Fut,
+    ) -> Result<T, Error> {
+        let (scope, resource) = (&self.scope, database.id());
+        let (pending, ..) = scope.begin_branch(resource, database.label(), BranchMode::Dedicated)?;
+        let started = match scope.admit(pending.id(), resource, database.participant()) {
+            Ok(context) => start(context, scope.work_started(pending.id(), resource)).await,
+            Err(error) => Err(error),
+        };
+        match started {
+            Ok((branch, value)) => {
+                pending.end(branch);
+                Ok(value)
+            }
+            Err(error) => Err(pending.fail(error)),
+        }
     }
 
     /// Excludes a call to another service from the transaction. None of its work, including nested calls,

@@ -112,6 +112,54 @@ impl Participant {
     }
 }
 
+#[cfg(feature = "agent")]
+impl Participant {
+    /// Begins another attempt of a transaction that an SDK retries. The first one began `elapsed` ago.
+    pub(crate) fn begin_attempt(
+        &self,
+        options: TransactionOptions,
+        (failed_count, previous, elapsed): (u32, Option<Gtid>, Duration),
+    ) -> Transaction {
+        let txn = self.begin_with(options);
+        let earlier = super::report::EarlierAttempts::elsewhere(failed_count, previous, elapsed);
+        txn.scope().state().recorder.follow(earlier);
+        txn
+    }
+
+    /// Decides a transaction whose initiator is gone: proposes an abort, and returns whether a commit came first (T7).
+    pub(crate) async fn resolve(&self, gtid: Gtid) -> Result<bool, Error> {
+        use synod_proto::command::{Decide, Proposal};
+        use synod_proto::session::{AbortCause, AbortKind};
+
+        let unknown = |message: String| Error::Unknown { gtid, message };
+        let session = self.session();
+        let cluster_id = session.cluster_id().ok_or_else(|| unknown(session.last_seen()))?;
+        let abort = synod_participant_core::transaction::AbortSubmission {
+            decide: Decide {
+                cluster_id,
+                gtid,
+                deadline: gtid.began_at().plus(MAX_DEADLINE_MS),
+                proposal: Proposal::Abort {
+                    cause: AbortCause::new(
+                        AbortKind::Requested,
+                        "the application lost the response to its commit",
+                    ),
+                    branches: Vec::new(),
+                },
+                required_locks: Vec::new(),
+            },
+            hints: synod_proto::routing::RoutingHints::default(),
+            report: synod_proto::history::EncodedReport::default(),
+        };
+        match session.decide(abort).await {
+            Ok(Decision::Committed | Decision::Mismatch) => Ok(true),
+            Ok(Decision::Aborted(_)) => Ok(false),
+            Ok(Decision::Expired | Decision::Done) => Err(unknown("its outcome has expired".to_owned())),
+            Err(error) => Err(unknown(error.to_string())),
+        }
+    }
+}
+
 /// A global transaction at its initiator, created by [`Participant::begin`] or
 /// [`transaction`](crate::Participant::transaction).
 ///

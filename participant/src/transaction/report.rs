@@ -31,6 +31,19 @@ pub(super) struct EarlierAttempts {
     labels: Vec<Label>,
 }
 
+#[cfg(feature = "agent")]
+impl EarlierAttempts {
+    /// Describes attempts that another process has made, of which the first began `elapsed` ago.
+    pub(super) fn elsewhere(count: u32, previous: Option<Gtid>, elapsed: std::time::Duration) -> Self {
+        Self {
+            count,
+            first_began_at: Instant::now().checked_sub(elapsed),
+            previous,
+            labels: Vec::new(),
+        }
+    }
+}
+
 impl ReportRecorder {
     pub(super) fn new() -> Self {
         Self {

@@ -27,7 +27,7 @@ const SERVICE: &str = "service/bench";
 pub(crate) struct ComparisonPaths {
     /// Path of the `synod` binary.
     #[arg(long)]
-    synod: PathBuf,
+    pub(crate) synod: PathBuf,
     /// Path of the `synod` binary of an older build.
     #[arg(long)]
     older: Option<PathBuf>,

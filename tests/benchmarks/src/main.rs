@@ -17,6 +17,7 @@ mod locks;
 mod outbox;
 mod purchases;
 mod results;
+mod sdk;
 mod shop;
 mod soak;
 mod tls;
@@ -41,6 +42,8 @@ enum ComparisonSubcommand {
     Run(CompareArgs),
     /// Compare purchases across two SQL databases through Synod with hand-written two-phase commit
     Postgres(purchases::PurchaseArgs),
+    /// Compare purchases through the SDKs with hand-written two-phase commit
+    Sdk(sdk::SdkArgs),
     /// Compare Synod with mutual TLS to Synod without it, and to etcd with mutual TLS
     Tls {
         #[command(flatten)]
@@ -195,6 +198,7 @@ fn main() -> Result<(), ComparisonError> {
         ComparisonSubcommand::Tls { paths, quick, json } => {
             return runtime.block_on(tls::compare(&paths, quick, json));
         }
+        ComparisonSubcommand::Sdk(args) => return runtime.block_on(sdk::compare(&args)),
         ComparisonSubcommand::Outbox(args) => return outbox::compare(&args),
         // Use a multi-threaded runtime, as a service would.
         ComparisonSubcommand::Postgres(args) => return Runtime::new()?.block_on(purchases::compare(&args)),

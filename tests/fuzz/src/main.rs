@@ -2,6 +2,7 @@
 //! seeds are written to the directory `SYNOD_FUZZ_CORPUS`. See `README.md`.
 #![no_main]
 
+mod agent;
 mod checkpoints;
 mod cluster;
 mod commands;
@@ -33,7 +34,8 @@ struct FuzzTarget {
     seeds: fn() -> Vec<Vec<u8>>,
 }
 
-const TARGETS: [FuzzTarget; 8] = [
+const TARGETS: [FuzzTarget; 9] = [
+    agent::TARGET,
     peer_frames::TARGET,
     requests::TARGET,
     services::RESPONSES,

@@ -1,5 +1,4 @@
-//! An outbox whose application connects through PgBouncer in transaction mode, to a PostgreSQL without prepared
-//! transactions.
+//! Applications that connect through PgBouncer in transaction mode.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -11,7 +10,8 @@ use synod::outbox::{Consumer, Message, Outbox, sink_fn};
 use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
 use synod_processes::eventually;
-use synod_processes::process::{ChildProcess, ReservedPort, command_in_path};
+use synod_processes::process::{ChildProcess, ReservedPort, command, command_in_path};
+use synod_sdk_tests::{Adapter, Engine, World, faults, rules};
 use tokio::task::JoinSet;
 
 const WRITERS: usize = 8;
@@ -25,7 +25,9 @@ async fn publish_works_in_transaction_mode_while_the_store_uses_the_direct_url()
     server.start_with(&[("max_prepared_transactions", "0")]).unwrap();
     let direct_url = server.create_database("shop").unwrap();
     let (port, directory) = (ReservedPort::take(), tempfile::tempdir().unwrap());
-    let (_pgbouncer, pooled_url) = start_pgbouncer(&server, &port, directory.path()).await;
+    let (_pgbouncer, pooler) = start_pgbouncer(&server, &port, directory.path()).await;
+    // Before 1.21, PgBouncer does not support named prepared statements in transaction mode.
+    let pooled_url = format!("{pooler}/shop?statement-cache-capacity=0");
 
     let rejection = PostgresDatabase::open(&pooled_url).await.unwrap_err().to_string();
     assert!(rejection.contains("direct URL"), "{rejection}");
@@ -77,7 +79,28 @@ async fn publish_works_in_transaction_mode_while_the_store_uses_the_direct_url()
     assert_eq!(lock_count, 0, "no lock outlives its transaction");
 }
 
-/// Returns the process, and the URL of the database `shop` behind it.
+#[tokio::test]
+async fn sdk_works_in_transaction_mode_while_the_agent_uses_the_direct_url() {
+    let adapter = Adapter {
+        engine: Engine::Postgres,
+        integration: "correct",
+        command: || command("sdk_adapter"),
+    };
+    let (mut world, port, directory) = (
+        World::without_apps(adapter).await,
+        ReservedPort::take(),
+        tempfile::tempdir().unwrap(),
+    );
+    let (_pgbouncer, pooler) = start_pgbouncer(&world.server, &port, directory.path()).await;
+    world.pooler = Some(pooler);
+    world.start_apps().await;
+    for rule in [1, 2, 9] {
+        rules::check_rule(&world, rule).await;
+    }
+    faults::check_rows_are_freed(&mut world).await;
+}
+
+/// Returns the process, and its URL without a database.
 async fn start_pgbouncer(
     server: &PrivateServer,
     port: &ReservedPort,
@@ -87,7 +110,7 @@ async fn start_pgbouncer(
     let (listen_host, listen_port) = listen.split_once(':').unwrap();
     let (host, port) = server.url().rsplit_once('@').unwrap().1.split_once(':').unwrap();
     let config = format!(
-        "[databases]\nshop = host={host} port={port} user=postgres\n\
+        "[databases]\n* = host={host} port={port} user=postgres\n\
          [pgbouncer]\nlisten_addr = {listen_host}\nlisten_port = {listen_port}\nunix_socket_dir =\nauth_type = any\n\
          pool_mode = transaction\ndefault_pool_size = 2\nignore_startup_parameters = extra_float_digits\n"
     );
@@ -100,15 +123,14 @@ async fn start_pgbouncer(
     }
     pgbouncer.arg(&config_path);
     let mut process = ChildProcess::start("pgbouncer", pgbouncer, directory);
-    // Before 1.21, PgBouncer does not support named prepared statements in transaction mode.
-    let url = format!("postgres://postgres@{listen}/shop?statement-cache-capacity=0");
+    let url = format!("postgres://postgres@{listen}");
     eventually("PgBouncer listens", async || {
         assert!(
             !process.has_exited(),
             "PgBouncer exited: {}",
             process.log_output()
         );
-        PgConnection::connect(&url).await.ok()
+        PgConnection::connect(&format!("{url}/postgres")).await.ok()
     })
     .await;
     (process, url)

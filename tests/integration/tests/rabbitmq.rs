@@ -76,6 +76,16 @@ async fn committed_messages_take_effect_exactly_once_and_in_order_under_kills() 
     proof::run(&mut Node(server)).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn agents_relay_through_rabbitmq() {
+    let (_route, url) = (Route::declare("agents", &[]).await, RABBITMQ.uri());
+    let (consumer, source) = (
+        [("URL", &*url), ("EXCHANGE", "agents")],
+        [("URL", &*url), ("TOPICS", "agents")],
+    );
+    synod_sdk_tests::relay::check(TOPIC, &consumer, &source).await;
+}
+
 // ---- the sink ----
 
 #[tokio::test(flavor = "multi_thread")]

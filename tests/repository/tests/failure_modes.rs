@@ -22,7 +22,7 @@ const FAILURE_MODES: [(char, usize); 10] = [
 ];
 
 /// The letter of each group of protocol rules, and the number of ids in it.
-const RULES: [(char, usize); 2] = [('T', 23), ('L', 11)];
+const RULES: [(char, usize); 2] = [('T', 24), ('L', 11)];
 
 /// The directories that are searched for tests.
 const SOURCE_DIRECTORIES: [&str; 5] = ["coordinator", "examples", "participant", "proto", "tests"];

@@ -21,6 +21,7 @@ fn every_test_file_belongs_to_a_test_binary() {
         "tests/integration",
         "tests/processes",
         "tests/repository",
+        "tests/sdk",
         "tests/simulator",
     ] {
         let manifest = fs::read_to_string(root.join(package).join("Cargo.toml")).expect("a package");

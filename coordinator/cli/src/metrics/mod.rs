@@ -1,4 +1,4 @@
-//! A replica's metrics port: `/metrics`, `/livez` and `/readyz`. `coordinator/docs/monitoring.md` is its reference.
+//! The metrics port of a replica or an agent: `/metrics`, `/livez` and `/readyz`. `coordinator/docs/monitoring.md` is its reference.
 //!
 //! The port is unauthenticated, so nothing that arrives on it reaches the replica. It has its own thread, and
 //! its responses are built from samples that are taken at a fixed rate. It therefore also responds while the
@@ -22,7 +22,7 @@ use hyper_util::service::TowerToHyperService;
 use prometheus_client::encoding::prometheus_text;
 use prometheus_client::registry::Registry;
 use std::future::ready;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 use std::{io, thread};
 use synod_coordinator::config::ReplicaSettings;
@@ -111,6 +111,32 @@ impl MetricsPort {
     }
 }
 
+/// Serves an agent's metrics and probes, and returns the address. The agent is ready once `registry` is set. It stays so
+/// without its coordinator, like [a service](synod::Participant::is_ready).
+pub(super) async fn serve_agent(
+    address: &str,
+    registry: Arc<OnceLock<Registry>>,
+    shutdown: CancellationToken,
+) -> Result<String, CliError> {
+    let cannot_listen = |error| crate::start::cannot_listen(address, &error);
+    let listeners = Listeners::bind(address).await.map_err(cannot_listen)?;
+    let (bound, opened) = (listeners.addresses().map_err(cannot_listen)?, registry.clone());
+    let check_ready = move || match (opened.get(), shutdown.is_cancelled()) {
+        (_, true) => Err("shutting down"),
+        (None, _) => Err("starting: opening the databases"),
+        _ => Ok(()),
+    };
+    let metrics = move || metrics_response(registry.get().unwrap_or(&Registry::default()));
+    let limiter = ConnectionLimiter::global();
+    let max_connections = limiter.reserve_for_metrics();
+    tokio::spawn(serve(
+        listeners.connections(limiter),
+        max_connections,
+        routes(metrics, || Ok(()), check_ready),
+    ));
+    Ok(bound)
+}
+
 /// Serves one request per connection, under the limits of a handshake: a connection is closed after 5 s, and a
 /// host that opens too many evicts only its own.
 async fn serve(
@@ -137,16 +163,22 @@ fn router(collector: ReplicaCollector, probes: HealthProbes) -> Router {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(collector));
     let (registry, liveness, readiness) = (Arc::new(registry), probes.clone(), probes);
+    routes(
+        move || metrics_response(&registry),
+        move || liveness.check_live(),
+        move || readiness.check_ready(),
+    )
+}
+
+fn routes(
+    metrics: impl Fn() -> Response + Clone + Send + Sync + 'static,
+    check_live: impl Fn() -> Result<(), &'static str> + Clone + Send + Sync + 'static,
+    check_ready: impl Fn() -> Result<(), &'static str> + Clone + Send + Sync + 'static,
+) -> Router {
     Router::new()
-        .route("/metrics", get(move || ready(metrics_response(&registry))))
-        .route(
-            "/livez",
-            get(move || ready(probe_response(liveness.check_live()))),
-        )
-        .route(
-            "/readyz",
-            get(move || ready(probe_response(readiness.check_ready()))),
-        )
+        .route("/metrics", get(move || ready(metrics())))
+        .route("/livez", get(move || ready(probe_response(check_live()))))
+        .route("/readyz", get(move || ready(probe_response(check_ready()))))
         .fallback(|| ready((StatusCode::NOT_FOUND, "try /metrics, /livez or /readyz\n")))
 }
 

@@ -47,7 +47,7 @@ impl Replica {
         }
         // The first leader generates the cluster id. Later leaders repeat it, which marks where each one
         // started in the log.
-        let cluster_id = self.machine.cluster_id();
+        let cluster_id = self.machine.cluster_id().or(self.config.cluster_id);
         let cluster_id = cluster_id.unwrap_or_else(|| ClusterId(self.random.bytes16()));
         let command = Command::Establish(cluster_id);
         // Reuse the previous entry's time: it may hold an operator command that moves log time back.

@@ -190,6 +190,8 @@ mod phase_two;
 mod preflight;
 mod process_list;
 mod row_locks;
+#[cfg(feature = "agent")]
+mod scripts;
 mod server;
 mod steps;
 mod termination;

@@ -28,6 +28,7 @@ pub struct MySqlOptions {
     /// Set by [`open_existing`](Self::open_existing).
     must_exist: bool,
     max_connections: u32,
+    agent_limits: Option<sql::AgentLimits>,
     acquire_timeout: Duration,
     after_connect: sql::AfterConnect<MySqlConnection>,
     lock_timeout: Duration,
@@ -39,6 +40,7 @@ impl Default for MySqlOptions {
             name: None,
             must_exist: false,
             max_connections: 32,
+            agent_limits: None,
             acquire_timeout: sql::DEFAULT_ACQUIRE_TIMEOUT,
             after_connect: sql::AfterConnect::default(),
             lock_timeout: Duration::from_secs(5),
@@ -60,6 +62,12 @@ impl MySqlOptions {
     pub fn max_connections(mut self, count: u32) -> Self {
         self.max_connections = count.max(1);
         self
+    }
+
+    #[cfg(feature = "agent")]
+    pub(crate) fn for_agent(mut self, limits: sql::AgentLimits) -> Self {
+        self.agent_limits = Some(limits);
+        self.max_connections(limits.working)
     }
 
     /// Sets how long a branch waits for a free connection before it fails with a retryable error. Defaults to
@@ -132,7 +140,11 @@ impl MySqlOptions {
             ConnectionPool::new(connector, session_sql, max_connections, self.acquire_timeout)
         };
         let connections = new_pool("", transaction::BRANCH_DEPTH, self.max_connections as usize);
-        let messaging_connections = new_pool(message_sql::SESSION_SETTINGS, 0, sql::MESSAGING_CONNECTIONS);
+        let messaging_count = self.agent_limits.map_or(sql::MESSAGING_CONNECTIONS, |limits| {
+            connections.remove_step_quota();
+            limits.messaging
+        });
+        let messaging_connections = new_pool(message_sql::SESSION_SETTINGS, 0, messaging_count);
         let (usage, (flavor, tables, identity)) = match self.must_exist {
             true => (
                 Usage::Recovery,

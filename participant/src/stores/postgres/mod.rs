@@ -179,6 +179,8 @@ mod options;
 mod phase_one;
 mod phase_two;
 mod preflight;
+#[cfg(feature = "agent")]
+mod scripts;
 mod steps;
 mod termination;
 mod transaction;

@@ -22,6 +22,7 @@ pub struct PostgresOptions {
     pub(super) must_exist: bool,
     pub(super) schema: Option<String>,
     pub(super) max_connections: u32,
+    agent_limits: Option<sql::AgentLimits>,
     acquire_timeout: Duration,
     pub(super) after_connect: sql::AfterConnect<PgConnection>,
     lock_timeout: Duration,
@@ -34,6 +35,7 @@ impl Default for PostgresOptions {
             must_exist: false,
             schema: None,
             max_connections: 32,
+            agent_limits: None,
             acquire_timeout: sql::DEFAULT_ACQUIRE_TIMEOUT,
             after_connect: sql::AfterConnect::default(),
             lock_timeout: Duration::from_secs(5),
@@ -63,6 +65,12 @@ impl PostgresOptions {
     pub fn max_connections(mut self, count: u32) -> Self {
         self.max_connections = count.max(1);
         self
+    }
+
+    #[cfg(feature = "agent")]
+    pub(crate) fn for_agent(mut self, limits: sql::AgentLimits) -> Self {
+        self.agent_limits = Some(limits);
+        self.max_connections(limits.working)
     }
 
     /// Sets how long a branch waits for a free connection before it fails with a retryable error. Defaults to
@@ -167,10 +175,14 @@ impl PostgresOptions {
             self.max_connections as usize,
             self.acquire_timeout,
         );
+        let messaging_count = self.agent_limits.map_or(sql::MESSAGING_CONNECTIONS, |limits| {
+            connections.remove_step_quota();
+            limits.messaging
+        });
         let messaging_connections = ConnectionPool::new(
             connector(),
             session_sql_with(message_sql::SESSION_SETTINGS, 0),
-            sql::MESSAGING_CONNECTIONS,
+            messaging_count,
             self.acquire_timeout,
         );
         Ok(PostgresDatabase {

@@ -129,7 +129,7 @@ impl PostgresInner {
         let text = "SELECT gid, (extract(epoch FROM prepared) * 1000)::bigint FROM pg_prepared_xacts \
                     WHERE database = current_database() UNION ALL SELECT '', 0 WHERE pg_is_in_recovery()"
             .to_owned();
-        let result = with_timeout(connection.run_script(text)).await?;
+        let result = with_timeout(connection.run(text, Vec::new())).await?;
         connection.recycle();
         let mut listed = Vec::new();
         let mut all_known = Vec::new();

@@ -66,7 +66,7 @@ pub(super) fn other_connections(connection: &mut PgConnection) -> QueryFuture<'_
 /// Returns the statement that terminates this role's connections to this database that match `condition`, and
 /// returns their process ids. It spares a transaction that has already committed or prepared locally and waits
 /// for a standby.
-fn terminate_sql(condition: &str) -> String {
+pub(super) fn terminate_sql(condition: &str) -> String {
     format!(
         "SELECT pid::bigint FROM pg_stat_activity WHERE CASE WHEN datname = current_database() \
          AND usename = session_user AND wait_event IS DISTINCT FROM 'SyncRep' AND {condition} \
@@ -103,8 +103,13 @@ impl DeadlineSettings {
     /// Returns the SQL that sets the server's timeouts and publishes the deadline until the transaction ends or
     /// is prepared.
     pub(super) fn sql(&self, left_ms: u64) -> String {
+        self.sql_with_name(left_ms, &self.application_name)
+    }
+
+    /// Like [`sql`](Self::sql), for a connection that goes by another name.
+    pub(super) fn sql_with_name(&self, left_ms: u64, name: &str) -> String {
         let delay_ms = termination_delay_ms(left_ms);
-        let name = format!("synod:{delay_ms}ms {}", self.application_name);
+        let name = format!("synod:{delay_ms}ms {name}");
         // The server truncates longer names, and sends a notice.
         let mut text = format!("SET LOCAL application_name = '{:.63}'", name.trim_end());
         for (timeout, configured_ms) in &self.timeouts {

@@ -22,7 +22,7 @@ const FORBID_OTHER_WRITES: &str =
     "SHOW default_transaction_read_only; SET default_transaction_read_only = on; COMMIT AND CHAIN;";
 
 /// Declares a cursor whose query fails. `COMMIT` runs that query, so the work cannot commit while the cursor is open.
-const FORBID_COMMIT: &str = "DECLARE synod_open CURSOR WITH HOLD FOR \
+pub(super) const FORBID_COMMIT: &str = "DECLARE synod_open CURSOR WITH HOLD FOR \
      SELECT current_setting('synod: the work may not end its local transaction, use a nested `begin`');";
 
 /// Restores the login role, which `RESET ALL` does not do.

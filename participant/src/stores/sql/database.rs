@@ -19,6 +19,28 @@ use crate::stores::check_cluster_id;
 /// Maximum number of connections for the outbox's tables and for pruning. Leases also use the pool's reserve.
 pub(in crate::stores) const MESSAGING_CONNECTIONS: usize = 4;
 
+/// The connection limits of a process in which the application runs no SQL.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(not(feature = "agent"), expect(dead_code, reason = "only the agent has them"))]
+pub(crate) struct AgentLimits {
+    pub(in crate::stores) working: u32,
+    pub(in crate::stores) messaging: usize,
+}
+
+#[cfg(feature = "agent")]
+impl AgentLimits {
+    /// The reserves of both pools, a connection for probes, and one more for each pool.
+    pub(crate) const MIN_TOTAL: u32 = 7;
+
+    pub(crate) fn for_total(total: u32) -> Self {
+        let extra = total.saturating_sub(Self::MIN_TOTAL);
+        Self {
+            working: 1 + extra.div_ceil(2),
+            messaging: 1 + extra as usize / 2,
+        }
+    }
+}
+
 /// The SQL fragments that differ between databases.
 pub(in crate::stores) struct Dialect {
     /// Begins a `READ COMMITTED` transaction.

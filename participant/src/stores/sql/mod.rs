@@ -18,6 +18,8 @@ mod pool;
 mod probe;
 mod read_bound;
 mod rebind;
+#[cfg(feature = "agent")]
+pub(crate) mod scripts;
 mod server_check;
 mod statement;
 mod steps;
@@ -34,6 +36,7 @@ pub(super) use commit_marker::{insert_marker_sql, select_marker_sql};
 pub(super) use connection::escape_nul;
 pub(crate) use connection::{QueryResult, SqlConnection, SqlValue};
 pub(super) use connector::{AfterConnect, Connector};
+pub(crate) use database::AgentLimits;
 pub(super) use database::{Dialect, MESSAGING_CONNECTIONS, SqlStore, SystemDatabase};
 pub(super) use foreign_branches::ForeignBranches;
 pub(super) use inbox::{DEDUP_TIME_COLUMNS, dedup_times_sql, horizon_sql, in_lock_order, prune};

@@ -150,6 +150,11 @@ where
         })
     }
 
+    /// Leaves [`Quota::Steps`] no connections of its own, for a pool on which the application runs no branches.
+    pub(in crate::stores) fn remove_step_quota(&self) {
+        self.steps.forget_permits(STEP_CONNECTIONS);
+    }
+
     /// Acquires a connection for work that may block on locks. Waits if the connection limit is reached.
     pub(in crate::stores) async fn acquire(self: &Arc<Self>) -> Result<PooledConnection<C>, sqlx::Error> {
         let permit = self.working.clone().acquire_owned().await;

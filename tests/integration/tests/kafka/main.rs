@@ -77,3 +77,17 @@ async fn order_inventory_sends_its_messages_through_kafka() {
         "{offsets}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn agents_relay_through_kafka() {
+    let url = block_in_place(|| {
+        fixture::BROKER.create_topic("agents", 1);
+        format!("kafka://{}", fixture::BROKER.address())
+    });
+    let source = [
+        ("URL", &*url),
+        ("TOPICS", "agents"),
+        ("PROPERTIES__CLIENT_ID", "billing"),
+    ];
+    synod_sdk_tests::relay::check("agents", &[("URL", &url)], &source).await;
+}

@@ -21,6 +21,27 @@ CREATE TABLE synod_branch (
     PRIMARY KEY (gtid, call_number, execution)
 );
 
+-- Ends the work that an application has done for `synod agent`. `login` and `server` describe the agent's own connection.
+-- A branch also inserts its commit marker. The plans of a procedure are cached without any state that a pooler would lose.
+CREATE PROCEDURE synod_end_work(
+    login BIGINT, server BIGINT, gtid BYTEA DEFAULT NULL, call_number BIGINT DEFAULT NULL, execution BIGINT DEFAULT NULL
+) LANGUAGE plpgsql AS $body$
+BEGIN
+    IF login <> hashtextextended(concat_ws('/', current_database(), session_user, current_user), 0) THEN
+        RAISE invalid_authorization_specification USING MESSAGE = format('the application is connected to the database %s '
+            'as %s, but its agent to another one, or with another role; give both the same', current_database(), session_user);
+    ELSIF server <> (date_part('epoch', pg_postmaster_start_time()) * 1000)::bigint THEN
+        RAISE cannot_connect_now USING MESSAGE = 'the application and its agent are connected to different servers, or the '
+            'server has just restarted';
+    ELSIF current_setting('synchronous_commit') NOT IN ('on', 'remote_apply') THEN
+        PERFORM set_config('synchronous_commit', NULL, TRUE);
+    END IF;
+    IF gtid IS NOT NULL THEN
+        INSERT INTO synod_branch VALUES (gtid, call_number, execution);
+    END IF;
+END
+$body$;
+
 -- Audit log of operator actions.
 CREATE TABLE synod_audit_log (
     number BIGSERIAL PRIMARY KEY,

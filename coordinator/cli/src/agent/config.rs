@@ -1,0 +1,193 @@
+//! The agent's configuration: a TOML file, and environment variables that override it.
+//!
+//! `coordinator/docs/agent.md` describes the keys. A variable is `SYNOD_` and the key in upper case, with `__` between the
+//! parts of a nested key.
+
+use crate::config::LogFormat;
+use crate::exit::{CliError, ExitKind};
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use synod::agent::{DatabaseSettings, MIN_CONNECTIONS};
+use synod_proto::secrets;
+use toml::{Table, Value};
+
+/// The keys without a table. The TLS flags and `--log-format` read their own variables, and other `SYNOD_` variables belong
+/// to other programs.
+const SIMPLE_KEYS: [&str; 8] = [
+    "database_url",
+    "endpoints",
+    "listen",
+    "log",
+    "max_clients",
+    "metrics_listen",
+    "name",
+    "token",
+];
+const TABLE_KEYS: [&str; 3] = ["consumers", "databases", "sources"];
+
+/// There is one agent per pod, so it must be frugal.
+const DEFAULT_MAX_CONNECTIONS: u32 = 8;
+
+/// Has no `Debug`, because it holds passwords.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct AgentConfig {
+    pub(crate) name: Option<String>,
+    pub(crate) endpoints: Vec<String>,
+    pub(crate) listen: Option<String>,
+    pub(crate) token: Option<String>,
+    pub(crate) max_clients: Option<usize>,
+    pub(crate) metrics_listen: Option<String>,
+    pub(crate) tls_dir: Option<PathBuf>,
+    pub(crate) log: Option<String>,
+    pub(crate) log_format: Option<LogFormat>,
+    pub(crate) database_url: Option<String>,
+    pub(crate) databases: BTreeMap<String, DatabaseConfig>,
+    pub(crate) consumers: BTreeMap<String, Endpoint>,
+    pub(crate) sources: BTreeMap<String, Endpoint>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct DatabaseConfig {
+    pub(crate) url: String,
+    pub(crate) schema: Option<String>,
+    pub(crate) max_connections: Option<u32>,
+}
+
+/// Where messages go to or come from.
+#[derive(Clone, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Endpoint {
+    pub(crate) url: String,
+    pub(crate) topics: Vec<String>,
+    pub(crate) database: Option<String>,
+    pub(crate) max_attempts: Option<u32>,
+    /// HTTP's bearer token.
+    pub(crate) token: Option<String>,
+    /// RabbitMQ's exchange.
+    pub(crate) exchange: Option<String>,
+    /// librdkafka's settings.
+    pub(crate) properties: BTreeMap<String, String>,
+}
+
+pub(super) fn invalid(text: impl std::fmt::Display) -> CliError {
+    CliError::new(ExitKind::Configuration, text.to_string())
+}
+
+impl AgentConfig {
+    /// Reads the file, if there is one, and applies the variables.
+    pub(super) fn read(
+        file: Option<&Path>,
+        variables: impl Iterator<Item = (String, String)>,
+    ) -> Result<Self, CliError> {
+        let mut table = Table::new();
+        if let Some(file) = file {
+            let name = file.display();
+            let text = std::fs::read_to_string(file);
+            let text =
+                text.map_err(|error| invalid(format!("{name}: cannot read the configuration: {error}")))?;
+            table = toml::from_str::<Self>(&text)
+                .and_then(|_| text.parse())
+                .map_err(|error| {
+                    let line = text[..error.span().map_or(0, |span| span.start)]
+                        .matches('\n')
+                        .count()
+                        + 1;
+                    invalid(format!("{name}:{line}: {}", error.message()))
+                })?;
+        }
+        let mut config = Self::deserialize(table.clone()).map_err(invalid)?;
+        for (name, value) in variables {
+            let key = name.strip_prefix("SYNOD_").unwrap_or_default().to_lowercase();
+            let path = Vec::from_iter(key.split("__"));
+            if SIMPLE_KEYS.contains(&&*key) || (path.len() > 1 && TABLE_KEYS.contains(&path[0])) {
+                let parsed = set(&mut table, &path, &value).and_then(|()| {
+                    Self::deserialize(table.clone()).map_err(|error| error.message().to_owned())
+                });
+                config = parsed.map_err(|problem| invalid(format!("{name}: {problem}")))?;
+            }
+        }
+        Ok(config)
+    }
+
+    /// Returns the databases, still without their consumers.
+    pub(super) fn databases(&self) -> Result<Vec<DatabaseSettings>, CliError> {
+        let unnamed = self.database_url.clone().map(|url| DatabaseConfig {
+            url,
+            ..DatabaseConfig::default()
+        });
+        if unnamed.is_some() != self.databases.is_empty() {
+            return Err(invalid(
+                "give either one database with --database or SYNOD_DATABASE_URL, or a table `databases`",
+            ));
+        }
+        let named = self
+            .databases
+            .iter()
+            .map(|(name, database)| (Some(name), database));
+        let settings = |(name, database): (Option<&String>, &DatabaseConfig)| {
+            let problem = |text: &str| {
+                invalid(format!(
+                    "the database{}: {text}",
+                    name.map_or(String::new(), |name| format!(" `{name}`"))
+                ))
+            };
+            let url = secrets::read_url(&database.url).map_err(|text| problem(&text))?;
+            let max_connections = database.max_connections.unwrap_or(DEFAULT_MAX_CONNECTIONS);
+            match (url.split_once("://").unwrap_or_default().0, &database.schema) {
+                _ if max_connections < MIN_CONNECTIONS => Err(problem(&format!(
+                    "`max_connections` must be at least {MIN_CONNECTIONS}"
+                ))),
+                ("postgres" | "postgresql", _) | ("mysql" | "mariadb", None) => Ok(DatabaseSettings {
+                    name: name.cloned(),
+                    url,
+                    schema: database.schema.clone(),
+                    max_connections,
+                    consumers: Vec::new(),
+                }),
+                ("mysql" | "mariadb", _) => Err(problem("`schema` applies only to PostgreSQL")),
+                _ => Err(problem("`url` must start with `postgres://` or `mysql://`")),
+            }
+        };
+        unnamed
+            .iter()
+            .map(|database| (None, database))
+            .chain(named)
+            .map(settings)
+            .collect()
+    }
+}
+
+/// Sets a key from a variable. Its name determines its type.
+fn set(table: &mut Table, path: &[&str], text: &str) -> Result<(), String> {
+    let (key, value) = match *path {
+        // Most likely a template that expanded to nothing.
+        _ if text.is_empty() => {
+            return Err("the value is empty; give it one, or unset the variable".to_owned());
+        }
+        ["properties", name] => {
+            let properties = table.entry("properties").or_insert_with(|| Table::new().into());
+            return set(
+                properties.as_table_mut().ok_or("not a table")?,
+                &[&name.replace('_', ".")],
+                text,
+            );
+        }
+        [key @ ("endpoints" | "topics")] => {
+            (key, Value::from(Vec::from_iter(text.split(',').map(str::trim))))
+        }
+        [key] if key.starts_with("max_") => (
+            key,
+            text.parse::<i64>().map_err(|error| error.to_string())?.into(),
+        ),
+        [key] => (key, text.into()),
+        _ => {
+            let inner = table.entry(path[0]).or_insert_with(|| Table::new().into());
+            return set(inner.as_table_mut().ok_or("not a table")?, &path[1..], text);
+        }
+    };
+    table.insert(key.to_owned(), value);
+    Ok(())
+}

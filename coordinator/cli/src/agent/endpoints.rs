@@ -1,0 +1,167 @@
+//! The destinations and sources of messages. The scheme of a URL selects the transport.
+
+use super::config::{Endpoint, invalid};
+use crate::exit::CliError;
+use crate::start::cannot_listen;
+use axum::Router;
+use futures::FutureExt as _;
+use synod::BoxError;
+use synod::agent::{Agent, OpenSource, Running};
+use synod::cloudevents::{HttpAccess, HttpSink, InboxRoute};
+use synod::outbox::Consumer;
+use tokio::net::TcpListener;
+
+impl Endpoint {
+    /// Returns the URL's scheme, after checking that the other keys apply to it.
+    fn scheme(&self) -> Result<&str, BoxError> {
+        let scheme = self.url.split_once("://").unwrap_or_default().0;
+        let is_unused = match scheme {
+            "http" | "https" => self.exchange.is_some() || !self.properties.is_empty(),
+            "kafka" => self.exchange.is_some() || self.token.is_some(),
+            "amqp" | "amqps" => self.token.is_some() || !self.properties.is_empty(),
+            _ => {
+                return Err(
+                    "`url` must start with `http://`, `https://`, `kafka://`, `amqp://` or `amqps://`".into(),
+                );
+            }
+        };
+        if is_unused {
+            return Err(
+                "`token` applies only to HTTP, `exchange` to RabbitMQ, and `properties` to Kafka".into(),
+            );
+        } else if self.topics.is_empty() {
+            return Err("`topics` is missing".into());
+        } else if scheme != "http" && !cfg!(feature = "full") {
+            return Err(format!(
+                "this build has no client for `{scheme}://`; use a release, or build with `--features full`"
+            )
+            .into());
+        }
+        Ok(scheme)
+    }
+
+    pub(super) fn consumer(&self, name: &str) -> Result<Consumer, BoxError> {
+        let consumer = match self.scheme()? {
+            #[cfg(feature = "full")]
+            "kafka" => Consumer::new(name, synod::kafka::KafkaSink::new(&self.kafka())?),
+            #[cfg(feature = "full")]
+            "amqp" | "amqps" => {
+                let exchange = self.exchange.as_deref().ok_or("`exchange` is missing")?;
+                Consumer::new(
+                    name,
+                    synod::rabbitmq::RabbitMqSink::new(&self.rabbitmq()?, exchange),
+                )
+            }
+            _ => {
+                let sink = HttpSink::new(&self.url)?;
+                Consumer::new(
+                    name,
+                    self.token
+                        .iter()
+                        .try_fold(sink, |sink, token| sink.bearer_token(token))?,
+                )
+            }
+        };
+        let consumer = self
+            .max_attempts
+            .into_iter()
+            .fold(consumer, Consumer::max_attempts);
+        Ok(self.topics.iter().fold(consumer, Consumer::topic))
+    }
+
+    /// Adds a source of each topic. For HTTP, starts a server with the route `/TOPIC` for each, and returns its address.
+    pub(super) async fn add_source(&self, name: &str, agent: &mut Agent) -> Result<Option<String>, CliError> {
+        let problem = |error: BoxError| invalid(format!("the source `{name}`: {error}"));
+        let scheme = self.scheme().map_err(problem)?;
+        if scheme == "https" || self.max_attempts.is_some() || self.exchange.is_some() {
+            return Err(problem(
+                "`https://`, `max_attempts` and `exchange` apply only to a consumer".into(),
+            ));
+        }
+        let mut routes = Router::new().without_v07_checks();
+        for topic in &self.topics {
+            let open = self.open_source(topic).map_err(problem)?;
+            let inbox = agent
+                .add_source(self.database.as_deref(), topic, open)
+                .await
+                .map_err(problem)?;
+            let access = self
+                .token
+                .clone()
+                .map_or(HttpAccess::Insecure, HttpAccess::BearerToken);
+            let route = InboxRoute::new(&inbox, topic, access).map_err(|error| problem(error.into()))?;
+            routes = routes.route_service(
+                &format!("/{}", topic.replace('{', "{{").replace('}', "}}")),
+                route,
+            );
+        }
+        let Some(address) = self
+            .url
+            .strip_prefix("http://")
+            .map(|rest| rest.trim_end_matches('/'))
+        else {
+            return Ok(None);
+        };
+        let listener = TcpListener::bind(address)
+            .await
+            .map_err(|error| cannot_listen(address, &error))?;
+        let bound = listener
+            .local_addr()
+            .map_err(|error| cannot_listen(address, &error))?;
+        if self.token.is_none() && !bound.ip().is_loopback() {
+            return Err(problem("beyond loopback it needs a `token`".into()));
+        }
+        tokio::spawn(axum::serve(listener, routes).into_future());
+        Ok(Some(bound.to_string()))
+    }
+
+    #[cfg_attr(
+        not(feature = "full"),
+        expect(unused_variables, reason = "HTTP pushes its messages")
+    )]
+    fn open_source(&self, topic: &str) -> Result<OpenSource, BoxError> {
+        Ok(match self.scheme()? {
+            #[cfg(feature = "full")]
+            "kafka" => {
+                let settings = (self.kafka(), topic.to_owned());
+                Box::new(move |inbox| {
+                    let (config, topic) = settings.clone();
+                    async move {
+                        Ok(
+                            Box::new(synod::kafka::KafkaSource::open(&config, &inbox, &[&topic]).await?)
+                                as Running,
+                        )
+                    }
+                    .boxed()
+                })
+            }
+            #[cfg(feature = "full")]
+            "amqp" | "amqps" => {
+                let settings = (self.rabbitmq()?, topic.to_owned());
+                Box::new(move |inbox| {
+                    let (options, queue) = settings.clone();
+                    async move {
+                        Ok(
+                            Box::new(synod::rabbitmq::RabbitMqSource::open(&options, &inbox, &queue).await?)
+                                as Running,
+                        )
+                    }
+                    .boxed()
+                })
+            }
+            _ => Box::new(|_| async { Ok(Box::new(()) as Running) }.boxed()),
+        })
+    }
+
+    #[cfg(feature = "full")]
+    fn kafka(&self) -> synod::kafka::ClientConfig {
+        let mut config = synod::kafka::ClientConfig::from_iter(self.properties.clone());
+        config.set("bootstrap.servers", self.url.trim_start_matches("kafka://"));
+        config
+    }
+
+    #[cfg(feature = "full")]
+    fn rabbitmq(&self) -> Result<synod::rabbitmq::ConnectOptions, BoxError> {
+        synod::rabbitmq::ConnectOptions::new(&self.url)
+    }
+}

@@ -1,0 +1,207 @@
+//! `synod agent`: the participant for services in other languages, and a standalone relay.
+
+mod config;
+mod endpoints;
+mod listener;
+
+use crate::client::block_on;
+use crate::exit::{CliError, ExitKind};
+use crate::logging;
+use crate::metrics;
+use crate::output::announce;
+use crate::signals::shut_down_on_signal;
+use crate::tls::TlsArgs;
+use config::invalid;
+use futures::StreamExt as _;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use synod::Participant;
+use synod::agent::{Agent, DatabaseSettings};
+use synod_tls::Tls;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+pub(crate) use config::{AgentConfig, DatabaseConfig};
+pub(crate) use listener::{Access, AgentListener};
+
+const DEFAULT_SOCKET: &str = "/run/synod/agent.sock";
+const DEFAULT_SERVICE: &str = "app";
+
+/// Each client has at most one scope, and a request of at most 2 MiB.
+const DEFAULT_MAX_CLIENTS: usize = 1024;
+
+const OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// How long a shutdown waits for open scopes. With the participant's own wait, it fits Kubernetes' grace period of 30 s.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(clap::Args)]
+pub(super) struct AgentArgs {
+    /// The configuration file (TOML). The variable SYNOD_KEY overrides its `key`, and flags override both.
+    #[arg(long, env = "SYNOD_CONFIG", value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// The service's only database: a `postgres://` or `mysql://` URL, or `@FILE` [env: SYNOD_DATABASE_URL].
+    #[arg(long, value_name = "URL")]
+    database: Option<String>,
+    /// The coordinator's replicas. Without them, the agent handles only messages [env: SYNOD_ENDPOINTS].
+    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
+    endpoints: Vec<String>,
+    /// The path of a Unix socket, or HOST:PORT [default: /run/synod/agent.sock] [env: SYNOD_LISTEN].
+    #[arg(long, value_name = "ADDRESS")]
+    listen: Option<String>,
+    #[command(flatten)]
+    tls: TlsArgs,
+}
+
+impl std::fmt::Debug for AgentArgs {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("AgentArgs").finish_non_exhaustive()
+    }
+}
+
+pub(super) fn run(mut args: AgentArgs, log_filter: Option<&str>) -> Result<ExitKind, CliError> {
+    let variables = std::env::vars_os()
+        .map(|(name, value)| (name.to_string_lossy().into(), value.to_string_lossy().into()));
+    let mut config = AgentConfig::read(args.config.as_deref(), variables)?;
+    config.database_url = args.database.or(config.database_url);
+    config.listen = args.listen.or(config.listen);
+    if !args.endpoints.is_empty() {
+        config.endpoints = args.endpoints;
+    }
+    args.tls.tls_dir = args.tls.tls_dir.or(config.tls_dir.take());
+    logging::select_format(config.log_format);
+    block_on(async {
+        let _traces = logging::init_with_traces(log_filter.or(config.log.as_deref()).unwrap_or("info"))?;
+        let (tls, shutdown) = (args.tls.load()?, CancellationToken::new());
+        shut_down_on_signal(shutdown.clone())?;
+        // A standalone relay has no clients.
+        let is_relay =
+            config.endpoints.is_empty() && config.sources.is_empty() && !config.consumers.is_empty();
+        let listener = match config.listen.as_deref().or((!is_relay).then_some(DEFAULT_SOCKET)) {
+            Some(address) => {
+                let access = config
+                    .token
+                    .clone()
+                    .map(Access::Token)
+                    .or(tls.clone().map(Access::Tls));
+                Some(AgentListener::bind(address, access).await?)
+            }
+            None => None,
+        };
+        let ready = listener.as_ref().map_or("relaying".to_owned(), |listener| {
+            format!("listening {}", listener.url)
+        });
+        serve(config, tls, listener, &ready, shutdown).await
+    })
+}
+
+/// Opens the databases, prints the line `ready`, and serves until the shutdown.
+pub(crate) async fn serve(
+    config: AgentConfig,
+    tls: Option<Tls>,
+    listener: Option<AgentListener>,
+    ready: &str,
+    shutdown: CancellationToken,
+) -> Result<ExitKind, CliError> {
+    let databases = databases_with_consumers(&config)?;
+    let participant = (!config.endpoints.is_empty()).then(|| {
+        let builder = Participant::builder().coordinators(&config.endpoints);
+        tls.into_iter()
+            .fold(builder, |builder, tls| builder.tls(tls))
+            .connect_lazy()
+    });
+    let participant = participant.transpose().map_err(invalid)?;
+    let registry = Arc::new(OnceLock::new());
+    if let Some(address) = &config.metrics_listen {
+        announce(format!(
+            "metrics {}\n",
+            metrics::serve_agent(address, registry.clone(), shutdown.clone()).await?
+        ));
+    }
+    let service = config.name.as_deref().unwrap_or(DEFAULT_SERVICE);
+    let mut agent = Agent::new(service, participant.clone(), shutdown.clone());
+    let opening = open(&mut agent, &databases, &config, participant.as_ref());
+    if shutdown.run_until_cancelled(opening).await.transpose()?.is_some() {
+        _ = registry.set(agent.metrics());
+        announce(format!("{ready}\n"));
+        let max_clients = config.max_clients.unwrap_or(DEFAULT_MAX_CLIENTS);
+        serve_clients(Arc::new(agent), listener, max_clients, &shutdown).await;
+    }
+    if let Some(participant) = participant {
+        participant.shutdown().await;
+    }
+    Ok(ExitKind::Success)
+}
+
+fn databases_with_consumers(config: &AgentConfig) -> Result<Vec<DatabaseSettings>, CliError> {
+    let mut databases = config.databases()?;
+    let is_single = databases.len() == 1;
+    for (name, endpoint) in &config.consumers {
+        let problem = |text: &dyn std::fmt::Display| invalid(format!("the consumer `{name}`: {text}"));
+        let is_meant = |one: &&mut DatabaseSettings| {
+            one.name == endpoint.database || (is_single && endpoint.database.is_none())
+        };
+        let database = databases
+            .iter_mut()
+            .find(is_meant)
+            .ok_or_else(|| problem(&"`database` must name one of `databases`"))?;
+        database
+            .consumers
+            .push(endpoint.consumer(name).map_err(|error| problem(&error))?);
+    }
+    Ok(databases)
+}
+
+/// Waits for databases that are unavailable, so that everything can start in any order.
+async fn open(
+    agent: &mut Agent,
+    databases: &[DatabaseSettings],
+    config: &AgentConfig,
+    participant: Option<&Participant>,
+) -> Result<(), CliError> {
+    for database in databases {
+        while let Err(error) = agent.add_database(database).await {
+            if !synod::is_retryable(&error) {
+                return Err(invalid(error));
+            }
+            tracing::warn!(database = database.name, %error, "cannot open the database; retrying");
+            sleep(OPEN_RETRY_DELAY).await;
+        }
+    }
+    for (name, source) in &config.sources {
+        if let Some(address) = source.add_source(name, agent).await? {
+            announce(format!("source {name} {address}\n"));
+        }
+    }
+    // Spares the first transactions a retry. Messages do not need the coordinator, so the wait is short.
+    let connecting = async {
+        while participant.is_some_and(|participant| !participant.is_ready()) {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    _ = timeout(OPEN_RETRY_DELAY, connecting).await;
+    Ok(())
+}
+
+async fn serve_clients(
+    agent: Arc<Agent>,
+    listener: Option<AgentListener>,
+    max_clients: usize,
+    shutdown: &CancellationToken,
+) {
+    let mut clients =
+        listener.map_or_else(|| futures::stream::pending().boxed(), |listener| listener.clients);
+    let mut tasks = JoinSet::new();
+    while let Some(Some(client)) = shutdown.run_until_cancelled(clients.next()).await {
+        while tasks.try_join_next().is_some() {}
+        let (agent, is_full) = (agent.clone(), tasks.len() >= max_clients);
+        match is_full {
+            true => drop(tokio::spawn(client.turn_away(max_clients))),
+            false => drop(tasks.spawn(async move { agent.serve(client).await })),
+        }
+    }
+    drop(clients);
+    _ = timeout(DRAIN_TIMEOUT, tasks.join_all()).await;
+}

@@ -1,0 +1,163 @@
+//! A client's connection: one JSON object per line, and one request at a time.
+
+use std::time::Duration;
+
+use hmac::{Hmac, Mac as _};
+use serde_json::{Value, json};
+use sha2::Sha256;
+use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
+use synod_proto::net::Io;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::time::timeout;
+
+use super::protocol::{Failure, Request, VERSION};
+use crate::random::random_id;
+
+/// Leaves space for the largest value of a step, as a string with escapes.
+const MAX_LINE_BYTES: usize = 4 * MAX_MESSAGE_BODY_BYTES;
+
+/// The limit until the client is authenticated.
+const MAX_HANDSHAKE_LINE_BYTES: usize = 1024;
+
+/// A client that does not read its reply for this long is disconnected.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) type Reply = Result<Value, Failure>;
+
+/// The connection is of no further use. Its scope, if it has one, fails.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Closed;
+
+/// A client that has completed its handshake.
+pub struct Client {
+    io: BufReader<Box<dyn Io>>,
+    line: Vec<u8>,
+    max_line_bytes: usize,
+}
+
+impl std::fmt::Debug for Client {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Client").finish_non_exhaustive()
+    }
+}
+
+impl Client {
+    /// Checks the client's version. With a token, each side then proves that it knows it, because the client runs whatever
+    /// SQL it is given. The caller must apply a timeout.
+    pub async fn accept(io: Box<dyn Io>, token: Option<&str>) -> Option<Self> {
+        let mut client = Self {
+            io: BufReader::new(io),
+            line: Vec::new(),
+            max_line_bytes: MAX_HANDSHAKE_LINE_BYTES,
+        };
+        client.handshake(token).await.ok()?;
+        client.max_line_bytes = MAX_LINE_BYTES;
+        Some(client)
+    }
+
+    async fn handshake(&mut self, token: Option<&str>) -> Result<(), Closed> {
+        let Request::Hello { version, nonce } = self.receive().await? else {
+            return Err(self.reject("the first request must be `hello`").await);
+        };
+        if version != VERSION {
+            let text = format!(
+                "the SDK implements version {version} of the protocol, but the agent (synod {}) version {VERSION}; \
+                 upgrade the older one",
+                env!("CARGO_PKG_VERSION")
+            );
+            return Err(self.reject(&text).await);
+        }
+        let Some(token) = token else {
+            return self.send(Ok(json!({ "version": VERSION }))).await;
+        };
+        let own = format!("{:032x}", u128::from_be_bytes(random_id()));
+        self.send(Ok(json!({ "version": VERSION, "nonce": own }))).await?;
+        let expected = |side| proof(token, side, &nonce, &own);
+        match self.receive().await? {
+            Request::Authenticate { proof } if is_equal(&proof, &expected("sdk")) => {
+                self.send(Ok(json!({ "proof": expected("agent") }))).await
+            }
+            _ => Err(self.reject("wrong token; check SYNOD_AGENT").await),
+        }
+    }
+
+    /// Returns the next request. Malformed input gets an error, and closes the connection. Cancel safe.
+    pub(super) async fn receive(&mut self) -> Result<Request, Closed> {
+        let left = self.max_line_bytes.saturating_sub(self.line.len()) as u64;
+        let read = (&mut self.io).take(left).read_until(b'\n', &mut self.line).await;
+        let line = std::mem::take(&mut self.line);
+        let problem = match (read, line.last()) {
+            (Ok(_), Some(b'\n')) => match serde_json::from_slice(&line) {
+                Ok(request) => return Ok(request),
+                Err(error) => format!("malformed request: {error}"),
+            },
+            _ if line.len() == self.max_line_bytes => format!("a request has at most {} bytes", line.len()),
+            _ => return Err(Closed),
+        };
+        Err(self.reject(&problem).await)
+    }
+
+    /// Awaits the work of a request, unless the client disconnects or sends another one.
+    pub(super) async fn attend<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Closed> {
+        tokio::select! {
+            biased;
+            done = work => return Ok(done),
+            _ = self.io.fill_buf() => {}
+        }
+        Err(self
+            .reject("a request arrived before the reply to the previous one")
+            .await)
+    }
+
+    pub(super) async fn send(&mut self, reply: Reply) -> Result<(), Closed> {
+        self.send_with(reply, json!({})).await
+    }
+
+    /// Sends a reply that has the fields of `common` even if it is an error.
+    pub(super) async fn send_with(&mut self, reply: Reply, common: Value) -> Result<(), Closed> {
+        let mut reply = reply.unwrap_or_else(|failure| json!(failure));
+        if let (Some(reply), Value::Object(common)) = (reply.as_object_mut(), common) {
+            reply.extend(common);
+        }
+        let mut line = serde_json::to_vec(&reply).expect("a value can be encoded");
+        line.push(b'\n');
+        let writing = async {
+            self.io.write_all(&line).await?;
+            self.io.flush().await
+        };
+        timeout(WRITE_TIMEOUT, writing)
+            .await
+            .map_err(|_| Closed)?
+            .map_err(|_| Closed)
+    }
+
+    /// Tells the client that the agent is at its limit, and disconnects.
+    pub async fn turn_away(mut self, max_clients: usize) {
+        let text = format!("the agent has {max_clients} connections already; raise its `max_clients`");
+        // Closing before the request has arrived would make the client's write fail, and hide the reason.
+        _ = timeout(Duration::from_secs(1), self.receive()).await;
+        _ = self.send(Err(Failure::retry(text))).await;
+    }
+
+    /// Reports a violation of the protocol.
+    pub(super) async fn reject(&mut self, problem: &str) -> Closed {
+        _ = self.send(Err(Failure::invalid(problem))).await;
+        Closed
+    }
+}
+
+/// Returns the HMAC-SHA-256 of `SIDE:SDK_NONCE:AGENT_NONCE`, in hexadecimal.
+fn proof(token: &str, side: &str, sdk_nonce: &str, agent_nonce: &str) -> String {
+    let mac = Hmac::<Sha256>::new_from_slice(token.as_bytes()).expect("a key may have any length");
+    let mac = mac.chain_update(format!("{side}:{sdk_nonce}:{agent_nonce}"));
+    format!("{:x}", mac.finalize().into_bytes())
+}
+
+/// Compares in a time that does not depend on the position of a difference.
+fn is_equal(one: &str, other: &str) -> bool {
+    let differences = one
+        .bytes()
+        .zip(other.bytes())
+        .fold(0, |all, (a, b)| all | (a ^ b));
+    one.len() == other.len() && differences == 0
+}

@@ -1,0 +1,317 @@
+//! A database of the agent, with its type erased.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use serde_json::value::RawValue;
+use synod_proto::ids::BranchId;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::error::BoxError;
+use crate::inbox::{Delivery, Inbox, InboxError};
+use crate::metrics::MessageMetrics;
+use crate::outbox::store::{OutboxStore, Queue, STEPS_CONSUMER};
+use crate::outbox::{Consumer, Outbox, SendError};
+use crate::random::random_u64;
+use crate::resource::{BranchContext, PrepareResult, ResourceError};
+use crate::session::{Participant, WorkGuard};
+use crate::steps::external::{BarrierPlan, FinishTry, TryRequest};
+use crate::steps::{Barrier, BarrierError, BarrierStore, Phase, StepId, StepStore, Steps};
+use crate::stores::sql::scripts::{Enlistment, ScriptStore, Scripts};
+use crate::transaction::{Attached, Error, IdleBranch, TransactionHandle};
+
+/// After a restart or failover of the server, the application's transactions fail for at most this long.
+const FINGERPRINT_TTL: Duration = Duration::from_secs(1);
+
+/// How often, and at what interval, a rollback waits for a terminated connection to end.
+const EXIT_POLL_COUNT: u32 = 100;
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Something that works in the background until it is dropped.
+pub type Running = Box<dyn Send + Sync>;
+
+pub(super) type ApplyMessage =
+    Box<dyn Fn(Delivery) -> BoxFuture<'static, Result<bool, SendError>> + Send + Sync>;
+
+/// A branch that the application runs.
+pub(super) struct ExternalBranch {
+    pub(super) id: BranchId,
+    tag: u64,
+    /// Until it is set, only this agent could vote for the branch, and may therefore roll it back (T8).
+    has_voted: AtomicBool,
+}
+
+#[tonic::async_trait]
+pub(super) trait Database: Send + Sync {
+    fn scripts(&self) -> &dyn ScriptStore;
+
+    /// Draws a tag for a transaction on the application's connection.
+    async fn enlist(&self, left: Duration) -> Result<Enlistment, ResourceError>;
+
+    /// Adds a branch to a scope. `released` is cancelled when the scope no longer holds it.
+    async fn begin_branch(
+        &self,
+        txn: &TransactionHandle,
+        released: CancellationToken,
+    ) -> Result<(Arc<ExternalBranch>, Scripts), Error>;
+
+    /// Frees the locks of a branch, whatever the application has done, unless it has voted.
+    async fn roll_back(&self, branch: &ExternalBranch) -> Result<(), ResourceError>;
+
+    /// Returns the branches that are prepared at some moment during this call.
+    async fn prepared(&self) -> Result<Arc<BTreeSet<BranchId>>, ResourceError>;
+
+    async fn begin_try(
+        &self,
+        txn: &TransactionHandle,
+        request: TryRequest,
+    ) -> Result<(StepId, FinishTry), Error>;
+
+    async fn plan_request(
+        &self,
+        id: StepId,
+        phase: Phase,
+        input: &RawValue,
+    ) -> Result<BarrierPlan, BarrierError>;
+
+    /// Stores a subscription, so that messages are kept even while no relay runs.
+    async fn subscribe(&self, queue: Queue) -> Result<(), ResourceError>;
+
+    async fn relay(&self, consumers: Vec<Consumer>) -> Result<Running, BoxError>;
+
+    async fn inbox(&self, topic: &str, apply: ApplyMessage) -> Result<Inbox, InboxError>;
+
+    fn add_metrics(&self, metrics: Option<Box<MessageMetrics>>) -> Box<MessageMetrics>;
+}
+
+/// Returns the queue of a step's confirms and cancels, as [`Steps`] names it.
+pub(super) fn step_queue(service: &str, step: &str) -> Queue {
+    Queue {
+        consumer: STEPS_CONSUMER.to_owned(),
+        topic: format!("{STEPS_CONSUMER}:{service}:{step}"),
+    }
+}
+
+pub(super) trait Store: StepStore + BarrierStore + ScriptStore {}
+
+impl<S: StepStore + BarrierStore + ScriptStore> Store for S {}
+
+pub(super) struct SqlDatabase<S: Store> {
+    store: S,
+    service: String,
+    /// `None` without a coordinator.
+    attached: Option<(Attached<S>, Steps<S>)>,
+    barrier: Barrier<S>,
+    fingerprint: Mutex<Option<(Instant, [i64; 2])>>,
+    listing: Arc<Listing>,
+}
+
+/// The latest list of prepared branches, and when its query began. Votes that wait for one query share the next.
+#[derive(Default)]
+struct Listing(Mutex<Option<(Instant, Arc<BTreeSet<BranchId>>)>>);
+
+impl Listing {
+    async fn read(&self, store: &impl OutboxStore) -> Result<Arc<BTreeSet<BranchId>>, ResourceError> {
+        let asked_at = Instant::now();
+        let mut latest = self.0.lock().await;
+        if let Some((_, listed)) = latest.as_ref().filter(|(began_at, _)| *began_at > asked_at) {
+            return Ok(listed.clone());
+        }
+        let began_at = Instant::now();
+        let listed = store
+            .in_doubt()
+            .await?
+            .into_iter()
+            .map(|listed| listed.context.branch);
+        Ok(latest.insert((began_at, Arc::new(listed.collect()))).1.clone())
+    }
+}
+
+impl<S: Store> SqlDatabase<S> {
+    pub(super) async fn open(
+        store: S,
+        service: &str,
+        participant: Option<&Participant>,
+    ) -> Result<Self, BoxError> {
+        let mut attached = None;
+        if let Some(participant) = participant {
+            let database = participant.attach(store.clone()).await?;
+            let steps = Steps::builder(&database, service).open().await?;
+            attached = Some((database, steps));
+        }
+        Ok(Self {
+            barrier: Barrier::builder(&store, service).open().await?,
+            store,
+            service: service.to_owned(),
+            attached,
+            fingerprint: Mutex::default(),
+            listing: Arc::default(),
+        })
+    }
+
+    fn attached(&self) -> &(Attached<S>, Steps<S>) {
+        self.attached
+            .as_ref()
+            .expect("there are no transactions without a coordinator")
+    }
+}
+
+/// Stands for an [`ExternalBranch`] in its scope.
+struct Unverified<S: Store> {
+    branch: Arc<ExternalBranch>,
+    database: Attached<S>,
+    listing: Arc<Listing>,
+    context: BranchContext,
+    work: WorkGuard,
+    _released: DropGuard,
+}
+
+impl<S: Store> IdleBranch for Unverified<S> {
+    /// Votes only for a branch that the agent's own connection lists as prepared (T24).
+    fn prepare(self: Box<Self>) -> BoxFuture<'static, Result<PrepareResult, ResourceError>> {
+        Box::pin(async move {
+            let verifying = async {
+                let left = self.database.participant().time_until(self.context.deadline);
+                let listed = tokio::time::timeout(left, self.listing.read(&*self.database)).await;
+                if !listed
+                    .map_err(|_| ResourceError::DeadlineExceeded)??
+                    .contains(&self.branch.id)
+                {
+                    let text = "the application reported success, but its branch is not prepared; its SDK must run the `end` \
+                                script on the connection that ran `begin`";
+                    return Err(ResourceError::Invalid(text.to_owned()));
+                }
+                self.branch.has_voted.store(true, Ordering::Release);
+                Ok(PrepareResult::Durable)
+            };
+            let prepared = self.database.prepare_with(&self.context, verifying).await;
+            drop(self.work);
+            prepared
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl<S: Store> Database for SqlDatabase<S> {
+    fn scripts(&self) -> &dyn ScriptStore {
+        &self.store
+    }
+
+    async fn enlist(&self, left: Duration) -> Result<Enlistment, ResourceError> {
+        let began_at = Instant::now();
+        let reading = async {
+            let mut known = self.fingerprint.lock().await;
+            Ok::<_, ResourceError>(
+                match known.filter(|(read_at, _)| read_at.elapsed() < FINGERPRINT_TTL) {
+                    Some((_, fingerprint)) => fingerprint,
+                    None => known.insert((began_at, self.store.fingerprint().await?)).1,
+                },
+            )
+        };
+        let fingerprint = tokio::time::timeout(left, reading).await;
+        Ok(Enlistment {
+            tag: random_u64() >> 1,
+            fingerprint: fingerprint.map_err(|_| ResourceError::DeadlineExceeded)??,
+            // A server takes 0 for no limit.
+            left_ms: u64::try_from(left.saturating_sub(began_at.elapsed()).as_millis())
+                .unwrap_or(u64::MAX)
+                .max(1),
+        })
+    }
+
+    async fn begin_branch(
+        &self,
+        txn: &TransactionHandle,
+        released: CancellationToken,
+    ) -> Result<(Arc<ExternalBranch>, Scripts), Error> {
+        let (database, _) = self.attached();
+        let start = |context: BranchContext, work| async move {
+            let enlistment = self.enlist(txn.scope().remaining()).await?;
+            let scripts = self.store.branch_scripts(enlistment, &context)?;
+            let branch = Arc::new(ExternalBranch {
+                id: context.branch,
+                tag: enlistment.tag,
+                has_voted: AtomicBool::new(false),
+            });
+            let unverified: Box<dyn IdleBranch> = Box::new(Unverified {
+                branch: branch.clone(),
+                database: database.clone(),
+                listing: self.listing.clone(),
+                context,
+                work,
+                _released: released.drop_guard(),
+            });
+            Ok((unverified, (branch, scripts)))
+        };
+        txn.begin_external(database, start).await
+    }
+
+    async fn roll_back(&self, branch: &ExternalBranch) -> Result<(), ResourceError> {
+        if branch.has_voted.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        // A prepare that is under way must end before the rollback can find it.
+        for _ in 0..EXIT_POLL_COUNT {
+            if !self.store.terminate(branch.tag).await? {
+                match self.store.abort(&branch.id).await {
+                    Err(ResourceError::Busy { .. }) => {}
+                    aborted => return aborted.map(drop),
+                }
+            }
+            sleep(EXIT_POLL_INTERVAL).await;
+        }
+        Err(ResourceError::Busy { branch: branch.id })
+    }
+
+    async fn prepared(&self) -> Result<Arc<BTreeSet<BranchId>>, ResourceError> {
+        self.listing.read(&self.store).await
+    }
+
+    async fn begin_try(
+        &self,
+        txn: &TransactionHandle,
+        request: TryRequest,
+    ) -> Result<(StepId, FinishTry), Error> {
+        self.attached().1.begin_external(txn, request).await
+    }
+
+    async fn plan_request(
+        &self,
+        id: StepId,
+        phase: Phase,
+        input: &RawValue,
+    ) -> Result<BarrierPlan, BarrierError> {
+        self.barrier.plan(id, phase, input).await
+    }
+
+    async fn subscribe(&self, queue: Queue) -> Result<(), ResourceError> {
+        self.store.outbox_tables().subscribe(&[queue]).await
+    }
+
+    async fn relay(&self, consumers: Vec<Consumer>) -> Result<Running, BoxError> {
+        let outbox = consumers
+            .into_iter()
+            .fold(Outbox::builder(&self.store), |outbox, one| outbox.consumer(one));
+        Ok(Box::new(outbox.open().await?))
+    }
+
+    async fn inbox(&self, topic: &str, apply: ApplyMessage) -> Result<Inbox, InboxError> {
+        Inbox::builder(&self.store, &self.service)
+            .handle_externally(topic, apply)
+            .open()
+            .await
+    }
+
+    fn add_metrics(&self, metrics: Option<Box<MessageMetrics>>) -> Box<MessageMetrics> {
+        let metrics = metrics.map_or_else(
+            || MessageMetrics::of(&self.store),
+            |metrics| metrics.and(&self.store),
+        );
+        metrics.barrier(&self.barrier)
+    }
+}

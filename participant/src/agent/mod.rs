@@ -1,0 +1,239 @@
+//! The server behind the SDKs for other languages. `synod agent` adds its configuration and its listeners. Not part of the
+//! public API; `participant/sdk/protocol.md` specifies what clients see.
+//!
+//! The agent is an ordinary participant. Only the SQL of a branch or handler runs elsewhere, on the application's own
+//! connection, and the agent verifies its effect (T24).
+//!
+//! | file | contents |
+//! |---|---|
+//! | `protocol.rs` | requests and errors |
+//! | `connection.rs` | framing and the handshake |
+//! | `database.rs` | a database, and the vote for a branch that the application has prepared |
+//! | `queue.rs` | messages, confirms and cancels that wait for a worker |
+//! | `service.rs` | what all connections share |
+//! | `transaction.rs` | the scope of an initiator or callee |
+//! | `handler.rs` | the scope of a worker or a barrier |
+
+mod connection;
+mod database;
+mod handler;
+mod protocol;
+mod queue;
+mod service;
+mod transaction;
+
+use std::sync::Arc;
+
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use serde_json::json;
+use tokio_util::sync::CancellationToken;
+
+use crate::error::BoxError;
+use crate::inbox::Inbox;
+use crate::outbox::Consumer;
+use crate::resource::ResourceManager as _;
+use crate::session::Participant;
+use crate::stores::mysql::MySqlOptions;
+use crate::stores::postgres::PostgresOptions;
+use crate::stores::sql::AgentLimits;
+use connection::Closed;
+use database::{Database, SqlDatabase};
+use protocol::{Failure, Request};
+use queue::Worker;
+use service::{Counted, Service};
+
+pub use connection::Client;
+pub use database::Running;
+pub use protocol::VERSION;
+pub use service::OpenSource;
+
+/// The fewest connections with which an agent can serve a database.
+pub const MIN_CONNECTIONS: u32 = AgentLimits::MIN_TOTAL;
+
+/// The entry point of a fuzz target in `tests/fuzz`. Feeds `input` to an agent without a coordinator or a database, and
+/// returns its replies.
+#[cfg(feature = "simulation")]
+pub async fn fuzz(input: &[u8]) -> Vec<u8> {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    let (mut near, far) = tokio::io::duplex(1 << 20);
+    _ = near.write_all(input).await.and(near.shutdown().await);
+    if let Some(client) = Client::accept(Box::new(far), None).await {
+        Agent::new("fuzz", None, CancellationToken::new())
+            .serve(client)
+            .await;
+    }
+    let mut replies = Vec::new();
+    _ = near.read_to_end(&mut replies).await;
+    replies
+}
+
+/// A database of the service.
+pub struct DatabaseSettings {
+    /// Defaults to the name on the server.
+    pub name: Option<String>,
+    /// A `postgres://` or `mysql://` URL.
+    pub url: String,
+    /// The PostgreSQL schema of Synod's tables.
+    pub schema: Option<String>,
+    /// The agent's own connections, at least [`MIN_CONNECTIONS`].
+    pub max_connections: u32,
+    /// The destinations of the database's outbox.
+    pub consumers: Vec<Consumer>,
+}
+
+/// Serves the applications of one service.
+pub struct Agent {
+    service: Service,
+    relays: Vec<Running>,
+    inboxes: Vec<Inbox>,
+    client_count: Gauge,
+}
+
+impl Agent {
+    /// Creates an agent without databases. Once `shutdown` is cancelled, each connection is closed when its scope has ended.
+    #[must_use]
+    pub fn new(service: &str, participant: Option<Participant>, shutdown: CancellationToken) -> Self {
+        Self {
+            service: Service::new(service, participant, shutdown),
+            relays: Vec::new(),
+            inboxes: Vec::new(),
+            client_count: Gauge::default(),
+        }
+    }
+
+    /// Opens a database, recovers its branches, and relays its outbox.
+    ///
+    /// # Errors
+    /// If the error [is retryable](crate::is_retryable), the server is unavailable.
+    pub async fn add_database(&mut self, settings: &DatabaseSettings) -> Result<(), BoxError> {
+        let Service {
+            name: service,
+            participant,
+            ..
+        } = &self.service;
+        let (limits, participant) = (
+            AgentLimits::for_total(settings.max_connections),
+            participant.as_ref(),
+        );
+        let (name, database): (_, Arc<dyn Database>) = if settings.url.starts_with("postgres") {
+            let options = settings
+                .name
+                .iter()
+                .fold(PostgresOptions::default(), PostgresOptions::name);
+            let options = settings.schema.iter().fold(options, PostgresOptions::schema);
+            let store = options.for_agent(limits).open(&settings.url).await?;
+            (
+                store.name(),
+                Arc::new(SqlDatabase::open(store, service, participant).await?),
+            )
+        } else {
+            let options = settings
+                .name
+                .iter()
+                .fold(MySqlOptions::default(), MySqlOptions::name);
+            let store = options.for_agent(limits).open(&settings.url).await?;
+            (
+                store.name(),
+                Arc::new(SqlDatabase::open(store, service, participant).await?),
+            )
+        };
+        if self.service.databases.contains_key(&name) {
+            return Err(format!("two databases have the name `{name}`").into());
+        }
+        self.relays
+            .push(database.relay(settings.consumers.clone()).await?);
+        self.service.databases.insert(name, database);
+        Ok(())
+    }
+
+    /// Returns the inbox of a topic whose messages come from elsewhere. `open` is called whenever it gets its first worker.
+    ///
+    /// # Errors
+    /// Fails if the database or the topic is invalid.
+    pub async fn add_source(
+        &mut self,
+        database: Option<&str>,
+        topic: &str,
+        open: OpenSource,
+    ) -> Result<Inbox, BoxError> {
+        let inbox = self
+            .service
+            .add_source(database, topic, open)
+            .await
+            .map_err(|failure| failure.message)?;
+        self.inboxes.push(inbox.clone());
+        Ok(inbox)
+    }
+
+    /// Returns the metrics of the agent, its participant and its databases.
+    #[must_use]
+    pub fn metrics(&self) -> Registry {
+        let mut registry = Registry::default();
+        registry.register(
+            "synod_agent_connections",
+            "Connections from applications",
+            self.client_count.clone(),
+        );
+        registry.register(
+            "synod_agent_scopes",
+            "Open transactions and handlers",
+            self.service.scope_count.clone(),
+        );
+        if let Some(participant) = &self.service.participant {
+            registry.register_collector(participant.metrics());
+        }
+        let databases = self.service.databases.values();
+        if let Some(messages) = databases.fold(None, |metrics, database| Some(database.add_metrics(metrics)))
+        {
+            let messages = self
+                .inboxes
+                .iter()
+                .fold(messages, |metrics, inbox| metrics.inbox(inbox));
+            registry.register_collector(messages);
+        }
+        registry
+    }
+
+    /// Serves a client until it disconnects, or the agent shuts down.
+    pub async fn serve(&self, mut client: Client) {
+        let (_connected, mut worker) = (Counted::new(&self.client_count), None);
+        while self.serve_request(&mut client, &mut worker).await.is_ok() {}
+    }
+
+    /// Serves a request outside a scope, and the whole scope if it opens one.
+    async fn serve_request(&self, client: &mut Client, worker: &mut Option<Worker>) -> Result<(), Closed> {
+        let service = &self.service;
+        let request = tokio::select! {
+            biased;
+            () = service.shutdown.cancelled() => return Err(Closed),
+            request = client.receive() => request?,
+        };
+        match (request, &worker) {
+            (Request::Begin(begin), _) => Box::pin(transaction::initiate(service, client, begin)).await,
+            (Request::Join { method, headers }, _) => {
+                Box::pin(transaction::join(service, client, &method, headers)).await
+            }
+            (Request::Barrier(request), _) => Box::pin(handler::guard(service, client, request)).await,
+            (Request::Next, Some(worker)) => Box::pin(handler::run_job(service, client, worker)).await,
+            (Request::Resolve { gtid }, _) => {
+                let resolving = async { Ok::<_, Failure>(service.participant()?.resolve(gtid).await?) };
+                let resolved = client.attend(resolving).await?;
+                let outcome = |is_committed| if is_committed { "committed" } else { "aborted" };
+                client
+                    .send(resolved.map(|is_committed| json!({ "outcome": outcome(is_committed) })))
+                    .await
+            }
+            (Request::Subscribe { database, subject }, _) => {
+                let queue = client
+                    .attend(service.subscribe(database.as_deref(), subject))
+                    .await?;
+                let subscribed = queue.map(|queue| *worker = Some(Worker::new(queue)));
+                client.send(subscribed.map(|()| json!({}))).await
+            }
+            _ => Err(client
+                .reject("this request is not valid outside a scope, or without `subscribe`")
+                .await),
+        }
+    }
+}

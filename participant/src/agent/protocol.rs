@@ -1,0 +1,240 @@
+//! The requests and errors of the protocol, which `participant/sdk/protocol.md` specifies.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fmt::Display;
+
+use http::StatusCode;
+use serde::{Deserialize, Serialize};
+use synod_proto::ids::Gtid;
+use synod_proto::text::{redact_urls, truncate_text};
+
+use crate::error::text::error_message;
+use crate::error::{ErrorClass, http_status};
+use crate::steps::{BarrierError, Phase, StepId};
+
+/// The version of the protocol. It changes only if an existing SDK would misbehave.
+pub const VERSION: u32 = 1;
+
+pub(super) type Headers = BTreeMap<String, String>;
+
+#[derive(Debug, Deserialize)]
+#[serde(tag = "op", rename_all = "lowercase")]
+pub(super) enum Request {
+    Hello {
+        version: u32,
+        #[serde(default)]
+        nonce: String,
+    },
+    Authenticate {
+        proof: String,
+    },
+
+    // Outside a scope.
+    Begin(Begin),
+    Join {
+        method: String,
+        headers: Headers,
+    },
+    Resolve {
+        gtid: Gtid,
+    },
+    Subscribe {
+        database: Option<String>,
+        #[serde(flatten)]
+        subject: Subject,
+    },
+    Next,
+    Barrier(BarrierRequest),
+
+    // In a scope.
+    Branch {
+        database: Option<String>,
+    },
+    Call {
+        method: String,
+        target: String,
+    },
+    Result {
+        call: String,
+        status: Option<u16>,
+        votes: Option<String>,
+        error: Option<AppError>,
+    },
+    Discard {
+        call: String,
+    },
+    Try {
+        database: Option<String>,
+        step: String,
+        input: String,
+    },
+    Tried {
+        id: StepId,
+        output: Option<String>,
+        error: Option<AppError>,
+    },
+    Lock {
+        name: String,
+    },
+    Output {
+        output: String,
+    },
+    End {
+        error: Option<AppError>,
+    },
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Begin {
+    pub(super) deadline_ms: Option<u64>,
+    pub(super) labels: BTreeMap<String, String>,
+    pub(super) headers: Headers,
+    /// The number of earlier attempts, the last of them, and the time since the first.
+    pub(super) retries: u32,
+    pub(super) previous: Option<Gtid>,
+    pub(super) elapsed_ms: u64,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct BarrierRequest {
+    pub(super) database: Option<String>,
+    pub(super) id: StepId,
+    pub(super) phase: Phase,
+    pub(super) input: String,
+}
+
+/// What a worker handles.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Subject {
+    Topic(String),
+    /// Its confirms and cancels.
+    Step(String),
+}
+
+/// An error in the application.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct AppError {
+    pub(super) message: String,
+    /// A database's SQLSTATE (PostgreSQL) or error number (MySQL).
+    pub(super) code: Option<String>,
+    /// The SDK knows it to be a conflict or an outage, such as a broken connection.
+    pub(super) retryable: bool,
+    /// The message or step needs an operator.
+    pub(super) permanent: bool,
+}
+
+impl AppError {
+    pub(super) fn new(message: impl Display) -> Self {
+        let message = message.to_string();
+        Self {
+            message,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn is_transient(&self) -> bool {
+        // MySQL reports this for each statement after a deadlock that the application has caught.
+        let follows_deadlock = self.code.as_deref() == Some("1399") && self.message.contains("ROLLBACK ONLY");
+        self.retryable
+            || follows_deadlock
+            || self
+                .code
+                .as_deref()
+                .is_some_and(crate::error::sql::is_transient_code)
+    }
+
+    pub(super) fn is_lock_timeout(&self) -> bool {
+        matches!(self.code.as_deref(), Some("55P03" | "1205"))
+    }
+}
+
+impl Display for AppError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&truncate_text(redact_urls(&self.message)))
+    }
+}
+
+impl Error for AppError {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        ErrorClass::transient_if(self.is_transient()).as_source()
+    }
+}
+
+/// The error in a reply.
+#[derive(Debug, Serialize)]
+pub(super) struct Failure {
+    pub(super) error: FailureKind,
+    /// The HTTP status with which the application should respond.
+    pub(super) status: u16,
+    pub(super) message: String,
+    /// Set if the agent knows the cause better than the application does.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) reason: Option<&'static str>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum FailureKind {
+    Retry,
+    Failed,
+    InDoubt,
+}
+
+impl Failure {
+    pub(super) fn new(status: StatusCode, message: impl Display) -> Self {
+        Self {
+            error: match status {
+                StatusCode::SERVICE_UNAVAILABLE => FailureKind::Retry,
+                _ => FailureKind::Failed,
+            },
+            status: status.as_u16(),
+            message: message.to_string(),
+            reason: None,
+        }
+    }
+
+    /// Reports a bug or a wrong configuration.
+    pub(super) fn invalid(message: impl Display) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
+    }
+
+    pub(super) fn retry(message: impl Display) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+
+    pub(super) fn because(mut self, reason: &'static str) -> Self {
+        self.reason = Some(reason);
+        self
+    }
+
+    pub(super) fn of_barrier(error: BarrierError) -> Self {
+        let reason = match error {
+            BarrierError::Cancelled => "cancelled",
+            BarrierError::Confirmed => "confirmed",
+            BarrierError::NotTried => "not_tried",
+            BarrierError::Mismatch => "mismatch",
+            BarrierError::Expired => "expired",
+            error => return error.into(),
+        };
+        Self::new(StatusCode::CONFLICT, error).because(reason)
+    }
+}
+
+impl<E: Error + 'static> From<E> for Failure {
+    fn from(error: E) -> Self {
+        let mut failure = Self::new(
+            http_status(&error as &(dyn Error + 'static)),
+            error_message(&error),
+        );
+        match ErrorClass::of(&error) {
+            ErrorClass::MayHaveCommitted => failure.error = FailureKind::InDoubt,
+            ErrorClass::DeadlineExceeded => failure.reason = Some("deadline"),
+            _ => {}
+        }
+        failure
+    }
+}

@@ -1,0 +1,423 @@
+//! The scope of an initiator or a callee, from `begin` or `join` until `end`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+use synod_proto::ids::CallId;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
+
+use super::connection::{Client, Closed, Reply};
+use super::database::{Database, ExternalBranch};
+use super::protocol::{AppError, Begin, Failure, FailureKind, Headers, Request};
+use super::service::Service;
+use crate::call::{CONTEXT_HEADER, OutgoingCall, VOTES_HEADER};
+use crate::locks::{Lock, LockError};
+use crate::steps::external::{FinishTry, TryRequest};
+use crate::steps::{Phase, StepId};
+use crate::trace::headers::{TRACEPARENT, TRACESTATE, read_from_request};
+use crate::trace::spans;
+use crate::transaction::{Error, Transaction, TransactionHandle, TransactionOptions};
+
+/// How long the reply to a failed `end` waits for the rollbacks, so that the next attempt finds the rows free.
+const ROLLBACK_WAIT: Duration = Duration::from_secs(1);
+
+/// A rollback that takes longer is left to the periodic listing of prepared branches.
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
+
+const SIBLING_LOCK: &str = "another branch of this transaction is prepared on the same database, and probably holds the \
+                            lock until the outcome; do the work of both calls in one";
+
+/// What the application has begun in a scope.
+struct Work<'a> {
+    service: &'a Service,
+    txn: &'a TransactionHandle,
+    /// `None` in a callee.
+    initiator: Option<&'a Transaction>,
+    trace: Headers,
+    branches: Vec<(Arc<dyn Database>, Arc<ExternalBranch>)>,
+    /// Cancelled when the library has given up the branches, at the deadline or after a decision without them.
+    released: CancellationToken,
+    calls: BTreeMap<CallId, OutgoingCall>,
+    tries: BTreeMap<StepId, FinishTry>,
+    locks: BTreeMap<String, Lock>,
+}
+
+pub(super) async fn initiate(service: &Service, client: &mut Client, begin: Begin) -> Result<(), Closed> {
+    let participant = service
+        .participant()
+        .and_then(|one| Ok(one.check_available().map(|()| one)?));
+    let participant = match participant {
+        Ok(participant) => participant,
+        Err(failure) => return client.send(Err(failure)).await,
+    };
+    let options = begin.deadline_ms.into_iter().map(Duration::from_millis);
+    let options = options.fold(TransactionOptions::default(), TransactionOptions::deadline);
+    let earlier = (
+        begin.retries,
+        begin.previous,
+        Duration::from_millis(begin.elapsed_ms),
+    );
+    let span = spans::agent(read_from_request(&header_map(&begin.headers)).as_ref());
+    let txn = span.in_scope(|| participant.begin_attempt(options, earlier));
+    for (key, value) in &begin.labels {
+        txn.label(key, value);
+    }
+    let handle = TransactionHandle::clone(&txn);
+    let mut work = Work::new(service, &handle, Some(&txn), begin.headers);
+    let ended = work.run(client).await;
+    // The locks are held until the outcome.
+    let (branches, _locks) = work.close();
+    let reply = match &ended {
+        Ok(None) => txn
+            .commit()
+            .instrument(span)
+            .await
+            .map(|done| json!({ "visible": done.is_visible() }))
+            .map_err(Failure::from),
+        Ok(Some(error)) => {
+            _ = timeout(ROLLBACK_WAIT, txn.abort(&error.to_string())).await;
+            Err(explain(&handle, &branches, error).await)
+        }
+        Err(Closed) => {
+            _ = timeout(ROLLBACK_WAIT, txn.abort(DISCONNECTED)).await;
+            Err(Failure::invalid(DISCONNECTED))
+        }
+    };
+    if reply.is_err() {
+        _ = timeout(ROLLBACK_WAIT, roll_back(branches)).await;
+    }
+    ended?;
+    client
+        .send_with(reply, json!({ "ran_step": handle.scope().has_run_step() }))
+        .await
+}
+
+const DISCONNECTED: &str = "the application disconnected from its agent";
+
+pub(super) async fn join(
+    service: &Service,
+    client: &mut Client,
+    method: &str,
+    headers: Headers,
+) -> Result<(), Closed> {
+    let accepted = service.participant().and_then(|participant| {
+        let method = Method::from_bytes(method.as_bytes()).map_err(Failure::invalid)?;
+        participant
+            .accept_call(&method, &header_map(&headers))?
+            .ok_or_else(|| {
+                let text = format!(
+                    "missing header `{CONTEXT_HEADER}`: this route must be called inside a global transaction"
+                );
+                Error::InvalidContext(text).into()
+            })
+    });
+    let accepted = match accepted {
+        Ok(accepted) => accepted,
+        Err(failure) => return client.send(Err(failure)).await,
+    };
+    let call = accepted.join();
+    let mut work = Work::new(service, &call, None, headers);
+    let failure = |ended: &Result<Option<AppError>, Closed>| match ended {
+        Ok(error) => error.as_ref().map(ToString::to_string),
+        Err(Closed) => Some(DISCONNECTED.to_owned()),
+    };
+    let (served, headers) = accepted.serve(work.run(client), failure).await;
+    let (branches, _) = work.close();
+    let reply = match served {
+        Ok(Ok(None)) => Ok(Ok(json!({}))),
+        Ok(Ok(Some(error))) => Ok(Err(explain(&call, &branches, &error).await)),
+        Ok(Err(Closed)) | Err(Error::Panicked(_)) => Err(Closed),
+        Err(error) => Ok(Err(error.into())),
+    };
+    if !matches!(reply, Ok(Ok(_))) {
+        _ = timeout(ROLLBACK_WAIT, roll_back(branches)).await;
+    }
+    client
+        .send_with(reply?, json!({ "headers": header_strings(&headers) }))
+        .await
+}
+
+type Branches = Vec<(Arc<dyn Database>, Arc<ExternalBranch>)>;
+
+/// Rolls back the branches that have not voted. That continues if the result is dropped.
+fn roll_back(branches: Branches) -> tokio::task::JoinHandle<Vec<()>> {
+    tokio::spawn(futures::future::join_all(branches.into_iter().map(
+        |(database, branch)| async move {
+            let rolled_back = timeout(ROLLBACK_TIMEOUT, database.roll_back(&branch)).await;
+            if !matches!(rolled_back, Ok(Ok(()))) {
+                tracing::debug!(branch = %branch.id, ?rolled_back, "cannot roll back; recovery will");
+            }
+        },
+    )))
+}
+
+/// Classifies the error with which the application has ended a scope.
+async fn explain(txn: &TransactionHandle, branches: &Branches, error: &AppError) -> Failure {
+    // The agent has terminated the application's connections, which makes their errors look transient.
+    if txn.scope().remaining().is_zero() {
+        return Error::DeadlineExceeded { gtid: txn.gtid() }.into();
+    }
+    for (database, branch) in branches.iter().filter(|_| error.is_lock_timeout()) {
+        if let Ok(Ok(prepared)) = timeout(ROLLBACK_WAIT, database.prepared()).await
+            && prepared
+                .iter()
+                .any(|other| other.gtid == branch.id.gtid && other.call != branch.id.call)
+        {
+            return Failure::new(StatusCode::CONFLICT, format!("{error}; {SIBLING_LOCK}")).because("sibling");
+        }
+    }
+    match error.is_transient() || txn.scope().has_retryable_failure() {
+        true => Failure::retry(error),
+        false => Failure::invalid(error),
+    }
+}
+
+impl<'a> Work<'a> {
+    fn new(
+        service: &'a Service,
+        txn: &'a TransactionHandle,
+        initiator: Option<&'a Transaction>,
+        mut trace: Headers,
+    ) -> Self {
+        trace.retain(|name, _| [TRACEPARENT, TRACESTATE].contains(&name.as_str()));
+        Self {
+            service,
+            txn,
+            initiator,
+            trace,
+            branches: Vec::new(),
+            released: CancellationToken::new(),
+            calls: BTreeMap::new(),
+            tries: BTreeMap::new(),
+            locks: BTreeMap::new(),
+        }
+    }
+
+    /// Replies to `begin` or `join`, and serves requests until `end`, whose error it returns.
+    async fn run(&mut self, client: &mut Client) -> Result<Option<AppError>, Closed> {
+        let _open = self.service.open_scope();
+        client
+            .send(Ok(
+                json!({ "gtid": self.txn.gtid(), "timeout_ms": self.remaining_ms() }),
+            ))
+            .await?;
+        let mut has_expired = false;
+        loop {
+            let expiry = async {
+                tokio::select! {
+                    () = sleep(self.txn.scope().remaining()) => {}
+                    () = self.released.cancelled() => {}
+                }
+            };
+            let request = tokio::select! {
+                biased;
+                request = client.receive() => request?,
+                () = expiry, if !has_expired => {
+                    has_expired = true;
+                    self.locks.clear();
+                    // The application may still prepare a branch, so `end` repeats this.
+                    drop(roll_back(self.branches.clone()));
+                    continue;
+                }
+            };
+            if let Request::End { error } = request {
+                return Ok(error);
+            }
+            let Some(reply) = client.attend(self.handle(request)).await?.transpose() else {
+                return Err(client.reject("this request is not valid in a transaction").await);
+            };
+            client.send(reply).await?;
+        }
+    }
+
+    /// Fails the calls and tries that are still open.
+    fn close(self) -> (Branches, BTreeMap<String, Lock>) {
+        (self.branches, self.locks)
+    }
+
+    fn remaining_ms(&self) -> u64 {
+        u64::try_from(self.txn.scope().remaining().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Returns `None` for a request that does not belong in this scope.
+    async fn handle(&mut self, request: Request) -> Result<Option<Value>, Failure> {
+        Ok(Some(match request {
+            Request::Branch { database } => self.begin_branch(database.as_deref()).await?,
+            Request::Call { method, target } => self.begin_call(&method, &target)?,
+            Request::Result {
+                call,
+                status,
+                votes,
+                error,
+            } => self.finish_call(&call, status, votes, error)?,
+            Request::Discard { call } => {
+                let call = call_id(&call)?;
+                self.calls.remove(&call);
+                self.txn.discard(call).map(|()| json!({}))?
+            }
+            Request::Try {
+                database,
+                step,
+                input,
+            } => {
+                let request = TryRequest {
+                    step,
+                    input: RawValue::from_string(input)?,
+                    headers: self.trace.clone(),
+                };
+                self.begin_try(database.as_deref(), request).await?
+            }
+            Request::Tried { id, output, error } => {
+                let finish = self
+                    .tries
+                    .remove(&id)
+                    .ok_or_else(|| Failure::invalid(format!("no try {id} is open")))?;
+                match &error {
+                    Some(error) => finish(Err(error))?,
+                    None => finish(Ok(output.map(RawValue::from_string).transpose()?))?,
+                }
+                json!({})
+            }
+            Request::Lock { name } => self.lock(name).await?,
+            _ => return Ok(None),
+        }))
+    }
+
+    async fn begin_branch(&mut self, name: Option<&str>) -> Reply {
+        let (name, database) = self.service.database(name)?;
+        if self
+            .branches
+            .iter()
+            .any(|(known, _)| Arc::ptr_eq(known, database))
+        {
+            return Err(Failure::invalid(format!(
+                "this scope has enlisted another connection to the database `{name}`; use that one, or name the other \
+                 database"
+            )));
+        }
+        let (branch, scripts) = database.begin_branch(self.txn, self.released.clone()).await?;
+        self.branches.push((database.clone(), branch));
+        Ok(json!({ "engine": database.scripts().engine(), "begin": scripts.begin, "end": scripts.end }))
+    }
+
+    fn begin_call(&mut self, method: &str, target: &str) -> Reply {
+        let method = Method::from_bytes(method.as_bytes()).map_err(Failure::invalid)?;
+        let call = self.txn.start_call(&method, target)?;
+        let mut headers = header_strings(&call.headers());
+        // The agent records no spans of its own, and passes the application's trace on.
+        if !headers.contains_key(TRACEPARENT) {
+            headers.extend(self.trace.clone());
+        }
+        let reply =
+            json!({ "call": call.id().0.to_string(), "headers": headers, "timeout_ms": self.remaining_ms() });
+        self.calls.insert(call.id(), call);
+        Ok(reply)
+    }
+
+    fn finish_call(
+        &mut self,
+        id: &str,
+        status: Option<u16>,
+        votes: Option<String>,
+        error: Option<AppError>,
+    ) -> Reply {
+        let call = self
+            .calls
+            .remove(&call_id(id)?)
+            .ok_or_else(|| Failure::invalid(format!("no call {id} is open")))?;
+        let headers = header_map(
+            &votes
+                .map(|votes| (VOTES_HEADER.to_string(), votes))
+                .into_iter()
+                .collect(),
+        );
+        match (status.and_then(|status| StatusCode::from_u16(status).ok()), error) {
+            (Some(status), None) => match call.complete(status, &headers) {
+                Err(error) if status.is_success() => return Err(error.into()),
+                // The application sees an error status itself.
+                _ => {}
+            },
+            (_, error) => {
+                let error = error.unwrap_or_else(|| AppError::new("the response has no valid status"));
+                return Err(call
+                    .fail(&error.message, error.is_transient(), Some(&headers))
+                    .into());
+            }
+        }
+        Ok(json!({}))
+    }
+
+    async fn begin_try(&mut self, database: Option<&str>, request: TryRequest) -> Reply {
+        let (name, database) = self.service.database(database)?;
+        self.service.subscribe_step(name, &request.step).await?;
+        let (id, finish) = database.begin_try(self.txn, request).await?;
+        self.tries.insert(id, finish);
+        Ok(json!({ "id": id, "key": id.idempotency_key(Phase::Try) }))
+    }
+
+    async fn lock(&mut self, name: String) -> Reply {
+        let txn = self
+            .initiator
+            .ok_or_else(|| Failure::invalid("only the initiator of a transaction can take a lock"))?;
+        if !self.locks.contains_key(&name) {
+            let acquiring = async {
+                let lock = self
+                    .service
+                    .lease(txn.scope().participant())
+                    .await?
+                    .lock(&name)
+                    .await?;
+                txn.require(&lock).map(|()| lock)
+            };
+            let acquired = timeout(txn.scope().remaining(), acquiring).await;
+            let lock = acquired
+                .map_err(|_| Error::DeadlineExceeded { gtid: txn.gtid() })?
+                .map_err(lock_failure)?;
+            self.locks.insert(name.clone(), lock);
+        }
+        Ok(json!({ "token": self.locks[&name].token().0.to_string() }))
+    }
+}
+
+fn lock_failure(error: LockError) -> Failure {
+    let is_transient = matches!(
+        error,
+        LockError::Lost(_) | LockError::Overloaded(_) | LockError::Unavailable(_)
+    );
+    let failure = Failure::from(error);
+    match is_transient && failure.error != FailureKind::Retry {
+        true => Failure::retry(failure.message),
+        false => failure,
+    }
+}
+
+fn call_id(text: &str) -> Result<CallId, Failure> {
+    text.parse()
+        .map(CallId)
+        .map_err(|_| Failure::invalid(format!("{text:?} is not the id of a call")))
+}
+
+/// Leaves out what is not a valid header. The library then reports a missing one.
+fn header_map(headers: &Headers) -> HeaderMap {
+    let parse = |(name, value): (&String, &String)| {
+        Some((
+            HeaderName::try_from(name).ok()?,
+            HeaderValue::try_from(value).ok()?,
+        ))
+    };
+    // A map panics beyond its capacity.
+    headers.iter().filter_map(parse).take(256).collect()
+}
+
+fn header_strings(headers: &HeaderMap) -> Headers {
+    let text = |(name, value): (&HeaderName, &HeaderValue)| {
+        Some((name.to_string(), value.to_str().ok()?.to_owned()))
+    };
+    headers.iter().filter_map(text).collect()
+}

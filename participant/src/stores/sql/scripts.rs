@@ -1,0 +1,186 @@
+//! The SQL that the [agent](crate::agent) hands out, and that an application runs on its own connection (T24).
+//!
+//! The application reads no result, so each check is a statement that fails. The agent does not rely on any of them having
+//! run: it looks for the prepared branch or the committed row itself.
+
+use sqlx::Connection;
+use synod_participant_core::step::StepId;
+use synod_participant_core::step::barrier::StepState;
+use synod_proto::ids::UnixMillis;
+
+use super::{
+    DEDUP_TIME_COLUMNS, SqlConnection, SqlStore, SqlValue, Statement, SystemDatabase as _, dedup_times_sql,
+    horizon_sql, state_name, statement, time_value,
+};
+use crate::inbox::Delivery;
+use crate::inbox::store::digest;
+use crate::resource::{BranchContext, ResourceError};
+use crate::steps::barrier_store::BarrierRow;
+
+/// The strings to run before and after the application's work, one at a time and until the first error.
+#[derive(Debug)]
+pub(crate) struct Scripts {
+    pub(crate) begin: Vec<String>,
+    pub(crate) end: Vec<String>,
+}
+
+/// A local transaction on a connection of the application.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Enlistment {
+    /// A random number below 2^63, by which the agent can terminate the connection while the transaction is open.
+    pub(crate) tag: u64,
+    /// See [`ScriptStore::fingerprint`].
+    pub(crate) fingerprint: [i64; 2],
+    pub(crate) left_ms: u64,
+}
+
+/// The row that commits with the work of a handler.
+#[derive(Clone, Copy)]
+pub(crate) enum Record<'a> {
+    /// The name of the inbox, and the message.
+    Message(&'a str, &'a Delivery),
+    /// The stored name of the barrier, and the step's next row.
+    Barrier(&'a str, StepId, &'a BarrierRow),
+}
+
+#[tonic::async_trait]
+pub(crate) trait ScriptStore: Send + Sync {
+    /// Returns `postgres` or `mysql`.
+    fn engine(&self) -> &'static str;
+
+    /// Returns numbers for the login and the running server, which the application's connection must share. Otherwise it
+    /// could prepare a branch in a copy of the database, where no agent looks (T11).
+    async fn fingerprint(&self) -> Result<[i64; 2], ResourceError>;
+
+    /// Returns the scripts of a branch. `end` prepares it.
+    fn branch_scripts(
+        &self,
+        enlistment: Enlistment,
+        context: &BranchContext,
+    ) -> Result<Scripts, ResourceError>;
+
+    /// Returns the scripts of a handler's transaction. `begin` fails if another one has written the record, and `end`
+    /// commits.
+    fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts;
+
+    /// Returns the digest of the message that was applied under this one's id, and the inbox's horizon.
+    async fn find_applied(
+        &self,
+        inbox: &str,
+        delivery: &Delivery,
+    ) -> Result<(Option<u64>, UnixMillis), ResourceError>;
+
+    /// Terminates the connection on which the transaction with this tag is open. Returns whether there was one.
+    async fn terminate(&self, tag: u64) -> Result<bool, ResourceError>;
+}
+
+/// The parts of a record's statements that all databases share. They have no placeholders.
+pub(in crate::stores) struct RecordSql {
+    /// Inserts the row, up to its `ON CONFLICT` clause.
+    pub(in crate::stores) insert: String,
+    /// Selects the row.
+    pub(in crate::stores) is_row: String,
+    /// Must hold once the row is locked.
+    pub(in crate::stores) condition: String,
+    /// The literal for the name of the inbox or barrier.
+    pub(in crate::stores) owner: String,
+    /// Writes a barrier's row.
+    pub(in crate::stores) update: Option<String>,
+}
+
+impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
+where
+    C::Options: Sync,
+{
+    /// `name` converts text for the columns that identify a row.
+    pub(in crate::stores) fn record_sql(&self, record: Record<'_>, name: fn(&str) -> SqlValue) -> RecordSql {
+        let sql = self.dialect().messages;
+        let fill = |statement: Statement| self.dialect().fill(&statement.sql, &statement.values);
+        match record {
+            Record::Message(inbox, delivery) => {
+                let key =
+                    [inbox, &delivery.topic, &delivery.source, &delivery.id].map(|text| name(text).into());
+                let time = delivery.time.filter(|_| !delivery.is_forced);
+                RecordSql {
+                    insert: fill(statement!(
+                        format!(
+                            "INSERT INTO synod_inbox (consumer, topic, source, id, digest, {DEDUP_TIME_COLUMNS}) VALUES (?, ?, ?)"
+                        ),
+                        Statement::join(", ", key.clone()),
+                        digest(delivery),
+                        dedup_times_sql(sql, &time_value(delivery.time).into())
+                    )),
+                    is_row: fill(Statement::compose(
+                        "consumer = ? AND topic = ? AND source = ? AND id = ?",
+                        key.into(),
+                    )),
+                    condition: fill(time.map_or(statement!("TRUE"), |time| {
+                        statement!(
+                            "? <= ?",
+                            horizon_sql(sql, name(inbox).into()),
+                            time_value(Some(time))
+                        )
+                    })),
+                    owner: fill(name(inbox).into()),
+                    update: None,
+                }
+            }
+            Record::Barrier(barrier, id, row) => {
+                let (owner, key) = (name(barrier), name(&id.to_string()));
+                let is_row = statement!("barrier = ? AND id = ?", owner.clone(), key.clone());
+                let state = statement!("(SELECT state FROM synod_barrier WHERE ?)", is_row.clone());
+                let condition = match row.state {
+                    StepState::Tried => {
+                        let horizon = horizon_sql(sql, owner.clone().into());
+                        statement!("? = '' AND ? <= ?", state, horizon, id.branch.gtid.began_at().0)
+                    }
+                    StepState::Confirmed | StepState::Cancelled => statement!("? = 'tried'", state),
+                };
+                RecordSql {
+                    insert: fill(statement!(
+                        "INSERT INTO synod_barrier (barrier, id, state, output) VALUES (?, ?, '', '')",
+                        owner.clone(),
+                        key
+                    )),
+                    update: Some(fill(statement!(
+                        "UPDATE synod_barrier SET state = ?, output = ?, try_digest = ?, end_digest = ? WHERE ?",
+                        name(state_name(row.state)),
+                        &row.output[..],
+                        &row.try_digest[..],
+                        &row.end_digest[..],
+                        is_row.clone()
+                    ))),
+                    is_row: fill(is_row),
+                    condition: fill(condition),
+                    owner: fill(owner.into()),
+                }
+            }
+        }
+    }
+
+    /// See [`ScriptStore::find_applied`]. `is_applied` is the condition that a row counts.
+    pub(in crate::stores) async fn find_applied(
+        &self,
+        record: RecordSql,
+        is_applied: &str,
+    ) -> Result<(Option<u64>, UnixMillis), ResourceError> {
+        let RecordSql { is_row, owner, .. } = record;
+        let horizon = horizon_sql(self.dialect().messages, statement!(owner)).sql;
+        let select = format!(
+            "SELECT count(*), coalesce(max(digest), 0), {horizon} FROM synod_inbox WHERE {is_row} AND {is_applied}"
+        );
+        let found = self.change(&[select]).await?.into_arrays().next();
+        let [count, digest, horizon] = found
+            .ok_or(sqlx::Error::RowNotFound)?
+            .map(|value| value.integer());
+        Ok(((count == 1).then_some(digest), UnixMillis(horizon)))
+    }
+
+    /// Runs a query for the two numbers of a [fingerprint](ScriptStore::fingerprint).
+    pub(in crate::stores) async fn read_fingerprint(&self, query: String) -> Result<[i64; 2], ResourceError> {
+        let found = self.run_check(query).await?.into_arrays().next();
+        Ok(found
+            .ok_or(sqlx::Error::RowNotFound)?
+            .map(|value| value.integer().cast_signed()))
+    }
+}

@@ -1,0 +1,117 @@
+//! Benchmarks purchases across two PostgreSQL servers through each SDK, beside bare two-phase commit with the same driver.
+//!
+//! A load generator reads `bare` or `synod` from its input, runs 16 customers for a second, and prints its purchases and
+//! the seconds that they took.
+
+use crate::ComparisonError;
+use crate::cluster::{BenchCluster, ComparisonPaths, System, cpu_of, cpu_with_children, memory_of};
+use crate::results::Spread;
+use crate::shop;
+use sqlx::{AssertSqlSafe, Connection as _, PgConnection, raw_sql};
+use std::process::Stdio;
+use synod_conformance::PrivateServer;
+use synod_processes::process::ChildProcess;
+use tokio::process::Command;
+
+const ROUND_COUNT: usize = 21;
+
+/// Rounds for the JIT compiler and the pools.
+const WARM_UP_COUNT: usize = 3;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct SdkArgs {
+    #[command(flatten)]
+    paths: ComparisonPaths,
+    /// A language, and the shell command of its load generator
+    #[arg(long = "load", num_args = 2, value_names = ["NAME", "COMMAND"])]
+    loads: Vec<String>,
+    /// Print one line of JSON at the end
+    #[arg(long)]
+    json: bool,
+}
+
+const COLUMNS: &str = "per second | CPU µs: application | agent | databases";
+
+pub(crate) async fn compare(args: &SdkArgs) -> Result<(), ComparisonError> {
+    let (cluster, directory) = (
+        BenchCluster::start(&args.paths, System::Synod).await?,
+        tempfile::tempdir()?,
+    );
+    let (servers, socket) = (
+        [PrivateServer::postgres()?, PrivateServer::postgres()?],
+        directory.path().join("agent"),
+    );
+    let mut variables = vec![("SYNOD_AGENT".to_owned(), format!("unix://{}", socket.display()))];
+    let mut postmasters = Vec::new();
+    for (server, (name, tables)) in servers.iter().zip([
+        ("SALES", shop::sales_tables()),
+        ("WAREHOUSE", shop::warehouse_tables()),
+    ]) {
+        let url = server.create_database("shop")?;
+        let mut connection = PgConnection::connect(&url).await?;
+        raw_sql(AssertSqlSafe(tables)).execute(&mut connection).await?;
+        postmasters.push(shop::postmaster_id(&mut connection).await?);
+        variables.push((format!("SYNOD_DATABASES__{name}__URL"), url));
+    }
+    let mut agent = Command::new(&args.paths.synod);
+    agent
+        .args([
+            "agent",
+            "--log=warn",
+            "--endpoints",
+            &Vec::from_iter(cluster.urls()).join(","),
+            "--listen",
+        ])
+        .arg(&socket);
+    agent.envs(variables.clone()).kill_on_drop(true);
+    let mut agent = ChildProcess::spawn("agent", agent);
+    agent.line("listening").await;
+    let mut summary = serde_json::json!({ "agent_idle_mb": memory_of(agent.id())? as f64 / 1e6 });
+
+    for [name, script] in args.loads.as_chunks().0 {
+        let mut load = Command::new("sh");
+        load.args(["-c", &format!("exec {script}")])
+            .envs(variables.clone())
+            .stdin(Stdio::piped())
+            .kill_on_drop(true);
+        let mut load = ChildProcess::spawn(name, load);
+        let processes = [load.id(), agent.id()];
+        let usage = || {
+            let databases = cpu_with_children(postmasters[0])? + cpu_with_children(postmasters[1])?;
+            Ok::<_, ComparisonError>([cpu_of(processes[0])?, cpu_of(processes[1])?, databases])
+        };
+        let mut rounds = [[[0.0; 4]; 2]; WARM_UP_COUNT + ROUND_COUNT];
+        for (number, round) in rounds.iter_mut().enumerate() {
+            for variant in [number % 2, 1 - number % 2] {
+                let before = usage()?;
+                load.write_line(["bare", "synod"][variant]).await;
+                let ((count, seconds), after): ((f64, f64), _) =
+                    (serde_json::from_str(&load.line("").await)?, usage()?);
+                let cpu_us = |of: usize| after[of].saturating_sub(before[of]).as_secs_f64() * 1e6 / count;
+                round[variant] = [count / seconds, cpu_us(0), cpu_us(1), cpu_us(2)];
+            }
+        }
+        let spread = |metric: &dyn Fn(&[[f64; 4]; 2]) -> f64| {
+            Spread::of(rounds[WARM_UP_COUNT..].iter().map(metric)).expect("a round ran")
+        };
+        println!("| {name} | {COLUMNS} |\n|---|--:|--:|--:|--:|");
+        for (variant, title) in ["bare", "Synod"].into_iter().enumerate() {
+            println!(
+                "| {title} | {} |",
+                [0, 1, 2, 3]
+                    .map(|of| spread(&|round| round[variant][of]).to_string())
+                    .join(" | ")
+            );
+        }
+        let [rate, databases] = [0, 3].map(|of| spread(&|round| round[1][of] / round[0][of]));
+        println!("| ratio | {rate} | | | {databases} |\n");
+        summary[format!("{name}_ratio_16")] = rate.median.into();
+        summary[format!("{name}_database_cpu_ratio")] = databases.median.into();
+        summary[format!("{name}_agent_cpu_us")] = spread(&|round| round[1][2]).median.into();
+    }
+    println!("The idle agent uses {} MB.", summary["agent_idle_mb"]);
+    if args.json {
+        println!("{summary}");
+    }
+    Ok(())
+}

@@ -1,0 +1,86 @@
+//! A proxy between an adapter and its agent, which can stop at a point of the protocol.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::oneshot;
+
+use crate::wire::Wire;
+
+/// A line that is about to be forwarded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Point {
+    Request(&'static str),
+    Reply(&'static str),
+}
+
+/// Forwards the line when `()` is sent, and cuts the connection when it is dropped.
+pub(crate) type Held = oneshot::Sender<()>;
+
+type Breakpoint = (Point, oneshot::Sender<Held>);
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Tap(Arc<Mutex<Option<Breakpoint>>>);
+
+impl Tap {
+    pub(crate) fn start(path: &Path, agent: PathBuf) -> Self {
+        let (listener, tap) = (UnixListener::bind(path).unwrap(), Self::default());
+        let own = tap.clone();
+        tokio::spawn(async move {
+            while let Ok((app, _)) = listener.accept().await {
+                tokio::spawn(own.clone().forward(Wire::new(app), agent.clone()));
+            }
+        });
+        tap
+    }
+
+    /// Holds the next line at this point.
+    pub(crate) fn stop_at(&self, point: Point) -> oneshot::Receiver<Held> {
+        let (sender, reached) = oneshot::channel();
+        *self.0.lock().unwrap() = Some((point, sender));
+        reached
+    }
+
+    /// Cuts the next connection that reaches this point.
+    pub(crate) fn cut_at(&self, point: Point) {
+        drop(self.stop_at(point));
+    }
+
+    pub(crate) fn disarm(&self) {
+        self.0.lock().unwrap().take();
+    }
+
+    async fn forward(self, mut app: Wire, agent: PathBuf) -> io::Result<()> {
+        let mut agent = Wire::new(UnixStream::connect(agent).await?);
+        // The lines of workers are not points.
+        let mut is_worker = false;
+        loop {
+            let request = tokio::select! {
+                request = app.read() => request?,
+                () = agent.interrupted() => return Ok(()),
+            };
+            is_worker |= request["op"] == "subscribe";
+            self.pass(|point| !is_worker && matches!(point, Point::Request(op) if request["op"] == op))
+                .await?;
+            let reply = tokio::select! {
+                biased;
+                reply = agent.request(&request) => reply?,
+                () = app.interrupted() => return Ok(()),
+            };
+            self.pass(|point| !is_worker && matches!(point, Point::Reply(op) if request["op"] == op))
+                .await?;
+            app.write(&reply.to_string()).await?;
+        }
+    }
+
+    async fn pass(&self, is_here: impl Fn(Point) -> bool) -> io::Result<()> {
+        let Some((_, reached)) = self.0.lock().unwrap().take_if(|(point, _)| is_here(*point)) else {
+            return Ok(());
+        };
+        let (held, released) = oneshot::channel();
+        _ = reached.send(held);
+        released.await.map_err(io::Error::other)
+    }
+}

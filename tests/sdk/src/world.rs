@@ -1,0 +1,264 @@
+//! The processes of one test.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use synod_conformance::PrivateServer;
+use synod_processes::cluster::Cluster;
+use synod_processes::eventually;
+use synod_processes::process::{ChildProcess, ReservedPort, command};
+use tempfile::TempDir;
+use tokio::process::Command;
+
+use crate::peer::Peer;
+use crate::sql::Sql;
+use crate::tap::Tap;
+
+const TABLES: &str = "CREATE TABLE ledger (id VARCHAR(100) PRIMARY KEY); \
+                      CREATE TABLE counters (id INT PRIMARY KEY, count INT NOT NULL); \
+                      INSERT INTO counters VALUES (0, 0), (1, 0), (2, 0), (3, 0)";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Engine {
+    Postgres,
+    MariaDb,
+    /// The one in `PATH`.
+    MySql,
+}
+
+/// An SDK with one of its integrations.
+#[derive(Clone, Debug)]
+pub struct Adapter {
+    pub engine: Engine,
+    /// Its value of `INTEGRATION`.
+    pub integration: &'static str,
+    /// Returns the command that starts an instance.
+    pub command: fn() -> Command,
+}
+
+pub struct World {
+    pub adapter: Adapter,
+    pub http: reqwest::Client,
+    pub(crate) apps: [Option<ChildProcess>; 2],
+    pub agents: [Option<ChildProcess>; 2],
+    pub(crate) taps: [Tap; 2],
+    pub(crate) peer: Peer,
+    pub cluster: Cluster,
+    /// Holds the adapter's databases `a` and `b`.
+    pub server: PrivateServer,
+    /// The URL of a connection pooler, through which the adapter reaches the server.
+    pub pooler: Option<String>,
+    _peer_server: Option<PrivateServer>,
+    ports: [ReservedPort; 2],
+    pub directory: TempDir,
+}
+
+impl World {
+    pub async fn start(adapter: Adapter) -> Self {
+        let mut world = Self::without_apps(adapter).await;
+        world.start_apps().await;
+        world
+    }
+
+    pub async fn without_apps(adapter: Adapter) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let server = match adapter.engine {
+            Engine::Postgres => PrivateServer::postgres(),
+            Engine::MariaDb => PrivateServer::mariadb(),
+            Engine::MySql => PrivateServer::mysql(),
+        };
+        let (server, is_postgres) = (server.unwrap(), adapter.engine == Engine::Postgres);
+        let peer_server = (!is_postgres).then(|| PrivateServer::postgres().unwrap());
+        let mut url = String::new();
+        for (server, name) in [
+            (&server, "a"),
+            (&server, "b"),
+            (peer_server.as_ref().unwrap_or(&server), "rust"),
+        ] {
+            url = server.create_database(name).unwrap();
+            Sql::connect(&url).await.unwrap().run(TABLES).await.unwrap();
+        }
+        let cluster = Cluster::start("sdk", directory.path()).await;
+        let ports = [ReservedPort::take(), ReservedPort::take()];
+        let socket = |name, index| directory.path().join(format!("{name}-{index}"));
+        let mut world = Self {
+            adapter,
+            http: reqwest::Client::builder()
+                .timeout(Duration::from_secs(60))
+                .pool_max_idle_per_host(0)
+                .build()
+                .unwrap(),
+            apps: [None, None],
+            agents: [None, None],
+            taps: [0, 1].map(|index| Tap::start(&socket("tap", index), socket("agent", index))),
+            peer: Peer::start(
+                cluster.participant().await,
+                &url,
+                format!("http://{}", ports[1].address()),
+            )
+            .await,
+            cluster,
+            server,
+            pooler: None,
+            _peer_server: peer_server,
+            ports,
+            directory,
+        };
+        for index in [0, 1] {
+            world.start_agent(index).await;
+        }
+        world
+    }
+
+    pub fn socket(&self, agent: usize) -> PathBuf {
+        self.directory.path().join(format!("agent-{agent}"))
+    }
+
+    pub fn database_url(&self, name: &str) -> String {
+        format!("{}/{name}", self.server.url())
+    }
+
+    pub fn url(&self, app: usize) -> String {
+        format!("http://{}", self.ports[app].address())
+    }
+
+    pub async fn start_agent(&mut self, index: usize) {
+        let mut agent = command("synod");
+        agent
+            .args(["agent", "--endpoints", &self.cluster.addresses(), "--listen"])
+            .arg(self.socket(index));
+        agent
+            .env("SYNOD_DATABASES__A__URL", self.database_url("a"))
+            .env("SYNOD_DATABASES__B__URL", self.database_url("b"));
+        let agent = ChildProcess::start(&format!("agent-{index}"), agent, self.directory.path());
+        self.agents[index].insert(agent).line("listening").await;
+    }
+
+    pub async fn start_apps(&mut self) {
+        self.spawn_app(0);
+        self.start_app(1).await;
+        self.wait_for_app(0).await;
+    }
+
+    pub async fn stop_apps(&mut self) {
+        for app in self.apps.iter_mut().filter_map(Option::take) {
+            app.kill().await;
+        }
+    }
+
+    pub(crate) async fn start_app(&mut self, index: usize) {
+        self.spawn_app(index);
+        self.wait_for_app(index).await;
+    }
+
+    /// An instance prefers its own agent, which it reaches through the tap.
+    fn spawn_app(&mut self, index: usize) {
+        let (mut app, tap) = (
+            (self.adapter.command)(),
+            self.directory.path().join(format!("tap-{index}")),
+        );
+        app.env(
+            "SYNOD_AGENT",
+            format!(
+                "unix://{},unix://{}",
+                tap.display(),
+                self.socket(1 - index).display()
+            ),
+        );
+        let server = self
+            .pooler
+            .clone()
+            .unwrap_or_else(|| self.server.url().to_owned());
+        app.env("DATABASE_A", format!("{server}/a"))
+            .env("DATABASE_B", format!("{server}/b"));
+        app.env("INTEGRATION", self.adapter.integration)
+            .env("LISTEN", self.ports[index].address())
+            .env("PEER", &self.peer.url);
+        self.apps[index] = Some(ChildProcess::start(
+            &format!("app-{index}"),
+            app,
+            self.directory.path(),
+        ));
+    }
+
+    async fn wait_for_app(&self, index: usize) {
+        eventually("the adapter commits", async || {
+            (self.initiate(index, &json!({ "ops": [] })).await["outcome"] == "committed").then_some(())
+        })
+        .await;
+    }
+
+    /// Has an adapter run a transaction. The outcome is `unknown` if it did not respond.
+    pub fn initiate(&self, app: usize, body: &Value) -> impl Future<Output = Value> + use<> {
+        self.post(app, "initiate", body)
+    }
+
+    pub(crate) fn post(&self, app: usize, route: &str, body: &Value) -> impl Future<Output = Value> + use<> {
+        let request = self.http.post(format!("{}/{route}", self.url(app))).json(body);
+        async move {
+            let response = async { request.send().await?.json().await }.await;
+            response.unwrap_or_else(|error| json!({ "outcome": "unknown", "message": error.to_string() }))
+        }
+    }
+
+    /// Runs a transaction once, and asserts its outcome. Returns the error's message.
+    pub async fn expect(&self, outcome: &str, ops: Value) -> String {
+        let response = self.initiate(0, &json!({ "ops": ops, "max_attempts": 1 })).await;
+        assert_eq!(response["outcome"], outcome, "{ops}: {response}");
+        response["message"].as_str().unwrap_or_default().to_owned()
+    }
+
+    /// Returns the operation that has the second instance join and run `ops`.
+    pub fn call(&self, ops: impl Into<Value>) -> Value {
+        json!({ "call": self.url(1), "ops": ops.into() })
+    }
+
+    pub async fn query(&self, database: &str, sql: &str) -> Vec<String> {
+        Sql::connect(&self.database_url(database))
+            .await
+            .unwrap()
+            .run(sql)
+            .await
+            .unwrap()
+    }
+
+    /// Waits until no branch is prepared.
+    pub async fn settle(&self) {
+        let list = match self.adapter.engine {
+            Engine::Postgres => "SELECT gid FROM pg_prepared_xacts",
+            _ => "XA RECOVER",
+        };
+        eventually("no branch is in doubt", async || {
+            self.query("a", list).await.is_empty().then_some(())
+        })
+        .await;
+    }
+
+    /// Returns the ids with this prefix in each database's ledger, once no branch is in doubt.
+    pub async fn ledgers(&self, prefix: &str) -> [Vec<String>; 2] {
+        self.settle().await;
+        let select = format!("SELECT id FROM ledger WHERE id LIKE '{prefix}%'");
+        let mut both = [self.query("a", &select).await, self.query("b", &select).await];
+        both.iter_mut().for_each(|ids| ids.sort());
+        both
+    }
+}
+
+impl Drop for World {
+    fn drop(&mut self) {
+        for process in self
+            .apps
+            .iter()
+            .chain(&self.agents)
+            .flatten()
+            .filter(|_| std::thread::panicking())
+        {
+            let log = process.log_output();
+            eprintln!(
+                "---\n{}",
+                &log[log.floor_char_boundary(log.len().saturating_sub(6000))..]
+            );
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Tests of `synod agent`, with clients that are written in Rust.
+
+mod operation;
+mod protocol;
+
+use std::panic::AssertUnwindSafe;
+
+use futures::FutureExt as _;
+use synod_processes::process::command;
+use synod_sdk_tests::faults::{self, Party};
+use synod_sdk_tests::{Adapter, Engine, World, rules};
+
+fn adapter(engine: Engine) -> Adapter {
+    Adapter {
+        engine,
+        integration: "correct",
+        command: || command("sdk_adapter"),
+    }
+}
+
+/// `./tests/run --integration mysql` sets the variable.
+fn mysql() -> Engine {
+    std::env::var_os("SYNOD_TEST_MYSQL").map_or(Engine::MariaDb, |_| Engine::MySql)
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn t24_agent_serves_an_sdk_on_postgres() {
+    let mut world = World::start(adapter(Engine::Postgres)).await;
+    rules::check_all(&world).await;
+    faults::check_rows_are_freed(&mut world).await;
+    faults::check_rollout(&mut world).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL and MariaDB"]
+async fn t24_agent_serves_an_sdk_on_mysql() {
+    let mut world = World::start(adapter(mysql())).await;
+    rules::check_all(&world).await;
+    faults::check_rows_are_freed(&mut world).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn t24_random_faults_leave_the_ledgers_equal_on_postgres() {
+    faults::check_at_random(&mut World::start(adapter(Engine::Postgres)).await, 6).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL and MariaDB"]
+async fn t24_random_faults_leave_the_ledgers_equal_on_mysql() {
+    faults::check_at_random(&mut World::start(adapter(mysql())).await, 6).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn t24_agent_can_fail_at_each_point() {
+    faults::check_each_point(&mut World::start(adapter(Engine::Postgres)).await, Party::Agent).await;
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn t24_every_party_can_fail_at_each_point() {
+    for engine in [Engine::Postgres, mysql()] {
+        for party in [Party::Application, Party::Agent, Party::Leader, Party::Database] {
+            faults::check_each_point(&mut World::start(adapter(engine)).await, party).await;
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn c17_harness_rejects_an_adapter_that_breaks_any_rule() {
+    let mut world = World::without_apps(adapter(Engine::Postgres)).await;
+    for rule in 1..=rules::RULE_COUNT {
+        world.adapter.integration = format!("breaks-{rule}").leak();
+        world.start_apps().await;
+        let checked = AssertUnwindSafe(rules::check_rule(&world, rule))
+            .catch_unwind()
+            .await;
+        assert!(checked.is_err(), "breaking rule {rule} went unnoticed");
+        world.stop_apps().await;
+    }
+}

@@ -1,0 +1,226 @@
+//! Configuring and running the agent.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::routing::post;
+use futures::future::join_all;
+use serde_json::json;
+use synod_conformance::PrivateServer;
+use synod_processes::eventually;
+use synod_processes::process::{self, ChildProcess, command};
+use synod_sdk_tests::sql::Sql;
+use synod_sdk_tests::wire::Wire;
+use synod_sdk_tests::{Engine, World};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+
+#[tokio::test]
+async fn unsafe_or_wrong_configuration_is_rejected() {
+    let directory = tempfile::tempdir().unwrap();
+    let (file, socket) = (
+        directory.path().join("agent.toml"),
+        directory.path().join("socket"),
+    );
+    let database = "database_url = 'postgres://secret:secret@127.0.0.1:1/a'\n";
+    for (text, variables, expected) in [
+        (
+            "",
+            &[][..],
+            "give either one database with --database or SYNOD_DATABASE_URL, or a table `databases`",
+        ),
+        (
+            "\nlisten = 1",
+            &[],
+            "agent.toml:2: invalid type: integer `1`, expected a string",
+        ),
+        (
+            "",
+            &[("SYNOD_DATABASES__A__MAX_CONNECTIONS", "x")],
+            "SYNOD_DATABASES__A__MAX_CONNECTIONS: invalid digit",
+        ),
+        (
+            "",
+            &[("SYNOD_DATABASES__A__URI", "x")],
+            "SYNOD_DATABASES__A__URI: unknown field `uri`",
+        ),
+        (
+            database,
+            &[("SYNOD_LISTEN", "127.0.0.1:0")],
+            "on TCP the agent needs mutual TLS",
+        ),
+        (
+            database,
+            &[("SYNOD_LISTEN", "0.0.0.0:0"), ("SYNOD_TOKEN", "0123456789abcdef")],
+            "or on loopback a token",
+        ),
+        (
+            database,
+            &[("SYNOD_CONSUMERS__HOOK__URL", "http://localhost")],
+            "the consumer `hook`: `topics` is missing",
+        ),
+    ] {
+        std::fs::write(&file, text).unwrap();
+        let mut agent = command("synod");
+        agent
+            .arg("agent")
+            .env("SYNOD_CONFIG", &file)
+            .env("SYNOD_LISTEN", &socket)
+            .envs(variables.iter().copied());
+        let output = process::run(agent).await;
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert!(
+            stderr.contains(expected) && !stderr.contains("secret"),
+            "{stderr}"
+        );
+        assert_eq!(output.status.code(), Some(3));
+    }
+}
+
+/// One agent relays from SQL to a webhook and to a second agent, without a coordinator. Both start before the database.
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn standalone_agents_relay_over_http() {
+    let (server, directory) = (PrivateServer::postgres().unwrap(), tempfile::tempdir().unwrap());
+    let [orders, billing] = ["orders", "billing"].map(|name| server.create_database(name).unwrap());
+    let (socket, (sender, mut received)) = (directory.path().join("socket"), mpsc::unbounded_channel());
+    let (listener, sender) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::new(sender));
+    let hook = format!("http://{}/hook", listener.local_addr().unwrap());
+    let routes = Router::new().route(
+        "/hook",
+        post(async move |body: String| sender.send(body).unwrap()),
+    );
+    tokio::spawn(axum::serve(listener, routes).into_future());
+    let start = |name, text: String| {
+        let (file, mut agent) = (directory.path().join(name), command("synod"));
+        std::fs::write(&file, text).unwrap();
+        agent.args(["agent", "--config"]).arg(file);
+        ChildProcess::start(name, agent, directory.path())
+    };
+
+    server.stop().unwrap();
+    let source = "[sources.web]\nurl = 'http://127.0.0.1:0'\ntopics = ['placed']\ntoken = 't'";
+    let settings = format!(
+        "database_url = '{billing}'\nlisten = {socket:?}\nmetrics_listen = '127.0.0.1:0'\nmax_clients = 1"
+    );
+    let mut receiver = start("billing", format!("{settings}\n{source}"));
+    let metrics = receiver.line("metrics").await;
+    let get = async |path| {
+        reqwest::get(format!("http://{metrics}/{path}"))
+            .await
+            .unwrap()
+            .text()
+            .await
+            .unwrap()
+    };
+    assert_eq!(
+        [get("livez").await, get("readyz").await],
+        ["ok\n", "starting: opening the databases\n"]
+    );
+    server.start().unwrap();
+    let address = receiver.line("source web").await;
+    receiver.line("listening").await;
+    let mut relay = start(
+        "orders",
+        format!(
+            "database_url = '{orders}'\n[consumers]\nhook = {{ url = '{hook}', topics = ['placed'] }}\n\
+             billing = {{ url = 'http://{address}/{{topic}}', topics = ['placed'], token = 't' }}"
+        ),
+    );
+    relay.line("relaying").await;
+    Sql::connect(&orders)
+        .await
+        .unwrap()
+        .run("SELECT synod.publish('placed', 'order 17')")
+        .await
+        .unwrap();
+    assert_eq!(received.recv().await.unwrap(), "order 17");
+
+    let mut worker = Wire::connect(&socket).await.unwrap();
+    worker
+        .request(&json!({ "op": "subscribe", "topic": "placed" }))
+        .await
+        .unwrap();
+    while worker.request(&json!({ "op": "next" })).await.unwrap()["message"]["body"] != "b3JkZXIgMTc=" {}
+    let refused = Wire::connect(&socket)
+        .await
+        .unwrap()
+        .request(&json!({ "op": "begin" }))
+        .await
+        .unwrap();
+    assert_eq!(
+        refused["message"],
+        "the agent has 1 connections already; raise its `max_clients`"
+    );
+    assert!(get("metrics").await.contains("\nsynod_agent_scopes 1\n"));
+    assert_eq!(relay.terminate().await, Some(0));
+}
+
+/// The intents of steps and their branches use the agent's own connections.
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn agent_under_load_stays_within_eight_connections() {
+    let mut world = World::without_apps(crate::adapter(Engine::Postgres)).await;
+    world.agents[1].take().unwrap().kill().await;
+    let mut observer = Sql::connect(&world.database_url("a")).await.unwrap();
+    let client = async |_| {
+        let mut wire = Wire::connect(&world.socket(0)).await.unwrap();
+        for _ in 0..3 {
+            let mut request = async |request| wire.request(&request).await.unwrap();
+            request(json!({ "op": "begin" })).await;
+            let step =
+                request(json!({ "op": "try", "database": "a", "step": "payment", "input": "1" })).await;
+            request(json!({ "op": "tried", "id": step["id"], "output": "2" })).await;
+            let ended = request(json!({ "op": "end" })).await;
+            assert!(ended.get("error").is_none_or(|kind| kind == "retry"), "{ended}");
+        }
+    };
+    let watch = async {
+        loop {
+            let count = "SELECT count(*)::text FROM pg_stat_activity \
+                         WHERE datname = 'a' AND backend_type = 'client backend' AND pid <> pg_backend_pid()";
+            let count: u32 = observer.run(count).await.unwrap()[0].parse().unwrap();
+            assert!(count <= 8, "{count} connections");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    eventually("the other agent's connections have ended", async || {
+        let count = "SELECT count(*)::text FROM pg_stat_activity WHERE datname = 'a' AND backend_type = 'client backend'";
+        (world.query("b", count).await[0].parse::<u32>().unwrap() <= 8).then_some(())
+    })
+    .await;
+    tokio::select! {
+        _ = join_all((0..40).map(client)) => {}
+        () = watch => {}
+    }
+}
+
+/// The second cluster has new data, and must still be able to use the database.
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn dev_agent_serves_the_same_database_twice() {
+    let (server, directory) = (PrivateServer::postgres().unwrap(), tempfile::tempdir().unwrap());
+    let (url, socket) = (
+        server.create_database("shop").unwrap(),
+        directory.path().join("socket"),
+    );
+    for _ in 0..2 {
+        let mut dev = command("synod");
+        dev.args(["dev", "--ports=0,0,0", "--database", &url, "--listen"])
+            .arg(&socket);
+        let mut dev = ChildProcess::start("dev", dev, directory.path());
+        while dev.line("").await != format!("export SYNOD_AGENT=unix://{}", socket.display()) {}
+        eventually("a branch begins", async || {
+            let mut wire = Wire::connect(&socket).await.unwrap();
+            wire.request(&json!({ "op": "begin" })).await.unwrap();
+            wire.request(&json!({ "op": "branch" }))
+                .await
+                .unwrap()
+                .get("end")
+                .map(drop)
+        })
+        .await;
+        assert_eq!(dev.terminate().await, Some(0));
+    }
+}

@@ -1,0 +1,124 @@
+//! What the agent does with a client that is wrong.
+
+use std::path::Path;
+
+use serde_json::{Value, json};
+use synod_sdk_tests::sql::Sql;
+use synod_sdk_tests::wire::Wire;
+use synod_sdk_tests::{Engine, World};
+use tokio::net::UnixStream;
+
+use crate::adapter;
+
+/// In `expected`, the string `*` stands for any value.
+fn matches(expected: &Value, actual: &Value) -> bool {
+    match expected.as_object() {
+        Some(fields) => fields
+            .iter()
+            .all(|(name, value)| actual.get(name).is_some_and(|other| matches(value, other))),
+        None => expected == "*" || expected == actual,
+    }
+}
+
+async fn check_vectors(world: &World) {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../participant/sdk/vectors.json");
+    let vectors: Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
+    for (name, exchanges) in vectors["sessions"].as_object().unwrap() {
+        let (mut wire, mut previous) = (
+            Wire::new(UnixStream::connect(world.socket(0)).await.unwrap()),
+            Value::Null,
+        );
+        for exchange in exchanges.as_array().unwrap() {
+            let mut request = exchange["send"]
+                .as_str()
+                .map_or_else(|| exchange["send"].to_string(), str::to_owned);
+            for field in ["gtid", "call", "id"] {
+                request = request.replace(&format!("\"${field}\""), &previous[field].to_string());
+            }
+            wire.write(&request).await.unwrap();
+            let reply = wire.read().await.unwrap();
+            assert!(
+                matches(&exchange["receive"], &reply),
+                "{name}: {request} got {reply}"
+            );
+            for (field, value) in reply.as_object().unwrap() {
+                previous[field] = value.clone();
+            }
+            if exchange["closed"] == true {
+                wire.read().await.unwrap_err();
+            }
+        }
+    }
+}
+
+/// Begins a branch on `a`, whose `begin` script runs on a connection to `url`. Returns the `end` script.
+async fn enlist(world: &World, url: &str, id: &str) -> (Wire, Sql, String) {
+    let (mut wire, mut sql) = (
+        Wire::connect(&world.socket(0)).await.unwrap(),
+        Sql::connect(url).await.unwrap(),
+    );
+    wire.request(&json!({ "op": "begin" })).await.unwrap();
+    let scripts = wire
+        .request(&json!({ "op": "branch", "database": "a" }))
+        .await
+        .unwrap();
+    let script = |name: &str| scripts[name][0].as_str().unwrap().to_owned();
+    sql.run(&format!(
+        "BEGIN; {}; INSERT INTO ledger VALUES ('{id}')",
+        script("begin")
+    ))
+    .await
+    .unwrap();
+    (wire, sql, script("end"))
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn t24_agent_believes_no_client() {
+    let world = World::without_apps(adapter(Engine::Postgres)).await;
+    let (url, end) = (world.database_url("a"), json!({ "op": "end" }));
+    check_vectors(&world).await;
+
+    // A client that reports success without preparing loses its connection.
+    let (mut wire, mut sql, script) = enlist(&world, &url, "unprepared").await;
+    assert_eq!(wire.request(&end).await.unwrap()["error"], "failed");
+    sql.run(&script).await.unwrap_err();
+
+    // An overlong line ends only its own scope, whose prepared branch is rolled back.
+    let (mut healthy, mut healthy_sql, healthy_script) = enlist(&world, &url, "healthy").await;
+    let (mut wire, mut sql, script) = enlist(&world, &url, "malformed").await;
+    sql.run(&script).await.unwrap();
+    _ = wire.write(&"x".repeat(3 << 20)).await;
+    assert_eq!(
+        wire.read().await.unwrap()["message"],
+        "a request has at most 2097152 bytes"
+    );
+    healthy_sql.run(&healthy_script).await.unwrap();
+    assert_eq!(healthy.request(&end).await.unwrap()["visible"], true);
+
+    // No agent would look for a branch in another database, or could finish one of another role (T11).
+    world.query("a", "CREATE ROLE other SUPERUSER LOGIN").await;
+    let other_role = format!("postgres://other@{}", url.split_once('@').unwrap().1);
+    for url in [world.database_url("b"), other_role] {
+        let (_wire, mut sql, script) = enlist(&world, &url, "elsewhere").await;
+        let error = sql.run(&script).await.unwrap_err().to_string();
+        assert!(error.contains("give both the same"), "{error}");
+    }
+    assert_eq!(world.ledgers("").await, [vec!["healthy"], vec![]]);
+
+    // A message stays until its deduplication row exists.
+    let mut worker = Wire::connect(&world.socket(0)).await.unwrap();
+    worker
+        .request(&json!({ "op": "subscribe", "database": "a", "topic": "own" }))
+        .await
+        .unwrap();
+    world.query("a", "SELECT synod.publish('own', 'body')").await;
+    for attempt in [1, 2] {
+        let mut job = json!({});
+        while job["message"].is_null() {
+            job = worker.request(&json!({ "op": "next" })).await.unwrap();
+        }
+        assert_eq!(job["message"]["attempt"], attempt);
+        worker.request(&end).await.unwrap();
+    }
+}
