@@ -1,0 +1,40 @@
+"""Distributed transactions, steps and messages, through `synod agent`.
+
+The integrations are modules of their own, such as `synod.sqlalchemy` and `synod.httpx`.
+"""
+
+from ._client import AsyncClient, Client
+from ._errors import (
+    AbortedError,
+    BarrierError,
+    DeadlineExceededError,
+    InDoubtError,
+    PermanentError,
+    RetryableError,
+    SynodError,
+    UsageError,
+)
+from ._steps import AsyncStep, Step, StepContext
+from ._transaction import AsyncCall, AsyncTransaction, Call, Transaction
+from ._workers import Message
+
+__all__ = [
+    "AbortedError",
+    "AsyncCall",
+    "AsyncClient",
+    "AsyncStep",
+    "AsyncTransaction",
+    "BarrierError",
+    "Call",
+    "Client",
+    "DeadlineExceededError",
+    "InDoubtError",
+    "Message",
+    "PermanentError",
+    "RetryableError",
+    "Step",
+    "StepContext",
+    "SynodError",
+    "Transaction",
+    "UsageError",
+]

@@ -1,0 +1,156 @@
+"""Connections to the agent. `participant/sdk/protocol.md` specifies what they carry."""
+
+import hmac
+import json
+import os
+import secrets
+import ssl
+from collections import deque
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote, urlsplit
+
+from ._errors import RetryableError, UsageError, from_reply
+from ._io import Endpoint, Runtime, Stream
+
+VERSION = 1
+DEFAULT_ADDRESS = "unix:///run/synod/agent.sock"
+
+# For connecting, and for a request that the agent answers from memory.
+TIMEOUT = 5.0
+
+MAX_IDLE_CHANNELS = 32
+
+Reply = dict[str, Any]
+
+
+class AgentLostError(RetryableError):
+    """No reply arrived, so the request may or may not have been processed."""
+
+
+class Channel:
+    def __init__(self, stream: Stream) -> None:
+        self.stream = stream
+
+    async def exchange(self, op: str, timeout: float, /, **fields: Any) -> Reply:
+        """Return the reply, even if it is an error."""
+        request = json.dumps({"op": op, **fields}).encode() + b"\n"
+        try:
+            reply: Reply = json.loads(await self.stream.exchange(request, timeout) or _closed())
+        except BaseException as error:
+            # A late reply would be taken for that of the next request.
+            self.stream.close()
+            if isinstance(error, OSError | ValueError):
+                raise AgentLostError(f"lost the connection to the agent: {error!r}") from error
+            raise
+        return reply
+
+    async def request(self, op: str, timeout: float, /, **fields: Any) -> Reply:
+        reply = await self.exchange(op, timeout, **fields)
+        if "error" in reply:
+            raise from_reply(reply)
+        return reply
+
+
+def _closed() -> bytes:
+    raise ConnectionResetError("the agent closed the connection")
+
+
+class Agent:
+    """A pool of channels to one agent, or to any of several."""
+
+    def __init__(self, runtime: Runtime, address: str | None, tls: ssl.SSLContext | None) -> None:
+        self.runtime = runtime
+        self._address, self._tls = address, tls
+        self._idle: deque[Channel] = deque()
+        # Selects the address to try first.
+        self._failure_count = 0
+
+    async def open(self, op: str, timeout: float, /, **fields: Any) -> tuple[Channel, Reply]:
+        """Send a request that is safe to repeat, and return its channel for the rest of the scope."""
+        while True:
+            idle = self._take_idle()
+            channel = idle or await self._connect()
+            try:
+                return channel, await channel.request(op, timeout, **fields)
+            except AgentLostError:
+                self._failure_count += 1
+                self.close()
+                if idle is None:
+                    raise
+            except BaseException:
+                channel.stream.close()
+                raise
+
+    def release(self, channel: Channel) -> None:
+        if len(self._idle) < MAX_IDLE_CHANNELS:
+            self._idle.append(channel)
+        else:
+            channel.stream.close()
+
+    def close(self) -> None:
+        while channel := self._pop():
+            channel.stream.close()
+
+    def _pop(self) -> Channel | None:
+        try:
+            return self._idle.pop()
+        except IndexError:
+            return None
+
+    def _take_idle(self) -> Channel | None:
+        while (channel := self._pop()) and not channel.stream.is_usable():
+            channel.stream.close()
+        return channel
+
+    async def _connect(self) -> Channel:
+        urls = (self._address or os.environ.get("SYNOD_AGENT") or DEFAULT_ADDRESS).split(",")
+        first, problems = self._failure_count, []
+        for number in range(first, first + len(urls)):
+            endpoint = self._parse(urls[number % len(urls)].strip())
+            try:
+                channel = Channel(await self.runtime.connect(endpoint, TIMEOUT))
+                await _handshake(channel, endpoint.token)
+            except (OSError, AgentLostError) as error:
+                problems.append(f"{endpoint.path or f'{endpoint.host}:{endpoint.port}'}: {error!r}")
+            else:
+                self._failure_count = number
+                return channel
+        raise AgentLostError(f"cannot reach the agent; check SYNOD_AGENT ({'; '.join(problems)})")
+
+    def _parse(self, url: str) -> Endpoint:
+        parts = urlsplit(url)
+        if parts.scheme == "unix":
+            return Endpoint(path=parts.path)
+        if parts.scheme == "tcp" and parts.username and parts.port:
+            return Endpoint(host=parts.hostname, port=parts.port, token=unquote(parts.username))
+        if parts.scheme == "tls" and parts.port:
+            self._tls = self._tls or _tls_from_environment()
+            return Endpoint(host=parts.hostname, port=parts.port, tls=self._tls)
+        raise UsageError("the agent's address must be unix:///PATH, tcp://TOKEN@HOST:PORT or tls://HOST:PORT")
+
+
+async def _handshake(channel: Channel, token: str | None) -> None:
+    nonce = secrets.token_hex(16)
+    try:
+        hello = await channel.request("hello", TIMEOUT, version=VERSION, nonce=nonce)
+        if token is None:
+            return
+
+        def proof(side: str) -> str:
+            return hmac.new(token.encode(), f"{side}:{nonce}:{hello.get('nonce')}".encode(), "sha256").hexdigest()
+
+        reply = await channel.request("authenticate", TIMEOUT, proof=proof("sdk"))
+        if not hmac.compare_digest(str(reply.get("proof")).encode(), proof("agent").encode()):
+            raise UsageError("the process at the agent's address does not know the token")
+    except BaseException:
+        channel.stream.close()
+        raise
+
+
+def _tls_from_environment() -> ssl.SSLContext:
+    if not (directory := os.environ.get("SYNOD_TLS_DIR")):
+        raise UsageError("a tls:// address needs SYNOD_TLS_DIR, or the client's `tls` argument")
+    context = ssl.create_default_context(cafile=Path(directory, "ca.crt"))
+    context.load_cert_chain(Path(directory, "tls.crt"), Path(directory, "tls.key"))
+    return context

@@ -1,0 +1,108 @@
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+
+class SynodError(Exception):
+    """The base of this package's errors. `status` is the HTTP status with which to report it."""
+
+    status = 500
+
+
+class AbortedError(SynodError):
+    """The transaction, call or request has failed, and has no effect."""
+
+
+class RetryableError(AbortedError):
+    """The cause is a conflict or an outage, so a new transaction may succeed."""
+
+    status = 503
+
+
+class DeadlineExceededError(AbortedError):
+    """The work outlasted its deadline."""
+
+    status = 504
+
+
+class BarrierError(AbortedError):
+    """A barrier rejected a request: `reason` is cancelled, confirmed, not_tried, mismatch or expired."""
+
+    status = 409
+
+    def __init__(self, message: str, reason: str) -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
+class InDoubtError(SynodError):
+    """The transaction may have committed. Pass `gtid` to `Client.resolve` before repeating the work."""
+
+    def __init__(self, message: str, gtid: str) -> None:
+        super().__init__(message)
+        self.gtid = gtid
+
+
+class UsageError(SynodError):
+    """The application did something that could break atomicity."""
+
+
+class PermanentError(Exception):
+    """Raise this in a consumer, confirm or cancel to make its message a dead letter at once."""
+
+
+def from_reply(reply: Mapping[str, Any]) -> AbortedError:
+    message, reason = reply["message"], reply.get("reason")
+    error: AbortedError
+    if reply["error"] == "retry":
+        error = RetryableError(message)
+    elif reason == "deadline":
+        error = DeadlineExceededError(message)
+    elif reason in ("cancelled", "confirmed", "not_tried", "mismatch", "expired"):
+        error = BarrierError(message, reason)
+    else:
+        error = AbortedError(message)
+    error.status = reply["status"]
+    return error
+
+
+def describe(error: BaseException) -> dict[str, Any]:
+    """Return an error as the agent takes it. The agent classifies a database's codes."""
+    # Further lines hold SQL parameters and rows, which operators must not see.
+    summary = str(error).partition("\n")[0][:500].encode(errors="replace").decode()
+    message = summary if isinstance(error, SynodError) else f"{type(error).__name__}: {summary}"
+    described: dict[str, Any] = {"message": message, "permanent": isinstance(error, PermanentError)}
+    for cause in _causes(error):
+        package = type(cause).__module__.partition(".")[0]
+        number = cause.args[0] if package in _MYSQL_DRIVERS and cause.args else None
+        if isinstance(cause, SynodError):
+            return described | {"retryable": isinstance(cause, RetryableError)}
+        # A deadlock removes MySQL's savepoints, so the rollback to one fails, and hides it.
+        if number == _MYSQL_NO_SUCH_SAVEPOINT and cause.__context__:
+            return describe(cause.__context__)
+        if state := number or getattr(cause, "sqlstate", None):
+            return described | {"code": str(state), "retryable": number in _MYSQL_CONNECTION_ERRORS}
+        if (package, type(cause).__name__) in _OUTAGES or getattr(cause, "connection_invalidated", False):
+            described["retryable"] = True
+    return described
+
+
+_MYSQL_DRIVERS = ("pymysql", "MySQLdb", "asyncmy")
+_MYSQL_NO_SUCH_SAVEPOINT = 1305
+_MYSQL_CONNECTION_ERRORS = (2002, 2003, 2006, 2013)
+
+# By name, because no driver is required.
+_OUTAGES = (
+    ("builtins", "ConnectionRefusedError"),
+    ("psycopg", "ConnectionTimeout"),
+    ("psycopg", "OperationalError"),
+    ("psycopg_pool", "PoolTimeout"),
+    ("sqlalchemy", "TimeoutError"),
+)
+
+
+def _causes(error: BaseException | None) -> Iterator[BaseException]:
+    for _ in range(16):
+        if error is None:
+            return
+        yield error
+        error = error.exceptions[0] if isinstance(error, BaseExceptionGroup) else error.__cause__

@@ -1,0 +1,214 @@
+"""What differs between threads and asyncio.
+
+Everything above this module is written once, as coroutines. With `Blocking` they never suspend, so that
+`run` can complete one without an event loop.
+"""
+
+import asyncio
+import contextlib
+import os
+import socket
+import ssl
+import threading
+import time
+import weakref
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeVar
+
+T = TypeVar("T")
+
+# A message of 512 KiB as base64, or a script with it in hexadecimal.
+MAX_LINE_BYTES = 4 << 20
+
+# After this long, the agent terminates the connection that is rolling back.
+CLEANUP_WAIT = 0.5
+
+
+@dataclass(frozen=True)
+class Endpoint:
+    path: str | None = None
+    host: str | None = None
+    port: int | None = None
+    tls: ssl.SSLContext | None = None
+    token: str | None = None
+
+
+class Stream(Protocol):
+    async def exchange(self, line: bytes, timeout: float) -> bytes:
+        """Send a line and return the next, or what was read before the end of the stream."""
+
+    def is_usable(self) -> bool: ...
+
+    def close(self) -> None: ...
+
+
+class Runtime(Protocol):
+    async def connect(self, endpoint: Endpoint, timeout: float) -> Stream: ...
+
+    async def sleep(self, seconds: float) -> None: ...
+
+    def new_lock(self) -> AbstractAsyncContextManager[Any]: ...
+
+    def limit(self, seconds: float) -> AbstractAsyncContextManager[Any]:
+        """Interrupt the block with `TimeoutError`, if that is possible."""
+
+    async def clean_up(self, cleanup: Coroutine[Any, Any, None]) -> None:
+        """Complete `cleanup` even if the caller is cancelled. If it hangs, continue without it where possible."""
+
+    def stops_worker(self, error: BaseException) -> bool:
+        """Return whether an error is meant for a worker, and is not just a failure of its handler."""
+
+
+def run(coroutine: Coroutine[Any, Any, T]) -> T:
+    try:
+        coroutine.send(None)
+    except StopIteration as stop:
+        return stop.value  # type: ignore[no-any-return]
+    coroutine.close()
+    raise TypeError("a synod.Client cannot await; use synod.AsyncClient")
+
+
+class Blocking:
+    async def connect(self, endpoint: Endpoint, timeout: float) -> Stream:
+        if endpoint.path:
+            return _SocketStream(_connect_unix(endpoint.path, timeout))
+        sock = socket.create_connection((endpoint.host, endpoint.port or 0), timeout)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if endpoint.tls:
+            sock = endpoint.tls.wrap_socket(sock, server_hostname=endpoint.host)
+        return _SocketStream(sock)
+
+    async def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)  # noqa: ASYNC251
+
+    def new_lock(self) -> AbstractAsyncContextManager[Any]:
+        return _ThreadLock()
+
+    def limit(self, seconds: float) -> AbstractAsyncContextManager[Any]:
+        return contextlib.nullcontext()
+
+    async def clean_up(self, cleanup: Coroutine[Any, Any, None]) -> None:
+        await cleanup
+
+    def stops_worker(self, error: BaseException) -> bool:
+        return False
+
+
+class Asyncio:
+    def __init__(self) -> None:
+        # The event loop holds its tasks only weakly.
+        self._cleanups: set[asyncio.Task[Any]] = set()
+
+    async def connect(self, endpoint: Endpoint, timeout: float) -> Stream:
+        async with asyncio.timeout(timeout):
+            if endpoint.path:
+                streams = await asyncio.open_unix_connection(endpoint.path, limit=MAX_LINE_BYTES)
+            else:
+                streams = await asyncio.open_connection(
+                    endpoint.host, endpoint.port, ssl=endpoint.tls, limit=MAX_LINE_BYTES
+                )
+        return _AsyncioStream(*streams)
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    def new_lock(self) -> AbstractAsyncContextManager[Any]:
+        return asyncio.Lock()
+
+    @contextlib.asynccontextmanager
+    async def limit(self, seconds: float) -> AsyncIterator[None]:
+        async with asyncio.timeout(seconds):
+            yield
+
+    async def clean_up(self, cleanup: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(cleanup)
+        self._cleanups.add(task)
+        task.add_done_callback(self._cleanups.discard)
+        await asyncio.wait([task], timeout=CLEANUP_WAIT)
+
+    def stops_worker(self, error: BaseException) -> bool:
+        # A handler also raises `CancelledError` if it awaits another task that was cancelled.
+        if isinstance(error, asyncio.CancelledError) and (task := asyncio.current_task()):
+            return task.cancelling() > 0
+        return not isinstance(error, Exception)
+
+
+def _connect_unix(path: str, timeout: float) -> socket.socket:
+    sock = socket.socket(socket.AF_UNIX)
+    try:
+        sock.settimeout(timeout)
+        sock.connect(path)
+    except OSError:
+        sock.close()
+        raise
+    return sock
+
+
+class _ThreadLock:
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+
+    async def __aenter__(self) -> None:
+        self._lock.acquire()
+
+    async def __aexit__(self, *_: object) -> None:
+        self._lock.release()
+
+
+class _SocketStream:
+    def __init__(self, sock: socket.socket) -> None:
+        self._socket = sock
+        _sockets.add(sock)
+
+    async def exchange(self, line: bytes, timeout: float) -> bytes:
+        self._socket.settimeout(timeout)
+        self._socket.sendall(line)
+        received = bytearray()
+        while not received.endswith(b"\n") and len(received) < MAX_LINE_BYTES:
+            if not (chunk := self._socket.recv(1 << 16)):
+                break
+            received += chunk
+        return bytes(received)
+
+    def is_usable(self) -> bool:
+        return self._socket.fileno() >= 0
+
+    def close(self) -> None:
+        # Closing alone would not wake a thread that is reading.
+        with contextlib.suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+        self._socket.close()
+
+
+class _AsyncioStream:
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader, self._writer = reader, writer
+        self._loop, self._pid = asyncio.get_running_loop(), os.getpid()
+
+    async def exchange(self, line: bytes, timeout: float) -> bytes:
+        self._writer.write(line)
+        async with asyncio.timeout(timeout):
+            return await self._reader.readline()
+
+    def is_usable(self) -> bool:
+        is_own = self._loop is asyncio.get_running_loop() and self._pid == os.getpid()
+        return is_own and not self._reader.at_eof() and not self._writer.is_closing()
+
+    def close(self) -> None:
+        if self._pid == os.getpid() and not self._loop.is_closed():
+            self._writer.transport.abort()
+
+
+_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+
+
+def _close_inherited() -> None:
+    """Keep a child from reading its parent's replies, and from hiding its parent's death from the agent."""
+    for sock in list(_sockets):
+        sock.close()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_close_inherited)

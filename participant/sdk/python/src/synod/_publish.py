@@ -1,0 +1,47 @@
+"""Publishing is one SQL statement, so it needs no agent and works in any local transaction."""
+
+import json
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from typing import Any, TypedDict
+
+from ._errors import UsageError
+from ._scope import trace_headers
+
+
+class PublishOptions(TypedDict, total=False):
+    key: str
+    """Messages with the same topic and key are delivered in the order of their commits."""
+    headers: Mapping[str, str]
+    deliver_at: datetime
+    schema: str
+    """The PostgreSQL schema of Synod's tables, if it is not `synod`."""
+
+
+def statement(
+    engine: str, placeholder: str, topic: str, body: object, options: PublishOptions
+) -> tuple[str, dict[str, Any]]:
+    """Return the SQL and its parameters. `placeholder` formats a parameter's name for the driver."""
+    if unknown := options.keys() - PublishOptions.__optional_keys__:
+        raise TypeError(f"unexpected keyword arguments: {sorted(unknown)}")
+    headers = trace_headers()
+    if not isinstance(body, bytes | str):
+        body, headers["content-type"] = json.dumps(body, allow_nan=False), "application/json"
+    if (due := options.get("deliver_at")) and due.tzinfo is None:
+        raise UsageError("`deliver_at` needs a time zone")
+    data = body.encode() if isinstance(body, str) else body
+    values = {
+        "topic": topic,
+        # aiomysql 0.3 cannot send bytes with PyMySQL 1.2.
+        "body": data.hex() if engine == "mysql" else data,
+        "key": options.get("key"),
+        "headers": json.dumps({**headers, **options.get("headers", {})}),
+        "due": due.astimezone(UTC).replace(tzinfo=None) if due and engine == "mysql" else due,
+    }
+    names = [placeholder.format(name) for name in values]
+    if engine == "mysql":
+        return "CALL synod_publish({}, UNHEX({}), {}, {}, {})".format(*names), values
+    schema = options.get("schema", "synod").replace('"', '""')
+    types = ("text", "bytea", "text", "jsonb", "timestamptz")
+    arguments = ", ".join(f"CAST({name} AS {type})" for name, type in zip(names, types, strict=True))
+    return f'SELECT "{schema}".publish({arguments})', values

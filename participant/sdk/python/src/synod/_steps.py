@@ -1,0 +1,129 @@
+"""TCC and saga steps, and the barrier of their provider."""
+
+import contextlib
+import json
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, Generic, Literal, TypeVar
+
+from ._agent import Agent, AgentLostError, Reply
+from ._errors import AbortedError, UsageError, describe, from_reply
+from ._io import run
+from ._scope import Scope, choose_error, current, require, to_json, use
+
+Input = TypeVar("Input")
+Output = TypeVar("Output")
+F = TypeVar("F", bound=Callable[..., Any])
+
+Phase = Literal["try", "confirm", "cancel"]
+# Calls a function of the application, and awaits its result if the client is async.
+Invoke = Callable[..., Awaitable[Any]]
+
+# The agent may wait for a concurrent request to the same step.
+BARRIER_TIMEOUT = 20.0
+
+
+@dataclass(frozen=True)
+class StepContext:
+    """Identifies a try, confirm or cancel to its provider."""
+
+    id: str
+    """The same in all three phases."""
+    idempotency_key: str
+    """Differs between the phases, and is the same in every delivery of one."""
+
+
+class _BaseStep:
+    def __init__(self, name: str, database: str | None, on_try: Callable[..., Any], invoke: Invoke) -> None:
+        self.name = name
+        self._database, self._invoke = database, invoke
+        self._handlers = {"try": on_try}
+
+    def on_confirm(self, handler: F) -> F:
+        """Register `handler(step, input, output)`, which runs after the commit. A saga step has none."""
+        self._handlers["confirm"] = handler
+        return handler
+
+    def on_cancel(self, handler: F) -> F:
+        """Register `handler(step, input)`, which must also succeed if the try had no effect."""
+        self._handlers["cancel"] = handler
+        return handler
+
+    async def _try(self, scope: Scope, input: object) -> Any:
+        if "cancel" not in self._handlers:
+            raise UsageError(f"the step {self.name!r} has no `on_cancel`")
+        step = await scope.request("try", database=self._database, step=self.name, input=to_json(input))
+        scope.ran_step = True
+        try:
+            # The provider is not a participant, so requests to it are not calls.
+            with use(None):
+                output = await self._invoke(self._handlers["try"], StepContext(step["id"], step["key"]), input)
+            stored = to_json(output) if "confirm" in self._handlers else None
+        except Exception as error:
+            with contextlib.suppress(AbortedError):
+                await scope.request("tried", id=step["id"], error=describe(error))
+            raise
+        await scope.request("tried", id=step["id"], output=stored)
+        return output
+
+    async def _finish(self, step: Reply) -> None:
+        values = [step["input"], step["output"]] if step["phase"] == "confirm" else [step["input"]]
+        with use(None):
+            context = StepContext(step["id"], step["key"])
+            await self._invoke(self._handlers[step["phase"]], context, *map(json.loads, values))
+
+
+class Step(_BaseStep, Generic[Input, Output]):
+    """An operation that cannot be prepared. Exactly one of confirm and cancel follows a try, at least once."""
+
+    def __call__(self, input: Input, /) -> Output:
+        """Run the try in the current transaction. If it fails, the transaction cannot commit."""
+        return run(self._try(require(is_async=False), input))  # type: ignore[no-any-return]
+
+
+class AsyncStep(_BaseStep, Generic[Input, Output]):
+    """Like `Step`."""
+
+    async def __call__(self, input: Input, /) -> Output:
+        return await self._try(require(is_async=True), input)  # type: ignore[no-any-return]
+
+
+async def guard(
+    agent: Agent,
+    database: str | None,
+    id: str,
+    phase: Phase,
+    input: object,
+    work: Callable[[], Awaitable[Any]],
+) -> Any:
+    if current.get():
+        raise UsageError("a barrier commits on its own, so it cannot run inside a transaction or handler")
+    channel, reply = await agent.open(
+        "barrier", BARRIER_TIMEOUT, database=database, id=id, phase=phase, input=to_json(input)
+    )
+    if "output" in reply:
+        agent.release(channel)
+        return json.loads(reply["output"])
+    scope = Scope(agent, channel, "barrier", reply)
+    try:
+        async with scope.activate():
+            output = await work()
+            if phase == "try":
+                await scope.set_output(to_json(output))
+        await scope.prepare()
+    except Exception as error:
+        try:
+            reply = await scope.end(error)
+        except AgentLostError:
+            raise error from None
+        # Otherwise a concurrent duplicate has succeeded.
+        if "error" in reply:
+            raise choose_error(reply, error)  # noqa: B904
+    except BaseException:
+        channel.stream.close()
+        raise
+    else:
+        scope.run_hooks()
+        if "error" in (reply := await scope.end()):
+            raise from_reply(reply)
+    return json.loads(reply["output"])

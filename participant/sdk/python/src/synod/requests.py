@@ -1,0 +1,36 @@
+"""An adapter that makes each request inside a transaction a call of it.
+
+Mount it for the services that `join`: `session.mount("http://inventory/", Adapter())`.
+"""
+
+from typing import Any
+
+import requests
+from requests.adapters import HTTPAdapter
+
+from ._scope import in_transaction
+from ._transaction import CALL_HEADER, VOTES_HEADER, Transaction
+
+__all__ = ["Adapter"]
+
+_OUTAGES = (requests.ConnectionError, requests.exceptions.ChunkedEncodingError)
+
+
+class Adapter(HTTPAdapter):
+    def send(self, request: requests.PreparedRequest, *args: Any, **kwargs: Any) -> requests.Response:
+        if not in_transaction():
+            return super().send(request, *args, **kwargs)
+        with Transaction.current().call(str(request.method), str(request.url), retry_on=_OUTAGES) as call:
+            # A redirect would inherit the original's headers.
+            copy = request.copy()
+            copy.headers.update(call.headers)
+            limits = kwargs.get("timeout")
+            limits = limits if isinstance(limits, tuple) else (limits, limits)
+            kwargs["timeout"] = tuple(min(limit or call.timeout, call.timeout) for limit in limits)
+            response = super().send(copy, *args, **kwargs)
+            _ = response.content
+            call.complete(response.status_code, response.headers)
+        # A view that forwards this response must not forward the votes as its own.
+        response.headers.pop(VOTES_HEADER, None)
+        response.headers[CALL_HEADER] = call.id
+        return response

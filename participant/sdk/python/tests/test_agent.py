@@ -1,0 +1,101 @@
+import json
+import os
+import socket
+import subprocess
+import threading
+from pathlib import Path
+
+import pytest
+
+import synod
+from synod import _agent
+from synod.wsgi import SynodMiddleware
+
+VECTOR = json.loads((Path(__file__).parents[2] / "vectors.json").read_text())["handshake"]
+
+
+def test_wrong_token_and_version_are_named(synod_agent, monkeypatch):
+    with pytest.raises(synod.AbortedError, match="wrong token"):
+        synod.Client(synod_agent.replace("tcp://", "tcp://x")).transactional(lambda: None)()
+    monkeypatch.setattr(_agent, "VERSION", 7)
+    with pytest.raises(synod.AbortedError, match=r"version 7 .* version 1"):
+        synod.Client().transactional(lambda: None)()
+
+
+def test_agent_must_prove_that_it_knows_the_token(monkeypatch):
+    monkeypatch.setattr("secrets.token_hex", lambda _: VECTOR["sdk_nonce"])
+    received = []
+
+    def impersonate(listener):
+        with listener.accept()[0].makefile("rw") as stream:
+            for reply in ({"nonce": VECTOR["agent_nonce"]}, {"proof": VECTOR["sdk_proof"]}):
+                received.append(json.loads(stream.readline()))
+                print(json.dumps(reply), file=stream, flush=True)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=impersonate, args=[listener]).start()
+        client = synod.Client(f"tcp://{VECTOR['token']}@127.0.0.1:{listener.getsockname()[1]}")
+        with pytest.raises(synod.UsageError, match="does not know the token"), client.transaction():
+            pass
+    assert received[1]["proof"] == VECTOR["sdk_proof"]
+
+
+def test_tls_admits_only_the_agents_own_identity(empty_database_url, tmp_path, monkeypatch):
+    binary = os.environ["SYNOD_BINARY"]
+    for command in ("init shop", "issue service orders --host 127.0.0.1", "issue service other"):
+        subprocess.run([binary, "cert", *command.split()], cwd=tmp_path, check=True, capture_output=True)
+    arguments = ["--database", empty_database_url, "--listen=127.0.0.1:0", "--tls-dir=certs/service/orders"]
+    with subprocess.Popen([binary, "agent", *arguments], cwd=tmp_path, stdout=subprocess.PIPE, text=True) as agent:
+        try:
+            address = agent.stdout.readline().split()[1]
+            for identity, message in (("orders", "has no coordinator"), ("other", "cannot reach the agent")):
+                monkeypatch.setenv("SYNOD_TLS_DIR", str(tmp_path / "certs/service" / identity))
+                with pytest.raises(synod.AbortedError, match=message), synod.Client(address).transaction():
+                    pass
+        finally:
+            agent.terminate()
+
+
+def test_nested_failure_prevents_the_commit(synod_agent):
+    client = synod.Client()
+
+    @client.transactional
+    def outer():
+        with pytest.raises(ZeroDivisionError):
+            client.transactional(lambda: 1 / 0)()
+
+    with pytest.raises(synod.UsageError, match="an earlier error was ignored"):
+        outer()
+
+
+def test_conflict_in_a_task_group_is_retried(synod_agent):
+    errors = [ExceptionGroup("tasks", [synod.RetryableError("a conflict")])]
+
+    @synod.Client().transactional
+    def work():
+        if errors:
+            raise errors.pop()
+
+    work()
+
+
+def test_called_view_cannot_commit_on_its_own(synod_agent):
+    app = SynodMiddleware(synod.Client().transactional(lambda environ, start_response: []))
+    with pytest.raises(synod.UsageError, match="`join`"):
+        app({"REQUEST_METHOD": "POST", "HTTP_SYNOD_CONTEXT_BIN": "any"}, print)
+
+
+def test_blocking_client_rejects_async_work(synod_agent):
+    async def work():
+        pass
+
+    with pytest.raises(synod.UsageError, match="needs a plain function"):
+        synod.Client().transactional(work)()
+
+
+def test_trace_context_reaches_a_call(synod_agent, monkeypatch):
+    parent = {"traceparent": f"00-{'1' * 32}-{'2' * 16}-01"}
+    monkeypatch.setattr("synod._transaction.trace_headers", lambda: parent)
+    with pytest.raises(synod.AbortedError), synod.Client().transaction() as txn, txn.call("GET", "http://a/") as call:
+        headers = call.headers
+    assert headers["traceparent"].startswith(parent["traceparent"][:35])

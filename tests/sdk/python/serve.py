@@ -1,0 +1,36 @@
+"""Starts the adapter that INTEGRATION names. The prefix `async-` selects asyncio."""
+
+import ctypes
+import os
+import signal
+import sys
+
+integration, listen = os.environ["INTEGRATION"], os.environ["LISTEN"]
+os.environ["INTEGRATION"] = integration.removeprefix("async-")
+
+if integration.startswith("async-"):
+    import uvicorn
+
+    host, port = listen.split(":")
+    uvicorn.run("asynchronous:app", host=host, port=int(port), log_level="warning", access_log=False)
+else:
+    from gunicorn.app.base import BaseApplication
+
+    class Server(BaseApplication):
+        def load_config(self):
+            for name, value in {"bind": listen, "threads": 60, "preload_app": True, "loglevel": "warning"}.items():
+                self.cfg.set(name, value)
+            self.cfg.set("post_fork", lambda server, worker: self.start_workers())
+
+        def load(self):
+            import blocking
+
+            return blocking.app
+
+        def start_workers(self):
+            # PR_SET_PDEATHSIG: the harness kills only the master.
+            ctypes.CDLL(None).prctl(1, signal.SIGKILL)
+            self.workers = sys.modules["blocking"].client.workers()
+            self.workers.__enter__()
+
+    Server().run()
