@@ -1,0 +1,180 @@
+/** Connections to the agent. `participant/sdk/protocol.md` specifies what they carry. */
+
+import { createHmac, randomBytes, timingSafeEqual } from 'node:crypto';
+import { readFileSync } from 'node:fs';
+import net from 'node:net';
+import { join } from 'node:path';
+import tls from 'node:tls';
+import { AgentLostError, type Failure, fromReply, UsageError } from './errors.ts';
+
+const version = 1;
+const defaultAddress = 'unix:///run/synod/agent.sock';
+const maxIdleChannels = 32;
+
+/** For connecting, and for a request that the agent answers from memory. */
+export const timeoutMs = 5_000;
+
+export type Request = { op: string } & Record<string, unknown>;
+
+export class Channel {
+  readonly #socket: net.Socket;
+  #received = '';
+  #settle: ((result: string | AgentLostError) => void) | undefined;
+  #lost: AgentLostError | undefined;
+  /** The agent takes one request at a time. */
+  #previous: Promise<unknown> = Promise.resolve();
+
+  constructor(socket: net.Socket) {
+    this.#socket = socket.setEncoding('utf8').setNoDelay().unref();
+    socket.on('data', (chunk: string) => {
+      this.#received += chunk;
+      if (chunk.endsWith('\n')) this.#settle?.(this.#received);
+    });
+    socket.on('error', (error) => this.close(error.message));
+    socket.on('close', () => this.close('the agent closed it'));
+  }
+
+  get isOpen(): boolean {
+    return !this.#lost;
+  }
+
+  /** Returns the reply, even if it is an error. */
+  exchange<T>(request: Request, waitMs: number): Promise<T & Partial<Failure>> {
+    const reply = this.#previous.then(() => this.#send(request, waitMs));
+    this.#previous = reply.catch(() => {});
+    return reply.then((line) => JSON.parse(line));
+  }
+
+  async request<T>(request: Request, waitMs: number): Promise<T> {
+    const reply = await this.exchange<T>(request, waitMs);
+    if (reply.error) throw fromReply(reply as Failure);
+    return reply;
+  }
+
+  close(reason = 'the scope has ended'): void {
+    this.#lost ??= new AgentLostError(`lost the connection to the agent: ${reason}`);
+    this.#socket.destroy();
+    this.#settle?.(this.#lost);
+  }
+
+  #send(request: Request, waitMs: number): Promise<string> {
+    if (this.#lost) throw this.#lost;
+    const line = `${JSON.stringify(request)}\n`;
+    // The timer also keeps the process alive. A late reply would be taken for that of the next request.
+    const timer = setTimeout(() => this.close(`no reply within ${Math.round(waitMs)} ms`), waitMs);
+    return new Promise((resolve, reject) => {
+      this.#settle = (result) => {
+        clearTimeout(timer);
+        [this.#received, this.#settle] = ['', undefined];
+        typeof result === 'string' ? resolve(result) : reject(result);
+      };
+      this.#socket.write(line);
+    });
+  }
+}
+
+export interface AgentOptions {
+  /** One or more URLs, separated by commas. Defaults to `SYNOD_AGENT`, which is read at each connection. */
+  address?: string;
+  /** For a `tls://` address. Defaults to the files in `SYNOD_TLS_DIR`. */
+  tls?: tls.ConnectionOptions;
+  /** Returns the current W3C trace context, for example with OpenTelemetry's `propagation.inject`. */
+  traceHeaders?: () => Record<string, string>;
+  /** Gets the errors that no caller does: of workers, and of `node:http` handlers. Defaults to the console. */
+  onError?: (error: unknown) => void;
+}
+
+/** A pool of channels to one agent, or to any of several. */
+export class Agent {
+  readonly traceHeaders: () => Record<string, string>;
+  readonly onError: (error: unknown) => void;
+  readonly #options: AgentOptions;
+  readonly #idle: Channel[] = [];
+  /** Selects the address to try first. */
+  #failureCount = 0;
+
+  constructor(options: AgentOptions) {
+    this.#options = options;
+    this.traceHeaders = options.traceHeaders ?? (() => ({}));
+    this.onError = options.onError ?? ((error) => console.error('synod:', error));
+  }
+
+  /** Sends a request that is safe to repeat, and returns its channel for the rest of the scope. */
+  async open<T>(request: Request, waitMs: number): Promise<[Channel, T]> {
+    let idle = this.#idle.pop();
+    while (idle && !idle.isOpen) idle = this.#idle.pop();
+    const channel = idle ?? (await this.#connect());
+    try {
+      return [channel, await channel.request<T>(request, waitMs)];
+    } catch (error) {
+      channel.close();
+      if (!(error instanceof AgentLostError)) throw error;
+      this.#failureCount++;
+      this.close();
+      if (!idle) throw error;
+      return this.open(request, waitMs);
+    }
+  }
+
+  release(channel: Channel): void {
+    if (this.#idle.length < maxIdleChannels) this.#idle.push(channel);
+    else channel.close();
+  }
+
+  close(): void {
+    for (const channel of this.#idle.splice(0)) channel.close();
+  }
+
+  async #connect(): Promise<Channel> {
+    const urls = (this.#options.address ?? process.env.SYNOD_AGENT ?? defaultAddress).split(',');
+    const [first, problems] = [this.#failureCount, [] as string[]];
+    for (let number = first; number < first + urls.length; number++) {
+      const url = URL.parse(urls[number % urls.length]?.trim() ?? '');
+      const channel = new Channel(this.#dial(url));
+      try {
+        await handshake(channel, decodeURIComponent(url?.username ?? ''));
+        this.#failureCount = number;
+        return channel;
+      } catch (error) {
+        channel.close();
+        if (!(error instanceof AgentLostError)) throw error;
+        problems.push(`${url?.host || url?.pathname}: ${error.message}`);
+      }
+    }
+    throw new AgentLostError(`cannot reach the agent; check SYNOD_AGENT (${problems.join('; ')})`);
+  }
+
+  #dial(url: URL | null): net.Socket {
+    const target = { host: url?.hostname.replace(/^\[|]$/g, ''), port: Number(url?.port) };
+    if (url?.protocol === 'unix:') return net.connect(decodeURIComponent(url.pathname));
+    if (url?.protocol === 'tcp:' && url.username && url.port) return net.connect(target);
+    if (url?.protocol === 'tls:' && url.port)
+      return tls.connect({ ...target, ...(this.#options.tls ?? readTls()) });
+    throw new UsageError(
+      "the agent's address must be unix:///PATH, tcp://TOKEN@HOST:PORT or tls://HOST:PORT",
+    );
+  }
+}
+
+async function handshake(channel: Channel, token: string): Promise<void> {
+  const nonce = randomBytes(16).toString('hex');
+  const hello = await channel.request<{ nonce?: string }>({ op: 'hello', version, nonce }, timeoutMs);
+  if (!token) return;
+  const proof = (side: string) =>
+    createHmac('sha256', token).update(`${side}:${nonce}:${hello.nonce}`).digest();
+  const request = { op: 'authenticate', proof: proof('sdk').toString('hex') };
+  const given = Buffer.from(
+    String((await channel.request<{ proof?: string }>(request, timeoutMs)).proof),
+    'hex',
+  );
+  if (given.length !== 32 || !timingSafeEqual(given, proof('agent'))) {
+    throw new UsageError("the process at the agent's address does not know the token");
+  }
+}
+
+function readTls(): tls.ConnectionOptions {
+  const directory = process.env.SYNOD_TLS_DIR;
+  if (!directory) throw new UsageError('a tls:// address needs SYNOD_TLS_DIR, or the option `tls`');
+  const read = (name: string) => readFileSync(join(directory, name));
+  return { ca: read('ca.crt'), cert: read('tls.crt'), key: read('tls.key') };
+}

@@ -1,0 +1,116 @@
+/** The base of this package's errors. */
+export class SynodError extends Error {
+  override name = this.constructor.name;
+  /** The HTTP status with which to report it. */
+  status = 500;
+}
+
+/** The transaction, call or request has failed, and has no effect. */
+export class AbortedError extends SynodError {}
+
+/** The cause is a conflict or an outage, so a new transaction may succeed. */
+export class RetryableError extends AbortedError {
+  override status = 503;
+}
+
+/** The work outlasted its deadline. */
+export class DeadlineExceededError extends AbortedError {
+  override status = 504;
+}
+
+const barrierReasons = ['cancelled', 'confirmed', 'not_tried', 'mismatch', 'expired'] as const;
+
+/** A barrier rejected a request. */
+export class BarrierError extends AbortedError {
+  readonly reason: (typeof barrierReasons)[number];
+
+  constructor(message: string, reason: BarrierError['reason']) {
+    super(message);
+    this.reason = reason;
+  }
+}
+
+/** The transaction may have committed. Pass `gtid` to `Synod.resolve` before repeating the work. */
+export class InDoubtError extends SynodError {
+  readonly gtid: string;
+
+  constructor(gtid: string, cause: unknown) {
+    super(`${gtid} may have committed: ${cause}`, { cause });
+    this.gtid = gtid;
+  }
+}
+
+/** The application did something that could break atomicity. */
+export class UsageError extends SynodError {}
+
+/** Throw this in a consumer, confirm or cancel to make its message a dead letter at once. */
+export class PermanentError extends Error {
+  override name = 'PermanentError';
+}
+
+/** No reply arrived, so the request may or may not have been processed. */
+export class AgentLostError extends RetryableError {}
+
+export interface Failure {
+  error: 'retry' | 'failed' | 'in_doubt';
+  status: number;
+  message: string;
+  reason?: string;
+}
+
+export function fromReply({ error, status, message, reason }: Failure, cause?: unknown): AbortedError {
+  const rejection = barrierReasons.find((known) => known === reason);
+  const Type =
+    error === 'retry' ? RetryableError : reason === 'deadline' ? DeadlineExceededError : AbortedError;
+  const options = cause === undefined ? {} : { cause };
+  return Object.assign(rejection ? new BarrierError(message, rejection) : new Type(message, options), {
+    status,
+  });
+}
+
+/** Keeps the application's own error, unless the agent knows more about it. */
+export function chooseError(failure: Partial<Failure>, error: unknown): unknown {
+  return failure.error === 'retry' || failure.reason ? fromReply(failure as Failure, error) : error;
+}
+
+/** What Node.js, undici, pg, mysql2 and Prisma report for a broken connection or an exhausted pool. */
+const outageCodes =
+  /^(ECONN(REFUSED|RESET)|EPIPE|E(HOST|NET)UNREACH|UND_ERR_SOCKET|PROTOCOL_CONNECTION_LOST|P10(01|17)|P20(24|34))$/;
+const outageMessages =
+  /^(Connection terminated|Client has encountered a connection error|Can't add new command|timeout exceeded when trying)/;
+
+/** The fields of drivers' errors that matter here. */
+interface DriverError {
+  message?: string;
+  code?: unknown;
+  cause?: DriverError;
+  severity?: string;
+  sqlState?: string;
+  errno?: number;
+  originalCode?: string;
+  meta?: { driverAdapterError?: DriverError };
+}
+
+/** Returns an error as the agent takes it. The agent classifies a database's codes. */
+export function describe(error: unknown) {
+  // The other lines hold SQL parameters or source code, which operators must not see.
+  const lines = (error instanceof SynodError ? error.message : String(error)).trim().split('\n');
+  const summary = lines.at(lines[0]?.startsWith('PrismaClientKnownRequestError') ? -1 : 0) ?? '';
+  const described = {
+    message: summary.slice(0, 500).toWellFormed(),
+    permanent: error instanceof PermanentError,
+  };
+  let retryable = false;
+  let cause = error as DriverError | undefined;
+  for (let depth = 0; cause && depth < 16; depth++, cause = cause.meta?.driverAdapterError ?? cause.cause) {
+    if (cause instanceof SynodError) return { ...described, retryable: cause instanceof RetryableError };
+    const code = cause.sqlState
+      ? cause.errno
+      : cause.severity
+        ? (cause.code ?? cause.originalCode)
+        : cause.originalCode;
+    if (code) return { ...described, retryable, code: String(code) };
+    retryable ||= outageCodes.test(String(cause.code)) || outageMessages.test(String(cause.message));
+  }
+  return { ...described, retryable };
+}

@@ -1,0 +1,43 @@
+/** Runs a real cluster and agent for an application's tests. */
+
+import { spawn } from 'node:child_process';
+import { once } from 'node:events';
+import { createInterface } from 'node:readline';
+import { SynodError } from './errors.ts';
+
+export interface DevAgent extends AsyncDisposable {
+  readonly address: string;
+  /** Finishes all branches, and stops the cluster. */
+  stop(): Promise<void>;
+}
+
+/**
+ * Runs `synod dev` on free ports, and sets `SYNOD_AGENT`. Each database is a URL, or NAME=URL. The binary is
+ * `SYNOD_BINARY`, or `synod` in the path.
+ */
+export async function startDevAgent(...databases: string[]): Promise<DevAgent> {
+  const args = [
+    'dev',
+    '--ports=0,0,0',
+    '--listen=127.0.0.1:0',
+    ...databases.map((url) => `--database=${url}`),
+  ];
+  const child = spawn(process.env.SYNOD_BINARY ?? 'synod', args, { stdio: ['ignore', 'pipe', 'inherit'] });
+  await once(child, 'spawn');
+  const exited = once(child, 'exit');
+  const kill = () => child.kill();
+  process.once('exit', kill);
+  for await (const line of createInterface(child.stdout)) {
+    const address = /^export SYNOD_AGENT=(.*)/.exec(line)?.[1];
+    if (!address) continue;
+    child.stdout.resume();
+    process.env.SYNOD_AGENT = address;
+    const stop = async () => {
+      process.off('exit', kill);
+      kill();
+      await exited;
+    };
+    return { address, stop, [Symbol.asyncDispose]: stop };
+  }
+  throw new SynodError('`synod dev` exited; its error is on stderr');
+}

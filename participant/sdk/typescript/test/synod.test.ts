@@ -1,0 +1,115 @@
+/** `DATABASE_URL` names an empty PostgreSQL database that can prepare. `tests/sdk` has the tests of atomicity. */
+
+import assert from 'node:assert/strict';
+import { once } from 'node:events';
+import { createServer } from 'node:http';
+import { type AddressInfo, createServer as createTcpServer } from 'node:net';
+import { after, test } from 'node:test';
+import { Pool } from 'pg';
+import { AbortedError, Synod, UsageError } from '../src/index.ts';
+import { enlist } from '../src/pg.ts';
+import { startDevAgent } from '../src/testing.ts';
+
+const agent = await startDevAgent(process.env.DATABASE_URL ?? '');
+const [synod, pool] = [new Synod(), new Pool({ connectionString: process.env.DATABASE_URL, max: 2 })];
+await pool.query('CREATE TABLE numbers (n INT PRIMARY KEY)');
+after(() => Promise.all([pool.end(), agent.stop()]));
+
+const has = async (n: number) => (await pool.query('SELECT FROM numbers WHERE n = $1', [n])).rowCount === 1;
+const insert = async (n: number) => (await enlist(pool)).query('INSERT INTO numbers VALUES ($1)', [n]);
+
+test('each side must know the token', async (t) => {
+  const wrong = new Synod({ address: agent.address.replace('//', '//x') });
+  await assert.rejects(wrong.transaction(Object), /wrong token/);
+  const impostor = createTcpServer((socket) => socket.on('data', () => socket.write('{}\n'))).listen(0);
+  t.after(() => impostor.close());
+  await once(impostor, 'listening');
+  const address = `tcp://token@localhost:${(impostor.address() as AddressInfo).port}`;
+  await assert.rejects(new Synod({ address }).transaction(Object), /does not know the token/);
+});
+
+test('a task that outlives a failed Promise.all writes nothing', async () => {
+  const { promise: ended, resolve } = Promise.withResolvers<void>();
+  let late: Promise<unknown> = Promise.resolve();
+  const work = async () => {
+    const db = await enlist(pool);
+    late = ended.then(() => db.query('INSERT INTO numbers VALUES (1)'));
+    await Promise.all([late, Promise.reject(new Error('failed'))]);
+  };
+  await assert.rejects(synod.transaction(work), /failed/);
+  resolve();
+  await assert.rejects(late, UsageError);
+  assert.equal(await has(1), false);
+});
+
+test('statements that are queued behind a stray COMMIT do not run', async () => {
+  const work = async () => {
+    const db = await enlist(pool);
+    await Promise.allSettled([db.query('COMMIT'), db.query('INSERT INTO numbers VALUES (2)')]);
+  };
+  await assert.rejects(synod.transaction(work), UsageError);
+  assert.equal(await has(2), false);
+});
+
+test('an aborted request rolls its callee back', async (t) => {
+  const [written, aborted] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
+  const server = createServer(
+    synod.join(async (_, __, txn) => {
+      await insert(3);
+      txn.signal.addEventListener('abort', () => aborted.resolve());
+      written.resolve();
+    }),
+  ).listen(0);
+  t.after(() => server.close().closeAllConnections());
+  await once(server, 'listening');
+  const controller = new AbortController();
+  const url = `http://localhost:${(server.address() as AddressInfo).port}`;
+  const running = synod.transaction((txn) => txn.fetch(url), { signal: controller.signal });
+  await written.promise;
+  controller.abort();
+  await assert.rejects(running, { name: 'AbortError' });
+  await aborted.promise;
+  await synod.transaction(() => insert(3));
+});
+
+test('the first response of a callee decides', async (t) => {
+  const server = createServer(
+    synod.join(async (_, response) => {
+      await insert(5);
+      response.statusCode = 409;
+      response.end('sold out');
+      response.statusCode = 200;
+      assert.throws(() => response.setHeader('late', response.headersSent.toString()));
+      response.end();
+    }),
+  ).listen(0);
+  t.after(() => server.close().closeAllConnections());
+  await once(server, 'listening');
+  const url = `http://localhost:${(server.address() as AddressInfo).port}`;
+  await assert.rejects(
+    synod.transaction((txn) => txn.fetch(url)),
+    /409/,
+  );
+  assert.equal(await has(5), false);
+});
+
+test('only detached work can begin a transaction after its own has ended', async () => {
+  const { promise: ended, resolve } = Promise.withResolvers<void>();
+  const later = (n: number) => ended.then(() => synod.transaction(() => insert(n)));
+  const tasks = await synod.transaction(() => [later(6), synod.detach(() => later(7))]);
+  resolve();
+  await Promise.allSettled(tasks);
+  assert.deepEqual([await has(6), await has(7)], [false, true]);
+});
+
+test('an ignored failure of a nested transaction or a step prevents the commit', async () => {
+  const fail = () => Promise.reject(new Error('failed'));
+  const nested = () => insert(4).then(() => synod.transaction(fail).catch(() => {}));
+  await assert.rejects(synod.transaction(nested), /failed/);
+  const step = synod.step('failing', { try: fail, cancel() {} });
+  await assert.rejects(
+    synod.transaction(() => insert(4).then(() => step(null).catch(() => {}))),
+    AbortedError,
+  );
+  assert.equal(await has(4), false);
+});
