@@ -51,6 +51,8 @@ install_cxx_tools() {
     { command -v make && command -v g++; } >/dev/null || install_packages make g++
 }
 
+install_openssl() { pkg-config --exists openssl || install_packages libssl-dev pkg-config; }
+
 install_servers() {
     if ! compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null; then
         install_packages postgresql-common
@@ -85,7 +87,7 @@ install_kafka() {
     directory=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/kafka-$version")
     export KAFKA_LIBS=$directory/libs
     install_cxx_tools
-    pkg-config --exists openssl || install_packages libssl-dev pkg-config
+    install_openssl
     command -v java >/dev/null || install_packages default-jre-headless
     export CLOUDEVENTS_SDK=$directory/cloudevents-2.2.0
     if [ ! -d "$CLOUDEVENTS_SDK" ]; then
@@ -168,6 +170,45 @@ install_rabbitmq() {
     install_from_conda_forge "$prefix" "rabbitmq-server=$version"
     PATH=$prefix/lib/rabbitmq/sbin:$prefix/lib/erlang/bin:$PATH:$prefix/bin
     command -v rabbitmq-server >/dev/null || die "no rabbitmq-server in $prefix; delete the directory to install it again"
+}
+
+# Builds the SDK's wheel, and installs it with the locked packages in SDK_PYTHON/venv.
+install_sdk-python() {
+    export SDK_PYTHON
+    SDK_PYTHON=$(realpath -m "${CARGO_TARGET_DIR:-target}/sdk/python")
+    python3 -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' || install_packages python3-venv
+    if ! cmp -s tests/sdk/python/requirements.txt "$SDK_PYTHON/requirements.txt"; then
+        python3 -m venv --clear "$SDK_PYTHON/venv"
+        "$SDK_PYTHON/venv/bin/pip" install --quiet --no-deps --requirement tests/sdk/python/requirements.txt
+        cp tests/sdk/python/requirements.txt "$SDK_PYTHON"
+    fi
+    "$SDK_PYTHON/venv/bin/pip" wheel --quiet --no-build-isolation --wheel-dir "$SDK_PYTHON" participant/sdk/python
+    "$SDK_PYTHON/venv/bin/pip" install --quiet --force-reinstall "$SDK_PYTHON"/*.whl
+}
+
+# Builds the SDK's tarball in SDK_TYPESCRIPT/sdk, and installs it with the locked packages in SDK_TYPESCRIPT/adapter. Debian's
+# Node.js is older than the oldest maintained version.
+install_sdk-typescript() {
+    local prefix name
+    [ -n "${SDK_PYTHON:-}" ] || install_sdk-python # One test uses both.
+    export SDK_TYPESCRIPT
+    SDK_TYPESCRIPT=$(realpath -m "${CARGO_TARGET_DIR:-target}/sdk/typescript")
+    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/nodejs-22.22")
+    install_from_conda_forge "$prefix" nodejs=22.22
+    PATH=$prefix/bin:$PATH
+    mkdir -p "$SDK_TYPESCRIPT"/{sdk,adapter}
+    rm -rf "$SDK_TYPESCRIPT"/{sdk/{dist,src,test},adapter/*.ts}
+    cp -r participant/sdk/typescript/. "$SDK_TYPESCRIPT/sdk"
+    cp participant/sdk/vectors.json "$SDK_TYPESCRIPT"
+    cp -r tests/sdk/typescript/. "$SDK_TYPESCRIPT/adapter"
+    for name in sdk adapter; do
+        cmp -s "$SDK_TYPESCRIPT/$name"/{package-lock.json,node_modules/.installed} || (
+            cd "$SDK_TYPESCRIPT/$name" && npm ci --silent --ignore-scripts && cp package-lock.json node_modules/.installed)
+    done
+    env -C "$SDK_TYPESCRIPT/sdk" npm pack --silent
+    mkdir -p "$SDK_TYPESCRIPT/adapter/node_modules/synod"
+    tar -xzf "$SDK_TYPESCRIPT"/sdk/*.tgz --strip-components 1 -C "$SDK_TYPESCRIPT/adapter/node_modules/synod"
+    env -C "$SDK_TYPESCRIPT/adapter" npm run --silent generate
 }
 
 # A minimal Rust toolchain lacks both.
