@@ -26,7 +26,7 @@ pub(super) type Reply = Result<Value, Failure>;
 
 /// The connection is of no further use. Its scope, if it has one, fails.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Closed;
+pub(super) struct ConnectionClosed;
 
 /// A client that has completed its handshake.
 pub struct Client {
@@ -55,7 +55,7 @@ impl Client {
         Some(client)
     }
 
-    async fn handshake(&mut self, token: Option<&str>) -> Result<(), Closed> {
+    async fn handshake(&mut self, token: Option<&str>) -> Result<(), ConnectionClosed> {
         let Request::Hello { version, nonce } = self.receive().await? else {
             return Err(self.reject("the first request must be `hello`").await);
         };
@@ -82,7 +82,7 @@ impl Client {
     }
 
     /// Returns the next request. Malformed input gets an error, and closes the connection. Cancel safe.
-    pub(super) async fn receive(&mut self) -> Result<Request, Closed> {
+    pub(super) async fn receive(&mut self) -> Result<Request, ConnectionClosed> {
         let left = self.max_line_bytes.saturating_sub(self.line.len()) as u64;
         let read = (&mut self.io).take(left).read_until(b'\n', &mut self.line).await;
         let line = std::mem::take(&mut self.line);
@@ -92,13 +92,13 @@ impl Client {
                 Err(error) => format!("malformed request: {error}"),
             },
             _ if line.len() == self.max_line_bytes => format!("a request has at most {} bytes", line.len()),
-            _ => return Err(Closed),
+            _ => return Err(ConnectionClosed),
         };
         Err(self.reject(&problem).await)
     }
 
     /// Awaits the work of a request, unless the client disconnects or sends another one.
-    pub(super) async fn attend<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Closed> {
+    pub(super) async fn attend<T>(&mut self, work: impl Future<Output = T>) -> Result<T, ConnectionClosed> {
         tokio::select! {
             biased;
             done = work => return Ok(done),
@@ -109,12 +109,12 @@ impl Client {
             .await)
     }
 
-    pub(super) async fn send(&mut self, reply: Reply) -> Result<(), Closed> {
+    pub(super) async fn send(&mut self, reply: Reply) -> Result<(), ConnectionClosed> {
         self.send_with(reply, json!({})).await
     }
 
     /// Sends a reply that has the fields of `common` even if it is an error.
-    pub(super) async fn send_with(&mut self, reply: Reply, common: Value) -> Result<(), Closed> {
+    pub(super) async fn send_with(&mut self, reply: Reply, common: Value) -> Result<(), ConnectionClosed> {
         let mut reply = reply.unwrap_or_else(|failure| json!(failure));
         if let (Some(reply), Value::Object(common)) = (reply.as_object_mut(), common) {
             reply.extend(common);
@@ -127,8 +127,8 @@ impl Client {
         };
         timeout(WRITE_TIMEOUT, writing)
             .await
-            .map_err(|_| Closed)?
-            .map_err(|_| Closed)
+            .map_err(|_| ConnectionClosed)?
+            .map_err(|_| ConnectionClosed)
     }
 
     /// Tells the client that the agent is at its limit, and disconnects.
@@ -140,9 +140,9 @@ impl Client {
     }
 
     /// Reports a violation of the protocol.
-    pub(super) async fn reject(&mut self, problem: &str) -> Closed {
+    pub(super) async fn reject(&mut self, problem: &str) -> ConnectionClosed {
         _ = self.send(Err(Failure::invalid(problem))).await;
-        Closed
+        ConnectionClosed
     }
 }
 

@@ -15,7 +15,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::error::BoxError;
 use crate::inbox::{Delivery, Inbox, InboxError};
 use crate::metrics::MessageMetrics;
-use crate::outbox::store::{OutboxStore, Queue, STEPS_CONSUMER};
+use crate::outbox::store::{OutboxStore, Queue};
 use crate::outbox::{Consumer, Outbox, SendError};
 use crate::random::random_u64;
 use crate::resource::{BranchContext, PrepareResult, ResourceError};
@@ -89,14 +89,6 @@ pub(super) trait Database: Send + Sync {
     fn add_metrics(&self, metrics: Option<Box<MessageMetrics>>) -> Box<MessageMetrics>;
 }
 
-/// Returns the queue of a step's confirms and cancels, as [`Steps`] names it.
-pub(super) fn step_queue(service: &str, step: &str) -> Queue {
-    Queue {
-        consumer: STEPS_CONSUMER.to_owned(),
-        topic: format!("{STEPS_CONSUMER}:{service}:{step}"),
-    }
-}
-
 pub(super) trait Store: StepStore + BarrierStore + ScriptStore {}
 
 impl<S: StepStore + BarrierStore + ScriptStore> Store for S {}
@@ -108,14 +100,14 @@ pub(super) struct SqlDatabase<S: Store> {
     attached: Option<(Attached<S>, Steps<S>)>,
     barrier: Barrier<S>,
     fingerprint: Mutex<Option<(Instant, [i64; 2])>>,
-    listing: Arc<Listing>,
+    listing: Arc<BranchListing>,
 }
 
 /// The latest list of prepared branches, and when its query began. Votes that wait for one query share the next.
 #[derive(Default)]
-struct Listing(Mutex<Option<(Instant, Arc<BTreeSet<BranchId>>)>>);
+struct BranchListing(Mutex<Option<(Instant, Arc<BTreeSet<BranchId>>)>>);
 
-impl Listing {
+impl BranchListing {
     async fn read(&self, store: &impl OutboxStore) -> Result<Arc<BTreeSet<BranchId>>, ResourceError> {
         let asked_at = Instant::now();
         let mut latest = self.0.lock().await;
@@ -162,16 +154,16 @@ impl<S: Store> SqlDatabase<S> {
 }
 
 /// Stands for an [`ExternalBranch`] in its scope.
-struct Unverified<S: Store> {
+struct UnverifiedBranch<S: Store> {
     branch: Arc<ExternalBranch>,
     database: Attached<S>,
-    listing: Arc<Listing>,
+    listing: Arc<BranchListing>,
     context: BranchContext,
     work: WorkGuard,
     _released: DropGuard,
 }
 
-impl<S: Store> IdleBranch for Unverified<S> {
+impl<S: Store> IdleBranch for UnverifiedBranch<S> {
     /// Votes only for a branch that the agent's own connection lists as prepared (T24).
     fn prepare(self: Box<Self>) -> BoxFuture<'static, Result<PrepareResult, ResourceError>> {
         Box::pin(async move {
@@ -238,7 +230,7 @@ impl<S: Store> Database for SqlDatabase<S> {
                 tag: enlistment.tag,
                 has_voted: AtomicBool::new(false),
             });
-            let unverified: Box<dyn IdleBranch> = Box::new(Unverified {
+            let unverified: Box<dyn IdleBranch> = Box::new(UnverifiedBranch {
                 branch: branch.clone(),
                 database: database.clone(),
                 listing: self.listing.clone(),

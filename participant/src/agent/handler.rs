@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::connection::{Client, Closed, Reply};
+use super::connection::{Client, ConnectionClosed, Reply};
 use super::database::Database;
 use super::protocol::{AppError, BarrierRequest, Failure, Request};
 use super::queue::Worker;
@@ -22,7 +22,11 @@ use crate::stores::sql::scripts::{Enlistment, Record};
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves `next`.
-pub(super) async fn run_job(service: &Service, client: &mut Client, worker: &Worker) -> Result<(), Closed> {
+pub(super) async fn run_job(
+    service: &Service,
+    client: &mut Client,
+    worker: &Worker,
+) -> Result<(), ConnectionClosed> {
     let next = async {
         tokio::select! {
             job = timeout(POLL_TIMEOUT, worker.next()) => job.ok(),
@@ -53,7 +57,7 @@ pub(super) async fn guard(
     service: &Service,
     client: &mut Client,
     request: BarrierRequest,
-) -> Result<(), Closed> {
+) -> Result<(), ConnectionClosed> {
     let BarrierRequest {
         database,
         id,
@@ -127,7 +131,7 @@ impl<'a> Handler<'a> {
         client: &mut Client,
         opening: Value,
         mut on_timeout: impl FnMut(),
-    ) -> Result<Option<AppError>, Closed> {
+    ) -> Result<Option<AppError>, ConnectionClosed> {
         let _open = self.service.open_scope();
         let timeout_ms = u64::try_from(DEFAULT_HANDLER_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
         client

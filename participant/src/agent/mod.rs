@@ -37,11 +37,11 @@ use crate::session::Participant;
 use crate::stores::mysql::MySqlOptions;
 use crate::stores::postgres::PostgresOptions;
 use crate::stores::sql::AgentLimits;
-use connection::Closed;
+use connection::ConnectionClosed;
 use database::{Database, SqlDatabase};
 use protocol::{Failure, Request};
 use queue::Worker;
-use service::{Counted, Service};
+use service::{GaugeGuard, Service};
 
 pub use connection::Client;
 pub use database::Running;
@@ -197,16 +197,20 @@ impl Agent {
 
     /// Serves a client until it disconnects, or the agent shuts down.
     pub async fn serve(&self, mut client: Client) {
-        let (_connected, mut worker) = (Counted::new(&self.client_count), None);
+        let (_connected, mut worker) = (GaugeGuard::new(&self.client_count), None);
         while self.serve_request(&mut client, &mut worker).await.is_ok() {}
     }
 
     /// Serves a request outside a scope, and the whole scope if it opens one.
-    async fn serve_request(&self, client: &mut Client, worker: &mut Option<Worker>) -> Result<(), Closed> {
+    async fn serve_request(
+        &self,
+        client: &mut Client,
+        worker: &mut Option<Worker>,
+    ) -> Result<(), ConnectionClosed> {
         let service = &self.service;
         let request = tokio::select! {
             biased;
-            () = service.shutdown.cancelled() => return Err(Closed),
+            () = service.shutdown.cancelled() => return Err(ConnectionClosed),
             request = client.receive() => request?,
         };
         match (request, &worker) {

@@ -11,7 +11,7 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::database::{Database, Running, step_queue};
+use super::database::{Database, Running};
 use super::protocol::{Failure, Subject};
 use super::queue::JobQueue;
 use crate::error::BoxError;
@@ -20,6 +20,7 @@ use crate::locks::{Lease, LeaseOptions, LockError};
 use crate::outbox::store::Queue;
 use crate::outbox::{Consumer, check_name, sink_fn};
 use crate::session::Participant;
+use crate::steps::external::step_queue;
 
 /// The time for which the locks of a killed agent remain held.
 const LEASE_TTL: Duration = Duration::from_secs(5);
@@ -46,16 +47,16 @@ pub(super) struct Service {
 }
 
 /// Decrements a gauge when it is dropped.
-pub(super) struct Counted(Gauge);
+pub(super) struct GaugeGuard(Gauge);
 
-impl Counted {
+impl GaugeGuard {
     pub(super) fn new(gauge: &Gauge) -> Self {
         gauge.inc();
         Self(gauge.clone())
     }
 }
 
-impl Drop for Counted {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.0.dec();
     }
@@ -75,8 +76,8 @@ impl Service {
         }
     }
 
-    pub(super) fn open_scope(&self) -> Counted {
-        Counted::new(&self.scope_count)
+    pub(super) fn open_scope(&self) -> GaugeGuard {
+        GaugeGuard::new(&self.scope_count)
     }
 
     pub(super) fn participant(&self) -> Result<&Participant, Failure> {

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use super::connection::{Client, Closed, Reply};
+use super::connection::{Client, ConnectionClosed, Reply};
 use super::database::{Database, ExternalBranch};
 use super::protocol::{AppError, Begin, Failure, FailureKind, Headers, Request};
 use super::service::Service;
@@ -48,7 +48,11 @@ struct Work<'a> {
     locks: BTreeMap<String, Lock>,
 }
 
-pub(super) async fn initiate(service: &Service, client: &mut Client, begin: Begin) -> Result<(), Closed> {
+pub(super) async fn initiate(
+    service: &Service,
+    client: &mut Client,
+    begin: Begin,
+) -> Result<(), ConnectionClosed> {
     let participant = service
         .participant()
         .and_then(|one| Ok(one.check_available().map(|()| one)?));
@@ -84,7 +88,7 @@ pub(super) async fn initiate(service: &Service, client: &mut Client, begin: Begi
             _ = timeout(ROLLBACK_WAIT, txn.abort(&error.to_string())).await;
             Err(explain(&handle, &branches, error).await)
         }
-        Err(Closed) => {
+        Err(ConnectionClosed) => {
             _ = timeout(ROLLBACK_WAIT, txn.abort(DISCONNECTED)).await;
             Err(Failure::invalid(DISCONNECTED))
         }
@@ -105,7 +109,7 @@ pub(super) async fn join(
     client: &mut Client,
     method: &str,
     headers: Headers,
-) -> Result<(), Closed> {
+) -> Result<(), ConnectionClosed> {
     let accepted = service.participant().and_then(|participant| {
         let method = Method::from_bytes(method.as_bytes()).map_err(Failure::invalid)?;
         participant
@@ -123,16 +127,16 @@ pub(super) async fn join(
     };
     let call = accepted.join();
     let mut work = Work::new(service, &call, None, headers);
-    let failure = |ended: &Result<Option<AppError>, Closed>| match ended {
+    let failure = |ended: &Result<Option<AppError>, ConnectionClosed>| match ended {
         Ok(error) => error.as_ref().map(ToString::to_string),
-        Err(Closed) => Some(DISCONNECTED.to_owned()),
+        Err(ConnectionClosed) => Some(DISCONNECTED.to_owned()),
     };
     let (served, headers) = accepted.serve(work.run(client), failure).await;
     let (branches, _) = work.close();
     let reply = match served {
         Ok(Ok(None)) => Ok(Ok(json!({}))),
         Ok(Ok(Some(error))) => Ok(Err(explain(&call, &branches, &error).await)),
-        Ok(Err(Closed)) | Err(Error::Panicked(_)) => Err(Closed),
+        Ok(Err(ConnectionClosed)) | Err(Error::Panicked(_)) => Err(ConnectionClosed),
         Err(error) => Ok(Err(error.into())),
     };
     if !matches!(reply, Ok(Ok(_))) {
@@ -200,7 +204,7 @@ impl<'a> Work<'a> {
     }
 
     /// Replies to `begin` or `join`, and serves requests until `end`, whose error it returns.
-    async fn run(&mut self, client: &mut Client) -> Result<Option<AppError>, Closed> {
+    async fn run(&mut self, client: &mut Client) -> Result<Option<AppError>, ConnectionClosed> {
         let _open = self.service.open_scope();
         client
             .send(Ok(

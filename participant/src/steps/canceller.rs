@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::store::StepStore;
 use super::{dispatch, intents};
+use crate::outbox::store::STEPS_CONSUMER;
 use crate::outbox::{DeadLetterPolicy, Relay};
 use crate::resource::ResourceError;
 use crate::transaction::Attached;
@@ -115,6 +116,11 @@ impl<S: StepStore> Canceller<S> {
     fn released(&self) -> MutexGuard<'_, BTreeSet<StepId>> {
         self.released.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Returns the topic of a service's intents.
+pub(super) fn intent_topic(service: &str) -> String {
+    format!("{STEPS_CONSUMER}:{service}")
 }
 
 /// Returns the topic of a step's confirms and cancels, given that of the intents.

@@ -7,9 +7,19 @@ use serde_json::value::RawValue;
 use synod_participant_core::step::barrier::Action;
 
 use super::barrier_store::BarrierRow;
+use super::canceller::{intent_topic, step_topic};
 use super::dispatch::{Body, checked_body};
 use super::{Barrier, BarrierError, BarrierStore, Phase, StepId, StepStore, Steps, json};
+use crate::outbox::store::{Queue, STEPS_CONSUMER};
 use crate::transaction::{Error, PendingTry, TransactionHandle};
+
+/// Returns the queue of a step's confirms and cancels.
+pub(crate) fn step_queue(service: &str, step: &str) -> Queue {
+    Queue {
+        consumer: STEPS_CONSUMER.to_owned(),
+        topic: step_topic(&intent_topic(service), step),
+    }
+}
 
 pub(crate) struct TryRequest {
     pub(crate) step: String,

@@ -297,7 +297,7 @@ impl<S: StepStore> StepsBuilder<S> {
                 self.name
             )));
         }
-        let (topic, registry) = (format!("{STEPS_CONSUMER}:{}", self.name), Arc::new(self.registry));
+        let (topic, registry) = (canceller::intent_topic(&self.name), Arc::new(self.registry));
         let consumer = (self.configure)(Consumer::new(STEPS_CONSUMER, dispatch::sink(registry.clone())));
         let policy = consumer.options.policy;
         let mut outbox = Outbox::builder(&self.database);
