@@ -124,6 +124,8 @@ where
             Err(rejected) => return Box::pin(std::future::ready(Ok(rejected.into_response()))),
         };
         call.attach(request.extensions_mut());
+        // A service to which the handler passed this on would join too, and its vote would be lost.
+        request.headers_mut().remove(CONTEXT_HEADER);
         let handler = self.inner.call(request);
         Box::pin(async move {
             let failure = |response: &Response| {

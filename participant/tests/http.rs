@@ -179,7 +179,9 @@ async fn write_handler(State(database): State<Database>, txn: IncomingCall) -> R
 
 /// Returns `/status/{status}`, which writes the row and responds with that status.
 fn status_route() -> Router<Database> {
-    let handler = async |database, txn, Path(status): Path<u16>| {
+    let handler = async |database, txn, Path(status): Path<u16>, headers: HeaderMap| {
+        // A service to which it was passed on would join, and its vote would be lost.
+        assert!(!headers.contains_key(CONTEXT_HEADER));
         write_handler(database, txn).await?;
         Ok::<_, Error>((
             StatusCode::from_u16(status).unwrap(),
@@ -268,7 +270,7 @@ async fn send_preserves_the_response_and_every_response_is_uncacheable() {
     for status in [200, 201, 299, 409] {
         let url = format!("{address}/status/{status}?a=b%20c");
         let txn = fixture.begin().await;
-        // A handler may copy its own request's headers to a nested call.
+        // The request may have such a header already.
         let request = fixture
             .client
             .post(format!("{url}#top"))

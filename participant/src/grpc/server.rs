@@ -103,6 +103,8 @@ where
             Err(rejected) => return Box::pin(async move { Ok(Status::from(rejected).into_http()) }),
         };
         call.attach(request.extensions_mut());
+        // A service to which the handler passed this on would join too, and its vote would be lost.
+        request.headers_mut().remove(CONTEXT_HEADER);
         let method = self.inner.call(request);
         Box::pin(async move {
             let (result, headers) = call.serve(method, failure).await;

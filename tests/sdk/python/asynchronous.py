@@ -8,7 +8,7 @@ import httpx
 import synod
 import synod.httpx
 from common import INTEGRATION, PEER, URLS, Entry, failure, options, reset, sqlalchemy_url
-from fastapi import FastAPI, Response
+from fastapi import FastAPI, Request, Response
 from synod.asgi import SynodMiddleware
 
 client, kept = synod.AsyncClient(), []
@@ -122,7 +122,8 @@ app.add_middleware(SynodMiddleware)
 
 @app.post("/join")
 @client.join
-async def join(body: dict) -> Response:
+async def join(body: dict, request: Request) -> Response:
+    assert "synod-context-bin" not in request.headers
     return Response(status_code=await work(body["ops"]))
 
 

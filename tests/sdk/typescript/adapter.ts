@@ -173,6 +173,7 @@ async function respond(request: IncomingMessage, response: ServerResponse): Prom
 
 function join(request: IncomingMessage, response: ServerResponse, next?: (error?: unknown) => void): void {
   initiator.join(async () => {
+    if (request.headers['synod-context-bin']) throw new Error('the handler sees the context');
     const { ops } = (await json(request)) as Body;
     await work(ops);
     response.writeHead(Number(ops.find((op) => op.status)?.status ?? 200)).end();

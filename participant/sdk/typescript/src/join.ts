@@ -15,6 +15,8 @@ export async function join(
 ): Promise<void> {
   const { traceparent, tracestate, 'synod-context-bin': context } = request.headers;
   const headers = { traceparent, tracestate, 'synod-context-bin': context, ...agent.traceHeaders() };
+  // A service to which the handler passed it on would join too, and its vote would be lost.
+  delete request.headers['synod-context-bin'];
   const caller = new AbortController();
   response.once(
     'close',

@@ -14,7 +14,9 @@ from ._scope import Scope, trace_headers
 
 T = TypeVar("T")
 
-HEADERS = ("synod-context-bin", "traceparent", "tracestate")
+# Hidden from the application: a service to which a view passed it on would join too, and its vote would be lost.
+CONTEXT_HEADER = "synod-context-bin"
+HEADERS = (CONTEXT_HEADER, "traceparent", "tracestate")
 
 incoming: ContextVar["IncomingRequest | None"] = ContextVar("synod_request", default=None)
 

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
-from ._incoming import HEADERS, IncomingRequest, Verdict, incoming
+from ._incoming import CONTEXT_HEADER, HEADERS, IncomingRequest, Verdict, incoming
 from ._io import Blocking, run
 
 _Message = MutableMapping[str, Any]
@@ -25,6 +25,7 @@ class SynodMiddleware:
         for name, value in _decode(scope["headers"]):
             if name in HEADERS:
                 headers[name] = f"{headers[name]},{value}" if name in headers else value
+        scope["headers"] = [pair for pair in scope["headers"] if pair[0] != CONTEXT_HEADER.encode()]
         request, is_replaced = IncomingRequest(scope["method"], headers), False
 
         async def send_with_vote(message: _Message) -> None:

@@ -5,7 +5,7 @@ from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from ._errors import UsageError
-from ._incoming import HEADERS, IncomingRequest, Verdict, incoming
+from ._incoming import CONTEXT_HEADER, HEADERS, IncomingRequest, Verdict, incoming
 from ._io import run
 
 
@@ -18,6 +18,7 @@ class SynodMiddleware:
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         keys = {name: "HTTP_" + name.upper().replace("-", "_") for name in HEADERS}
         headers = {name: environ[key] for name, key in keys.items() if key in environ}
+        environ.pop(keys[CONTEXT_HEADER], None)
         request, verdict = IncomingRequest(environ["REQUEST_METHOD"], headers), Verdict([], None)
         request.allows_async = False
 
