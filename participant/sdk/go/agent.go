@@ -1,0 +1,202 @@
+package synod
+
+// Connections to the agent. participant/sdk/protocol.md specifies what they carry.
+
+import (
+	"bufio"
+	"context"
+	"crypto/hmac"
+	"crypto/rand"
+	"crypto/sha256"
+	"crypto/tls"
+	"encoding/hex"
+	"encoding/json"
+	"fmt"
+	"net"
+	"net/url"
+	"strings"
+	"time"
+)
+
+const (
+	protocolVersion = 1
+	maxIdleChannels = 32
+	// For connecting, and for a request that the agent answers from memory.
+	agentTimeout = 5 * time.Second
+	// After the deadline, the agent may still wait 15 s for an outcome.
+	endGrace = 20 * time.Second
+)
+
+type request map[string]any
+
+// reply has the fields of every reply.
+type reply struct {
+	Error, Message, Reason                       string
+	Status                                       int
+	Nonce, Proof, GTID, Call, ID, Token, Outcome string
+	Key                                          string
+	TimeoutMS                                    int64 `json:"timeout_ms"`
+	RanStep                                      bool  `json:"ran_step"`
+	Scripts
+	Headers  map[string]string
+	Output   *string
+	Delivery *delivery `json:"-"`
+	Step     *stepJob
+}
+
+// UnmarshalJSON tells an error's message from a message to consume, which have the same name.
+func (r *reply) UnmarshalJSON(data []byte) error {
+	type plain reply
+	both := struct {
+		*plain
+		Message json.RawMessage
+	}{plain: (*plain)(r)}
+	switch err := json.Unmarshal(data, &both); {
+	case err != nil || both.Message == nil:
+		return err
+	case r.Error != "":
+		return json.Unmarshal(both.Message, &r.Message)
+	}
+	return json.Unmarshal(both.Message, &r.Delivery)
+}
+
+type channel struct {
+	net.Conn
+	lines *bufio.Reader
+}
+
+// request returns the reply even if it is an error. If none arrives it closes the channel, because a late one would be
+// taken for the next.
+func (ch *channel) request(ctx context.Context, req request, wait time.Duration) (r reply, err error) {
+	line, err := json.Marshal(req)
+	if err != nil {
+		return r, err
+	}
+	if ctx.Done() != nil {
+		stop := context.AfterFunc(ctx, func() { ch.Close() })
+		defer func() {
+			if !stop() {
+				err = context.Cause(ctx)
+			}
+		}()
+	}
+	ch.SetDeadline(time.Now().Add(wait))
+	if _, err = ch.Write(append(line, '\n')); err == nil {
+		if line, err = ch.lines.ReadBytes('\n'); err == nil {
+			err = r.UnmarshalJSON(line)
+		}
+	}
+	if err != nil {
+		ch.Close()
+		return reply{}, lost(err)
+	}
+	if r.Error == "" {
+		return r, nil
+	}
+	failure := &Error{Kind: ErrAborted, Status: r.Status, Message: r.Message, Reason: r.Reason}
+	switch r.Error {
+	case "retry":
+		failure.Kind = ErrRetryable
+	case "in_doubt":
+		failure.Kind = ErrInDoubt
+	}
+	return r, failure
+}
+
+// open sends a request that is safe to repeat, and returns its channel for the rest of the scope.
+func (c *Client) open(ctx context.Context, req request, wait time.Duration) (*channel, reply, error) {
+	for {
+		var ch *channel
+		var err error
+		isNew := false
+		select {
+		case ch = <-c.idle:
+		default:
+			if ch, err = c.connect(ctx); err != nil {
+				return nil, reply{}, err
+			}
+			isNew = true
+		}
+		r, err := ch.request(ctx, req, wait)
+		if err == nil {
+			return ch, r, nil
+		}
+		ch.Close()
+		if isLost(err) {
+			c.failureCount.Add(1)
+			c.Close()
+		}
+		if isNew || !isLost(err) {
+			return nil, r, err
+		}
+	}
+}
+
+func (c *Client) release(ch *channel) {
+	select {
+	case c.idle <- ch:
+	default:
+		ch.Close()
+	}
+}
+
+func (c *Client) connect(ctx context.Context) (*channel, error) {
+	addresses := strings.Split(c.config.Agent, ",")
+	var problems []string
+	first := c.failureCount.Load()
+	for offset := range uint64(len(addresses)) {
+		ch, err := c.dial(ctx, strings.TrimSpace(addresses[(first+offset)%uint64(len(addresses))]))
+		if ctx.Err() != nil && err != nil {
+			return nil, context.Cause(ctx)
+		} else if !isLost(err) {
+			c.failureCount.Store(first + offset)
+			return ch, err
+		}
+		problems = append(problems, err.(*Error).Message)
+	}
+	return nil, retryable(strings.Join(problems, "; ") + "; check SYNOD_AGENT")
+}
+
+func (c *Client) dial(ctx context.Context, address string) (*channel, error) {
+	var conn net.Conn
+	dialer := &net.Dialer{Timeout: agentTimeout}
+	target, err := url.Parse(address)
+	switch {
+	case err == nil && target.Scheme == "unix":
+		conn, err = dialer.DialContext(ctx, "unix", target.Path)
+	case err == nil && target.Scheme == "tcp" && target.User.Username() != "":
+		conn, err = dialer.DialContext(ctx, "tcp", target.Host)
+	case err == nil && target.Scheme == "tls" && c.config.TLS != nil:
+		conn, err = (&tls.Dialer{NetDialer: dialer, Config: c.config.TLS}).DialContext(ctx, "tcp", target.Host)
+	default:
+		return nil, misuse("the agent's address must be unix:///PATH, tcp://TOKEN@HOST:PORT, or tls://HOST:PORT with Config.TLS")
+	}
+	if err != nil {
+		return nil, lost(err)
+	}
+	ch := &channel{conn, bufio.NewReader(conn)}
+	if err := ch.handshake(ctx, target.User.Username()); err != nil {
+		ch.Close()
+		return nil, err
+	}
+	return ch, nil
+}
+
+func (ch *channel) handshake(ctx context.Context, token string) error {
+	nonce := rand.Text()
+	hello, err := ch.request(ctx, request{"op": "hello", "version": protocolVersion, "nonce": nonce}, agentTimeout)
+	if err != nil || token == "" {
+		return err
+	}
+	r, err := ch.request(ctx, request{"op": "authenticate", "proof": proof(token, "sdk", nonce, hello.Nonce)}, agentTimeout)
+	if err == nil && !hmac.Equal([]byte(r.Proof), []byte(proof(token, "agent", nonce, hello.Nonce))) {
+		return misuse("the process at the agent's address does not know the token")
+	}
+	return err
+}
+
+func proof(token, side, sdkNonce, agentNonce string) string {
+	mac := hmac.New(sha256.New, []byte(token))
+	fmt.Fprintf(mac, "%s:%s:%s", side, sdkNonce, agentNonce)
+	return hex.EncodeToString(mac.Sum(nil))
+}

@@ -1,0 +1,203 @@
+package synod
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"runtime/debug"
+	"strings"
+	"sync"
+	"time"
+)
+
+const (
+	// The agent replies to `next` after 5 s at the latest.
+	pollTimeout    = 10 * time.Second
+	reconnectDelay = 250 * time.Millisecond
+)
+
+// Event is a message to publish. Publishing is one SQL statement, so it works in any local transaction.
+type Event struct {
+	Topic string
+	// Messages with the same topic and key are delivered in the order of their commits.
+	Key string
+	// Body is sent as it is if it is a []byte or a string, and otherwise as JSON.
+	Body    any
+	Headers map[string]string
+	// DeliverAt delays the message.
+	DeliverAt time.Time
+	// Schema is the PostgreSQL schema of Synod's tables, if it is not "synod".
+	Schema string
+}
+
+// SQL returns the statement that publishes the event. In a transaction, it adds the trace context.
+func (e Event) SQL(ctx context.Context, engine Engine) (query string, args []any, err error) {
+	headers := map[string]string{}
+	if s := scopeOf(ctx); s != nil {
+		headers = s.client.traceHeaders(ctx)
+	}
+	var body []byte
+	switch value := e.Body.(type) {
+	case []byte:
+		body = append([]byte{}, value...)
+	case string:
+		body = []byte(value)
+	default:
+		headers["content-type"] = "application/json"
+		if body, err = json.Marshal(value); err != nil {
+			return "", nil, err
+		}
+	}
+	maps.Copy(headers, e.Headers)
+	encoded, err := json.Marshal(headers)
+	var key, due any
+	if e.Key != "" {
+		key = e.Key
+	}
+	if !e.DeliverAt.IsZero() {
+		due = e.DeliverAt.UTC().Format("2006-01-02 15:04:05.999999")
+	}
+	query = "CALL synod_publish(?, ?, ?, ?, ?)"
+	if engine == Postgres {
+		query = `SELECT "` + strings.ReplaceAll(cmp.Or(e.Schema, "synod"), `"`, `""`) +
+			`".publish($1::text, $2::bytea, $3::text, $4::text::jsonb, $5::text::timestamp AT TIME ZONE 'UTC')`
+	}
+	return query, []any{e.Topic, body, key, string(encoded), due}, err
+}
+
+// Message is what a consumer receives.
+type Message struct {
+	Source string
+	// ID is unique within the source. Use it as the idempotency key of effects outside the database.
+	ID        string
+	Topic     string
+	Key, Body []byte
+	Headers   map[string]string
+	// Time is zero if the source gave none.
+	Time    time.Time
+	Attempt int
+}
+
+type delivery struct {
+	Message
+	TimeMS *int64 `json:"time_ms"`
+}
+
+// Consumer handles the messages of a topic.
+type Consumer struct {
+	Topic string
+	// Handle must enlist its database, also to ignore a message. What it writes there takes effect exactly once, in order
+	// per key. After an error, the message is retried, and in the end becomes a dead letter. See also [ErrPermanent].
+	Handle func(ctx context.Context, message Message) error
+	// Database is the name of the database at the agent, if it has several.
+	Database string
+	// Concurrency is the number of handlers that run at once in this process. It defaults to 4.
+	Concurrency int
+}
+
+// Consume registers a consumer for [Client.StartWorkers]. It panics if the topic has one already.
+func (c *Client) Consume(consumer Consumer) {
+	c.subscribe(subscription{"topic", consumer.Topic, consumer.Database, consumer.Concurrency,
+		func(ctx context.Context, job reply) error {
+			if ms := job.Delivery.TimeMS; ms != nil {
+				job.Delivery.Time = time.UnixMilli(*ms)
+			}
+			return consumer.Handle(ctx, job.Delivery.Message)
+		}})
+}
+
+type subscription struct {
+	kind, name, database string
+	concurrency          int
+	handle               func(ctx context.Context, job reply) error
+}
+
+func (c *Client) subscribe(sub subscription) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.hasWorkers {
+		panic(fmt.Sprintf("synod: register the %s %q before StartWorkers", sub.kind, sub.name))
+	}
+	for _, known := range c.subscriptions {
+		if known.kind == sub.kind && known.name == sub.name && known.database == sub.database {
+			panic(fmt.Sprintf("synod: the %s %q has a handler already", sub.kind, sub.name))
+		}
+	}
+	c.subscriptions = append(c.subscriptions, sub)
+}
+
+// StartWorkers runs the consumers, confirms and cancels that are registered, until ctx ends or stop is called. It returns
+// when each worker has subscribed, or has failed to and keeps trying. stop waits for the running handlers. A waiting
+// worker holds no database connection.
+func (c *Client) StartWorkers(ctx context.Context) (stop func()) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.hasWorkers = true
+	ctx, cancel := context.WithCancel(Detach(ctx))
+	var starting, running sync.WaitGroup
+	for _, sub := range c.subscriptions {
+		for number := range max(cmp.Or(sub.concurrency, 4), 1) {
+			starting.Add(1)
+			running.Go(func() { c.work(ctx, sub, number == 0, sync.OnceFunc(starting.Done)) })
+		}
+	}
+	starting.Wait()
+	return func() { cancel(); running.Wait() }
+}
+
+func (c *Client) work(ctx context.Context, sub subscription, reportsOutages bool, started func()) {
+	for isReported := false; ; {
+		ch, _, err := c.open(ctx, withDatabase(sub.database, request{"op": "subscribe", sub.kind: sub.name}), pollTimeout)
+		started()
+		if err == nil {
+			isReported = false
+			err = c.handleJobs(ctx, ch, sub)
+		}
+		if reportsOutages && !isReported && ctx.Err() == nil {
+			c.config.Logger.WarnContext(ctx, "a worker is disconnected", sub.kind, sub.name, "error", err)
+		}
+		if isReported = true; !sleep(ctx, reconnectDelay) {
+			return
+		}
+	}
+}
+
+func (c *Client) handleJobs(ctx context.Context, ch *channel, sub subscription) error {
+	defer ch.Close()
+	for ctx.Err() == nil {
+		job, err := ch.request(ctx, request{"op": "next"}, pollTimeout)
+		if err != nil {
+			return err
+		} else if job.Delivery == nil && job.Step == nil {
+			continue
+		}
+		s := c.newScope(context.WithoutCancel(ctx), ch, job)
+		s.isWorker, s.needsBranch = true, job.Delivery != nil
+		failure := s.finishBranches(protect(func() error { return sub.handle(s.ctx, job) }))
+		if failure != nil {
+			c.config.Logger.WarnContext(ctx, "a handler failed", sub.kind, sub.name, "error", failure)
+		}
+		s.end(failure)
+	}
+	return nil
+}
+
+// protect turns a panic into an error, as net/http does, so that one message cannot stop the service.
+func protect(handle func() error) error {
+	result := make(chan error)
+	// In a goroutine of its own, which runtime.Goexit may end.
+	go func() {
+		err := errPanic
+		defer func() {
+			if value := recover(); value != nil {
+				err = errors.Join(fmt.Errorf("%w: %v", errPanic, value), errors.New(string(debug.Stack())))
+			}
+			result <- err
+		}()
+		err = handle()
+	}()
+	return <-result
+}
