@@ -3,7 +3,8 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::process::ExitCode;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
@@ -29,6 +30,11 @@ mod traces;
 
 const PORTS: [(&str, u16); 4] = [("orders", 7480), ("inventory", 7481), ("payments", 7482), ("shipping", 7483)];
 
+/// Each agent listens this much above its service.
+const AGENT_PORT_OFFSET: u16 = 4;
+
+const MIXED_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/shop/mixed/run");
+
 /// Runs a shop of four HTTP services, with their databases and a coordinator, until Ctrl-C.
 #[derive(Parser)]
 #[command(name = "shop", version, args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
@@ -51,6 +57,9 @@ struct ShopOptions {
     /// The address on which the services listen, at the ports 7480 to 7483
     #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
     host: IpAddr,
+    /// Run the services in Java, Go, TypeScript and Python, each with its agent, which also use the ports 7484 to 7487
+    #[arg(long)]
+    mixed: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -61,6 +70,9 @@ enum ShopRole {
     /// Run a service
     #[command(hide = true)]
     Service { name: String },
+    /// Run a service of the mixed shop, or its agent
+    #[command(hide = true)]
+    Mixed { name: String },
 }
 
 fn main() -> ExitCode {
@@ -68,6 +80,7 @@ fn main() -> ExitCode {
     runner::exit(match cli.role {
         Some(ShopRole::Replica(args)) => runner::child_result(replica::main("shop", &args)),
         Some(ShopRole::Service { name }) => run_service(&name).map(|()| true),
+        Some(ShopRole::Mixed { name }) => run_mixed(&name),
         None => launch(cli.options).map(|()| true),
     })
 }
@@ -92,8 +105,17 @@ fn run_service(name: &str) -> Result<(), BoxError> {
     }
 }
 
+/// Replaces this process with the script's.
+fn run_mixed(name: &str) -> Result<bool, BoxError> {
+    process::announce(std::env::var("LISTEN")?.parse()?)?;
+    Err(Command::new(MIXED_SCRIPT).arg(name).exec().into())
+}
+
 #[tokio::main]
 async fn launch(options: ShopOptions) -> Result<(), BoxError> {
+    if options.mixed && !Command::new(MIXED_SCRIPT).arg("build").status()?.success() {
+        return Err("cannot build the mixed shop; without --mixed, the shop needs only Rust".into());
+    }
     let mut ctrl_c = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::interrupt())?;
     let addresses = PORTS.map(|(name, port)| (name, SocketAddr::new(options.host, port)));
     for (_, address) in addresses {
@@ -108,30 +130,39 @@ async fn launch(options: ShopOptions) -> Result<(), BoxError> {
     eprintln!("{:<12} {coordinators}", "coordinator");
 
     let url = |index: usize| format!("http://{}", addresses[index].1);
-    let mut services = Vec::new();
+    let agent_address = |service: SocketAddr| SocketAddr::new(options.host, service.port() + AGENT_PORT_OFFSET);
+    let (sockets, mut services) = (tempfile::tempdir()?, Vec::new());
     for (name, address) in addresses {
         let server_url = if name == "inventory" { &mysql_url } else { &postgres_url };
         let mut database = create_database(server_url, &format!("shop_{name}")).await?;
-        let environment = [
-            ("LISTEN", address.to_string().into()),
-            ("DATABASE_URL", database.as_str().into()),
-            ("SYNOD_ENDPOINTS", coordinators.clone().into()),
-            ("INVENTORY_URL", url(1).into()),
-            ("PAYMENTS_URL", url(2).into()),
-            ("SHIPPING_URL", url(3).into()),
-            ("NO_COLOR", "1".into()),
-        ];
-        let args = vec!["service".into(), name.into()];
-        let mut service = Process::start_with(name, args, &environment, &directory.log_dir).await?;
-        tokio::select! {
-            () = wait_until_listening(address) => {}
-            error = service.unexpected_exit() => return Err(error.into()),
-            _ = ctrl_c.recv() => return Ok(()),
+        let mut processes = vec![(name.to_owned(), address)];
+        if options.mixed {
+            processes.insert(0, (format!("{name}-agent"), agent_address(address)));
+        }
+        for (process, address) in processes {
+            let environment = [
+                ("LISTEN", address.to_string().into()),
+                ("DATABASE_URL", database.as_str().into()),
+                ("SYNOD_ENDPOINTS", coordinators.clone().into()),
+                ("SYNOD_AGENT", format!("unix://{}", sockets.path().join(name).display()).into()),
+                ("INVENTORY_URL", url(1).into()),
+                ("PAYMENTS_URL", url(2).into()),
+                ("SHIPPING_URL", url(3).into()),
+                ("EVENTS_URL", format!("http://{}", agent_address(addresses[3].1)).into()),
+                ("NO_COLOR", "1".into()),
+            ];
+            let args = vec![if options.mixed { "mixed" } else { "service" }.into(), (&process).into()];
+            let mut service = Process::start_with(&process, args, &environment, &directory.log_dir).await?;
+            tokio::select! {
+                () = wait_until_listening(address) => {}
+                error = service.unexpected_exit() => return Err(error.into()),
+                _ = ctrl_c.recv() => return Ok(()),
+            }
+            services.push(service);
         }
         _ = database.set_password(None);
         database.set_query(None);
-        eprintln!("{name:<12} http://{address}  pid {}  {database}", service.id);
-        services.push(service);
+        eprintln!("{name:<12} http://{address}  pid {}  {database}", services[services.len() - 1].id);
     }
     eprintln!("{:<12} {}", "logs", directory.log_dir.display());
 
@@ -148,8 +179,10 @@ async fn launch(options: ShopOptions) -> Result<(), BoxError> {
         (error, ..) = exits => return Err(error.into()),
         _ = ctrl_c.recv() => {}
     }
+    services.sort_by_key(|service| service.name.ends_with("-agent"));
     for service in &mut services {
-        service.stop().await?;
+        // The JVM and uvicorn report SIGTERM in their exit status.
+        service.stop().await.or_else(|error| options.mixed.then_some(()).ok_or(error))?;
     }
     Ok(cluster.stop().await?)
 }
