@@ -123,12 +123,19 @@ install_tutorial() { :; }
 install_mysql() {
     local version prefix
     mysql_prefixes=()
-    for version in 8.4.2 9.6.0; do
+    for version in ${1:-8.4.2 9.6.0}; do
         prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/mysql-$version")
         install_from_conda_forge "$prefix" "mysql-server=$version" "mysql-client=$version"
         "$prefix/bin/mysqld" --version || die "cannot run mysqld in $prefix; delete the directory to install it again"
         mysql_prefixes+=("$prefix")
     done
+}
+
+# Puts the oldest version at the end of PATH, where it hides nothing.
+append_mysql_to_path() {
+    local mysql_prefixes
+    install_mysql 8.4.2
+    PATH=$PATH:${mysql_prefixes[0]}/bin
 }
 
 install_nginx() {
@@ -172,11 +179,37 @@ install_rabbitmq() {
     command -v rabbitmq-server >/dev/null || die "no rabbitmq-server in $prefix; delete the directory to install it again"
 }
 
+install_python() { python3 -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' || install_packages python3-venv; }
+
+# Debian's Node.js is older than the oldest maintained version.
+install_node() {
+    local prefix
+    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/nodejs-22.22")
+    install_from_conda_forge "$prefix" nodejs=22.22
+    PATH=$prefix/bin:$PATH
+}
+
+install_java() {
+    command -v javac >/dev/null || install_packages default-jdk-headless
+    command -v mvn >/dev/null || install_packages maven
+    # Maven runs briefly, so the optimizing compiler would only take CPU time.
+    export MAVEN_OPTS='-XX:TieredStopAtLevel=1 -XX:+UseSerialGC'
+}
+
+# Debian's Go is too old. The race detector needs cgo.
+install_go() {
+    local prefix
+    ! go -C participant/sdk/go list -m >/dev/null 2>&1 || return 0
+    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/go-1.26")
+    install_from_conda_forge "$prefix" go-nocgo=1.26
+    export PATH=$prefix/bin:$PATH CGO_ENABLED=1 CC=cc
+}
+
 # Builds the SDK's wheel, and installs it with the locked packages in SDK_PYTHON/venv.
 install_sdk-python() {
     export SDK_PYTHON
     SDK_PYTHON=$(realpath -m "${CARGO_TARGET_DIR:-target}/sdk/python")
-    python3 -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' || install_packages python3-venv
+    install_python
     if ! cmp -s tests/sdk/python/requirements.txt "$SDK_PYTHON/requirements.txt"; then
         python3 -m venv --clear "$SDK_PYTHON/venv"
         "$SDK_PYTHON/venv/bin/pip" install --quiet --no-deps --requirement tests/sdk/python/requirements.txt
@@ -186,16 +219,13 @@ install_sdk-python() {
     "$SDK_PYTHON/venv/bin/pip" install --quiet --force-reinstall "$SDK_PYTHON"/*.whl
 }
 
-# Builds the SDK's tarball in SDK_TYPESCRIPT/sdk, and installs it with the locked packages in SDK_TYPESCRIPT/adapter. Debian's
-# Node.js is older than the oldest maintained version.
+# Builds the SDK's tarball in SDK_TYPESCRIPT/sdk, and installs it with the locked packages in SDK_TYPESCRIPT/adapter.
 install_sdk-typescript() {
-    local prefix name
+    local name
     [ -n "${SDK_PYTHON:-}" ] || install_sdk-python # One test uses both.
     export SDK_TYPESCRIPT
     SDK_TYPESCRIPT=$(realpath -m "${CARGO_TARGET_DIR:-target}/sdk/typescript")
-    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/nodejs-22.22")
-    install_from_conda_forge "$prefix" nodejs=22.22
-    PATH=$prefix/bin:$PATH
+    install_node
     mkdir -p "$SDK_TYPESCRIPT"/{sdk,adapter}
     rm -rf "$SDK_TYPESCRIPT"/{sdk/{dist,src,test},adapter/*.ts}
     cp -r participant/sdk/typescript/. "$SDK_TYPESCRIPT/sdk"
@@ -209,6 +239,38 @@ install_sdk-typescript() {
     mkdir -p "$SDK_TYPESCRIPT/adapter/node_modules/synod"
     tar -xzf "$SDK_TYPESCRIPT"/sdk/*.tgz --strip-components 1 -C "$SDK_TYPESCRIPT/adapter/node_modules/synod"
     env -C "$SDK_TYPESCRIPT/adapter" npm run --silent generate
+}
+
+# Installs the SDK's jars in the local Maven repository, and builds the adapters in SDK_JAVA/adapter. Adds MySQL to PATH.
+install_sdk-java() {
+    export SDK_JAVA
+    SDK_JAVA=$(realpath -m "${CARGO_TARGET_DIR:-target}/sdk/java")
+    append_mysql_to_path
+    install_java
+    rm -rf "$SDK_JAVA" && mkdir -p "$SDK_JAVA"
+    cp -r participant/sdk/java "$SDK_JAVA/sdk"
+    cp -r tests/sdk/java "$SDK_JAVA/adapter"
+    mvn --batch-mode --quiet --file "$SDK_JAVA/sdk" install
+    mvn --batch-mode --quiet --file "$SDK_JAVA/adapter" compile dependency:copy-dependencies -DincludeScope=runtime
+}
+
+# Builds the adapter, with the race detector, and the load generator in SDK_GO. Adds MySQL to PATH.
+install_sdk-go() {
+    export SDK_GO
+    SDK_GO=$(realpath -m "${CARGO_TARGET_DIR:-target}/sdk/go")
+    append_mysql_to_path
+    install_go
+    go -C tests/sdk/go build -race -o "$SDK_GO/" ./adapter
+    go -C tests/sdk/go build -o "$SDK_GO/" ./load
+}
+
+# The shop's own script builds its services. The test names the `synod` binary.
+install_mixed-shop() {
+    install_java
+    install_go
+    install_node
+    install_python
+    SYNOD_BINARY=unused examples/shop/mixed/run build
 }
 
 # A minimal Rust toolchain lacks both.

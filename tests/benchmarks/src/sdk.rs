@@ -1,22 +1,23 @@
-//! Benchmarks purchases across two PostgreSQL servers through each SDK, beside bare two-phase commit with the same driver.
+//! Benchmarks purchases across two database servers through each SDK, beside bare two-phase commit with the same driver.
 //!
 //! A load generator reads `bare` or `synod` from its input, runs 16 customers for a second, and prints its purchases and
 //! the seconds that they took.
 
 use crate::ComparisonError;
 use crate::cluster::{BenchCluster, ComparisonPaths, System, cpu_of, cpu_with_children, memory_of};
+use crate::purchases::engine::Engine;
 use crate::results::Spread;
-use crate::shop;
-use sqlx::{AssertSqlSafe, Connection as _, PgConnection, raw_sql};
+use serde_json::{Value, json};
 use std::process::Stdio;
-use synod_conformance::PrivateServer;
+use synod::stores::mysql::MySqlDatabase;
+use synod::stores::postgres::PostgresDatabase;
 use synod_processes::process::ChildProcess;
 use tokio::process::Command;
 
 const ROUND_COUNT: usize = 21;
 
 /// Rounds for the JIT compiler and the pools.
-const WARM_UP_COUNT: usize = 3;
+const WARM_UP_COUNT: usize = 15;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct SdkArgs {
@@ -25,6 +26,9 @@ pub(crate) struct SdkArgs {
     /// A language, and the shell command of its load generator
     #[arg(long = "load", num_args = 2, value_names = ["NAME", "COMMAND"])]
     loads: Vec<String>,
+    /// The same, on MariaDB
+    #[arg(long = "mariadb-load", num_args = 2, value_names = ["NAME", "COMMAND"])]
+    mariadb_loads: Vec<String>,
     /// Print one line of JSON at the end
     #[arg(long)]
     json: bool,
@@ -33,24 +37,34 @@ pub(crate) struct SdkArgs {
 const COLUMNS: &str = "per second | CPU µs: application | agent | databases";
 
 pub(crate) async fn compare(args: &SdkArgs) -> Result<(), ComparisonError> {
-    let (cluster, directory) = (
-        BenchCluster::start(&args.paths, System::Synod).await?,
-        tempfile::tempdir()?,
-    );
+    let (cluster, mut summary) = (BenchCluster::start(&args.paths, System::Synod).await?, json!({}));
+    measure::<PostgresDatabase>(args, &cluster, &args.loads, &mut summary).await?;
+    println!("The idle agent uses {} MB.\n", summary["agent_idle_mb"]);
+    measure::<MySqlDatabase>(args, &cluster, &args.mariadb_loads, &mut summary).await?;
+    if args.json {
+        println!("{summary}");
+    }
+    Ok(())
+}
+
+async fn measure<E: Engine>(
+    args: &SdkArgs,
+    cluster: &BenchCluster,
+    loads: &[String],
+    summary: &mut Value,
+) -> Result<(), ComparisonError> {
+    let directory = tempfile::tempdir()?;
     let (servers, socket) = (
-        [PrivateServer::postgres()?, PrivateServer::postgres()?],
+        [E::start_server()?, E::start_server()?],
         directory.path().join("agent"),
     );
     let mut variables = vec![("SYNOD_AGENT".to_owned(), format!("unix://{}", socket.display()))];
-    let mut postmasters = Vec::new();
-    for (server, (name, tables)) in servers.iter().zip([
-        ("SALES", shop::sales_tables()),
-        ("WAREHOUSE", shop::warehouse_tables()),
-    ]) {
+    let mut server_ids = Vec::new();
+    for ((server, name), tables) in servers.iter().zip(["SALES", "WAREHOUSE"]).zip(E::tables()) {
         let url = server.create_database("shop")?;
-        let mut connection = PgConnection::connect(&url).await?;
-        raw_sql(AssertSqlSafe(tables)).execute(&mut connection).await?;
-        postmasters.push(shop::postmaster_id(&mut connection).await?);
+        let mut connection = E::connect(&url).await?;
+        E::run(&mut connection, tables).await?;
+        server_ids.push(E::process_id(&mut connection).await?);
         variables.push((format!("SYNOD_DATABASES__{name}__URL"), url));
     }
     let mut agent = Command::new(&args.paths.synod);
@@ -66,9 +80,11 @@ pub(crate) async fn compare(args: &SdkArgs) -> Result<(), ComparisonError> {
     agent.envs(variables.clone()).kill_on_drop(true);
     let mut agent = ChildProcess::spawn("agent", agent);
     agent.line("listening").await;
-    let mut summary = serde_json::json!({ "agent_idle_mb": memory_of(agent.id())? as f64 / 1e6 });
+    if summary["agent_idle_mb"].is_null() {
+        summary["agent_idle_mb"] = (memory_of(agent.id())? as f64 / 1e6).into();
+    }
 
-    for [name, script] in args.loads.as_chunks().0 {
+    for [name, script] in loads.as_chunks().0 {
         let mut load = Command::new("sh");
         load.args(["-c", &format!("exec {script}")])
             .envs(variables.clone())
@@ -77,7 +93,7 @@ pub(crate) async fn compare(args: &SdkArgs) -> Result<(), ComparisonError> {
         let mut load = ChildProcess::spawn(name, load);
         let processes = [load.id(), agent.id()];
         let usage = || {
-            let databases = cpu_with_children(postmasters[0])? + cpu_with_children(postmasters[1])?;
+            let databases = cpu_with_children(server_ids[0])? + cpu_with_children(server_ids[1])?;
             Ok::<_, ComparisonError>([cpu_of(processes[0])?, cpu_of(processes[1])?, databases])
         };
         let mut rounds = [[[0.0; 4]; 2]; WARM_UP_COUNT + ROUND_COUNT];
@@ -108,10 +124,6 @@ pub(crate) async fn compare(args: &SdkArgs) -> Result<(), ComparisonError> {
         summary[format!("{name}_ratio_16")] = rate.median.into();
         summary[format!("{name}_database_cpu_ratio")] = databases.median.into();
         summary[format!("{name}_agent_cpu_us")] = spread(&|round| round[1][2]).median.into();
-    }
-    println!("The idle agent uses {} MB.", summary["agent_idle_mb"]);
-    if args.json {
-        println!("{summary}");
     }
     Ok(())
 }

@@ -12,6 +12,8 @@ use synod_processes::process::{ChildProcess, ReservedPort, command};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
+use crate::markdown::{blocks, curl};
+
 const TUTORIAL: &str = include_str!("../../../participant/README.md");
 
 #[tokio::test]
@@ -56,11 +58,6 @@ async fn http_services_build_without_grpc_and_match_the_transcript() {
         TUTORIAL.contains(&format!("`thank you for {thanks}`")),
         "{thanks}"
     );
-}
-
-pub(crate) fn blocks<'page>(page: &'page str, language: &str) -> impl Iterator<Item = &'page str> {
-    let fenced = page.split("\n```").skip(1).step_by(2);
-    fenced.filter_map(move |block| block.strip_prefix(language)?.strip_prefix('\n'))
 }
 
 /// Builds a crate outside the workspace from files under `src`, and returns the directory of its binaries. The
@@ -119,20 +116,4 @@ async fn start(binary: &Path, port: &ReservedPort) -> ChildProcess {
     let connect = async || TcpStream::connect(port.address()).await.ok();
     eventually(&format!("{name} listens"), connect).await;
     service
-}
-
-/// Returns what a `curl` command of the transcript prints.
-pub(crate) async fn curl(line: &str) -> String {
-    let client = reqwest::Client::new();
-    let (options, url) = line.rsplit_once(' ').unwrap();
-    let request = match options.split_once("--json ") {
-        Some((_, body)) => client
-            .post(url)
-            .header("content-type", "application/json")
-            .body(body.trim_matches('\'').to_owned()),
-        None => client.get(url),
-    };
-    let response = request.send().await.unwrap();
-    let status = response.status().as_u16();
-    format!("{} {status}", response.text().await.unwrap())
 }

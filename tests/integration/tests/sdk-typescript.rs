@@ -65,7 +65,7 @@ async fn lints_and_own_tests_pass() {
 async fn tutorial_works_in_an_empty_project() {
     let tutorial = Tutorial {
         readme: README,
-        program: ("ts", "shop.mts"),
+        files: &[("ts", "shop.mts")],
         package: &installed(concat!("sdk/synod-", env!("CARGO_PKG_VERSION"), ".tgz")),
         prepare: &format!(
             "echo '{{}}' > package.json; cp {:?} .",

@@ -133,8 +133,25 @@ pub fn log_to_stderr() {
 }
 
 /// Polls until the closure returns `Some`. Panics on timeout.
-pub async fn eventually<T>(what: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + STEP_TIMEOUT;
+pub async fn eventually<T>(what: &str, poll: impl AsyncFnMut() -> Option<T>) -> T {
+    eventually_within(STEP_TIMEOUT, what, poll).await
+}
+
+/// Waits until a process listens. A JVM may start slowly on a busy machine. Panics if the process exits.
+pub async fn wait_for_listener(process: &mut process::ChildProcess, address: &str) {
+    eventually_within(
+        5 * STEP_TIMEOUT,
+        &format!("a listener at {address}"),
+        async || {
+            assert!(!process.has_exited(), "it has exited:\n{}", process.log_output());
+            tokio::net::TcpStream::connect(address).await.ok()
+        },
+    )
+    .await;
+}
+
+async fn eventually_within<T>(limit: Duration, what: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + limit;
     loop {
         // A poll that times out is treated as `None`.
         if let Ok(Some(value)) = timeout(STEP_TIMEOUT, poll()).await {
@@ -142,7 +159,7 @@ pub async fn eventually<T>(what: &str, mut poll: impl AsyncFnMut() -> Option<T>)
         }
         assert!(
             Instant::now() < deadline,
-            "timed out after {STEP_TIMEOUT:?} waiting for: {what}"
+            "timed out after {limit:?} waiting for: {what}"
         );
         sleep(POLL_INTERVAL).await;
     }

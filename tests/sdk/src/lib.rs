@@ -2,6 +2,7 @@
 //! `README.md` specifies the adapter.
 
 pub mod faults;
+pub mod grpc;
 mod peer;
 pub mod relay;
 pub mod rules;

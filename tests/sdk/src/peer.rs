@@ -58,6 +58,17 @@ impl Peer {
         peer
     }
 
+    pub(crate) async fn insert(&self, txn: &IncomingCall, id: &str) -> Result<(), synod::Error> {
+        let mut tx = txn.begin(&self.database).await?;
+        let insert = sqlx::query("INSERT INTO ledger VALUES ($1)").bind(id);
+        insert
+            .execute(&mut *tx)
+            .await
+            .map_err(synod::resource::ResourceError::from)?;
+        tx.end();
+        Ok(())
+    }
+
     pub(crate) fn clear_notes(&self) {
         self.notes.lock().unwrap().clear();
     }
@@ -72,14 +83,7 @@ async fn join(
     txn: IncomingCall,
     Json(body): Json<Value>,
 ) -> Result<(), synod::Error> {
-    let mut tx = txn.begin(&peer.database).await?;
-    let insert = sqlx::query("INSERT INTO ledger VALUES ($1)").bind(body["ops"][0]["orm"].as_str());
-    insert
-        .execute(&mut *tx)
-        .await
-        .map_err(synod::resource::ResourceError::from)?;
-    tx.end();
-    Ok(())
+    peer.insert(&txn, body["ops"][0]["orm"].as_str().unwrap()).await
 }
 
 async fn note(State(peer): State<Peer>, Path(event): Path<String>, body: String) {

@@ -304,14 +304,12 @@ async fn conflicts_are_retried_or_explained(world: &World) {
     let responses = join_all([careless(0, 0, 1), careless(1, 1, 0)]).await;
     let committed = responses
         .iter()
-        .filter(|response| response["outcome"] == "committed");
-    let expected = if world.adapter.engine == Engine::Postgres {
-        1
-    } else {
-        2
-    };
-    assert_eq!(committed.count(), expected, "{responses:?}");
-    assert_eq!(world.ledgers("careless").await[0].len(), expected);
+        .filter(|response| response["outcome"] == "committed")
+        .count();
+    // On PostgreSQL, only a driver that remembers the first error, as pgjdbc does, shows that a retry may succeed.
+    let is_postgres = world.adapter.engine == Engine::Postgres;
+    assert!(committed == 2 || is_postgres && committed == 1, "{responses:?}");
+    assert_eq!(world.ledgers("careless").await[0].len(), committed);
     let siblings = json!({ "ops": [world.call([count(2)]), world.call([count(2)])] });
     let response = world.initiate(0, &siblings).await;
     assert!(

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use synod_conformance::PrivateServer;
-use synod_processes::eventually;
 use synod_processes::process::{ChildProcess, ReservedPort, command, command_in_path};
+use synod_processes::wait_for_listener;
 use tokio::process::Command;
 
 /// Returns the contents of the first code block in this language.
@@ -31,10 +31,21 @@ pub async fn succeed(mut script: Command) {
     assert!(output.status.success(), "{stdout}\n{stderr}");
 }
 
+/// Converts the URL of a [`PrivateServer`]'s PostgreSQL database.
+pub fn jdbc_url(url: &str) -> String {
+    let url = reqwest::Url::parse(url).unwrap();
+    let (host, port, user) = (url.host_str().unwrap(), url.port().unwrap(), url.username());
+    let password = url.password().unwrap_or_default();
+    format!(
+        "jdbc:postgresql://{host}:{port}{}?user={user}&password={password}",
+        url.path()
+    )
+}
+
 pub struct Tutorial<'a> {
     pub readme: &'a str,
-    /// The language of the program's code block, and the name of its file.
-    pub program: (&'a str, &'a str),
+    /// The language of each code block that the reader saves, and the path of its file.
+    pub files: &'a [(&'a str, &'a str)],
     /// The built package.
     pub package: &'a Path,
     /// Shell commands that precede the installation, and the start of the service.
@@ -58,7 +69,11 @@ impl Tutorial<'_> {
             port.address(),
         );
         let port = address.rsplit_once(':').unwrap().1;
-        std::fs::write(project.join(self.program.1), block(self.readme, self.program.0)).unwrap();
+        for (language, path) in self.files {
+            let path = project.join(path);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, block(self.readme, language)).unwrap();
+        }
         let mut install = shell(
             project,
             &format!(
@@ -82,14 +97,13 @@ impl Tutorial<'_> {
         let start = lines.next().unwrap().trim_matches(['$', '&']);
         let mut service = shell(project, &format!("{}\n{export}\nexec env {start}", self.activate));
         service
+            .env("SPRING_DATASOURCE_URL", jdbc_url(&url))
             .env("DATABASE_URL", url)
+            .env("SERVER_PORT", port)
             .env("PORT", port)
             .env("UVICORN_PORT", port);
-        let service = ChildProcess::start("service", service, project);
-        eventually("the service listens", async || {
-            tokio::net::TcpStream::connect(&address).await.ok()
-        })
-        .await;
+        let mut service = ChildProcess::start("service", service, project);
+        wait_for_listener(&mut service, &address).await;
         while let (Some(curl), Some(expected)) = (lines.next(), lines.next()) {
             let request =
                 reqwest::Client::new().post(format!("http://{address}/{}", curl.split_once('/').unwrap().1));

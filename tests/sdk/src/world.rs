@@ -6,8 +6,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use synod_conformance::PrivateServer;
 use synod_processes::cluster::Cluster;
-use synod_processes::eventually;
 use synod_processes::process::{ChildProcess, ReservedPort, command};
+use synod_processes::{eventually, wait_for_listener};
 use tempfile::TempDir;
 use tokio::process::Command;
 
@@ -50,7 +50,8 @@ pub struct World {
     /// The URL of a connection pooler, through which the adapter reaches the server.
     pub pooler: Option<String>,
     _peer_server: Option<PrivateServer>,
-    ports: [ReservedPort; 2],
+    /// For HTTP, and then for gRPC.
+    ports: [ReservedPort; 4],
     pub directory: TempDir,
 }
 
@@ -80,7 +81,7 @@ impl World {
             Sql::connect(&url).await.unwrap().run(TABLES).await.unwrap();
         }
         let cluster = Cluster::start("sdk", directory.path()).await;
-        let ports = [ReservedPort::take(), ReservedPort::take()];
+        let ports = [(); 4].map(|()| ReservedPort::take());
         let socket = |name, index| directory.path().join(format!("{name}-{index}"));
         let mut world = Self {
             adapter,
@@ -121,6 +122,10 @@ impl World {
 
     pub fn url(&self, app: usize) -> String {
         format!("http://{}", self.ports[app].address())
+    }
+
+    pub(crate) fn grpc_address(&self, app: usize) -> String {
+        self.ports[2 + app].address()
     }
 
     pub async fn start_agent(&mut self, index: usize) {
@@ -174,6 +179,7 @@ impl World {
             .env("DATABASE_B", format!("{server}/b"));
         app.env("INTEGRATION", self.adapter.integration)
             .env("LISTEN", self.ports[index].address())
+            .env("GRPC_LISTEN", self.grpc_address(index))
             .env("PEER", &self.peer.url);
         self.apps[index] = Some(ChildProcess::start(
             &format!("app-{index}"),
@@ -182,7 +188,8 @@ impl World {
         ));
     }
 
-    async fn wait_for_app(&self, index: usize) {
+    async fn wait_for_app(&mut self, index: usize) {
+        wait_for_listener(self.apps[index].as_mut().unwrap(), &self.ports[index].address()).await;
         eventually("the adapter commits", async || {
             (self.initiate(index, &json!({ "ops": [] })).await["outcome"] == "committed").then_some(())
         })

@@ -13,7 +13,7 @@ use synod_conformance::PrivateServer;
 
 type Tx<E> = Connection<E>;
 
-pub(super) trait Engine: StepStore<Transaction: std::ops::Deref<Target: Sized + Send>> {
+pub(crate) trait Engine: StepStore<Transaction: std::ops::Deref<Target: Sized + Send>> {
     const NAME: &str;
 
     fn start_server() -> std::io::Result<PrivateServer>;

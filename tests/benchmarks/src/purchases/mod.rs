@@ -2,7 +2,7 @@
 //! coordinator (not atomic across crashes). Both variants do the same work in the same process, in alternating rounds,
 //! with the same number of connections.
 
-mod engine;
+pub(crate) mod engine;
 mod long_run;
 
 use crate::ComparisonError;

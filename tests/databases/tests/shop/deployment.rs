@@ -6,25 +6,26 @@ use std::collections::BTreeMap;
 use sqlx::{Connection as _, MySqlConnection, PgConnection};
 use synod_conformance::PrivateServer;
 use synod_processes::cluster::{Cluster, REPLICAS};
-use synod_processes::eventually;
-use synod_processes::process::{ChildProcess, ReservedPort, Signal, command};
+use synod_processes::process::{ChildProcess, ReservedPort, Signal, binary, command};
 use synod_processes::proxy::Proxy;
+use synod_processes::wait_for_listener;
 use tempfile::TempDir;
-use tokio::net::TcpStream;
 
 /// A service's name and the number of its instance.
 pub(super) type Instance = (&'static str, usize);
 
 const SERVICES: [&str; 4] = ["orders", "inventory", "payments", "shipping"];
 
-pub(super) fn instances() -> Vec<Instance> {
-    SERVICES
-        .iter()
-        .flat_map(|&service| [(service, 0), (service, 1)])
-        .collect()
-}
+/// In the mixed shop, each instance of a service has one as its sidecar.
+const AGENTS: [&str; 4] = [
+    "orders-agent",
+    "inventory-agent",
+    "payments-agent",
+    "shipping-agent",
+];
 
 pub(super) struct ShopDeployment {
+    is_mixed: bool,
     running: BTreeMap<Instance, ChildProcess>,
     ports: BTreeMap<Instance, ReservedPort>,
     /// The URL of each service's load balancer.
@@ -39,23 +40,31 @@ pub(super) struct ShopDeployment {
 
 impl ShopDeployment {
     /// All instances start at once, on empty databases.
-    pub(super) async fn start() -> Self {
+    pub(super) async fn start(is_mixed: bool, mysql: PrivateServer) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let (postgres, mysql) = (PrivateServer::postgres().unwrap(), crate::start_mysql().unwrap());
-        let ports = instances()
-            .into_iter()
-            .map(|instance| (instance, ReservedPort::take()));
+        let postgres = PrivateServer::postgres().unwrap();
+        let names = Vec::from_iter(
+            SERVICES
+                .into_iter()
+                .chain(AGENTS.into_iter().filter(|_| is_mixed)),
+        );
+        let ports = names
+            .iter()
+            .flat_map(|&name| [0, 1].map(|number| ((name, number), ReservedPort::take())));
         let ports: BTreeMap<_, _> = ports.collect();
         let (mut urls, mut balancers, mut databases) = (BTreeMap::new(), Vec::new(), BTreeMap::new());
         for service in SERVICES {
             let server = if service == "inventory" { &mysql } else { &postgres };
             databases.insert(service, server.create_database(service).unwrap());
+        }
+        for service in names {
             let backends = [0, 1].map(|number| ports[&(service, number)].address());
             let balancer = Proxy::to_any(&[&backends[0], &backends[1]]).await;
             urls.insert(service, format!("http://{}", balancer.address));
             balancers.push(balancer);
         }
         let mut shop = Self {
+            is_mixed,
             running: BTreeMap::new(),
             ports,
             urls,
@@ -66,39 +75,45 @@ impl ShopDeployment {
             mysql,
             directory,
         };
-        shop.start_instances(&instances()).await;
+        shop.start_instances(&shop.instances()).await;
         shop
+    }
+
+    pub(super) fn instances(&self) -> Vec<Instance> {
+        self.ports.keys().copied().collect()
     }
 
     pub(super) async fn start_instances(&mut self, instances: &[Instance]) {
         let coordinators = REPLICAS.map(|id| format!("http://{}", self.cluster.address(id)));
         for &instance @ (service, number) in instances {
             let mut start = command("shop");
-            start.args(["service", service]).envs([
-                ("LISTEN", &*self.ports[&instance].address()),
-                ("DATABASE_URL", &self.databases[service]),
-                ("SYNOD_ENDPOINTS", &coordinators.join(",")),
-                ("INVENTORY_URL", &self.urls["inventory"]),
-                ("PAYMENTS_URL", &self.urls["payments"]),
-                ("SHIPPING_URL", &self.urls["shipping"]),
-                ("NO_COLOR", "1"),
-            ]);
+            let owner = service.trim_end_matches("-agent");
+            let socket = self.directory.path().join(format!("{owner}-{number}.sock"));
+            start
+                .args([if self.is_mixed { "mixed" } else { "service" }, service])
+                .envs([
+                    ("LISTEN", &*self.ports[&instance].address()),
+                    ("DATABASE_URL", &self.databases[owner]),
+                    ("SYNOD_AGENT", &format!("unix://{}", socket.display())),
+                    ("SYNOD_ENDPOINTS", &coordinators.join(",")),
+                    ("INVENTORY_URL", &self.urls["inventory"]),
+                    ("PAYMENTS_URL", &self.urls["payments"]),
+                    ("SHIPPING_URL", &self.urls["shipping"]),
+                    ("NO_COLOR", "1"),
+                ]);
+            if self.is_mixed {
+                start
+                    .env("EVENTS_URL", &self.urls["shipping-agent"])
+                    .env("SYNOD_BINARY", binary("synod"));
+            }
             let process = ChildProcess::start(&format!("{service}-{number}"), start, self.directory.path());
             self.running.insert(instance, process);
         }
         for instance in instances {
-            let (process, address) = (
+            wait_for_listener(
                 self.running.get_mut(instance).unwrap(),
-                self.ports[instance].address(),
-            );
-            eventually(&format!("{instance:?} listens"), async || {
-                assert!(
-                    !process.has_exited(),
-                    "{instance:?} exited:\n{}",
-                    process.log_output()
-                );
-                TcpStream::connect(&address).await.ok()
-            })
+                &self.ports[instance].address(),
+            )
             .await;
         }
     }

@@ -11,7 +11,7 @@ use synod_processes::cluster::REPLICAS;
 use synod_processes::eventually;
 use tokio::sync::Semaphore;
 
-use super::deployment::{Instance, ShopDeployment, instances};
+use super::deployment::{Instance, ShopDeployment};
 
 const CLIENT_COUNT: usize = 8;
 
@@ -41,23 +41,11 @@ enum Victim {
     Everything,
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shop_adds_up_after_every_process_is_killed() {
-    run(1).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long"]
-async fn shop_adds_up_in_long_run() {
-    run(10).await;
-}
-
-async fn run(round_count: usize) {
-    let mut shop = ShopDeployment::start().await;
+pub(super) async fn run(mut shop: ShopDeployment, round_count: usize) {
     add_products(&shop).await;
     let clients = Clients::start(&shop.urls["orders"]);
 
-    let mut victims: Vec<_> = instances().into_iter().map(Victim::Instance).collect();
+    let mut victims: Vec<_> = shop.instances().into_iter().map(Victim::Instance).collect();
     victims.extend([Victim::Leader, Victim::Postgres, Victim::MySql]);
     victims.extend([Victim::Everything; 2]);
     let mut interrupted = PendingWork::default();
@@ -91,7 +79,7 @@ async fn run(round_count: usize) {
     let responses = clients.responses.lock().unwrap().clone();
     audit(&shop, &responses).await;
     println!("interrupted: {interrupted:?}");
-    shop.kill_instances(&instances()).await;
+    shop.kill_instances(&shop.instances()).await;
 }
 
 async fn add_products(shop: &ShopDeployment) {
@@ -126,7 +114,7 @@ async fn kill_and_restart(shop: &mut ShopDeployment, victim: Victim, interrupted
         Victim::Postgres => shop.postgres.start().unwrap(),
         Victim::MySql => shop.mysql.start().unwrap(),
         Victim::Everything => {
-            shop.kill_instances(&instances()).await;
+            shop.kill_instances(&shop.instances()).await;
             for id in REPLICAS {
                 shop.cluster.kill(id).await;
             }
@@ -138,7 +126,7 @@ async fn kill_and_restart(shop: &mut ShopDeployment, victim: Victim, interrupted
             for id in REPLICAS {
                 shop.cluster.start_replica(id).await;
             }
-            shop.start_instances(&instances()).await;
+            shop.start_instances(&shop.instances()).await;
         }
     }
 }

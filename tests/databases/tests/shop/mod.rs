@@ -2,53 +2,44 @@
 
 mod deployment;
 mod kills;
+mod transcript;
 
-use std::net::Ipv4Addr;
-use std::time::{Duration, Instant};
+use deployment::ShopDeployment;
+use synod_processes::process::{ChildProcess, command};
+use transcript::README;
 
-use synod_processes::STEP_TIMEOUT;
-use synod_processes::process::{ChildProcess, Signal, command};
-use tokio::net::TcpStream;
-
-use crate::tutorial::{blocks, build, curl};
-
-const README: &str = include_str!("../../../../examples/shop/README.md");
+use crate::markdown::blocks;
+use crate::tutorial::build;
 
 #[tokio::test]
 async fn launcher_matches_the_transcript_and_stops_on_ctrl_c() {
-    // The ports are fixed, so the address is unique to this process.
-    let [_, high, middle, low] = std::process::id().to_be_bytes();
-    let host = Ipv4Addr::new(127, 128 | high, middle, low).to_string();
-    let page = README.replace("127.0.0.1", &host);
     // The launcher uses this server, and starts PostgreSQL itself.
     let mysql = crate::start_mysql().unwrap();
     let mut launcher = command("shop");
-    launcher.args(["--host", &host, "--mysql", mysql.url()]);
+    launcher.args(["--host", &transcript::host(), "--mysql", mysql.url()]);
     let mut launcher = ChildProcess::spawn("shop", launcher);
     launcher.line("The shop is running.").await;
-    for _ in 0..5 {
-        let suggestion = format!("$ curl {}\n", launcher.line("  curl").await);
-        assert!(page.contains(&suggestion), "the README lacks {suggestion}");
-    }
+    transcript::follow(&mut launcher).await;
+    transcript::stop(launcher).await;
+}
 
-    let lines: Vec<_> = blocks(&page, "console").flat_map(str::lines).collect();
-    assert!(lines.len() > 20, "parsed only {lines:?}");
-    for exchange in lines.chunks(2) {
-        let (request, expected, since) = (exchange[0], exchange[1], Instant::now());
-        let mut response = curl(request).await;
-        // Captures, voids and shipments follow the outcome asynchronously.
-        while response != expected && !request.contains("--json") && since.elapsed() < STEP_TIMEOUT {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-            response = curl(request).await;
-        }
-        assert_eq!(response, expected, "{request}");
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shop_adds_up_after_every_process_is_killed() {
+    kills::run(
+        ShopDeployment::start(false, crate::start_mysql().unwrap()).await,
+        1,
+    )
+    .await;
+}
 
-    launcher.signal(Signal::INT);
-    assert_eq!(launcher.wait().await, Some(0));
-    for port in 7480..=7483 {
-        assert!(TcpStream::connect((&*host, port)).await.is_err(), "{port}");
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
+async fn shop_adds_up_in_long_run() {
+    kills::run(
+        ShopDeployment::start(false, crate::start_mysql().unwrap()).await,
+        10,
+    )
+    .await;
 }
 
 #[tokio::test]

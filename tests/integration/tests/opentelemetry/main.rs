@@ -1,4 +1,5 @@
 //! Traces across processes, with the feature `opentelemetry`. `participant/tests/spans.rs` tests the spans without it.
 
 mod propagation;
+mod receiver;
 mod shop;

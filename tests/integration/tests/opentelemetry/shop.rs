@@ -2,27 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
-    TraceService, TraceServiceServer,
-};
-use opentelemetry_proto::tonic::collector::trace::v1::{
-    ExportTraceServiceRequest, ExportTraceServiceResponse,
-};
-use opentelemetry_proto::tonic::common::v1::KeyValue;
-use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::Span;
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
 use synod_conformance::PrivateServer;
+use synod_processes::STEP_TIMEOUT;
 use synod_processes::process::{ChildProcess, Signal, command};
-use synod_processes::{STEP_TIMEOUT, eventually};
-use tonic::transport::Server;
-use tonic::transport::server::TcpIncoming;
-use tonic::{Request, Response, Status};
 
-const CARD: &str = "tok_visa";
+use crate::receiver::{CARD, Receiver, attribute, order};
 
 const PLACED: &str = "\
 orders server POST /orders
@@ -61,17 +49,7 @@ orders server POST /orders
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_order_is_one_trace_from_the_request_to_the_consumer() {
-    let (receiver, incoming) = (
-        Receiver::default(),
-        TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap(),
-    );
-    let endpoint = format!("http://{}", incoming.local_addr().unwrap());
-    let service = TraceServiceServer::new(receiver.clone());
-    tokio::spawn(
-        Server::builder()
-            .add_service(service)
-            .serve_with_incoming(incoming),
-    );
+    let (receiver, endpoint) = Receiver::start();
 
     // The ports are fixed, so the address is unique to this process.
     let [_, high, middle, low] = std::process::id().to_be_bytes();
@@ -115,47 +93,6 @@ async fn an_order_is_one_trace_from_the_request_to_the_consumer() {
             !span.parent_span_id.is_empty() || span.name == "POST /orders",
             "{span:?}"
         );
-    }
-}
-
-/// Places orders until one gets `status`, and returns its id. The first ones may find a service not yet connected.
-async fn order(host: &str, quantity: u32, status: u16) -> String {
-    let (http, mut count) = (reqwest::Client::builder().no_proxy().build().unwrap(), 0);
-    eventually(&format!("an order gets {status}"), async || {
-        count += 1;
-        let id = format!("{status}-{count}");
-        let body = format!(r#"{{"id":"{id}","sku":"bolt","quantity":{quantity},"card":"{CARD}"}}"#);
-        let request = http.post(format!("http://{host}:7480/orders")).body(body);
-        let response = request
-            .header("content-type", "application/json")
-            .send()
-            .await
-            .unwrap();
-        (response.status() == status).then_some(id)
-    })
-    .await
-}
-
-/// An OTLP receiver. It keeps each span with the name of its service.
-#[derive(Clone, Default)]
-struct Receiver(Arc<Mutex<Vec<(String, Span)>>>);
-
-#[tonic::async_trait]
-impl TraceService for Receiver {
-    async fn export(
-        &self,
-        request: Request<ExportTraceServiceRequest>,
-    ) -> Result<Response<ExportTraceServiceResponse>, Status> {
-        for exported in request.into_inner().resource_spans {
-            let resource = exported.resource.unwrap();
-            let service = attribute(&resource.attributes, "service.name").unwrap();
-            let spans = exported.scope_spans.into_iter().flat_map(|scope| scope.spans);
-            self.0
-                .lock()
-                .unwrap()
-                .extend(spans.map(|span| (service.to_owned(), span)));
-        }
-        Ok(Response::new(ExportTraceServiceResponse::default()))
     }
 }
 
@@ -208,12 +145,4 @@ fn subtree(
 fn error(span: &Span) -> Option<&str> {
     let status = span.status.as_ref()?;
     (status.code() == StatusCode::Error).then_some(&status.message)
-}
-
-fn attribute<'a>(attributes: &'a [KeyValue], key: &str) -> Option<&'a str> {
-    let attribute = attributes.iter().find(|attribute| attribute.key == key)?;
-    match attribute.value.as_ref()?.value.as_ref()? {
-        Value::StringValue(value) => Some(value),
-        _ => None,
-    }
 }

@@ -1,0 +1,157 @@
+//! The Java SDK, from its built jars.
+
+use std::path::{Path, PathBuf};
+
+use synod_conformance::PrivateServer;
+use synod_processes::cluster::Cluster;
+use synod_processes::process::{ChildProcess, ReservedPort, binary, command, command_in_path};
+use synod_processes::{eventually, wait_for_listener};
+use synod_sdk_tests::sql::Sql;
+use synod_sdk_tests::tutorial::{Tutorial, block, jdbc_url, shell, succeed};
+use synod_sdk_tests::{Adapter, Engine, World, grpc, sdk_tests};
+use tokio::process::Command;
+
+const README: &str = include_str!("../../../participant/sdk/java/README.md");
+
+/// These processes run briefly, so the optimizing compiler would only take CPU time.
+const JAVA_OPTIONS: &str = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Xmx400m";
+
+fn installed(path: &str) -> PathBuf {
+    Path::new(&std::env::var("SDK_JAVA").expect("`./tests/run --integration` sets it")).join(path)
+}
+
+fn java(class: &str) -> Command {
+    let mut java = command_in_path("java");
+    java.current_dir(installed("adapter/target"))
+        .args(JAVA_OPTIONS.split(' '));
+    java.args(["-cp", "classes:dependency/*", class]);
+    java
+}
+
+fn plain() -> Command {
+    java("adapter.PlainAdapter")
+}
+
+sdk_tests! {
+    plain;
+    jdbc_on_postgres: Postgres "jdbc-postgresql" [Application],
+}
+
+sdk_tests! {
+    || java("adapter.spring.SpringAdapter");
+    jdbc_template_on_mariadb: MariaDb "template-mariadb",
+    jpa_on_postgres: Postgres "jpa-postgresql" [Agent],
+    mybatis_on_mysql: MySql "mybatis-mysql",
+}
+
+#[tokio::test]
+async fn grpc_calls_work_with_tonic() {
+    let (engine, integration, command) = (Engine::Postgres, "grpc-postgresql", plain);
+    grpc::check(
+        &World::start(Adapter {
+            engine,
+            integration,
+            command,
+        })
+        .await,
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn own_tests_pass() {
+    let (postgres, mariadb) = (
+        PrivateServer::postgres().unwrap(),
+        PrivateServer::mariadb().unwrap(),
+    );
+    let mut checks = shell(
+        &installed("adapter"),
+        &format!("mvn --batch-mode --quiet test '-DargLine={JAVA_OPTIONS}'"),
+    );
+    checks
+        .env("POSTGRES_URL", postgres.url())
+        .env("MYSQL_URL", mariadb.url())
+        .env("SYNOD_BINARY", binary("synod"));
+    succeed(checks).await;
+}
+
+#[tokio::test]
+async fn tutorial_works_in_an_empty_project() {
+    let tutorial = Tutorial {
+        readme: README,
+        files: &[("xml", "pom.xml"), ("java", "src/main/java/shop/Shop.java")],
+        package: &installed("sdk"),
+        prepare: "",
+        activate: &format!("export JAVA_TOOL_OPTIONS='{JAVA_OPTIONS}'"),
+        port: "8080",
+    };
+    tutorial.follow().await;
+}
+
+#[tokio::test]
+async fn plain_jpa_service_joins_after_the_patch_in_the_readme() {
+    let (project, patch) = (installed("adapter/plain"), block(README, "diff"));
+    let changes = patch
+        .lines()
+        .filter(|line| !line.starts_with("+++") && !line.starts_with("---"));
+    assert!(changes.filter(|line| line.starts_with(['+', '-'])).count() <= 10);
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("synod.patch"), patch).unwrap();
+    let build = format!(
+        "cp -r {project:?}/. .; git apply --unidiff-zero synod.patch; mvn --batch-mode --quiet package"
+    );
+    succeed(shell(directory.path(), &build)).await;
+
+    let (server, port) = (PrivateServer::postgres().unwrap(), ReservedPort::take());
+    let (url, cluster) = (
+        server.create_database("plain").unwrap(),
+        Cluster::start("plain", directory.path()).await,
+    );
+    let socket = directory.path().join("agent.sock");
+    let mut agent = command("synod");
+    agent
+        .args([
+            "agent",
+            "--endpoints",
+            &cluster.addresses(),
+            "--database",
+            &url,
+            "--listen",
+        ])
+        .arg(&socket);
+    let mut agent = ChildProcess::start("agent", agent, directory.path());
+    agent.line("listening").await;
+    let mut service = shell(
+        directory.path(),
+        &format!("exec java {JAVA_OPTIONS} -jar target/plain.jar >&2"),
+    );
+    service
+        .env("SYNOD_AGENT", format!("unix://{}", socket.display()))
+        .env("SPRING_DATASOURCE_URL", jdbc_url(&url))
+        .env("SERVER_PORT", port.address().rsplit_once(':').unwrap().1);
+    let mut service = ChildProcess::start("service", service, directory.path());
+    wait_for_listener(&mut service, &port.address()).await;
+
+    let (participant, http) = (cluster.participant().await, reqwest::Client::new());
+    for (item, commits) in [("bolt", false), ("nut", true)] {
+        let (txn, request) = (
+            participant.begin(),
+            http.post(format!("http://{}/reservations/{item}", port.address())),
+        );
+        assert_eq!(
+            txn.send(request).await.unwrap().status(),
+            200,
+            "{}",
+            service.log_output()
+        );
+        match commits {
+            true => drop(txn.commit().await.unwrap()),
+            false => txn.abort("a test").await.unwrap(),
+        }
+    }
+    eventually("only the committed reservation exists", async || {
+        let select = "SELECT item FROM reservation UNION ALL SELECT gid FROM pg_prepared_xacts";
+        (Sql::connect(&url).await.unwrap().run(select).await.unwrap() == ["nut"]).then_some(())
+    })
+    .await;
+}

@@ -1,0 +1,173 @@
+package adapter;
+
+import com.google.protobuf.StringValue;
+import com.sun.net.httpserver.HttpExchange;
+import com.sun.net.httpserver.HttpServer;
+import io.grpc.CallOptions;
+import io.grpc.Grpc;
+import io.grpc.InsecureChannelCredentials;
+import io.grpc.InsecureServerCredentials;
+import io.grpc.ManagedChannel;
+import io.grpc.MethodDescriptor;
+import io.grpc.ServerServiceDefinition;
+import io.grpc.Status;
+import io.grpc.StatusRuntimeException;
+import io.grpc.stub.ClientCalls;
+import io.grpc.stub.ServerCalls;
+import java.io.IOException;
+import java.io.InputStream;
+import java.io.UncheckedIOException;
+import java.net.InetSocketAddress;
+import java.net.URI;
+import java.net.http.HttpClient;
+import java.net.http.HttpRequest;
+import java.net.http.HttpResponse;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.util.concurrent.Executors;
+import synod.EnlistingDataSource;
+import synod.IncomingCall;
+import synod.RetryableException;
+import synod.Synod;
+import synod.SynodException;
+import synod.Transaction;
+import synod.TransactionOptions;
+import synod.grpc.SynodClientInterceptor;
+import synod.grpc.SynodServerInterceptor;
+import tools.jackson.databind.JsonNode;
+
+/** The adapter without Spring: JDBC, the JDK's HTTP server and client, and with {@code grpc-DRIVER} also grpc-java. */
+public final class PlainAdapter extends Operations {
+    private final HttpClient http = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
+
+    private PlainAdapter() {
+        super(Synod.builder().build(), new EnlistingDataSource(pool("a"), "a"), new EnlistingDataSource(pool("b"), "b"));
+    }
+
+    public static void main(String[] arguments) throws Exception {
+        System.setOut(System.err);
+        PlainAdapter adapter = new PlainAdapter();
+        adapter.synod.consume("events", adapter.databases.get("a"), 4, message ->
+                adapter.work(JSON.readTree(message.body()), message.attempt()));
+        adapter.synod.startWorkers();
+        if (INTEGRATION[0].equals("grpc")) Bank.serve(adapter);
+        URI address = URI.create("http://" + System.getenv("LISTEN"));
+        HttpServer server = HttpServer.create(new InetSocketAddress(address.getHost(), address.getPort()), 128);
+        server.createContext("/join", adapter::join);
+        server.createContext("/", exchange -> {
+            JsonNode body = JSON.readTree(exchange.getRequestBody());
+            send(exchange, 200, JSON.writeValueAsString(adapter.respond(exchange.getRequestURI().getPath().substring(1), body)));
+        });
+        server.setExecutor(Executors.newCachedThreadPool());
+        server.start();
+    }
+
+    private void join(HttpExchange exchange) throws IOException {
+        IncomingCall call;
+        try {
+            call = synod.join(exchange.getRequestMethod(), "/join", exchange.getRequestHeaders()::getFirst);
+        } catch (SynodException error) {
+            send(exchange, error.status(), error.getMessage());
+            return;
+        }
+        int status = 500;
+        Throwable failure = null;
+        try {
+            status = work(JSON.readTree(exchange.getRequestBody()).path("ops"), 0);
+            if (status != 200) throw new IOException("status " + status);
+        } catch (Exception error) {
+            failure = error;
+        }
+        failure = call.end(failure);
+        if (call.votes() != null) exchange.getResponseHeaders().set(Transaction.VOTES_HEADER, call.votes());
+        send(exchange, failure instanceof SynodException own ? own.status() : status, String.valueOf(failure));
+    }
+
+    private static void send(HttpExchange exchange, int status, String body) throws IOException {
+        try (exchange) {
+            exchange.sendResponseHeaders(status, body.getBytes().length);
+            exchange.getResponseBody().write(body.getBytes());
+        }
+    }
+
+    @Override
+    protected void initiate(JsonNode ops, TransactionOptions options) throws Exception {
+        synod.transaction(options, () -> work(ops, 0));
+        // JDBC has no after-commit hooks.
+        for (JsonNode op : ops) if (op.has("hook")) note(op.path("hook").asString(), "");
+    }
+
+    @Override
+    protected Connection connection(String database) throws SQLException {
+        return databases.get(database).getConnection();
+    }
+
+    @Override
+    protected void call(String url, String body, boolean discards) throws Exception {
+        Transaction txn = Transaction.current().orElseThrow();
+        Transaction.Call call = txn.beginCall("POST", url);
+        var request = HttpRequest.newBuilder(URI.create(url)).timeout(call.timeout()).header("content-type", "application/json");
+        call.headers().forEach(request::header);
+        HttpResponse<String> response;
+        try {
+            response = http.send(request.POST(HttpRequest.BodyPublishers.ofString(body)).build(),
+                    HttpResponse.BodyHandlers.ofString());
+        } catch (IOException error) {
+            call.fail(new RetryableException("no response", error), null);
+            throw error;
+        }
+        call.complete(response.statusCode(), response.headers().firstValue(Transaction.VOTES_HEADER).orElse(null));
+        if (discards) txn.discard(call.id());
+        else if (response.statusCode() != 200) throw new IllegalStateException(response.body());
+    }
+
+    @Override
+    protected void callGrpc(String address, String ops, boolean discards) {
+        ManagedChannel channel = Grpc.newChannelBuilder(address, InsecureChannelCredentials.create())
+                .intercept(new SynodClientInterceptor()).build();
+        try {
+            ClientCalls.blockingUnaryCall(channel, Bank.MOVE, CallOptions.DEFAULT, ops);
+        } catch (StatusRuntimeException error) {
+            if (!discards) throw error;
+            Transaction.current().orElseThrow().discard(error.getTrailers().get(SynodClientInterceptor.CALL_ID));
+        } finally {
+            channel.shutdown();
+        }
+    }
+
+    /** A StringValue has the encoding of the request's first field. */
+    private static final class Bank implements MethodDescriptor.Marshaller<String> {
+        static final MethodDescriptor<String, String> MOVE = MethodDescriptor.newBuilder(new Bank(), new Bank())
+                .setType(MethodDescriptor.MethodType.UNARY).setFullMethodName("bank.v1.Bank/Move").build();
+
+        static void serve(PlainAdapter adapter) throws IOException {
+            var service = ServerServiceDefinition.builder("bank.v1.Bank")
+                    .addMethod(MOVE, ServerCalls.asyncUnaryCall((ops, response) -> {
+                try {
+                    adapter.work(JSON.readTree(ops), 0);
+                    response.onNext("");
+                    response.onCompleted();
+                } catch (Exception error) {
+                    response.onError(Status.fromThrowable(error).withCause(error).asException());
+                }
+            }));
+            Grpc.newServerBuilderForPort(URI.create("http://" + System.getenv("GRPC_LISTEN")).getPort(),
+                    InsecureServerCredentials.create())
+                    .addService(service.build()).intercept(new SynodServerInterceptor(adapter.synod, MOVE)).build().start();
+        }
+
+        @Override
+        public InputStream stream(String value) {
+            return StringValue.of(value).toByteString().newInput();
+        }
+
+        @Override
+        public String parse(InputStream stream) {
+            try {
+                return StringValue.parseFrom(stream).getValue();
+            } catch (IOException error) {
+                throw new UncheckedIOException(error);
+            }
+        }
+    }
+}

@@ -1,0 +1,231 @@
+package adapter.spring;
+
+import adapter.Operations;
+import jakarta.persistence.Entity;
+import jakarta.persistence.Id;
+import java.sql.Connection;
+import java.util.Map;
+import javax.sql.DataSource;
+import org.apache.ibatis.annotations.Insert;
+import org.apache.ibatis.annotations.Mapper;
+import org.apache.ibatis.annotations.Update;
+import org.springframework.beans.factory.BeanFactory;
+import org.springframework.beans.factory.annotation.Qualifier;
+import org.springframework.boot.autoconfigure.SpringBootApplication;
+import org.springframework.boot.builder.SpringApplicationBuilder;
+import org.springframework.boot.restclient.RestTemplateBuilder;
+import org.springframework.context.ApplicationEventPublisher;
+import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Primary;
+import org.springframework.dao.TransientDataAccessException;
+import org.springframework.data.jpa.repository.JpaRepository;
+import org.springframework.http.HttpMethod;
+import org.springframework.http.MediaType;
+import org.springframework.http.RequestEntity;
+import org.springframework.http.ResponseEntity;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.DataSourceUtils;
+import org.springframework.jdbc.support.JdbcTransactionManager;
+import org.springframework.stereotype.Component;
+import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.event.TransactionalEventListener;
+import org.springframework.transaction.support.TransactionTemplate;
+import org.springframework.web.bind.annotation.PathVariable;
+import org.springframework.web.bind.annotation.PostMapping;
+import org.springframework.web.bind.annotation.RequestBody;
+import org.springframework.web.bind.annotation.RequestHeader;
+import org.springframework.web.bind.annotation.RestController;
+import org.springframework.web.client.RestClient;
+import org.springframework.web.client.RestTemplate;
+import synod.Event;
+import synod.Message;
+import synod.Synod;
+import synod.Transaction;
+import synod.TransactionOptions;
+import synod.spring.Outbox;
+import synod.spring.SynodJoin;
+import synod.spring.SynodListener;
+import synod.spring.SynodRequestInterceptor;
+import synod.spring.SynodTransactional;
+import tools.jackson.databind.JsonNode;
+
+/** The adapter with Spring MVC. On {@code a} it uses {@code template}, {@code jpa} or {@code mybatis}; on {@code b}, JdbcTemplate. */
+@SpringBootApplication
+public class SpringAdapter {
+    private static final String LIBRARY = Operations.INTEGRATION[0];
+
+    public static void main(String[] arguments) {
+        System.setOut(System.err);
+        String jpa = "org.springframework.boot.hibernate.autoconfigure.HibernateJpaAutoConfiguration,"
+                + "org.springframework.boot.data.jpa.autoconfigure.DataJpaRepositoriesAutoConfiguration";
+        String mybatis = "org.mybatis.spring.boot.autoconfigure.MybatisAutoConfiguration";
+        new SpringApplicationBuilder(SpringAdapter.class).properties(
+                "server.port=" + System.getenv("LISTEN").split(":")[1], "synod.databases.a=a", "synod.databases.b=b",
+                "spring.http.clients.redirects=dont-follow", "spring.http.clients.read-timeout=10s", "logging.level.root=warn",
+                "spring.autoconfigure.exclude="
+                        + (LIBRARY.equals("jpa") ? mybatis : LIBRARY.equals("mybatis") ? jpa : jpa + "," + mybatis)).run();
+    }
+
+    @Bean
+    @Primary
+    DataSource a() {
+        return Operations.pool("a");
+    }
+
+    @Bean
+    DataSource b() {
+        return Operations.pool("b");
+    }
+
+    @Bean(defaultCandidate = false)
+    PlatformTransactionManager managerOfB(@Qualifier("b") DataSource b) {
+        return new JdbcTransactionManager(b);
+    }
+
+    @RestController
+    record Routes(SpringOperations operations, Transactions transactions) {
+        @SynodJoin
+        @PostMapping("/join")
+        ResponseEntity<Void> join(@RequestBody JsonNode body, @RequestHeader Map<String, String> headers) throws Exception {
+            if (headers.containsKey(Transaction.CONTEXT_HEADER)) throw new AssertionError("the handler sees the context");
+            return ResponseEntity.status(transactions.local(body.path("ops"))).build();
+        }
+
+        @PostMapping("/{route}")
+        Map<String, Object> respond(@PathVariable String route, @RequestBody JsonNode body) {
+            return operations.respond(route, body);
+        }
+    }
+
+    record Hook(String event) {}
+
+    @Component
+    @Transactional(rollbackFor = Exception.class)
+    static class Transactions {
+        private final SpringOperations operations;
+
+        Transactions(SpringOperations operations) {
+            this.operations = operations;
+        }
+
+        int local(JsonNode ops) throws Exception {
+            return operations.work(ops, 0);
+        }
+
+        @SynodTransactional
+        void once(JsonNode ops) throws Exception {
+            local(ops);
+        }
+
+        @SynodTransactional(maxAttempts = 20)
+        void untilCommitted(JsonNode ops) throws Exception {
+            local(ops);
+        }
+
+        @SynodListener("events")
+        void consume(Message message) throws Exception {
+            operations.work(Operations.JSON.readTree(message.body()), message.attempt());
+        }
+    }
+
+    @Component
+    static class SpringOperations extends Operations {
+        private final BeanFactory beans;
+        private final ApplicationEventPublisher events;
+        private final RestClient client;
+        private final RestTemplate template;
+
+        SpringOperations(Synod synod, DataSource a, @Qualifier("b") DataSource b, BeanFactory beans,
+                ApplicationEventPublisher events,
+                RestClient.Builder client, RestTemplateBuilder template) {
+            super(synod, a, b);
+            this.beans = beans;
+            this.events = events;
+            this.client = client.requestInterceptor(new SynodRequestInterceptor())
+                    .defaultStatusHandler(status -> true, (request, response) -> {}).build();
+            this.template = template.interceptors(new SynodRequestInterceptor()).errorHandler(response -> false).build();
+        }
+
+        /** An annotation has fixed options. */
+        @Override
+        protected void initiate(JsonNode ops, TransactionOptions options) throws Exception {
+            Transactions transactions = beans.getBean(Transactions.class);
+            if (options.equals(TransactionOptions.DEFAULTS)) transactions.untilCommitted(ops);
+            else if (options.equals(TransactionOptions.DEFAULTS.withMaxAttempts(1))) transactions.once(ops);
+            else synod.transaction(options, () -> transactions.local(ops));
+        }
+
+        @Override
+        protected Connection connection(String database) {
+            return DataSourceUtils.getConnection(databases.get(database));
+        }
+
+        @Override
+        protected void execute(String database, String sql) {
+            if (database.equals("a") && LIBRARY.equals("mybatis")) beans.getBean(LedgerMapper.class).execute(sql);
+            else new JdbcTemplate(databases.get(database)).execute(sql);
+        }
+
+        @Override
+        protected void save(String database, String id) {
+            if (database.equals("a") && LIBRARY.equals("jpa")) beans.getBean(LedgerRepository.class).save(new Ledger(id));
+            else if (database.equals("a") && LIBRARY.equals("mybatis")) beans.getBean(LedgerMapper.class).save(id);
+            else new TransactionTemplate(beans.getBean("managerOfB", PlatformTransactionManager.class))
+                    .execute(status -> new JdbcTemplate(databases.get(database)).update("INSERT INTO ledger VALUES (?)", id));
+        }
+
+        @Override
+        protected void publish(Event event) {
+            beans.getBean(Outbox.class).publish(event);
+        }
+
+        @Override
+        protected void call(String url, String body, boolean discards) {
+            ResponseEntity<String> response = LIBRARY.equals("mybatis")
+                    ? template.exchange(RequestEntity.method(HttpMethod.POST, url).contentType(MediaType.APPLICATION_JSON)
+                            .body(body), String.class)
+                    : client.post().uri(url).contentType(MediaType.APPLICATION_JSON).body(body).retrieve().toEntity(String.class);
+            if (discards) Transaction.current().orElseThrow().discard(response.getHeaders().getFirst(Transaction.CALL_HEADER));
+            else if (!response.getStatusCode().is2xxSuccessful()) throw new IllegalStateException(response.getBody());
+        }
+
+        @Override
+        protected void hook(String event) {
+            events.publishEvent(new Hook(event));
+        }
+
+        @TransactionalEventListener
+        void afterCommit(Hook hook) {
+            note(hook.event, "");
+        }
+
+        @Override
+        protected boolean isRetryable(Exception error) {
+            return super.isRetryable(error) || error instanceof TransientDataAccessException;
+        }
+    }
+}
+
+@Entity
+class Ledger {
+    @Id
+    String id;
+
+    Ledger() {}
+
+    Ledger(String id) {
+        this.id = id;
+    }
+}
+
+interface LedgerRepository extends JpaRepository<Ledger, String> {}
+
+@Mapper
+interface LedgerMapper {
+    @Update("${sql}")
+    void execute(String sql);
+
+    @Insert("INSERT INTO ledger VALUES (#{id})")
+    void save(String id);
+}

@@ -1,0 +1,373 @@
+package rules;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.awaitility.Awaitility.await;
+
+import io.micrometer.core.instrument.MeterRegistry;
+import jakarta.persistence.Cacheable;
+import jakarta.persistence.Entity;
+import jakarta.persistence.EntityManager;
+import jakarta.persistence.EntityManagerFactory;
+import jakarta.persistence.GeneratedValue;
+import jakarta.persistence.GenerationType;
+import jakarta.persistence.Id;
+import jakarta.persistence.LockModeType;
+import jakarta.persistence.PostUpdate;
+import jakarta.persistence.Version;
+import java.io.IOException;
+import java.sql.Connection;
+import java.time.Duration;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.atomic.AtomicInteger;
+import javax.sql.DataSource;
+import org.hibernate.Hibernate;
+import org.hibernate.envers.Audited;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.function.Executable;
+import org.springframework.beans.factory.annotation.Autowired;
+import org.springframework.beans.factory.annotation.Qualifier;
+import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
+import org.springframework.boot.health.contributor.HealthIndicator;
+import org.springframework.boot.health.contributor.Status;
+import org.springframework.boot.test.context.SpringBootTest;
+import org.springframework.context.ApplicationEventPublisher;
+import org.springframework.context.annotation.Import;
+import org.springframework.dao.CannotAcquireLockException;
+import org.springframework.dao.DataAccessException;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.DataSourceUtils;
+import org.springframework.orm.jpa.EntityManagerHolder;
+import org.springframework.test.context.transaction.TestTransaction;
+import org.springframework.transaction.TransactionTimedOutException;
+import org.springframework.transaction.UnexpectedRollbackException;
+import org.springframework.transaction.annotation.Isolation;
+import org.springframework.transaction.annotation.Propagation;
+import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.event.TransactionPhase;
+import org.springframework.transaction.event.TransactionalEventListener;
+import org.springframework.transaction.interceptor.TransactionAspectSupport;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+import synod.AbortedException;
+import synod.Event;
+import synod.RetryableException;
+import synod.Transaction;
+import synod.UsageException;
+import synod.spring.Outbox;
+import synod.spring.SynodListener;
+import synod.spring.SynodTransactional;
+
+/** Spring's and Hibernate's rules keep their meaning in a global transaction. */
+@SpringBootTest(classes = SpringRules.Application.class, webEnvironment = SpringBootTest.WebEnvironment.NONE, properties = {
+    "spring.jpa.hibernate.ddl-auto=create", "spring.flyway.enabled=false", "logging.level.root=warn",
+    "spring.jpa.properties.hibernate.cache.region.factory_class=jcache",
+    "spring.jpa.properties.hibernate.cache.region_prefix=${random.uuid}", // The contexts share one cache manager.
+    "spring.jpa.properties.hibernate.javax.cache.missing_cache_strategy=create"})
+abstract class SpringRules {
+    static final List<String> EVENTS = new CopyOnWriteArrayList<>();
+    static ApplicationEventPublisher publisher;
+
+    @Autowired Service service;
+    @Autowired JdbcTemplate jdbc;
+    @Autowired DataSource dataSource;
+    @Autowired EntityManager entities;
+    @Autowired EntityManagerFactory factory;
+    @Autowired Outbox outbox;
+
+    @EnableAutoConfiguration
+    @Import(Service.class)
+    static class Application {}
+
+    @Entity(name = "account")
+    @Audited
+    @Cacheable
+    static class Account {
+        @Id @GeneratedValue(strategy = GenerationType.TABLE) Long id;
+        @Version int version;
+        int balance;
+
+        /** Runs in the last flush. */
+        @PostUpdate
+        void updated() {
+            publisher.publishEvent(new Change("flushed"));
+        }
+    }
+
+    record Change(String name) {}
+
+    static class Service {
+        @Autowired JdbcTemplate jdbc;
+
+        @SynodTransactional(labels = "kind=#work.class.simpleName") @Transactional
+        void global(Executable work) throws Throwable { work.execute(); }
+
+        @SynodTransactional(maxAttempts = 3) @Transactional
+        void retrying(Executable work) throws Throwable { work.execute(); }
+
+        @SynodTransactional @Transactional(readOnly = true)
+        void reading(Executable work) throws Throwable { work.execute(); }
+
+        @SynodTransactional @Transactional(isolation = Isolation.SERIALIZABLE, timeout = 1)
+        void strict(Executable work) throws Throwable { work.execute(); }
+
+        @SynodTransactional @Transactional(propagation = Propagation.REQUIRES_NEW)
+        void anotherGlobal(Executable work) throws Throwable { work.execute(); }
+
+        @Transactional
+        void local(Executable work) throws Throwable { work.execute(); }
+
+        @Transactional(propagation = Propagation.REQUIRES_NEW)
+        void separate(Executable work) throws Throwable { work.execute(); }
+
+        @TransactionalEventListener
+        void committed(Change change) {
+            EVENTS.add(change.name + " committed " + jdbc.queryForObject("SELECT count(*) FROM log", Integer.class));
+        }
+
+        @TransactionalEventListener(phase = TransactionPhase.AFTER_ROLLBACK)
+        void rolledBack(Change change) {
+            EVENTS.add(change.name + " rolled back");
+        }
+
+        @SynodListener("changes") @Transactional
+        void consume(Change change) {
+            if (!change.name.equals("ignored")) jdbc.update("INSERT INTO log VALUES (?)", change.name);
+        }
+    }
+
+    abstract String isolationSql();
+
+    @BeforeEach
+    void reset(@Autowired ApplicationEventPublisher events) {
+        jdbc.execute("CREATE TABLE IF NOT EXISTS log (name VARCHAR(50) PRIMARY KEY)");
+        jdbc.execute("DELETE FROM log");
+        publisher = events;
+        EVENTS.clear();
+    }
+
+    @AfterEach
+    void noConnectionIsLeft(@Autowired MeterRegistry meters) {
+        await().until(() -> meters.get("jdbc.connections.active").gauge().value() == 0);
+    }
+
+    void write(String name) {
+        jdbc.update("INSERT INTO log VALUES (?)", name);
+    }
+
+    List<String> log() {
+        return jdbc.queryForList("SELECT name FROM log ORDER BY name", String.class);
+    }
+
+    /** Runs work whose branch is prepared, and then aborts. */
+    void abortLate(Executable work) {
+        assertThatThrownBy(() -> service.global(() -> {
+            work.execute();
+            Transaction.current().orElseThrow().beginCall("POST", "a call that never completes");
+        })).isInstanceOf(AbortedException.class);
+    }
+
+    long newAccount() throws Throwable {
+        Account account = new Account();
+        service.global(() -> entities.persist(account));
+        return account.id;
+    }
+
+    List<Integer> state(long id) {
+        return List.of("SELECT balance FROM account", "SELECT version FROM account", "SELECT count(*) FROM account_aud").stream()
+                .map(select -> jdbc.queryForObject(select + " WHERE id = " + id, Integer.class)).toList();
+    }
+
+    @Test
+    void lastFlushAuditRowsCacheAndListenersFollowTheOutcome() throws Throwable {
+        long id = newAccount();
+        long other = newAccount();
+        Executable work = () -> {
+            write("one");
+            publisher.publishEvent(new Change("early"));
+            entities.find(Account.class, id).balance = 7;
+            entities.lock(entities.find(Account.class, other), LockModeType.OPTIMISTIC_FORCE_INCREMENT);
+        };
+        abortLate(work);
+        assertThat(List.of(state(id), state(other))).containsExactly(List.of(0, 0, 1), List.of(0, 0, 1));
+        assertThat(entities.find(Account.class, id).balance).isZero();
+        assertThat(EVENTS).containsExactly("early rolled back", "flushed rolled back");
+        EVENTS.clear();
+        service.global(work);
+        assertThat(List.of(state(id), state(other))).containsExactly(List.of(7, 1, 2), List.of(0, 1, 1));
+        assertThat(factory.getCache().contains(Account.class, id)).isTrue();
+        assertThat(entities.find(Account.class, id).balance).isEqualTo(7);
+        assertThat(EVENTS).containsExactly("early committed 1", "flushed committed 1");
+    }
+
+    @Test
+    void idsFromATableAreNotReusedAfterAnAbort() {
+        String select = "SELECT max(next_val) FROM hibernate_sequences";
+        long before = jdbc.queryForObject(select, Long.class);
+        abortLate(() -> {
+            write("one");
+            for (int count = 0; count < 60; count++) entities.persist(new Account());
+        });
+        assertThat(jdbc.queryForObject(select, Long.class)).isGreaterThan(before);
+        assertThat(log()).isEmpty();
+    }
+
+    @Test
+    void rollbackRulesApply() throws Throwable {
+        assertThatThrownBy(() -> service.global(() -> {
+            write("checked");
+            throw new IOException();
+        })).isInstanceOf(IOException.class);
+        service.global(() -> {
+            write("rollback-only");
+            TransactionAspectSupport.currentTransactionStatus().setRollbackOnly();
+        });
+        assertThatThrownBy(() -> service.global(() -> {
+            write("caught");
+            assertThatThrownBy(() -> service.global(() -> Integer.parseInt("x"))).isInstanceOf(NumberFormatException.class);
+        })).isInstanceOf(UnexpectedRollbackException.class);
+        assertThat(log()).containsExactly("checked");
+    }
+
+    @Test
+    void requiresNewAndOtherThreadsAreOutside() {
+        abortLate(() -> {
+            write("aborted");
+            service.separate(() -> {
+                assertThat(Transaction.current()).isEmpty();
+                write("local");
+            });
+            service.anotherGlobal(() -> write("second global"));
+            CompletableFuture.runAsync(() -> write("thread")).join();
+            Connection connection = DataSourceUtils.getConnection(dataSource);
+            assertThat(CompletableFuture.runAsync(() ->
+                    assertThatThrownBy(connection::createStatement).isInstanceOf(UsageException.class)))
+                    .succeedsWithin(Duration.ofSeconds(30));
+            service.local(() -> write("also aborted"));
+        });
+        assertThat(log()).containsExactly("local", "second global", "thread");
+    }
+
+    @Test
+    void statementsAndMetadataDoNotLeadToThePooledConnection() throws Throwable {
+        Executable work = () -> {
+            write("one");
+            Connection connection = DataSourceUtils.getConnection(dataSource);
+            try (var rows = jdbc.queryForStream("SELECT name FROM log", (row, number) -> row.getStatement().getConnection())) {
+                assertThat(rows).containsExactly(connection);
+            }
+            assertThat(connection.getMetaData().getConnection()).isSameAs(connection);
+            write("two");
+        };
+        abortLate(work);
+        assertThat(log()).isEmpty();
+        service.global(work);
+        assertThat(log()).containsExactly("one", "two");
+    }
+
+    @Test
+    void afterCommitCallbackCanStillLoadAndCannotClaimAnAbort() throws Throwable {
+        long id = newAccount();
+        factory.getCache().evictAll();
+        assertThatThrownBy(() -> service.global(() -> {
+            write("one");
+            Account lazy = entities.getReference(Account.class, id);
+            TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
+                @Override
+                public void afterCommit() {
+                    Hibernate.initialize(lazy);
+                    throw new RetryableException("another transaction", null);
+                }
+            });
+        })).hasMessageContaining("has committed").isNotInstanceOf(AbortedException.class);
+        assertThat(log()).containsExactly("one");
+    }
+
+    @Test
+    void readOnlyMethodIsNotEnlistedAndCannotWrite() throws Throwable {
+        service.reading(() -> assertThat(jdbc.queryForObject(isEnlistedSql(), Boolean.class)).isFalse());
+        service.global(() -> assertThat(jdbc.queryForObject(isEnlistedSql(), Boolean.class)).isTrue());
+        assertThatThrownBy(() -> service.reading(() -> write("one"))).isInstanceOf(DataAccessException.class);
+        for (int count = 0; count < 4; count++) service.local(() -> write("" + System.nanoTime()));
+    }
+
+    abstract String isEnlistedSql();
+
+    @Test
+    void isolationAndTimeoutApplyAndLeaveThePoolUnchanged() throws Throwable {
+        String usual = jdbc.queryForObject(isolationSql(), String.class);
+        assertThatThrownBy(() -> service.strict(() -> {
+            assertThat(jdbc.queryForObject(isolationSql(), String.class)).isEqualToIgnoringCase("serializable");
+            write("one");
+            Thread.sleep(1100);
+            write("two");
+        })).satisfiesAnyOf(
+                error -> assertThat(error).isInstanceOf(TransactionTimedOutException.class),
+                error -> assertThat(error).hasMessageContaining("deadline"));
+        assertThat(log()).isEmpty();
+        service.global(() -> assertThat(jdbc.queryForObject(isolationSql(), String.class)).isEqualTo(usual));
+    }
+
+    @Test
+    void retriesOnlyOnRequest() {
+        AtomicInteger count = new AtomicInteger();
+        Executable conflict = () -> {
+            count.incrementAndGet();
+            throw new CannotAcquireLockException("a deadlock", new RetryableException("a conflict", null));
+        };
+        assertThatThrownBy(() -> service.global(conflict)).isInstanceOf(CannotAcquireLockException.class);
+        assertThat(count).hasValue(1);
+        assertThatThrownBy(() -> service.retrying(conflict)).isInstanceOf(CannotAcquireLockException.class);
+        assertThat(count).hasValue(4);
+    }
+
+    @Test
+    void openInViewSessionTakesPartAndStaysUsable() throws Throwable {
+        long id = newAccount();
+        try (EntityManager view = factory.createEntityManager()) {
+            TransactionSynchronizationManager.bindResource(factory, new EntityManagerHolder(view));
+            String select = "SELECT a FROM account a WHERE id = " + id;
+            Account loaded = view.createQuery(select, Account.class).getSingleResult();
+            abortLate(() -> loaded.balance = 1);
+            Account again = view.createQuery(select, Account.class).getSingleResult();
+            assertThat(again.balance).isZero();
+            service.global(() -> again.balance = 2);
+            assertThat(view.createQuery(select, Account.class).getSingleResult().balance).isEqualTo(2);
+            // The rollback detaches the entity, so a second attempt would succeed without the write.
+            assertThatThrownBy(() -> service.retrying(() -> {
+                if (++again.balance == 3) throw new RetryableException("a conflict", null);
+            })).isInstanceOf(RetryableException.class);
+        } finally {
+            TransactionSynchronizationManager.unbindResource(factory);
+        }
+        assertThat(state(id)).containsExactly(2, 1, 2);
+    }
+
+    @Test
+    @Transactional
+    void transactionalTestIsRejectedWithTheRemedy() {
+        assertThatThrownBy(() -> service.global(() -> {})).hasMessageContaining("remove @Transactional from the test");
+        TestTransaction.end();
+    }
+
+    @Test
+    void listenerGetsWhatGlobalAndLocalTransactionsPublish() throws Throwable {
+        abortLate(() -> outbox.publish(new Event("changes", "k", new Change("aborted"))));
+        service.global(() -> outbox.publish(new Event("changes", "k", new Change("ignored"))));
+        service.local(() -> outbox.publish(new Event("changes", "k", new Change("applied"))));
+        await().atMost(Duration.ofSeconds(30)).until(() -> log().equals(List.of("applied")));
+    }
+
+    @Test
+    void actuatorShowsTheAgentAndTheTransactions(@Autowired @Qualifier("synodHealthIndicator") HealthIndicator health,
+            @Autowired MeterRegistry meters)
+            throws Throwable {
+        service.global(() -> {});
+        assertThat(health.health().getStatus()).isEqualTo(Status.UP);
+        assertThat(meters.get("synod.scope").tags("kind", "initiator", "outcome", "success").timer().count()).isPositive();
+    }
+}
