@@ -145,6 +145,16 @@ async fn systemd_unit_starts_a_cluster() {
     assert_commits(&machines).await;
 }
 
+#[test]
+fn systemd_unit_has_an_exposure_of_at_most_3() {
+    let output = std::process::Command::new("systemd-analyze")
+        .args(["security", "--offline=true", "--threshold=30"])
+        .arg("../../coordinator/deploy/synod.service")
+        .output()
+        .expect("systemd-analyze runs");
+    assert!(output.status.success(), "{output:?}");
+}
+
 async fn assert_commits(deployment: &Deployment) {
     let services = deployment.start_services().await;
     let load = TransferLoad::start_light(&services[0], false);
