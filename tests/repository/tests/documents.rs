@@ -1,4 +1,4 @@
-//! Checks that the tests and source paths that the documents name exist.
+//! Checks that the tests and source paths that the documents name exist, and that their lists match the code.
 
 use crate::support::{assert_no_errors, files, read, root, section, table_rows, test_names};
 
@@ -14,10 +14,61 @@ const PATH_PREFIXES: [&str; 6] = [
 
 #[test]
 fn every_guarantee_has_conditions_and_tests_that_run() {
-    let readme = read("tests/README.md");
-    let rows = table_rows(section(&readme, "Guarantees"));
+    let (page, readme) = (read("coordinator/docs/guarantees.md"), read("tests/README.md"));
+    let (guarantees, _) = page.split_once("\n## Assumptions\n").expect("a section");
+    let mut rows = table_rows(guarantees);
+    let tests = table_rows(section(&readme, "Guarantees"));
     assert!(rows.len() >= 15, "parsed only {} guarantees", rows.len());
+    assert_eq!(rows.len(), tests.len(), "both pages list the same guarantees");
+    for (row, tests) in rows.iter_mut().zip(tests) {
+        let name = format!("**{}.**", tests[0]);
+        assert!(row[0].starts_with(&name), "expected {name}, found {}", row[0]);
+        row.push(tests[1]);
+    }
     assert_no_errors(&check_rows(&rows));
+}
+
+#[test]
+fn every_error_code_is_documented() {
+    let page = read("coordinator/docs/errors.md");
+    let mut errors = Vec::new();
+    for (heading, path, name) in [
+        ("Rust", "participant/src/transaction/error.rs", "Error"),
+        ("Abort causes", "proto/src/session.rs", "AbortKind"),
+        ("Coordinator", "proto/src/session.rs", "Rejection"),
+    ] {
+        let source = read(path);
+        let rows = table_rows(section(&page, heading));
+        let documented = rows.iter().flat_map(|row| row[0].split(", "));
+        let mut documented: Vec<String> = documented.map(letters).collect();
+        let mut variants: Vec<String> = variants(&source, name).map(letters).collect();
+        documented.sort();
+        variants.sort();
+        if documented != variants {
+            errors.push(format!("{name} has {variants:?}, not {documented:?}"));
+        }
+    }
+    let source = read("participant/src/error/sql.rs");
+    let lists = source.split("\nconst TRANSIENT_").skip(1);
+    let lists = lists.filter_map(|list| list.split_once("= [")?.1.split_once(']'));
+    let codes = lists.flat_map(|(list, _)| list.split(','));
+    let codes: Vec<&str> = codes.map(|code| code.trim().trim_matches('"')).collect();
+    assert!(codes.len() > 25, "parsed only {codes:?}");
+    for code in codes {
+        if !code.is_empty() && !section(&page, "Databases").contains(&format!("`{code}`")) {
+            errors.push(format!("the retryable code {code} is not documented"));
+        }
+    }
+    assert_no_errors(&errors);
+}
+
+/// The member `sdk-python` runs the guide's code.
+#[test]
+fn readme_snippet_is_from_the_python_guide() {
+    let readme = read("README.md");
+    let (_, rest) = readme.split_once("\n```python\n").expect("a snippet");
+    let (snippet, _) = rest.split_once("```").expect("the snippet ends");
+    assert!(read("participant/sdk/python/README.md").contains(snippet));
 }
 
 #[test]
@@ -88,6 +139,20 @@ fn check_rows(rows: &[Vec<&str>]) -> Vec<String> {
         }
     }
     errors
+}
+
+/// Returns the names of an enum's variants.
+fn variants<'source>(source: &'source str, name: &str) -> impl Iterator<Item = &'source str> + use<'source> {
+    let (_, rest) = source.split_once(&format!("pub enum {name} {{")).expect(name);
+    let (body, _) = rest.split_once("\n}").expect("the enum ends");
+    let lines = body.lines().filter_map(|line| line.strip_prefix("    "));
+    let words = lines.filter_map(|line| line.split(|letter: char| !letter.is_alphanumeric()).next());
+    words.filter(|word| !word.is_empty())
+}
+
+/// Makes `VotedAbort` and `voted-abort` equal.
+fn letters(name: &str) -> String {
+    name.replace(['`', '-'], "").to_lowercase()
 }
 
 /// Returns the text and target of each Markdown link.

@@ -32,7 +32,7 @@ use deployment::{Deployment, Fault, INSTANCES};
 use network::Node;
 use teller::{Hold, Teller, Transfer};
 
-/// The bound that `tests/README.md` guarantees.
+/// The bound that `coordinator/docs/guarantees.md` states.
 const RELEASE_BOUND: Duration = Duration::from_secs(10);
 
 /// The transactions' deadline. If the machine is too slow to inject the faults before it, the round is repeated
