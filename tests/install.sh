@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Installs missing prerequisites from Debian or Ubuntu packages. Sourced by tests/run and tests/lint.
+# Installs missing prerequisites from Debian or Ubuntu packages. Sourced by tests/run, tests/lint and the scripts in .ci.
 
 die() {
     echo "$0: $*" >&2
@@ -78,8 +78,8 @@ install_browser() {
     chromedriver --version || die "cannot run chromedriver; install it and chromium, and put both in PATH"
 }
 
-# Needs only the C compiler, which every member has.
-install_deploy() { :; }
+# Only for `systemd-analyze`. Installing the package starts nothing.
+install_deploy() { command -v systemd-analyze >/dev/null || install_packages systemd; }
 
 # Kafka is not packaged for Debian or conda-forge. Its jars come from Maven Central, and KAFKA_LIBS names their directory.
 install_kafka() {
@@ -271,6 +271,14 @@ install_mixed-shop() {
     install_node
     install_python
     SYNOD_BINARY=unused examples/shop/mixed/run build
+}
+
+# Builds the documentation site.
+install_mdbook() {
+    local prefix
+    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/mdbook-0.5.2")
+    install_from_conda_forge "$prefix" mdbook=0.5.2 mdbook-mermaid=0.17.0
+    PATH=$prefix/bin:$PATH
 }
 
 # A minimal Rust toolchain lacks both.

@@ -19,7 +19,7 @@ jobs:
         run: |
           rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt
           rustup default 1.95
-      # The integration tests install MySQL, RabbitMQ and toolchains from conda-forge.
+      # MySQL, RabbitMQ, mdBook and toolchains come from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

@@ -1,0 +1,101 @@
+"""Builds the pages that SUMMARY.md lists with mdBook, and checks the links of the result. `.ci/site` runs this.
+
+mdBook needs all pages in one directory, so they are copied there, and their links are adjusted.
+"""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+from html.parser import HTMLParser
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+SITE = Path(__file__).resolve().parent
+DOCS = SITE.parent
+ROOT = DOCS.parent.parent
+SUMMARY = DOCS / "SUMMARY.md"
+SOURCE_URL = os.environ.get("SOURCE_URL")
+
+# The alternatives before the last one skip code, which may look like a link.
+LINK = re.compile(r"```.*?```|`[^`]*`|(?P<label>!?\[(?P<text>[^\[\]]*)\])\((?P<target>[^)\s]+)\)", re.DOTALL)
+
+
+def main(output: Path) -> None:
+    pages = {(DOCS / link["target"]).resolve() for link in LINK.finditer(SUMMARY.read_text()) if link["target"]}
+    version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+    with tempfile.TemporaryDirectory() as book:
+        shutil.copytree(SITE, book, dirs_exist_ok=True)
+        for page in [SUMMARY, *pages]:
+            stage(page, pages, Path(book, "src"))
+        subprocess.run(["mdbook-mermaid", "install", book], check=True, stderr=subprocess.DEVNULL)
+        environment = os.environ | {"MDBOOK_BOOK__TITLE": f"Synod {version}", "MDBOOK_LOG": "warn"}
+        subprocess.run(["mdbook", "build", book, "--dest-dir", output], check=True, env=environment)
+    if errors := broken_links(output):
+        sys.exit("\n".join(errors))
+    print(f"{len(pages)} pages: {output / 'index.html'}")
+
+
+def site_path(file: Path) -> Path:
+    """Return a file's path in the site: this directory is its root, and a README is the index of its directory."""
+    path = file.relative_to(DOCS if file.is_relative_to(DOCS) else ROOT)
+    return path.with_name("index.md") if path.name == "README.md" else path
+
+
+def stage(page: Path, pages: set[Path], source: Path) -> None:
+    """Copy a page and its images into the book's source directory."""
+
+    def destination(file: Path) -> Path:
+        path = source / site_path(file)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        return path
+
+    def adjust(link: re.Match[str]) -> str:
+        url = urlsplit(link["target"] or "")
+        if url.scheme or not url.path:
+            return link[0]
+        file = (page.parent / url.path).resolve()
+        anchor = url.fragment and f"#{url.fragment}"
+        if not file.exists():
+            sys.exit(f"{page}: broken link: {link['target']}")
+        if file / "README.md" in pages:
+            file /= "README.md"
+        if link[0].startswith("!"):
+            shutil.copy(file, destination(file))
+        elif file not in pages:
+            return f"{link['label']}({SOURCE_URL}/{file.relative_to(ROOT)}{anchor})" if SOURCE_URL else link["text"]
+        return f"{link['label']}({os.path.relpath(site_path(file), site_path(page).parent)}{anchor})"
+
+    destination(page).write_text(LINK.sub(adjust, page.read_text()))
+
+
+class HtmlPage(HTMLParser):
+    """The anchors of a built page, and the URLs that it refers to."""
+
+    def __init__(self, file: Path) -> None:
+        super().__init__()
+        self.anchors: set[str | None] = {""}
+        self.urls: list[str] = []
+        self.feed(file.read_text())
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        self.anchors.update(value for name, value in attrs if name == "id")
+        self.urls += [value for name, value in attrs if value and name in ("href", "src")]
+
+
+def broken_links(output: Path) -> list[str]:
+    pages = {file: HtmlPage(file) for file in output.rglob("*.html")}
+    errors = []
+    for file, page in pages.items():
+        for url in map(urlsplit, page.urls):
+            target = (file.parent / unquote(url.path)).resolve() if url.path else file
+            exists = unquote(url.fragment) in pages[target].anchors if target in pages else target.is_file()
+            if not url.scheme and not exists:
+                errors.append(f"{file}: broken link: {url.geturl()}")
+    return errors
+
+
+main(Path(sys.argv[1]).resolve())
