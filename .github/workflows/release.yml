@@ -8,7 +8,7 @@ permissions:
   contents: read
 
 jobs:
-  build:
+  binary:
     strategy:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
@@ -23,15 +23,35 @@ jobs:
           sudo apt-get update -q
           sudo apt-get install -y -q musl-tools
       - name: Build
-        run: .ci/release "${GITHUB_REF_NAME#v}"
+        run: .ci/release binary
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.runner }}
           path: target/dist/*.tar.gz
           if-no-files-found: error
 
+  packages:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - name: Build the SDKs and the site
+        env:
+          SOURCE_URL: ${{ github.server_url }}/${{ github.repository }}/blob/${{ github.ref_name }}
+        run: .ci/release packages
+      - name: Check that the tag names the version in Cargo.toml
+        run: ls "target/dist/synod-docs-${GITHUB_REF_NAME#v}.tar.gz"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: packages
+          path: target/dist/*
+          if-no-files-found: error
+
   draft:
-    needs: build
+    needs: [binary, packages]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:
@@ -46,7 +66,7 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
-          (cd dist && sha256sum -- *.tar.gz >SHA256SUMS)
+          (cd dist && sha256sum -- synod* >SHA256SUMS)
           awk -v version="${GITHUB_REF_NAME#v}" '/^## / { is_wanted = $2 == version; next } is_wanted' .github/CHANGELOG.md >notes.md
           test -s notes.md
           gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes-file notes.md dist/*
