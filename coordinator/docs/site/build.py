@@ -32,6 +32,8 @@ def main(output: Path) -> None:
         for page in [SUMMARY, *pages]:
             stage(page, pages, Path(book, "src"))
         subprocess.run(["mdbook-mermaid", "install", book], check=True, stderr=subprocess.DEVNULL)
+        # That has also configured a start script, which fails with this version of mdBook. site.js replaces it.
+        shutil.copy(SITE / "book.toml", book)
         environment = os.environ | {"MDBOOK_BOOK__TITLE": f"Synod {version}", "MDBOOK_LOG": "warn"}
         subprocess.run(["mdbook", "build", book, "--dest-dir", output], check=True, env=environment)
     if errors := broken_links(output):
