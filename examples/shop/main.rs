@@ -3,8 +3,8 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::process::CommandExt as _;
-use std::process::{Command, ExitCode};
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::process::{Command, ExitCode, ExitStatus};
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
@@ -181,10 +181,14 @@ async fn launch(options: ShopOptions) -> Result<(), BoxError> {
     }
     services.sort_by_key(|service| service.name.ends_with("-agent"));
     for service in &mut services {
-        // The JVM and uvicorn report SIGTERM in their exit status.
-        service.stop().await.or_else(|error| options.mixed.then_some(()).ok_or(error))?;
+        service.stop_with(|status| status.success() || options.mixed && reports_sigterm(status)).await?;
     }
     Ok(cluster.stop().await?)
+}
+
+/// After a graceful shutdown, the JVM exits with 128 plus the signal's number, and uvicorn raises the signal again.
+fn reports_sigterm(status: ExitStatus) -> bool {
+    status.code() == Some(128 + Signal::TERM.as_raw()) || status.signal() == Some(Signal::TERM.as_raw())
 }
 
 /// Returns the user's URL, or starts a server that runs until it is dropped.

@@ -191,9 +191,14 @@ impl Process {
 
     /// Closes the process's stdin and waits for a graceful shutdown. A non-zero exit code is an error.
     pub async fn stop(&mut self) -> Result<(), ProcessError> {
+        self.stop_with(|status| status.success()).await
+    }
+
+    /// Like [`stop`](Self::stop), with the caller's definition of a clean exit.
+    pub async fn stop_with(&mut self, is_clean: impl Fn(ExitStatus) -> bool) -> Result<(), ProcessError> {
         self.stdin = None;
         match tokio::time::timeout(STOP_TIMEOUT, self.child.wait()).await {
-            Ok(Ok(status)) if status.success() => Ok(()),
+            Ok(Ok(status)) if is_clean(status) => Ok(()),
             Ok(Ok(status)) => Err(self.error(format!("did not stop cleanly: {}", ended(status)))),
             Ok(Err(error)) => Err(self.error(error.to_string())),
             Err(_) => Err(self.error(format!("did not stop within {STOP_TIMEOUT:?}"))),
