@@ -228,7 +228,7 @@ public final class Scope {
         } catch (Throwable other) {
             failure = other;
         }
-        fail(failure);
+        if (failure != null) fail(failure);
         requesting.lock();
         try {
             hasEnded = true;
