@@ -1,12 +1,8 @@
-// The README's code cannot run as doctests. `tests/documentation.rs` and the repository's
-// `tests/databases/tests/tutorial.rs` check it instead.
-#![cfg_attr(not(doctest), doc = include_str!("../README.md"))]
+//! Atomic transactions across the databases of several services, with [TCC and saga steps](steps), a transactional
+//! [`outbox`] and [`inbox`], and distributed [`locks`]. A service starts with a [`Participant`].
 //!
-//! # Further reading
-//! [`recipes`] has how-to guides: starting and stopping a service, retries, idempotent requests, calling a
-//! service several times in one transaction, consuming messages, and testing. Each item documents its
-//! guarantees and how to handle its errors. In the repository, `coordinator/docs/operations.md` describes how to
-//! run the coordinator, and `tests/README.md` lists Synod's assumptions and the test of each guarantee.
+//! This is the API reference: each item documents its guarantees and how to handle its errors. In the repository,
+//! `participant/README.md` is the guide, and `coordinator/docs/guarantees.md` states the guarantees of the whole system.
 //!
 //! # Cargo features
 //! | feature | enables |
@@ -47,10 +43,10 @@
 //!
 //! | error | meaning | action |
 //! |---|---|---|
-//! | [`Error::CallFailed`], [`Error::Resource`] | a call or branch failed, so the transaction cannot commit | abort, and retry in a new transaction if the error is retryable; or [continue without it](recipes#optional-calls) |
+//! | [`Error::CallFailed`], [`Error::Resource`] | a call or branch failed, so the transaction cannot commit | abort, and retry in a new transaction if the error is retryable; or [continue without it](TransactionHandle::discard) |
 //! | [`Error::RollbackOnly`], [`Error::Aborted`] | the commit failed; the transaction has no effect | retry in a new transaction if the error is retryable |
 //! | [`Error::Unavailable`], [`Error::Overloaded`] | the request was not accepted; the transaction has no effect | back off, then retry in a new transaction |
-//! | [`Error::DeadlineExceeded`] | the work took too long; the transaction has no effect | set a [later deadline](recipes#long-transactions) |
+//! | [`Error::DeadlineExceeded`] | the work took too long; the transaction has no effect | set a [later deadline](TransactionOptions::deadline) |
 //! | [`Error::InDoubt`] | the response was lost; the transaction may have committed | call [`InDoubt::resolve`] before running the work again |
 //! | [`Error::Unknown`] | the transaction may have committed, and this process can no longer find out | inspect the databases |
 //! | [`Error::Invalid`], [`Error::Mismatch`] | a bug or a wrong clock | fix the cause |
@@ -88,49 +84,21 @@
 //! `traceparent` and `tracestate`, so a trace continues in the called service and in the consumer. In the repository,
 //! `coordinator/docs/monitoring.md` lists the spans, and `examples/shop/traces.rs` exports them with OTLP.
 //!
-//! # Messages
-//! Use a message for a change that must happen eventually but not necessarily at the same time as the
-//! transaction. The transactional [`outbox`] writes the message together with the business data, and sends it
-//! to Kafka, RabbitMQ, another service or any [`Sink`](outbox::Sink) until it is acknowledged. The [`inbox`]
-//! applies it exactly once, in order per key. A message can be [delayed](outbox::Message::delay). If it is
-//! rejected repeatedly, it becomes a [dead letter](recipes#dead-letters) and waits for an operator. Messaging
-//! does not need a coordinator.
-//!
-//! # Work that cannot prepare
-//! A call to a payment provider or another external system joins a transaction as a [step](steps): it is tried
-//! during the transaction, and then confirmed or cancelled (TCC), or compensated as in a saga.
-//!
-//! # Locks
-//! [`locks`] provides distributed locks, leader election and a small key-value store for shared
-//! configuration.
-//!
 //! # Supported databases
 //! [`stores::redb`] is embedded. The `postgres` and `mysql` features enable `stores::postgres` for PostgreSQL
 //! and `stores::mysql` for MySQL and MariaDB. To support another database, implement [`resource::ResourceManager`].
 //! The trait's documentation specifies the contract and has a complete example, and the `synod-conformance`
 //! crate tests an implementation against it, with a crash between every two steps.
 //!
-//! # Guarantees
-//! - **Atomicity.** The commit record names exactly the prepared branches that belong to the transaction, and
-//!   all of them commit.
-//! - **Agreement.** The outcome is durable on a majority of replicas before it is reported, and all
-//!   participants observe the same outcome.
-//! - **At-most-once effects.** A request that is duplicated in transit may execute twice, but only one
-//!   execution commits.
-//! - **Durability.** A prepared branch is durable in its own database and keeps its locks until the outcome
-//!   is known. Any process that attaches the database can complete it.
-//! - **Explicit uncertainty.** Once a commit request has been sent, and unless it is rejected, the result is
-//!   *committed*, *aborted*, or [`InDoubt`], which can be [resolved](InDoubt::resolve).
-//!
 //! # Limitations
 //! - There is no isolation across databases: a reader of two databases may briefly see one change without the
 //!   other. [`Committed::completed`] waits until all changes are visible. Data that a business invariant
 //!   depends on must be [read for update](stores::redb).
 //! - Separate calls have separate branches, which cannot lock the same rows. Use a [shared
-//!   branch](recipes#shared-branches).
+//!   branch](TransactionHandle::begin_shared).
 //! - A branch occupies a database connection until it is prepared, even after [`end`](BranchTransaction::end)
 //!   and while its handler or initiator calls other services. See
-//!   [Connection limits](recipes#connection-limits).
+//!   [Connection limits](stores#connection-limits).
 //! - Streaming calls cannot be transactional, and a transaction has at most 64 branches.
 //! - A broker cannot be a branch of a transaction. Publish to it through the [`outbox`].
 //!
@@ -229,9 +197,6 @@ pub mod agent;
 // An in-process coordinator.
 #[cfg(feature = "testing")]
 pub mod testing;
-
-// Documentation only.
-pub mod recipes;
 
 pub use call::IncomingCall;
 pub use error::{

@@ -4,52 +4,8 @@
 //! A [`Step`]'s *try* runs inside the transaction. If the transaction commits, its *confirm* follows; otherwise its
 //! *cancel*. A saga step has no confirm: its try does the work, and its cancel is the compensation.
 //!
-//! ```no_run
-//! use synod::steps::{Step, StepContext, Steps};
-//! use synod::{Attached, BoxError, Participant, stores::redb::RedbDatabase};
-//!
-//! struct Payment(reqwest::Client);
-//!
-//! impl Payment {
-//!     async fn post(&self, action: &str, step: StepContext, cents: u64) -> Result<(), BoxError> {
-//!         let request = self.0.post(format!("http://payments/{action}")).json(&(step.id, cents));
-//!         request.header("idempotency-key", step.idempotency_key).send().await?.error_for_status()?;
-//!         Ok(())
-//!     }
-//! }
-//!
-//! impl Step for Payment {
-//!     const NAME: &str = "payment";
-//!     type Input = u64;
-//!     type Output = ();
-//!     type Error = BoxError;
-//!
-//!     async fn on_try(&self, step: StepContext, cents: &u64) -> Result<(), BoxError> {
-//!         self.post("authorize", step, *cents).await
-//!     }
-//!
-//!     async fn on_confirm(&self, step: StepContext, cents: u64, (): ()) -> Result<(), BoxError> {
-//!         self.post("capture", step, cents).await
-//!     }
-//!
-//!     async fn on_cancel(&self, step: StepContext, cents: u64) -> Result<(), BoxError> {
-//!         self.post("void", step, cents).await
-//!     }
-//! }
-//!
-//! # async fn run(participant: &Participant, orders: &Attached<RedbDatabase>) -> Result<(), BoxError> {
-//! // A redirect could turn the capture into a GET that appears to succeed.
-//! let http = reqwest::Client::builder().redirect(reqwest::redirect::Policy::limited(0)).build()?;
-//! let steps = Steps::builder(orders, "orders").step(Payment(http)).open().await?;
-//!
-//! let txn = participant.begin();
-//! steps.run::<Payment>(&txn, &1999).await?;
-//! // Branches, calls and messages are added as usual.
-//! txn.commit().await?;
-//! # Ok(())
-//! # }
-//! ```
-//! `examples/shop` is a complete application.
+//! Implement [`Step`], register it with [`Steps::builder`], and call [`Steps::run`] in a transaction. In the repository,
+//! `participant/README.md` has an example.
 //!
 //! # Guarantees
 //! - **Exactly one of confirm and cancel** follows a try, at least once, whatever crashes. It is the confirm if and only

@@ -2,6 +2,16 @@
 //!
 //! Each has a feature of the same name. [`redb`] is embedded, and enabled by default. Each of
 //! them also stores an [outbox](crate::outbox), an [inbox](crate::inbox) and fencing tokens.
+//!
+//! # Connection limits
+//! On an SQL database, a branch occupies one of the store's connections (32 by default) from `begin` until it is
+//! prepared: when the handler returns, or when the initiator commits. This includes the time spent on later
+//! calls, so size `max_connections` for the number of concurrent requests.
+//!
+//! Waits for connections can form a cycle that no database detects: a service calls back into itself, two
+//! services call each other after `begin`, or two requests begin the same databases in opposite orders. If such
+//! requests take all connections, they fail after the store's `acquire_timeout` (5 s) with a retryable error.
+//! To avoid that, begin databases in a fixed order, and make calls that may come back before `begin`.
 
 mod copies;
 #[cfg(feature = "mysql")]

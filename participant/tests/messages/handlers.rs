@@ -9,13 +9,13 @@ use futures::future::join_all;
 use synod::BoxError;
 use synod::inbox::{Delivery, HandlerTransaction, Inbox};
 use synod::outbox::{SendError, SendErrorKind, Sink};
-use synod::stores::redb::{MAX_BRANCH_BYTES, MAX_VALUE_BYTES, RedbDatabase};
+use synod::stores::redb::{InsertResult, MAX_BRANCH_BYTES, MAX_VALUE_BYTES, RedbDatabase};
 use synod_snapshots::{assert_snapshot, transcript};
 use tokio::time::Instant;
 
 use super::support::{
     Receiver, SECOND, Sender, TOPIC, append, consumer, delivery, effects, eventually, memory, message,
-    numbers, options,
+    numbers, options, wait_for_effects,
 };
 use crate::redb_support::{in_memory, row_count};
 
@@ -254,4 +254,45 @@ async fn h9_handler_that_blocks_its_thread_fails_at_its_timeout() {
     drop(blocker);
     eventually("the message is applied", async || send("a").await.is_ok()).await;
     assert_eq!([effects(&billing, "a"), effects(&billing, "b")], ["1", "1"]);
+}
+
+/// A handler's own transaction is local, so a row with the message's id makes the global one idempotent.
+#[tokio::test]
+async fn global_transaction_in_a_handler_takes_effect_once_despite_a_redelivery() {
+    let coordinator = synod::testing::Coordinator::start().await.unwrap();
+    let participant = coordinator.participant().await.unwrap();
+    let (shop, warehouse) = (memory(), memory());
+    let shipments = participant.attach(shop.clone()).await.unwrap();
+    let stock = participant.attach(warehouse.clone()).await.unwrap();
+    let is_first_attempt = Arc::new(AtomicBool::new(true));
+    let inbox = Inbox::builder(&shop, "shipping").handle(TOPIC, move |message, _tx| {
+        let (participant, shipments, stock) = (participant.clone(), shipments.clone(), stock.clone());
+        let fails = is_first_attempt.swap(false, Ordering::SeqCst);
+        async move {
+            let shipping = participant.transaction(async |txn| {
+                let mut tx = txn.begin(&shipments).await?;
+                let inserted = tx.insert("shipments", &message.id, "").await?;
+                tx.end();
+                if inserted == InsertResult::Inserted {
+                    let mut tx = txn.begin(&stock).await?;
+                    let shipped = tx.get_for_update("effects", "a").await?.unwrap_or_default();
+                    tx.put("effects", "a", [&shipped[..], &message.body].concat())
+                        .await?;
+                    tx.end();
+                }
+                Ok::<_, BoxError>(())
+            });
+            shipping.await?;
+            if fails {
+                Err("after the commit".into())
+            } else {
+                Ok(())
+            }
+        }
+    });
+    let (sender, _relay) = Sender::start(consumer("shipping", inbox.open().await.unwrap())).await;
+    sender.publish("a", "1").await;
+    sender.publish("a", "2").await;
+    sender.wait_until_empty().await;
+    wait_for_effects(&warehouse, "a", "12").await;
 }

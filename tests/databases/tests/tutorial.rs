@@ -1,25 +1,28 @@
-//! Follows the HTTP tutorial in `participant/README.md`: builds its code in an empty crate, runs its SQL, starts
-//! its services and replays its transcript. Only the addresses and the path to the library are replaced.
+//! Follows the guide in `participant/README.md`: builds its code in an empty crate, runs its SQL, starts its
+//! services and replays its transcript. Only the addresses and the path to the library are replaced.
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
+use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection};
+use synod::stores::postgres::PostgresDatabase;
 use synod::testing::Coordinator;
 use synod_conformance::PrivateServer;
 use synod_processes::eventually;
 use synod_processes::process::{ChildProcess, ReservedPort, command};
+use synod_sdk_tests::tutorial::{RunningShop, code, files};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
-use crate::markdown::{blocks, curl};
+use crate::markdown::curl;
 
 const TUTORIAL: &str = include_str!("../../../participant/README.md");
 
 #[tokio::test]
 #[ignore = "tutorial"]
 async fn http_services_build_without_grpc_and_match_the_transcript() {
-    let dependencies = blocks(TUTORIAL, "toml").next().unwrap();
+    let dependencies = &code(TUTORIAL, "toml");
     for name in ["tonic", "prost", "grpc"] {
         assert!(!dependencies.contains(name), "the manifest names {name}");
     }
@@ -39,25 +42,43 @@ async fn http_services_build_without_grpc_and_match_the_transcript() {
         }
     }
 
-    let sources = blocks(&page, "rust");
-    let sources =
-        sources.filter_map(|source| Some((source.lines().next()?.strip_prefix("// src/")?, source)));
+    let sources = files(&page);
+    let sources = sources
+        .iter()
+        .map(|(path, source)| (&path["src/".len()..], &**source));
     let binaries = build("tutorial", dependencies, sources).await;
-    run_psql_script(server.url(), blocks(&page, "sql").next().unwrap()).await;
+    run_psql_script(server.url(), &code(&page, "sql")).await;
     let _inventory = start(&binaries.join("inventory"), &inventory).await;
-    let mut orders = start(&binaries.join("orders"), &orders).await;
+    let shop = RunningShop {
+        service: start(&binaries.join("orders"), &orders).await,
+        address: &orders.address(),
+        database_url: &format!("{}/orders", server.url()),
+        coordinators: coordinator.address(),
+    };
+    shop.check(&code(&page, "console"), curl).await;
+}
 
-    let transcript = blocks(&page, "console").next().unwrap();
-    let mut replayed = Vec::new();
-    for line in transcript.lines().filter(|line| line.starts_with("$ curl ")) {
-        replayed.push(format!("{line}\n{}", curl(line).await));
-    }
-    assert_eq!(replayed.join("\n"), transcript);
-    let thanks = orders.line("thank you for").await;
-    assert!(
-        TUTORIAL.contains(&format!("`thank you for {thanks}`")),
-        "{thanks}"
-    );
+/// The guide quotes this. In the guide's own crate, it would compile the coordinator a second time.
+#[tokio::test]
+async fn testing_example_commits_on_postgres() -> Result<(), synod::BoxError> {
+    let server = PrivateServer::postgres()?;
+    let database_url = server.create_database("test")?;
+
+    let coordinator = synod::testing::Coordinator::start().await?;
+    let synod = coordinator.participant().await?;
+    let store = PostgresDatabase::open(&database_url).await?;
+    let db = synod.attach(store).await?;
+    db.pool().execute("CREATE TABLE orders (id TEXT)").await?;
+
+    let txn = synod.begin();
+    let mut tx = txn.begin(&db).await?;
+    tx.execute("INSERT INTO orders VALUES ('T1')").await?;
+    tx.end();
+    txn.commit().await?.completed(Duration::from_secs(10)).await?;
+
+    let select = sqlx::query_scalar::<_, String>("SELECT id FROM orders");
+    assert_eq!(select.fetch_all(db.pool()).await?, ["T1"]);
+    Ok(())
 }
 
 /// Builds a crate outside the workspace from files under `src`, and returns the directory of its binaries. The

@@ -64,7 +64,6 @@ async fn lints_and_own_tests_pass() {
 async fn tutorial_works_in_an_empty_project() {
     let tutorial = Tutorial {
         readme: include_str!("../../../participant/sdk/go/README.md"),
-        files: &[("go", "main.go")],
         package: &Path::new(ROOT).join("participant/sdk/go"),
         prepare: "",
         activate: "",

@@ -7,7 +7,7 @@ use synod_processes::cluster::Cluster;
 use synod_processes::process::{ChildProcess, ReservedPort, binary, command, command_in_path};
 use synod_processes::{eventually, wait_for_listener};
 use synod_sdk_tests::sql::Sql;
-use synod_sdk_tests::tutorial::{Tutorial, block, jdbc_url, shell, succeed};
+use synod_sdk_tests::tutorial::{Tutorial, code, jdbc_url, shell, succeed};
 use synod_sdk_tests::{Adapter, Engine, World, grpc, sdk_tests};
 use tokio::process::Command;
 
@@ -79,7 +79,6 @@ async fn own_tests_pass() {
 async fn tutorial_works_in_an_empty_project() {
     let tutorial = Tutorial {
         readme: README,
-        files: &[("xml", "pom.xml"), ("java", "src/main/java/shop/Shop.java")],
         package: &installed("sdk"),
         prepare: "",
         activate: &format!("export JAVA_TOOL_OPTIONS='{JAVA_OPTIONS}'"),
@@ -90,7 +89,7 @@ async fn tutorial_works_in_an_empty_project() {
 
 #[tokio::test]
 async fn plain_jpa_service_joins_after_the_patch_in_the_readme() {
-    let (project, patch) = (installed("adapter/plain"), block(README, "diff"));
+    let (project, patch) = (installed("adapter/plain"), code(README, "diff"));
     let changes = patch
         .lines()
         .filter(|line| !line.starts_with("+++") && !line.starts_with("---"));

@@ -50,7 +50,6 @@ async fn lints_and_own_tests_pass() {
 async fn tutorial_works_in_an_empty_project() {
     let tutorial = Tutorial {
         readme: include_str!("../../../participant/sdk/python/README.md"),
-        files: &[("python", "shop.py")],
         package: &installed(concat!("synod-", env!("CARGO_PKG_VERSION"), "-py3-none-any.whl")),
         prepare: &format!(
             "python3 -m venv venv; export PIP_CONSTRAINT={ROOT}/tests/sdk/python/requirements.txt PIP_NO_COMPILE=0"

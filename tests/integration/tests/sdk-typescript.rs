@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use synod_processes::process::{binary, command, command_in_path};
-use synod_sdk_tests::tutorial::{Tutorial, block, shell, succeed};
+use synod_sdk_tests::tutorial::{Tutorial, files, shell, succeed};
 use synod_sdk_tests::{Adapter, Engine, World, rules, sdk_tests};
 use tokio::process::Command;
 
@@ -49,7 +49,7 @@ async fn express_with_prisma_commits_together_with_fastapi_and_sqlalchemy() {
 #[tokio::test]
 async fn lints_and_own_tests_pass() {
     let server = synod_conformance::PrivateServer::postgres().unwrap();
-    std::fs::write(installed("adapter/tutorial.ts"), block(README, "ts")).unwrap();
+    std::fs::write(installed("adapter/tutorial.ts"), &files(README)["shop.mts"]).unwrap();
     let mut checks = shell(
         &installed("sdk"),
         "npm run lint; npm test; cd ../adapter; ../sdk/node_modules/.bin/tsc; DATABASE_URL=$EMPTY_URL node --test",
@@ -65,7 +65,6 @@ async fn lints_and_own_tests_pass() {
 async fn tutorial_works_in_an_empty_project() {
     let tutorial = Tutorial {
         readme: README,
-        files: &[("ts", "shop.mts")],
         package: &installed(concat!("sdk/synod-", env!("CARGO_PKG_VERSION"), ".tgz")),
         prepare: &format!(
             "echo '{{}}' > package.json; cp {:?} .",

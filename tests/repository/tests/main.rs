@@ -3,6 +3,7 @@
 mod documents;
 mod failure_modes;
 mod generated;
+mod guides;
 mod mutations;
 mod support;
 mod test_binaries;

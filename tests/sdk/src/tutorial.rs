@@ -1,17 +1,40 @@
-//! Follows the tutorial in an SDK's README.
+//! Follows a language's guide. `tests/repository/tests/guides.rs` checks that a guide has no other code.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use synod::Participant;
 use synod_conformance::PrivateServer;
-use synod_processes::process::{ChildProcess, ReservedPort, command, command_in_path};
-use synod_processes::wait_for_listener;
+use synod_processes::process::{ChildProcess, ReservedPort, Signal, binary, command, command_in_path, run};
+use synod_processes::{eventually, wait_for_listener};
+use tokio::net::TcpStream;
 use tokio::process::Command;
 
-/// Returns the contents of the first code block in this language.
-pub fn block<'a>(readme: &'a str, language: &str) -> &'a str {
-    let (_, rest) = readme.split_once(&format!("```{language}\n")).unwrap();
-    rest.split_once("```").unwrap().0
+use crate::sql::Sql;
+
+/// Returns the language and the contents of each code block.
+fn blocks(readme: &str) -> impl Iterator<Item = (&str, &str)> {
+    let fenced = readme.split("```").skip(1).step_by(2);
+    fenced.map(|block| block.split_once('\n').unwrap())
+}
+
+/// Returns the contents of all code blocks in this language.
+pub fn code(readme: &str, language: &str) -> String {
+    let matching = blocks(readme).filter(|block| block.0 == language);
+    matching.map(|block| block.1).collect()
+}
+
+/// Returns the files that the reader saves, by path. A block that starts with a path in a comment is appended to that file.
+pub fn files(readme: &str) -> BTreeMap<&str, String> {
+    let mut files = BTreeMap::<_, String>::new();
+    for (_, block) in blocks(readme) {
+        let first_line = Vec::from_iter(block.lines().next().unwrap().split(' '));
+        if let ["//" | "#", path] | ["<!--", path, "-->"] = first_line[..] {
+            files.entry(path).or_default().push_str(block);
+        }
+    }
+    files
 }
 
 /// Returns a command that runs a script in this directory.
@@ -44,8 +67,6 @@ pub fn jdbc_url(url: &str) -> String {
 
 pub struct Tutorial<'a> {
     pub readme: &'a str,
-    /// The language of each code block that the reader saves, and the path of its file.
-    pub files: &'a [(&'a str, &'a str)],
     /// The built package.
     pub package: &'a Path,
     /// Shell commands that precede the installation, and the start of the service.
@@ -69,50 +90,136 @@ impl Tutorial<'_> {
             port.address(),
         );
         let port = address.rsplit_once(':').unwrap().1;
-        for (language, path) in self.files {
+        for (path, source) in files(self.readme) {
             let path = project.join(path);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::write(path, block(self.readme, language)).unwrap();
+            std::fs::write(path, source).unwrap();
         }
-        let mut install = shell(
-            project,
-            &format!(
-                "{}\n{}\n{}",
-                self.prepare,
-                self.activate,
-                block(self.readme, "sh")
-            ),
-        );
-        install.env("SYNOD_SDK", self.package);
-        succeed(install).await;
+        let test_url = server.create_database("test").unwrap();
+        let script = [self.prepare, self.activate, &code(self.readme, "sh")].join("\n");
+        let mut install_and_test = shell(project, &script);
+        install_and_test
+            .env("SYNOD_SDK", self.package)
+            .env("SYNOD_BINARY", binary("synod"))
+            .env("TEST_JDBC_URL", jdbc_url(&test_url))
+            .env("TEST_DATABASE_URL", &test_url);
+        succeed(install_and_test).await;
+        let invoices = query(&test_url, "SELECT order_id FROM invoices").await;
+        assert_eq!(invoices, "T1", "the guide's own test has not run");
 
         let mut dev = command("synod");
         dev.args(["dev", "--ports=0,0,0", "--listen=127.0.0.1:0", "--database", &url]);
-        let (mut dev, mut export) = (ChildProcess::start("dev", dev, project), String::new());
-        while !export.starts_with("export ") {
-            export = dev.line("").await;
+        let mut dev = ChildProcess::start("dev", dev, project);
+        let (mut export, mut coordinators) = (String::new(), String::new());
+        while export.is_empty() || coordinators.is_empty() {
+            let line = dev.line("").await;
+            match line.split_once(' ') {
+                Some(("ready", addresses)) => addresses.clone_into(&mut coordinators),
+                Some(("export", _)) => export = line,
+                _ => {}
+            }
         }
-        let session = block(self.readme, "console").replace(self.port, port);
-        let mut lines = session.lines();
-        let start = lines.next().unwrap().trim_matches(['$', '&']);
+        let session = code(self.readme, "console").replace(self.port, port);
+        let (start, transcript) = session.split_once('\n').unwrap();
+        let start = start.trim_matches(['$', '&']);
         let mut service = shell(project, &format!("{}\n{export}\nexec env {start}", self.activate));
         service
             .env("SPRING_DATASOURCE_URL", jdbc_url(&url))
-            .env("DATABASE_URL", url)
+            .env("DATABASE_URL", &url)
             .env("SERVER_PORT", port)
             .env("PORT", port)
             .env("UVICORN_PORT", port);
         let mut service = ChildProcess::start("service", service, project);
         wait_for_listener(&mut service, &address).await;
-        while let (Some(curl), Some(expected)) = (lines.next(), lines.next()) {
-            let request =
-                reqwest::Client::new().post(format!("http://{address}/{}", curl.split_once('/').unwrap().1));
-            assert_eq!(
-                request.send().await.unwrap().text().await.unwrap(),
-                expected,
-                "{}",
-                service.log_output()
-            );
-        }
+        let curl = async |line: &str| {
+            let url = format!("http://{address}/{}", line.split_once('/').unwrap().1);
+            let response = reqwest::Client::new().post(url).send().await.unwrap();
+            response.text().await.unwrap()
+        };
+        let shop = RunningShop {
+            service,
+            address: &address,
+            database_url: &url,
+            coordinators: &coordinators,
+        };
+        shop.check(transcript, curl).await;
     }
+}
+
+/// The service of a guide that takes the orders.
+pub struct RunningShop<'a> {
+    pub service: ChildProcess,
+    pub address: &'a str,
+    pub database_url: &'a str,
+    /// Separated by commas.
+    pub coordinators: &'a str,
+}
+
+impl RunningShop<'_> {
+    /// Replays the transcript, and checks what it cannot show: the label, the lock and the shutdown. `curl` returns what
+    /// such a command prints.
+    pub async fn check(mut self, transcript: &str, curl: impl AsyncFn(&str) -> String) {
+        let exchanges = transcript.split("$ ").skip(1);
+        let exchanges = Vec::from_iter(exchanges.map(|text| text.trim_end().split_once('\n').unwrap()));
+        for &(line, expected) in &exchanges {
+            if line.starts_with("psql ") {
+                // Messages, confirms and cancels follow in the background.
+                let select = line.split('"').nth(1).unwrap();
+                eventually(&format!("`{select}` returns `{expected}`"), async || {
+                    (query(self.database_url, select).await == expected).then_some(())
+                })
+                .await;
+            } else {
+                assert_eq!(curl(line).await, expected, "{}", self.service.log_output());
+            }
+        }
+        let last_request = |text| {
+            let mut requests = exchanges.iter().filter(|(line, _)| line.starts_with("curl "));
+            *requests.rfind(|(line, _)| line.contains(text)).unwrap()
+        };
+
+        // The order is repeated, because a new leader has no history.
+        eventually("the rejected order is found by its label", async || {
+            curl(last_request("A2").0).await;
+            let listed = self.cli("txn list --label order=A2").await;
+            listed.contains("aborted").then_some(())
+        })
+        .await;
+
+        let builder = Participant::builder().coordinators(self.coordinators.split(','));
+        let participant = builder.connect().await.unwrap();
+        let lease = participant.lease(Duration::from_secs(60)).await.unwrap();
+        let lock = lease.lock("billing").await.unwrap();
+        let stop = async {
+            eventually("the request waits for the lock", async || {
+                let locks = self.cli("lock list --json").await.replace(' ', "");
+                locks.contains(r#""waiting_count":1"#).then_some(())
+            })
+            .await;
+            self.service.signal(Signal::TERM);
+            let is_closed = async || TcpStream::connect(self.address).await.err();
+            eventually("the service stops listening", is_closed).await;
+            lock.release().await.unwrap();
+        };
+        let (bill, expected) = last_request("/invoices");
+        let (printed, ()) = tokio::join!(curl(bill), stop);
+        assert_eq!(printed, expected, "{}", self.service.log_output());
+        eventually("the service exits", async || {
+            self.service.has_exited().then_some(())
+        })
+        .await;
+    }
+
+    async fn cli(&self, arguments: &str) -> String {
+        let mut cli = command("synod");
+        cli.args(arguments.split(' '))
+            .env("SYNOD_ENDPOINTS", self.coordinators);
+        String::from_utf8(run(cli).await.stdout).unwrap()
+    }
+}
+
+/// Returns one line per row, with its first column.
+async fn query(url: &str, select: &str) -> String {
+    let mut connection = Sql::connect(url).await.unwrap();
+    connection.run(select).await.unwrap().join("\n")
 }

@@ -156,7 +156,7 @@
 //! - If two calls of one transaction lock the same row, the second waits until its lock timeout. Use a
 //!   [shared branch](crate::TransactionHandle::begin_shared).
 //! - A branch occupies a connection until it is prepared, even while it waits for other databases or
-//!   services. See [Connection limits](crate::recipes#connection-limits).
+//!   services. See [Connection limits](crate::stores#connection-limits).
 //! - The `synod_*` tables cannot have their own schema, because a schema is a separate database.
 //! - Message keys share 16,384 locks by hash, so a publisher occasionally waits for an unrelated key. Transactions that
 //!   publish many keys can deadlock even if they sort them; the error is retryable. Two branches of one transaction

@@ -159,7 +159,7 @@
 //! - If two calls of one transaction lock the same row, the second waits until its lock timeout. Use a
 //!   [shared branch](crate::TransactionHandle::begin_shared).
 //! - A branch occupies a connection until it is prepared, even while it waits for other databases or
-//!   services. See [Connection limits](crate::recipes#connection-limits).
+//!   services. See [Connection limits](crate::stores#connection-limits).
 //! - Failover to a lagging standby loses the most recently prepared branches. Use synchronous replication
 //!   (`synchronous_standby_names`). A lost branch of a committed transaction is reported as a heuristic hazard.
 //!

@@ -74,7 +74,7 @@ impl PostgresOptions {
     }
 
     /// Sets how long a branch waits for a free connection before it fails with a retryable error. Defaults to
-    /// 5 s. See [Connection limits](crate::recipes#connection-limits).
+    /// 5 s. See [Connection limits](crate::stores#connection-limits).
     #[must_use]
     pub fn acquire_timeout(mut self, timeout: Duration) -> Self {
         self.acquire_timeout = timeout;
