@@ -140,7 +140,7 @@ pub async fn eventually<T>(what: &str, poll: impl AsyncFnMut() -> Option<T>) -> 
 /// Waits until a process listens. A JVM may start slowly on a busy machine. Panics if the process exits.
 pub async fn wait_for_listener(process: &mut process::ChildProcess, address: &str) {
     eventually_within(
-        5 * STEP_TIMEOUT,
+        20 * STEP_TIMEOUT,
         &format!("a listener at {address}"),
         async || {
             assert!(!process.has_exited(), "it has exited:\n{}", process.log_output());
