@@ -26,6 +26,8 @@ const INBOUND_WAIT: Duration = Duration::from_secs(2);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for connecting and completing the handshakes: as long as the peer waits for them.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A peer that is unreachable for less than this may be starting or restarting, which is not worth a warning.
+const RESTART_TIME: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
 enum DialError {
@@ -39,6 +41,15 @@ enum DialError {
     Timeout(Duration),
 }
 
+impl DialError {
+    fn is_possible_during_restart(&self) -> bool {
+        matches!(
+            self,
+            Self::Connect(_) | Self::Timeout(_) | Self::Rejected(HandshakeError::Missing)
+        )
+    }
+}
+
 impl PeerTransport {
     /// Maintains a connection to `peer` until the driver stops. A peer with a lower id is expected to dial.
     /// If it does not, this side dials, so that a mismatch in addresses or cluster name is logged on both
@@ -48,13 +59,15 @@ impl PeerTransport {
         // available.
         let mut random = Random::new(getrandom::u64().unwrap_or_default());
         let mut failed_count = 0;
-        // The last error logged. Repeats are suppressed, so a peer that is down for an hour produces one
-        // line.
-        let mut last_logged = String::new();
+        // The last error logged, and whether as a warning. Repeats are suppressed, so a peer that is down for an hour
+        // produces two lines.
+        let mut last_logged = None;
+        let mut failing_since = None;
         while !self.events.is_closed() {
             if peer < self.identity.replica && self.peers.is_dialer(peer) {
                 sleep(INBOUND_WAIT).await;
                 if self.peers.contains(peer) {
+                    (last_logged, failing_since) = (None, None);
                     continue;
                 }
             }
@@ -64,7 +77,7 @@ impl PeerTransport {
                 .unwrap_or(Err(DialError::Timeout(CONNECT_TIMEOUT)))
             {
                 Ok(connection) => {
-                    last_logged.clear();
+                    (last_logged, failing_since) = (None, None);
                     let since = Instant::now();
                     tracing::info!(%peer, %address, "connected to a peer");
                     match self.run_connection(connection).await {
@@ -82,10 +95,16 @@ impl PeerTransport {
                     }
                 }
                 Err(error) => {
-                    let text = error.to_string();
-                    if text != last_logged {
-                        tracing::warn!(%peer, %address, reason = %text, "cannot connect to a peer; retrying");
-                        last_logged = text;
+                    let is_warning = failing_since.get_or_insert_with(Instant::now).elapsed() >= RESTART_TIME
+                        || !error.is_possible_during_restart();
+                    let line = Some((error.to_string(), is_warning));
+                    if line != last_logged {
+                        let (reason, message) = (&error, "cannot connect to a peer; retrying");
+                        match is_warning {
+                            true => tracing::warn!(%peer, %address, %reason, "{message}"),
+                            false => tracing::info!(%peer, %address, %reason, "{message}"),
+                        }
+                        last_logged = line;
                     }
                     if matches!(error, DialError::Rejected(_)) {
                         failed_count = u32::MAX;
