@@ -9,6 +9,7 @@ import pytest
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
+from fastapi import FastAPI
 from psycopg import IsolationLevel
 from psycopg_pool import AsyncConnectionPool, ConnectionPool
 from sqlalchemy import Column, Integer, MetaData, Table, create_engine, event, text
@@ -16,6 +17,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 
 import synod
+from synod import asgi
 from synod.psycopg import async_connection, async_publish, connection
 from synod.sqlalchemy import async_session, session
 from synod.testing import dev_agent
@@ -171,6 +173,30 @@ def test_callee_rejects_after_commit_hooks(synod_agent, synod_database_url):
         body = b"".join(app(environ, lambda status, _: statuses.append(status)))
     assert statuses == ["500 Internal Server Error"]
     assert b"publish a message instead" in body
+
+
+def test_exception_in_an_asgi_view_reaches_the_server_and_the_vote_the_caller(synod_agent):
+    async def main():
+        client, app, sent = synod.AsyncClient(), FastAPI(), []
+        app.add_middleware(asgi.SynodMiddleware)
+
+        @app.post("/")
+        @client.join
+        async def view():
+            raise KeyError("bolt")
+
+        async def send(message):
+            sent.append(message)
+
+        with pytest.raises(synod.AbortedError):
+            async with client.transaction() as txn, txn.call("POST", "http://a/") as call:
+                headers = [(name.encode(), value.encode()) for name, value in call.headers.items()]
+                scope = {"type": "http", "method": "POST", "path": "/", "query_string": b"", "headers": headers}
+                with pytest.raises(KeyError):
+                    await app(scope, None, send)
+        return [(one["status"], b"synod-votes-bin" in dict(one["headers"])) for one in sent if "status" in one]
+
+    assert asyncio.run(main()) == [(500, True)]
 
 
 def test_consumer_survives_its_handlers_mistakes(synod_agent, synod_database_url, caplog):

@@ -30,7 +30,8 @@ class Verdict:
     def problem(self) -> tuple[HTTPStatus, list[tuple[str, str]], bytes]:
         """Return the error as a problem detail (RFC 9457)."""
         status = HTTPStatus(self.error.status if self.error else 500)
-        body = json.dumps({"title": status.phrase, "status": status, "detail": str(self.error)}).encode()
+        detail = str(self.error or "the view raised an exception")
+        body = json.dumps({"title": status.phrase, "status": status, "detail": detail}).encode()
         content = [("content-type", "application/problem+json"), ("content-length", str(len(body)))]
         return status, content + self.headers, body
 

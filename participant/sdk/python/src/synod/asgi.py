@@ -42,9 +42,14 @@ class SynodMiddleware:
         try:
             await self.app(scope, receive, send_with_vote)
         except Exception:
-            if not request.is_pending or (verdict := await _finish(request, 500)).error is None:
+            if not request.is_pending:
                 raise
-            await _send_problem(send, verdict)
+            verdict = await _finish(request, 500)
+            # Starlette would send its 500 from outside this middleware, and the caller would not learn the cause.
+            if verdict.error or verdict.headers:
+                await _send_problem(send, verdict)
+            if verdict.error is None:
+                raise
         finally:
             incoming.reset(token)
             request.abandon()
