@@ -79,7 +79,10 @@ install_browser() {
 }
 
 # Only for `systemd-analyze`. Installing the package starts nothing.
-install_deploy() { command -v systemd-analyze >/dev/null || install_packages systemd; }
+install_deploy() {
+    command -v systemd-analyze >/dev/null || install_packages systemd
+    install_nginx
+}
 
 # Kafka is not packaged for Debian or conda-forge. Its jars come from Maven Central, and KAFKA_LIBS names their directory.
 install_kafka() {

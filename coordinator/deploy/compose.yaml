@@ -1,4 +1,5 @@
-# Three replicas with mutual TLS on one machine. README.md has the commands that create `certs`.
+# Three replicas with mutual TLS on one machine, and the console behind a password. README.md has the commands that
+# create `certs` and `.env`.
 name: synod
 
 x-replica: &replica
@@ -44,7 +45,26 @@ services:
     ports: ["127.0.0.1:7403:7401", "127.0.0.1:7503:7501"]
     volumes: ["data-3:/var/lib/synod", "./certs/replica/main:/etc/synod/tls:ro"]
 
+  console:
+    <<: *replica
+    command: [console, --host, 0.0.0.0, --public-url, "http://127.0.0.1:7400", --data, /var/lib/synod]
+    environment:
+      SYNOD_ENDPOINTS: synod-1:7401,synod-2:7401,synod-3:7401
+      SYNOD_TLS_DIR: /etc/synod/tls
+      SYNOD_CONSOLE_SECRET: ${SYNOD_CONSOLE_SECRET:?see README.md}
+    volumes: ["history:/var/lib/synod", "./certs/read-only/console:/etc/synod/tls:ro"]
+
+  console-proxy:
+    image: nginx:1.28-alpine
+    restart: unless-stopped
+    depends_on: [console]
+    environment:
+      SYNOD_CONSOLE_SECRET: ${SYNOD_CONSOLE_SECRET:?see README.md}
+    ports: ["127.0.0.1:7400:80"]
+    volumes: ["./console.nginx.conf:/etc/nginx/templates/default.conf.template:ro", "./certs/htpasswd:/etc/nginx/htpasswd:ro"]
+
 volumes:
+  history:
   data-1:
   data-2:
   data-3:

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use synod_console::{ConnectionFlags, Console, ConsoleListener, OutboxSource};
 use synod_examples::cluster::{Cluster, endpoint};
-use synod_proto::net::Connector;
 
 use crate::backlog::OutboxMonitor;
 use crate::cli::RunOptions;
@@ -73,12 +72,7 @@ async fn serve(cluster: &Cluster, services: &Services) -> io::Result<String> {
         is_authenticated: false,
     };
     let outbox = OutboxSource::service(ORDERS.to_owned(), outbox_flags, endpoint(orders).connect_lazy());
-    let console = Console {
-        flags: ConnectionFlags::plaintext(&endpoints),
-        endpoints,
-        connector: Connector::tcp(),
-        outboxes: vec![outbox],
-    };
+    let console = Console::plaintext(endpoints, vec![outbox]);
     let listener = ConsoleListener::bind(None).await?;
     let url = listener.url();
     tokio::spawn(console.serve(listener));

@@ -5,18 +5,23 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Command, ExitCode, ExitStatus};
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use rustix::process::{Signal, getpid, kill_process};
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection};
 use synod::BoxError;
+use synod::grpc::{AdminAccess, AdminService};
+use synod::stores::{mysql::MySqlOptions, postgres::PostgresOptions};
 use synod_conformance::PrivateServer;
+use synod_console::{ConnectionFlags, Console, ConsoleListener, OutboxSource};
 use synod_examples::cluster::Cluster;
 use synod_examples::process::{self, Process};
 use synod_examples::replica;
 use synod_examples::runner::{self, RunDirectory};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::OnceCell;
 
 // In an application, each is a binary. They are subcommands here, because `cargo run` builds only one binary.
 mod services {
@@ -131,7 +136,7 @@ async fn launch(options: ShopOptions) -> Result<(), BoxError> {
 
     let url = |index: usize| format!("http://{}", addresses[index].1);
     let agent_address = |service: SocketAddr| SocketAddr::new(options.host, service.port() + AGENT_PORT_OFFSET);
-    let (sockets, mut services) = (tempfile::tempdir()?, Vec::new());
+    let (sockets, mut services, mut outboxes) = (tempfile::tempdir()?, Vec::new(), Vec::new());
     for (name, address) in addresses {
         let server_url = if name == "inventory" { &mysql_url } else { &postgres_url };
         let mut database = create_database(server_url, &format!("shop_{name}")).await?;
@@ -160,10 +165,15 @@ async fn launch(options: ShopOptions) -> Result<(), BoxError> {
             }
             services.push(service);
         }
+        outboxes.push(outbox_source(name, database.as_str()));
         _ = database.set_password(None);
         database.set_query(None);
         eprintln!("{name:<12} http://{address}  pid {}  {database}", services[services.len() - 1].id);
     }
+    let (endpoints, listener) =
+        (cluster.processes().map(|one| one.address.to_string()), ConsoleListener::bind(None).await?);
+    eprintln!("{:<12} {}", "console", listener.url());
+    tokio::spawn(Console::plaintext(endpoints.collect(), outboxes).serve(listener));
     eprintln!("{:<12} {}", "logs", directory.log_dir.display());
 
     let curl = r"curl -w ' %{http_code}\n'";
@@ -184,6 +194,24 @@ async fn launch(options: ShopOptions) -> Result<(), BoxError> {
         service.stop_with(|status| status.success() || options.mixed && reports_sigterm(status)).await?;
     }
     Ok(cluster.stop().await?)
+}
+
+/// Lets the console read a service's steps and messages. An agent may not have created the tables yet, so the database is
+/// opened on demand.
+fn outbox_source(name: &str, url: &str) -> OutboxSource {
+    let (url, admin) = (url.to_owned(), Arc::new(OnceCell::new()));
+    let flags = ConnectionFlags { text: " --database URL".to_owned(), is_authenticated: false };
+    OutboxSource::database(format!("shop_{name}"), flags, move || {
+        let (url, admin) = (url.clone(), admin.clone());
+        async move { admin.get_or_try_init(|| open_admin(&url)).await.cloned().map_err(|error| error.to_string()) }
+    })
+}
+
+async fn open_admin(url: &str) -> Result<AdminService, BoxError> {
+    Ok(match url.starts_with("postgres") {
+        true => AdminService::new(&PostgresOptions::default().open_existing(url).await?, AdminAccess::Insecure),
+        false => AdminService::new(&MySqlOptions::default().open_existing(url).await?, AdminAccess::Insecure),
+    })
 }
 
 /// After a graceful shutdown, the JVM exits with 128 plus the signal's number, and uvicorn raises the signal again.

@@ -27,7 +27,8 @@
 //!
 //! A handler succeeds if it responds with a 2xx status. Any other status rolls back its branches. Report an
 //! error with its [`http_status`], which after a deadlock, for example, asks the caller to retry the whole
-//! transaction. A route that also serves requests outside a transaction extracts `Option<IncomingCall>`.
+//! transaction. If the response is a short `text/plain` message, operators see it as the cause of the abort.
+//! A route that also serves requests outside a transaction extracts `Option<IncomingCall>`.
 //!
 //! **Do not expose routes under the layer to the public.** The context is not authenticated, so any client
 //! that reaches them can prepare branches and keep their rows locked until the deadline. Routes outside the
@@ -40,12 +41,15 @@
 use std::convert::Infallible;
 use std::task::{Context, Poll};
 
+use axum_core::body::Body;
 use axum_core::extract::{FromRequestParts, OptionalFromRequestParts, Request};
 use axum_core::response::{IntoResponse, Response};
 use futures::future::BoxFuture;
-use futures::{FutureExt as _, TryFutureExt as _};
+use futures::{FutureExt as _, TryFutureExt as _, TryStreamExt as _};
 use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use http::request::Parts;
+use http_body::Body as _;
+use synod_proto::limits::MAX_TEXT_BYTES;
 use tower::{Layer, Service};
 
 use crate::call::{CONTEXT_HEADER, IncomingCall, VOTES_HEADER};
@@ -128,20 +132,52 @@ where
         request.headers_mut().remove(CONTEXT_HEADER);
         let handler = self.inner.call(request);
         Box::pin(async move {
-            let failure = |response: &Response| {
-                let status = response.status();
-                (!status.is_success()).then(|| status.to_string())
-            };
-            let (result, headers) = call
-                .serve(handler.map(IntoResponse::into_response), failure)
-                .await;
-            let mut response = result.into_response();
+            let handler = handler.map(IntoResponse::into_response).then(with_failure);
+            let (result, headers) = call.serve(handler, |(_, failure)| failure.clone()).await;
+            let mut response = result.map(|(response, _)| response).into_response();
             response.headers_mut().remove(VOTES_HEADER);
             response.headers_mut().extend(headers);
             Ok(response)
         })
     }
 }
+
+/// Adds why the handler has failed, unless it has succeeded: the response's message if it is short, or else its status.
+async fn with_failure(response: Response) -> (Response, Option<String>) {
+    let status = response.status();
+    if status.is_success() {
+        return (response, None);
+    }
+    let (parts, mut body) = response.into_parts();
+    let mut message = parts.extensions.get().map(|ProblemDetail(text)| text.clone());
+    let is_text = parts
+        .headers
+        .get(CONTENT_TYPE)
+        .is_some_and(|name| name.as_bytes().starts_with(b"text/plain"));
+    let is_short = body
+        .size_hint()
+        .exact()
+        .is_some_and(|size| size <= MAX_TEXT_BYTES as u64);
+    if is_text && is_short {
+        body = match body.into_data_stream().try_collect::<Vec<_>>().await {
+            Ok(chunks) => {
+                message = String::from_utf8(chunks.concat())
+                    .ok()
+                    .filter(|text| !text.is_empty());
+                Body::from(chunks.concat())
+            }
+            Err(error) => Body::from_stream(futures::stream::iter([Err::<Vec<u8>, _>(error)])),
+        };
+    }
+    (
+        Response::from_parts(parts, body),
+        message.or_else(|| Some(status.to_string())),
+    )
+}
+
+/// Response extension with the message of an [`Error`].
+#[derive(Clone, Debug)]
+struct ProblemDetail(String);
 
 /// Request extension that marks a request as having passed the layer.
 #[derive(Clone, Copy, Debug)]
@@ -180,16 +216,18 @@ impl<S: Sync> OptionalFromRequestParts<S> for IncomingCall {
 /// See [Rejections](crate::axum#rejections).
 impl IntoResponse for Error {
     fn into_response(self) -> Response {
-        let status = http_status(&self);
+        let (status, detail) = (http_status(&self), error_message(&self));
         let problem = serde_json::json!({
             "title": status.canonical_reason(),
             "status": status.as_u16(),
-            "detail": error_message(&self),
+            "detail": detail,
         });
         let headers = [
             (CONTENT_TYPE, "application/problem+json"),
             (CACHE_CONTROL, "no-store"),
         ];
-        (status, headers, problem.to_string()).into_response()
+        let mut response = (status, headers, problem.to_string()).into_response();
+        response.extensions_mut().insert(ProblemDetail(detail));
+        response
     }
 }

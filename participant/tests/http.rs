@@ -354,7 +354,7 @@ async fn t4_any_status_but_2xx_prevents_the_commit_whatever_it_votes() {
     let abort_vote_with_200 = fixture.post(&address, "/status/409?200");
     committed.push(
         fixture
-            .assert_fails_unless_discarded(abort_vote_with_200, "409 Conflict")
+            .assert_fails_unless_discarded(abort_vote_with_200, "as requested")
             .await,
     );
     fixture.assert_committed_without_callee(&committed).await;

@@ -67,9 +67,9 @@ async fn c14_invalid_file_is_rejected_and_left_unchanged() {
     let other = directory.path().join("other.redb");
     drop(RedbDatabase::open(&other).unwrap());
     for (version, advice) in [
-        (4u32, "upgrade the application"),
+        (5u32, "upgrade the application"),
         (
-            2,
+            3,
             "finish its branches and messages with the version that wrote it, then start with a new file",
         ),
     ] {
@@ -86,7 +86,7 @@ async fn c14_invalid_file_is_rejected_and_left_unchanged() {
         let rejected = RedbDatabase::open(&other).unwrap_err();
         assert_eq!(
             rejected.to_string(),
-            format!("the database has format {version}, but this build supports only format 3; {advice}")
+            format!("the database has format {version}, but this build supports only format 4; {advice}")
         );
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::auth::Identity;
 use crate::database::Database;
-use crate::history::{EncodedReport, HistoryPage, HistoryQuery};
+use crate::history::{Blocker, EncodedReport, HistoryPage, HistoryQuery};
 use crate::ids::{
     BranchId, CallId, ClusterId, ExecutionId, Gtid, InstanceId, InstanceTag, ReplicaId, RequestId,
     ResourceId, SharedBranchToken, UnixMillis,
@@ -254,6 +254,8 @@ pub enum SessionRequest {
         resource: ResourceId,
         query_id: u64,
     },
+    /// Has no response.
+    Progress(Progress),
     Outcome {
         request: RequestId,
         gtid: Gtid,
@@ -296,6 +298,16 @@ pub enum SessionRequest {
     },
 }
 
+/// Describes a slow transaction for the leader's history. It is not logged, and may be lost.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Progress {
+    pub gtid: Gtid,
+    /// The initiator's report so far. Other services have none.
+    pub report: EncodedReport,
+    /// A database in which a branch is waiting for a lock.
+    pub lock_wait: Option<(ResourceId, Blocker)>,
+}
+
 /// Selects the transactions to list from the outcome table, and their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum TransactionFilter {
@@ -327,6 +339,7 @@ impl SessionRequest {
             | Self::Acknowledge { .. }
             | Self::Hazard { .. }
             | Self::Proved { .. }
+            | Self::Progress(_)
             | Self::Voted(_) => None,
         }
     }

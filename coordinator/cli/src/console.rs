@@ -5,81 +5,157 @@ use crate::database_admin::{LocationArgs, Store};
 use crate::exit::{CliError, ExitKind};
 use crate::output::announce;
 use crate::signals::shut_down_on_signal;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{env, fmt};
+use std::time::Duration;
+use std::{env, fmt, io};
 use synod_console::text::shell_word;
-use synod_console::{ConnectionFlags, Console, ConsoleListener, OutboxSource};
+use synod_console::{
+    ConnectionFlags, Console, ConsoleListener, DEFAULT_PORT, HistoryLimits, HistoryStore, OutboxSource,
+    ReverseProxy,
+};
 use synod_proto::secrets;
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Endpoint;
 
-#[derive(clap::Args)]
+#[derive(Debug, clap::Args)]
 pub(super) struct ConsoleArgs {
-    /// The port on 127.0.0.1; 0 selects any free port [default: 7400, or any if that is taken].
+    /// The port; 0 selects any free port [default: 7400, or on loopback any if that is taken].
     #[arg(long)]
     port: Option<u16>,
-    /// Show the messages in this PostgreSQL, MySQL or MariaDB database, as for `synod outbox`. Can be repeated
+    /// The address to listen on. Any other than the default needs --public-url.
+    #[arg(long, value_name = "IP", default_value_t = Ipv4Addr::LOCALHOST.into())]
+    host: IpAddr,
+    /// Serve only an authenticating reverse proxy, which users open at this URL. It must send the secret in
+    /// SYNOD_CONSOLE_SECRET with each request, in the header `synod-console-secret`.
+    #[arg(long, value_name = "URL")]
+    public_url: Option<String>,
+    /// Show the bodies of dead letters, which include the input and output of steps.
+    #[arg(long)]
+    show_bodies: bool,
+    /// Keep the history of transactions in this directory. Otherwise, the latest 15,000 or so are kept in memory.
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
+    /// Delete transactions from the history after this many days.
+    #[arg(long, value_name = "N", default_value_t = 7, requires = "data", value_parser = clap::value_parser!(u16).range(1..))]
+    history_days: u16,
+    /// Delete the oldest transactions to keep the history's file below this many MiB.
+    #[arg(long, value_name = "N", default_value_t = 4096, requires = "data", value_parser = clap::value_parser!(u32).range(16..))]
+    history_mib: u32,
+    #[command(flatten)]
+    sources: SourceArgs,
+    #[command(flatten)]
+    endpoints: Endpoints,
+}
+
+/// The services' databases whose steps and messages are shown.
+#[derive(clap::Args)]
+pub(super) struct SourceArgs {
+    /// Show the steps and messages in this PostgreSQL, MySQL or MariaDB database, as for `synod outbox`. Can be repeated
     /// [env: SYNOD_DATABASE_URL].
     #[arg(long, value_name = "URL")]
     database: Vec<String>,
     /// The schema of Synod's tables in the PostgreSQL databases [default: synod].
     #[arg(long, value_name = "NAME")]
     schema: Option<String>,
-    /// Show the messages of a service whose store is redb, at HOST:PORT. Can be repeated [env: SYNOD_SERVICE].
+    /// Show those of a service whose store is redb, at HOST:PORT. Can be repeated [env: SYNOD_SERVICE].
     #[arg(long, value_name = "ADDR")]
     service: Vec<String>,
-    #[command(flatten)]
-    endpoints: Endpoints,
 }
 
 /// Omits the URLs, which may contain passwords.
-impl fmt::Debug for ConsoleArgs {
+impl fmt::Debug for SourceArgs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ConsoleArgs").finish_non_exhaustive()
+        f.debug_struct("SourceArgs").finish_non_exhaustive()
+    }
+}
+
+impl SourceArgs {
+    /// Checks the arguments, without connecting. Needs a runtime.
+    pub(super) fn open(&self, endpoints: &Endpoints) -> Result<Vec<OutboxSource>, CliError> {
+        let or_variable = |values: &[String], name: &str| match values {
+            [] => Vec::from_iter(env::var(name).ok().filter(|value| !value.is_empty())),
+            values => values.to_vec(),
+        };
+        let mut urls = or_variable(&self.database, "SYNOD_DATABASE_URL");
+        // For `synod database`, the variable may name a redb file.
+        urls.retain(|url| !self.database.is_empty() || !Path::new(url).is_file());
+        let addresses = or_variable(&self.service, "SYNOD_SERVICE");
+        let databases = urls.iter().map(|url| database(url, self.schema.as_deref()));
+        databases
+            .chain(addresses.iter().map(|address| service(address, endpoints)))
+            .collect()
     }
 }
 
 pub(super) fn run(args: &ConsoleArgs) -> Result<ExitKind, CliError> {
-    let or_variable = |values: &[String], name: &str| match values {
-        [] => Vec::from_iter(env::var(name).ok().filter(|value| !value.is_empty())),
-        values => values.to_vec(),
+    let proxy = args
+        .proxy()
+        .map_err(|text| CliError::new(ExitKind::Usage, text))?;
+    let limits = HistoryLimits {
+        max_age: Duration::from_secs(u64::from(args.history_days) * 86_400),
+        max_bytes: u64::from(args.history_mib) << 20,
     };
     client::block_on(async {
-        let mut console = Console {
+        let history = args.data.as_deref().map(|data| HistoryStore::open(data, limits));
+        let console = Console {
             endpoints: args.endpoints.addresses()?,
             connector: args.endpoints.tls.connector()?,
             flags: ConnectionFlags {
                 text: args.endpoints.flags(),
                 is_authenticated: args.endpoints.tls.is_enabled(),
             },
-            outboxes: Vec::new(),
+            outboxes: args.sources.open(&args.endpoints)?,
+            history: history
+                .transpose()
+                .map_err(|text| CliError::new(ExitKind::Configuration, text))?,
+            shows_bodies: args.show_bodies,
         };
-        for url in or_variable(&args.database, "SYNOD_DATABASE_URL") {
-            console.outboxes.push(database(&url, args.schema.as_deref())?);
-        }
-        for address in or_variable(&args.service, "SYNOD_SERVICE") {
-            console.outboxes.push(service(&address, &args.endpoints)?);
-        }
+        let listener = match proxy {
+            Some(proxy) => {
+                ConsoleListener::bind_for(proxy, (args.host, args.port.unwrap_or(DEFAULT_PORT)).into()).await
+            }
+            None => ConsoleListener::bind(args.port).await,
+        };
         let shutdown = CancellationToken::new();
         shut_down_on_signal(shutdown.clone())?;
-        let served = shutdown.run_until_cancelled(serve(console, args.port)).await;
-        served.transpose().map(|_| ExitKind::Success)
+        let failure = shutdown.run_until_cancelled(serve(console, listener)).await;
+        failure.map_or(Ok(ExitKind::Success), Err)
     })
 }
 
-/// Announces the console's address, and serves it until the future is dropped.
-pub(super) async fn serve(console: Console, port: Option<u16>) -> Result<(), CliError> {
-    let listener = ConsoleListener::bind(port).await.map_err(|error| {
-        let text = format!("cannot listen on 127.0.0.1: {error}; choose another port with --port");
-        CliError::new(ExitKind::Address, text)
-    })?;
-    announce(format!("console {}\n", listener.url()));
-    console.serve(listener).await;
-    Ok(())
+impl ConsoleArgs {
+    fn proxy(&self) -> Result<Option<ReverseProxy>, String> {
+        match (&self.public_url, env::var("SYNOD_CONSOLE_SECRET")) {
+            (Some(url), Ok(secret)) => ReverseProxy::new(url, &secret).map(Some),
+            (None, Err(_)) if self.host == Ipv4Addr::LOCALHOST => Ok(None),
+            _ => Err("the console has no login, so it is shared only behind an authenticating reverse proxy: pass \
+                      --public-url, and set SYNOD_CONSOLE_SECRET to a secret that the proxy sends in the header \
+                      `synod-console-secret`"
+                .to_owned()),
+        }
+    }
 }
 
-fn database(argument: &str, schema: Option<&str>) -> Result<OutboxSource, CliError> {
+/// Announces the console's address, and serves it until the future is dropped or it fails.
+pub(super) async fn serve(console: Console, listener: io::Result<ConsoleListener>) -> CliError {
+    match listener {
+        Ok(listener) => {
+            announce(format!("console {}\n", listener.url()));
+            let error = console.serve(listener).await;
+            let text = format!("{error}; free disk space or lower --history-mib, and restart the console");
+            CliError::new(ExitKind::Storage, text)
+        }
+        Err(error) => CliError::new(
+            ExitKind::Address,
+            format!("cannot listen: {error}; choose another port with --port"),
+        ),
+    }
+}
+
+pub(super) fn database(argument: &str, schema: Option<&str>) -> Result<OutboxSource, CliError> {
     let usage = |text: String| CliError::new(ExitKind::Usage, text);
     let url = secrets::read_url(argument).map_err(usage)?;
     // An open redb file would keep its service from starting.

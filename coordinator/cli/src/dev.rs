@@ -14,14 +14,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::thread;
 use synod::grpc::LeaderClient;
-use synod_console::{ConnectionFlags, Console};
+use synod_console::{Console, ConsoleListener};
 use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::data_dir::{DataDirError, LOST_AND_FOUND};
 use synod_coordinator::monitor::SnapshotSender;
 use synod_coordinator::security::Security;
 use synod_coordinator::server::{self, RunError};
 use synod_proto::ids::{ClusterId, ReplicaId};
-use synod_proto::net::Connector;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -139,7 +138,11 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
                 if unopened_count == 0 {
                     announce(format!("listening {}\n", addresses.join(",")));
                     announce(format!("metrics {}\n", metrics_addresses.join(",")));
-                    tokio::spawn(announce_leader_and_serve_console(addresses.clone(), console_port));
+                    tokio::spawn(announce_leader_and_serve_console(
+                        addresses.clone(),
+                        console_port,
+                        args.databases.clone(),
+                    ));
                     let (running, shutdown) = (
                         run_agent(args.clone(), addresses.clone(), stop.clone()),
                         shutdown.clone(),
@@ -184,11 +187,8 @@ async fn run_agent(
         ..AgentConfig::default()
     };
     for database in args.databases {
-        match database
-            .split_once('=')
-            .filter(|(name, _)| !name.contains([':', '@']))
-        {
-            Some((name, url)) => {
+        match split_name(&database) {
+            (Some(name), url) => {
                 let url = url.to_owned();
                 config.databases.insert(
                     name.to_owned(),
@@ -198,13 +198,13 @@ async fn run_agent(
                     },
                 );
             }
-            None if config.database_url.is_some() => {
+            (None, _) if config.database_url.is_some() => {
                 return Err(CliError::new(
                     ExitKind::Usage,
                     "give each of several databases as --database NAME=URL",
                 ));
             }
-            None => config.database_url = Some(database),
+            (None, _) => config.database_url = Some(database),
         }
     }
     let token = std::env::var("SYNOD_TOKEN").unwrap_or_else(|_| {
@@ -334,16 +334,26 @@ fn spawn(
         .map_err(failed)
 }
 
-async fn announce_leader_and_serve_console(addresses: Vec<String>, port: Option<u16>) {
+async fn announce_leader_and_serve_console(
+    addresses: Vec<String>,
+    port: Option<u16>,
+    databases: Vec<String>,
+) {
     wait_for_leader(&addresses).await;
     announce(format!("ready {}\n", addresses.join(",")));
-    let console = Console {
-        flags: ConnectionFlags::plaintext(&addresses),
-        endpoints: addresses,
-        connector: Connector::tcp(),
-        outboxes: Vec::new(),
-    };
-    if let Err(error) = console::serve(console, port).await {
-        tracing::warn!("continuing without the console: {}", error.message);
-    }
+    // The agent reports an invalid URL.
+    let outboxes = databases
+        .iter()
+        .filter_map(|one| console::database(split_name(one).1, None).ok());
+    let console = Console::plaintext(addresses, outboxes.collect());
+    let error = console::serve(console, ConsoleListener::bind(port).await).await;
+    tracing::warn!("continuing without the console: {}", error.message);
+}
+
+/// Splits the value of `--database` into its name, if it has one, and its URL.
+fn split_name(database: &str) -> (Option<&str>, &str) {
+    let named = database
+        .split_once('=')
+        .filter(|(name, _)| !name.contains([':', '@']));
+    named.map_or((None, database), |(name, url)| (Some(name), url))
 }

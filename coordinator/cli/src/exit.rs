@@ -22,8 +22,8 @@ pub enum ExitKind {
     Configuration = 3,
     /// 4: the listen address is in use or is not local.
     Address = 4,
-    /// 5: a write to the replicated log failed. The replica stopped acknowledging and exited. Check the disk
-    /// before restarting it.
+    /// 5: a write to the replicated log, or to the console's history, failed. The replica stopped acknowledging and
+    /// exited. Check the disk before restarting it.
     Storage = 5,
     /// 6: no replica, leader or service was reachable before the timeout.
     Unreachable = 6,

@@ -161,6 +161,9 @@ async fn dev_cluster_serves_and_keeps_outcomes_across_restarts() {
         "branches": [],
         "read_only_count": 0,
         "cause": { "kind": "operator", "call": null, "execution": null, "text": "me: stuck" },
+        "steps": [],
+        "messages": [],
+        "story_notes": [],
     });
     assert_eq!((again.status.code(), json(&again)), (Some(0), expected));
     let records = run_json(&["audit"], &addresses).await;

@@ -6,7 +6,7 @@ use synod_console::text::shell_word;
 use synod_processes::cluster::Cluster;
 use synod_processes::console::ConsoleProcess;
 use synod_processes::eventually;
-use synod_processes::process::ReservedPort;
+use synod_processes::process::{ChildProcess, ReservedPort, command, run};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -38,13 +38,16 @@ async fn dev_console_explains_empty_pages_and_escapes_input() {
         ("/transactions", "No recent transactions"),
         (
             "/transactions?search=order%3Do-17",
-            "lost when the leader changes",
+            "The history has no such transaction",
         ),
         (
             "/transactions?search=%22%3E%3Cb%3E",
             "value=\"&quot;&gt;&lt;b&gt;\"",
         ),
-        ("/transactions?search=%3Do-17", "neither a gtid nor a label"),
+        (
+            "/transactions?search=%3Do-17",
+            "The history has no such transaction",
+        ),
         ("/transactions?filter=in-doubt", "Nothing is in doubt"),
         (
             "/transactions/01932f5e-7a3b-7000-8000-000000000001",
@@ -73,9 +76,10 @@ async fn console_reports_outages_and_rejects_other_hosts_and_methods() {
         &target,
     ]);
     let address = console.line("console http://").await;
-    for path in ["/", "/transactions", "/locks", "/audit"] {
+    for path in ["/", "/transactions?filter=in-doubt", "/locks", "/audit"] {
         await_text(&address, path, "No replica responded").await;
     }
+    await_text(&address, "/transactions", "has not reached a leader").await;
     await_text(&address, "/outboxes", "Cannot load the messages").await;
     for (host, line, status) in [
         ("localhost:9", "GET /", 200),
@@ -105,6 +109,86 @@ async fn console_reports_outages_and_rejects_other_hosts_and_methods() {
         );
     }
     assert_eq!(console.terminate().await, Some(0));
+}
+
+#[tokio::test]
+async fn history_of_another_cluster_is_rejected() {
+    let (history, clusters) = (directory(), [directory(), directory()]);
+    let console = |endpoints: &str| {
+        let mut console = command("synod");
+        console
+            .args(["console", "--port=0", "--endpoints", endpoints, "--data"])
+            .arg(history.path());
+        console
+    };
+    let (_first, endpoints) = dev(clusters[0].path()).await;
+    let mut running = ChildProcess::spawn("console", console(&endpoints));
+    await_text(
+        &running.line("console http://").await,
+        "/transactions",
+        "The history begins",
+    )
+    .await;
+    assert_eq!(running.terminate().await, Some(0));
+
+    let (_second, endpoints) = dev(clusters[1].path()).await;
+    let output = run(console(&endpoints)).await;
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.code() == Some(5) && error.contains("belongs to the cluster"),
+        "{output:?}"
+    );
+}
+
+#[tokio::test]
+async fn console_is_shared_only_with_a_public_url_and_a_secret() {
+    let (url, secret) = ("--public-url=https://ops.example.com/synod/", "0123456789abcdef");
+    let start = |flag: &str, secret: Option<&str>| {
+        let mut console = command("synod");
+        console
+            .args(["console", "--port=0", flag])
+            .envs(secret.map(|secret| ("SYNOD_CONSOLE_SECRET", secret)));
+        console
+    };
+    for (flag, secret) in [
+        ("--host=0.0.0.0", None),
+        ("--host=0.0.0.0", Some(secret)),
+        (url, None),
+        (url, Some("short")),
+        ("--public-url=ops.example.com", Some(secret)),
+        (
+            "--public-url=https://ops.example.com//other.example.com",
+            Some(secret),
+        ),
+    ] {
+        assert_eq!(
+            run(start(flag, secret)).await.status.code(),
+            Some(2),
+            "{flag} {secret:?}"
+        );
+    }
+    let mut console = ChildProcess::spawn("console", start(url, Some(secret)));
+    let address = console.line("console http://").await;
+    let proxy = format!("ops.example.com\r\nsynod-console-secret: {secret}");
+    let by_gtid = "GET /transactions?search=01932f5e-7a3b-7000-8000-000000000001";
+    for (host, line, expected) in [
+        ("localhost", "GET /", " 403 "),
+        ("localhost", "GET /synod/console.js", " 403 "),
+        (&proxy[..proxy.len() - 1], "GET /synod", " 403 "),
+        (&proxy, "POST /synod/", " 405 "),
+        (&proxy, "GET /synod", "src=\"/synod/console.js\""),
+        (&proxy, "GET /synod/locks", "href=\"/synod/locks\" aria-current"),
+        (
+            &proxy,
+            "GET /transactions?search=/a",
+            "action=\"/synod/transactions\"",
+        ),
+        (&proxy, "GET /transactions?search=/a", "value=\"/a\""),
+        (&proxy, by_gtid, "location: /synod/transactions/01932f5e"),
+    ] {
+        let response = request(&address, host, line).await;
+        assert!(response.contains(expected), "{line}: {response}");
+    }
 }
 
 #[tokio::test]

@@ -170,7 +170,8 @@ async fn replica_neither_starts_with_nor_reloads_a_certificate_that_its_peers_wo
     }
     eventually("a warning in the metrics", async || {
         let (_, text) = synod_processes::metrics::get(&metrics, "/metrics").await?;
-        text.contains("\nsynod_warnings 1\n").then_some(())
+        let is_warning = |line: &str| line.starts_with("synod_warnings{") && line.ends_with("} 1");
+        text.lines().any(is_warning).then_some(())
     })
     .await;
     assert!(!replica.log_output().contains("reloaded the TLS files"));

@@ -1,38 +1,47 @@
-//! Summarizes a cluster's health in one sentence, which names its most serious problem.
+//! Summarizes the health of a cluster, and of the services' databases that the console reads.
 
 use synod_proto::v1::{DatabaseStatus, StatusResponse};
 
 use crate::poller::ClusterView;
 use crate::text::duration;
-use crate::widgets::{Tone, counted, database_name, sentence};
+use crate::widgets::{Tone, counted, database_name};
 
-/// Time since its begin after which an unacknowledged commit is a problem although its database has a session. A
-/// whole transaction normally takes milliseconds.
-const OVERDUE_DELIVERY_MS: u64 = 10_000;
+/// Time after which an unacknowledged commit, a confirm or a cancel is a problem. Each normally takes milliseconds.
+pub(crate) const OVERDUE_MS: u64 = 10_000;
 
 pub(crate) struct Health {
     pub(crate) tone: Tone,
-    pub(crate) sentence: String,
+    /// The coordinator's most serious problem, followed by that of each database. If there is none, a summary.
+    pub(crate) statements: Vec<Problem>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Problem {
+    pub(crate) text: String,
+    /// The title and the address of a page with details.
+    pub(crate) link: Option<(&'static str, String)>,
+}
+
+impl Problem {
+    pub(crate) fn in_outboxes(text: String) -> Self {
+        let link = Some(("Show the messages", "/outboxes".to_owned()));
+        Self { text, link }
+    }
 }
 
 impl Health {
     pub(crate) fn of(cluster: &ClusterView) -> Self {
-        let (tone, text) = match cluster.leader() {
-            Err(reason) => (Tone::Critical, reason),
-            Ok((_, leader)) => match problem(cluster, leader) {
-                Some(problem) => (Tone::Warning, problem),
-                None => {
-                    let replicas = counted(cluster.statuses().count() as u64, "replica");
-                    let id = leader.replica;
-                    (
-                        Tone::Good,
-                        format!("the cluster is healthy, with {replicas} up and replica {id} leading"),
-                    )
-                }
-            },
+        let mut statements = cluster.outboxes.problems();
+        let (tone, text) = match cluster
+            .leader()
+            .map(|(_, leader)| (leader, problem(cluster, leader)))
+        {
+            Err(reason) => (Tone::Critical, Some(reason)),
+            Ok((leader, None)) if statements.is_empty() => (Tone::Good, Some(summary(cluster, leader))),
+            Ok((_, problem)) => (Tone::Warning, problem),
         };
-        let sentence = sentence(&text);
-        Self { tone, sentence }
+        statements.splice(..0, text.map(|text| Problem { text, link: None }));
+        Self { tone, statements }
     }
 
     pub(crate) fn label(&self) -> &'static str {
@@ -47,6 +56,26 @@ impl Health {
 /// Returns whether commits are waiting for a database that no service serves.
 pub(crate) fn is_stalled(database: &DatabaseStatus) -> bool {
     database.session_count == 0 && database.unacknowledged_count > 0
+}
+
+fn summary(cluster: &ClusterView, leader: &StatusResponse) -> String {
+    let (replicas, id) = (
+        counted(cluster.statuses().count() as u64, "replica"),
+        leader.replica,
+    );
+    let text = format!("the cluster is healthy, with {replicas} up and replica {id} leading");
+    match leader
+        .databases
+        .iter()
+        .filter(|one| !cluster.outboxes.is_checked(&one.resource))
+        .count()
+    {
+        0 => text,
+        count => format!(
+            "{text}. The console does not check the steps and messages of {}; add them with `--database` or `--service`",
+            counted(count as u64, "database")
+        ),
+    }
 }
 
 fn problem(cluster: &ClusterView, leader: &StatusResponse) -> Option<String> {
@@ -78,7 +107,7 @@ fn problem(cluster: &ClusterView, leader: &StatusResponse) -> Option<String> {
             "replica {name} is unreachable, and replica {id} is leading"
         ));
     }
-    if leader.oldest_unfinished_age_ms >= OVERDUE_DELIVERY_MS {
+    if leader.oldest_unfinished_age_ms >= OVERDUE_MS {
         let age = duration(leader.oldest_unfinished_age_ms);
         return Some(format!(
             "a transaction that began {age} ago has committed, and waits for a database's acknowledgement"

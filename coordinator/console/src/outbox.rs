@@ -1,9 +1,10 @@
-//! Reads the queues and dead letters of a service's database.
+//! Reads the queues, messages and open tries of a service's database.
 
 use std::fmt;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use synod_proto::ids::Gtid;
 use synod_proto::v1;
 use synod_proto::v1::message_admin_client::MessageAdminClient;
 use synod_proto::v1::message_admin_server::MessageAdmin;
@@ -28,6 +29,22 @@ type AdminFuture = BoxFuture<'static, Result<Box<dyn MessageAdmin>, Status>>;
 enum OutboxBackend {
     Database(Box<dyn Fn() -> AdminFuture + Send + Sync>),
     Service(Channel),
+}
+
+/// Calls a method of the source's admin service.
+macro_rules! call {
+    ($source:expr, $method:ident, $request:expr) => {{
+        let request = Request::new($request);
+        response_within(QUERY_TIMEOUT, async {
+            match &$source.backend {
+                OutboxBackend::Database(open) => open().await?.$method(request).await,
+                OutboxBackend::Service(channel) => {
+                    MessageAdminClient::new(channel.clone()).$method(request).await
+                }
+            }
+        })
+        .await
+    }};
 }
 
 impl OutboxSource {
@@ -56,18 +73,7 @@ impl OutboxSource {
     }
 
     pub(crate) async fn queues(&self, is_inbox: bool) -> Result<Vec<v1::QueueStatus>, String> {
-        let request = Request::new(v1::ListQueuesRequest { is_inbox });
-        let response = async {
-            match &self.backend {
-                OutboxBackend::Database(open) => open().await?.list_queues(request).await,
-                OutboxBackend::Service(channel) => {
-                    MessageAdminClient::new(channel.clone())
-                        .list_queues(request)
-                        .await
-                }
-            }
-        };
-        Ok(response_within(QUERY_TIMEOUT, response).await?.queues)
+        Ok(call!(self, list_queues, v1::ListQueuesRequest { is_inbox })?.queues)
     }
 
     /// Returns the oldest dead letters.
@@ -76,27 +82,49 @@ impl OutboxSource {
         is_inbox: bool,
         max_count: u32,
     ) -> Result<Vec<v1::StoredMessage>, String> {
-        let request = Request::new(v1::ListMessagesRequest {
+        let request = v1::ListMessagesRequest {
             selector: Some(v1::MessageSelector {
                 is_inbox,
                 ..v1::MessageSelector::default()
             }),
             state: Some("dead".to_owned()),
-            after: 0,
             max_count,
-        });
-        let response = async {
-            match &self.backend {
-                OutboxBackend::Database(open) => open().await?.list_messages(request).await,
-                OutboxBackend::Service(channel) => {
-                    MessageAdminClient::new(channel.clone())
-                        .list_messages(request)
-                        .await
-                }
-            }
+            ..v1::ListMessagesRequest::default()
         };
-        Ok(response_within(QUERY_TIMEOUT, response).await?.messages)
+        Ok(call!(self, list_messages, request)?.messages)
     }
+
+    /// Returns the first page of the undelivered messages that a transaction has published.
+    pub(crate) async fn messages_of(&self, gtid: Gtid) -> Result<v1::ListMessagesResponse, String> {
+        let request = v1::ListMessagesRequest {
+            gtid: Some(gtid.into()),
+            ..v1::ListMessagesRequest::default()
+        };
+        call!(self, list_messages, request)
+    }
+
+    pub(crate) async fn open_tries(&self, gtid: Option<Gtid>) -> Result<v1::ListOpenTriesResponse, String> {
+        let gtid = gtid.map(Into::into);
+        call!(self, list_open_tries, v1::ListOpenTriesRequest { gtid })
+    }
+
+    pub(crate) async fn content(
+        &self,
+        is_inbox: bool,
+        message: &v1::StoredMessage,
+    ) -> Result<v1::MessageContent, String> {
+        let selector = v1::MessageSelector {
+            is_inbox,
+            id: Some(message.id.clone()),
+            sequence: Some(message.sequence),
+            ..v1::MessageSelector::default()
+        };
+        call!(self, get_content, selector)
+    }
+}
+
+pub(crate) fn parse_gtid(bytes: &[u8]) -> Option<Gtid> {
+    Gtid::from_bytes(bytes.try_into().ok()?).ok()
 }
 
 impl fmt::Debug for OutboxSource {

@@ -2,6 +2,7 @@
 //! and the charts have data from before the page was opened.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
 
 use crate::chart::{ChartSample, MAX_WINDOW};
+use crate::outbox_monitor::OutboxMonitor;
 use crate::text::{format_status, missing_leader};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,6 +46,7 @@ pub(crate) struct ClusterView {
     pub(crate) replicas: Vec<ReplicaView>,
     /// Oldest first.
     pub(crate) samples: VecDeque<ChartSample>,
+    pub(crate) outboxes: OutboxMonitor,
     /// The latest leader that the console has seen.
     last_leader: Option<u32>,
     pub(crate) leader_changed_at_unix_ms: Option<u64>,
@@ -75,8 +78,16 @@ impl ClusterPoller {
     }
 
     /// Polls forever.
-    pub(crate) async fn run(&self, endpoints: &[String], connector: &Connector) {
-        let mut cluster = ClusterView::default();
+    pub(crate) async fn run(
+        &self,
+        endpoints: &[String],
+        connector: &Connector,
+        outboxes: OutboxMonitor,
+    ) -> Infallible {
+        let mut cluster = ClusterView {
+            outboxes,
+            ..ClusterView::default()
+        };
         cluster
             .replicas
             .extend(endpoints.iter().map(|address| ReplicaView::new(address, None)));

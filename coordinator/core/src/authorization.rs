@@ -117,7 +117,8 @@ impl Action {
         match request {
             SessionRequest::Attach {
                 instance: Some(_), ..
-            } => Self::RunTransactions,
+            }
+            | SessionRequest::Progress(_) => Self::RunTransactions,
             SessionRequest::Attach { resources, .. } if resources.is_empty() => Self::OpenSession,
             SessionRequest::Attach { .. } => Self::AttachDatabase,
             SessionRequest::Decide { .. } => Self::Propose,

@@ -5,31 +5,47 @@ tests:
   # A failover is ignored, and a lost quorum is not.
   - interval: 1m
     input_series:
-      - { series: 'synod_replica_info{job="synod",instance="r1"}', values: 1x20 }
-      - { series: 'synod_is_leader{job="synod",instance="r1"}', values: 1 1 0 0 0 0 0 0 0 0 }
-      - { series: 'synod_is_leader{job="synod",instance="r2"}', values: 0 0 0 1 1 0 0 0 0 0 }
+      - { series: 'synod_replica_info{job="synod",cluster_name="synod",instance="r1"}', values: 1x20 }
+      - { series: 'synod_is_leader{job="synod",cluster_name="synod",instance="r1"}', values: 1 1 0 0 0 0 0 0 0 0 }
+      - { series: 'synod_is_leader{job="synod",cluster_name="synod",instance="r2"}', values: 0 0 0 1 1 0 0 0 0 0 }
     alert_rule_test:
       - { alertname: SynodNoLeader, eval_time: 3m, exp_alerts: [] }
       - { alertname: SynodNoLeader, eval_time: 5m, exp_alerts: [] }
       - alertname: SynodNoLeader
         eval_time: 6m
         exp_alerts:
-          - exp_labels: { severity: critical, job: synod }
+          - exp_labels: { severity: critical, job: synod, cluster_name: synod }
             exp_annotations:
               summary: The cluster synod has no leader, or none that Prometheus can reach.
+              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodnoleader
+
+  # Another cluster's leader under the same job does not count.
+  - interval: 1m
+    input_series:
+      - { series: 'synod_replica_info{job="synod",cluster_name="eu",instance="r1"}', values: 1x9 }
+      - { series: 'synod_is_leader{job="synod",cluster_name="eu",instance="r1"}', values: 1x9 }
+      - { series: 'synod_replica_info{job="synod",cluster_name="us",instance="r4"}', values: 1x9 }
+      - { series: 'synod_is_leader{job="synod",cluster_name="us",instance="r4"}', values: 0x9 }
+    alert_rule_test:
+      - alertname: SynodNoLeader
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: synod, cluster_name: us }
+            exp_annotations:
+              summary: The cluster us has no leader, or none that Prometheus can reach.
               runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodnoleader
 
   # Every replica has disappeared.
   - interval: 1m
     input_series:
-      - { series: 'synod_replica_info{job="synod",instance="r1"}', values: 1 1 stale }
-      - { series: 'synod_is_leader{job="synod",instance="r1"}', values: 1 1 stale }
+      - { series: 'synod_replica_info{job="synod",cluster_name="synod",instance="r1"}', values: 1 1 stale }
+      - { series: 'synod_is_leader{job="synod",cluster_name="synod",instance="r1"}', values: 1 1 stale }
     alert_rule_test:
       - { alertname: SynodNoLeader, eval_time: 1m, exp_alerts: [] }
       - alertname: SynodNoLeader
         eval_time: 1h
         exp_alerts:
-          - exp_labels: { severity: critical, job: synod }
+          - exp_labels: { severity: critical, job: synod, cluster_name: synod }
             exp_annotations:
               summary: The cluster synod has no leader, or none that Prometheus can reach.
               runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodnoleader
@@ -37,14 +53,14 @@ tests:
   # One peer that reaches the replica is enough.
   - interval: 1m
     input_series:
-      - { series: 'synod_peer_connected{job="synod",instance="r1",peer="3"}', values: 0x20 }
-      - { series: 'synod_peer_connected{job="synod",instance="r2",peer="3"}', values: 1x4 0x15 }
+      - { series: 'synod_peer_connected{job="synod",cluster_name="synod",instance="r1",peer="3"}', values: 0x20 }
+      - { series: 'synod_peer_connected{job="synod",cluster_name="synod",instance="r2",peer="3"}', values: 1x4 0x15 }
     alert_rule_test:
       - { alertname: SynodReplicaDown, eval_time: 7m, exp_alerts: [] }
       - alertname: SynodReplicaDown
         eval_time: 8m
         exp_alerts:
-          - exp_labels: { severity: warning, job: synod, peer: "3" }
+          - exp_labels: { severity: warning, job: synod, cluster_name: synod, peer: "3" }
             exp_annotations:
               summary: No replica of synod is connected to replica 3.
               runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodreplicadown
@@ -52,15 +68,15 @@ tests:
   # It is not reported while the cluster has no leader.
   - interval: 1m
     input_series:
-      - { series: 'synod_ready{job="synod",instance="r1"}', values: 0x9 1x10 }
-      - { series: 'synod_is_leader{job="synod",instance="r1"}', values: 0x9 1x10 }
-      - { series: 'synod_ready{job="synod",instance="r2"}', values: 0x20 }
+      - { series: 'synod_ready{job="synod",cluster_name="synod",instance="r1"}', values: 0x9 1x10 }
+      - { series: 'synod_is_leader{job="synod",cluster_name="synod",instance="r1"}', values: 0x9 1x10 }
+      - { series: 'synod_ready{job="synod",cluster_name="synod",instance="r2"}', values: 0x20 }
     alert_rule_test:
       - { alertname: SynodReplicaNotReady, eval_time: 9m, exp_alerts: [] }
       - alertname: SynodReplicaNotReady
         eval_time: 15m
         exp_alerts:
-          - exp_labels: { severity: warning, job: synod, instance: r2 }
+          - exp_labels: { severity: warning, job: synod, cluster_name: synod, instance: r2 }
             exp_annotations:
               summary: The replica r2 runs, but is not ready.
               runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodreplicanotready
@@ -68,14 +84,14 @@ tests:
   # A warning persists.
   - interval: 1m
     input_series:
-      - { series: 'synod_warnings{job="synod",instance="r1"}', values: 1x20 }
-      - { series: 'synod_warnings{job="synod",instance="r2"}', values: 0x20 }
+      - { series: 'synod_warnings{job="synod",cluster_name="synod",instance="r1"}', values: 1x20 }
+      - { series: 'synod_warnings{job="synod",cluster_name="synod",instance="r2"}', values: 0x20 }
     alert_rule_test:
       - { alertname: SynodReplicaWarning, eval_time: 14m, exp_alerts: [] }
       - alertname: SynodReplicaWarning
         eval_time: 15m
         exp_alerts:
-          - exp_labels: { severity: warning, job: synod, instance: r1 }
+          - exp_labels: { severity: warning, job: synod, cluster_name: synod, instance: r1 }
             exp_annotations:
               summary: The replica r1 reports a warning; run synod status.
               runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodreplicawarning
@@ -83,13 +99,13 @@ tests:
   # A rolling restart is ignored.
   - interval: 1m
     input_series:
-      - { series: 'synod_leader_changes_total{job="synod",instance="r1"}', values: 1x15 2 3 4 4x20 5+1x15 }
+      - { series: 'synod_leader_changes_total{job="synod",cluster_name="synod",instance="r1"}', values: 1x15 2 3 4 4x20 5+1x15 }
     alert_rule_test:
       - { alertname: SynodFrequentLeaderChanges, eval_time: 25m, exp_alerts: [] }
       - alertname: SynodFrequentLeaderChanges
         eval_time: 50m
         exp_alerts:
-          - exp_labels: { severity: warning, job: synod }
+          - exp_labels: { severity: warning, job: synod, cluster_name: synod }
             exp_annotations:
               summary: The leader of synod changes frequently.
               runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodfrequentleaderchanges
@@ -97,16 +113,16 @@ tests:
   # A replica that is down is left to SynodReplicaDown.
   - interval: 1m
     input_series:
-      - { series: 'synod_replication_lag_entries{job="synod",instance="r1",peer="2"}', values: 20000x20 }
-      - { series: 'synod_peer_connected{job="synod",instance="r1",peer="2"}', values: 1x20 }
-      - { series: 'synod_replication_lag_entries{job="synod",instance="r1",peer="3"}', values: 20000x20 }
-      - { series: 'synod_peer_connected{job="synod",instance="r1",peer="3"}', values: 0x20 }
+      - { series: 'synod_replication_lag_entries{job="synod",cluster_name="synod",instance="r1",peer="2"}', values: 20000x20 }
+      - { series: 'synod_peer_connected{job="synod",cluster_name="synod",instance="r1",peer="2"}', values: 1x20 }
+      - { series: 'synod_replication_lag_entries{job="synod",cluster_name="synod",instance="r1",peer="3"}', values: 20000x20 }
+      - { series: 'synod_peer_connected{job="synod",cluster_name="synod",instance="r1",peer="3"}', values: 0x20 }
     alert_rule_test:
       - { alertname: SynodReplicationLag, eval_time: 9m, exp_alerts: [] }
       - alertname: SynodReplicationLag
         eval_time: 10m
         exp_alerts:
-          - exp_labels: { severity: warning, job: synod, instance: r1, peer: "2" }
+          - exp_labels: { severity: warning, job: synod, cluster_name: synod, instance: r1, peer: "2" }
             exp_annotations:
               summary: Replica 2 of synod does not keep up with the leader.
               runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodreplicationlag
@@ -114,18 +130,18 @@ tests:
   # 5% of the syncs are slow on one replica, and 0.5% on another.
   - interval: 1m
     input_series:
-      - { series: 'synod_fsync_duration_seconds_bucket{job="synod",instance="r1",le="0.25"}', values: 0+950x20 }
-      - { series: 'synod_fsync_duration_seconds_bucket{job="synod",instance="r1",le="0.5"}', values: 0+1000x20 }
-      - { series: 'synod_fsync_duration_seconds_bucket{job="synod",instance="r1",le="+Inf"}', values: 0+1000x20 }
-      - { series: 'synod_fsync_duration_seconds_bucket{job="synod",instance="r2",le="0.25"}', values: 0+995x20 }
-      - { series: 'synod_fsync_duration_seconds_bucket{job="synod",instance="r2",le="0.5"}', values: 0+1000x20 }
-      - { series: 'synod_fsync_duration_seconds_bucket{job="synod",instance="r2",le="+Inf"}', values: 0+1000x20 }
+      - { series: 'synod_fsync_duration_seconds_bucket{job="synod",cluster_name="synod",instance="r1",le="0.25"}', values: 0+950x20 }
+      - { series: 'synod_fsync_duration_seconds_bucket{job="synod",cluster_name="synod",instance="r1",le="0.5"}', values: 0+1000x20 }
+      - { series: 'synod_fsync_duration_seconds_bucket{job="synod",cluster_name="synod",instance="r1",le="+Inf"}', values: 0+1000x20 }
+      - { series: 'synod_fsync_duration_seconds_bucket{job="synod",cluster_name="synod",instance="r2",le="0.25"}', values: 0+995x20 }
+      - { series: 'synod_fsync_duration_seconds_bucket{job="synod",cluster_name="synod",instance="r2",le="0.5"}', values: 0+1000x20 }
+      - { series: 'synod_fsync_duration_seconds_bucket{job="synod",cluster_name="synod",instance="r2",le="+Inf"}', values: 0+1000x20 }
     alert_rule_test:
       - { alertname: SynodSlowDisk, eval_time: 10m, exp_alerts: [] }
       - alertname: SynodSlowDisk
         eval_time: 12m
         exp_alerts:
-          - exp_labels: { severity: warning, job: synod, instance: r1 }
+          - exp_labels: { severity: warning, job: synod, cluster_name: synod, instance: r1 }
             exp_annotations:
               summary: More than 1% of the syncs of r1 take over 250 ms.
               runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodslowdisk
@@ -133,14 +149,14 @@ tests:
   # The disk fills up.
   - interval: 1m
     input_series:
-      - { series: 'synod_disk_available_bytes{job="synod",instance="r1"}', values: 20x9 5x10 }
-      - { series: 'synod_disk_size_bytes{job="synod",instance="r1"}', values: 100x20 }
+      - { series: 'synod_disk_available_bytes{job="synod",cluster_name="synod",instance="r1"}', values: 20x9 5x10 }
+      - { series: 'synod_disk_size_bytes{job="synod",cluster_name="synod",instance="r1"}', values: 100x20 }
     alert_rule_test:
       - { alertname: SynodDiskAlmostFull, eval_time: 14m, exp_alerts: [] }
       - alertname: SynodDiskAlmostFull
         eval_time: 15m
         exp_alerts:
-          - exp_labels: { severity: warning, job: synod, instance: r1 }
+          - exp_labels: { severity: warning, job: synod, cluster_name: synod, instance: r1 }
             exp_annotations:
               summary: The disk of r1 has 5% of its space left.
               runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synoddiskalmostfull
@@ -148,14 +164,14 @@ tests:
   # The table fills up.
   - interval: 1m
     input_series:
-      - { series: 'synod_outcome_table_used{job="synod",instance="r1"}', values: 70x4 90x5 }
-      - { series: 'synod_outcome_table_capacity{job="synod",instance="r1"}', values: 100x10 }
+      - { series: 'synod_outcome_table_used{job="synod",cluster_name="synod",instance="r1"}', values: 70x4 90x5 }
+      - { series: 'synod_outcome_table_capacity{job="synod",cluster_name="synod",instance="r1"}', values: 100x10 }
     alert_rule_test:
       - { alertname: SynodOutcomeTableAlmostFull, eval_time: 5m, exp_alerts: [] }
       - alertname: SynodOutcomeTableAlmostFull
         eval_time: 6m
         exp_alerts:
-          - exp_labels: { severity: warning, job: synod }
+          - exp_labels: { severity: warning, job: synod, cluster_name: synod }
             exp_annotations:
               summary: The outcome table of synod is 90% full.
               runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodoutcometablealmostfull
@@ -163,14 +179,14 @@ tests:
   # The certificate expires in 6 days, and its CA in 8.
   - interval: 1m
     input_series:
-      - { series: 'synod_certificate_expiry_timestamp_seconds{job="synod",instance="r1",certificate="replica"}', values: 518400x60 }
-      - { series: 'synod_certificate_expiry_timestamp_seconds{job="synod",instance="r1",certificate="ca"}', values: 691200x60 }
+      - { series: 'synod_certificate_expiry_timestamp_seconds{job="synod",cluster_name="synod",instance="r1",certificate="replica"}', values: 518400x60 }
+      - { series: 'synod_certificate_expiry_timestamp_seconds{job="synod",cluster_name="synod",instance="r1",certificate="ca"}', values: 691200x60 }
     alert_rule_test:
       - { alertname: SynodCertificateExpiring, eval_time: 59m, exp_alerts: [] }
       - alertname: SynodCertificateExpiring
         eval_time: 1h
         exp_alerts:
-          - exp_labels: { severity: warning, job: synod, instance: r1, certificate: replica }
+          - exp_labels: { severity: warning, job: synod, cluster_name: synod, instance: r1, certificate: replica }
             exp_annotations:
               summary: The replica certificate of r1 expires within 7 days.
               runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodcertificateexpiring
@@ -178,14 +194,14 @@ tests:
   # A single denial is ignored.
   - interval: 1m
     input_series:
-      - { series: 'synod_denials_total{job="synod",instance="r1",kind="connection"}', values: 0+10x20 }
-      - { series: 'synod_denials_total{job="synod",instance="r1",kind="request"}', values: 0 1x20 }
+      - { series: 'synod_denials_total{job="synod",cluster_name="synod",instance="r1",kind="connection"}', values: 0+10x20 }
+      - { series: 'synod_denials_total{job="synod",cluster_name="synod",instance="r1",kind="request"}', values: 0 1x20 }
     alert_rule_test:
       - { alertname: SynodAccessDenied, eval_time: 5m, exp_alerts: [] }
       - alertname: SynodAccessDenied
         eval_time: 17m
         exp_alerts:
-          - exp_labels: { severity: warning, job: synod, kind: connection }
+          - exp_labels: { severity: warning, job: synod, cluster_name: synod, kind: connection }
             exp_annotations:
               summary: The cluster synod keeps denying a connection.
               runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodaccessdenied
@@ -193,21 +209,21 @@ tests:
   # It fires at once, and through a leader change.
   - interval: 1m
     input_series:
-      - { series: 'synod_database_hazards{job="synod",instance="r1",database="stock"}', values: 0 1 1 stale }
-      - { series: 'synod_database_hazards{job="synod",instance="r2",database="stock"}', values: _ _ _ 0 1 0x10 }
+      - { series: 'synod_database_hazards{job="synod",cluster_name="synod",instance="r1",database="stock"}', values: 0 1 1 stale }
+      - { series: 'synod_database_hazards{job="synod",cluster_name="synod",instance="r2",database="stock"}', values: _ _ _ 0 1 0x10 }
     alert_rule_test:
       - { alertname: SynodHeuristicHazard, eval_time: 0m, exp_alerts: [] }
       - alertname: SynodHeuristicHazard
         eval_time: 1m
         exp_alerts:
-          - exp_labels: { severity: critical, job: synod, database: stock }
+          - exp_labels: { severity: critical, job: synod, cluster_name: synod, database: stock }
             exp_annotations:
               summary: A branch of a committed transaction did not commit in the database stock.
               runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodheuristichazard
       - alertname: SynodHeuristicHazard
         eval_time: 3m
         exp_alerts:
-          - exp_labels: { severity: critical, job: synod, database: stock }
+          - exp_labels: { severity: critical, job: synod, cluster_name: synod, database: stock }
             exp_annotations:
               summary: A branch of a committed transaction did not commit in the database stock.
               runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodheuristichazard
@@ -216,14 +232,14 @@ tests:
   # An idle service may stop.
   - interval: 1m
     input_series:
-      - { series: 'synod_database_stalled_branches{job="synod",instance="r1",database="stock"}', values: 0x3 3x6 }
-      - { series: 'synod_database_stalled_branches{job="synod",instance="r1",database="orders"}', values: 0x10 }
+      - { series: 'synod_database_stalled_branches{job="synod",cluster_name="synod",instance="r1",database="stock"}', values: 0x3 3x6 }
+      - { series: 'synod_database_stalled_branches{job="synod",cluster_name="synod",instance="r1",database="orders"}', values: 0x10 }
     alert_rule_test:
       - { alertname: SynodServiceDown, eval_time: 4m, exp_alerts: [] }
       - alertname: SynodServiceDown
         eval_time: 5m
         exp_alerts:
-          - exp_labels: { severity: critical, job: synod, database: stock }
+          - exp_labels: { severity: critical, job: synod, cluster_name: synod, database: stock }
             exp_annotations:
               summary: Commits wait for the database stock, and no instance of its service is connected.
               runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodservicedown
@@ -231,16 +247,16 @@ tests:
   # Only the leader counts, since a follower may lag.
   - interval: 1m
     input_series:
-      - { series: 'synod_oldest_unfinished_age_seconds{job="synod",instance="r1"}', values: 0+60x10 }
-      - { series: 'synod_is_leader{job="synod",instance="r1"}', values: 1x10 }
-      - { series: 'synod_oldest_unfinished_age_seconds{job="synod",instance="r2"}', values: 900x10 }
-      - { series: 'synod_is_leader{job="synod",instance="r2"}', values: 0x10 }
+      - { series: 'synod_oldest_unfinished_age_seconds{job="synod",cluster_name="synod",instance="r1"}', values: 0+60x10 }
+      - { series: 'synod_is_leader{job="synod",cluster_name="synod",instance="r1"}', values: 1x10 }
+      - { series: 'synod_oldest_unfinished_age_seconds{job="synod",cluster_name="synod",instance="r2"}', values: 900x10 }
+      - { series: 'synod_is_leader{job="synod",cluster_name="synod",instance="r2"}', values: 0x10 }
     alert_rule_test:
       - { alertname: SynodCommitNotDelivered, eval_time: 7m, exp_alerts: [] }
       - alertname: SynodCommitNotDelivered
         eval_time: 8m
         exp_alerts:
-          - exp_labels: { severity: warning, job: synod }
+          - exp_labels: { severity: warning, job: synod, cluster_name: synod }
             exp_annotations:
               summary: A commit in synod is unfinished 8m 0s after its transaction began.
               runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodcommitnotdelivered
@@ -248,14 +264,14 @@ tests:
   # The share of aborts rises from 10% to 50%.
   - interval: 1m
     input_series:
-      - { series: 'synod_outcomes_total{job="synod",instance="r1",result="committed",cause="none"}', values: 0+90x40 }
-      - { series: 'synod_outcomes_total{job="synod",instance="r1",result="aborted",cause="deadline"}', values: 0+10x19 280+90x20 }
+      - { series: 'synod_outcomes_total{job="synod",cluster_name="synod",instance="r1",result="committed",cause="none"}', values: 0+90x40 }
+      - { series: 'synod_outcomes_total{job="synod",cluster_name="synod",instance="r1",result="aborted",cause="deadline"}', values: 0+10x19 280+90x20 }
     alert_rule_test:
       - { alertname: SynodHighAbortRate, eval_time: 20m, exp_alerts: [] }
       - alertname: SynodHighAbortRate
         eval_time: 35m
         exp_alerts:
-          - exp_labels: { severity: warning, job: synod }
+          - exp_labels: { severity: warning, job: synod, cluster_name: synod }
             exp_annotations:
               summary: 50% of the transactions in synod abort.
               runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodhighabortrate
@@ -263,7 +279,7 @@ tests:
   # A few aborts in an idle cluster are ignored.
   - interval: 1m
     input_series:
-      - { series: 'synod_outcomes_total{job="synod",instance="r1",result="aborted",cause="requested"}', values: 0+1x20 }
+      - { series: 'synod_outcomes_total{job="synod",cluster_name="synod",instance="r1",result="aborted",cause="requested"}', values: 0+1x20 }
     alert_rule_test:
       - { alertname: SynodHighAbortRate, eval_time: 20m, exp_alerts: [] }
 

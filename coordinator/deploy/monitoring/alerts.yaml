@@ -1,29 +1,29 @@
-# Prometheus alert rules for Synod. Scrape each cluster, and each service, as its own job; the names of the jobs do not
-# matter. After a change, run `promtool test rules alerts.test.yaml`.
+# Prometheus alert rules for Synod. Scrape each service as its own job; the names of the jobs do not matter. Clusters
+# with different names may share one. After a change, run `promtool test rules alerts.test.yaml`.
 groups:
   - name: synod-cluster
     rules:
       # The lookback keeps the alert firing after every replica has disappeared, whatever the job is named.
       - alert: SynodNoLeader
         expr: |
-          count by (job) (last_over_time(synod_replica_info[1d]))
-          unless on (job) synod_is_leader == 1
+          count by (job, cluster_name) (last_over_time(synod_replica_info[1d]))
+          unless on (job, cluster_name) synod_is_leader == 1
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: The cluster {{ $labels.job }} has no leader, or none that Prometheus can reach.
+          summary: The cluster {{ $labels.cluster_name }} has no leader, or none that Prometheus can reach.
           runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodnoleader
 
       - alert: SynodReplicaDown
-        expr: max by (job, peer) (synod_peer_connected) == 0
+        expr: max by (job, cluster_name, peer) (synod_peer_connected) == 0
         for: 3m
         labels: { severity: warning }
         annotations:
-          summary: No replica of {{ $labels.job }} is connected to replica {{ $labels.peer }}.
+          summary: No replica of {{ $labels.cluster_name }} is connected to replica {{ $labels.peer }}.
           runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodreplicadown
 
       - alert: SynodReplicaNotReady
-        expr: synod_ready == 0 and on (job) synod_is_leader == 1
+        expr: synod_ready == 0 and on (job, cluster_name) synod_is_leader == 1
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -39,11 +39,11 @@ groups:
           runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodreplicawarning
 
       - alert: SynodFrequentLeaderChanges
-        expr: max by (job) (increase(synod_leader_changes_total[15m])) > 6
+        expr: max by (job, cluster_name) (increase(synod_leader_changes_total[15m])) > 6
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: The leader of {{ $labels.job }} changes frequently.
+          summary: The leader of {{ $labels.cluster_name }} changes frequently.
           runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodfrequentleaderchanges
 
       - alert: SynodReplicationLag
@@ -53,7 +53,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: Replica {{ $labels.peer }} of {{ $labels.job }} does not keep up with the leader.
+          summary: Replica {{ $labels.peer }} of {{ $labels.cluster_name }} does not keep up with the leader.
           runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodreplicationlag
 
       - alert: SynodSlowDisk
@@ -73,11 +73,11 @@ groups:
           runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synoddiskalmostfull
 
       - alert: SynodOutcomeTableAlmostFull
-        expr: max by (job) (synod_outcome_table_used / synod_outcome_table_capacity) > 0.8
+        expr: max by (job, cluster_name) (synod_outcome_table_used / synod_outcome_table_capacity) > 0.8
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: The outcome table of {{ $labels.job }} is {{ $value | humanizePercentage }} full.
+          summary: The outcome table of {{ $labels.cluster_name }} is {{ $value | humanizePercentage }} full.
           runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodoutcometablealmostfull
 
       - alert: SynodCertificateExpiring
@@ -89,25 +89,25 @@ groups:
           runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodcertificateexpiring
 
       - alert: SynodAccessDenied
-        expr: sum by (job, kind) (rate(synod_denials_total[5m])) > 0
+        expr: sum by (job, cluster_name, kind) (rate(synod_denials_total[5m])) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: The cluster {{ $labels.job }} keeps denying a {{ $labels.kind }}.
+          summary: The cluster {{ $labels.cluster_name }} keeps denying a {{ $labels.kind }}.
           runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodaccessdenied
 
   - name: synod-transactions
     rules:
       # A new leader needs a moment to learn of a hazard.
       - alert: SynodHeuristicHazard
-        expr: max by (job, database) (max_over_time(synod_database_hazards[5m])) > 0
+        expr: max by (job, cluster_name, database) (max_over_time(synod_database_hazards[5m])) > 0
         labels: { severity: critical }
         annotations:
           summary: A branch of a committed transaction did not commit in the database {{ $labels.database }}.
           runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodheuristichazard
 
       - alert: SynodServiceDown
-        expr: max by (job, database) (synod_database_stalled_branches) > 0
+        expr: max by (job, cluster_name, database) (synod_database_stalled_branches) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -117,23 +117,23 @@ groups:
       # The age counts from the begin, and a transaction may work for 5 minutes.
       - alert: SynodCommitNotDelivered
         expr: |
-          max by (job) (synod_oldest_unfinished_age_seconds and on (job, instance) synod_is_leader == 1)
+          max by (job, cluster_name) (synod_oldest_unfinished_age_seconds and on (job, instance) synod_is_leader == 1)
           > 360
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: A commit in {{ $labels.job }} is unfinished {{ $value | humanizeDuration }} after its transaction began.
+          summary: A commit in {{ $labels.cluster_name }} is unfinished {{ $value | humanizeDuration }} after its transaction began.
           runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodcommitnotdelivered
 
       - alert: SynodHighAbortRate
         expr: |
-          sum by (job) (rate(synod_outcomes_total{result="aborted"}[5m]))
-          / sum by (job) (rate(synod_outcomes_total[5m])) > 0.25
-          and sum by (job) (increase(synod_outcomes_total{result="aborted"}[5m])) > 10
+          sum by (job, cluster_name) (rate(synod_outcomes_total{result="aborted"}[5m]))
+          / sum by (job, cluster_name) (rate(synod_outcomes_total[5m])) > 0.25
+          and sum by (job, cluster_name) (increase(synod_outcomes_total{result="aborted"}[5m])) > 10
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the transactions in {{ $labels.job }} abort."
+          summary: "{{ $value | humanizePercentage }} of the transactions in {{ $labels.cluster_name }} abort."
           runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodhighabortrate
 
   - name: synod-services

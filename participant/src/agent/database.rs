@@ -207,7 +207,8 @@ impl<S: Store> Database for SqlDatabase<S> {
         };
         let fingerprint = tokio::time::timeout(left, reading).await;
         Ok(Enlistment {
-            tag: random_u64() >> 1,
+            // 15 hexadecimal digits fit in PostgreSQL's `application_name`, beside the deadline and the gtid.
+            tag: random_u64() >> 4,
             fingerprint: fingerprint.map_err(|_| ResourceError::DeadlineExceeded)??,
             // A server takes 0 for no limit.
             left_ms: u64::try_from(left.saturating_sub(began_at.elapsed()).as_millis())

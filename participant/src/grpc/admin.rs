@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use synod_proto::ids::Sequence;
+use synod_proto::ids::{Gtid, Sequence};
 use synod_proto::limits::{DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE};
 use synod_proto::v1;
 use synod_proto::v1::message_admin_server::MessageAdmin;
@@ -15,6 +15,7 @@ use crate::outbox::store::{
     MessageFilter, MessageState, OutboxStore, OutboxTables, QueueStatus, Side, StoredMessage,
 };
 use crate::outbox::{Admin, AdminError};
+use crate::steps::Phase;
 use crate::transaction::AsDatabase;
 
 /// The service behind `synod outbox` and `synod inbox`. Only a service with a redb store needs to serve it: see
@@ -100,12 +101,32 @@ impl MessageAdmin for AdminService {
         let request = self.authorize(request, "list messages")?;
         let (admin, mut filter) = self.select(request.selector);
         filter.state = request.state.as_deref().map(parse_state).transpose()?;
+        filter.gtid = parse_gtid(request.gtid.as_deref())?;
         filter.after = Sequence(request.after);
         filter.max_count = page_size(request.max_count);
         let messages = admin.list(&filter).await?;
         Ok(Response::new(v1::ListMessagesResponse {
             next_after: messages.get(filter.max_count - 1).map(|last| last.sequence.0),
             messages: messages.into_iter().map(encode_message).collect(),
+        }))
+    }
+
+    async fn list_open_tries(
+        &self,
+        request: Request<v1::ListOpenTriesRequest>,
+    ) -> Result<Response<v1::ListOpenTriesResponse>, Status> {
+        let request = self.authorize(request, "list open tries")?;
+        let tries = self.tables.open_tries(parse_gtid(request.gtid.as_deref())?).await;
+        let tries = tries
+            .map_err(resource_status)?
+            .into_iter()
+            .map(|intent| v1::OpenTry {
+                gtid: intent.id.branch.gtid.into(),
+                deadline_unix_ms: intent.deadline.0,
+            });
+        Ok(Response::new(v1::ListOpenTriesResponse {
+            resource: self.tables.resource().await.map_err(resource_status)?.into(),
+            tries: tries.collect(),
         }))
     }
 
@@ -223,6 +244,12 @@ fn required(field: &str, value: Option<String>) -> Result<String, AdminError> {
     value.ok_or_else(|| AdminError::Invalid(format!("`MessageSelector.{field}` is required")))
 }
 
+fn parse_gtid(bytes: Option<&[u8]>) -> Result<Option<Gtid>, AdminError> {
+    let parse = |bytes: &[u8]| Gtid::from_bytes(bytes.try_into().ok()?).ok();
+    let invalid = || AdminError::Invalid("`gtid` must be the 16 bytes of a UUID version 7".into());
+    bytes.map(|bytes| parse(bytes).ok_or_else(invalid)).transpose()
+}
+
 fn parse_state(name: &str) -> Result<MessageState, AdminError> {
     let mut states = [MessageState::Scheduled, MessageState::Pending, MessageState::Dead].into_iter();
     let state = states.find(|state| state.name() == name);
@@ -261,7 +288,21 @@ fn encode_queue(status: QueueStatus) -> v1::QueueStatus {
 }
 
 fn encode_message(message: StoredMessage) -> v1::StoredMessage {
+    let step = message
+        .queue
+        .step_phase(&message.key)
+        .map(|(name, phase)| v1::StepPhase {
+            name: name.to_owned(),
+            phase: if phase == Phase::Confirm {
+                "confirm"
+            } else {
+                "cancel"
+            }
+            .to_owned(),
+        });
     v1::StoredMessage {
+        step,
+        gtid: message.gtid.map(Into::into),
         sequence: message.sequence.0,
         consumer: message.queue.consumer,
         topic: message.queue.topic,

@@ -12,6 +12,7 @@ use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use synod_proto::database::DatabaseName;
+use synod_proto::environment::WallClock;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
@@ -20,7 +21,7 @@ use super::encode_family;
 use crate::error::BoxError;
 use crate::inbox::{GAP_TOPIC, Inbox};
 use crate::outbox::QueueStatus;
-use crate::outbox::store::{INBOX_PREFIX, OutboxStore, Side};
+use crate::outbox::store::{DeliveryCounter, INBOX_PREFIX, OutboxStore, Side};
 use crate::pruning::Pruner;
 use crate::steps::{Barrier, BarrierStore};
 use crate::transaction::AsDatabase;
@@ -34,13 +35,13 @@ const MAX_PAUSE: Duration = Duration::from_secs(120);
 /// Keeps a silent connection from ending the sampling.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A collector of the [metrics](crate::metrics) whose names start with `synod_outbox_` and `synod_inbox_`. It needs no
-/// coordinator.
+/// A collector of the [metrics](crate::metrics) whose names start with `synod_outbox_`, `synod_inbox_` and
+/// `synod_step_`. It needs no coordinator.
 ///
 /// It covers every consumer in a database, including [steps](crate::steps) and the consumers of other processes, so all
-/// instances of a service report the same values. A background task samples them every 5 s, or down to every 2 minutes
-/// if a backlog makes that slow. While a database is unavailable, its last values remain and
-/// `synod_outbox_sample_age_seconds` grows.
+/// instances of a service report the same gauges; only the counters are those of this process. A background task
+/// samples them every 5 s, or down to every 2 minutes if a backlog makes that slow. While a database is unavailable,
+/// its last values remain and `synod_outbox_sample_age_seconds` grows.
 #[derive(Debug)]
 pub struct MessageMetrics {
     samplers: Vec<Sampler>,
@@ -53,6 +54,7 @@ pub struct MessageMetrics {
 #[derive(Debug)]
 struct Sampler {
     latest: watch::Receiver<QueueSample>,
+    counter: Arc<DeliveryCounter>,
     _task: AbortOnDropHandle<Infallible>,
 }
 
@@ -63,6 +65,7 @@ struct QueueSample {
     /// Before the first sample, the time at which sampling began.
     taken_at: Instant,
     queues: Vec<QueueStatus>,
+    oldest_open_try_age: Duration,
 }
 
 /// The messages of one consumer, over all its topics. A broker chooses an inbox's topics, so they are not a label.
@@ -157,6 +160,7 @@ impl Collector for MessageMetrics {
                 )?;
             }
         }
+        self.encode_deliveries(&samples, &mut encoder)?;
         let mut duplicates = BTreeMap::<_, u64>::new();
         for (name, count) in &self.inboxes {
             *duplicates.entry([("consumer", &**name)]).or_default() += count.load(Ordering::Relaxed);
@@ -198,6 +202,62 @@ impl Collector for MessageMetrics {
     }
 }
 
+impl MessageMetrics {
+    fn encode_deliveries(&self, samples: &[QueueSample], encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let counts = Vec::from_iter(self.samplers.iter().map(|one| one.counter.counts().clone()));
+        let mut deliveries = BTreeMap::<_, u64>::new();
+        let mut steps = BTreeMap::<_, (u64, u64, Duration)>::new();
+        for (sample, counts) in samples.iter().zip(&counts) {
+            let database = ("database", &*sample.database);
+            for (consumer, count) in counts
+                .by_consumer
+                .iter()
+                .filter(|(name, _)| !name.starts_with(INBOX_PREFIX))
+            {
+                *deliveries
+                    .entry([database, ("consumer", &**consumer)])
+                    .or_default() += count;
+            }
+            let (confirm_count, cancel_count, age) = steps.entry([database]).or_default();
+            *confirm_count += counts.confirm_count;
+            *cancel_count += counts.cancel_count;
+            *age = sample.oldest_open_try_age.max(*age);
+        }
+        encode_family(
+            encoder,
+            "synod_outbox_deliveries",
+            "Messages that a sink has accepted from this process, including redeliveries.",
+            deliveries
+                .into_iter()
+                .map(|(labels, count)| (labels, ConstCounter::new(count))),
+        )?;
+        encode_family(
+            encoder,
+            "synod_step_confirms",
+            "Confirms that have succeeded in this process.",
+            steps
+                .iter()
+                .map(|(labels, one)| (*labels, ConstCounter::new(one.0))),
+        )?;
+        encode_family(
+            encoder,
+            "synod_step_cancels",
+            "Cancels that have succeeded in this process.",
+            steps
+                .iter()
+                .map(|(labels, one)| (*labels, ConstCounter::new(one.1))),
+        )?;
+        encode_family(
+            encoder,
+            "synod_step_oldest_open_try_age_seconds",
+            "Age of the oldest transaction with a try whose confirm or cancel has not been queued, or 0 if there is none.",
+            steps
+                .iter()
+                .map(|(labels, one)| (*labels, ConstGauge::new(one.2.as_secs_f64()))),
+        )
+    }
+}
+
 fn backlogs(samples: &[QueueSample], side: Side) -> BTreeMap<BacklogLabels<'_>, Backlog> {
     let mut backlogs = BTreeMap::<_, Backlog>::new();
     for sample in samples {
@@ -228,9 +288,15 @@ impl Sampler {
             database: DatabaseName::new(&store.name()).to_string(),
             taken_at: Instant::now(),
             queues: Vec::new(),
+            oldest_open_try_age: Duration::ZERO,
         });
         let _task = AbortOnDropHandle::new(tokio::spawn(sample_forever(store.clone(), sender)));
-        Self { latest, _task }
+        let counter = store.outbox_tables().counter().clone();
+        Self {
+            latest,
+            counter,
+            _task,
+        }
     }
 }
 
@@ -259,8 +325,16 @@ async fn sample(store: &impl OutboxStore, mut database: String) -> Result<QueueS
     if database.is_empty() {
         database = store.identity(None).await?.resource.to_string();
     }
-    let queues = store.outbox_tables().status().await?;
+    let tables = store.outbox_tables();
+    let (queues, tries) = (tables.status().await?, tables.open_tries(None).await?);
+    let age_ms = tries.first().map_or(0, |oldest| {
+        WallClock::system()
+            .now()
+            .0
+            .saturating_sub(oldest.id.branch.gtid.began_at().0)
+    });
     Ok(QueueSample {
+        oldest_open_try_age: Duration::from_millis(age_ms),
         database,
         taken_at: Instant::now(),
         queues,

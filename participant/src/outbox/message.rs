@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::Serialize;
-use synod_proto::ids::UnixMillis;
+use synod_proto::ids::{Gtid, UnixMillis};
 use synod_proto::limits::{
     MAX_HEADER_BYTES, MAX_HEADERS, MAX_MESSAGE_BODY_BYTES, MAX_MESSAGE_KEY_BYTES, MAX_TOPIC_BYTES,
 };
@@ -31,6 +31,8 @@ pub struct Message {
     pub(crate) body: Bytes,
     pub(crate) headers: BTreeMap<String, String>,
     pub(crate) due: Option<DueTime>,
+    /// The global transaction of a message that is not published in one of its branches.
+    pub(crate) gtid: Option<Gtid>,
 }
 
 /// When a scheduled message is due, by the database's clock.
@@ -50,6 +52,7 @@ impl Message {
             body: body.into(),
             headers: BTreeMap::new(),
             due: None,
+            gtid: None,
         }
     }
 

@@ -14,12 +14,13 @@
 //!    be paused.
 //! 5. Times are taken from the database's clock.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use synod_proto::ids::{MessageId, ResourceId, Sequence, UnixMillis};
+use synod_participant_core::step::{Intent, Phase};
+use synod_proto::ids::{Gtid, MessageId, ResourceId, Sequence, UnixMillis};
 use synod_proto::message::SOURCE_PREFIX;
 
 pub use synod_participant_core::relay::{Failure, QueuedMessage, ReadRequest, RelayResults, RowId};
@@ -38,6 +39,9 @@ pub const STEPS_CONSUMER: &str = "steps";
 
 /// Size of the bodies at which a read stops early, in bytes.
 pub const MAX_READ_BYTES: usize = 8 << 20;
+
+/// Maximum number of [open tries](OutboxTables::open_tries) that are listed.
+pub const MAX_OPEN_TRIES: usize = 1000;
 
 /// Returns the [`Delivery::source`] of the messages published in a database.
 #[must_use]
@@ -81,6 +85,43 @@ pub struct Queue {
     pub topic: String,
 }
 
+impl Queue {
+    /// Returns the step and the phase of this queue's message with the given key, if it is a confirm or a cancel.
+    pub(crate) fn step_phase(&self, key: &[u8]) -> Option<(&str, Phase)> {
+        let step = self
+            .topic
+            .splitn(3, ':')
+            .nth(2)
+            .filter(|_| self.consumer == STEPS_CONSUMER)?;
+        Some((
+            step,
+            if key.is_empty() {
+                Phase::Confirm
+            } else {
+                Phase::Cancel
+            },
+        ))
+    }
+}
+
+/// What the relays of one database have delivered in this process, including redeliveries.
+#[derive(Clone, Debug, Default)]
+pub struct DeliveryCounts {
+    pub(crate) by_consumer: BTreeMap<String, u64>,
+    pub(crate) confirm_count: u64,
+    pub(crate) cancel_count: u64,
+}
+
+/// The [`DeliveryCounts`] that all handles of a database share.
+#[derive(Debug, Default)]
+pub struct DeliveryCounter(Mutex<DeliveryCounts>);
+
+impl DeliveryCounter {
+    pub(crate) fn counts(&self) -> MutexGuard<'_, DeliveryCounts> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// The tables of the outbox. See the [module documentation](self) for the contract.
 #[tonic::async_trait]
 pub trait OutboxTables: Send + Sync {
@@ -88,6 +129,15 @@ pub trait OutboxTables: Send + Sync {
     fn shared_poller(&self) -> Option<&PollerSlot> {
         None
     }
+
+    /// Returns the counter of this database's relays.
+    fn counter(&self) -> &Arc<DeliveryCounter>;
+
+    /// Returns the id of the database.
+    async fn resource(&self) -> Result<ResourceId, ResourceError>;
+
+    /// Returns the intents of the oldest steps of all services, or those of one transaction: at most [`MAX_OPEN_TRIES`].
+    async fn open_tries(&self, gtid: Option<Gtid>) -> Result<Vec<Intent>, ResourceError>;
 
     /// Returns all subscriptions.
     async fn subscriptions(&self) -> Result<BTreeSet<Queue>, ResourceError>;
@@ -194,6 +244,8 @@ pub struct MessageFilter {
     pub topic: Option<String>,
     /// The message id.
     pub id: Option<String>,
+    /// The global transaction that published the message.
+    pub gtid: Option<Gtid>,
     /// The state.
     pub state: Option<MessageState>,
     /// Pagination cursor: only greater sequence numbers match.
@@ -252,6 +304,7 @@ impl Default for MessageFilter {
             consumer: None,
             topic: None,
             id: None,
+            gtid: None,
             state: None,
             after: Sequence(0),
             max_count: 100,
@@ -271,6 +324,8 @@ pub struct StoredMessage {
     pub source: String,
     /// See [`Delivery::id`].
     pub id: String,
+    /// The global transaction that published it, if any. An inbox does not know that.
+    pub gtid: Option<Gtid>,
     /// See [`Delivery::key`].
     pub key: Bytes,
     /// See [`Delivery::time`].

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, Fuse, FutureExt as _};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use synod_participant_core::relay::{self, Operation, QueuedMessage, RelayOptions, RelayResults, RunId};
+use synod_participant_core::step::Phase;
 use synod_proto::text::{redact_urls, truncate_text};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -15,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::poller::{Poller, QueueLease};
 use super::send_spans::SendSpans;
 use super::sink::{DynSink, catch_panic};
-use super::store::Queue;
+use super::store::{DeliveryCounter, Queue};
 use super::{Consumer, Delivery, SendError};
 use crate::clock::Clock;
 use crate::error::text::error_message;
@@ -32,6 +33,7 @@ pub(super) struct QueueWorker {
     sink: Arc<dyn DynSink>,
     options: RelayOptions,
     timeout: Duration,
+    counter: Arc<DeliveryCounter>,
     /// A transaction of this process has published to the queue.
     pub(super) published: Notify,
 }
@@ -54,8 +56,15 @@ struct ErrorReport {
 type OperationResult = (Option<Completion>, ErrorReport);
 
 impl QueueWorker {
-    pub(super) fn new(queue: Queue, consumer: &Consumer) -> Self {
+    pub(super) fn new(queue: Queue, consumer: &Consumer, counter: &Arc<DeliveryCounter>) -> Self {
+        // A series that starts at 0 shows the first delivery as an increase.
+        counter
+            .counts()
+            .by_consumer
+            .entry(queue.consumer.clone())
+            .or_default();
         Self {
+            counter: counter.clone(),
             queue,
             sink: consumer.sink.clone(),
             options: consumer.options.clone(),
@@ -139,14 +148,31 @@ impl QueueWorker {
 
     async fn send(&self, id: RunId, run: Vec<Delivery>) -> (RunId, Result<(), SendError>) {
         let spans = SendSpans::start(&self.queue.consumer, &run);
+        let count_of = |phase| {
+            let has_phase = |one: &&Delivery| {
+                self.queue
+                    .step_phase(&one.key)
+                    .is_some_and(|(_, own)| own == phase)
+            };
+            run.iter().filter(has_phase).count() as u64
+        };
+        let (count, confirm_count, cancel_count) = (
+            run.len() as u64,
+            count_of(Phase::Confirm),
+            count_of(Phase::Cancel),
+        );
         let sending = timeout(self.timeout, catch_panic(self.sink.clone().send(run)));
         let timed_out = |_| Err(SendError::unavailable(self.timeout_message()));
-        (
-            id,
-            spans
-                .run(sending.map(|sent| sent.unwrap_or_else(timed_out)))
-                .await,
-        )
+        let sent = spans
+            .run(sending.map(|sent| sent.unwrap_or_else(timed_out)))
+            .await;
+        if sent.is_ok() {
+            let mut counts = self.counter.counts();
+            *counts.by_consumer.entry(self.queue.consumer.clone()).or_default() += count;
+            counts.confirm_count += confirm_count;
+            counts.cancel_count += cancel_count;
+        }
+        (id, sent)
     }
 
     fn timeout_message(&self) -> String {

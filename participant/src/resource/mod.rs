@@ -18,6 +18,7 @@ pub use synod_participant_core::store::{
     BranchContext, FinishResult, InDoubtBranch, PrepareResult, Watermark,
 };
 pub use synod_proto::database::{Database, DatabaseName};
+pub use synod_proto::history::Blocker;
 pub use synod_proto::session::Outcome;
 
 /// The identity stored in a database.
@@ -264,6 +265,14 @@ pub trait ResourceManager: Send + Sync + 'static {
     /// share needs this, because a paused process cannot roll back. It MUST NOT finish a prepared branch. The
     /// default does nothing.
     fn enforce_deadlines(&self) {}
+
+    /// Returns who holds the lock that a branch is waiting for, or `None` if it is not waiting or that is unknown. It is
+    /// only shown to operators. Called twice per second for each branch of a slow transaction. The default returns
+    /// `None`.
+    fn blocker(&self, branch: &BranchId) -> impl Future<Output = Option<Blocker>> + Send {
+        let _ = branch;
+        async { None }
+    }
 }
 
 /// A resource manager that can check the fencing tokens of [locks](crate::locks).

@@ -23,7 +23,7 @@ use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, ResourceId, UnixMi
 use synod_proto::limits::MAX_RESOURCES;
 use synod_proto::locks::{LockServiceRequest, LockServiceResponse};
 use synod_proto::net::Connector;
-use synod_proto::session::{Decision, Rejection, TransactionStatus};
+use synod_proto::session::{Decision, Progress, Rejection, TransactionStatus};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -107,6 +107,10 @@ impl SessionHandle {
     /// inquire.
     pub(crate) fn decide_in_background(&self, abort: &AbortSubmission) {
         let _unawaited = self.submit(abort.request(), self.outcome_timeout);
+    }
+
+    pub(crate) fn report_progress(&self, progress: Progress) {
+        self.send(SessionCommand::Input(SessionInput::Progress(progress)));
     }
 
     /// Returns a transaction's status according to the coordinator's replicated log.

@@ -8,6 +8,9 @@ use synod_proto::session::Rejection;
 /// Maximum number of connection failures logged between two successful connections.
 const MAX_LOGGED_FAILURES: usize = 32;
 
+/// A branch is briefly busy while another instance finishes it or releases its connection, as during a deployment.
+const MAX_ROUTINE_ATTEMPTS: u32 = 3;
+
 /// Logs notices and deduplicates connection failures. While the coordinator is unreachable there are ten
 /// attempts per second, so each distinct failure is logged only once.
 #[derive(Default)]
@@ -72,10 +75,14 @@ fn write(notice: &SessionNotice, database: impl Fn(ResourceId) -> Database) {
             branch,
             resource,
             text,
+            attempt_count,
             ..
         } => {
-            let database = database(*resource);
-            tracing::warn!(%branch, %database, error = %text, "failed to apply an outcome; retrying");
+            let (database, message) = (database(*resource), "failed to apply an outcome; retrying");
+            match *attempt_count > MAX_ROUTINE_ATTEMPTS {
+                true => tracing::warn!(%branch, %database, error = %text, "{message}"),
+                false => tracing::info!(%branch, %database, error = %text, "{message}"),
+            }
         }
         SessionNotice::LongInDoubt {
             resource,

@@ -9,6 +9,7 @@ use std::any::Any;
 
 use futures::future::BoxFuture;
 use synod_participant_core::step::StepId;
+use synod_proto::history::SpanKind;
 
 use super::canceller::StepGuard;
 use super::intents;
@@ -35,6 +36,10 @@ impl<S: StepStore> IdleBranch for StepBranch<S> {
         self.is_delegated =
             other.is_some_and(|other| self.database.confirm_at_prepare(&mut other.tx, &self.steps));
         self.is_delegated
+    }
+
+    fn span_kind(&self) -> SpanKind {
+        SpanKind::PrepareSteps
     }
 
     fn prepare(self: Box<Self>) -> BoxFuture<'static, Result<PrepareResult, ResourceError>> {

@@ -90,7 +90,8 @@ pub async fn cancel<S: StepStore>(
         if plan != [id] {
             return Ok(None);
         }
-        let message = Message::new(&*topic.insert(topic_of(&body)), body).key(cancel_key(&id));
+        let mut message = Message::new(&*topic.insert(topic_of(&body)), body).key(cancel_key(&id));
+        message.gtid = Some(id.branch.gtid);
         let published = store.publish(&mut tx, id.message_id(Phase::Cancel), with_headers(message));
         published.await.map_err(not_published)?;
     }

@@ -58,7 +58,7 @@ impl<R: ResourceManager> BranchTransaction<R> {
         resource: &Attached<R>,
         mode: BranchMode,
     ) -> Result<Self, Error> {
-        let (pending, start, idle) = scope.begin_branch(resource.id(), resource.label(), mode)?;
+        let (pending, start, idle) = scope.begin_branch(resource, mode)?;
         let span = scope
             .span()
             .child(|| spans::branch(scope.gtid(), &resource.display_name()));

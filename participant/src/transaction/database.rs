@@ -129,6 +129,10 @@ impl<R: ResourceManager> Attached<R> {
         self.id
     }
 
+    pub(super) fn manager(&self) -> Arc<R> {
+        self.manager.clone()
+    }
+
     pub(super) fn label(&self) -> &Arc<str> {
         &self.label
     }

@@ -103,14 +103,14 @@ impl TransactionHandle {
         start: impl FnOnce(BranchContext, WorkGuard) -> Fut,
     ) -> Result<T, Error> {
         let (scope, resource) = (&self.scope, database.id());
-        let (pending, ..) = scope.begin_branch(resource, database.label(), BranchMode::Dedicated)?;
+        let (pending, ..) = scope.begin_branch(database, BranchMode::Dedicated)?;
         let started = match scope.admit(pending.id(), resource, database.participant()) {
             Ok(context) => start(context, scope.work_started(pending.id(), resource)).await,
             Err(error) => Err(error),
         };
         match started {
             Ok((branch, value)) => {
-                pending.end(branch);
+                pending.hand_over(branch);
                 Ok(value)
             }
             Err(error) => Err(pending.fail(error)),

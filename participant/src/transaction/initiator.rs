@@ -11,7 +11,8 @@ use synod_proto::history::{Label, MAX_LABELS};
 use synod_proto::ids::Gtid;
 use synod_proto::limits::{DEFAULT_DEADLINE_MS, MAX_DEADLINE_MS, MAX_REQUIRED_LOCKS};
 use synod_proto::random::Random;
-use synod_proto::session::{Decision, Rejection};
+use synod_proto::session::{AbortCause, AbortKind, Decision, Rejection};
+use synod_proto::text::redact_urls;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
@@ -129,7 +130,6 @@ impl Participant {
     /// Decides a transaction whose initiator is gone: proposes an abort, and returns whether a commit came first (T7).
     pub(crate) async fn resolve(&self, gtid: Gtid) -> Result<bool, Error> {
         use synod_proto::command::{Decide, Proposal};
-        use synod_proto::session::{AbortCause, AbortKind};
 
         let unknown = |message: String| Error::Unknown { gtid, message };
         let session = self.session();
@@ -190,8 +190,11 @@ impl Transaction {
     /// where its time went or why it aborted. A second value for a key replaces the first. In
     /// [`transaction`](crate::Participant::transaction), the later attempts inherit the label.
     ///
-    /// Labels are kept only in the leader's bounded history, where every operator and read-only client can read
-    /// them. A value is truncated to 128 bytes. A key must have 1 to 32 bytes and no `=`, and a transaction can
+    /// Labels are sent with the proposal, and also once per second while the transaction is slow. They stay out of the
+    /// replicated log, and are kept in the leader's bounded history and in a console's, where every operator and
+    /// read-only client can read them.
+    ///
+    /// A value is truncated to 128 bytes. A key must have 1 to 32 bytes and no `=`, and a transaction can
     /// have 8 labels; any other label is ignored with a warning in the log.
     pub fn label(&self, key: &str, value: impl fmt::Display) {
         let label = Label::new(key, value.to_string());
@@ -203,7 +206,7 @@ impl Transaction {
 
     /// Makes the commit conditional on `lock`. If the lock is no longer held when the commit enters the
     /// coordinator's replicated log, the transaction aborts with
-    /// [`AbortKind::LockLost`](crate::AbortKind::LockLost). The lock is not granted to another holder until
+    /// [`AbortKind::LockLost`]. The lock is not granted to another holder until
     /// all branches have committed, even if this process exits first.
     ///
     /// # Errors
@@ -274,7 +277,8 @@ impl Transaction {
     pub(super) async fn abort_by_ref(&self, reason: &str) -> Result<(), AbortError> {
         let gtid = self.gtid();
         self.record_abort();
-        let Some(decide) = self.scope().abort(Some(reason)) else {
+        let cause = AbortCause::new(AbortKind::Requested, redact_urls(reason));
+        let Some(decide) = self.scope().abort(Some(cause)) else {
             return Ok(());
         };
         let scope = self.scope().clone();
@@ -314,7 +318,7 @@ impl Drop for Transaction {
                 .span()
                 .fail(&"the transaction was dropped without a commit");
             self.record_abort();
-            self.scope().abort_in_background();
+            self.scope().abort_dropped();
         }
     }
 }

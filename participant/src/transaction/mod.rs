@@ -18,6 +18,7 @@ mod database;
 mod error;
 mod handle;
 mod initiator;
+mod progress;
 mod report;
 mod retry;
 mod scope;

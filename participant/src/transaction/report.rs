@@ -4,11 +4,13 @@
 use std::collections::BTreeMap;
 
 use synod_proto::history::{
-    EncodedReport, Label, MAX_LABELS, SpanKind, Timeline, TimelineSpan, TransactionReport,
+    DISCARDED, EncodedReport, Label, MAX_LABELS, SpanKind, Timeline, TimelineSpan, TransactionReport,
 };
 use synod_proto::ids::{CallId, Gtid, ResourceId};
 use synod_proto::text::redact_urls;
 use tokio::time::Instant;
+
+use super::scope::NOT_ENDED;
 
 /// The error of a span that has not finished when the timeline is sent.
 const UNFINISHED: &str = "still running when the work ended";
@@ -18,6 +20,8 @@ pub(super) struct ReportRecorder {
     /// A call or a branch has at most one span at a time.
     running: BTreeMap<CallId, TimelineSpan>,
     finished: Timeline,
+    /// When each finished call began, which identifies its span.
+    call_starts_us: Vec<(CallId, u32)>,
     attempts: EarlierAttempts,
 }
 
@@ -50,6 +54,7 @@ impl ReportRecorder {
             began_at: Instant::now(),
             running: BTreeMap::new(),
             finished: Timeline::default(),
+            call_starts_us: Vec::new(),
             attempts: EarlierAttempts::default(),
         }
     }
@@ -88,7 +93,17 @@ impl ReportRecorder {
         self.running.insert(call, span);
     }
 
+    pub(super) fn start_try(&mut self, call: CallId, step: &str, resource: ResourceId) {
+        let span = TimelineSpan {
+            name: step.to_owned(),
+            resource: Some(resource),
+            ..TimelineSpan::new(SpanKind::Try, self.elapsed_us(), 0)
+        };
+        self.running.insert(call, span);
+    }
+
     pub(super) fn start_on_database(&mut self, call: CallId, kind: SpanKind, resource: ResourceId) {
+        self.finish(call, None);
         let span = TimelineSpan {
             resource: Some(resource),
             ..TimelineSpan::new(kind, self.elapsed_us(), 0)
@@ -104,20 +119,60 @@ impl ReportRecorder {
     pub(super) fn finish_call(&mut self, call: CallId, error: Option<&str>, nested: Timeline) {
         if let Some(span) = self.running.remove(&call) {
             let span = self.ended(span, error);
+            if span.kind == SpanKind::Call {
+                self.call_starts_us.push((call, span.start_us));
+            }
             self.finished.insert(span, nested);
         }
     }
 
+    /// Drops a running span that has nothing to show.
+    pub(super) fn forget(&mut self, call: CallId) {
+        self.running.remove(&call);
+    }
+
+    pub(super) fn discard(&mut self, call: CallId) {
+        self.finish(call, None);
+        if let Some(&(_, start_us)) = self.call_starts_us.iter().find(|(id, _)| *id == call) {
+            let is_call = |span: &TimelineSpan| span.kind == SpanKind::Call && span.start_us == start_us;
+            self.finished.set_errors(DISCARDED, is_call);
+        }
+    }
+
+    /// Notes why the work has failed. That is also why it has dropped its guards, or has not ended them.
+    pub(super) fn explain_branches(&mut self, cause: &str) {
+        let is_branch = |span: &TimelineSpan| matches!(span.kind, SpanKind::Branch | SpanKind::SharedBranch);
+        let open = self.running.iter().filter(|(_, span)| is_branch(span));
+        for call in Vec::from_iter(open.map(|(call, _)| *call)) {
+            self.finish(call, Some(NOT_ENDED));
+        }
+        self.finished
+            .set_errors(cause, |span| span.error.as_deref() == Some(NOT_ENDED));
+    }
+
     pub(super) fn timeline(&self) -> Timeline {
+        self.timeline_with(Some(UNFINISHED))
+    }
+
+    fn timeline_with(&self, error_if_running: Option<&str>) -> Timeline {
         let mut timeline = self.finished.clone();
         for span in self.running.values() {
-            timeline.insert(self.ended(span.clone(), Some(UNFINISHED)), Timeline::default());
+            timeline.insert(self.ended(span.clone(), error_if_running), Timeline::default());
         }
         timeline
     }
 
     /// Returns the report for a proposal. `abort_reason` is empty for a commit.
     pub(super) fn report(&self, abort_reason: &str) -> EncodedReport {
+        self.encode(abort_reason, self.timeline())
+    }
+
+    /// Returns the report of a transaction that is still running.
+    pub(super) fn progress(&self) -> EncodedReport {
+        self.encode("", self.timeline_with(None))
+    }
+
+    fn encode(&self, abort_reason: &str, timeline: Timeline) -> EncodedReport {
         let earlier = &self.attempts;
         let earlier_attempts = self.began_at - earlier.first_began_at.unwrap_or(self.began_at);
         let report = TransactionReport {
@@ -126,7 +181,7 @@ impl ReportRecorder {
             previous: earlier.previous,
             earlier_attempts_us: u64::try_from(earlier_attempts.as_micros()).unwrap_or(u64::MAX),
             abort_reason: abort_reason.to_owned(),
-            timeline: self.timeline(),
+            timeline,
         };
         report.encode(self.elapsed_us())
     }

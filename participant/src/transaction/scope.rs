@@ -23,12 +23,13 @@ use synod_proto::text::redact_urls;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::Error;
+use super::progress::WatchedBranch;
 use super::report::{EarlierAttempts, ReportRecorder};
+use super::{Attached, Error};
 use crate::error::is_retryable;
 use crate::error::text::error_message;
 use crate::random::random_u64;
-use crate::resource::{BranchContext, PrepareResult, ResourceError};
+use crate::resource::{BranchContext, PrepareResult, ResourceError, ResourceManager};
 use crate::session::{Participant, WorkGuard};
 use crate::trace::ScopeSpan;
 
@@ -38,12 +39,23 @@ pub(super) const ALREADY_DECIDED: &str = "the transaction was already decided wi
 /// Rollback reason for a branch whose guard was dropped.
 pub(super) const NOT_ENDED: &str = "the local transaction was dropped without `end`";
 
+const CALL_DROPPED: &str = "the call was dropped before its response arrived";
+pub(super) const TRY_DROPPED: &str = "the try was dropped before it completed";
+
+/// Abort reason of a transaction that the application has dropped.
+const DROPPED: &str = "it was dropped before its commit: either its future was cancelled, for example because its \
+     client disconnected, or its function returned early";
+
 /// A local transaction that no guard holds, with its type erased. Dropping it rolls it back.
 pub(crate) trait IdleBranch: Any + Send {
     /// Offers this branch's work to the scope's other branch on the same database. If that accepts, this one is prepared
     /// only after it, and votes read-only.
     fn delegate_to(&mut self, _other: &mut dyn IdleBranch) -> bool {
         false
+    }
+
+    fn span_kind(&self) -> SpanKind {
+        SpanKind::Prepare
     }
 
     fn prepare(self: Box<Self>) -> BoxFuture<'static, Result<PrepareResult, ResourceError>>;
@@ -53,6 +65,7 @@ pub(crate) struct Scope {
     participant: Participant,
     gtid: Gtid,
     deadline: UnixMillis,
+    is_initiator: bool,
     state: Mutex<ScopeState>,
     /// Cancelled by the session when the transaction is decided without this scope's branches.
     decided: CancellationToken,
@@ -69,7 +82,8 @@ pub(super) struct ScopeState {
     pub(super) idle: BTreeMap<CallId, Box<dyn IdleBranch>>,
     /// The shared branches that contain work of this scope.
     shared: Vec<BranchId>,
-    /// The task that expires the scope. It runs from the first branch until the scope closes.
+    pub(super) watched: Vec<WatchedBranch>,
+    /// The task that expires the scope and reports its progress. It runs from the first work until the votes are in.
     watchdog: Option<AbortHandle>,
     expiry: Option<Expiry>,
     /// Whether the try of a step has started, in this scope or under one of its calls.
@@ -107,25 +121,27 @@ impl Scope {
         let session = participant.session();
         let cluster_id = session.cluster_id().filter(|_| session.outage().is_none());
         let core = TransactionScope::for_initiator(cluster_id, gtid, deadline, random_u64());
-        Self::new(participant, core)
+        Self::new(participant, core, true)
     }
 
     /// Creates the scope of an incoming call, with a new execution id.
     pub(crate) fn for_incoming_call(participant: Participant, context: &CallContext) -> Arc<Self> {
         let core = TransactionScope::incoming(context, ExecutionId(random_u64()), random_u64());
-        Self::new(participant, core)
+        Self::new(participant, core, false)
     }
 
-    fn new(participant: Participant, core: TransactionScope) -> Arc<Self> {
+    fn new(participant: Participant, core: TransactionScope, is_initiator: bool) -> Arc<Self> {
         Arc::new(Self {
             participant,
             gtid: core.votes.gtid(),
             deadline: core.votes.deadline(),
+            is_initiator,
             state: Mutex::new(ScopeState {
                 core,
                 calls: BTreeMap::new(),
                 idle: BTreeMap::new(),
                 shared: Vec::new(),
+                watched: Vec::new(),
                 watchdog: None,
                 expiry: None,
                 has_run_step: false,
@@ -143,6 +159,10 @@ impl Scope {
 
     pub(crate) fn gtid(&self) -> Gtid {
         self.gtid
+    }
+
+    pub(super) fn is_initiator(&self) -> bool {
+        self.is_initiator
     }
 
     pub(crate) fn span(&self) -> &ScopeSpan {
@@ -170,6 +190,10 @@ impl Scope {
             .map_err(|rejected| self.rejection_error(rejected))?;
         state.recorder.start_call(id, &target);
         state.record_call(id, target);
+        // A call can be started outside a runtime.
+        if self.is_initiator && tokio::runtime::Handle::try_current().is_ok() {
+            self.start_watchdog(&mut state);
+        }
         let call = PendingCall {
             context: state.core.votes.context(id),
             timeline: Timeline::default(),
@@ -187,17 +211,19 @@ impl Scope {
 
     /// Reserves the guard for a database. Also returns the local transaction if the branch is continued.
     #[allow(clippy::type_complexity)]
-    pub(super) fn begin_branch(
+    pub(super) fn begin_branch<R: ResourceManager>(
         self: &Arc<Self>,
-        resource: ResourceId,
-        label: &Arc<str>,
+        database: &Attached<R>,
         mode: BranchMode,
     ) -> Result<(PendingBranch, BranchStart, Option<Box<dyn IdleBranch>>), Error> {
-        let mut state = self.state();
+        let (mut state, resource) = (self.state(), database.id());
         let start = state.core.begin(resource, mode, || ExecutionId(random_u64()));
         let start = start.map_err(|rejected| self.branch_rejection_error(&state, rejected))?;
         let (BranchStart::New(id) | BranchStart::Continue(id) | BranchStart::Shared(id)) = start;
-        state.record_call(id.call, label.clone());
+        state.record_call(id.call, database.label().clone());
+        if let BranchStart::New(id) = start {
+            state.watch(id, database);
+        }
         let kind = match start {
             BranchStart::New(_) | BranchStart::Continue(_) => SpanKind::Branch,
             BranchStart::Shared(_) => SpanKind::SharedBranch,
@@ -255,13 +281,19 @@ impl Scope {
     }
 
     /// Registers a shared branch, which a failure of this scope then rolls back.
-    pub(super) fn joined_shared(&self, branch: BranchId) {
-        self.state().shared.push(branch);
+    pub(super) fn joined_shared<R: ResourceManager>(&self, branch: BranchId, database: &Attached<R>) {
+        let mut state = self.state();
+        state.shared.push(branch);
+        state.watch(branch, database);
     }
 
     pub(super) fn discard(&self, call: CallId) -> Result<(), Error> {
-        match self.state().core.discard(call) {
-            Ok(()) | Err(VoteIgnoreReason::Discarded) => Ok(()),
+        let discarded = self.state().core.discard(call);
+        match discarded {
+            Ok(()) | Err(VoteIgnoreReason::Discarded) => {
+                self.state().recorder.discard(call);
+                Ok(())
+            }
             Err(VoteIgnoreReason::Closed) => Err(self.rejection_error(CallRejection::Closed)),
             Err(_) => Err(Error::Invalid(format!(
                 "no call {call} was made in this transaction"
@@ -297,6 +329,7 @@ impl Scope {
             biased;
             () = tokio::time::sleep(self.remaining()) => Expiry::Deadline,
             () = self.decided.cancelled() => Expiry::Revoked(ALREADY_DECIDED.to_owned()),
+            never = self.report_progress() => match never {},
         });
     }
 
@@ -336,13 +369,12 @@ impl Scope {
             state.expiry.get_or_insert(Expiry::Deadline);
         }
         let prepares = state.core.close(now);
+        let mut idle = std::mem::take(&mut state.idle);
         for pending in &prepares {
             let call = pending.branch().call;
-            state
-                .recorder
-                .start_on_database(call, SpanKind::Prepare, pending.resource());
+            let kind = idle.get(&call).map_or(SpanKind::Prepare, |tx| tx.span_kind());
+            state.recorder.start_on_database(call, kind, pending.resource());
         }
-        let mut idle = state.on_closed();
         let with_transaction =
             |pending: PendingPrepare| idle.remove(&pending.branch().call).map(|tx| (pending, tx));
         PrepareBatch(prepares.into_iter().filter_map(with_transaction).collect())
@@ -365,6 +397,9 @@ impl Scope {
                 .is_some_and(is_delegated)
                 .then(|| branches.next())
                 .flatten();
+            if let Some((steps, _)) = &delegated {
+                self.state().recorder.forget(steps.branch().call);
+            }
             Some(async move {
                 let mut result = self.prepare_one(pending, tx).await;
                 if let Some((pending, steps)) = delegated {
@@ -374,6 +409,7 @@ impl Scope {
             })
         });
         let results = join_all(preparing).await;
+        self.state().on_closed();
         results.into_iter().collect::<Result<(), _>>()?;
         let state = self.state();
         let Some(failed) = state.core.votes.failure() else {
@@ -428,7 +464,9 @@ impl Scope {
         self.span.fail(&cause);
         let shared = {
             let mut state = self.state();
-            state.core.fail(&redact_urls(cause));
+            let cause = redact_urls(cause);
+            state.core.fail(&cause);
+            state.recorder.explain_branches(&cause);
             state.on_closed();
             std::mem::take(&mut state.shared)
         };
@@ -478,10 +516,12 @@ impl Scope {
 
     /// Rolls back the local work and builds the abort request. Returns `None` if no call was made and no
     /// branch was begun.
-    pub(super) fn abort(&self, reason: Option<&str>) -> Option<AbortSubmission> {
+    pub(super) fn abort(&self, cause: Option<AbortCause>) -> Option<AbortSubmission> {
         let mut state = self.state();
         state.on_closed();
-        let cause = reason.map(|reason| AbortCause::new(AbortKind::Requested, redact_urls(reason)));
+        if let Some(cause) = &cause {
+            state.recorder.explain_branches(&cause.text);
+        }
         let mut abort = state.core.abort(cause)?;
         if let Proposal::Abort { cause, .. } = &abort.decide.proposal {
             abort.report = state.recorder.report(&cause.text);
@@ -497,6 +537,21 @@ impl Scope {
 
     pub(super) fn abort_in_background(&self) {
         if let Some(abort) = self.abort(None) {
+            self.participant.session().decide_in_background(&abort);
+        }
+    }
+
+    /// Aborts a transaction that the application has dropped. Guards, calls and tries that were dropped along with it
+    /// are not the cause.
+    pub(super) fn abort_dropped(&self) {
+        let failure = self.state().core.votes.failure();
+        let is_effect = |text: &str| {
+            [NOT_ENDED, CALL_DROPPED, TRY_DROPPED]
+                .iter()
+                .any(|one| text.contains(one))
+        };
+        let cause = failure.is_none_or(|failed| is_effect(&failed.cause.text));
+        if let Some(abort) = self.abort(cause.then(|| AbortCause::new(AbortKind::Dropped, DROPPED))) {
             self.participant.session().decide_in_background(&abort);
         }
     }
@@ -583,12 +638,23 @@ impl ScopeState {
         format!("{cause} ({branch})")
     }
 
-    /// Stops the watchdog and returns the idle local transactions.
-    fn on_closed(&mut self) -> BTreeMap<CallId, Box<dyn IdleBranch>> {
+    fn watch<R: ResourceManager>(&mut self, id: BranchId, database: &Attached<R>) {
+        if self.watched.iter().all(|known| known.id != id) {
+            self.watched.push(WatchedBranch {
+                id,
+                resource: database.id(),
+                database: database.manager(),
+            });
+        }
+    }
+
+    /// Stops the watchdog, and releases the idle local transactions and their databases.
+    fn on_closed(&mut self) {
         if let Some(watchdog) = self.watchdog.take() {
             watchdog.abort();
         }
-        std::mem::take(&mut self.idle)
+        self.idle.clear();
+        self.watched.clear();
     }
 }
 
@@ -605,10 +671,15 @@ impl PendingBranch {
     }
 
     /// Returns a dedicated branch's local transaction to the scope.
-    pub(super) fn end(mut self, tx: Box<dyn IdleBranch>) {
+    pub(super) fn end(self, tx: Box<dyn IdleBranch>) {
+        self.scope.state().recorder.finish(self.id.call, None);
+        self.hand_over(tx);
+    }
+
+    /// Like [`end`](Self::end), but the branch's span continues, because another process does the work.
+    pub(super) fn hand_over(mut self, tx: Box<dyn IdleBranch>) {
         self.is_finished = true;
         let mut state = self.scope.state();
-        state.recorder.finish(self.id.call, None);
         if state.core.end(self.id) {
             state.idle.insert(self.id.call, tx);
         }
@@ -670,10 +741,18 @@ impl PendingCall {
     /// Records a failed call. Votes that came with the response are kept, because they identify the branch
     /// that voted to abort and the branches to notify.
     pub(crate) fn fail(mut self, message: &str, is_retryable: bool, votes: Option<CallVotes>) {
-        self.finish(Some(message), is_retryable, |core, id| match votes {
-            Some(votes) => core.votes.on_failed_reply(id, votes, message),
-            None => core.votes.on_failure(id, message),
-        });
+        // The callee's own error explains more than its status.
+        let cause = votes
+            .as_ref()
+            .and_then(|votes| Some(votes.failure.as_ref()?.text.clone()));
+        self.finish(
+            Some(cause.as_deref().unwrap_or(message)),
+            is_retryable,
+            |core, id| match votes {
+                Some(votes) => core.votes.on_failed_reply(id, votes, message),
+                None => core.votes.on_failure(id, message),
+            },
+        );
     }
 
     fn finish(
@@ -697,8 +776,9 @@ impl PendingCall {
 impl Drop for PendingCall {
     fn drop(&mut self) {
         if !self.is_finished {
-            let text = "the call was dropped before its response arrived";
-            self.finish(Some(text), false, |core, id| core.votes.on_failure(id, text));
+            self.finish(Some(CALL_DROPPED), false, |core, id| {
+                core.votes.on_failure(id, CALL_DROPPED)
+            });
         }
     }
 }

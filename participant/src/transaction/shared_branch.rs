@@ -69,7 +69,7 @@ pub(super) async fn borrow<R: ResourceManager>(
         rejected => scope.expiry_error(&Expiry::Revoked(rejected.to_string())),
     })?;
     let branch = branch_of(gtid, &admission);
-    scope.joined_shared(branch);
+    scope.joined_shared(branch, resource);
     let Some(commands) = commands else {
         registry.call_ended(branch, Err(Error::attached_twice().to_string()));
         return Err(Error::attached_twice());

@@ -10,7 +10,7 @@ use synod_participant_core::transaction::CallRejection;
 use synod_proto::ids::{ExecutionId, ResourceId};
 use synod_proto::text::redact_urls;
 
-use super::scope::IdleBranch;
+use super::scope::{IdleBranch, TRY_DROPPED};
 use super::{Attached, Error, Scope};
 use crate::error::is_retryable;
 use crate::error::text::error_message;
@@ -40,7 +40,7 @@ impl PendingTry {
         let start = start.map_err(|rejected| scope.branch_rejection_error(&state, rejected))?;
         state.record_call(start.id.branch.call, database.label().clone());
         state.record_call(start.call, format!("the step `{name}`").into());
-        state.recorder.start_call(start.call, &format!("step {name}"));
+        state.recorder.start_try(start.call, name, database.id());
         scope.start_watchdog(&mut state);
         Ok(Self {
             scope: scope.clone(),
@@ -118,7 +118,7 @@ impl PendingTry {
 impl Drop for PendingTry {
     fn drop(&mut self) {
         if !self.is_finished {
-            self.finish_with_failure("the try was dropped before it completed", false);
+            self.finish_with_failure(TRY_DROPPED, false);
         }
     }
 }

@@ -201,6 +201,7 @@ impl TestCoordinatorState {
                 panic!("shared branches are tested with a real coordinator")
             }
             SessionRequest::Proved { .. }
+            | SessionRequest::Progress(_)
             | SessionRequest::Intervene { .. }
             | SessionRequest::List { .. }
             | SessionRequest::ListInDoubt { .. }

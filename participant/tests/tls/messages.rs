@@ -33,10 +33,11 @@ const SENDER: &str = "service/orders";
 const OPERATOR: &str = "operator/ada";
 
 /// Each RPC, the only client that may call it, and the response to that client's empty request.
-const MATRIX: [(&str, &str, Code); 10] = [
+const MATRIX: [(&str, &str, Code); 11] = [
     ("Inbox/Deliver", SENDER, Code::InvalidArgument),
     ("MessageAdmin/ListQueues", OPERATOR, Code::Ok),
     ("MessageAdmin/ListMessages", OPERATOR, Code::Ok),
+    ("MessageAdmin/ListOpenTries", OPERATOR, Code::Ok),
     ("MessageAdmin/GetContent", OPERATOR, Code::InvalidArgument),
     ("MessageAdmin/Requeue", OPERATOR, Code::InvalidArgument),
     ("MessageAdmin/Discard", OPERATOR, Code::InvalidArgument),

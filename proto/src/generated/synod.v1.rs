@@ -13,7 +13,7 @@ pub struct SessionRequests {
 pub struct SessionRequest {
     #[prost(
         oneof = "session_request::Request",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
     )]
     pub request: ::core::option::Option<session_request::Request>,
 }
@@ -43,6 +43,8 @@ pub mod session_request {
         Locks(super::LockServiceRequest),
         #[prost(message, tag = "11")]
         Proved(super::Proved),
+        #[prost(message, tag = "12")]
+        Progress(super::Progress),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -153,6 +155,37 @@ pub struct Decide {
     /// One that is malformed or longer than 4 KiB is ignored.
     #[prost(bytes = "bytes", tag = "4")]
     pub report: ::prost::bytes::Bytes,
+}
+/// Describes a slow transaction for the leader's history. It is not logged, and has no response.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Progress {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub gtid: ::prost::bytes::Bytes,
+    /// The initiator's report so far, as in `Decide`; empty from any other service.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub report: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "3")]
+    pub lock_wait: ::core::option::Option<LockWait>,
+}
+/// A branch is waiting for a lock in its database.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LockWait {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub resource: ::prost::bytes::Bytes,
+    #[prost(oneof = "lock_wait::Blocker", tags = "2, 3")]
+    pub blocker: ::core::option::Option<lock_wait::Blocker>,
+}
+/// Nested message and enum types in `LockWait`.
+pub mod lock_wait {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Blocker {
+        /// The gtid of the global transaction that holds the lock.
+        #[prost(bytes, tag = "2")]
+        Transaction(::prost::bytes::Bytes),
+        /// Describes any other holder.
+        #[prost(string, tag = "3")]
+        Other(::prost::alloc::string::String),
+    }
 }
 /// A shared branch, whose local transaction is still open, and the instance that can prepare it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1537,10 +1570,11 @@ pub struct Timeline {
 pub struct TimelineSpan {
     #[prost(enumeration = "SpanKind", tag = "1")]
     pub kind: i32,
-    /// The database of a branch or a prepare; otherwise empty.
+    /// The database of a branch, a prepare or a step's intent; otherwise empty.
     #[prost(bytes = "bytes", tag = "2")]
     pub resource: ::prost::bytes::Bytes,
-    /// The target of a call, at most 120 bytes. For a database, the leader fills in its display name.
+    /// The target of a call or the name of a step, at most 120 bytes. Otherwise, the leader fills in the display
+    /// name of the database.
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
     /// The number of calls between the timeline's owner and the service that ran the span.
@@ -1582,12 +1616,16 @@ pub enum SpanKind {
     /// One call's work on a shared branch, including the wait for its turn.
     SharedBranch = 2,
     Prepare = 3,
-    /// A call to another service, or the try of a step.
+    /// A call to another service.
     Call = 4,
     /// The initiator's request waited for a leader, or for a response that never came.
     LeaderWait = 5,
     /// The leader prepared the shared branches and replicated the outcome.
     Decision = 6,
+    /// The try of a step.
+    Try = 7,
+    /// The prepare of a branch that only confirms steps.
+    PrepareSteps = 8,
 }
 impl SpanKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1603,6 +1641,8 @@ impl SpanKind {
             Self::Call => "SPAN_KIND_CALL",
             Self::LeaderWait => "SPAN_KIND_LEADER_WAIT",
             Self::Decision => "SPAN_KIND_DECISION",
+            Self::Try => "SPAN_KIND_TRY",
+            Self::PrepareSteps => "SPAN_KIND_PREPARE_STEPS",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1615,6 +1655,8 @@ impl SpanKind {
             "SPAN_KIND_CALL" => Some(Self::Call),
             "SPAN_KIND_LEADER_WAIT" => Some(Self::LeaderWait),
             "SPAN_KIND_DECISION" => Some(Self::Decision),
+            "SPAN_KIND_TRY" => Some(Self::Try),
+            "SPAN_KIND_PREPARE_STEPS" => Some(Self::PrepareSteps),
             _ => None,
         }
     }
@@ -1843,7 +1885,8 @@ pub struct ListHistoryRequest {
     /// then ignored.
     #[prost(bytes = "bytes", optional, tag = "1")]
     pub gtid: ::core::option::Option<::prost::bytes::Bytes>,
-    /// Selects the transactions that have all of these labels. At most 8.
+    /// Selects the transactions that have all of these labels. At most 8. Of a request's attempts that match, only
+    /// the last is returned.
     #[prost(message, repeated, tag = "2")]
     pub labels: ::prost::alloc::vec::Vec<Label>,
     #[prost(enumeration = "HistoryFilter", tag = "3")]
@@ -1854,6 +1897,19 @@ pub struct ListHistoryRequest {
     /// Page size, at most 1000; 0 means the default of 100.
     #[prost(uint32, tag = "5")]
     pub max_count: u32,
+    /// Selects everything that the leader has recorded after this position, in that order and without merging the
+    /// records of one transaction. The other fields are then ignored.
+    #[prost(message, optional, tag = "6")]
+    pub follow: ::core::option::Option<HistoryPosition>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryPosition {
+    /// Identifies the leader: its `HistoryCoverage.since_unix_ms`. Any other leader starts from its beginning.
+    #[prost(uint64, tag = "1")]
+    pub since_unix_ms: u64,
+    /// A leader numbers what it records, from 1.
+    #[prost(uint64, tag = "2")]
+    pub number: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Label {
@@ -1883,22 +1939,27 @@ pub struct HistoryCoverage {
     /// The same for slow, aborted and retried transactions.
     #[prost(uint64, optional, tag = "3")]
     pub notable_evicted_up_to_unix_ms: ::core::option::Option<u64>,
+    /// In a response to `follow`: the number to continue after. If it has advanced by more than the number of
+    /// records, the others were evicted.
+    #[prost(uint64, tag = "4")]
+    pub followed_up_to: u64,
 }
-/// A decided transaction. It began at its gtid's timestamp. Services supply its strings, so escape them.
+/// A transaction that is decided, or slow. It began at its gtid's timestamp. Services supply its strings, so escape them.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HistoryRecord {
     #[prost(bytes = "bytes", tag = "1")]
     pub gtid: ::prost::bytes::Bytes,
-    /// The cause in the replicated log; absent if the transaction committed.
+    /// The cause in the replicated log; absent unless the transaction aborted.
     #[prost(message, optional, tag = "2")]
     pub cause: ::core::option::Option<AbortCause>,
     /// The database of the branch that `cause` names, if the leader knows it.
     #[prost(message, optional, tag = "3")]
     pub cause_database: ::core::option::Option<HistoryDatabase>,
+    /// The time of the decision, or else of the latest progress.
     #[prost(uint64, tag = "4")]
-    pub decided_at_unix_ms: u64,
-    /// From the begin until the leader could respond to the initiator. Without a report, it is the difference of
-    /// two machines' clocks.
+    pub recorded_at_unix_ms: u64,
+    /// From the begin until the leader could respond to the initiator, or so far. Without a report, it is the
+    /// difference of two machines' clocks.
     #[prost(uint64, tag = "5")]
     pub duration_us: u64,
     /// The databases in the timeline and, after an abort, those that the leader knows a branch of.
@@ -1910,6 +1971,22 @@ pub struct HistoryRecord {
     /// Absent if the initiator sent no readable report to this leader.
     #[prost(message, optional, tag = "8")]
     pub report: ::core::option::Option<HistoryReport>,
+    #[prost(bool, tag = "9")]
+    pub is_decided: bool,
+    /// At most 8.
+    #[prost(message, repeated, tag = "10")]
+    pub lock_waits: ::prost::alloc::vec::Vec<HistoryLockWait>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryLockWait {
+    #[prost(message, optional, tag = "1")]
+    pub wait: ::core::option::Option<LockWait>,
+    /// Display name of the database; empty if it has none.
+    #[prost(string, tag = "2")]
+    pub resource_name: ::prost::alloc::string::String,
+    /// When the branch was last seen waiting.
+    #[prost(uint64, tag = "3")]
+    pub seen_at_unix_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HistoryDatabase {
@@ -4468,6 +4545,9 @@ pub struct ListMessagesRequest {
     /// Page size, at most 1000; 0 means the default of 100.
     #[prost(uint32, tag = "4")]
     pub max_count: u32,
+    /// Selects the messages that this global transaction published, including its confirms and cancels.
+    #[prost(bytes = "bytes", optional, tag = "5")]
+    pub gtid: ::core::option::Option<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListMessagesResponse {
@@ -4506,6 +4586,42 @@ pub struct StoredMessage {
     /// Why the last attempt failed; empty before the first failure.
     #[prost(string, tag = "11")]
     pub reason: ::prost::alloc::string::String,
+    /// The global transaction that published it, if any. An inbox does not know that.
+    #[prost(bytes = "bytes", optional, tag = "12")]
+    pub gtid: ::core::option::Option<::prost::bytes::Bytes>,
+    /// Present for the confirm or cancel of a step.
+    #[prost(message, optional, tag = "13")]
+    pub step: ::core::option::Option<StepPhase>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StepPhase {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// "confirm" or "cancel".
+    #[prost(string, tag = "2")]
+    pub phase: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListOpenTriesRequest {
+    /// Selects the steps of one transaction.
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    pub gtid: ::core::option::Option<::prost::bytes::Bytes>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListOpenTriesResponse {
+    /// The id of the database.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub resource: ::prost::bytes::Bytes,
+    #[prost(message, repeated, tag = "2")]
+    pub tries: ::prost::alloc::vec::Vec<OpenTry>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OpenTry {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub gtid: ::prost::bytes::Bytes,
+    /// The transaction's deadline, after which the step is cancelled unless the transaction is in doubt.
+    #[prost(uint64, tag = "2")]
+    pub deadline_unix_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MessageContent {
@@ -4680,6 +4796,31 @@ pub mod message_admin_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("synod.v1.MessageAdmin", "ListMessages"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the oldest 1,000 steps that have begun, and are neither being confirmed nor being cancelled yet.
+        pub async fn list_open_tries(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListOpenTriesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListOpenTriesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/synod.v1.MessageAdmin/ListOpenTries",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("synod.v1.MessageAdmin", "ListOpenTries"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the headers and body of the message with the given id.
@@ -4884,6 +5025,14 @@ pub mod message_admin_server {
             request: tonic::Request<super::ListMessagesRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ListMessagesResponse>,
+            tonic::Status,
+        >;
+        /// Lists the oldest 1,000 steps that have begun, and are neither being confirmed nor being cancelled yet.
+        async fn list_open_tries(
+            &self,
+            request: tonic::Request<super::ListOpenTriesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListOpenTriesResponse>,
             tonic::Status,
         >;
         /// Returns the headers and body of the message with the given id.
@@ -5097,6 +5246,51 @@ pub mod message_admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListMessagesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/synod.v1.MessageAdmin/ListOpenTries" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListOpenTriesSvc<T: MessageAdmin>(pub Arc<T>);
+                    impl<
+                        T: MessageAdmin,
+                    > tonic::server::UnaryService<super::ListOpenTriesRequest>
+                    for ListOpenTriesSvc<T> {
+                        type Response = super::ListOpenTriesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListOpenTriesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as MessageAdmin>::list_open_tries(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListOpenTriesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

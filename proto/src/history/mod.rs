@@ -1,19 +1,20 @@
 //! The leader's history of recent transactions, which explains why one was slow or aborted.
 //!
-//! An initiator sends a [`TransactionReport`] beside its proposal. Like routing hints, a report never enters the
+//! An initiator sends a [`TransactionReport`] beside its proposal, and earlier if it is slow. Any service reports the
+//! [`Blocker`] of a branch that waits for a lock. Like routing hints, a report never enters the
 //! replicated log and cannot change an outcome. The leader keeps it in memory, and serves a [`HistoryQuery`] with
 //! [`HistoryRecord`]s. Their strings come from services and must be escaped for display.
 
+mod record;
 mod report;
 mod timeline;
 
+pub use record::{Blocker, HistoryRecord, LockWait, MAX_ATTEMPTS, MAX_LOCK_WAITS};
 pub use report::{EncodedReport, Label, MAX_LABELS, MAX_REPORT_BYTES, ReportSummary, TransactionReport};
-pub use timeline::{SpanKind, Timeline, TimelineSpan};
+pub use timeline::{DISCARDED, SpanKind, Timeline, TimelineSpan};
 
-use crate::auth::Identity;
-use crate::database::Database;
 use crate::ids::{Gtid, UnixMillis};
-use crate::session::{AbortCause, Outcome};
+use crate::session::Outcome;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -26,7 +27,8 @@ pub const SLOW_US: u64 = 1_000_000;
 pub enum HistoryQuery {
     /// All attempts of the request that this transaction belongs to, oldest first.
     Attempts(Gtid),
-    /// A page of the transactions that have all of these labels and pass the filter, newest first.
+    /// A page of the transactions that have all of these labels and pass the filter, newest first. Of a request's
+    /// attempts that match, it has only the last.
     Search {
         labels: Vec<Label>,
         filter: HistoryFilter,
@@ -35,6 +37,10 @@ pub enum HistoryQuery {
         /// Page size; 0 selects the default.
         max_count: u32,
     },
+    /// A page of what the leader has recorded after the given number, in that order, and not
+    /// [merged](HistoryRecord::merge_into). If its [`since`](HistoryCoverage::since) differs, it starts from its
+    /// beginning.
+    Follow { since: UnixMillis, after: u64 },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -82,63 +88,6 @@ impl HistoryPage {
     }
 }
 
-/// A decided transaction. It began at its gtid's timestamp.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct HistoryRecord {
-    pub gtid: Gtid,
-    /// The cause in the replicated log; `None` if the transaction committed.
-    pub cause: Option<AbortCause>,
-    /// The database of the branch that the cause names, if the leader knows it.
-    pub cause_database: Option<Database>,
-    pub decided_at: UnixMillis,
-    /// Microseconds from the begin until the leader could respond to the initiator. Without a report, it is the
-    /// difference of two machines' clocks.
-    pub duration_us: u64,
-    /// The databases in the timeline and, after an abort, those that the leader knows a branch of.
-    pub databases: Vec<Database>,
-    /// The attempt that names this one as its previous attempt.
-    pub next: Option<Gtid>,
-    /// `None` if the initiator sent no readable report to this leader. The leader has named the databases in the
-    /// timeline, and appended its own spans.
-    pub report: Option<TransactionReport>,
-    /// The sender of the report; `None` without TLS.
-    pub reporter: Option<Identity>,
-}
-
-impl HistoryRecord {
-    #[must_use]
-    pub const fn outcome(&self) -> Outcome {
-        match self.cause {
-            Some(_) => Outcome::Aborted,
-            None => Outcome::Committed,
-        }
-    }
-
-    #[must_use]
-    pub fn labels(&self) -> &[Label] {
-        self.report.as_ref().map_or(&[], |report| &report.labels)
-    }
-
-    /// Returns the report's timeline, if there is a report.
-    #[must_use]
-    pub fn timeline(&self) -> Option<&Timeline> {
-        self.report.as_ref().map(|report| &report.timeline)
-    }
-
-    /// Returns the gtid of the previous attempt.
-    #[must_use]
-    pub fn previous(&self) -> Option<Gtid> {
-        self.report.as_ref()?.previous
-    }
-
-    /// Returns the microseconds since the first attempt began.
-    #[must_use]
-    pub fn total_us(&self) -> u64 {
-        let earlier_us = self.report.as_ref().map_or(0, |one| one.earlier_attempts_us);
-        self.duration_us.saturating_add(earlier_us)
-    }
-}
-
 /// Explains a record without a report.
 pub const NO_REPORT: &str = "this leader has no report from the initiator, so the labels and the timeline are \
      unknown; the initiator may have stopped, may still be running, or does not use the library";
@@ -152,6 +101,9 @@ pub struct HistoryCoverage {
     pub fast_evicted_up_to: Option<UnixMillis>,
     /// The same for slow, aborted and retried transactions.
     pub notable_evicted_up_to: Option<UnixMillis>,
+    /// For [`HistoryQuery::Follow`]: the number to continue after. If it has advanced by more than the number of
+    /// records, the others were evicted.
+    pub followed_up_to: u64,
 }
 
 impl HistoryCoverage {

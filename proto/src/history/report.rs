@@ -76,7 +76,7 @@ impl FromStr for Label {
     }
 }
 
-/// What an initiator knows about its transaction when it proposes an outcome.
+/// What an initiator knows about its transaction when it proposes an outcome, or while it is slow.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct TransactionReport {
     /// At most [`MAX_LABELS`].
@@ -179,7 +179,7 @@ impl TransactionReport {
 pub struct ReportSummary {
     pub previous: Option<Gtid>,
     pub earlier_attempts_us: u64,
-    /// Microseconds from the begin until the initiator proposed an outcome.
+    /// Microseconds from the begin until the initiator proposed an outcome, or so far.
     pub work_us: u32,
     /// Microseconds from then until this copy of the request was sent.
     pub leader_wait_us: u32,

@@ -103,6 +103,7 @@ fn missing_record_is_explained_by_the_reasons_that_apply() {
         since: UnixMillis(10),
         fast_evicted_up_to: Some(UnixMillis(30)),
         notable_evicted_up_to: Some(UnixMillis(20)),
+        followed_up_to: 0,
     };
     let explain = |began_at, outcome| {
         let gtid = Gtid::new(UnixMillis(began_at), [0; 10]);
@@ -117,4 +118,37 @@ fn missing_record_is_explained_by_the_reasons_that_apply() {
         "a change of leader clears it, and the current leader took over at 10; slow, aborted and \
          retried transactions decided up to 20 were evicted"
     );
+}
+
+#[test]
+fn root_failure_is_in_the_deepest_call_that_was_not_discarded() {
+    let span = |kind, depth, error: &str| TimelineSpan {
+        depth,
+        error: Some(error.into()).filter(|error: &String| !error.is_empty()),
+        ..TimelineSpan::new(kind, 0, 1)
+    };
+    let spans = Vec::from([
+        span(SpanKind::Branch, 0, "the initiator's reason"),
+        span(SpanKind::Call, 0, DISCARDED),
+        span(SpanKind::Try, 1, ""),
+        span(SpanKind::Branch, 1, "harmless"),
+        span(SpanKind::Try, 0, ""),
+        span(SpanKind::Try, 0, "optional"),
+        span(SpanKind::Call, 0, "503"),
+        span(SpanKind::Branch, 1, "502"),
+        span(SpanKind::Call, 1, "502"),
+        span(SpanKind::Branch, 2, "disk full"),
+        span(SpanKind::Call, 0, "later"),
+    ]);
+    let mut timeline = Timeline {
+        spans,
+        omitted_count: 0,
+    };
+    assert_eq!(timeline.root_failure(), Some(&timeline.spans[9]));
+    assert_eq!(
+        Vec::from_iter(timeline.tries().map(|(_, can_commit)| can_commit)),
+        [false, true, false]
+    );
+    timeline.spans.truncate(6);
+    assert_eq!(timeline.root_failure(), None);
 }

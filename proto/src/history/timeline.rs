@@ -17,6 +17,9 @@ const MAX_SPAN_TEXT_BYTES: usize = 120;
 /// Upper bound on the size of a span without its strings, in protobuf and in a report.
 const SPAN_BYTES: usize = 42;
 
+/// The error of a call that its caller has excluded from the transaction.
+pub const DISCARDED: &str = "discarded by the caller";
+
 /// The spans of a transaction or of one call, in order of start. Each call is followed by its nested spans.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Timeline {
@@ -29,9 +32,10 @@ pub struct Timeline {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct TimelineSpan {
     pub kind: SpanKind,
-    /// The database of a branch or a prepare.
+    /// The database of a branch, a prepare or a step's intent.
     pub resource: Option<ResourceId>,
-    /// The target of a call. For a database, the leader fills in its display name, or else its id.
+    /// The target of a call or the name of a step. Otherwise, the leader fills in the display name of the database, or
+    /// else its id.
     pub name: String,
     /// The number of calls between the timeline's owner and the service that ran the span.
     pub depth: u8,
@@ -49,12 +53,16 @@ pub enum SpanKind {
     /// One call's work on a shared branch, including the wait for its turn.
     SharedBranch,
     Prepare,
-    /// A call to another service, or the try of a step.
+    /// A call to another service.
     Call,
     /// The initiator's request waited for a leader, or for a response that never came.
     LeaderWait,
     /// The leader prepared the shared branches and replicated the outcome.
     Decision,
+    /// The try of a step.
+    Try,
+    /// The prepare of a branch that only confirms steps.
+    PrepareSteps,
 }
 
 impl fmt::Display for SpanKind {
@@ -66,6 +74,8 @@ impl fmt::Display for SpanKind {
             Self::Call => "call",
             Self::LeaderWait => "wait for a leader",
             Self::Decision => "decision",
+            Self::Try => "try",
+            Self::PrepareSteps => "prepare steps",
         })
     }
 }
@@ -87,6 +97,10 @@ impl TimelineSpan {
 
     fn is_branch(&self) -> bool {
         matches!(self.kind, SpanKind::Branch | SpanKind::SharedBranch)
+    }
+
+    fn has_failed(&self) -> bool {
+        self.error.as_ref().is_some_and(|error| error != DISCARDED)
     }
 
     /// `others` must be in order of start.
@@ -145,14 +159,26 @@ impl Timeline {
         self.shrink_to(MAX_TIMELINE_BYTES);
     }
 
-    /// Omits spans until those that remain encode in `max_bytes`: successful ones before failed ones, and the
+    /// Replaces the error of each of the owner's own spans that `is_selected`.
+    pub fn set_errors(&mut self, error: &str, is_selected: impl Fn(&TimelineSpan) -> bool) {
+        for span in self
+            .spans
+            .iter_mut()
+            .filter(|one| one.depth == 0 && is_selected(one))
+        {
+            span.error = Some(truncate_to(error.into(), MAX_SPAN_TEXT_BYTES));
+        }
+        self.shrink_to(MAX_TIMELINE_BYTES);
+    }
+
+    /// Omits spans until those that remain encode in `max_bytes`: successful ones before failed ones and tries, and the
     /// shortest first.
     pub fn shrink_to(&mut self, max_bytes: usize) {
         let mut size_bytes = self.size_bytes();
         while size_bytes > max_bytes {
             let spans = self.spans.iter().enumerate();
-            let least =
-                spans.min_by_key(|(_, one)| (one.error.is_some(), one.duration_us, Reverse(one.depth)));
+            let is_notable = |one: &TimelineSpan| one.error.is_some() || one.kind == SpanKind::Try;
+            let least = spans.min_by_key(|(_, one)| (is_notable(one), one.duration_us, Reverse(one.depth)));
             let Some((index, _)) = least else { return };
             size_bytes -= self.spans.remove(index).size_bytes();
             self.omitted_count = self.omitted_count.saturating_add(1);
@@ -185,11 +211,42 @@ impl Timeline {
         [span].into_iter().chain(others).collect()
     }
 
+    /// Follows the first call that failed down to the service in which the failure began.
+    pub(super) fn root_failure(&self) -> Option<&TimelineSpan> {
+        let (mut root, mut spans) = (None, &self.spans[..]);
+        for depth in 0..=u8::MAX {
+            let is_failed = |one: &TimelineSpan| one.depth == depth && one.has_failed();
+            let Some(index) = spans
+                .iter()
+                .position(|one| is_failed(one) && one.kind == SpanKind::Call)
+            else {
+                // The initiator knows its own failures, and has put the one that matters into the cause.
+                return root.map(|call| spans.iter().rfind(|one| is_failed(one)).unwrap_or(call));
+            };
+            root = Some(&spans[index]);
+            let following = &spans[index + 1..];
+            spans = &following[..following.iter().take_while(|one| one.depth > depth).count()];
+        }
+        root
+    }
+
+    /// Returns each try, and whether it can be part of a commit: neither it nor a call around it has an error.
+    pub fn tries(&self) -> impl Iterator<Item = (&TimelineSpan, bool)> {
+        let mut excluded_depth = None;
+        self.spans.iter().filter_map(move |span| {
+            excluded_depth = excluded_depth
+                .filter(|depth| *depth < span.depth)
+                .or(span.error.is_some().then_some(span.depth));
+            (span.kind == SpanKind::Try).then_some((span, excluded_depth.is_none()))
+        })
+    }
+
     /// Returns whether half of a branch was spent in calls, or half of a call in one nested span.
     fn is_explained(&self, index: usize) -> bool {
         let span = &self.spans[index];
         if span.is_branch() {
-            return span.is_half_covered_by(self.siblings(index).filter(|one| one.kind == SpanKind::Call));
+            let is_remote = |one: &&TimelineSpan| matches!(one.kind, SpanKind::Call | SpanKind::Try);
+            return span.is_half_covered_by(self.siblings(index).filter(is_remote));
         }
         let following = self.spans[index + 1..].iter();
         let mut nested = following.take_while(|one| one.depth > span.depth);

@@ -7,11 +7,13 @@ use super::{
 };
 use crate::database::Database;
 use crate::history::{
-    HistoryCoverage, HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, Label, MAX_LABELS, SpanKind,
-    Timeline, TimelineSpan, TransactionReport,
+    Blocker, HistoryCoverage, HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, Label, LockWait,
+    MAX_LABELS, MAX_LOCK_WAITS, SpanKind, Timeline, TimelineSpan, TransactionReport,
 };
-use crate::ids::UnixMillis;
+use crate::ids::{ResourceId, UnixMillis};
 use crate::limits::MAX_BRANCHES;
+use crate::session::Progress;
+use crate::text::truncate_text;
 use crate::v1;
 
 /// Maximum number of spans in a timeline, including those that the leader appends.
@@ -31,6 +33,7 @@ impl From<HistoryQuery> for v1::ListHistoryRequest {
                 max_count,
             } => Self {
                 gtid: None,
+                follow: None,
                 labels: labels.into_iter().map(Into::into).collect(),
                 filter: i32::from(match filter {
                     HistoryFilter::All => v1::HistoryFilter::All,
@@ -40,6 +43,13 @@ impl From<HistoryQuery> for v1::ListHistoryRequest {
                 after: after.map(Into::into),
                 max_count,
             },
+            HistoryQuery::Follow { since, after } => Self {
+                follow: Some(v1::HistoryPosition {
+                    since_unix_ms: since.0,
+                    number: after,
+                }),
+                ..Self::default()
+            },
         }
     }
 }
@@ -48,6 +58,12 @@ impl TryFrom<v1::ListHistoryRequest> for HistoryQuery {
     type Error = MalformedMessage;
 
     fn try_from(wire: v1::ListHistoryRequest) -> Result<Self, MalformedMessage> {
+        if let Some(position) = wire.follow {
+            return Ok(Self::Follow {
+                since: UnixMillis(position.since_unix_ms),
+                after: position.number,
+            });
+        }
         if let Some(id) = &wire.gtid {
             return gtid("ListHistoryRequest.gtid", id).map(Self::Attempts);
         }
@@ -90,6 +106,7 @@ impl From<HistoryPage> for v1::ListHistoryResponse {
                 since_unix_ms: coverage.since.0,
                 fast_evicted_up_to_unix_ms: coverage.fast_evicted_up_to.map(|time| time.0),
                 notable_evicted_up_to_unix_ms: coverage.notable_evicted_up_to.map(|time| time.0),
+                followed_up_to: coverage.followed_up_to,
             }),
         }
     }
@@ -106,6 +123,7 @@ impl TryFrom<v1::ListHistoryResponse> for HistoryPage {
                 since: UnixMillis(coverage.since_unix_ms),
                 fast_evicted_up_to: coverage.fast_evicted_up_to_unix_ms.map(UnixMillis),
                 notable_evicted_up_to: coverage.notable_evicted_up_to_unix_ms.map(UnixMillis),
+                followed_up_to: coverage.followed_up_to,
             },
         })
     }
@@ -127,7 +145,9 @@ impl From<HistoryRecord> for v1::HistoryRecord {
             gtid: record.gtid.into(),
             cause: record.cause.map(Into::into),
             cause_database: record.cause_database.map(Into::into),
-            decided_at_unix_ms: record.decided_at.0,
+            is_decided: record.is_decided,
+            lock_waits: record.lock_waits.into_iter().map(Into::into).collect(),
+            recorded_at_unix_ms: record.recorded_at.0,
             duration_us: record.duration_us,
             databases: record.databases.into_iter().map(Into::into).collect(),
             next: record.next.map(Into::into),
@@ -149,7 +169,14 @@ impl TryFrom<v1::HistoryRecord> for HistoryRecord {
             gtid: gtid("HistoryRecord.gtid", &wire.gtid)?,
             cause: wire.cause.map(TryInto::try_into).transpose()?,
             cause_database: wire.cause_database.map(TryInto::try_into).transpose()?,
-            decided_at: UnixMillis(wire.decided_at_unix_ms),
+            is_decided: wire.is_decided,
+            lock_waits: read_list(
+                "HistoryRecord.lock_waits",
+                "lock waits",
+                wire.lock_waits,
+                MAX_LOCK_WAITS,
+            )?,
+            recorded_at: UnixMillis(wire.recorded_at_unix_ms),
             duration_us: wire.duration_us,
             databases: read_list(
                 "HistoryRecord.databases",
@@ -161,6 +188,69 @@ impl TryFrom<v1::HistoryRecord> for HistoryRecord {
             report: wire.report.map(TryInto::try_into).transpose()?,
         })
     }
+}
+
+impl From<Progress> for v1::Progress {
+    fn from(progress: Progress) -> Self {
+        Self {
+            gtid: progress.gtid.into(),
+            report: progress.report.0,
+            lock_wait: progress.lock_wait.map(encode_lock_wait),
+        }
+    }
+}
+
+impl TryFrom<v1::Progress> for Progress {
+    type Error = MalformedMessage;
+
+    fn try_from(wire: v1::Progress) -> Result<Self, MalformedMessage> {
+        Ok(Self {
+            gtid: gtid("Progress.gtid", &wire.gtid)?,
+            report: wire.report.into(),
+            lock_wait: wire.lock_wait.map(decode_lock_wait).transpose()?,
+        })
+    }
+}
+
+impl From<LockWait> for v1::HistoryLockWait {
+    fn from(wait: LockWait) -> Self {
+        Self {
+            wait: Some(encode_lock_wait((wait.database.id, wait.blocker))),
+            resource_name: wait.database.name.to_string(),
+            seen_at_unix_ms: wait.seen_at.0,
+        }
+    }
+}
+
+impl TryFrom<v1::HistoryLockWait> for LockWait {
+    type Error = MalformedMessage;
+
+    fn try_from(wire: v1::HistoryLockWait) -> Result<Self, MalformedMessage> {
+        let wait = present("HistoryLockWait.wait", wire.wait)?;
+        Ok(Self {
+            database: database("LockWait.resource", &wait.resource, wire.resource_name)?,
+            blocker: decode_lock_wait(wait)?.1,
+            seen_at: UnixMillis(wire.seen_at_unix_ms),
+        })
+    }
+}
+
+fn encode_lock_wait((resource, blocker): (ResourceId, Blocker)) -> v1::LockWait {
+    v1::LockWait {
+        resource: resource.into(),
+        blocker: Some(match blocker {
+            Blocker::Transaction(gtid) => v1::lock_wait::Blocker::Transaction(gtid.into()),
+            Blocker::Other(text) => v1::lock_wait::Blocker::Other(truncate_text(text)),
+        }),
+    }
+}
+
+fn decode_lock_wait(wire: v1::LockWait) -> Result<(ResourceId, Blocker), MalformedMessage> {
+    let blocker = match present("LockWait.blocker", wire.blocker)? {
+        v1::lock_wait::Blocker::Transaction(id) => Blocker::Transaction(gtid("LockWait.transaction", &id)?),
+        v1::lock_wait::Blocker::Other(other) => Blocker::Other(text("LockWait.other", other)?),
+    };
+    Ok((resource("LockWait.resource", &wire.resource)?, blocker))
 }
 
 impl From<Database> for v1::HistoryDatabase {
@@ -226,6 +316,8 @@ impl From<TimelineSpan> for v1::TimelineSpan {
                 SpanKind::Call => v1::SpanKind::Call,
                 SpanKind::LeaderWait => v1::SpanKind::LeaderWait,
                 SpanKind::Decision => v1::SpanKind::Decision,
+                SpanKind::Try => v1::SpanKind::Try,
+                SpanKind::PrepareSteps => v1::SpanKind::PrepareSteps,
             }),
             resource: span.resource.map(Into::into).unwrap_or_default(),
             name: span.name,
@@ -251,6 +343,8 @@ impl TryFrom<v1::TimelineSpan> for TimelineSpan {
                 Ok(v1::SpanKind::Call) => SpanKind::Call,
                 Ok(v1::SpanKind::LeaderWait) => SpanKind::LeaderWait,
                 Ok(v1::SpanKind::Decision) => SpanKind::Decision,
+                Ok(v1::SpanKind::Try) => SpanKind::Try,
+                Ok(v1::SpanKind::PrepareSteps) => SpanKind::PrepareSteps,
                 Ok(v1::SpanKind::Unspecified) | Err(_) => {
                     return Err(unknown("TimelineSpan.kind", wire.kind));
                 }

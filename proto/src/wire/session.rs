@@ -39,6 +39,7 @@ pub fn request_id(wire: &v1::SessionRequest) -> Option<RequestId> {
         | WireRequest::Acknowledge(_)
         | WireRequest::Hazard(_)
         | WireRequest::Proved(_)
+        | WireRequest::Progress(_)
         | WireRequest::Voted(_) => None,
     }
 }
@@ -127,6 +128,7 @@ impl From<SessionRequest> for v1::SessionRequest {
                 resource: resource.into(),
                 query_id,
             }),
+            SessionRequest::Progress(progress) => WireRequest::Progress(progress.into()),
             SessionRequest::Outcome { request, gtid } => WireRequest::Outcome(v1::QueryOutcome {
                 request: request.0,
                 gtid: gtid.into(),
@@ -221,6 +223,7 @@ impl TryFrom<v1::SessionRequest> for SessionRequest {
                 resource: resource("Proved.resource", &wire.resource)?,
                 query_id: wire.query_id,
             },
+            WireRequest::Progress(wire) => Self::Progress(wire.try_into()?),
             WireRequest::Outcome(wire) => Self::Outcome {
                 request: RequestId(wire.request),
                 gtid: gtid("QueryOutcome.gtid", &wire.gtid)?,

@@ -9,7 +9,7 @@ use synod_proto::command::{
     BranchRef, Command, Decide, MAX_DELIVERED_GTIDS, MembershipChange, Proposal, RequiredLock,
 };
 use synod_proto::database::{Database, DatabaseName};
-use synod_proto::history::EncodedReport;
+use synod_proto::history::{Blocker, EncodedReport};
 use synod_proto::ids::{
     BranchId, CallId, ClaimId, ClusterId, ExecutionId, FencingToken, Gtid, Incarnation, InstanceId, LeaseId,
     ReplicaId, RequestId, ResourceId, SharedBranchToken, UnixMillis, Version,
@@ -27,8 +27,9 @@ use synod_proto::message::{Delivery, SendError, SendErrorKind};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{
     AbortCause, AbortKind, BranchStatus, BranchVote, CompletionStatus, Decision, InDoubtPage, InDoubtState,
-    InDoubtTransaction, InquiringBranch, InquiryResult, Outcome, PendingRestore, Rejection, SessionRequest,
-    SessionResponse, SharedBranch, TransactionStatus, TransactionSummary, UnreportedDatabase, Vote,
+    InDoubtTransaction, InquiringBranch, InquiryResult, Outcome, PendingRestore, Progress, Rejection,
+    SessionRequest, SessionResponse, SharedBranch, TransactionStatus, TransactionSummary, UnreportedDatabase,
+    Vote,
 };
 use synod_proto::text::AuditInfo;
 use synod_proto::version::ProtocolVersion;
@@ -379,12 +380,26 @@ pub(crate) fn request() -> impl Strategy<Value = SessionRequest> {
         }),
         (resource(), any::<u64>())
             .prop_map(|(resource, query_id)| SessionRequest::Proved { resource, query_id }),
+        (gtid(), report(), proptest::option::of((resource(), blocker()))).prop_map(
+            |(gtid, report, lock_wait)| SessionRequest::Progress(Progress {
+                gtid,
+                report,
+                lock_wait
+            })
+        ),
         (request_id(), gtid()).prop_map(|(request, gtid)| SessionRequest::Outcome { request, gtid }),
         (request_id(), gtid()).prop_map(|(request, gtid)| SessionRequest::AwaitDelivery { request, gtid }),
         (request_id(), lock_request()).prop_map(|(request, lock_request)| SessionRequest::Locks {
             request,
             body: lock_request
         }),
+    ]
+}
+
+fn blocker() -> impl Strategy<Value = Blocker> {
+    prop_oneof![
+        gtid().prop_map(Blocker::Transaction),
+        text().prop_map(Blocker::Other)
     ]
 }
 

@@ -36,7 +36,7 @@ pub(crate) struct ComparisonPaths {
     etcd: PathBuf,
     /// Directory for the replicas' data. Must be on a real disk.
     #[arg(long)]
-    data: PathBuf,
+    pub(crate) data: PathBuf,
 }
 
 /// A system under comparison.

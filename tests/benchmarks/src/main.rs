@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 mod cluster;
+mod console;
 mod databases;
 mod etcd;
 mod initiator_kill;
@@ -55,6 +56,8 @@ enum ComparisonSubcommand {
         #[arg(long)]
         json: bool,
     },
+    /// Measure the console's search in a small and a large history, and what following costs the cluster
+    Console(ComparisonPaths),
     /// Compare Synod's outbox with a plain, hand-written one
     Outbox(outbox::OutboxArgs),
     /// Run a steady load on Synod for half an hour and report memory, disk usage and latency
@@ -198,6 +201,7 @@ fn main() -> Result<(), ComparisonError> {
         ComparisonSubcommand::Tls { paths, quick, json } => {
             return runtime.block_on(tls::compare(&paths, quick, json));
         }
+        ComparisonSubcommand::Console(paths) => return runtime.block_on(console::compare(&paths)),
         ComparisonSubcommand::Sdk(args) => return runtime.block_on(sdk::compare(&args)),
         ComparisonSubcommand::Outbox(args) => return outbox::compare(&args),
         // Use a multi-threaded runtime, as a service would.

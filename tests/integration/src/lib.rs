@@ -1,6 +1,7 @@
 //! Code that the members of `./tests/run --integration` share.
 
 pub mod kafka_broker;
+pub mod nginx_server;
 #[cfg(feature = "proof")]
 pub mod proof;
 #[cfg(feature = "rabbitmq")]

@@ -11,10 +11,10 @@ use sqlx::PgPool;
 use synod::testing::Coordinator;
 use synod::{BoxError, Participant, Transaction, TransactionOptions};
 use synod_conformance::PrivateServer;
-use synod_processes::process::{ChildProcess, ReservedPort, command, command_in_path};
+use synod_integration::nginx_server;
+use synod_processes::process::{ChildProcess, ReservedPort, command};
 use synod_processes::{Failpoint, STEP_TIMEOUT, eventually};
 use tempfile::TempDir;
-use tokio::net::TcpStream;
 
 static SERVER: LazyLock<PrivateServer> = LazyLock::new(|| {
     let server = PrivateServer::postgres().unwrap();
@@ -220,30 +220,12 @@ impl Fixture {
             self.ports.each_ref().map(ReservedPort::address),
             self.proxy.address(),
         );
-        // A single process leaves no workers behind when it is killed, and does not change its user. Debian's
-        // default paths are writable only by root.
-        let config = format!(
-            "daemon off; master_process off; pid nginx.pid; error_log stderr warn;
-            events {{}}
-            http {{
-                client_body_temp_path temp; proxy_temp_path temp;
-                fastcgi_temp_path temp; scgi_temp_path temp; uwsgi_temp_path temp;
-                log_format upstreams '$upstream_addr: $upstream_status';
-                access_log access.log upstreams;
-                upstream service {{ server {first}; server {second}; }}
-                server {{ listen {listen}; location / {{ proxy_pass http://service; {settings} }} }}
-            }}"
+        let http = format!(
+            "upstream service {{ server {first}; server {second}; }}
+            server {{ listen {listen}; location / {{ proxy_pass http://service; {settings} }} }}"
         );
         let directory = tempfile::tempdir().unwrap();
-        fs::write(directory.path().join("nginx.conf"), config).unwrap();
-        let mut nginx = command_in_path("nginx");
-        nginx.args(["-c", "nginx.conf", "-p"]).arg(directory.path());
-        let mut process = ChildProcess::start("nginx", nginx, directory.path());
-        eventually("nginx listens", async || {
-            assert!(!process.has_exited(), "nginx exited: {}", process.log_output());
-            TcpStream::connect(&listen).await.ok()
-        })
-        .await;
+        let process = nginx_server::start(directory.path(), &http, &listen).await;
         Nginx { process, directory }
     }
 

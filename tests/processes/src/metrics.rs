@@ -26,12 +26,26 @@ impl Scrape {
         Some(Self(text))
     }
 
-    /// Returns the value of a series, given with its labels as they are exported. Panics if it occurs twice.
+    /// Returns the value of a series, given with its labels as they are exported, apart from `cluster_name`. Panics if it
+    /// occurs twice.
     pub fn value(&self, series: &str) -> Option<f64> {
-        let lines = self.0.lines();
-        let mut values = lines.filter_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+        let lines = Vec::from_iter(self.0.lines().map(without_cluster_name));
+        let mut values = lines
+            .iter()
+            .filter_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
         let value = values.next()?.parse().expect("a number");
         assert_eq!(values.next(), None, "{series} occurs twice");
         Some(value)
+    }
+}
+
+fn without_cluster_name(line: &str) -> String {
+    let split = line
+        .split_once("{cluster_name=\"")
+        .and_then(|(name, rest)| Some((name, rest.split_once('"')?.1)));
+    match split.map(|(name, rest)| (name, rest.split_at(1))) {
+        Some((name, (",", rest))) => format!("{name}{{{rest}"),
+        Some((name, (_, rest))) => format!("{name}{rest}"),
+        None => line.to_owned(),
     }
 }

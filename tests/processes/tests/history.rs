@@ -146,7 +146,11 @@ async fn slow_request_is_explained_until_the_leader_changes() {
     let [aborted, committed] = &shown["attempts"].as_array().unwrap()[..] else {
         panic!("{shown:#}");
     };
-    assert_eq!(listed["transactions"], json!([committed, aborted]));
+    assert_eq!(
+        listed["transactions"],
+        json!([committed]),
+        "one row for both attempts"
+    );
     assert_eq!(
         slow["transactions"], listed["transactions"],
         "the retry counts the first attempt's time"

@@ -188,7 +188,8 @@ async fn check_documentation(cluster: &Cluster) {
     let rows = rows.filter(|row| row.starts_with("| `synod_") || row.starts_with("| `process_"));
     let documented = rows.map(|row| {
         let cells: Vec<_> = row.split('|').map(str::trim).collect();
-        let labels: BTreeSet<_> = cells[3].split('`').skip(1).step_by(2).collect();
+        let labels = cells[3].split('`').skip(1).step_by(2);
+        let labels: BTreeSet<_> = labels.chain(["cluster_name"]).collect();
         (cells[1].trim_matches('`'), (cells[2], labels))
     });
 

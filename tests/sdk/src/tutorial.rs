@@ -25,7 +25,8 @@ pub fn code(readme: &str, language: &str) -> String {
     matching.map(|block| block.1).collect()
 }
 
-/// Returns the files that the reader saves, by path. A block that starts with a path in a comment is appended to that file.
+/// Returns the files that the reader saves, by path. A block that starts with a path in a comment is appended to that
+/// file.
 pub fn files(readme: &str) -> BTreeMap<&str, String> {
     let mut files = BTreeMap::<_, String>::new();
     for (_, block) in blocks(readme) {

@@ -5,6 +5,7 @@ use crate::exit::{CliError, ExitKind};
 use crate::output::{Listing, age, duration, now_unix_ms, present, table};
 use crate::service::hex;
 use serde_json::{Value, json};
+use synod_console::text::uuid;
 use synod_proto::v1;
 
 #[derive(Debug, clap::Args)]
@@ -30,6 +31,7 @@ pub(super) async fn run(target: &Target, args: ListArgs) -> Result<ExitKind, Cli
     let selector = target.selector(args.consumer, args.topic);
     let page = async |after, max_count| {
         let request = v1::ListMessagesRequest {
+            gtid: None,
             selector: Some(selector.clone()),
             state: args.state.clone(),
             after,
@@ -51,6 +53,8 @@ fn message_json(message: &v1::StoredMessage) -> Value {
         "sequence": message.sequence,
         "source": message.source,
         "id": message.id,
+        "gtid": message.gtid.as_deref().map(uuid),
+        "step": message.step.as_ref().map(|step| json!({ "name": step.name, "phase": step.phase })),
         "consumer": message.consumer,
         "topic": message.topic,
         // Invalid UTF-8 is replaced here; `key_hex` has the exact bytes.

@@ -47,15 +47,8 @@ impl ReplicaCollector {
     fn encode_identity(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let version = [("version", env!("CARGO_PKG_VERSION").to_owned())];
         out.gauges("synod_build_info", "The binary's version.", [(version, 1)])?;
-        let identity = [
-            ("cluster_name", self.cluster.to_string()),
-            ("replica", self.replica.to_string()),
-        ];
-        out.gauges(
-            "synod_replica_info",
-            "The cluster's name and the replica's id.",
-            [(identity, 1)],
-        )?;
+        let identity = [("replica", self.replica.to_string())];
+        out.gauges("synod_replica_info", "The replica's id.", [(identity, 1)])?;
         out.flag(
             "synod_ready",
             "Whether /readyz succeeds.",

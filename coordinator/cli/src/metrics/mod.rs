@@ -160,7 +160,9 @@ async fn serve(
 }
 
 fn router(collector: ReplicaCollector, probes: HealthProbes) -> Router {
-    let mut registry = Registry::default();
+    // Every series has it, so that the alert rules can tell apart two clusters under one job.
+    let cluster = ("cluster_name".into(), collector.cluster.to_string().into());
+    let mut registry = Registry::with_labels([cluster].into_iter());
     registry.register_collector(Box::new(collector));
     let (registry, liveness, readiness) = (Arc::new(registry), probes.clone(), probes);
     routes(

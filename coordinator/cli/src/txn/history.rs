@@ -9,8 +9,8 @@ use serde::Serialize;
 use serde_json::json;
 use std::collections::BTreeMap;
 use synod_proto::history::{
-    HistoryCoverage, HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, Label, NO_REPORT, Timeline,
-    TimelineSpan,
+    Blocker, HistoryCoverage, HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, Label, LockWait,
+    NO_REPORT, Timeline, TimelineSpan,
 };
 use synod_proto::ids::{Gtid, UnixMillis};
 use synod_proto::session::Outcome;
@@ -23,7 +23,9 @@ const BAR_WIDTH: u64 = 20;
 #[derive(Debug, Default)]
 pub(super) struct Attempts {
     /// Oldest first.
-    records: Vec<HistoryRecord>,
+    pub(super) records: Vec<HistoryRecord>,
+    /// The labels of the transactions that have blocked them.
+    blockers: BTreeMap<Gtid, String>,
     /// Why the transaction or an earlier attempt is missing.
     pub(super) note: Option<String>,
 }
@@ -33,7 +35,7 @@ pub(super) struct HistoryRow {
     gtid: Gtid,
     status: String,
     began_at_unix_ms: u64,
-    decided_at_unix_ms: u64,
+    decided_at_unix_ms: Option<u64>,
     duration_us: u64,
     total_us: u64,
     cause: Option<AbortCauseRow>,
@@ -41,6 +43,16 @@ pub(super) struct HistoryRow {
     databases: Vec<DatabaseLabel>,
     next: Option<Gtid>,
     report: Option<ReportRow>,
+    root_cause: Option<SpanRow>,
+    lock_waits: Vec<LockWaitRow>,
+}
+
+#[derive(Serialize)]
+struct LockWaitRow {
+    database: DatabaseLabel,
+    blocker: String,
+    blocker_gtid: Option<Gtid>,
+    seen_at_unix_ms: u64,
 }
 
 #[derive(Serialize)]
@@ -109,18 +121,43 @@ impl Attempts {
     /// neither a leader nor an operator's role.
     pub(super) fn of(gtid: Gtid, outcome: Option<Outcome>, client_args: &ClientArgs) -> Self {
         match client::block_on(query(HistoryQuery::Attempts(gtid), client_args)) {
-            Ok(page) => Self::from_page(gtid, outcome, page, now_unix_ms()),
+            Ok(page) => Self::from_page(gtid, outcome, page, now_unix_ms()).with_blockers(client_args),
             Err(error) => Self {
-                records: Vec::new(),
                 note: Some(format!("the history is unavailable: {}", error.message)),
+                ..Self::default()
             },
         }
     }
 
+    fn with_blockers(mut self, client_args: &ClientArgs) -> Self {
+        for wait in self.records.iter().flat_map(|record| &record.lock_waits) {
+            let Blocker::Transaction(gtid) = wait.blocker else {
+                continue;
+            };
+            self.blockers.entry(gtid).or_insert_with(|| {
+                let page = client::block_on(query(HistoryQuery::Attempts(gtid), client_args));
+                let record = page
+                    .into_iter()
+                    .flat_map(|page| page.records)
+                    .find(|record| record.gtid == gtid);
+                join(
+                    record
+                        .iter()
+                        .flat_map(HistoryRecord::labels)
+                        .map(ToString::to_string),
+                )
+            });
+        }
+        self
+    }
+
     fn from_page(gtid: Gtid, outcome: Option<Outcome>, page: HistoryPage, now_unix_ms: u64) -> Self {
         let note = page.explain_gaps(gtid, outcome, |time| time_and_age(now_unix_ms, time));
-        let records = page.records;
-        Self { records, note }
+        Self {
+            records: page.records,
+            blockers: BTreeMap::new(),
+            note,
+        }
     }
 
     pub(super) fn rows(&self) -> Vec<HistoryRow> {
@@ -134,7 +171,10 @@ impl Attempts {
             text.push_str(&format!("{count} attempts took {total} in total\n"));
         }
         for record in &self.records {
-            text.push_str(&format!("\n{}", render_attempt(record, now_unix_ms)));
+            text.push_str(&format!(
+                "\n{}",
+                render_attempt(record, &self.blockers, now_unix_ms)
+            ));
         }
         if let Some(note) = &self.note {
             text.push_str(&format!("\n{}\n", printable(note)));
@@ -153,13 +193,15 @@ fn render_list(records: &[HistoryRecord], now_unix_ms: u64) -> String {
         let cause = record.cause.as_ref();
         vec![
             record.gtid.to_string(),
-            record.outcome().to_string(),
+            status(record),
             age(now_unix_ms, record.gtid.began_at().0),
             attempt(record),
             took,
             join(bottlenecks.map(ToString::to_string)),
             join(record.labels().iter().map(ToString::to_string)),
-            cause.map_or_else(String::new, |cause| format!("{}: {}", cause.kind, cause.text)),
+            root_cause(record)
+                .or(cause.map(|cause| format!("{}: {}", cause.kind, cause.text)))
+                .unwrap_or_default(),
         ]
     };
     let header = [
@@ -175,7 +217,7 @@ fn render_list(records: &[HistoryRecord], now_unix_ms: u64) -> String {
     table(&header, records.iter().map(row))
 }
 
-fn render_attempt(record: &HistoryRecord, now_unix_ms: u64) -> String {
+fn render_attempt(record: &HistoryRecord, blockers: &BTreeMap<Gtid, String>, now_unix_ms: u64) -> String {
     let databases: Vec<DatabaseLabel> = record.databases.iter().cloned().map(Into::into).collect();
     let names = DatabaseNames::of(&databases);
     let cause = record
@@ -199,6 +241,7 @@ fn render_attempt(record: &HistoryRecord, now_unix_ms: u64) -> String {
             "labels",
             Some(join(record.labels().iter().map(ToString::to_string))),
         ),
+        ("root cause", root_cause(record)),
         ("cause", cause),
         (
             "initiator's reason",
@@ -218,6 +261,20 @@ fn render_attempt(record: &HistoryRecord, now_unix_ms: u64) -> String {
             lines.push_str(&format!("{name}: {}\n", printable(&value)));
         }
     }
+    for LockWait {
+        database, blocker, ..
+    } in &record.lock_waits
+    {
+        let labels = match blocker {
+            Blocker::Transaction(gtid) => blockers.get(gtid).map_or("", String::as_str),
+            Blocker::Other(_) => "",
+        };
+        let wait = format!(
+            "lock wait: in {}, behind {blocker} {labels}",
+            database.name_or_id()
+        );
+        lines.push_str(&format!("{}\n", printable(wait.trim_end())));
+    }
     match record.timeline() {
         Some(timeline) => {
             let rows = timeline
@@ -235,7 +292,7 @@ fn render_attempt(record: &HistoryRecord, now_unix_ms: u64) -> String {
     let heading = format!(
         "attempt {number}: {} {} after {took}\n",
         record.gtid,
-        record.outcome()
+        status(record)
     );
     lines
         .lines()
@@ -255,6 +312,17 @@ fn span_cells(span: &TimelineSpan, total_us: u64) -> Vec<String> {
         format!("{}{span}", "  ".repeat(usize::from(span.depth))),
         span.error.clone().unwrap_or_default(),
     ]
+}
+
+fn status(record: &HistoryRecord) -> String {
+    record
+        .outcome()
+        .map_or_else(|| "undecided".to_owned(), |outcome| outcome.to_string())
+}
+
+fn root_cause(record: &HistoryRecord) -> Option<String> {
+    let span = record.root_cause()?;
+    Some(format!("{span}: {}", span.error.as_ref()?))
 }
 
 /// Formats the attempt's number, which only its report has.
@@ -283,7 +351,17 @@ fn time_and_age(now_unix_ms: u64, time: UnixMillis) -> String {
 
 impl From<HistoryRecord> for HistoryRow {
     fn from(record: HistoryRecord) -> Self {
-        let (status, total_us) = (record.outcome().to_string(), record.total_us());
+        let (status, total_us) = (status(&record), record.total_us());
+        let root_cause = record.root_cause().cloned().map(Into::into);
+        let lock_wait = |wait: LockWait| LockWaitRow {
+            database: wait.database.into(),
+            blocker: wait.blocker.to_string(),
+            blocker_gtid: match wait.blocker {
+                Blocker::Transaction(gtid) => Some(gtid),
+                Blocker::Other(_) => None,
+            },
+            seen_at_unix_ms: wait.seen_at.0,
+        };
         let pair = |label: &Label| (label.key().to_owned(), label.value().to_owned());
         let report = record.report.map(|report| ReportRow {
             reporter: record.reporter.as_ref().map(ToString::to_string),
@@ -298,7 +376,9 @@ impl From<HistoryRecord> for HistoryRow {
             gtid: record.gtid,
             status,
             began_at_unix_ms: record.gtid.began_at().0,
-            decided_at_unix_ms: record.decided_at.0,
+            decided_at_unix_ms: record.is_decided.then_some(record.recorded_at.0),
+            root_cause,
+            lock_waits: record.lock_waits.into_iter().map(lock_wait).collect(),
             duration_us: record.duration_us,
             total_us,
             cause: record.cause.map(cause),
@@ -354,7 +434,9 @@ mod tests {
             gtid,
             cause: Some(AbortCause::new(AbortKind::Operator, "ada:\tstuck")),
             cause_database: None,
-            decided_at: UnixMillis(67_000),
+            is_decided: true,
+            lock_waits: Vec::new(),
+            recorded_at: UnixMillis(67_000),
             duration_us: 6_000_000,
             databases: Vec::new(),
             next: None,

@@ -3,10 +3,12 @@
 mod forget;
 mod history;
 mod in_doubt;
+mod story;
 
 pub(super) use in_doubt::collect as collect_in_doubt;
 
 use super::client::{self, ClientArgs, OperatorArgs};
+use super::console::SourceArgs;
 use super::databases::{DatabaseLabel, DatabaseNames};
 use super::exit::{CliError, ExitKind};
 use super::output::{Listing, age, now_unix_ms, print, printable, show, table};
@@ -14,6 +16,7 @@ use history::Attempts;
 use serde::Serialize;
 use serde_json::json;
 use std::fmt;
+use synod_console::story::is_branch_of_steps;
 use synod_proto::history::{HistoryFilter, Label};
 use synod_proto::ids::{CallId, ExecutionId, Gtid};
 use synod_proto::session::{
@@ -25,10 +28,13 @@ use synod_proto::wire::MalformedMessage;
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum TxnSubcommand {
-    /// Show a transaction's outcome, and the timeline of each of its attempts. Exits with 7 if it is undecided or has expired.
+    /// Show a transaction's outcome, the timeline of each of its attempts, and its steps and undelivered messages.
+    /// Exits with 7 if it is undecided or has expired.
     Get {
         /// The global transaction id.
         gtid: Gtid,
+        #[command(flatten)]
+        sources: SourceArgs,
         #[command(flatten)]
         client_args: ClientArgs,
     },
@@ -126,6 +132,9 @@ struct TxnBranchRow {
     database: DatabaseLabel,
     delivery: &'static str,
     hazard: Option<String>,
+    /// Whether the branch only confirms steps. Only `synod txn get` finds out.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_for_steps: bool,
 }
 
 #[derive(Serialize)]
@@ -165,7 +174,11 @@ impl fmt::Display for BranchArg {
 
 pub(super) fn run(subcommand: TxnSubcommand) -> Result<ExitKind, CliError> {
     match subcommand {
-        TxnSubcommand::Get { gtid, client_args } => get(gtid, &client_args),
+        TxnSubcommand::Get {
+            gtid,
+            sources,
+            client_args,
+        } => get(gtid, &sources, &client_args),
         TxnSubcommand::List {
             aborted,
             unfinished,
@@ -221,7 +234,7 @@ pub(super) fn run(subcommand: TxnSubcommand) -> Result<ExitKind, CliError> {
     }
 }
 
-fn get(gtid: Gtid, client_args: &ClientArgs) -> Result<ExitKind, CliError> {
+fn get(gtid: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Result<ExitKind, CliError> {
     let status: TransactionStatus =
         client::block_on(client::call_leader(&client_args.endpoints, async |client| {
             let request = v1::OutcomeRequest { gtid: gtid.into() };
@@ -234,20 +247,39 @@ fn get(gtid: Gtid, client_args: &ClientArgs) -> Result<ExitKind, CliError> {
         TransactionStatus::Aborted(_) => Some(Outcome::Aborted),
         TransactionStatus::Undecided | TransactionStatus::Expired => None,
     };
-    let is_undecided = status == TransactionStatus::Undecided;
-    let transaction = transaction(gtid, status, None);
+    let mut transaction = transaction(gtid, status.clone(), None);
     // Print the outcome first, because the history may have to wait for a leader.
     if !client_args.json {
-        print(&render_text(&transaction))?;
+        print(&render_outcome(&transaction))?;
     }
-    let attempts = match is_undecided {
-        true => Attempts::default(),
-        false => Attempts::of(gtid, outcome, client_args),
-    };
+    let mut attempts = Attempts::of(gtid, outcome, client_args);
+    let record = attempts.records.iter().find(|record| record.gtid == gtid);
+    match &status {
+        TransactionStatus::Committed { branches, .. } => {
+            for (index, row) in transaction.branches.iter_mut().enumerate() {
+                row.is_for_steps = is_branch_of_steps(branches, index, record);
+            }
+        }
+        // It is in the history only once it is slow.
+        TransactionStatus::Undecided if record.is_none() => attempts.note = None,
+        _ => {}
+    }
+    let story = client::block_on(async {
+        Ok(story::StoryRows::read(
+            &sources.open(&client_args.endpoints)?,
+            (gtid, outcome),
+            &attempts.records,
+        )
+        .await)
+    })?;
     let mut found = json!(transaction);
+    found["steps"] = json!(story.steps);
+    found["messages"] = json!(story.messages);
+    found["story_notes"] = json!(story.notes);
     found["attempts"] = json!(attempts.rows());
     found["history_note"] = json!(attempts.note);
-    show(client_args.json, &found, &attempts.render(now_unix_ms()))?;
+    let text = render_branches(&transaction) + &story.render() + &attempts.render(now_unix_ms());
+    show(client_args.json, &found, &text)?;
     Ok(outcome.map_or(ExitKind::NoOutcome, |_| ExitKind::Success))
 }
 
@@ -398,6 +430,7 @@ fn branch(status: BranchStatus) -> TxnBranchRow {
         database: status.resource.into(),
         delivery,
         hazard,
+        is_for_steps: false,
     }
 }
 
@@ -409,7 +442,7 @@ fn cause(cause: AbortCause) -> AbortCauseRow {
     }
 }
 
-fn render_text(transaction: &TransactionRow) -> String {
+fn render_outcome(transaction: &TransactionRow) -> String {
     let mut text = format!("{}: {}\n", transaction.gtid, transaction.status);
     if let Some(cause) = &transaction.cause {
         text.push_str(&format!("cause: {}: {}\n", cause.kind, printable(&cause.text)));
@@ -417,6 +450,11 @@ fn render_text(transaction: &TransactionRow) -> String {
     if transaction.read_only_count > 0 {
         text.push_str(&format!("read-only branches: {}\n", transaction.read_only_count));
     }
+    text
+}
+
+fn render_branches(transaction: &TransactionRow) -> String {
+    let mut text = String::new();
     if !transaction.branches.is_empty() {
         let names = DatabaseNames::of(transaction.branches.iter().map(|branch| &branch.database));
         let row = |branch: &TxnBranchRow| {
@@ -424,7 +462,11 @@ fn render_text(transaction: &TransactionRow) -> String {
                 Some(hazard) => format!("{}: {hazard}", branch.delivery),
                 None => branch.delivery.to_owned(),
             };
-            vec![branch.id.to_string(), names.label(&branch.database), delivery]
+            vec![
+                branch.id.to_string(),
+                names.label(&branch.database) + if branch.is_for_steps { " (steps)" } else { "" },
+                delivery,
+            ]
         };
         let rows = transaction.branches.iter().map(row);
         text.push_str(&table(&["BRANCH", "DATABASE", "DELIVERY"], rows));
@@ -461,8 +503,8 @@ mod tests {
         let gtid = Gtid::new(UnixMillis(1_000), [0; 10]);
         let cause = AbortCause::new(synod_proto::session::AbortKind::VotedAbort, "no\n\u{1b}[2Jyes");
         let aborted = transaction(gtid, TransactionStatus::Aborted(cause), Some(2_000));
-        assert_eq!(render_text(&aborted).lines().count(), 2);
-        assert!(!render_text(&aborted).contains('\u{1b}'));
+        assert_eq!(render_outcome(&aborted).lines().count(), 2);
+        assert!(!render_outcome(&aborted).contains('\u{1b}'));
         let listed = render_list(&[aborted], 3_000);
         assert_eq!(listed.lines().count(), 2, "a header and a row");
         assert!(

@@ -1,20 +1,32 @@
 //! The queries and the markup that the list of transactions shares with a transaction's page.
 
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
 use maud::{Markup, html};
 use synod_proto::database::Database;
-use synod_proto::history::{HistoryCoverage, HistoryPage, HistoryQuery, HistoryRecord};
-use synod_proto::ids::Gtid;
-use synod_proto::session::{AbortCause, BranchStatus, CompletionStatus, InDoubtPage, TransactionStatus};
+use synod_proto::environment::WallClock;
+use synod_proto::history::{Blocker, HistoryRecord, LockWait};
+use synod_proto::ids::{Gtid, UnixMillis};
+use synod_proto::limits::MAX_DEADLINE_MS;
+use synod_proto::session::{
+    AbortCause, BranchStatus, CompletionStatus, InDoubtPage, Outcome, TransactionStatus,
+};
 use synod_proto::v1;
 use synod_proto::wire::MalformedMessage;
 
+use super::timeline;
 use crate::poller::{ClusterView, leader_response};
-use crate::widgets::{Tone, ago, badge, query_value};
+use crate::store::{Coverage, HistoryReader, StoreResult};
+use crate::widgets::{Tone, ago, badge, counted, elapsed, notice, prose, query_value};
 
-pub(super) async fn query(cluster: &ClusterView, query: HistoryQuery) -> Result<HistoryPage, String> {
-    let request = v1::ListHistoryRequest::from(query);
-    decode(leader_response(cluster.admin()?.list_history(request)).await?)
-}
+/// A slow transaction reports every second, and the console follows more often. Older news is out of date.
+const MAX_LAG_MS: u64 = 5_000;
+
+/// A lock wait is reported twice per second.
+const MAX_WAIT_REPORT_INTERVAL_MS: u64 = 1_500;
+
+const MAX_GAPS_SHOWN: usize = 3;
 
 pub(super) async fn status(cluster: &ClusterView, gtid: Gtid) -> Result<TransactionStatus, String> {
     let request = v1::OutcomeRequest { gtid: gtid.into() };
@@ -33,29 +45,67 @@ pub(super) async fn in_doubt(
 }
 
 /// Explains which transactions the history cannot contain.
-pub(super) fn limits(coverage: &HistoryCoverage) -> Markup {
+pub(super) fn limits(coverage: &Coverage) -> Markup {
     html! {
-        "Labels and timings come from the leader's history. It is lost when the leader changes, and evicts fast \
-         commits first. A transaction without a branch, call or lock never reaches it. This leader took over "
-        (ago(coverage.since.0)) "."
-        @if let Some(time) = coverage.fast_evicted_up_to {
-            " It has evicted fast commits up to " (ago(time.0)) "."
-        }
-        @if let Some(time) = coverage.notable_evicted_up_to {
-            " It has evicted slow, aborted and retried transactions up to " (ago(time.0)) "."
+        @if let Some(time) = coverage.begins_at { "The history begins " (ago(time.0)) ". " }
+        "It lacks transactions without a branch, call or lock, and the labels of one whose initiator crashed within 1 s."
+    }
+}
+
+/// Warns of the gaps that may hide a transaction which began in this period.
+pub(super) fn gaps(coverage: &Coverage, period: RangeInclusive<UnixMillis>) -> Markup {
+    let latest_decision = period.end().plus(MAX_DEADLINE_MS);
+    let gaps = coverage
+        .gaps
+        .iter()
+        .rev()
+        .filter(|[from, to]| to >= period.start() && *from <= latest_decision);
+    let gaps = Vec::from_iter(gaps);
+    let is_behind =
+        coverage.ends_at.plus(MAX_LAG_MS) < WallClock::system().now() && coverage.ends_at <= latest_decision;
+    html! {
+        @if is_behind || !gaps.is_empty() {
+            div id="gaps" { (notice(Tone::Neutral, &html! {
+                strong { "The history has gaps" }
+                @if is_behind {
+                    p { @match coverage.begins_at {
+                        Some(_) => { "It ends " (ago(coverage.ends_at.0)) ": the console cannot reach a leader, or is catching up." }
+                        None => { "The console has not reached a leader yet." }
+                    } }
+                }
+                @for [from, to] in gaps.iter().take(MAX_GAPS_SHOWN) {
+                    p { "Transactions may be missing for " (elapsed(to.0.saturating_sub(from.0).saturating_mul(1000))) ", up to " (ago(to.0)) "." }
+                }
+                @if gaps.len() > MAX_GAPS_SHOWN { p { "And " (counted((gaps.len() - MAX_GAPS_SHOWN) as u64, "earlier gap")) "." } }
+                @if !gaps.is_empty() { p.muted { "A gap is the time around a change of leader, or a time when the console was down for longer than the leader remembers." } }
+            })) }
         }
     }
 }
 
-/// Renders the state in the outcome table or, once that has expired, the one in the history.
+/// Returns the outcome in the outcome table or, once that has expired, the one in the history.
+pub(super) fn outcome(status: Option<&TransactionStatus>, record: Option<&HistoryRecord>) -> Option<Outcome> {
+    match status {
+        Some(TransactionStatus::Committed { .. }) => Some(Outcome::Committed),
+        Some(TransactionStatus::Aborted(_)) => Some(Outcome::Aborted),
+        _ => record?.outcome(),
+    }
+}
+
+/// Returns whether a transaction without an outcome has reported its progress just now.
+pub(super) fn is_running(record: &HistoryRecord) -> bool {
+    !record.is_decided && WallClock::system().now() <= record.recorded_at.plus(MAX_LAG_MS)
+}
+
 pub(super) fn status_badge(status: Option<&TransactionStatus>, record: Option<&HistoryRecord>) -> Markup {
-    match (status, record) {
+    match (status, outcome(status, record)) {
         (Some(TransactionStatus::Committed { branches, .. }), _) => delivery_badge(branches),
-        (Some(TransactionStatus::Aborted(_)), _) => badge(Tone::Critical, "Aborted"),
-        (_, Some(record)) if record.cause.is_some() => badge(Tone::Critical, "Aborted"),
-        (_, Some(_)) => badge(Tone::Good, "Committed"),
-        (Some(TransactionStatus::Undecided), None) => badge(Tone::Warning, "Undecided"),
-        (_, None) => badge(Tone::Neutral, "Expired"),
+        (_, Some(Outcome::Committed)) => badge(Tone::Good, "Committed"),
+        (_, Some(Outcome::Aborted)) => badge(Tone::Critical, "Aborted"),
+        _ if record.is_some_and(is_running) => badge(Tone::Accent, "Running"),
+        (Some(TransactionStatus::Undecided), _) => badge(Tone::Warning, "Undecided"),
+        (Some(_), _) => badge(Tone::Neutral, "Expired"),
+        (None, _) => badge(Tone::Neutral, "Unknown"),
     }
 }
 
@@ -85,13 +135,64 @@ pub(super) fn abort_cause<'a>(
     }
 }
 
-/// Describes who or what aborted a transaction.
-pub(super) fn abort_summary(cause: &AbortCause, record: Option<&HistoryRecord>) -> String {
+/// Says why a transaction aborted, in a title and a message. If a call failed, that is the failure at its root.
+pub(super) fn abort_summary<'a>(
+    cause: &'a AbortCause,
+    record: Option<&'a HistoryRecord>,
+) -> (String, &'a str) {
+    if let Some(span) = record.and_then(HistoryRecord::root_cause) {
+        let title = format!("{} {} failed", timeline::title(span.kind), span.name);
+        return (title, span.error.as_deref().unwrap_or_default());
+    }
     let summary = cause.kind.summary();
     match record.and_then(|record| record.cause_database.as_ref()) {
-        Some(database) => format!("{summary} in {}", database.name_or_id()),
-        None => summary.to_owned(),
+        Some(database) => (format!("{summary} in {}", database.name_or_id()), &cause.text),
+        None => (summary.to_owned(), &cause.text),
     }
+}
+
+pub(super) fn abort_line(cause: &AbortCause, record: Option<&HistoryRecord>) -> Markup {
+    let (title, message) = abort_summary(cause, record);
+    html! { (title) @if !message.is_empty() { ": " (message) } }
+}
+
+/// A record of each transaction that has blocked another, if the history has one.
+pub(super) struct Blockers(BTreeMap<Gtid, HistoryRecord>);
+
+impl Blockers {
+    pub(super) fn of<'a>(
+        reader: &HistoryReader,
+        records: impl Iterator<Item = &'a HistoryRecord>,
+    ) -> StoreResult<Self> {
+        let mut blockers = BTreeMap::new();
+        for wait in records.flat_map(|record| &record.lock_waits) {
+            if let Blocker::Transaction(gtid) = wait.blocker {
+                blockers.extend(reader.get(gtid)?.into_iter().next().map(|record| (gtid, record)));
+            }
+        }
+        Ok(Self(blockers))
+    }
+
+    /// Says behind whom a transaction has waited.
+    pub(super) fn explain(&self, record: &HistoryRecord, wait: &LockWait) -> Markup {
+        let is_current =
+            is_running(record) && record.recorded_at <= wait.seen_at.plus(MAX_WAIT_REPORT_INTERVAL_MS);
+        html! {
+            @if is_current { "Waiting" } @else { "Waited" } " for a lock in " (wait.database.name_or_id()) ", behind "
+            @match &wait.blocker {
+                Blocker::Transaction(gtid) if *gtid == record.gtid => { "another of its own branches" }
+                Blocker::Transaction(gtid) => {
+                    "the transaction " (link(*gtid)) " " @if let Some(blocker) = self.0.get(gtid) { (labels(blocker)) }
+                }
+                Blocker::Other(text) => { (prose(text)) }
+            }
+        }
+    }
+}
+
+pub(super) fn link(gtid: Gtid) -> Markup {
+    let gtid = gtid.to_string();
+    html! { a href={ "/transactions/" (gtid) } { code { (gtid) } } }
 }
 
 /// Renders a record's labels, each as a link that searches for it.
@@ -110,6 +211,11 @@ pub(super) fn labels(record: &HistoryRecord) -> Markup {
     }
 }
 
+/// Renders a duration of the record, which is a lower bound if the history lacks the decision.
+pub(super) fn duration(record: &HistoryRecord, duration_us: u64) -> Markup {
+    html! { @if !record.is_decided { "≥ " } (elapsed(duration_us)) }
+}
+
 /// Lists the databases that a transaction used.
 pub(super) fn databases(status: Option<&TransactionStatus>, record: Option<&HistoryRecord>) -> String {
     let reported = record.iter().flat_map(|record| &record.databases);
@@ -122,7 +228,7 @@ pub(super) fn databases(status: Option<&TransactionStatus>, record: Option<&Hist
     names.join(", ")
 }
 
-pub(super) fn decode<T>(message: impl TryInto<T, Error = MalformedMessage>) -> Result<T, String> {
+pub(crate) fn decode<T>(message: impl TryInto<T, Error = MalformedMessage>) -> Result<T, String> {
     message.try_into().map_err(|malformed| {
         format!("cannot decode the coordinator's response: {malformed}; use the same version for client and server")
     })

@@ -6,6 +6,7 @@ mod history;
 pub(crate) mod locks;
 pub(crate) mod outboxes;
 pub(crate) mod overview;
+mod story;
 mod timeline;
 pub(crate) mod transaction;
 pub(crate) mod transactions;
@@ -16,6 +17,8 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse as _, Response};
 use maud::{Markup, html};
+
+pub(crate) use history::decode;
 
 use crate::widgets::empty;
 use crate::{ConsoleState, layout};

@@ -8,9 +8,10 @@ use futures::future::join_all;
 use maud::{Markup, html};
 use synod_proto::v1;
 
-use super::{PAGE_SIZE, respond};
+use super::{PAGE_SIZE, history, respond};
 use crate::commands::{action, command};
-use crate::outbox::OutboxSource;
+use crate::outbox::{OutboxSource, parse_gtid};
+use crate::story::message_title;
 use crate::text::{duration, queue_notes};
 use crate::widgets::{
     Column, Row, Tone, ago, badge, card, empty, failure, highlighted, number, prose, query_value, sentence,
@@ -18,9 +19,12 @@ use crate::widgets::{
 };
 use crate::{ConsoleState, layout};
 
+/// A longer body is cut off.
+const MAX_BODY_BYTES: usize = 2 << 10;
+
 pub(crate) async fn page(State(console): State<Arc<ConsoleState>>) -> Response {
     let cluster = console.poller.cluster().await;
-    let sources = join_all(console.outboxes.iter().map(source)).await;
+    let sources = join_all(console.outboxes.iter().map(|one| source(&console, one))).await;
     let body = html! {
         @for source in &sources { (source) }
         @if sources.is_empty() {
@@ -41,8 +45,8 @@ pub(crate) async fn page(State(console): State<Arc<ConsoleState>>) -> Response {
     ))
 }
 
-async fn source(source: &OutboxSource) -> Markup {
-    match tokio::try_join!(side(source, false), side(source, true)) {
+async fn source(console: &ConsoleState, source: &OutboxSource) -> Markup {
+    match tokio::try_join!(side(console, source, false), side(console, source, true)) {
         Ok((outbox, inbox)) => html! { (outbox) (inbox) },
         Err(error) => {
             let id = format!("outbox-{}", query_value(&source.name));
@@ -52,7 +56,7 @@ async fn source(source: &OutboxSource) -> Markup {
 }
 
 /// Renders a database's outbox, or the messages that its inboxes have parked.
-async fn side(source: &OutboxSource, is_inbox: bool) -> Result<Markup, String> {
+async fn side(console: &ConsoleState, source: &OutboxSource, is_inbox: bool) -> Result<Markup, String> {
     let queues = source.queues(is_inbox).await?;
     let dead_count: u64 = queues.iter().map(|queue| queue.dead_count).sum();
     let dead_letters = match dead_count {
@@ -92,14 +96,19 @@ async fn side(source: &OutboxSource, is_inbox: bool) -> Result<Markup, String> {
         Column::Number("Attempts"),
         Column::Number("Published"),
     ];
-    let rows = dead_letters
-        .iter()
-        .map(|message| dead_letter_row(&id, source, subcommand, message));
+    let mut rows = Vec::new();
+    for message in &dead_letters {
+        rows.push(dead_letter_row(
+            &id,
+            message,
+            &message_detail(console, source, is_inbox, message).await,
+        ));
+    }
     let list = source
         .flags
         .complete(&format!("synod {subcommand} list --state dead"));
     let dead_letter_table = html! {
-        (table(dead_letter_columns, rows))
+        (table(dead_letter_columns, rows.into_iter()))
         @if dead_count > PAGE_SIZE.into() {
             p.footnote { (prose(&format!("These are the oldest of {}: `{list}` lists more.", number(dead_count)))) }
         }
@@ -141,25 +150,9 @@ fn queue_row(card_id: &str, queue: &v1::QueueStatus, is_inbox: bool) -> Row<7> {
     }
 }
 
-fn dead_letter_row(
-    card_id: &str,
-    source: &OutboxSource,
-    subcommand: &str,
-    message: &v1::StoredMessage,
-) -> Row<6> {
-    // Messages from different producers can have the same id.
-    let sequence = message.sequence.to_string();
-    let options = [
-        ("sequence", Some(sequence.as_str())),
-        ("consumer", Some(message.consumer.as_str())),
-    ];
-    let line = |change: &str| {
-        source
-            .flags
-            .action(&format!("{subcommand} {change}"), &message.id, &options)
-    };
+fn dead_letter_row(card_id: &str, message: &v1::StoredMessage, detail: &Markup) -> Row<6> {
     Row {
-        id: format!("{card_id}/{sequence}"),
+        id: format!("{card_id}/{}", message.sequence),
         cells: [
             html! { code { (message.id) } },
             html! { (message.consumer) },
@@ -169,12 +162,50 @@ fn dead_letter_row(
             html! { @if let Some(unix_ms) = message.time_unix_ms { (ago(unix_ms)) } },
         ],
         detail: html! {
-            p.toned.critical { (message.reason) }
-            details {
-                summary { "Requeue or discard" }
-                (action("Retries the message, once the cause is fixed.", &line("requeue")))
-                (action("Deletes the message, which unblocks the later messages of its key.", &line("discard")))
+            @if let Some(gtid) = message.gtid.as_deref().and_then(parse_gtid) {
+                p { "This is " (message_title(message)) ", from the transaction " (history::link(gtid)) }
             }
+            (detail)
         },
+    }
+}
+
+/// Renders why a message has failed and, for a dead letter, what an operator can do.
+pub(super) async fn message_detail(
+    console: &ConsoleState,
+    source: &OutboxSource,
+    is_inbox: bool,
+    message: &v1::StoredMessage,
+) -> Markup {
+    if message.state != "dead" {
+        return html! { @if !message.reason.is_empty() { p.muted { "Attempt " (message.attempt_count) " failed: " (message.reason) } } };
+    }
+    // Messages from different producers can have the same id.
+    let sequence = message.sequence.to_string();
+    let options = [
+        ("sequence", Some(sequence.as_str())),
+        ("consumer", Some(message.consumer.as_str())),
+    ];
+    let subcommand = if is_inbox { "inbox" } else { "outbox" };
+    let line = |change: &str| {
+        source
+            .flags
+            .action(&format!("{subcommand} {change}"), &message.id, &options)
+    };
+    html! {
+        p.toned.critical { (message.reason) }
+        @if console.shows_bodies {
+            details { summary { "Body" } @match source.content(is_inbox, message).await {
+                Ok(v1::MessageContent { body, .. }) => {
+                    code { (String::from_utf8_lossy(&body[..body.len().min(MAX_BODY_BYTES)])) @if body.len() > MAX_BODY_BYTES { "…" } }
+                }
+                Err(error) => { p.muted { (sentence(&error)) } }
+            } }
+        }
+        details {
+            summary { "Requeue or discard" }
+            (action("Retries the message, once the cause is fixed.", &line("requeue")))
+            (action("Deletes the message, which unblocks the later messages of its key.", &line("discard")))
+        }
     }
 }

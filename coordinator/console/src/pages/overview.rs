@@ -9,6 +9,7 @@ use synod_proto::environment::WallClock;
 use synod_proto::v1::{DatabaseStatus, StatusResponse};
 
 use super::respond;
+use super::transactions::{Selection, search_form};
 use crate::chart::charts;
 use crate::commands::{ConnectionFlags, action, command};
 use crate::health::{Health, is_stalled};
@@ -33,7 +34,12 @@ pub(crate) async fn page(State(console): State<Arc<ConsoleState>>) -> Response {
     let cluster = console.poller.cluster().await;
     let health = Health::of(&cluster);
     let body = html! {
-        div id="health" role="status" { (notice(health.tone, &html! { p { (prose(&health.sentence)) } })) }
+        div id="health" role="status" { (notice(health.tone, &html! {
+            @for statement in &health.statements {
+                p { (prose(&sentence(&statement.text))) @if let Some((title, path)) = &statement.link { " " a href=(path) { (title) } } }
+            }
+        })) }
+        div.toolbar id="toolbar" { (search_form(&Selection::default())) }
         (warnings(&cluster, &console.flags))
         (charts(&cluster.samples))
         (replicas(&cluster))

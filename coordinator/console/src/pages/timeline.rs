@@ -1,11 +1,11 @@
 //! Timelines of a transaction's spans, and of the attempts of a request.
 
 use maud::{Markup, html};
-use synod_proto::history::{HistoryRecord, NO_REPORT, SLOW_US, SpanKind, TimelineSpan};
+use synod_proto::history::{HistoryRecord, NO_REPORT, SpanKind, TimelineSpan};
 use synod_proto::ids::Gtid;
 
-use super::history::abort_summary;
-use crate::widgets::{Tone, counted, elapsed, sentence};
+use super::history::abort_line;
+use crate::widgets::{Tone, ago, counted, elapsed, sentence};
 
 /// Deeper spans are indented no further.
 const MAX_INDENT: u8 = 4;
@@ -34,6 +34,8 @@ pub(super) fn spans(record: &HistoryRecord) -> Markup {
         }
         @if record.report.is_none() {
             p.footnote { (sentence(NO_REPORT)) }
+        } @else if !record.is_decided {
+            p.footnote { "The timeline ends with the last report of progress, " (ago(record.recorded_at.0)) "." }
         } @else if omitted_count > 0 {
             p.footnote { "The report omits " (counted(omitted_count.into(), "short span")) "." }
         }
@@ -63,11 +65,11 @@ pub(super) fn attempts(attempts: &[HistoryRecord], current: Gtid) -> Markup {
                 div.span.(outcome_tone(record)) {
                     div {
                         @if record.gtid == current { strong { (title) } } @else { a href={ "/transactions/" (record.gtid.to_string()) } { (title) } }
-                        span.muted { " " (record.outcome().to_string()) }
+                        span.muted { " " (record.outcome().map_or_else(|| "undecided".to_owned(), |outcome| outcome.to_string())) }
                     }
                     (bar(start_us(record), record.duration_us, total_us))
                     @if let Some(cause) = &record.cause {
-                        p { (abort_summary(cause, Some(record))) @if !cause.text.is_empty() { ": " (cause.text) } }
+                        p { (abort_line(cause, Some(record))) }
                     }
                 }
             }
@@ -77,7 +79,7 @@ pub(super) fn attempts(attempts: &[HistoryRecord], current: Gtid) -> Markup {
 
 /// Says where most of a request's time went, if it was slow.
 pub(super) fn bottleneck(record: &HistoryRecord) -> Option<String> {
-    let report = record.report.as_ref().filter(|_| record.total_us() >= SLOW_US)?;
+    let report = record.report.as_ref().filter(|_| record.is_slow())?;
     if report.earlier_attempts_us > record.duration_us {
         return Some(format!(
             "Earlier attempts took {}",
@@ -96,11 +98,13 @@ pub(super) fn bottleneck(record: &HistoryRecord) -> Option<String> {
 }
 
 /// Returns the words that precede the name of a span's database or target.
-fn title(kind: SpanKind) -> &'static str {
+pub(super) fn title(kind: SpanKind) -> &'static str {
     match kind {
         SpanKind::Branch => "Branch in",
         SpanKind::SharedBranch => "Shared branch in",
         SpanKind::Prepare => "Prepare in",
+        SpanKind::PrepareSteps => "Prepare of the steps' branch in",
+        SpanKind::Try => "Try of the step",
         SpanKind::Call => "Call",
         SpanKind::LeaderWait => "Waiting for a leader",
         SpanKind::Decision => "Decision",
@@ -110,16 +114,19 @@ fn title(kind: SpanKind) -> &'static str {
 fn span_tone(span: &TimelineSpan) -> Tone {
     match span.kind {
         _ if span.error.is_some() => Tone::Critical,
-        SpanKind::Branch | SpanKind::SharedBranch | SpanKind::Prepare => Tone::Accent,
+        SpanKind::Branch | SpanKind::SharedBranch | SpanKind::Prepare | SpanKind::PrepareSteps => {
+            Tone::Accent
+        }
         SpanKind::LeaderWait => Tone::Warning,
-        SpanKind::Call | SpanKind::Decision => Tone::Neutral,
+        SpanKind::Call | SpanKind::Try | SpanKind::Decision => Tone::Neutral,
     }
 }
 
 fn outcome_tone(record: &HistoryRecord) -> Tone {
     match record.cause {
         Some(_) => Tone::Critical,
-        None => Tone::Good,
+        None if record.is_decided => Tone::Good,
+        None => Tone::Accent,
     }
 }
 

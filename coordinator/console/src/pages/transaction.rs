@@ -1,19 +1,22 @@
 //! The page of one transaction: its outcome and cause, where its time went, and what it is waiting for.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::extract::{Path, State};
 use axum::response::Response;
 use maud::{Markup, html};
-use synod_proto::history::{HistoryQuery, HistoryRecord};
+use synod_proto::history::HistoryRecord;
 use synod_proto::ids::Gtid;
 use synod_proto::session::{BranchStatus, CompletionStatus, InDoubtState, TransactionStatus};
 
-use super::{history, not_found, respond, timeline};
+use super::history::{self, Blockers};
+use super::{not_found, respond, story, timeline};
 use crate::commands::{ConnectionFlags, action};
 use crate::health::is_stalled;
 use crate::poller::ClusterView;
-use crate::widgets::{Column, Row, Tone, ago, badge, card, counted, elapsed, failure, notice, table};
+use crate::story::{Story, is_branch_of_steps, message_title};
+use crate::widgets::{Column, Row, Tone, ago, badge, card, counted, failure, notice, sentence, table};
 use crate::{ConsoleState, layout};
 
 /// Number of in-doubt transactions that are searched for an undecided one. It is the RPC's largest page.
@@ -24,7 +27,7 @@ pub(crate) async fn page(State(console): State<Arc<ConsoleState>>, Path(gtid): P
         return not_found(State(console)).await;
     };
     let cluster = console.poller.cluster().await;
-    let details = details(&cluster, &console.flags, gtid).await;
+    let details = details(&console, &cluster, gtid).await;
     let (status, body) = details.unwrap_or_else(|error| (html! {}, failure("the transaction", &error)));
     let content = html! {
         header {
@@ -36,91 +39,162 @@ pub(crate) async fn page(State(console): State<Arc<ConsoleState>>, Path(gtid): P
     respond(layout::TRANSACTIONS.document(&cluster, &format!("Transaction {gtid}"), &content))
 }
 
-/// Returns the badge for the title, and the rest of the page.
+/// Returns the badges for the title, and the rest of the page.
 async fn details(
+    console: &ConsoleState,
     cluster: &ClusterView,
-    flags: &ConnectionFlags,
     gtid: Gtid,
 ) -> Result<(Markup, Markup), String> {
-    let status = history::status(cluster, gtid).await?;
-    let page = history::query(cluster, HistoryQuery::Attempts(gtid)).await?;
+    // The history is shown even while the coordinator is unavailable.
+    let current = history::status(cluster, gtid).await;
+    let status = current.as_ref().ok();
+    let reading = console.read_history(move |reader| {
+        let attempts = reader.attempts(gtid)?;
+        Ok((Blockers::of(reader, attempts.iter())?, attempts))
+    });
+    let ((blockers, attempts), coverage) = (reading.await?, console.history.coverage());
     // There is one record for each identity that has reported on the transaction.
-    let records: Vec<_> = page.records.iter().filter(|record| record.gtid == gtid).collect();
+    let records: Vec<_> = attempts.iter().filter(|record| record.gtid == gtid).collect();
     let record = records.first().copied();
-    let progress = match &status {
-        TransactionStatus::Committed {
+    let stories = Story::read_request(
+        &console.outboxes,
+        gtid,
+        history::outcome(status, record),
+        &attempts,
+    )
+    .await;
+    let dead_letters = Vec::from_iter(stories.iter().flat_map(|(_, story)| story.dead_letters()));
+    let progress = match status {
+        Some(TransactionStatus::Committed {
             branches,
             read_only_count,
-        } => deliveries(cluster, flags, gtid, branches, *read_only_count),
-        TransactionStatus::Undecided => undecided(cluster, flags, gtid).await?,
-        TransactionStatus::Aborted(_) | TransactionStatus::Expired => html! {},
+        }) => deliveries(
+            cluster,
+            &console.flags,
+            (gtid, record),
+            branches,
+            *read_only_count,
+        ),
+        Some(TransactionStatus::Undecided) => {
+            let card = undecided(cluster, &console.flags, gtid, record).await;
+            card.unwrap_or_else(|error| failure("the prepared branches", &error))
+        }
+        _ => html! {},
     };
-    let is_missing = |gtid| page.records.iter().all(|record| record.gtid != gtid);
-    let missing = |title| html! { div.empty { h3 { (title) } p { (history::limits(&page.coverage)) } } };
+    let is_missing = |gtid| attempts.iter().all(|record| record.gtid != gtid);
+    let missing = |title| html! { div.empty { h3 { (title) } p { (history::limits(&coverage)) } } };
     let body = html! {
+        @if let Err(error) = &current { (failure("the transaction's current state", error)) }
         @if records.len() > 1 {
             (notice(Tone::Warning, &html! {
                 strong { "Several identities reported on this transaction" }
                 p { "Only one of them began it. Each report follows, with its sender's name on the timeline." }
             }))
         }
+        @for message in &dead_letters {
+            (notice(Tone::Critical, &html! {
+                strong { (sentence(&format!("{} is a dead letter", message_title(message))).trim_end_matches('.')) }
+                p { (message.reason) }
+            }))
+        }
         @for (index, record) in records.iter().enumerate() {
             @let reporter = record.reporter.as_ref().map_or("", |reporter| reporter.as_str());
-            (explanation(&status, Some(record)))
-            section.card id={ "facts-" (index) } { (facts(gtid, &status, Some(record))) }
+            (explanation(status, Some(record), &lock_waits(&attempts, gtid, &blockers)))
+            section.card id={ "facts-" (index) } { (facts(gtid, status, Some(record))) }
             (card(&format!("timeline-{index}"), "Timeline", reporter, &timeline::spans(record)))
         }
         @if records.is_empty() {
-            (explanation(&status, None))
-            section.card id="facts" { (facts(gtid, &status, None)) }
-            @if status != TransactionStatus::Undecided {
+            (explanation(status, None, &html! {}))
+            section.card id="facts" { (facts(gtid, status, None)) }
+            @if status != Some(&TransactionStatus::Undecided) {
                 (card("timeline", "Timeline", "", &missing("This transaction is not in the history")))
             }
         }
-        @if page.records.len() > records.len() {
-            (card("attempts", "Attempts", "Each attempt is a transaction of its own", &timeline::attempts(&page.records, gtid)))
+        @if record.is_none_or(|record| !record.is_decided) { (history::gaps(&coverage, gtid.began_at()..=gtid.began_at())) }
+        (story::cards(console, &stories, &attempts).await)
+        @if attempts.len() > records.len() {
+            (card("attempts", "Attempts", "Each attempt is a transaction of its own", &timeline::attempts(&attempts, gtid)))
         }
-        @if page.records.iter().filter_map(HistoryRecord::previous).any(is_missing) {
+        @if attempts.iter().filter_map(HistoryRecord::previous).any(is_missing) {
             (card("earlier", "Earlier attempts", "", &missing("An earlier attempt is not in the history")))
         }
         (progress)
     };
-    Ok((history::status_badge(Some(&status), record), body))
+    let badges = html! {
+        (history::status_badge(status, record))
+        @if !dead_letters.is_empty() { (badge(Tone::Critical, "Dead letter")) }
+    };
+    Ok((badges, body))
+}
+
+/// Names each blocker of the request once, with the latest attempt that it blocked.
+fn lock_waits(attempts: &[HistoryRecord], current: Gtid, blockers: &Blockers) -> Markup {
+    let waits = attempts
+        .iter()
+        .flat_map(|record| record.lock_waits.iter().map(move |wait| (record, wait)));
+    let mut seen = BTreeSet::new();
+    let waits = Vec::from_iter(
+        waits
+            .rev()
+            .filter(|(_, wait)| seen.insert((wait.database.id, &wait.blocker))),
+    );
+    html! {
+        @if !waits.is_empty() {
+            div id="lock-waits" { (notice(Tone::Warning, &html! {
+                strong { "Blocked by a lock" }
+                @for (record, wait) in waits {
+                    p {
+                        @if let Some(report) = record.report.as_ref().filter(|_| record.gtid != current) {
+                            span.muted { "Attempt " (report.attempt) ": " }
+                        }
+                        (blockers.explain(record, wait))
+                    }
+                }
+            })) }
+        }
+    }
 }
 
 /// Says why the transaction aborted, and why it was slow.
-fn explanation(status: &TransactionStatus, record: Option<&HistoryRecord>) -> Markup {
+fn explanation(
+    status: Option<&TransactionStatus>,
+    record: Option<&HistoryRecord>,
+    lock_waits: &Markup,
+) -> Markup {
     let reason = record
         .and_then(|record| record.report.as_ref())
         .map_or("", |report| report.abort_reason.as_str());
     html! {
-        @if let Some(cause) = history::abort_cause(Some(status), record) {
+        @if let Some(cause) = history::abort_cause(status, record) {
+            @let (title, message) = history::abort_summary(cause, record);
             (notice(Tone::Critical, &html! {
-                strong { (history::abort_summary(cause, record)) }
-                @if !cause.text.is_empty() { p { (cause.text) } }
-                @if !cause.text.contains(reason) { p { "The initiator reported: " (reason) } }
+                strong { (title) }
+                @if !message.is_empty() { p { (message) } }
+                @if !message.contains(reason) { p.muted { "The initiator reported: " (reason) } }
             }))
         }
-        @if let Some(bottleneck) = record.and_then(timeline::bottleneck) {
+        (lock_waits)
+        @if let Some(bottleneck) = record.filter(|one| one.is_decided && one.lock_waits.is_empty()).and_then(timeline::bottleneck) {
             (notice(Tone::Warning, &html! { strong { "This transaction was slow" } p { (bottleneck) "." } }))
         }
-        @if *status == TransactionStatus::Expired && record.is_none() {
+        @if status == Some(&TransactionStatus::Expired) && history::outcome(status, record).is_none() {
             (notice(Tone::Neutral, &html! {
                 strong { "The outcome is no longer known" }
                 p { "The coordinator keeps an outcome for ten minutes by default, or until every database has acknowledged it." }
+                @if record.is_some() { p { "Unless the history has a gap at that time, its initiator stopped, and it was rolled back." } }
             }))
         }
     }
 }
 
-fn facts(gtid: Gtid, status: &TransactionStatus, record: Option<&HistoryRecord>) -> Markup {
+fn facts(gtid: Gtid, status: Option<&TransactionStatus>, record: Option<&HistoryRecord>) -> Markup {
     let report = record.and_then(|record| record.report.as_ref());
     let retried = record.filter(|record| record.total_us() > record.duration_us);
     let facts = [
         ("Began", ago(gtid.began_at().0)),
         (
             "Duration",
-            html! { @if let Some(record) = record { (elapsed(record.duration_us)) } },
+            html! { @if let Some(record) = record { (history::duration(record, record.duration_us)) } },
         ),
         (
             "Attempt",
@@ -128,9 +202,9 @@ fn facts(gtid: Gtid, status: &TransactionStatus, record: Option<&HistoryRecord>)
         ),
         (
             "With earlier attempts",
-            html! { @if let Some(record) = retried { (elapsed(record.total_us())) } },
+            html! { @if let Some(record) = retried { (history::duration(record, record.total_us())) } },
         ),
-        ("Databases", html! { (history::databases(Some(status), record)) }),
+        ("Databases", html! { (history::databases(status, record)) }),
         ("Labels", record.map_or_else(|| html! {}, history::labels)),
     ];
     html! {
@@ -142,14 +216,17 @@ fn facts(gtid: Gtid, status: &TransactionStatus, record: Option<&HistoryRecord>)
 fn deliveries(
     cluster: &ClusterView,
     flags: &ConnectionFlags,
-    gtid: Gtid,
+    (gtid, record): (Gtid, Option<&HistoryRecord>),
     branches: &[BranchStatus],
     read_only_count: u32,
 ) -> Markup {
     let row = |(index, branch): (usize, &BranchStatus)| Row {
         id: format!("branch-{index}"),
         cells: [
-            html! { strong { (branch.resource.name_or_id()) } },
+            html! {
+                strong { (branch.resource.name_or_id()) }
+                @if is_branch_of_steps(branches, index, record) { span.muted { " · the steps' own branch" } }
+            },
             html! { code.muted { (branch.resource.id.to_string()) } },
             match branch.completion {
                 CompletionStatus::Pending => badge(Tone::Warning, "Pending"),
@@ -175,7 +252,10 @@ fn deliveries(
     };
     let caption = match read_only_count {
         0 => String::new(),
-        count => format!("Besides {}", counted(count.into(), "read-only vote")),
+        count => format!(
+            "Besides {}: calls without a branch, or steps that another branch confirms",
+            counted(count.into(), "read-only vote")
+        ),
     };
     let columns = [
         Column::Text("Database"),
@@ -215,7 +295,12 @@ pub(super) fn waiting_reason(cluster: &ClusterView, branch: &BranchStatus) -> Op
     }
 }
 
-async fn undecided(cluster: &ClusterView, flags: &ConnectionFlags, gtid: Gtid) -> Result<Markup, String> {
+async fn undecided(
+    cluster: &ClusterView,
+    flags: &ConnectionFlags,
+    gtid: Gtid,
+    record: Option<&HistoryRecord>,
+) -> Result<Markup, String> {
     // The list is in gtid order, which is the order of the begin.
     let earlier = Gtid::new(gtid.began_at().minus(1), [0xff; 10]);
     let page = history::in_doubt(cluster, Some(earlier), IN_DOUBT_SEARCH_COUNT).await?;
@@ -233,9 +318,13 @@ async fn undecided(cluster: &ClusterView, flags: &ConnectionFlags, gtid: Gtid) -
     };
     let body = html! {
         div.actions {
-            @if waiting.is_empty() {
-                p { "The transaction may still be running, or it never reached the coordinator." }
-            } @else {
+            @match record {
+                Some(record) if history::is_running(record) => { p { "The transaction is still running." } }
+                Some(record) => { p { "It last reported its progress " (ago(record.recorded_at.0)) ", so its initiator has probably stopped." } }
+                None if waiting.is_empty() => { p { "The transaction may still be running, or it never reached the coordinator." } }
+                None => {}
+            }
+            @if !waiting.is_empty() {
                 p { "Prepared branches are waiting for the outcome in " strong { (waiting.join(", ")) } "." }
             }
             @if page.restore.is_some() {

@@ -1,30 +1,27 @@
 //! The list of transactions, with its search and filters.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::extract::{Query, State};
 use axum::response::{IntoResponse as _, Redirect, Response};
-use futures::future::try_join_all;
+use futures::future::join_all;
 use maud::{Markup, html};
-use synod_proto::history::{HistoryFilter, HistoryQuery, HistoryRecord, Label, SLOW_US};
-use synod_proto::ids::Gtid;
-use synod_proto::session::{InDoubtState, InDoubtTransaction, TransactionStatus, TransactionSummary};
-use synod_proto::v1;
+use synod_proto::history::{HistoryFilter, HistoryRecord, Label};
+use synod_proto::ids::{Gtid, UnixMillis};
+use synod_proto::session::{InDoubtState, InDoubtTransaction, TransactionStatus};
 
-use super::history::{self, decode};
+use super::history::{self, Blockers, link};
 use super::transaction::waiting_reason;
 use super::{PAGE_SIZE, respond, timeline};
-use crate::poller::{ClusterView, leader_response};
-use crate::widgets::{
-    Column, Row, Tone, ago, badge, counted, elapsed, empty, failure, icon, query_value, table,
-};
+use crate::poller::ClusterView;
+use crate::store::Search;
+use crate::widgets::{Column, Row, Tone, ago, badge, counted, failure, icon, query_value, table};
 use crate::{ConsoleState, layout};
 
 #[derive(Clone, Default, serde::Deserialize)]
 #[serde(default)]
 pub(crate) struct Selection {
-    /// A gtid, or a label as `KEY=VALUE`.
+    /// A gtid, a label as `KEY=VALUE`, or the value of any label.
     search: String,
     filter: Filter,
     /// The last gtid of the previous page.
@@ -39,24 +36,6 @@ enum Filter {
     Aborted,
     Slow,
     InDoubt,
-}
-
-/// What the outcome table and the history know of a transaction. Either may have dropped it.
-#[derive(Default)]
-struct TransactionView {
-    status: Option<TransactionStatus>,
-    /// One for each identity that has reported on the transaction.
-    records: Vec<HistoryRecord>,
-}
-
-impl TransactionView {
-    /// Looks up a commit that was found only in the history, which does not know whether it has been delivered.
-    async fn load_delivery(&mut self, cluster: &ClusterView, gtid: Gtid) -> Result<(), String> {
-        if self.status.is_none() && self.records.iter().any(|record| record.cause.is_none()) {
-            self.status = Some(history::status(cluster, gtid).await?);
-        }
-        Ok(())
-    }
 }
 
 impl Filter {
@@ -92,27 +71,38 @@ pub(crate) async fn page(
 ) -> Response {
     let search = selection.search.trim();
     if let Ok(gtid) = search.parse::<Gtid>() {
-        return Redirect::to(&format!("/transactions/{gtid}")).into_response();
+        // An order's id may be a UUID of the same version.
+        let by_label = Search {
+            label: Some((search.to_owned(), None)),
+            filter: HistoryFilter::All,
+            after: None,
+        };
+        let found = console
+            .read_history(move |reader| reader.search(&by_label, 1))
+            .await;
+        if found.is_ok_and(|found| found.is_empty()) {
+            return Redirect::to(&format!("/transactions/{gtid}")).into_response();
+        }
     }
     let cluster = console.poller.cluster().await;
-    let results = match search.parse().ok() {
-        _ if selection.filter == Filter::InDoubt => in_doubt(&cluster, &selection).await,
-        None if !search.is_empty() => Ok(empty(
-            "This is neither a gtid nor a label",
-            "Enter a whole gtid, or a label with its key, such as `order=o-17`.",
-        )),
-        label => decided(&cluster, &selection, label).await,
+    let results = match selection.filter {
+        Filter::InDoubt => in_doubt(&cluster, &selection)
+            .await
+            .map(|results| (results, html! {})),
+        Filter::All => recorded(&console, &cluster, &selection, HistoryFilter::All).await,
+        Filter::Aborted => recorded(&console, &cluster, &selection, HistoryFilter::Aborted).await,
+        Filter::Slow => recorded(&console, &cluster, &selection, HistoryFilter::Slow).await,
     };
     let body = html! {
         (toolbar(&selection))
         @match results {
-            Ok(results) => { section.card id="results" { (results) } }
+            Ok((results, gaps)) => { section.card id="results" { (results) } (gaps) }
             Err(error) => { (failure("the transactions", &error)) }
         }
     };
     let description = match selection.filter {
-        Filter::All => "Recent transactions, newest first.",
-        Filter::Aborted => "Recent aborts and their causes, newest first.",
+        Filter::All => "One row for each request, with its last attempt, newest first.",
+        Filter::Aborted => "Aborts and their causes, newest first.",
         Filter::Slow => "Transactions that took at least 1 s with their earlier attempts, newest first.",
         Filter::InDoubt => "Transactions that a database has prepared and not finished, oldest first.",
     };
@@ -129,73 +119,76 @@ fn toolbar(selection: &Selection) -> Markup {
                     }
                 }
             }
-            form action="/transactions" role="search" {
-                (icon("M7 2.5a4.5 4.5 0 1 0 0 9 4.5 4.5 0 0 0 0-9M10.3 10.3l3.2 3.2"))
-                input id="search" type="search" name="search" value=(selection.search) aria-label="Search by gtid or label"
-                    placeholder="Gtid or label, such as order=o-17" autocomplete="off" spellcheck="false";
-                @if selection.filter != Filter::InDoubt {
-                    input type="hidden" name="filter" value=(selection.filter.names().0);
-                }
+            (search_form(selection))
+        }
+    }
+}
+
+pub(super) fn search_form(selection: &Selection) -> Markup {
+    html! {
+        form action="/transactions" role="search" {
+            (icon("M7 2.5a4.5 4.5 0 1 0 0 9 4.5 4.5 0 0 0 0-9M10.3 10.3l3.2 3.2"))
+            input id="search" type="search" name="search" value=(selection.search) aria-label="Search by label or gtid"
+                placeholder="Find a transaction: o-17, order=o-17 or a gtid" autocomplete="off" spellcheck="false";
+            @if selection.filter != Filter::InDoubt {
+                input type="hidden" name="filter" value=(selection.filter.names().0);
             }
         }
     }
 }
 
-/// Merges the history with the outcome table, which has no labels or timings but survives a leader change.
-async fn decided(
+/// Returns a page of the history with one row for each request, and its gaps.
+async fn recorded(
+    console: &ConsoleState,
     cluster: &ClusterView,
     selection: &Selection,
-    label: Option<Label>,
-) -> Result<Markup, String> {
-    let after = selection.after.parse::<Gtid>().ok();
-    let (history_filter, table_filter) = match selection.filter {
-        Filter::Slow => (HistoryFilter::Slow, None),
-        Filter::Aborted => (HistoryFilter::Aborted, Some(v1::TransactionFilter::Aborted)),
-        Filter::All | Filter::InDoubt => (HistoryFilter::All, Some(v1::TransactionFilter::All)),
-    };
-    let mut found: BTreeMap<Gtid, TransactionView> = BTreeMap::new();
-    if let (Some(filter), None) = (table_filter, &label) {
-        let request = v1::ListRequest {
-            after: after.map(Into::into),
-            filter: filter.into(),
-            max_count: PAGE_SIZE,
+    filter: HistoryFilter,
+) -> Result<(Markup, Markup), String> {
+    let (text, after) = (
+        selection.search.trim().to_owned(),
+        selection.after.parse::<Gtid>().ok(),
+    );
+    let is_search = !text.is_empty();
+    let reading = console.read_history(move |reader| {
+        let search = |label| reader.search(&Search { label, filter, after }, PAGE_SIZE as usize);
+        let mut found = match text.parse::<Label>() {
+            Ok(label) => search(Some((
+                label.value().trim().to_owned(),
+                Some(label.key().to_owned()),
+            )))?,
+            Err(_) => Vec::new(),
         };
-        let summaries: Vec<TransactionSummary> =
-            decode(leader_response(cluster.admin()?.list(request)).await?)?;
-        for summary in summaries {
-            found.entry(summary.gtid).or_default().status = Some(summary.status);
+        // A bare value may contain `=` too.
+        if found.is_empty() {
+            found = search(
+                Label::new("any", text)
+                    .filter(|_| is_search)
+                    .map(|label| (label.value().to_owned(), None)),
+            )?;
         }
-    }
-    let search = HistoryQuery::Search {
-        labels: label.iter().cloned().collect(),
-        filter: history_filter,
-        after,
-        max_count: PAGE_SIZE,
-    };
-    let page = history::query(cluster, search).await?;
-    for record in page.records {
-        found.entry(record.gtid).or_default().records.push(record);
-    }
-    let limits = history::limits(&page.coverage);
-    let mut shown: Vec<_> = found.into_iter().rev().take(PAGE_SIZE as usize).collect();
-    try_join_all(
-        shown
-            .iter_mut()
-            .map(|(gtid, view)| view.load_delivery(cluster, *gtid)),
-    )
-    .await?;
-    let Some((last, _)) = shown.last() else {
-        let title = match selection.filter {
+        Ok((Blockers::of(reader, found.iter().flatten())?, found))
+    });
+    let ((blockers, found), coverage) = (reading.await?, console.history.coverage());
+    let last = found.get(PAGE_SIZE as usize - 1).map(|records| records[0].gtid);
+    let period =
+        last.map_or(UnixMillis(0), Gtid::began_at)..=after.map_or(UnixMillis(u64::MAX), Gtid::began_at);
+    let (limits, gaps) = (history::limits(&coverage), history::gaps(&coverage, period));
+    if found.is_empty() {
+        let title = match filter {
             _ if after.is_some() => "No more transactions",
-            _ if label.is_some() => "The history has no such transaction",
-            Filter::Slow => "The history has no slow transactions",
-            Filter::Aborted => "No recent aborts",
-            Filter::All | Filter::InDoubt => "No recent transactions",
+            _ if is_search => "The history has no such transaction",
+            HistoryFilter::Slow => "The history has no slow transactions",
+            HistoryFilter::Aborted => "No recent aborts",
+            HistoryFilter::All => "No recent transactions",
         };
-        return Ok(
-            html! { div.empty { h3 { (title) } p { "Outcomes are kept for ten minutes by default. " (limits) } } },
-        );
-    };
+        return Ok((html! { div.empty { h3 { (title) } p { (limits) } } }, gaps));
+    }
+    // The history does not know whether a commit has been delivered, or what was decided in a gap.
+    let statuses = join_all(found.iter().map(async |records| match records[0].cause {
+        Some(_) => None,
+        None => history::status(cluster, records[0].gtid).await.ok(),
+    }));
+    let rows = found.iter().zip(statuses.await);
     let columns = [
         Column::Short("Transaction"),
         Column::Short("Outcome"),
@@ -204,32 +197,44 @@ async fn decided(
         Column::Number("Duration"),
         Column::Number("Began"),
     ];
-    Ok(html! {
-        (table(columns, shown.iter().map(|(gtid, view)| decided_row(*gtid, view))))
-        p.footnote { @if shown.len() == PAGE_SIZE as usize { (selection.next_page(*last)) " · " } (limits) }
-    })
+    let results = html! {
+        (table(columns, rows.map(|(records, status)| recorded_row(cluster, records, status.as_ref(), &blockers))))
+        p.footnote { @if let Some(last) = last { (selection.next_page(last)) " · " } (limits) }
+    };
+    Ok((results, gaps))
 }
 
-fn decided_row(gtid: Gtid, view: &TransactionView) -> Row<6> {
-    let (status, record) = (view.status.as_ref(), view.records.first());
-    let slow = record.filter(|record| record.total_us() >= SLOW_US);
+/// There is one record for each identity that has reported on the transaction.
+fn recorded_row(
+    cluster: &ClusterView,
+    records: &[HistoryRecord],
+    status: Option<&TransactionStatus>,
+    blockers: &Blockers,
+) -> Row<6> {
+    let record = &records[0];
+    let attempt = record.report.as_ref().map_or(1, |report| report.attempt);
     Row {
-        id: format!("txn-{gtid}"),
+        id: format!("txn-{}", record.gtid),
         cells: [
-            link(gtid),
-            history::status_badge(status, record),
-            record.map_or_else(|| html! {}, history::labels),
-            html! { (history::databases(status, record)) },
-            html! { @if let Some(record) = record { span class=[slow.map(|_| "toned warning")] { (elapsed(record.total_us())) } } },
-            html! { span.muted { (ago(gtid.began_at().0)) } },
+            link(record.gtid),
+            html! {
+                (history::status_badge(status, Some(record)))
+                @if cluster.outboxes.has_dead_letter(record.gtid) { " " (badge(Tone::Critical, "Dead letter")) }
+                @if attempt > 1 { span.muted { " attempt " (attempt) } }
+            },
+            history::labels(record),
+            html! { (history::databases(status, Some(record))) },
+            html! { span class=[record.is_slow().then_some("toned warning")] { (history::duration(record, record.total_us())) } },
+            html! { span.muted { (ago(record.gtid.began_at().0)) } },
         ],
         detail: html! {
-            @if let Some(cause) = history::abort_cause(status, record) {
-                p.muted { (history::abort_summary(cause, record)) @if !cause.text.is_empty() { ": " (cause.text) } }
-            } @else if let Some(bottleneck) = slow.and_then(timeline::bottleneck) {
+            @if let Some(cause) = history::abort_cause(status, Some(record)) {
+                p.muted { (history::abort_line(cause, Some(record))) }
+            } @else if let Some(bottleneck) = timeline::bottleneck(record).filter(|_| record.lock_waits.is_empty()) {
                 p.muted { (bottleneck) }
             }
-            @if view.records.len() > 1 {
+            @if let Some(wait) = record.lock_waits.last() { p.muted { (blockers.explain(record, wait)) } }
+            @if records.len() > 1 {
                 p.muted { "Several identities reported on this transaction, and this row shows only one report." }
             }
         },
@@ -296,9 +301,4 @@ fn in_doubt_row(cluster: &ClusterView, transaction: &InDoubtTransaction) -> Row<
         ],
         detail,
     }
-}
-
-fn link(gtid: Gtid) -> Markup {
-    let gtid = gtid.to_string();
-    html! { a href={ "/transactions/" (gtid) } { code { (gtid) } } }
 }

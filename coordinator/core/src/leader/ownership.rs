@@ -54,6 +54,10 @@ impl LeaderState {
             }
             SessionRequest::Locks { body, .. } => return self.check_lease(machine.locks(), principal, body),
             SessionRequest::Voted(vote) => vote.resource,
+            SessionRequest::Progress(progress) => match progress.lock_wait {
+                Some((resource, _)) => resource,
+                None => return Ok(()),
+            },
             SessionRequest::Inquire { resource, .. }
             | SessionRequest::Acknowledge { resource, .. }
             | SessionRequest::Hazard { resource, .. }

@@ -16,6 +16,7 @@ use alloc::vec::Vec;
 use synod_proto::auth::{Principal, Role};
 use synod_proto::command::Command;
 use synod_proto::database::Database;
+use synod_proto::history::HistoryQuery;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, RequestId, ResourceId, SessionId};
 use synod_proto::limits::MAX_RESOURCES;
 use synod_proto::session::{
@@ -64,7 +65,8 @@ impl LeaderState {
             cx.effects.respond(session, response);
             return Ok(());
         }
-        if !self.is_serving {
+        // Progress is sent again soon, and must not take the place of a request that has to wait.
+        if !self.is_serving && !matches!(request, SessionRequest::Progress(_)) {
             return self.parked.push((session, principal), request, &cx.config.limits);
         }
         if let Err(denial) = ownership {
@@ -129,6 +131,7 @@ impl LeaderState {
             SessionRequest::Proved { resource, query_id } => {
                 self.restore_recovery.on_proved(resource, query_id);
             }
+            SessionRequest::Progress(progress) => self.record_progress(cx, principal, progress),
             SessionRequest::Outcome { request, gtid } => {
                 self.check_not_from_future(cx, gtid)?;
                 self.read(cx, (session, request), ReadQuery::Outcome(gtid));
@@ -154,6 +157,15 @@ impl LeaderState {
                     max_count,
                 };
                 self.read(cx, (session, request), query_id);
+            }
+            // A follower asks often, and loses nothing by reading a deposed leader's history.
+            SessionRequest::ListHistory {
+                request,
+                query: query @ HistoryQuery::Follow { .. },
+            } => {
+                let page = self.history.query(&query, cx.machine.databases());
+                cx.effects
+                    .respond(session, SessionResponse::ListedHistory { request, page });
             }
             SessionRequest::ListHistory { request, query } => {
                 self.read(cx, (session, request), ReadQuery::History(query));

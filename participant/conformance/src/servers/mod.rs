@@ -199,8 +199,10 @@ impl PrivateServer {
             "--collation-server=utf8mb4_0900_ai_ci",
             "--auto_generate_certs=OFF",
             "--mysqlx=OFF",
-            // The defaults take 250 MB more memory, and write 100 MB more at startup.
-            "--performance_schema=OFF",
+            // The defaults take 250 MB more memory, and write 100 MB more at startup. Of the performance schema, only the
+            // list of lock waits is needed.
+            "--performance_schema_max_thread_instances=0",
+            "--performance_schema_digests_size=0",
             "--innodb_redo_log_capacity=32M",
             "--innodb_doublewrite_pages=4",
         ];

@@ -184,6 +184,9 @@ impl Session {
             SessionInput::Voted(vote) => {
                 self.send(SessionRequest::Voted(vote), &mut effects);
             }
+            SessionInput::Progress(progress) => {
+                self.send(SessionRequest::Progress(progress), &mut effects);
+            }
             SessionInput::Ended { branch } => self.on_ended(branch, &mut effects),
             SessionInput::Listed { resource, branches } => {
                 self.on_listed(now, resource, branches, &mut effects);

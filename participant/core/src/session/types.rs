@@ -13,7 +13,7 @@ use synod_proto::ids::{BranchId, ClusterId, Gtid, ResourceId, SharedBranchToken}
 use synod_proto::locks::{self, LockServiceRequest};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{
-    BranchVote, Decision, Outcome, Rejection, SessionRequest, SessionResponse, SharedBranch,
+    BranchVote, Decision, Outcome, Progress, Rejection, SessionRequest, SessionResponse, SharedBranch,
     TransactionStatus,
 };
 use synod_proto::time::Timestamp;
@@ -208,6 +208,8 @@ pub enum SessionInput {
     },
     /// The result of [`SessionEffect::Prepare`].
     Voted(BranchVote),
+    /// A transaction is slow. This is sent only if there is a leader, and is not repeated.
+    Progress(Progress),
     /// A branch ended without being prepared: it was rolled back or read-only.
     Ended { branch: BranchId },
     /// The result of [`SessionEffect::List`]; `None` if the listing failed.
@@ -343,6 +345,8 @@ pub enum SessionNotice {
         resource: ResourceId,
         text: String,
         retry_at: Timestamp,
+        /// The number of attempts so far.
+        attempt_count: u32,
     },
     /// Branches have been in doubt for a long time. They hold row locks and force the database to retain old
     /// row versions.

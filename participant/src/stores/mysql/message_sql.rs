@@ -27,6 +27,10 @@ impl MessageSql for MySqlMessageSql {
         statement!("UTC_TIMESTAMP(3)")
     }
 
+    fn current_gtid(&self) -> Statement {
+        statement!("coalesce(@synod.gtid, '')")
+    }
+
     fn epoch(&self) -> Statement {
         statement!("TIMESTAMP '1970-01-01 00:00:00'")
     }

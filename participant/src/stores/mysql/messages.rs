@@ -173,7 +173,7 @@ impl InboxStore for MySqlDatabase {
         // later statements can write.
         let text = format!(
             "{}; SET autocommit = 0; SET SESSION TRANSACTION READ ONLY; START TRANSACTION READ WRITE; {SAVEPOINT}",
-            self.reset_settings_sql(left_ms)
+            self.reset_settings_sql(left_ms, None)
         );
         let connections = &self.inner.sql_store.connections;
         let (mut connection, _) = with_timeout(connections.begin(self.quota, |_| text.clone())).await?;

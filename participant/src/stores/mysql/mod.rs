@@ -182,6 +182,7 @@
 
 mod barrier;
 mod flavor;
+mod lock_waits;
 mod message_sql;
 mod messages;
 mod options;
@@ -206,8 +207,8 @@ use sqlx::{MySqlConnection, MySqlPool};
 use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
-    BranchContext, BranchState, Continuation, FinishResult, InDoubtBranch, PrepareResult, ResourceError,
-    ResourceIdentity, ResourceManager, Watermark,
+    Blocker, BranchContext, BranchState, Continuation, FinishResult, InDoubtBranch, PrepareResult,
+    ResourceError, ResourceIdentity, ResourceManager, Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::sql::{self, BranchName, SqlStore};
@@ -250,6 +251,7 @@ struct MySqlInner {
     branches: Mutex<BTreeMap<BranchId, XaBranchPhase>>,
     /// The branches that this process has prepared most recently, oldest first.
     prepared: Mutex<VecDeque<phase_two::PreparedBranch>>,
+    slow_branches: lock_waits::SlowBranches,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -438,6 +440,10 @@ impl ResourceManager for MySqlDatabase {
 
     async fn location(&self) -> Result<String, ResourceError> {
         self.inner.sql_store.location().await
+    }
+
+    async fn blocker(&self, branch: &BranchId) -> Option<Blocker> {
+        self.find_blocker(*branch).await
     }
 
     fn enforce_deadlines(&self) {

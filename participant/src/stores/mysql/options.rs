@@ -169,6 +169,7 @@ impl MySqlOptions {
                 ),
                 branches: Mutex::default(),
                 prepared: Mutex::default(),
+                slow_branches: Mutex::default(),
                 flavor,
                 usage,
             }),

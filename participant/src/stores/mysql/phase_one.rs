@@ -14,11 +14,11 @@ use crate::stores::sql::{self, BranchName, PooledConnection, SqlConnection as _}
 impl MySqlDatabase {
     /// Returns the SQL that resets the connection settings Synod relies on, which earlier work may have
     /// changed, and publishes the deadline.
-    pub(super) fn reset_settings_sql(&self, left_ms: u64) -> String {
+    pub(super) fn reset_settings_sql(&self, left_ms: u64, branch: Option<BranchId>) -> String {
         format!(
             "{}, {}; SET SESSION TRANSACTION ISOLATION LEVEL {}, READ WRITE",
             self.inner.settings_sql(left_ms),
-            termination::publish_deadline_sql(self.inner.flavor, left_ms),
+            termination::publish_deadline_sql(self.inner.flavor, left_ms, branch),
             self.isolation.sql()
         )
     }
@@ -55,7 +55,7 @@ impl MySqlDatabase {
         let text = |id| {
             format!(
                 "{}; XA START {}",
-                self.reset_settings_sql(sql::remaining_ms(context)),
+                self.reset_settings_sql(sql::remaining_ms(context), Some(context.branch)),
                 xid(&name_on(id))
             )
         };

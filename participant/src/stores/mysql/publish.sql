@@ -78,9 +78,9 @@ BEGIN
     OPEN recipients;
     FETCH recipients INTO recipient;
     WHILE NOT is_done DO
-        INSERT INTO synod_outbox (consumer, topic, source, id, message_key, headers, body, message_time, deliver_at) VALUES (
+        INSERT INTO synod_outbox (consumer, topic, source, id, message_key, headers, body, message_time, deliver_at, gtid) VALUES (
             recipient, topic_bytes, CONCAT('urn:synod:', own_id), new_id, new_key, CONCAT('{', SUBSTRING(stored_headers, 2), '}'),
-            new_body, GREATEST(UTC_TIMESTAMP(3), coalesce(due, UTC_TIMESTAMP(3))), due
+            new_body, GREATEST(UTC_TIMESTAMP(3), coalesce(due, UTC_TIMESTAMP(3))), due, coalesce(@synod.gtid, '')
         );
         SET route_count = route_count + 1;
         FETCH recipients INTO recipient;

@@ -1,7 +1,7 @@
 //! The [agent's scripts](crate::stores::sql::scripts) on MySQL and MariaDB. Each string is one statement, because drivers
 //! reject several by default. They change the session, so the application closes its connection after any error.
 
-use synod_proto::ids::UnixMillis;
+use synod_proto::ids::{BranchId, UnixMillis};
 
 use super::messages::DIALECT;
 use super::{MySqlDatabase, termination, xid};
@@ -46,6 +46,7 @@ impl MySqlDatabase {
             fingerprint,
             left_ms,
         }: Enlistment,
+        branch: Option<BranchId>,
     ) -> Vec<String> {
         let is_same_server = require(
             &format!("{} = {}", server_sql(), fingerprint[1]),
@@ -59,7 +60,7 @@ impl MySqlDatabase {
             format!(
                 "SET SESSION innodb_lock_wait_timeout = {}, {}",
                 self.inner.lock_timeout.min(left_ms.div_ceil(1000)),
-                termination::publish_deadline_sql(self.inner.flavor, left_ms)
+                termination::publish_deadline_sql(self.inner.flavor, left_ms, branch)
             ),
         ]
     }
@@ -68,7 +69,7 @@ impl MySqlDatabase {
     fn restore_sql(&self) -> String {
         format!(
             "SET SESSION innodb_lock_wait_timeout = @synod.lock_timeout, {}, net_write_timeout = DEFAULT, \
-             @synod.unused = RELEASE_ALL_LOCKS()",
+             @synod.gtid = _binary '', @synod.unused = RELEASE_ALL_LOCKS()",
             self.inner.flavor.clear_idle_timeout_sql()
         )
     }
@@ -97,7 +98,7 @@ impl ScriptStore for MySqlDatabase {
         store.admit(context)?;
         let mut name = BranchName::new(store.identity().resource, context);
         name.branch = format!("{}_{:x}", name.branch, enlistment.tag);
-        let (xid, mut begin) = (xid(&name), self.begin_sql(enlistment));
+        let (xid, mut begin) = (xid(&name), self.begin_sql(enlistment, Some(context.branch)));
         begin[0] += &format!(
             ", {}",
             require(KEEPS_BRANCH, "turn on xa_detach_on_prepare and sql_log_bin")
@@ -146,7 +147,7 @@ impl ScriptStore for MySqlDatabase {
         };
         let (xid, mut begin) = (
             format!("'synod_{:x}'", enlistment.tag),
-            self.begin_sql(enlistment),
+            self.begin_sql(enlistment, None),
         );
         begin.extend([
             format!("XA START {xid}"),

@@ -7,15 +7,17 @@
 
 use std::sync::Arc;
 
-use synod_proto::ids::FencingToken;
+use synod_proto::ids::{BranchId, FencingToken};
 
 use super::flavor::Flavor;
 use super::messages::DIALECT;
 use super::row_locks::END_TURN;
 use super::transaction::restore_sql;
-use super::{MySqlInner, process_list};
+use super::{MySqlInner, lock_waits, process_list};
 use crate::random::random_u64;
-use crate::stores::sql::{QueryResult, SqlConnection as _, SqlValue, SystemTables, termination_delay_ms};
+use crate::stores::sql::{
+    QueryResult, SqlConnection as _, SqlValue, SystemTables, gtid_hex, termination_delay_ms,
+};
 
 /// Takes the lock that identifies this connection.
 const HOLD_ID: &str = "GET_LOCK(CONCAT('synod.connection.', @synod.id), 0)";
@@ -39,19 +41,25 @@ pub(super) fn kill_sql(id: u64) -> String {
 const DEADLINE_UNITS: [u64; 3] = [1, PROBES_PER_UNIT, PROBES_PER_UNIT * PROBES_PER_UNIT];
 const PROBES_PER_UNIT: u64 = 32;
 
-/// Returns the assignments that release the named locks of earlier work, publish the deadline of the next transaction and
-/// set the server's timeouts. Shorter global timeouts still apply.
+/// Returns the assignments that release the named locks of earlier work, publish the deadline and the branch of the
+/// next transaction, and set the server's timeouts. Shorter global timeouts still apply.
 ///
 /// The locks are taken in an assignment, because the server sends a response for each statement of a script.
-pub(super) fn publish_deadline_sql(flavor: Flavor, left_ms: u64) -> String {
+pub(super) fn publish_deadline_sql(flavor: Flavor, left_ms: u64, branch: Option<BranchId>) -> String {
     let delay = termination_delay_ms(left_ms).div_ceil(1000);
     let locks = DEADLINE_UNITS.map(|unit| {
         format!("GET_LOCK(CONCAT('synod.due.', CONNECTION_ID(), '.{unit}.', (UNIX_TIMESTAMP() + {delay}) DIV {unit} + 1), 0)")
     });
+    let (gtid, branch_lock) = branch.map_or_else(Default::default, |branch| {
+        (
+            gtid_hex(branch.gtid),
+            format!(", GET_LOCK('{}', 0)", lock_waits::lock_name(&branch)),
+        )
+    });
     format!(
-        "{}, net_write_timeout = CAST(LEAST(@@GLOBAL.net_write_timeout, {delay}) AS UNSIGNED), \
+        "{}, @synod.gtid = _binary '{gtid}', net_write_timeout = CAST(LEAST(@@GLOBAL.net_write_timeout, {delay}) AS UNSIGNED), \
          @synod.unused = RELEASE_ALL_LOCKS(), \
-         @synod.unused = CONCAT_WS('', {HOLD_ID}, {}, GET_LOCK(CONCAT('synod.open.', CONNECTION_ID()), 0))",
+         @synod.unused = CONCAT_WS('', {HOLD_ID}, {}, GET_LOCK(CONCAT('synod.open.', CONNECTION_ID()), 0){branch_lock})",
         flavor.set_idle_timeout_sql(delay),
         locks.join(", "),
     )

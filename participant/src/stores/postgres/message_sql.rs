@@ -30,6 +30,11 @@ impl MessageSql for PostgresMessageSql {
         statement!("statement_timestamp()::timestamptz(3)")
     }
 
+    fn current_gtid(&self) -> Statement {
+        // The column's default, which `INSERT … SELECT` cannot name.
+        statement!("split_part(split_part(current_setting('application_name'), ' ', 1), '/', 2)")
+    }
+
     fn epoch(&self) -> Statement {
         statement!("timestamptz 'epoch'")
     }

@@ -221,7 +221,7 @@ impl InboxStore for PostgresDatabase {
 
     async fn begin_local_within(&self, timeout: Duration) -> Result<PostgresTransaction, ResourceError> {
         let left_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        with_timeout(self.begin_protected(|| left_ms)).await
+        with_timeout(self.begin_protected(|| left_ms, None)).await
     }
 
     async fn begin_deliveries(

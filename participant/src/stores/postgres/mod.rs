@@ -74,10 +74,10 @@
 //! A paused or unreachable process cannot roll back, so a branch or an inbox handler is ended from outside, about
 //! 3 s after its deadline. Each process that has attached the database or built an inbox on it terminates the
 //! connections of overdue transactions of its role, and logs a warning. It reads the deadline from the
-//! transaction's `application_name`, which starts with `synod:`. Do not change that setting in a transaction, and
-//! keep `track_activities` on. Without another process, the server's timeouts apply:
-//! `idle_in_transaction_session_timeout` and `tcp_user_timeout`, which restart at each statement, and from version
-//! 17 `transaction_timeout`. A prepared branch has no deadline.
+//! transaction's `application_name`, which starts with `synod:` and has a branch's gtid. Do not change that setting in
+//! a transaction, and keep `track_activities` on. Without another process, the server's timeouts apply:
+//! `idle_in_transaction_session_timeout` and `tcp_user_timeout`, which restart at each statement, and from version 17
+//! `transaction_timeout`. A prepared branch has no deadline.
 //!
 //! # Effects of an in-doubt branch
 //! A prepared branch holds its row locks until its outcome is known, even across a server restart. While a
@@ -173,6 +173,7 @@
 
 mod admin;
 mod barrier;
+mod lock_waits;
 mod message_sql;
 mod messages;
 mod options;
@@ -194,8 +195,8 @@ use sqlx::{PgConnection, PgPool};
 use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
-    BranchContext, BranchState, Continuation, FinishResult, InDoubtBranch, PrepareResult, ResourceError,
-    ResourceIdentity, ResourceManager, Watermark,
+    Blocker, BranchContext, BranchState, Continuation, FinishResult, InDoubtBranch, PrepareResult,
+    ResourceError, ResourceIdentity, ResourceManager, Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::sql::{self, SqlStore};
@@ -321,7 +322,7 @@ impl ResourceManager for PostgresDatabase {
 
     async fn begin(&self, context: &BranchContext) -> Result<PostgresTransaction, ResourceError> {
         let left_ms = self.inner.sql_store.admit(context)?;
-        let beginning = self.begin_protected(|| sql::remaining_ms(context));
+        let beginning = self.begin_protected(|| sql::remaining_ms(context), Some(context.branch.gtid));
         let begun = tokio::time::timeout(Duration::from_millis(left_ms), beginning).await;
         let Ok(begun) = begun else {
             self.inner.sql_store.connections.close_idle();
@@ -388,6 +389,10 @@ impl ResourceManager for PostgresDatabase {
 
     async fn location(&self) -> Result<String, ResourceError> {
         self.inner.sql_store.location().await
+    }
+
+    async fn blocker(&self, branch: &BranchId) -> Option<Blocker> {
+        self.inner.blocker(branch.gtid).await
     }
 
     fn enforce_deadlines(&self) {

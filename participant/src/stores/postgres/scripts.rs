@@ -1,7 +1,7 @@
 //! The [agent's scripts](crate::stores::sql::scripts) on PostgreSQL. Each is one string. Nothing outlives the transaction,
 //! so they also work behind a pooler in transaction mode.
 
-use synod_proto::ids::UnixMillis;
+use synod_proto::ids::{Gtid, UnixMillis};
 
 use super::transaction::FORBID_COMMIT;
 use super::{PostgresDatabase, termination};
@@ -21,13 +21,13 @@ fn name(text: &str) -> SqlValue {
 impl PostgresDatabase {
     /// An SDK makes its driver's transactions read-only, so that nothing can be written after a stray `ROLLBACK`. The
     /// cursor's name ties the end to this transaction.
-    fn begin_sql(&self, Enlistment { tag, left_ms, .. }: Enlistment) -> String {
+    fn begin_sql(&self, Enlistment { tag, left_ms, .. }: Enlistment, gtid: Option<Gtid>) -> String {
         format!(
             "SET TRANSACTION READ WRITE; SET LOCAL lock_timeout = {}; {}; {}",
             left_ms.min(self.inner.lock_timeout_ms),
             self.inner
                 .deadline_settings
-                .sql_with_name(left_ms, &format!("{tag:x}")),
+                .sql_with_name(left_ms, gtid, &format!("{tag:x}")),
             FORBID_COMMIT
                 .replace("synod_open", &format!("synod_{tag:x}"))
                 .replace("a nested `begin`", "a savepoint")
@@ -74,7 +74,7 @@ impl ScriptStore for PostgresDatabase {
         );
         let end = self.end_sql(enlistment, &marker);
         Ok(Scripts {
-            begin: vec![self.begin_sql(enlistment)],
+            begin: vec![self.begin_sql(enlistment, Some(id.gtid))],
             end: vec![format!("{end} PREPARE TRANSACTION '{global}_{branch}'")],
         })
     }
@@ -102,7 +102,7 @@ impl ScriptStore for PostgresDatabase {
             .tables
             .sql(&update.map_or_else(String::new, |update| update + ";"));
         Scripts {
-            begin: vec![format!("{} {lock}", self.begin_sql(enlistment))],
+            begin: vec![format!("{} {lock}", self.begin_sql(enlistment, None))],
             end: vec![format!("{} {update} COMMIT", self.end_sql(enlistment, ""))],
         }
     }
@@ -120,7 +120,7 @@ impl ScriptStore for PostgresDatabase {
     }
 
     async fn terminate(&self, tag: u64) -> Result<bool, ResourceError> {
-        let terminate = termination::terminate_sql(&format!("application_name LIKE 'synod:%ms {tag:x}'"));
+        let terminate = termination::terminate_sql(&format!("application_name LIKE 'synod:% {tag:x}'"));
         Ok(!self.inner.sql_store.run_check(terminate).await?.rows.is_empty())
     }
 }

@@ -6,12 +6,12 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use sqlx::PgConnection;
-use synod_proto::ids::FencingToken;
+use synod_proto::ids::{FencingToken, Gtid};
 
 use super::PostgresInner;
 use super::messages::DIALECT;
 use super::transaction::RESTORE_SQL;
-use crate::stores::sql::{QueryFuture, QueryResult, SqlConnection, termination_delay_ms};
+use crate::stores::sql::{QueryFuture, QueryResult, SqlConnection, gtid_hex, termination_delay_ms};
 
 /// A connection's id, computed from its row in `pg_stat_activity`. The low 32 bits are the process id. The high
 /// bits come from the start time, because the operating system reuses process ids.
@@ -100,16 +100,17 @@ impl DeadlineSettings {
         })
     }
 
-    /// Returns the SQL that sets the server's timeouts and publishes the deadline until the transaction ends or
-    /// is prepared.
-    pub(super) fn sql(&self, left_ms: u64) -> String {
-        self.sql_with_name(left_ms, &self.application_name)
+    /// Returns the SQL that sets the server's timeouts and publishes the deadline and a branch's gtid until the
+    /// transaction ends or is prepared.
+    pub(super) fn sql(&self, left_ms: u64, gtid: Option<Gtid>) -> String {
+        self.sql_with_name(left_ms, gtid, &self.application_name)
     }
 
     /// Like [`sql`](Self::sql), for a connection that goes by another name.
-    pub(super) fn sql_with_name(&self, left_ms: u64, name: &str) -> String {
+    pub(super) fn sql_with_name(&self, left_ms: u64, gtid: Option<Gtid>, name: &str) -> String {
         let delay_ms = termination_delay_ms(left_ms);
-        let name = format!("synod:{delay_ms}ms {name}");
+        let gtid = gtid.map_or_else(String::new, |gtid| format!("/{}", gtid_hex(gtid)));
+        let name = format!("synod:{delay_ms}ms{gtid} {name}");
         // The server truncates longer names, and sends a notice.
         let mut text = format!("SET LOCAL application_name = '{:.63}'", name.trim_end());
         for (timeout, configured_ms) in &self.timeouts {

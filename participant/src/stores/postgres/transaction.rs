@@ -4,6 +4,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use sqlx::PgConnection;
+use synod_proto::ids::Gtid;
 
 use super::{Isolation, PostgresDatabase, PostgresInner};
 use crate::resource::{BranchContext, ResourceError, RetryAdvice};
@@ -84,10 +85,11 @@ impl PostgresDatabase {
     pub(super) async fn begin_protected(
         &self,
         left_ms: impl Fn() -> u64,
+        gtid: Option<Gtid>,
     ) -> Result<PostgresTransaction, ResourceError> {
         let inner = &self.inner;
         let text = |_| {
-            let (isolation, timeouts) = (self.isolation.sql(), inner.timeouts_sql(left_ms()));
+            let (isolation, timeouts) = (self.isolation.sql(), inner.timeouts_sql(left_ms(), gtid));
             format!("BEGIN ISOLATION LEVEL {isolation}; {FORBID_OTHER_WRITES} {timeouts} {FORBID_COMMIT}")
         };
         let (connection, is_read_only) = inner.sql_store.connections.begin(self.quota, text).await?;
@@ -107,10 +109,10 @@ impl PostgresDatabase {
 }
 
 impl PostgresInner {
-    fn timeouts_sql(&self, left_ms: u64) -> String {
+    fn timeouts_sql(&self, left_ms: u64, gtid: Option<Gtid>) -> String {
         let (lock_timeout_ms, deadline) = (
             left_ms.min(self.lock_timeout_ms),
-            self.deadline_settings.sql(left_ms),
+            self.deadline_settings.sql(left_ms, gtid),
         );
         format!("SET LOCAL lock_timeout = {lock_timeout_ms}; {deadline};")
     }
@@ -138,7 +140,8 @@ impl PostgresTransaction {
     /// Checks the work so far, and protects it from the next guard or handler. With `cleanup`, that work is another
     /// handler's: the deferred checks run now, the role and the settings are reset, and then `cleanup` runs.
     pub(super) async fn begin_next_work(&mut self, cleanup: Option<&str>) -> Result<(), ResourceError> {
-        let (store, timeouts) = (self.store.clone(), self.store.timeouts_sql(self.left_ms));
+        let gtid = self.context.as_ref().map(|context| context.branch.gtid);
+        let (store, timeouts) = (self.store.clone(), self.store.timeouts_sql(self.left_ms, gtid));
         let reset = cleanup.map_or_else(String::new, |cleanup| {
             format!("SET CONSTRAINTS ALL IMMEDIATE; {RESET_ROLE} RESET ALL; {timeouts} {cleanup}")
         });

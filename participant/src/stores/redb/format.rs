@@ -33,7 +33,7 @@ pub(super) const RESERVED_PREFIX: &str = "synod:";
 
 /// Version of the table layout and of the row types, which determine the encoding. Files with another version
 /// are rejected, so a release that increments it must also convert files of the previous one.
-pub(super) const FORMAT: u32 = 3;
+pub(super) const FORMAT: u32 = 4;
 
 pub(super) const NAME_FORMAT: &str = "format";
 pub(super) const NAME_RESOURCE: &str = "resource";
@@ -264,7 +264,7 @@ mod tests {
         assert_eq!(OutcomeMarker::decode(&[1, 0xac, 2]).unwrap(), marker);
         assert!(OutcomeMarker::decode(&[2, 0]).is_err() && OutcomeMarker::decode(&[1, 1, 1]).is_err());
         let digest = 18_218_561_774_166_832_786_u64.to_be_bytes();
-        assert_eq!((FORMAT, row().encode().last_chunk()), (3, Some(&digest)));
+        assert_eq!((FORMAT, row().encode().last_chunk()), (4, Some(&digest)));
     }
 
     proptest! {

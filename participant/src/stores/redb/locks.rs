@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use synod_proto::history::Blocker;
 use synod_proto::ids::{BranchId, Gtid};
 
 /// Identifies a lockable row, which need not exist.
@@ -128,6 +129,19 @@ impl RowLockTable {
             }
             next = self.locks[self.waiting.get(&next)?].holder;
         }
+    }
+
+    /// Returns the holder of the lock that a branch is waiting for.
+    pub(super) fn blocker(&self, branch: BranchId) -> Option<Blocker> {
+        let (_, key) = self
+            .waiting
+            .iter()
+            .find(|(owner, _)| self.branches.get(owner) == Some(&branch))?;
+        let local = || Blocker::Other("a local transaction".to_owned());
+        Some(
+            self.gtid(self.locks[key].holder)
+                .map_or_else(local, Blocker::Transaction),
+        )
     }
 
     fn gtid(&self, owner: LockOwner) -> Option<Gtid> {

@@ -69,9 +69,10 @@ use ::redb::WriteTransaction;
 use bytes::Bytes;
 use synod_proto::ids::{BranchId, ClusterId, FencingToken, Gtid, UnixMillis};
 
+use crate::outbox::store::DeliveryCounter;
 use crate::resource::{
-    BranchContext, BranchState, FencingStore, FinishResult, InDoubtBranch, PrepareResult, ResourceError,
-    ResourceIdentity, ResourceManager, Watermark,
+    Blocker, BranchContext, BranchState, FencingStore, FinishResult, InDoubtBranch, PrepareResult,
+    ResourceError, ResourceIdentity, ResourceManager, Watermark,
 };
 use crate::stores::{RESTORE_COUNT_KEY, Rebind, check_cluster_id};
 use format::{AccessError, PreparedRow, byte_count};
@@ -131,6 +132,7 @@ struct RedbInner {
     core: Arc<RedbCore>,
     writer: RedbWriter,
     leases: Mutex<RelayLeases>,
+    counter: Arc<DeliveryCounter>,
 }
 
 impl RedbInner {
@@ -208,6 +210,7 @@ impl RedbDatabase {
                 core,
                 writer,
                 leases: Mutex::default(),
+                counter: Arc::default(),
             }),
         })
     }
@@ -401,6 +404,10 @@ impl ResourceManager for RedbDatabase {
             return Ok(BranchState::Working);
         }
         self.snapshot()?.status(branch)
+    }
+
+    async fn blocker(&self, branch: &BranchId) -> Option<Blocker> {
+        self.inner.core.state().blocker(*branch)
     }
 
     async fn in_doubt(&self) -> Result<Vec<InDoubtBranch>, ResourceError> {

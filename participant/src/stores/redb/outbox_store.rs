@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use synod_participant_core::step::Intent;
 use synod_proto::codec;
-use synod_proto::ids::{MessageId, UnixMillis};
+use synod_proto::ids::{Gtid, MessageId, ResourceId, UnixMillis};
 
 use super::format::AccessError;
 use super::outbox::leases::RelayLeases;
@@ -19,8 +20,9 @@ use super::system_tables::{audit_log, millis};
 use super::{RedbDatabase, RedbTransaction};
 use crate::outbox::store::sealed::Sealed;
 use crate::outbox::store::{
-    AdminChange, AuditRecord, Failure, INBOX_PREFIX, MessageFilter, OutboxStore, OutboxTables, Queue,
-    QueueStatus, QueuedMessage, ReadRequest, RelayResults, RowId, Side, StoredMessage, lock_name, source_of,
+    AdminChange, AuditRecord, DeliveryCounter, Failure, INBOX_PREFIX, MessageFilter, OutboxStore,
+    OutboxTables, Queue, QueueStatus, QueuedMessage, ReadRequest, RelayResults, RowId, Side, StoredMessage,
+    lock_name, source_of,
 };
 use crate::outbox::{DeadLetterPolicy, Delivery, DueTime, Message, PublishError};
 use crate::resource::{ResourceError, ResourceManager};
@@ -36,7 +38,7 @@ impl OutboxStore for RedbDatabase {
         &self,
         tx: &mut RedbTransaction,
         id: MessageId,
-        message: Message,
+        mut message: Message,
     ) -> Result<(), PublishError> {
         if !tx.belongs_to(&self.inner) {
             let text = "the local transaction belongs to a different store than the outbox";
@@ -53,6 +55,7 @@ impl OutboxStore for RedbDatabase {
                 .await?;
         }
         let source = source_of(self.identity(None).await?.resource);
+        message.gtid = message.gtid.or(tx.branch_id().map(|branch| branch.gtid));
         let publication = encode_publication(queues, source, id, message, self.inner.core.now());
         // Intents are applied in key order, which must be the order of publication.
         let intent_key = [&(tx.intent_count() as u64).to_be_bytes()[..], &id.0].concat();
@@ -80,6 +83,7 @@ fn encode_publication(
     let (row, content) = write::split(&queues[0], delivery);
     let rows = queues.into_iter().map(|queue| MessageRow {
         consumer: queue.consumer,
+        gtid: message.gtid,
         state: due_at.map_or(RowState::Ready, |due_at| RowState::Scheduled { due_at }),
         ..row.clone()
     });
@@ -111,6 +115,18 @@ impl RedbOutboxTables {
 
 #[tonic::async_trait]
 impl OutboxTables for RedbOutboxTables {
+    fn counter(&self) -> &Arc<DeliveryCounter> {
+        &self.0.inner.counter
+    }
+
+    async fn resource(&self) -> Result<ResourceId, ResourceError> {
+        Ok(self.0.identity(None).await?.resource)
+    }
+
+    async fn open_tries(&self, gtid: Option<Gtid>) -> Result<Vec<Intent>, ResourceError> {
+        self.0.open_tries(gtid)
+    }
+
     async fn subscriptions(&self) -> Result<BTreeSet<Queue>, ResourceError> {
         self.query(|tables, _| tables.subscriptions().map(BTreeSet::from_iter))
             .await

@@ -15,7 +15,7 @@ use super::locks::{LockKey, LockOwner, LockRequestResult, RowLockTable};
 use super::outbox::tables::QueueWriter;
 use super::snapshot::{Snapshot, failed};
 use super::{copies, inbox, system_tables};
-use crate::resource::{BranchContext, ResourceError, ResourceIdentity};
+use crate::resource::{Blocker, BranchContext, ResourceError, ResourceIdentity};
 
 /// The phase of an unfinished branch.
 #[derive(Clone, Debug)]
@@ -226,6 +226,10 @@ impl RedbState {
         let (waker, woken) = oneshot::channel();
         self.wakers.insert(owner, waker);
         (requested, Some(woken))
+    }
+
+    pub(super) fn blocker(&self, branch: BranchId) -> Option<Blocker> {
+        self.locks.blocker(branch)
     }
 
     /// Cancels a lock wait. Returns `false` if the lock was granted in the meantime.

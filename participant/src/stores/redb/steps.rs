@@ -10,6 +10,7 @@ use synod_proto::ids::{Gtid, UnixMillis};
 use super::format::{WriteIntent, read_row};
 use super::snapshot::corrupt;
 use super::{RedbDatabase, RedbTransaction};
+use crate::outbox::store::MAX_OPEN_TRIES;
 use crate::resource::ResourceError;
 use crate::steps::store::StepStore;
 
@@ -29,6 +30,23 @@ impl<'a> IntentRow<'a> {
     fn decode(value: &'a [u8]) -> Result<Self, ResourceError> {
         read_row(INTENTS, value).map_err(corrupt)
     }
+}
+
+impl RedbDatabase {
+    pub(super) fn open_tries(&self, gtid: Option<Gtid>) -> Result<Vec<Intent>, ResourceError> {
+        let (snapshot, prefix) = (self.snapshot()?, key_prefix(gtid));
+        let rows = snapshot
+            .rows(INTENTS, prefix.as_bytes(), None)?
+            .take(MAX_OPEN_TRIES);
+        rows.map(|row| {
+            IntentRow::decode(&row?.1).map(|IntentRow { id, deadline, .. }| Intent { id, deadline })
+        })
+        .collect()
+    }
+}
+
+fn key_prefix(gtid: Option<Gtid>) -> String {
+    gtid.map(|gtid| format!("{gtid}/")).unwrap_or_default()
 }
 
 impl StepStore for RedbDatabase {
@@ -54,10 +72,7 @@ impl StepStore for RedbDatabase {
     }
 
     async fn list_intents(&self, topic: &str, gtid: Option<Gtid>) -> Result<Vec<Intent>, ResourceError> {
-        let (mut intents, prefix) = (
-            Vec::new(),
-            gtid.map(|gtid| format!("{gtid}/")).unwrap_or_default(),
-        );
+        let (mut intents, prefix) = (Vec::new(), key_prefix(gtid));
         for row in self.snapshot()?.rows(INTENTS, prefix.as_bytes(), None)? {
             let (_, value) = row?;
             let IntentRow {

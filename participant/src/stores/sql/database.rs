@@ -5,14 +5,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 
 use sqlx::Connection;
-use synod_proto::ids::ClusterId;
+use synod_proto::ids::{ClusterId, ResourceId};
 
+use super::lock_waits::LockWaitCache;
 use super::server_check::ServerCheck;
 use super::{
     CheckSettings, ConnectionPool, MessageSql, PooledConnection, QueryResult, SqlConnection, SqlValue,
     Statement, SystemTables, now, with_timeout,
 };
-use crate::outbox::store::PollerSlot;
+use crate::outbox::store::{DeliveryCounter, PollerSlot};
 use crate::resource::{BranchContext, ResourceError, ResourceIdentity};
 use crate::stores::check_cluster_id;
 
@@ -108,6 +109,10 @@ pub(in crate::stores) trait SystemDatabase: Send + Sync {
 
     fn poller(&self) -> &PollerSlot;
 
+    fn counter(&self) -> &Arc<DeliveryCounter>;
+
+    fn resource(&self) -> ResourceId;
+
     async fn count_other_connections(&self) -> Result<usize, ResourceError>;
 
     /// Runs statements without placeholders, in one local transaction and one round trip.
@@ -133,6 +138,8 @@ pub(in crate::stores) struct SqlStore<C: Connection> {
     pub(super) runtime: tokio::runtime::Handle,
     pub(super) deadline_task: Once,
     poller: PollerSlot,
+    counter: Arc<DeliveryCounter>,
+    pub(super) lock_waits: LockWaitCache,
 }
 
 impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
@@ -167,6 +174,8 @@ where
             runtime: tokio::runtime::Handle::current(),
             deadline_task: Once::new(),
             poller: PollerSlot::default(),
+            counter: Arc::default(),
+            lock_waits: LockWaitCache::default(),
         })
     }
 
@@ -246,6 +255,14 @@ where
 
     fn poller(&self) -> &PollerSlot {
         &self.poller
+    }
+
+    fn counter(&self) -> &Arc<DeliveryCounter> {
+        &self.counter
+    }
+
+    fn resource(&self) -> ResourceId {
+        self.known_identity().resource
     }
 
     async fn count_other_connections(&self) -> Result<usize, ResourceError> {

@@ -12,6 +12,7 @@ mod copies;
 mod database;
 mod foreign_branches;
 mod inbox;
+mod lock_waits;
 mod outbox;
 mod outbox_rows;
 mod pool;
@@ -40,6 +41,7 @@ pub(crate) use database::AgentLimits;
 pub(super) use database::{Dialect, MESSAGING_CONNECTIONS, SqlStore, SystemDatabase};
 pub(super) use foreign_branches::ForeignBranches;
 pub(super) use inbox::{DEDUP_TIME_COLUMNS, dedup_times_sql, horizon_sql, in_lock_order, prune};
+pub(super) use lock_waits::last_in_chain;
 pub(super) use outbox::SqlOutboxTables;
 #[cfg(feature = "postgres")]
 pub(super) use outbox_rows::encode_headers;
@@ -67,7 +69,7 @@ pub(super) use work::{SAVEPOINT, release_sql, work_error};
 use std::str::FromStr;
 
 use synod_proto::environment::WallClock;
-use synod_proto::ids::UnixMillis;
+use synod_proto::ids::{Gtid, UnixMillis};
 
 use crate::resource::ResourceError;
 
@@ -105,6 +107,11 @@ impl Isolation {
             Self::Serializable => "SERIALIZABLE",
         }
     }
+}
+
+/// Formats a gtid as 32 hexadecimal digits, as connections publish it and the outbox stores it.
+pub(super) fn gtid_hex(gtid: Gtid) -> String {
+    format!("{:032x}", u128::from_be_bytes(gtid.to_bytes()))
 }
 
 /// Returns the time on the local clock, which is the clock used for deadlines.

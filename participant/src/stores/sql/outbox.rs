@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use synod_proto::ids::Sequence;
+use synod_participant_core::step::Intent;
+use synod_proto::ids::{Gtid, ResourceId, Sequence};
 
 use super::outbox_rows::{
     boolean, decode_count, decode_queue, decode_time, in_queue, in_state, is_on_side, is_one_of, park_sql,
@@ -13,11 +14,13 @@ use super::outbox_rows::{
 };
 use super::statement::{duration_value, unindexed};
 use super::{
-    MessageSql, QueryResult, ServerBound, SqlValue, Statement, SystemDatabase, audit_log, statement,
+    MessageSql, QueryResult, ServerBound, SqlValue, Statement, SystemDatabase, audit_log, gtid_hex,
+    statement, steps,
 };
 use crate::outbox::store::{
-    AdminChange, AuditRecord, Failure, MessageFilter, MessageState, OutboxTables, PollerSlot, Queue,
-    QueueStatus, QueuedMessage, ReadRequest, RelayResults, RowId, STEPS_CONSUMER, Side, StoredMessage,
+    AdminChange, AuditRecord, DeliveryCounter, Failure, MAX_OPEN_TRIES, MessageFilter, MessageState,
+    OutboxTables, PollerSlot, Queue, QueueStatus, QueuedMessage, ReadRequest, RelayResults, RowId,
+    STEPS_CONSUMER, Side, StoredMessage,
 };
 use crate::outbox::{DeadLetterPolicy, Delivery};
 use crate::resource::ResourceError;
@@ -181,6 +184,19 @@ impl SqlOutboxTables {
 impl OutboxTables for SqlOutboxTables {
     fn shared_poller(&self) -> Option<&PollerSlot> {
         Some(self.database.poller())
+    }
+
+    fn counter(&self) -> &Arc<DeliveryCounter> {
+        self.database.counter()
+    }
+
+    async fn resource(&self) -> Result<ResourceId, ResourceError> {
+        Ok(self.database.resource())
+    }
+
+    async fn open_tries(&self, gtid: Option<Gtid>) -> Result<Vec<Intent>, ResourceError> {
+        let oldest = statement!(format!("ORDER BY id LIMIT {MAX_OPEN_TRIES}"));
+        steps::select_intents(&*self.database, gtid, oldest).await
     }
 
     async fn subscriptions(&self) -> Result<BTreeSet<Queue>, ResourceError> {
@@ -436,6 +452,7 @@ impl OutboxTables for SqlOutboxTables {
             ("consumer", &filter.consumer),
             ("topic", &filter.topic),
             ("id", &filter.id),
+            ("gtid", &filter.gtid.map(gtid_hex)),
         ] {
             conditions.extend(
                 value
@@ -445,7 +462,7 @@ impl OutboxTables for SqlOutboxTables {
         }
         conditions.extend(filter.state.map(in_state));
         let select = statement!(
-            "SELECT sequence, consumer, topic, source, id, message_key, ?, ?, \
+            "SELECT sequence, consumer, topic, source, id, gtid, message_key, ?, ?, \
              CASE WHEN deliver_at IS NULL THEN 0 ELSE 1 END, is_dead, attempt_count, coalesce(reason, '') \
              FROM synod_outbox WHERE sequence > ? AND ? ORDER BY sequence LIMIT ?",
             time_column(self.sql),
@@ -513,13 +530,14 @@ fn decode_queues(found: QueryResult) -> BTreeSet<Queue> {
     queues.collect()
 }
 
-fn stored_message(row: [SqlValue; 12]) -> StoredMessage {
+fn stored_message(row: [SqlValue; 13]) -> StoredMessage {
     let [
         sequence,
         consumer,
         topic,
         source,
         id,
+        gtid,
         key,
         time,
         body_bytes,
@@ -533,6 +551,7 @@ fn stored_message(row: [SqlValue; 12]) -> StoredMessage {
         queue: decode_queue(consumer, topic),
         source: source.into_text(),
         id: id.into_text(),
+        gtid: gtid.into_text().parse().ok(),
         key: key.into_bytes().into(),
         time: decode_time(&time),
         body_bytes: body_bytes.integer(),

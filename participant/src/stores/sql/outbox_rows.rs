@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use synod_proto::ids::{Sequence, UnixMillis};
 
 use super::statement::{duration_value, time_value, unindexed};
-use super::{MessageSql, SqlValue, Statement, statement};
+use super::{MessageSql, SqlValue, Statement, gtid_hex, statement};
 use crate::outbox::store::{Failure, INBOX_PREFIX, MessageState, Queue, QueuedMessage, RowId, Side};
 use crate::outbox::{Delivery, DueTime, Message};
 use crate::resource::ResourceError;
 
 /// The columns that a message keeps when it is released.
 pub(in crate::stores) const MESSAGE_COLUMNS: &str =
-    "consumer, topic, source, id, message_key, headers, body, message_time";
+    "consumer, topic, source, id, message_key, headers, body, message_time, gtid";
 
 /// Returns the values of a published message for [`MESSAGE_COLUMNS`] without the consumer, and for `deliver_at`.
 pub(in crate::stores) fn published_values(
@@ -25,9 +25,12 @@ pub(in crate::stores) fn published_values(
         DueTime::After(delay) => sql.after(duration_value(Some(delay)).into()),
         DueTime::At(at) => sql.timestamp(time_value(Some(at)).into()),
     });
-    let times = match due {
-        Some(due) => statement!("greatest(?, ?), ?", sql.now(), due.clone(), due),
-        None => statement!("?, NULL", sql.now()),
+    let gtid = message
+        .gtid
+        .map_or_else(|| sql.current_gtid(), |gtid| (&*gtid_hex(gtid)).into());
+    let rest = match due {
+        Some(due) => statement!("greatest(?, ?), ?, ?", sql.now(), due.clone(), gtid, due),
+        None => statement!("?, ?, NULL", sql.now(), gtid),
     };
     statement!(
         "?, ?, ?, ?, ?, ?, ?",
@@ -37,7 +40,7 @@ pub(in crate::stores) fn published_values(
         &message.key[..],
         encode_headers(&message.headers),
         &message.body[..],
-        times
+        rest
     )
 }
 
@@ -50,7 +53,7 @@ pub(super) fn park_sql(
     let rows = messages.iter().map(|(message, failure)| {
         let failure = failure.as_ref();
         statement!(
-            "(?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            "(?, ?, ?, ?, ?, ?, ?, ?, '', ?, ?, ?, ?, ?, ?)",
             &*queue.consumer,
             &*queue.topic,
             &*message.source,

@@ -68,6 +68,9 @@ pub(in crate::stores) trait MessageSql: Sync {
     /// Returns the expression for the server's time, in whole milliseconds.
     fn now(&self) -> Statement;
 
+    /// Returns the expression for the gtid that the connection has published. It is no gtid outside a branch.
+    fn current_gtid(&self) -> Statement;
+
     /// Returns the expression for the start of 1970 in UTC.
     fn epoch(&self) -> Statement;
 

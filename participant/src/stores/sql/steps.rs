@@ -4,7 +4,7 @@ use bytes::Bytes;
 use synod_participant_core::step::{Intent, StepId};
 use synod_proto::ids::{Gtid, UnixMillis};
 
-use super::{SqlConnection, SqlValue, SystemDatabase, SystemTables, statement};
+use super::{SqlConnection, SqlValue, Statement, SystemDatabase, SystemTables, statement};
 use crate::resource::ResourceError;
 
 pub(in crate::stores) async fn insert_intent(
@@ -28,15 +28,29 @@ pub(in crate::stores) async fn list_intents(
     topic: &str,
     gtid: Option<Gtid>,
 ) -> Result<Vec<Intent>, ResourceError> {
+    select_intents(
+        database,
+        gtid,
+        statement!("AND topic = ? ORDER BY sequence", topic),
+    )
+    .await
+}
+
+/// `rest` continues the query's condition.
+pub(super) async fn select_intents(
+    database: &dyn SystemDatabase,
+    gtid: Option<Gtid>,
+    rest: Statement,
+) -> Result<Vec<Intent>, ResourceError> {
     let is_wanted = match gtid {
         // An id starts with its gtid and `/`, and `0` is the next character.
         Some(gtid) => statement!("id > ? AND id < ?", &*format!("{gtid}/"), &*format!("{gtid}0")),
         None => statement!("TRUE"),
     };
     let select = statement!(
-        "SELECT id, deadline_ms FROM synod_step_intent WHERE topic = ? AND ? ORDER BY sequence",
-        topic,
-        is_wanted
+        "SELECT id, deadline_ms FROM synod_step_intent WHERE ? ?",
+        is_wanted,
+        rest
     );
     let rows = database.run_messaging(vec![select]).await?.into_arrays();
     rows.map(|[id, deadline]| {

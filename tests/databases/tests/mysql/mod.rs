@@ -10,6 +10,8 @@ mod connections;
 mod guards;
 #[path = "../instances.rs"]
 mod instances;
+#[path = "../lock_waits.rs"]
+mod lock_waits;
 mod mysql_only;
 mod outages;
 mod routing;

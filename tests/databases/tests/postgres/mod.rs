@@ -14,6 +14,9 @@ mod guards;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "../instances.rs"]
 mod instances;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "../lock_waits.rs"]
+mod lock_waits;
 mod outages;
 mod outcomes;
 mod participant;

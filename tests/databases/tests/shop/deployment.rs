@@ -26,12 +26,12 @@ const AGENTS: [&str; 4] = [
 
 pub(super) struct ShopDeployment {
     is_mixed: bool,
-    running: BTreeMap<Instance, ChildProcess>,
-    ports: BTreeMap<Instance, ReservedPort>,
+    pub(super) running: BTreeMap<Instance, ChildProcess>,
+    pub(super) ports: BTreeMap<Instance, ReservedPort>,
     /// The URL of each service's load balancer.
     pub(super) urls: BTreeMap<&'static str, String>,
     _balancers: Vec<Proxy>,
-    databases: BTreeMap<&'static str, String>,
+    pub(super) databases: BTreeMap<&'static str, String>,
     pub(super) cluster: Cluster,
     pub(super) postgres: PrivateServer,
     pub(super) mysql: PrivateServer,

@@ -2,6 +2,7 @@
 
 mod deployment;
 mod kills;
+mod story;
 mod transcript;
 
 use deployment::ShopDeployment;

@@ -1,5 +1,9 @@
 //! The web console in headless Chromium. Screenshots are saved in `target/tmp/console`.
 
+#[path = "../../../databases/tests/shop/deployment.rs"]
+#[expect(dead_code, reason = "other tests kill the services")]
+mod deployment;
+mod orders;
 mod shop;
 mod webdriver;
 
@@ -95,7 +99,7 @@ async fn every_page_renders(browser: &Browser, shop: &Shop) {
         format!("the card {MARKUP} was declined"),
     );
     let pages: [(&str, &str, &[&str]); 12] = [
-        ("overview", "/", &["The cluster is healthy", "ledger<i>"]),
+        ("overview", "/", &["has 1 dead letter", "ledger<i>"]),
         ("transactions", "/transactions", &["order=o-16", &label]),
         ("aborted", "/transactions?filter=aborted", &[&declined]),
         ("slow", "/transactions?filter=slow", &["order=o-17"]),
@@ -107,7 +111,7 @@ async fn every_page_renders(browser: &Browser, shop: &Shop) {
         (
             "no-match",
             "/transactions?search=order%3Do-1",
-            &["lost when the leader changes"],
+            &["The history has no such transaction"],
         ),
         (
             "transaction-retried",
@@ -205,6 +209,8 @@ async fn refresh_keeps_focus_and_typed_text(browser: &Browser, shop: &Shop) {
 
 async fn open_page_follows_a_failover(browser: &Browser, shop: &mut Shop) {
     browser.open(&shop.url).await;
+    browser.wait_for_text("Degraded").await;
+    shop.discard_dead_letter().await;
     browser.wait_for_text("The cluster is healthy").await;
     let killed = shop.cluster.leader().await;
     shop.cluster.kill(killed).await;
@@ -219,6 +225,11 @@ async fn open_page_follows_a_failover(browser: &Browser, shop: &mut Shop) {
     shop.cluster.kill(leader).await;
     browser.wait_for_text("Unavailable").await;
     browser.save("no-quorum").await;
+    browser
+        .open(&format!("{}/transactions?search=o-17", shop.url))
+        .await;
+    browser.wait_for_text("order=o-17").await;
+    browser.open(&shop.url).await;
 
     shop.cluster.start_replica(killed).await;
     shop.cluster.start_replica(leader).await;
@@ -226,8 +237,8 @@ async fn open_page_follows_a_failover(browser: &Browser, shop: &mut Shop) {
     browser
         .open(&format!("{}/transactions/{}", shop.url, shop.slow))
         .await;
-    browser
-        .wait_for_text("This transaction is not in the history")
-        .await;
-    browser.save("history-lost").await;
+    browser.wait_for_text("This transaction was slow").await;
+    browser.open(&format!("{}/transactions", shop.url)).await;
+    browser.wait_for_text("The history has gaps").await;
+    browser.save("gaps").await;
 }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use synod::locks::{Lease, LeaseOptions, Lock};
-use synod::outbox::{Consumer, Message, Outbox, SendError, sink_fn};
+use synod::outbox::{Admin, Consumer, Message, MessageFilter, Outbox, SendError, sink_fn};
 use synod::stores::postgres::PostgresDatabase;
 use synod::stores::redb::RedbDatabase;
 use synod::{Attached, BoxError, Gtid, Participant, RetryOptions, Transaction};
@@ -23,6 +23,7 @@ pub(crate) struct Shop {
     pub(crate) retried: Gtid,
     pub(crate) slow: Gtid,
     pub(crate) aborted: Gtid,
+    database_url: String,
     participant: Participant,
     databases: [Attached<RedbDatabase>; 2],
     _lease: Lease,
@@ -86,6 +87,7 @@ impl Shop {
             retried,
             slow,
             aborted,
+            database_url,
             participant,
             databases,
             _lease: lease,
@@ -93,6 +95,15 @@ impl Shop {
             _server: server,
             _directory: directory,
         }
+    }
+
+    pub(crate) async fn discard_dead_letter(&self) {
+        let admin = Admin::outbox(&PostgresDatabase::open(&self.database_url).await.unwrap());
+        let dead_letters = admin.list(&MessageFilter::default()).await.unwrap();
+        admin
+            .discard(&dead_letters[0].id, None, "ada", "a test")
+            .await
+            .unwrap();
     }
 
     pub(crate) async fn commit(&self, id: &str) {

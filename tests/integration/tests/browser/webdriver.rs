@@ -123,6 +123,24 @@ impl Browser {
         self.post("/actions", json!({ "actions": [keyboard] })).await;
     }
 
+    /// Clicks the first element that matches a CSS selector, once there is one.
+    pub(crate) async fn click(&self, selector: &str) {
+        self.wait_for(&format!("document.querySelector({}) !== null", json!(selector)))
+            .await;
+        let found = self
+            .post("/element", json!({ "using": "css selector", "value": selector }))
+            .await;
+        let id = found
+            .as_object()
+            .unwrap()
+            .values()
+            .next()
+            .unwrap()
+            .as_str()
+            .unwrap();
+        self.post(&format!("/element/{id}/click"), json!({})).await;
+    }
+
     /// Returns the warnings and errors since the previous call, including failed requests and policy violations.
     pub(crate) async fn take_errors(&self) -> Vec<String> {
         let entries = self.post("/se/log", json!({ "type": "browser" })).await;

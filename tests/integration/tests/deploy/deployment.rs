@@ -50,7 +50,14 @@ impl Deployment {
 
     /// Starts a replica at a new address, without publishing it.
     pub(crate) async fn start(&mut self, ordinal: usize) {
-        let (spec, address) = (&self.specs[ordinal], self.network.allocate());
+        let address = self.network.allocate();
+        let mut process = self.spawn(&self.specs[ordinal], address);
+        while !process.line("").await.starts_with("listening ") {}
+        self.addresses.insert(ordinal, address);
+        assert!(self.running.insert(ordinal, process).is_none());
+    }
+
+    pub(crate) fn spawn(&self, spec: &ReplicaSpec, address: Ipv4Addr) -> ChildProcess {
         let localize = |value: &String| {
             if !value.starts_with('/') {
                 return value.replace("0.0.0.0", &address.to_string());
@@ -70,10 +77,7 @@ impl Deployment {
                 .map(|(name, value)| (name, localize(value))),
         );
         start.args(spec.arguments.iter().map(localize));
-        let mut process = ChildProcess::start(&spec.host, start, self.directory.path());
-        while !process.line("").await.starts_with("listening ") {}
-        self.addresses.insert(ordinal, address);
-        assert!(self.running.insert(ordinal, process).is_none());
+        ChildProcess::start(&spec.host, start, self.directory.path())
     }
 
     /// Points a replica's name at its address. Each lookup takes `delay_s` seconds.

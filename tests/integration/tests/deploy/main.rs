@@ -7,9 +7,10 @@ mod network;
 use std::net::{Ipv4Addr, TcpListener};
 use std::time::Duration;
 
+use synod_integration::nginx_server;
 use synod_processes::eventually;
 use synod_processes::load::{TransferLoad, assert_none_lost};
-use synod_processes::process::Signal;
+use synod_processes::process::{ReservedPort, Signal};
 use tokio::time::{Instant, sleep};
 
 use deployment::{Deployment, ORDINALS, PORT};
@@ -126,11 +127,47 @@ async fn j1_pods_change_their_addresses_under_load_and_nothing_aborts() {
 }
 
 #[tokio::test]
-async fn compose_file_starts_a_cluster() {
+async fn compose_file_starts_a_cluster_and_shares_its_console_behind_nginx() {
     let mut containers = Deployment::of(manifests::compose).await;
     containers.start_and_publish_all().await;
     containers.wait_until_healthy_from_outside().await;
     assert_commits(&containers).await;
+
+    let (address, port) = (containers.network.allocate(), ReservedPort::take());
+    let directory = containers.directory.path();
+    let mut console = containers.spawn(&manifests::compose_console(directory), address);
+    let direct = console.line("console").await;
+    let _nginx = nginx_server::start(
+        directory,
+        &manifests::compose_proxy(directory, &port.address(), address),
+        &port.address(),
+    )
+    .await;
+    let (client, public) = (
+        reqwest::Client::builder().no_proxy().build().unwrap(),
+        format!("http://{}", port.address()),
+    );
+    let as_ada = |request: reqwest::RequestBuilder| request.basic_auth("ada", Some(manifests::PASSWORD));
+    for (request, status) in [
+        (client.get(&public), 401),
+        (client.get(&public).basic_auth("ada", Some("wrong")), 401),
+        (as_ada(client.get(&direct)), 403),
+        (as_ada(client.post(&public)), 405),
+        (
+            as_ada(client.get(&public)).header("synod-console-secret", "replaced"),
+            200,
+        ),
+    ] {
+        assert_eq!(request.send().await.unwrap().status(), status);
+    }
+    eventually("the console shows a commit", async || {
+        let page = as_ada(client.get(format!("{public}/transactions")))
+            .send()
+            .await
+            .unwrap();
+        page.text().await.unwrap().contains("Committed").then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -17,6 +17,9 @@ const COMPOSE: &str = include_str!("../../../../coordinator/deploy/compose.yaml"
 const UNIT: &str = include_str!("../../../../coordinator/deploy/synod.service");
 const OPERATIONS: &str = include_str!("../../../../coordinator/docs/operations.md");
 
+/// What the guide's reader types at the prompt.
+pub(crate) const PASSWORD: &str = "lovelace";
+
 const IMAGE: &str = concat!("synod:", env!("CARGO_PKG_VERSION"));
 
 /// What a platform needs to know to start one replica.
@@ -112,16 +115,50 @@ pub(crate) async fn kubernetes(directory: &Path) -> Vec<ReplicaSpec> {
         .collect()
 }
 
-/// Returns the services of the Compose file.
+/// Returns the replicas of the Compose file.
 pub(crate) async fn compose(directory: &Path) -> Vec<ReplicaSpec> {
     run_guide(README, "Docker Compose", directory).await;
+    compose_services(directory, |name| name.starts_with("synod-"))
+}
+
+pub(crate) fn compose_console(directory: &Path) -> ReplicaSpec {
+    compose_services(directory, |name| name == "console").remove(0)
+}
+
+/// Returns the `server` block of the Compose file's proxy, with the given addresses.
+pub(crate) fn compose_proxy(directory: &Path, listen: &str, console: Ipv4Addr) -> String {
+    let proxy = &YamlLoader::load_from_str(COMPOSE).unwrap()[0]["services"]["console-proxy"];
+    let [template, users] = [0, 1].map(|index| Vec::from_iter(text(&proxy["volumes"][index]).split(':')));
+    let template = fs::read_to_string(Path::new("../../coordinator/deploy").join(template[0])).unwrap();
+    let secret = interpolate(text(&proxy["environment"]["SYNOD_CONSOLE_SECRET"]), directory);
+    template
+        .replace("listen 80", &format!("listen {listen}"))
+        .replace("//console:", &format!("//{console}:"))
+        .replace(users[1], directory.join(users[0]).to_str().unwrap())
+        .replace("${SYNOD_CONSOLE_SECRET}", &secret)
+}
+
+/// Reads a value of the form `${NAME:?MESSAGE}` from `.env`.
+fn interpolate(value: &str, directory: &Path) -> String {
+    match value.strip_prefix("${").and_then(|rest| rest.split_once(":?")) {
+        Some((name, _)) => after(
+            &fs::read_to_string(directory.join(".env")).unwrap(),
+            &format!("{name}="),
+        )
+        .to_owned(),
+        None => value.to_owned(),
+    }
+}
+
+fn compose_services(directory: &Path, is_selected: fn(&str) -> bool) -> Vec<ReplicaSpec> {
     let file = &YamlLoader::load_from_str(COMPOSE).unwrap()[0];
     let replica = |(name, service): (&str, &Yaml)| {
         let service = merged(service);
         let mut spec = from_image(service["image"], service.get("command").unwrap_or(&&Yaml::Null));
         spec.host = name.to_owned();
         for (name, value) in merged(service["environment"]) {
-            spec.environment.insert(name.to_owned(), text(value).to_owned());
+            spec.environment
+                .insert(name.to_owned(), interpolate(text(value), directory));
         }
         for volume in service["volumes"].as_vec().unwrap() {
             let (source, target) = text(volume).trim_end_matches(":ro").split_once(':').unwrap();
@@ -132,7 +169,11 @@ pub(crate) async fn compose(directory: &Path) -> Vec<ReplicaSpec> {
         }
         spec
     };
-    merged(&file["services"]).into_iter().map(replica).collect()
+    merged(&file["services"])
+        .into_iter()
+        .filter(|(name, _)| is_selected(name))
+        .map(replica)
+        .collect()
 }
 
 /// Returns the unit on each machine of the operations guide, which get these addresses.
@@ -185,12 +226,16 @@ fn from_image(image: &Yaml, arguments: &Yaml) -> ReplicaSpec {
 async fn run_guide(guide: &str, heading: &str, directory: &Path) -> String {
     let commands = code(guide, heading, "sh");
     let is_local = |line: &&str| {
-        ["synod cert ", "cp ", "chmod "]
+        ["synod cert ", "cp ", "chmod ", "printf "]
             .iter()
             .any(|start| line.starts_with(start))
     };
     let script: Vec<_> = commands.lines().filter(is_local).collect();
     let script = format!("synod() {{ \"$0\" \"$@\"; }}\n{}", script.join("\n"));
+    let script = script.replace(
+        "openssl passwd -apr1",
+        &format!("openssl passwd -apr1 {PASSWORD}"),
+    );
     let mut shell = Command::new("sh");
     shell
         .args(["-ec", &script])

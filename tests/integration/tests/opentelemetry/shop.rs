@@ -38,7 +38,7 @@ orders server POST /orders
   orders internal transaction: out of stock
     orders internal attempt: out of stock
       orders client call POST: 422 Unprocessable Entity: out of stock
-        inventory server serve POST: 422 Unprocessable Entity
+        inventory server serve POST: out of stock
           inventory internal branch shop_inventory: the local transaction was dropped without `end`
       orders internal branch shop_orders
       orders internal try payment

@@ -38,6 +38,8 @@ async fn operator_requeues_and_discards_dead_letters() {
         "sequence": letter["sequence"].as_u64().unwrap(),
         "source": letter["source"].as_str().unwrap(),
         "id": letter["id"].as_str().unwrap(),
+        "gtid": null,
+        "step": null,
         "consumer": RECEIVER,
         "topic": "texts",
         "key": "a",

@@ -56,6 +56,7 @@ const REQUIRED: &[CoveragePoint] = &[
     ("sent", "snapshot chunk"),
     ("sent", "snapshot chunk request"),
     ("request", "proposal with a report"),
+    ("request", "progress of a slow transaction"),
     ("request", "shared branches with a report"),
     ("response", "attached"),
     ("response", "decided committed"),

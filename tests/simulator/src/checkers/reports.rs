@@ -25,6 +25,7 @@ pub(super) fn on_request(request: &SessionRequest) -> Option<&'static str> {
     let (report, point) = match request {
         SessionRequest::Decide { report, .. } => (report, "proposal with a report"),
         SessionRequest::PrepareAndDecide { report, .. } => (report, "shared branches with a report"),
+        SessionRequest::Progress(progress) => (&progress.report, "progress of a slow transaction"),
         _ => return None,
     };
     has_marker(report.as_bytes()).then_some(point)

@@ -1,11 +1,11 @@
-//! The leader's history of decided transactions, with their initiators' reports. See [`synod_proto::history`].
+//! The leader's history of decided and slow transactions, with their initiators' reports. See [`synod_proto::history`].
 //!
-//! It is diagnostic state: no decision reads it, and it ends with the leadership. It consists of two ring buffers
-//! of equal size. Fast commits are nearly all of the traffic and have one to themselves, so that they cannot evict
-//! the slow, aborted and retried transactions in the other.
+//! It is diagnostic state: no decision reads it, and it ends with the leadership. It consists of three ring buffers.
+//! Fast commits are nearly all of the traffic and have one to themselves, and so has the progress of slow
+//! transactions. Neither can evict the slow, aborted and retried transactions in the third.
 //!
-//! Recording only appends, and has no index to maintain. A transaction may therefore have several entries: one for
-//! its decision, and one for each request that arrived afterwards with a report. `query` scans and merges them.
+//! Recording only appends, and has no index to maintain. A transaction may therefore have several entries: for its
+//! progress, for its decision, and for each request that arrived afterwards with a report. `query` scans and merges them.
 
 mod query;
 mod ring;
@@ -14,17 +14,23 @@ use super::{LeaderContext, LeaderState};
 use crate::time::Timestamp;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
-use ring::{AbortDetails, HistoryEntry, HistoryRing};
+use ring::{AbortDetails, EntryKind, HistoryEntry, HistoryRing};
 use synod_proto::auth::{Identity, Principal};
 use synod_proto::history::{EncodedReport, ReportSummary};
 use synod_proto::ids::{Gtid, ResourceId, UnixMillis};
 use synod_proto::limits::MAX_BRANCHES;
 use synod_proto::routing::RoutedBranch;
-use synod_proto::session::{AbortCause, Decision};
+use synod_proto::session::{AbortCause, Decision, Progress};
+
+/// Progress gets this fraction of the history's size. The other two rings share the rest equally.
+const PROGRESS_DIVISOR: usize = 8;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct History {
     since: UnixMillis,
+    /// The number of the latest entry.
+    entry_count: u64,
+    progress: HistoryRing,
     fast: HistoryRing,
     notable: HistoryRing,
 }
@@ -71,7 +77,12 @@ impl History {
     }
 
     pub(super) fn size_bytes(&self) -> usize {
-        self.fast.size_bytes() + self.notable.size_bytes()
+        self.progress.size_bytes() + self.fast.size_bytes() + self.notable.size_bytes()
+    }
+
+    fn next_number(&mut self) -> u64 {
+        self.entry_count += 1;
+        self.entry_count
     }
 }
 
@@ -88,27 +99,54 @@ impl LeaderState {
         if !self.is_serving || !event.is_first && report.is_none() {
             return;
         }
-        let abort = match event.decision {
-            Decision::Committed => None,
-            Decision::Aborted(cause) => Some(self.abort_details(event.gtid, cause, branches)),
+        let kind = match event.decision {
+            Decision::Committed => EntryKind::Commit,
+            Decision::Aborted(cause) => EntryKind::Abort(self.abort_details(event.gtid, cause, branches)),
             Decision::Mismatch | Decision::Expired | Decision::Done => return,
         };
         let entry = HistoryEntry {
+            number: self.history.next_number(),
             gtid: event.gtid,
-            decided_at: event.decided_at,
+            recorded_at: event.decided_at,
             decision_us: report.map_or(0, |(one, _)| {
                 u32::try_from(cx.now.monotonic.since(one.received_at)).unwrap_or(u32::MAX)
             }),
             summary: report.map(|(_, summary)| summary),
             reporter: report.and_then(|(one, _)| one.reporter.clone()),
-            abort,
+            kind,
         };
-        let ring = match entry.abort.is_some() || entry.previous().is_some() || entry.is_slow() {
+        let ring = match entry.abort().is_some() || entry.previous().is_some() || entry.is_slow() {
             true => &mut self.history.notable,
             false => &mut self.history.fast,
         };
         let encoded = report.map_or(&[][..], |(one, _)| one.encoded.as_bytes());
-        ring.push(entry, encoded, cx.config.limits.max_history_bytes / 2);
+        let max_bytes = cx.config.limits.max_history_bytes;
+        ring.push(entry, encoded, (max_bytes - max_bytes / PROGRESS_DIVISOR) / 2);
+    }
+
+    pub(super) fn record_progress(
+        &mut self,
+        cx: &LeaderContext<'_>,
+        principal: &Principal,
+        progress: Progress,
+    ) {
+        // A console deletes by age, so it would keep a gtid from the future in place of real ones.
+        if !self.is_serving || self.check_not_from_future(cx, progress.gtid).is_err() {
+            return;
+        }
+        let report = PendingReport::new(progress.report, principal, cx.now.monotonic);
+        let encoded = report.encoded.as_bytes();
+        let entry = HistoryEntry {
+            number: self.history.next_number(),
+            gtid: progress.gtid,
+            recorded_at: cx.now.wall,
+            decision_us: 0,
+            summary: ReportSummary::split(encoded).map(|(summary, _)| summary),
+            reporter: report.reporter.clone(),
+            kind: EntryKind::Progress(progress.lock_wait.map(Box::new)),
+        };
+        let max_bytes = cx.config.limits.max_history_bytes / PROGRESS_DIVISOR;
+        self.history.progress.push(entry, encoded, max_bytes);
     }
 
     /// Collects the databases of an aborted transaction, which its outcome record does not have.

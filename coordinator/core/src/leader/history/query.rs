@@ -1,19 +1,17 @@
 //! Queries of the history. Each scans the entries a few times, and decodes only the reports that it returns.
 //!
 //! Any service that knows a gtid can send a report on it. Reports are therefore kept apart by their authenticated
-//! sender, and a link between two attempts counts only if the same identity reported both. A forged report appears
-//! as a further record under the forger's name, and cannot replace or hide the initiator's.
+//! sender, and a link between two attempts counts only if the same identity reported both.
 
 use super::History;
-use super::ring::{HistoryEntry, StoredEntry};
+use super::ring::{EntryKind, HistoryEntry, StoredEntry};
 use crate::state_machine::databases::DatabaseRegistry;
 use crate::state_machine::queries::page_length;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
-use synod_proto::auth::Identity;
 use synod_proto::history::{
-    HistoryCoverage, HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, Label, SpanKind, TimelineSpan,
-    TransactionReport,
+    HistoryCoverage, HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, Label, LockWait, MAX_ATTEMPTS,
+    SpanKind, TimelineSpan, TransactionReport,
 };
 use synod_proto::ids::Gtid;
 
@@ -22,23 +20,12 @@ use synod_proto::ids::Gtid;
 const MAX_PAGE_RECORDS: usize = 256;
 const MAX_PAGE_ITEMS: usize = 8_192;
 
-/// Maximum number of attempts that are returned for one gtid. `Participant::transaction` makes 20 by default.
-const MAX_ATTEMPTS: usize = 64;
-
-/// A transaction's entries with a report, by reporter, and its entry without one.
-#[derive(Default)]
-struct TransactionEntries<'a> {
-    reported: BTreeMap<Option<&'a Identity>, StoredEntry<'a>>,
-    unreported: Option<StoredEntry<'a>>,
-    /// The attempt that each reporter has named as the next one.
-    next: BTreeMap<Option<&'a Identity>, Gtid>,
-}
-
 impl History {
     pub(in crate::leader) fn query(&self, query: &HistoryQuery, databases: &DatabaseRegistry) -> HistoryPage {
+        let mut followed_up_to = 0;
         let records = match query {
             HistoryQuery::Attempts(gtid) => {
-                records(self.entries_of(&self.attempts(*gtid)).into_values(), databases)
+                page(self.records_of(&self.attempts(*gtid), databases).into_values())
             }
             HistoryQuery::Search {
                 labels,
@@ -48,19 +35,44 @@ impl History {
             } => {
                 let max_count = page_length(*max_count).min(MAX_PAGE_RECORDS);
                 let found = self.search(labels, *filter, *after, max_count);
-                records(self.entries_of(&found).into_values().rev(), databases)
+                page(self.records_of(&found, databases).into_values().rev())
+            }
+            HistoryQuery::Follow { since, after } => {
+                let after = if *since == self.since { *after } else { 0 };
+                let rings = [&self.progress, &self.fast, &self.notable];
+                let mut entries = Vec::from_iter(
+                    rings
+                        .iter()
+                        .flat_map(|ring| ring.after(after).take(MAX_PAGE_RECORDS)),
+                );
+                entries.sort_unstable_by_key(|stored| stored.entry.number);
+                let records = page(entries.iter().map(|stored| [record(*stored, databases)]));
+                let last = entries[..records.len()].last();
+                followed_up_to = last.map_or(self.entry_count, |stored| stored.entry.number);
+                records
             }
         };
         let coverage = HistoryCoverage {
             since: self.since,
             fast_evicted_up_to: self.fast.evicted_up_to(),
             notable_evicted_up_to: self.notable.evicted_up_to(),
+            followed_up_to,
         };
         HistoryPage { records, coverage }
     }
 
-    fn entries(&self) -> impl Iterator<Item = StoredEntry<'_>> {
-        self.fast.newest_first().chain(self.notable.newest_first())
+    /// Returns each ring's entries oldest first.
+    fn entries(&self) -> impl DoubleEndedIterator<Item = StoredEntry<'_>> {
+        self.progress
+            .after(0)
+            .chain(self.fast.after(0))
+            .chain(self.notable.after(0))
+    }
+
+    /// Returns each entry that names a previous attempt, with that attempt.
+    fn retries(&self) -> impl Iterator<Item = (StoredEntry<'_>, Gtid)> {
+        let entries = self.progress.after(0).chain(self.notable.after(0));
+        entries.filter_map(|stored| Some((stored, stored.entry.previous()?)))
     }
 
     /// Returns the greatest matching gtids below `after`.
@@ -71,18 +83,34 @@ impl History {
         after: Option<Gtid>,
         max_count: usize,
     ) -> BTreeSet<Gtid> {
-        let mut found = BTreeSet::new();
-        for stored in self.entries() {
-            let entry = stored.entry;
+        let has_labels = |stored: &StoredEntry<'_>| TransactionReport::has_labels(&stored.report(), labels);
+        // If an initiator has crashed, only its progress has the labels.
+        let labelled = self.progress.after(0).filter(has_labels);
+        let labelled: BTreeSet<_> = labelled.map(|stored| stored.entry.gtid).collect();
+        let matches = |stored: &StoredEntry<'_>| {
             let passes = match filter {
                 HistoryFilter::All => true,
-                HistoryFilter::Aborted => entry.abort.is_some(),
-                HistoryFilter::Slow => entry.is_slow(),
+                HistoryFilter::Aborted => stored.entry.abort().is_some(),
+                HistoryFilter::Slow => stored.entry.is_slow(),
             };
-            if passes
-                && after.is_none_or(|after| entry.gtid < after)
+            passes && (labels.is_empty() || labelled.contains(&stored.entry.gtid) || has_labels(stored))
+        };
+        let mut retried_by: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for (stored, previous) in self.retries().filter(|(stored, _)| matches(stored)) {
+            retried_by
+                .entry(previous)
+                .or_default()
+                .insert(&stored.entry.reporter);
+        }
+        let mut found = BTreeSet::new();
+        for stored in self.entries().rev() {
+            let entry = stored.entry;
+            let is_own =
+                |reporters: &BTreeSet<_>| entry.summary.is_none() || reporters.contains(&entry.reporter);
+            if after.is_none_or(|after| entry.gtid < after)
                 && (found.len() < max_count || found.first() < Some(&entry.gtid))
-                && (labels.is_empty() || TransactionReport::has_labels(&stored.report(), labels))
+                && !retried_by.get(&entry.gtid).is_some_and(is_own)
+                && matches(&stored)
             {
                 found.insert(entry.gtid);
                 if found.len() > max_count {
@@ -99,10 +127,8 @@ impl History {
         let own = entries.filter(|entry| entry.gtid == gtid && entry.summary.is_some());
         let reporters: BTreeSet<_> = own.map(|entry| &entry.reporter).collect();
         let mut links: BTreeMap<_, Vec<[Gtid; 2]>> = BTreeMap::new();
-        for StoredEntry { entry, .. } in self.notable.newest_first() {
-            if let Some(previous) = entry.previous()
-                && (reporters.is_empty() || reporters.contains(&entry.reporter))
-            {
+        for (StoredEntry { entry, .. }, previous) in self.retries() {
+            if reporters.is_empty() || reporters.contains(&entry.reporter) {
                 links
                     .entry(&entry.reporter)
                     .or_default()
@@ -114,27 +140,18 @@ impl History {
         chains.chain([gtid]).collect()
     }
 
-    fn entries_of(&self, gtids: &BTreeSet<Gtid>) -> BTreeMap<Gtid, TransactionEntries<'_>> {
-        let mut all: BTreeMap<_, _> = gtids
-            .iter()
-            .map(|gtid| (*gtid, TransactionEntries::default()))
-            .collect();
-        for stored in self.entries() {
-            let entry = stored.entry;
-            if let Some(previous) = entry.previous().and_then(|gtid| all.get_mut(&gtid)) {
-                previous.next.insert(entry.reporter.as_ref(), entry.gtid);
-            }
-            let Some(own) = all.get_mut(&entry.gtid) else {
-                continue;
-            };
-            if entry.summary.is_none() {
-                own.unreported = Some(stored);
-                continue;
-            }
-            // Of a request that was sent again, the last copy has the initiator's whole wait.
-            let kept = own.reported.entry(entry.reporter.as_ref()).or_insert(stored);
-            if entry.duration_us() > kept.entry.duration_us() {
-                *kept = stored;
+    fn records_of(
+        &self,
+        gtids: &BTreeSet<Gtid>,
+        databases: &DatabaseRegistry,
+    ) -> BTreeMap<Gtid, Vec<HistoryRecord>> {
+        let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for stored in self.entries().filter(|stored| gtids.contains(&stored.entry.gtid)) {
+            record(stored, databases).merge_into(all.entry(stored.entry.gtid).or_default());
+        }
+        for (StoredEntry { entry, .. }, previous) in self.retries() {
+            for record in all.get_mut(&previous).into_iter().flatten() {
+                record.link_to(entry.gtid, entry.reporter.as_ref());
             }
         }
         all
@@ -154,67 +171,62 @@ fn chain(gtid: Gtid, links: &[[Gtid; 2]]) -> BTreeSet<Gtid> {
     found
 }
 
-/// Builds the records of as many transactions as fit in a page.
-fn records<'a>(
-    transactions: impl Iterator<Item = TransactionEntries<'a>>,
-    databases: &DatabaseRegistry,
-) -> Vec<HistoryRecord> {
+/// Takes the records of as many transactions as fit in a page.
+fn page(transactions: impl Iterator<Item: IntoIterator<Item = HistoryRecord>>) -> Vec<HistoryRecord> {
     let (mut records, mut item_count) = (Vec::new(), 0);
-    for entries in transactions {
+    for transaction in transactions {
+        for record in transaction {
+            let span_count = record.timeline().map_or(0, |timeline| timeline.spans.len());
+            item_count += span_count + record.databases.len() + record.lock_waits.len();
+            records.push(record);
+        }
         if records.len() >= MAX_PAGE_RECORDS || item_count >= MAX_PAGE_ITEMS {
             break;
-        }
-        let unreported = entries.unreported.filter(|_| entries.reported.is_empty());
-        for stored in entries
-            .reported
-            .values()
-            .copied()
-            .chain(unreported)
-            .take(MAX_ATTEMPTS)
-        {
-            let record = record(stored, &entries, databases);
-            let span_count = record.report.as_ref().map_or(0, |one| one.timeline.spans.len());
-            item_count += span_count + record.databases.len();
-            records.push(record);
         }
     }
     records
 }
 
-fn record(
-    stored: StoredEntry<'_>,
-    entries: &TransactionEntries<'_>,
-    databases: &DatabaseRegistry,
-) -> HistoryRecord {
-    let entry = stored.entry;
+fn record(stored: StoredEntry<'_>, databases: &DatabaseRegistry) -> HistoryRecord {
+    let (entry, abort) = (stored.entry, stored.entry.abort());
+    let is_decided = !matches!(entry.kind, EntryKind::Progress(_));
     let mut report = TransactionReport::decode(&stored.report());
-    // If the leader aborted before the report arrived, it knew the branches that had inquired by then.
-    let abort = entries.unreported.unwrap_or(stored).entry.abort.as_deref();
     let mut resources = abort.map_or_else(Vec::new, |abort| abort.databases.clone());
     if let Some(report) = &mut report {
         for span in &mut report.timeline.spans {
             let Some(resource) = span.resource else { continue };
-            span.name = databases.get(resource).name_or_id();
+            if span.kind != SpanKind::Try {
+                span.name = databases.get(resource).name_or_id();
+            }
             if !resources.contains(&resource) {
                 resources.push(resource);
             }
         }
-        report.timeline.spans.extend(leader_spans(entry));
+        report
+            .timeline
+            .spans
+            .extend(leader_spans(entry).filter(|_| is_decided));
     }
-    let next = match entry.summary {
-        Some(_) => entries.next.get(&entry.reporter.as_ref()),
-        None => entries.next.values().next(),
+    let lock_waits = match &entry.kind {
+        EntryKind::Progress(Some(wait)) => Vec::from([LockWait {
+            database: databases.get(wait.0),
+            blocker: wait.1.clone(),
+            seen_at: entry.recorded_at,
+        }]),
+        _ => Vec::new(),
     };
     HistoryRecord {
         gtid: entry.gtid,
+        is_decided,
         cause: abort.map(|abort| abort.cause.clone()),
         cause_database: abort.and_then(|abort| Some(databases.get(abort.cause_database?))),
-        decided_at: entry.decided_at,
+        recorded_at: entry.recorded_at,
         duration_us: entry.duration_us(),
         databases: resources.into_iter().map(|id| databases.get(id)).collect(),
-        next: next.copied(),
+        next: None,
         reporter: report.as_ref().and(entry.reporter.clone()),
         report,
+        lock_waits,
     }
 }
 

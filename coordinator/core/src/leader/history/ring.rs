@@ -6,21 +6,30 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::ops::Range;
 use synod_proto::auth::Identity;
-use synod_proto::history::{ReportSummary, SLOW_US};
+use synod_proto::history::{Blocker, ReportSummary, SLOW_US};
 use synod_proto::ids::{Gtid, ResourceId, UnixMillis};
 use synod_proto::session::AbortCause;
 
 #[derive(Clone, Debug)]
 pub(super) struct HistoryEntry {
+    /// Consecutive across all rings.
+    pub(super) number: u64,
     pub(super) gtid: Gtid,
-    pub(super) decided_at: UnixMillis,
+    pub(super) recorded_at: UnixMillis,
     /// Microseconds from the arrival of the report until the leader could respond.
     pub(super) decision_us: u32,
     /// `None` if there is no report.
     pub(super) summary: Option<ReportSummary>,
     pub(super) reporter: Option<Identity>,
-    /// `None` for a commit.
-    pub(super) abort: Option<Box<AbortDetails>>,
+    pub(super) kind: EntryKind,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum EntryKind {
+    /// With a lock wait, if there is one.
+    Progress(Option<Box<(ResourceId, Blocker)>>),
+    Commit,
+    Abort(Box<AbortDetails>),
 }
 
 #[derive(Clone, Debug)]
@@ -31,6 +40,13 @@ pub(super) struct AbortDetails {
 }
 
 impl HistoryEntry {
+    pub(super) fn abort(&self) -> Option<&AbortDetails> {
+        match &self.kind {
+            EntryKind::Abort(details) => Some(details),
+            EntryKind::Progress(_) | EntryKind::Commit => None,
+        }
+    }
+
     pub(super) fn previous(&self) -> Option<Gtid> {
         self.summary.as_ref()?.previous
     }
@@ -40,7 +56,7 @@ impl HistoryEntry {
         match &self.summary {
             Some(one) => u64::from(one.work_us) + u64::from(one.leader_wait_us) + u64::from(self.decision_us),
             None => self
-                .decided_at
+                .recorded_at
                 .minus(self.gtid.began_at().0)
                 .0
                 .saturating_mul(1000),
@@ -53,10 +69,17 @@ impl HistoryEntry {
     }
 
     fn size_bytes(&self) -> usize {
-        let abort_bytes = self.abort.as_ref().map_or(0, |abort| {
-            size_of::<AbortDetails>() + abort.cause.text.len() + size_of_val(abort.databases.as_slice())
-        });
-        size_of::<(Self, Range<u64>)>() + abort_bytes
+        let boxed_bytes = match &self.kind {
+            EntryKind::Abort(abort) => {
+                size_of::<AbortDetails>() + abort.cause.text.len() + size_of_val(abort.databases.as_slice())
+            }
+            EntryKind::Progress(Some(wait)) => match &wait.1 {
+                Blocker::Other(text) => size_of_val(&**wait) + text.len(),
+                Blocker::Transaction(_) => size_of_val(&**wait),
+            },
+            EntryKind::Progress(None) | EntryKind::Commit => 0,
+        };
+        size_of::<(Self, Range<u64>)>() + boxed_bytes
     }
 }
 
@@ -87,13 +110,13 @@ impl HistoryRing {
         let entry_bytes = entry.size_bytes();
         while self.size_bytes() + entry_bytes + report.len() > max_bytes {
             let Some((oldest, position)) = self.entries.pop_front() else {
-                self.evicted_up_to = self.evicted_up_to.max(Some(entry.decided_at));
+                self.evicted_up_to = self.evicted_up_to.max(Some(entry.recorded_at));
                 return;
             };
             self.reports.drain(..self.index_of(position.end));
             self.reports_start = position.end;
             self.entry_bytes -= oldest.size_bytes();
-            self.evicted_up_to = self.evicted_up_to.max(Some(oldest.decided_at));
+            self.evicted_up_to = self.evicted_up_to.max(Some(oldest.recorded_at));
         }
         let start = self.reports_start + self.reports.len() as u64;
         self.entries
@@ -106,13 +129,15 @@ impl HistoryRing {
         self.entry_bytes + self.reports.len()
     }
 
-    /// Returns the latest decision time among the evicted entries.
+    /// Returns the latest time among the evicted entries.
     pub(super) fn evicted_up_to(&self) -> Option<UnixMillis> {
         self.evicted_up_to
     }
 
-    pub(super) fn newest_first(&self) -> impl Iterator<Item = StoredEntry<'_>> {
-        self.entries.iter().rev().map(|(entry, position)| StoredEntry {
+    /// Returns the entries with a greater number, oldest first.
+    pub(super) fn after(&self, number: u64) -> impl DoubleEndedIterator<Item = StoredEntry<'_>> {
+        let start = self.entries.partition_point(|(entry, _)| entry.number <= number);
+        self.entries.range(start..).map(|(entry, position)| StoredEntry {
             entry,
             position,
             ring: self,

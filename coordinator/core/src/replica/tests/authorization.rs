@@ -311,6 +311,7 @@ fn t20_only_the_owner_acts_for_a_database() {
         (Action::ReportHazard, hazard(branch(1), "lost")),
         (Action::Inquire, inquire(branch(1), WALL)),
         (Action::Prove, SessionRequest::Proved { resource, query_id }),
+        (Action::RunTransactions, super::history::lock_wait(gtid(), gtid())),
     ] {
         bench.denies(STOCK, action, request);
     }

@@ -4,9 +4,9 @@ use super::voting::{hosted, request as prepare_and_decide, voting};
 use super::*;
 use synod_proto::auth::{Role, Subject};
 use synod_proto::history::{
-    HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, SLOW_US, SpanKind, TransactionReport,
+    Blocker, HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, SLOW_US, SpanKind, TransactionReport,
 };
-use synod_proto::session::Vote;
+use synod_proto::session::{Progress, Vote};
 
 fn report(label: &str, previous: Option<Gtid>) -> TransactionReport {
     TransactionReport {
@@ -24,6 +24,22 @@ fn with_report(mut request: SessionRequest, encoded: EncodedReport) -> SessionRe
         *report = encoded;
     }
     request
+}
+
+fn progress(gtid: Gtid, report: TransactionReport) -> SessionRequest {
+    SessionRequest::Progress(Progress {
+        gtid,
+        report: report.encode(1_000_000),
+        lock_wait: None,
+    })
+}
+
+pub(super) fn lock_wait(gtid: Gtid, blocker: Gtid) -> SessionRequest {
+    SessionRequest::Progress(Progress {
+        gtid,
+        report: EncodedReport::NONE,
+        lock_wait: Some((DATABASE, Blocker::Transaction(blocker))),
+    })
 }
 
 fn gtids(records: &[HistoryRecord]) -> Vec<Gtid> {
@@ -76,7 +92,7 @@ impl ReplicaFixture {
 }
 
 #[test]
-fn fast_commits_evict_neither_slow_nor_aborted_transactions_nor_retries() {
+fn fast_commits_and_progress_evict_neither_slow_nor_aborted_transactions_nor_retries() {
     const MAX_BYTES: usize = 4 << 10;
     let mut bench = serving();
     bench.replica.config.limits.max_history_bytes = MAX_BYTES;
@@ -102,13 +118,19 @@ fn fast_commits_evict_neither_slow_nor_aborted_transactions_nor_retries() {
         assert_eq!(bench.search(&[&label], HistoryFilter::All), [at(10 + number, 1)]);
     }
 
+    for number in 0..200 {
+        bench.send_request(progress(at(300 + number, 1), report("running=1", None)));
+        assert!(bench.replica.queues().history_bytes <= MAX_BYTES);
+    }
+
     assert_eq!(
         bench.search(&["order=17"], HistoryFilter::All),
-        [retried, aborted]
+        [retried],
+        "one row for both attempts"
     );
     assert_eq!(bench.search(&["order=17", "order=18"], HistoryFilter::All), []);
     assert_eq!(bench.search(&[], HistoryFilter::Aborted), [aborted]);
-    assert_eq!(bench.search(&[], HistoryFilter::Slow), [slow, retried]);
+    assert!(bench.search(&[], HistoryFilter::Slow).ends_with(&[slow, retried]));
     let attempts = bench.attempts(aborted);
     assert_eq!(attempts, bench.attempts(retried));
     let links: Vec<_> = attempts.iter().map(|one| (one.previous(), one.next)).collect();
@@ -142,6 +164,75 @@ fn report_that_arrives_after_the_leaders_abort_joins_its_record() {
     );
     assert_eq!(reported.duration_us, 3_000_500);
     assert_eq!(bench.search(&["order=17"], HistoryFilter::Aborted), [gtid()]);
+}
+
+#[test]
+fn slow_transaction_is_found_while_it_runs_and_after_its_initiator_has_crashed() {
+    let (mut bench, blocker) = (serving(), at(1, 1));
+    let machine = bench.replica.machine().clone();
+    for request in [
+        progress(gtid(), report("order=0", None)),
+        lock_wait(gtid(), blocker),
+    ] {
+        assert_eq!(bench.request_and_sync(SESSION, request), []);
+    }
+    bench.send_request(progress(gtid(), report("order=17", None)));
+    bench.send_request(lock_wait(gtid(), blocker));
+    bench.send_request(progress(at(60_000, 1), report("order=17", None)));
+    assert_eq!(*bench.replica.machine(), machine);
+    assert_eq!(bench.search(&["order=17"], HistoryFilter::All), [gtid()]);
+    assert_eq!(bench.search(&["order=17"], HistoryFilter::Aborted), []);
+    let [running] = bench.attempts(gtid()).try_into().unwrap();
+    let [wait] = &running.lock_waits[..] else {
+        panic!("{running:?}")
+    };
+    assert_eq!(
+        (running.outcome(), running.labels()[0].value(), &wait.blocker),
+        (None, "17", &Blocker::Transaction(blocker))
+    );
+
+    bench.wait_and_sync(2_000_000);
+    bench.request_and_sync(SESSION, inquire(branch(1), WALL.plus(1)));
+    assert_eq!(bench.search(&["order=17"], HistoryFilter::Aborted), [gtid()]);
+    let [aborted] = bench.attempts(gtid()).try_into().unwrap();
+    assert_eq!(aborted.cause.as_ref().unwrap().kind, AbortKind::Deadline);
+    assert_eq!(
+        (&aborted.report, &aborted.lock_waits),
+        (&running.report, &running.lock_waits)
+    );
+}
+
+#[test]
+fn follower_gets_each_entry_once_and_can_tell_that_some_were_evicted() {
+    let mut bench = serving();
+    let mut expected = Vec::new();
+    for gtid in (0..200).map(|offset_ms| at(offset_ms, 1)) {
+        let decide = if expected.len() % 3 == 0 {
+            abort()
+        } else {
+            commit(&[1])
+        };
+        bench.send_request(progress(gtid, report("order=17", None)));
+        bench.decide_with(&of(gtid, decide), report("order=17", None).encode(5));
+        expected.extend([gtid; 2]);
+    }
+    // A position in another leader's history means nothing.
+    let (mut since, mut after, mut followed) = (UnixMillis(1), 77, Vec::new());
+    for expected_count in [256, 144, 0] {
+        let page = bench.history(HistoryQuery::Follow { since, after });
+        followed.extend(gtids(&page.records));
+        (since, after) = (page.coverage.since, page.coverage.followed_up_to);
+        assert_eq!(
+            (page.records.len(), after),
+            (expected_count, followed.len() as u64)
+        );
+    }
+    assert_eq!(followed, expected);
+
+    bench.replica.config.limits.max_history_bytes = 0;
+    bench.decide_with(&of(at(200, 1), commit(&[1])), EncodedReport::NONE);
+    let page = bench.history(HistoryQuery::Follow { since, after });
+    assert_eq!((page.records.len(), page.coverage.followed_up_to), (0, after + 1));
 }
 
 #[test]

@@ -180,11 +180,16 @@ impl Session {
             Ok(store::FinishResult::Unknown(detail)) => self.on_unknown(now, branch, detail, effects),
             Err(text) => {
                 let retry_at = self.schedule_finish(now, branch);
+                let attempt_count = match self.branches.get(&branch) {
+                    Some(TrackedBranch::Decided(decided)) => decided.attempt_count,
+                    _ => 1,
+                };
                 effects.push(SessionEffect::Notice(SessionNotice::FinishFailed {
                     branch,
                     resource,
                     text,
                     retry_at,
+                    attempt_count,
                 }));
             }
             Ok(store::FinishResult::Applied) | Ok(store::FinishResult::AlreadyApplied) => {}

@@ -345,7 +345,8 @@ fn failed_finish_is_retried_without_blocking_others() {
             branch: branch(1),
             resource: RESOURCE,
             text,
-            retry_at
+            retry_at,
+            attempt_count: 1
         })]
     );
     assert_eq!(

@@ -51,6 +51,8 @@ CREATE TABLE IF NOT EXISTS synod_outbox (
     body LONGBLOB NOT NULL,
     -- Null only for a parked message from another producer.
     message_time DATETIME(3),
+    -- The global transaction that published it, in hexadecimal, if any. A branch has it in `@synod.gtid`.
+    gtid VARBINARY(32) NOT NULL DEFAULT '',
     -- Null unless the message is scheduled.
     deliver_at DATETIME(3),
     attempt_count BIGINT NOT NULL DEFAULT 0,

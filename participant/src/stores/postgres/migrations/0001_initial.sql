@@ -75,6 +75,8 @@ CREATE TABLE synod_outbox (
     body BYTEA NOT NULL,
     -- Null only for a parked message from another producer.
     message_time TIMESTAMPTZ(3),
+    -- The global transaction that published it, in hexadecimal, if any. A branch has it in its name.
+    gtid TEXT COLLATE "C" NOT NULL DEFAULT split_part(split_part(current_setting('application_name'), ' ', 1), '/', 2),
     -- Null unless the message is scheduled.
     deliver_at TIMESTAMPTZ(3),
     attempt_count BIGINT NOT NULL DEFAULT 0,

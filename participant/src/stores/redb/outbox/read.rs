@@ -143,6 +143,7 @@ impl QueueReader {
                 && matches(&filter.consumer, &row.consumer)
                 && matches(&filter.topic, &row.topic)
                 && matches(&filter.id, &row.id)
+                && filter.gtid.is_none_or(|wanted| Some(wanted) == row.gtid)
                 && filter.state.is_none_or(|wanted| wanted == state)
             {
                 messages.push(StoredMessage {
@@ -150,6 +151,7 @@ impl QueueReader {
                     queue: row.queue(),
                     source: row.source,
                     id: row.id,
+                    gtid: row.gtid,
                     key: row.key,
                     time: row.time,
                     body_bytes: row.body_bytes,

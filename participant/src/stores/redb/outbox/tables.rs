@@ -18,7 +18,7 @@ use ::redb::{ReadOnlyTable, ReadTransaction, ReadableTable, Table, TableDefiniti
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use synod_proto::codec;
-use synod_proto::ids::{Sequence, UnixMillis};
+use synod_proto::ids::{Gtid, Sequence, UnixMillis};
 
 use crate::outbox::store::{MessageState, Queue, RowId};
 use crate::stores::redb::format::{AccessError, ByteTable, CorruptRow, read_row};
@@ -55,6 +55,7 @@ pub(crate) struct MessageRow {
     pub(crate) failed_count: u32,
     pub(crate) requeue_count: u32,
     pub(crate) reason: String,
+    pub(crate) gtid: Option<Gtid>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -418,8 +419,9 @@ mod tests {
             failed_count: 6,
             requeue_count: 8,
             reason: "no".into(),
+            gtid: None,
         };
-        let bytes = b"\x01c\x01t\x01s\x01i\x01k\x01\xac\x02\x04\x05\x03\x01\x07\x06\x08\x02no";
+        let bytes = b"\x01c\x01t\x01s\x01i\x01k\x01\xac\x02\x04\x05\x03\x01\x07\x06\x08\x02no\x00";
         assert_eq!(codec::encode(&row)[..], bytes[..]);
         assert_eq!(MessageRow::decode(bytes).unwrap(), row);
         for length in 0..bytes.len() {

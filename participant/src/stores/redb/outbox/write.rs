@@ -151,6 +151,7 @@ pub(crate) fn split(queue: &Queue, delivery: Delivery) -> (MessageRow, MessageCo
         failed_count: 0,
         requeue_count: 0,
         reason: String::new(),
+        gtid: None,
     };
     let content = MessageContent {
         headers: delivery.headers,

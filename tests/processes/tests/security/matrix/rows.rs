@@ -7,11 +7,11 @@ use prost::Message;
 use synod_processes::certificates::identity;
 use synod_proto::command::{Command, Decide, Proposal, RequiredLock};
 use synod_proto::database::{Database, DatabaseName};
-use synod_proto::history::EncodedReport;
+use synod_proto::history::{Blocker, EncodedReport};
 use synod_proto::ids::{FencingToken, Gtid, RequestId, Version};
 use synod_proto::locks::{ListKind, LockCommand, LockServiceRequest};
 use synod_proto::routing::RoutingHints;
-use synod_proto::session::{AbortCause, AbortKind, BranchVote, SessionRequest, Vote};
+use synod_proto::session::{AbortCause, AbortKind, BranchVote, Progress, SessionRequest, Vote};
 use synod_proto::text::AuditInfo;
 use synod_proto::v1::resolve_request::Action;
 use synod_proto::{v1, wire};
@@ -372,6 +372,13 @@ fn database_requests() -> Vec<Row> {
                 vote: Vote::Abort {
                     cause: REASON.to_owned(),
                 },
+            }))
+        }),
+        row("progress", OWNER, Effect::Write, |target| {
+            session(SessionRequest::Progress(Progress {
+                gtid: target.undecided,
+                report: EncodedReport::default(),
+                lock_wait: Some((target.resource(), Blocker::Transaction(target.voting))),
             }))
         }),
         row("inquire: undecided", OWNER_OR_OPERATOR, Effect::Write, |target| {

@@ -55,6 +55,8 @@ pub(super) struct TargetState {
     outcomes: [v1::TransactionStatus; 2],
     committed: v1::TransactionStatus,
     in_doubt: Vec<v1::InDoubtTransaction>,
+    /// Of the undecided transaction.
+    lock_waits: Vec<v1::HistoryLockWait>,
     /// During a restore: whether the database has yet to report.
     is_unreported: Option<bool>,
     /// Names and owners.
@@ -191,11 +193,17 @@ impl Target {
             before: None,
             max_count: 1,
         };
+        let attempts = v1::ListHistoryRequest {
+            gtid: Some(self.undecided.into()),
+            ..Default::default()
+        };
+        let attempts = admin.list_history(attempts).await.unwrap().into_inner().records;
         let leases = self.leases(matrix).await.into_iter();
         TargetState {
             outcomes,
             committed,
             in_doubt: in_doubt.transactions,
+            lock_waits: attempts.into_iter().flat_map(|one| one.lock_waits).collect(),
             is_unreported: in_doubt
                 .restore
                 .map(|restore| restore.unreported.iter().any(|one| self.is_own(&one.resource))),

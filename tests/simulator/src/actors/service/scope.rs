@@ -19,11 +19,12 @@ use synod::resource::BranchContext;
 use synod_coordinator_core::random::Random;
 use synod_participant_core::call_context::CallContext;
 use synod_participant_core::scope::TransactionScope;
-use synod_participant_core::session::{CallerRequest, RequestError};
+use synod_participant_core::session::{CallerRequest, RequestError, SessionInput};
 use synod_participant_core::step::StepId;
 use synod_participant_core::transaction::{AbortSubmission, CommitSubmission};
+use synod_proto::history::SLOW_US;
 use synod_proto::ids::{BranchId, CallId, ClusterId, Gtid, UnixMillis};
-use synod_proto::session::{AbortCause, Decision};
+use synod_proto::session::{AbortCause, Decision, Progress};
 
 /// The id of the call, if one was made, and its result.
 pub(super) type WorkResult = (Option<CallId>, Result<(), String>);
@@ -340,6 +341,7 @@ impl SimScope {
     /// decide.
     pub(super) async fn commit_request(&self) -> Result<Option<CommitSubmission>, String> {
         self.close_and_prepare().await?;
+        self.report_if_slow();
         let votes = &mut self.part.borrow_mut().votes;
         if votes.is_trivial() {
             return Ok(None);
@@ -357,6 +359,7 @@ impl SimScope {
 
     /// Rolls back the local work and builds the abort request, if one is needed.
     pub(super) fn abort(&self, cause: Option<AbortCause>) -> Option<AbortSubmission> {
+        self.report_if_slow();
         self.idle.take();
         self.step_branch.take();
         let abort = self.part.borrow_mut().abort(cause)?;
@@ -364,6 +367,17 @@ impl SimScope {
             report: report(),
             ..abort
         })
+    }
+
+    /// The library reports every second. The last report stands for them all, and races with the outcome.
+    fn report_if_slow(&self) {
+        if self.gtid.began_at().plus(SLOW_US / 1_000) <= self.state.clock.wall() {
+            self.state.input(SessionInput::Progress(Progress {
+                gtid: self.gtid,
+                report: report(),
+                lock_wait: None,
+            }));
+        }
     }
 
     fn decide_timeout(&self) -> Duration {

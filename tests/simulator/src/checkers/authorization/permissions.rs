@@ -23,7 +23,9 @@ pub(super) fn role_permits(role: Role, request: &SessionRequest) -> bool {
         | SessionRequest::Acknowledge { .. }
         | SessionRequest::Hazard { .. }
         | SessionRequest::Proved { .. } => OWNERS,
-        SessionRequest::PrepareAndDecide { .. } | SessionRequest::Voted(_) => &[Service],
+        SessionRequest::PrepareAndDecide { .. } | SessionRequest::Voted(_) | SessionRequest::Progress(_) => {
+            &[Service]
+        }
         SessionRequest::Decide { command, .. } => match Decide::decode(command).map(|one| one.proposal) {
             Ok(Proposal::Abort { cause, .. }) => match cause.kind {
                 AbortKind::Operator => &[Operator],
@@ -54,6 +56,9 @@ pub(super) fn databases(request: &SessionRequest) -> Vec<ResourceId> {
     match request {
         SessionRequest::Attach { resources, .. } => resources.iter().map(|database| database.id).collect(),
         SessionRequest::Voted(voted) => vec![voted.resource],
+        SessionRequest::Progress(progress) => {
+            progress.lock_wait.iter().map(|(resource, _)| *resource).collect()
+        }
         SessionRequest::Inquire { resource, .. }
         | SessionRequest::Acknowledge { resource, .. }
         | SessionRequest::Hazard { resource, .. }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use synod_proto::auth::Role;
 use synod_proto::command::{Decide, Proposal, RequiredLock};
 use synod_proto::database::{Database, DatabaseName};
-use synod_proto::history::EncodedReport;
+use synod_proto::history::{Blocker, EncodedReport};
 use synod_proto::ids::{
     BranchId, ClaimId, Gtid, InstanceId, LeaseId, ReplicaId, RequestId, ResourceId, Version,
 };
@@ -17,7 +17,8 @@ use synod_proto::locks::{
 };
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{
-    AbortCause, AbortKind, BranchVote, MemberAction, OperatorAction, SessionRequest, TransactionFilter, Vote,
+    AbortCause, AbortKind, BranchVote, MemberAction, OperatorAction, Progress, SessionRequest,
+    TransactionFilter, Vote,
 };
 use synod_proto::text::AuditInfo;
 
@@ -274,6 +275,11 @@ pub(super) fn reports(branch: BranchId, resource: ResourceId) -> Vec<SessionRequ
             text,
         },
         SessionRequest::Acknowledge { branch, resource },
+        SessionRequest::Progress(Progress {
+            gtid: branch.gtid,
+            report: EncodedReport::NONE,
+            lock_wait: Some((resource, Blocker::Other(FORGED.to_string()))),
+        }),
     ]
 }
 

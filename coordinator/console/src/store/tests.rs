@@ -1,0 +1,219 @@
+use synod_proto::history::TransactionReport;
+use synod_proto::session::{AbortCause, AbortKind};
+
+use super::*;
+
+const LIMITS: HistoryLimits = HistoryLimits {
+    max_age: Duration::from_secs(1_000),
+    max_bytes: 16 << 20,
+};
+
+fn gtid(unix_ms: u64) -> Gtid {
+    Gtid::new(UnixMillis(unix_ms), [0; 10])
+}
+
+fn commit(unix_ms: u64, labels: &[&str]) -> HistoryRecord {
+    HistoryRecord {
+        gtid: gtid(unix_ms),
+        is_decided: true,
+        cause: None,
+        cause_database: None,
+        recorded_at: UnixMillis(unix_ms),
+        duration_us: 5,
+        databases: Vec::new(),
+        next: None,
+        report: Some(TransactionReport {
+            labels: labels.iter().map(|label| label.parse().unwrap()).collect(),
+            ..TransactionReport::default()
+        }),
+        reporter: None,
+        lock_waits: Vec::new(),
+    }
+}
+
+fn abort(unix_ms: u64, labels: &[&str]) -> HistoryRecord {
+    let cause = Some(AbortCause::new(AbortKind::Requested, "no"));
+    HistoryRecord {
+        cause,
+        ..commit(unix_ms, labels)
+    }
+}
+
+fn retry(previous_ms: u64, mut record: HistoryRecord) -> HistoryRecord {
+    record.report.as_mut().unwrap().previous = Some(gtid(previous_ms));
+    record
+}
+
+/// Appends the next page of the leader that took over at `since`.
+fn append(store: &HistoryStore, since: u64, records: Vec<HistoryRecord>, now: u64) {
+    let (known, number) = store.coverage().position;
+    let coverage = HistoryCoverage {
+        since: UnixMillis(since),
+        followed_up_to: if known.0 == since { number } else { 0 } + records.len() as u64,
+        ..HistoryCoverage::default()
+    };
+    store
+        .append(HistoryPage { records, coverage }, UnixMillis(now))
+        .unwrap();
+}
+
+/// Pages through a search, and returns the times of the gtids.
+fn search(store: &HistoryStore, text: &str, filter: HistoryFilter) -> Vec<u64> {
+    let (key, value) = text
+        .split_once('=')
+        .map_or((None, text), |(key, value)| (Some(key.to_owned()), value));
+    let label = (!text.is_empty()).then(|| (value.to_owned(), key));
+    let (mut search, mut found) = (
+        Search {
+            label,
+            filter,
+            after: None,
+        },
+        Vec::new(),
+    );
+    loop {
+        let page = store.reader().unwrap().search(&search, 2).unwrap();
+        found.extend(page.iter().map(|records| records[0].gtid.began_at().0));
+        match page.last() {
+            Some(last) => search.after = Some(last[0].gtid),
+            None => return found,
+        }
+    }
+}
+
+#[test]
+fn search_combines_a_label_or_a_value_with_a_filter() {
+    let store = HistoryStore::in_memory();
+    let records = vec![
+        abort(1, &["order=7", "shop=a"]),
+        commit(2, &["order=70", "shop=a"]),
+        abort(3, &["customer=7"]),
+        commit(4, &["order=aborted", "shop=a"]),
+        commit(5, &["order=7", "customer=7"]),
+        abort(6, &["shop=a"]),
+    ];
+    append(&store, 1, records, 10);
+    for (text, filter, expected) in [
+        ("", HistoryFilter::All, &[6, 5, 4, 3, 2, 1][..]),
+        ("", HistoryFilter::Aborted, &[6, 3, 1]),
+        ("", HistoryFilter::Slow, &[]),
+        ("order=7", HistoryFilter::All, &[5, 1]),
+        ("7", HistoryFilter::All, &[5, 3, 1]),
+        ("7", HistoryFilter::Aborted, &[3, 1]),
+        ("shop=a", HistoryFilter::Aborted, &[6, 1]),
+        ("aborted", HistoryFilter::All, &[4]),
+        ("8", HistoryFilter::All, &[]),
+    ] {
+        assert_eq!(search(&store, text, filter), expected, "{text} {filter:?}");
+    }
+}
+
+#[test]
+fn attempts_are_one_row_in_any_order_of_arrival_and_a_forger_hides_none() {
+    let store = HistoryStore::in_memory();
+    let forged = HistoryRecord {
+        reporter: Some("forger".parse().unwrap()),
+        ..retry(3, abort(4, &["order=7"]))
+    };
+    let records = vec![
+        retry(2, commit(3, &["order=7"])),
+        abort(1, &["order=7", "only=first"]),
+        retry(1, abort(2, &["order=7"])),
+        forged,
+    ];
+    append(&store, 1, records, 10);
+    assert_eq!(search(&store, "order=7", HistoryFilter::All), [4, 3]);
+    assert_eq!(search(&store, "order=7", HistoryFilter::Aborted), [4, 2]);
+    assert_eq!(search(&store, "only=first", HistoryFilter::All), [1]);
+    for unix_ms in 1..=3 {
+        let attempts = store.reader().unwrap().attempts(gtid(unix_ms)).unwrap();
+        assert_eq!(
+            Vec::from_iter(attempts.iter().map(|one| one.gtid)),
+            [1, 2, 3].map(gtid)
+        );
+    }
+}
+
+#[test]
+fn progress_keeps_its_labels_when_another_leader_aborts() {
+    let store = HistoryStore::in_memory();
+    let running = |label| HistoryRecord {
+        is_decided: false,
+        ..commit(1, &[label])
+    };
+    append(&store, 1, vec![running("order=0"), running("order=7")], 2);
+    append(
+        &store,
+        5,
+        vec![HistoryRecord {
+            report: None,
+            ..abort(1, &[])
+        }],
+        6,
+    );
+    assert_eq!(search(&store, "order=7", HistoryFilter::Aborted), [1]);
+    assert_eq!(search(&store, "order=0", HistoryFilter::All), [0; 0]);
+}
+
+#[test]
+fn gaps_are_recorded_and_survive_a_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = HistoryStore::open(directory.path(), LIMITS).unwrap();
+    append(&store, 10, vec![commit(11, &["order=7"])], 12);
+    append(&store, 10, Vec::new(), 20);
+    append(&store, 25, vec![commit(26, &[])], 30);
+    assert!(
+        HistoryStore::open(directory.path(), LIMITS)
+            .unwrap_err()
+            .contains("its own writable directory")
+    );
+    drop(store);
+
+    let store = HistoryStore::open(directory.path(), LIMITS).unwrap();
+    append(&store, 25, vec![commit(27, &[])], 90);
+    let coverage = HistoryCoverage {
+        since: UnixMillis(25),
+        fast_evicted_up_to: Some(UnixMillis(60)),
+        notable_evicted_up_to: None,
+        followed_up_to: 99,
+    };
+    let records = vec![commit(61, &[])];
+    store
+        .append(HistoryPage { records, coverage }, UnixMillis(91))
+        .unwrap();
+    assert_eq!(
+        store.coverage().gaps,
+        [[20, 25], [27, 60]].map(|gap| gap.map(UnixMillis))
+    );
+    assert_eq!(search(&store, "7", HistoryFilter::All), [11]);
+}
+
+#[test]
+fn oldest_transactions_are_deleted_by_size_and_by_age() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = HistoryStore::open(directory.path(), LIMITS).unwrap();
+    let label = |number: u64| format!("order={:0120x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    for start in (1..30_000).step_by(250) {
+        append(
+            &store,
+            1,
+            (start..start + 250)
+                .map(|number| commit(number, &[&label(number)]))
+                .collect(),
+            start,
+        );
+    }
+    let file_bytes = directory.path().join("history.redb").metadata().unwrap().len();
+    // The size of a file is slightly more than a power of two.
+    assert!(file_bytes <= LIMITS.max_bytes / 100 * 101, "{file_bytes}");
+    let first = store.coverage().begins_at.unwrap().0 + 1;
+    assert!((10_000..25_000).contains(&first), "{first}");
+    assert_eq!(search(&store, &label(first - 1), HistoryFilter::All), [0; 0]);
+    assert_eq!(search(&store, &label(first), HistoryFilter::All), [first]);
+
+    for _ in 0..10 {
+        append(&store, 1, vec![commit(2_000_000, &[])], 2_000_000);
+    }
+    assert_eq!(search(&store, "", HistoryFilter::All), [2_000_000]);
+    assert!(store.reader().unwrap().index.first().unwrap().is_none());
+}

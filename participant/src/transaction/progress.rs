@@ -1,0 +1,83 @@
+//! What a slow scope reports to the leader's history before the outcome: the initiator's labels and timeline, and who
+//! holds the locks that its branches wait for. Once a wait has timed out, the database no longer knows that.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, join_all};
+use synod_proto::history::{Blocker, EncodedReport, SLOW_US};
+use synod_proto::ids::{BranchId, ResourceId};
+use synod_proto::session::Progress;
+use tokio::time::sleep;
+
+use super::Scope;
+use crate::resource::ResourceManager;
+
+/// Half of the shortest lock timeout of MySQL and MariaDB.
+const LOCK_WAIT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Repeating the report keeps its timeline current, and reaches a new leader.
+const REPORT_INTERVAL: Duration = Duration::from_micros(SLOW_US);
+
+/// The object-safe form of [`ResourceManager::blocker`].
+pub(super) trait BlockerSource: Send + Sync {
+    fn find(&self, branch: BranchId) -> BoxFuture<'_, Option<Blocker>>;
+}
+
+impl<R: ResourceManager> BlockerSource for R {
+    fn find(&self, branch: BranchId) -> BoxFuture<'_, Option<Blocker>> {
+        Box::pin(async move { self.blocker(&branch).await })
+    }
+}
+
+/// A branch that may wait for a lock.
+#[derive(Clone)]
+pub(super) struct WatchedBranch {
+    pub(super) id: BranchId,
+    pub(super) resource: ResourceId,
+    pub(super) database: Arc<dyn BlockerSource>,
+}
+
+impl Scope {
+    pub(super) async fn report_progress(&self) -> Infallible {
+        // Most scopes end before this, and need only one timer.
+        sleep(LOCK_WAIT_INTERVAL).await;
+        let labels = async {
+            sleep(REPORT_INTERVAL.saturating_sub(LOCK_WAIT_INTERVAL)).await;
+            loop {
+                if self.is_initiator() {
+                    let report = self.state().recorder.progress();
+                    self.send_progress(report, None);
+                }
+                sleep(REPORT_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            never = labels => never,
+            never = self.report_lock_waits() => never,
+        }
+    }
+
+    async fn report_lock_waits(&self) -> Infallible {
+        loop {
+            let branches = self.state().watched.clone();
+            join_all(branches.iter().map(async |branch| {
+                if let Ok(Some(blocker)) = crate::panic::catch(branch.database.find(branch.id)).await {
+                    self.send_progress(EncodedReport::NONE, Some((branch.resource, blocker)));
+                }
+            }))
+            .await;
+            drop(branches);
+            sleep(LOCK_WAIT_INTERVAL).await;
+        }
+    }
+
+    fn send_progress(&self, report: EncodedReport, lock_wait: Option<(ResourceId, Blocker)>) {
+        self.participant().session().report_progress(Progress {
+            gtid: self.gtid(),
+            report,
+            lock_wait,
+        });
+    }
+}

@@ -1,0 +1,190 @@
+//! What `synod txn get`, the console and the logs say about the shop. The integration test `browser` covers the dead
+//! letters, the blockers and the failover.
+
+use std::time::Duration;
+
+use serde_json::json;
+use synod_processes::cluster::REPLICAS;
+use synod_processes::console::ConsoleProcess;
+use synod_processes::eventually;
+use synod_processes::metrics::Scrape;
+use synod_processes::process::{ChildProcess, Signal};
+
+use super::deployment::ShopDeployment;
+
+/// Returns the status, or `None` after the timeout.
+async fn order(shop: &ShopDeployment, id: &str, card: &str, timeout: Duration) -> Option<u16> {
+    let body = json!({ "id": id, "sku": "nut", "quantity": 1, "card": card });
+    let request = reqwest::Client::new().post(format!("{}/orders", shop.urls["orders"]));
+    Some(
+        request
+            .json(&body)
+            .timeout(timeout)
+            .send()
+            .await
+            .ok()?
+            .status()
+            .as_u16(),
+    )
+}
+
+async fn place(shop: &ShopDeployment, id: &str) {
+    let placing = async || {
+        order(shop, id, "tok_visa", Duration::MAX)
+            .await
+            .filter(|status| *status < 300)
+    };
+    eventually("the order is placed", placing).await;
+}
+
+async fn wait_until_delivered(shop: &ShopDeployment) {
+    let mut orders = shop.connect("orders").await;
+    let count =
+        "SELECT (SELECT count(*) FROM synod.synod_step_intent) + (SELECT count(*) FROM synod.synod_outbox)";
+    eventually("no intent or message remains", async || {
+        let count: i64 = sqlx::query_scalar(count).fetch_one(&mut orders).await.unwrap();
+        (count == 0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn console_explains_a_disconnect_a_failed_call_and_a_crash() {
+    let mut shop = ShopDeployment::start(false, crate::start_mysql().unwrap()).await;
+    let console =
+        ConsoleProcess::start(&shop.cluster, None, &["--database", &shop.databases["orders"]]).await;
+    place(&shop, "placed").await;
+    assert_eq!(
+        order(&shop, "declined", "tok_declined", Duration::MAX).await,
+        Some(402)
+    );
+    wait_until_delivered(&shop).await;
+    for (id, phase) in [("placed", "confirm"), ("declined", "cancel")] {
+        let (_, listed) = shop
+            .cluster
+            .cli(&["txn", "list", "--label", &format!("order={id}")])
+            .await;
+        let get = [
+            "txn",
+            "get",
+            listed["transactions"][0]["gtid"].as_str().unwrap(),
+            "--database",
+            &shop.databases["orders"],
+        ];
+        let step = &shop.cluster.cli(&get).await.1["steps"][0];
+        assert_eq!(
+            [&step["name"], &step["phase"], &step["state"]],
+            ["payment", phase, "done"]
+        );
+    }
+    let scrapes = [0, 1].map(async |number| {
+        Scrape::take(&shop.ports[&("orders", number)].address())
+            .await
+            .unwrap()
+    });
+    let scrapes = futures::future::join_all(scrapes).await;
+    for series in [
+        r#"synod_step_confirms_total{database="orders"}"#,
+        r#"synod_step_cancels_total{database="orders"}"#,
+        r#"synod_outbox_deliveries_total{database="orders",consumer="shipping"}"#,
+    ] {
+        assert!(
+            scrapes
+                .iter()
+                .map(|scrape| scrape.value(series).unwrap())
+                .sum::<f64>()
+                >= 1.0,
+            "{series}"
+        );
+    }
+
+    // The insert of an order waits for this one.
+    let mut session = shop.connect("orders").await;
+    let insert = "BEGIN; INSERT INTO orders VALUES ('impatient', 'nut', 1, 1)";
+    sqlx::raw_sql(insert).execute(&mut session).await.unwrap();
+    let search = "/transactions?search=impatient";
+    tokio::select! {
+        status = order(&shop, "impatient", "tok_visa", Duration::MAX) => panic!("{status:?}"),
+        _ = console.wait_for_page(search, &["Running", "Waiting for a lock in orders, behind the local session"]) => {}
+    }
+    let page = console
+        .wait_for_page(
+            search,
+            &["The initiator dropped the transaction", "client disconnected"],
+        )
+        .await;
+    assert!(!page.contains("without `end`"), "{page}");
+
+    let mut inventory = shop.connect_inventory().await;
+    sqlx::raw_sql("RENAME TABLE stock TO moved")
+        .execute(&mut inventory)
+        .await
+        .unwrap();
+    assert!(order(&shop, "broken", "tok_visa", Duration::MAX).await >= Some(500));
+    console
+        .wait_for_page(
+            "/transactions?search=broken",
+            &["Branch in inventory failed", "inventory.stock"],
+        )
+        .await;
+
+    // The try waits, so the crash leaves an intent and no prepared branch.
+    let mut payments = shop.connect("payments").await;
+    sqlx::raw_sql("BEGIN; LOCK TABLE ledger")
+        .execute(&mut payments)
+        .await
+        .unwrap();
+    let search = "/transactions?search=crashed";
+    tokio::select! {
+        status = order(&shop, "crashed", "tok_visa", Duration::MAX) => panic!("{status:?}"),
+        _ = async {
+            console.wait_for_page(search, &["Running", "order= crashed"]).await;
+            shop.running.iter().filter(|((name, _), _)| *name == "orders").for_each(|(_, process)| process.signal(Signal::STOP));
+        } => {}
+    }
+    shop.kill_instances(&[("orders", 0), ("orders", 1)]).await;
+    console
+        .wait_for_page(search, &["Undecided", "order= crashed"])
+        .await;
+    console
+        .wait_for_page("/", &["Degraded", "neither confirmed nor cancelled"])
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "quiet"]
+async fn start_and_rolling_deployment_log_no_warning() {
+    let mut shop = ShopDeployment::start(false, crate::start_mysql().unwrap()).await;
+    for instance in shop.instances() {
+        place(&shop, &format!("{instance:?}")).await;
+        assert_eq!(shop.running.remove(&instance).unwrap().terminate().await, Some(0));
+        place(&shop, &format!("without {instance:?}")).await;
+        shop.start_instances(&[instance]).await;
+    }
+    for id in REPLICAS {
+        assert_eq!(shop.cluster.terminate(id).await, Some(0));
+        place(&shop, &format!("without replica {id}")).await;
+        shop.cluster.start_replica(id).await;
+        eventually("the replica follows a leader", async || {
+            shop.cluster
+                .status(id)
+                .await
+                .filter(|status| status.leader != 0 && status.admission == "admitted")
+        })
+        .await;
+    }
+    wait_until_delivered(&shop).await;
+    let logs = shop
+        .running
+        .values()
+        .map(ChildProcess::log_output)
+        .chain(REPLICAS.map(|id| shop.cluster.log_output(id)));
+    let logs = String::from_iter(logs);
+    assert!(logs.contains("placed an order"), "{logs}");
+    // On a busy machine, sqlx rightly warns of statements that take more than a second.
+    let warnings = logs
+        .lines()
+        .filter(|line| !line.contains("WARN sqlx::"))
+        .filter(|line| line.contains("WARN") || line.contains("ERROR"));
+    assert_eq!(Vec::from_iter(warnings), [""; 0]);
+}

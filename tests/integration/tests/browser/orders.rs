@@ -1,0 +1,187 @@
+//! "What happened to this order?" On `examples/shop`, an operator who knows only an order's id needs at most three
+//! clicks.
+
+use serde_json::{Value, json};
+use synod::TransactionOptions;
+use synod_conformance::PrivateServer;
+use synod_processes::process::ChildProcess;
+use synod_processes::{STEP_TIMEOUT, eventually};
+
+use crate::deployment::ShopDeployment;
+use crate::webdriver::{Browser, ENTER};
+
+struct Operator {
+    browser: Browser,
+    console: ChildProcess,
+    url: String,
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operator_finds_a_dead_capture_a_blocker_and_an_order_from_before_a_failover() {
+    let mut shop = ShopDeployment::start(false, PrivateServer::mariadb().unwrap()).await;
+    let (console, url) = start_console(&shop).await;
+    let browser = Browser::start().await;
+    let mut operator = Operator {
+        browser,
+        console,
+        url,
+    };
+    eventually("the first order is placed", async || {
+        (place(&shop, "A1").await < 300).then_some(())
+    })
+    .await;
+    operator.browser.open(&operator.url).await;
+    operator.browser.wait_for_text("The cluster is healthy").await;
+
+    dead_capture(&operator, &shop).await;
+    blocked_order(&operator, &shop).await;
+
+    let leader = shop.cluster.leader().await;
+    shop.cluster.kill(leader).await;
+    shop.cluster.leader().await;
+    // An open page would poll the stopped console, which the browser logs as an error.
+    operator.browser.open("about:blank").await;
+    assert_eq!(operator.console.terminate().await, Some(0));
+    (operator.console, operator.url) = start_console(&shop).await;
+    operator.open_order("A1").await;
+    for text in ["Committed", "Try of the step payment", "Done"] {
+        operator.browser.wait_for_text(text).await;
+    }
+    operator.browser.save("order-before-failover").await;
+    assert_eq!(operator.browser.take_errors().await, [""; 0]);
+    operator.browser.close().await;
+}
+
+async fn dead_capture(operator: &Operator, shop: &ShopDeployment) {
+    // The provider fails the capture, and then rejects it for good.
+    let mut payments = shop.connect("payments").await;
+    let mut run = async |sql: &'static str| sqlx::raw_sql(sql).execute(&mut payments).await.unwrap();
+    run("ALTER TABLE ledger ADD CHECK (reference <> 'A2' OR operation <> 'capture')").await;
+    eventually("the order is placed", async || {
+        (place(shop, "A2").await < 300).then_some(())
+    })
+    .await;
+    run("UPDATE synod.synod_barrier SET state = 'cancelled' WHERE id IN (SELECT payment_id FROM ledger WHERE reference = 'A2')").await;
+
+    let browser = &operator.browser;
+    browser.wait_for_text("has 1 dead letter").await;
+    operator.open_order("A2").await;
+    browser
+        .wait_for_text("The confirm of the step payment is a dead letter")
+        .await;
+    operator.save_wide_and_narrow("order-dead-capture").await;
+    let path = browser.evaluate("location.pathname").await;
+    let gtid = path.as_str().unwrap().rsplit('/').next().unwrap();
+    let (_, shown) = shop
+        .cluster
+        .cli(&["txn", "get", gtid, "--database", &shop.databases["orders"]])
+        .await;
+    assert_eq!(
+        [&shown["steps"][0]["phase"], &shown["steps"][0]["state"]],
+        ["confirm", "dead"]
+    );
+
+    browser.open(&operator.url).await;
+    browser.click("#health a").await;
+    browser
+        .wait_for_text("This is the confirm of the step payment")
+        .await;
+    browser.click("[id^=dead-] a").await;
+    browser.wait_for(&format!("location.pathname === {path}")).await;
+}
+
+async fn blocked_order(operator: &Operator, shop: &ShopDeployment) {
+    let participant = shop.cluster.participant().await;
+    let holder = participant.begin_with(TransactionOptions::default().deadline(10 * STEP_TIMEOUT));
+    holder.label("order", "A3");
+    let reservation = post(
+        &shop.urls["inventory"],
+        "reservations",
+        &json!({ "sku": "nut", "quantity": 1 }),
+    );
+    holder
+        .send(reservation)
+        .await
+        .unwrap()
+        .error_for_status()
+        .unwrap();
+    assert_eq!(place(shop, "A4").await, 503);
+
+    let browser = &operator.browser;
+    operator.open_order("A4").await;
+    for text in [
+        "Branch in inventory failed",
+        "Lock wait timeout",
+        "for a lock in inventory, behind",
+        "order=A3",
+    ] {
+        browser.wait_for_text(text).await;
+    }
+    operator.save_wide_and_narrow("order-blocked").await;
+    browser.click("#lock-waits a").await;
+    browser.wait_for_text("The transaction is still running").await;
+    assert_eq!(
+        browser.evaluate("location.pathname").await,
+        format!("/transactions/{}", holder.gtid())
+    );
+    browser.save("order-running").await;
+    holder.abort("a test").await.unwrap();
+    browser.open(&format!("{}/transactions", operator.url)).await;
+    operator.save_wide_and_narrow("orders").await;
+}
+
+impl Operator {
+    /// Takes two clicks from the overview. All attempts must be one row.
+    async fn open_order(&self, id: &str) {
+        self.browser.open(&self.url).await;
+        self.browser.click("#search").await;
+        self.browser.press(&format!("{id}{ENTER}")).await;
+        let is_found = "location.search !== '' && document.querySelectorAll('#results tbody').length === 1";
+        self.browser.wait_for(is_found).await;
+        self.browser.click("#results tbody a").await;
+        self.browser
+            .wait_for("location.pathname.startsWith('/transactions/')")
+            .await;
+    }
+
+    async fn save_wide_and_narrow(&self, name: &str) {
+        for (variant, width) in [("narrow", 360), ("light", 1280)] {
+            self.browser.emulate(width, "light").await;
+            self.browser.save(&format!("{name}-{variant}")).await;
+            assert_eq!(
+                self.browser
+                    .evaluate("document.documentElement.scrollWidth")
+                    .await,
+                width
+            );
+        }
+    }
+}
+
+async fn start_console(shop: &ShopDeployment) -> (ChildProcess, String) {
+    let mut command = shop
+        .cluster
+        .cli_command(None, &["console", "--port", "0", "--data"]);
+    command.arg(shop.cluster.directory().join("console"));
+    for service in ["orders", "inventory"] {
+        command.args(["--database", &shop.databases[service]]);
+    }
+    let mut console = ChildProcess::start("console", command, shop.cluster.directory());
+    let url = console.line("console").await;
+    (console, url)
+}
+
+async fn place(shop: &ShopDeployment, id: &str) -> u16 {
+    let order = json!({ "id": id, "sku": "nut", "quantity": 1, "card": "tok_visa" });
+    post(&shop.urls["orders"], "orders", &order)
+        .send()
+        .await
+        .unwrap()
+        .status()
+        .as_u16()
+}
+
+fn post(url: &str, path: &str, body: &Value) -> reqwest::RequestBuilder {
+    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    client.post(format!("{url}/{path}")).json(body)
+}
