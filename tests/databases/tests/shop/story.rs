@@ -128,7 +128,9 @@ async fn console_explains_a_disconnect_a_failed_call_and_a_crash() {
         )
         .await;
 
-    // The try waits, so the crash leaves an intent and no prepared branch.
+    // The try waits, so the crash leaves an intent and no prepared branch. An earlier cancel must not wait as well,
+    // because the overview shows one problem for each database.
+    wait_until_delivered(&shop).await;
     let mut payments = shop.connect("payments").await;
     sqlx::raw_sql("BEGIN; LOCK TABLE ledger")
         .execute(&mut payments)
