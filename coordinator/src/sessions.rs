@@ -15,7 +15,8 @@ use synod_coordinator_core::effects::OutgoingResponse;
 use synod_coordinator_core::replica::MAX_DELIVERY_BURST;
 use synod_coordinator_core::state_machine::StateMachine;
 use synod_proto::auth::Principal;
-use synod_proto::ids::{ReplicaId, SessionId};
+use synod_proto::history::HistoryPage;
+use synod_proto::ids::{ReplicaId, SessionId, UnixMillis};
 use synod_proto::limits::MAX_RESOURCES;
 use synod_proto::session::{SessionRequest, SessionResponse};
 use tokio::sync::{mpsc, oneshot};
@@ -47,6 +48,12 @@ pub(crate) enum SessionEvent {
     /// A query for the whole state machine. Only the leader returns it; any other replica returns the
     /// leader's id.
     State(oneshot::Sender<Result<StateMachine, Option<ReplicaId>>>),
+    /// A query for the history after a position. If this replica has nothing to add, it returns the leader's id.
+    FollowHistory(
+        UnixMillis,
+        u64,
+        oneshot::Sender<Result<HistoryPage, Option<ReplicaId>>>,
+    ),
 }
 
 /// The sending half of a session's response queue.

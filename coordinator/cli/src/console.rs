@@ -144,9 +144,7 @@ pub(super) async fn serve(console: Console, listener: io::Result<ConsoleListener
     match listener {
         Ok(listener) => {
             announce(format!("console {}\n", listener.url()));
-            let error = console.serve(listener).await;
-            let text = format!("{error}; free disk space or lower --history-mib, and restart the console");
-            CliError::new(ExitKind::Storage, text)
+            CliError::new(ExitKind::Storage, console.serve(listener).await)
         }
         Err(error) => CliError::new(
             ExitKind::Address,

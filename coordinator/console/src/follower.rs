@@ -1,7 +1,5 @@
-//! Copies the leader's history into the store. The console pulls, so the leader never waits for it, and keeps no state
-//! for it.
+//! Copies the leader's history into the store. The console pulls, so no commit ever waits for it.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,26 +12,39 @@ use tokio::time::sleep;
 
 use crate::ConsoleState;
 use crate::pages::decode;
-use crate::poller::leader_response;
+use crate::poller::{ClusterView, leader_response};
 use crate::store::{HistoryReader, StoreResult};
 
-/// A leader's history ends with it, so a change of leader loses up to this much.
+/// A leader's crash loses up to this much of its history.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// After a page of this many records, the next one is fetched immediately. The leader fills a page with more.
 const LARGE_PAGE_RECORDS: usize = 128;
 
 impl ConsoleState {
-    /// Returns only if the store cannot be written, or belongs to another cluster.
-    pub(crate) async fn follow(self: &Arc<Self>) -> StoreResult<Infallible> {
+    /// Returns the error if the store cannot be written, or belongs to another cluster.
+    pub(crate) async fn follow(self: &Arc<Self>) -> String {
+        let mut source = self.poller.cluster().await;
         loop {
-            let (now, mut record_count) = (WallClock::system().now(), 0);
+            let (now, latest) = (WallClock::system().now(), self.poller.cluster().await);
+            let mut record_count = 0;
             // The pages report an unavailable leader, and a history that has fallen behind.
-            if let Ok((cluster_id, page)) = self.next_page().await {
-                self.history.bind(cluster_id)?;
+            if let Ok((cluster_id, page)) = self.next_page(&source).await {
+                if let Err(error) = self.history.bind(cluster_id) {
+                    return format!("cannot continue the history: {error}");
+                }
                 record_count = page.records.len();
                 let console = self.clone();
-                spawn_blocking(move || console.history.append(page, now)).await??;
+                let appending = async { spawn_blocking(move || console.history.append(page, now)).await? };
+                if let Err(error) = appending.await {
+                    return format!(
+                        "cannot write the history: {error}; free disk space or lower --history-mib, and restart the console"
+                    );
+                }
+            }
+            // A leader that has stepped down still has the end of its history.
+            if record_count == 0 {
+                source = latest;
             }
             if record_count < LARGE_PAGE_RECORDS {
                 sleep(POLL_INTERVAL).await;
@@ -41,8 +52,7 @@ impl ConsoleState {
         }
     }
 
-    async fn next_page(&self) -> Result<(ClusterId, HistoryPage), String> {
-        let cluster = self.poller.cluster().await;
+    async fn next_page(&self, cluster: &ClusterView) -> Result<(ClusterId, HistoryPage), String> {
         let cluster_id = cluster.leader()?.1.cluster_id[..].try_into();
         let cluster_id = ClusterId(cluster_id.map_err(|_| "the cluster has no id yet")?);
         let (since, after) = self.history.coverage().position;

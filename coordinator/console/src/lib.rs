@@ -103,7 +103,7 @@ impl Console {
         let router = router.layer(middleware::from_fn_with_state(proxy, access::check_request));
         let monitor = OutboxMonitor::new(&console.outboxes);
         tokio::select! {
-            Err(error) = console.follow() => format!("cannot write the history: {error}"),
+            error = console.follow() => error,
             // None of these completes: axum retries when it cannot accept a connection.
             served = axum::serve(listener, router.with_state(console.clone())).into_future() => format!("{served:?}"),
             never = console.poller.run(&self.endpoints, &self.connector, monitor.clone()) => match never {},

@@ -52,6 +52,7 @@ pub struct Limits {
     /// than the log that it replaces.
     pub min_checkpoint_bytes: u64,
     /// Maximum size of the leader's history, in bytes. A query scans all of it, and delays decisions for that long.
+    /// A replica also keeps the history of its previous leadership.
     pub max_history_bytes: usize,
 }
 

@@ -31,7 +31,7 @@ use synod_proto::environment::{Clocks, WallClock};
 use synod_proto::ids::{ProcessNonce, ReplicaId, SessionId};
 use synod_proto::net::DenialLog;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_stream::StreamExt as _;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -49,6 +49,12 @@ const MAX_LATENESS: Duration = Duration::from_millis(50);
 
 /// Time that a drain waits for the in-flight write.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time that a leader that shuts down waits for a console, if one has followed its history within that time.
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time that other consoles get once one has all of the history. Each asks every 100 ms.
+const HISTORY_GRACE: Duration = Duration::from_millis(200);
 
 pub(crate) struct DriverChannels {
     pub(crate) peers: mpsc::Receiver<PeerEvent>,
@@ -93,6 +99,8 @@ pub(crate) struct Driver {
     /// Swapped with `inputs` at each step to avoid allocating a new buffer. Empty between steps.
     stepped: Vec<ReplicaInput>,
     leader: Option<ReplicaId>,
+    /// When a console last received a page of this replica's history.
+    followed_at: Option<Instant>,
     sync_latency: LatencyHistogram,
     health: watch::Sender<ReplicaHealth>,
 }
@@ -126,6 +134,7 @@ impl Driver {
             inputs: Vec::new(),
             stepped: Vec::new(),
             leader: None,
+            followed_at: None,
             sync_latency: LatencyHistogram::default(),
             health,
         }
@@ -149,6 +158,9 @@ impl Driver {
             result = self.drain().await;
         }
         self.sessions.close_all(&shutting_down());
+        if result.is_ok() && self.followed_at.is_some_and(|at| at.elapsed() < HISTORY_TIMEOUT) {
+            hand_over_history(&self.replica, &mut events.sessions).await;
+        }
         result
     }
 
@@ -294,6 +306,11 @@ impl Driver {
                     _ => Err(self.replica.leader()),
                 };
                 let _ = responder.send(state);
+            }
+            SessionEvent::FollowHistory(since, after, responder) => {
+                let page = self.replica.follow_history(since, after);
+                self.followed_at = page.is_some().then(Instant::now).or(self.followed_at);
+                let _ = responder.send(page.ok_or(self.replica.leader()));
             }
         }
     }
@@ -547,6 +564,25 @@ impl Driver {
                 // Escaped, like all text from clients, so that it cannot forge a line of the log.
                 tracing::warn!(%replica, %branch, ?text, "heuristic hazard: a participant's database lost a branch or completed it unilaterally");
             }
+        }
+    }
+}
+
+/// Lets consoles fetch the end of the history. The peers elect a leader meanwhile, and other requests fail.
+async fn hand_over_history(replica: &Replica, events: &mut mpsc::Receiver<SessionEvent>) {
+    let mut deadline = Instant::now() + HISTORY_TIMEOUT;
+    while let Ok(Some(event)) = timeout_at(deadline, events.recv()).await {
+        match event {
+            SessionEvent::FollowHistory(since, after, responder) => {
+                let page = replica.follow_history(since, after);
+                if page.is_none() {
+                    deadline = deadline.min(Instant::now() + HISTORY_GRACE);
+                }
+                let _ = responder.send(page.ok_or(None));
+            }
+            SessionEvent::Opened(_, sender, _) => sender.close(shutting_down()),
+            // A query fails if its event is dropped.
+            _ => {}
         }
     }
 }

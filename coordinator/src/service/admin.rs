@@ -5,10 +5,11 @@ use super::unary::{REQUEST, truncate_to_limit};
 use super::{CoordinatorService, RpcResult};
 use crate::sessions::SessionEvent;
 use synod_coordinator_core::authorization::Action;
+use synod_proto::history::HistoryQuery;
 use synod_proto::session::{SessionRequest, SessionResponse};
 use synod_proto::v1::admin_server::Admin;
 use synod_proto::{v1, wire};
-use tonic::{Request, Status};
+use tonic::{Request, Response, Status};
 
 #[tonic::async_trait]
 impl Admin for CoordinatorService {
@@ -45,11 +46,17 @@ impl Admin for CoordinatorService {
         request: Request<v1::ListHistoryRequest>,
     ) -> RpcResult<v1::ListHistoryResponse> {
         let (client, request) = self.authorize(request, Action::ListTransactions)?;
-        let request = request.try_into().map(|query| SessionRequest::ListHistory {
+        let query = request.try_into();
+        let _turn = self.shared.history_query.acquire().await;
+        // This query needs neither a session nor a quorum, so it is answered even during a shutdown.
+        if let Ok(HistoryQuery::Follow { since, after }) = query {
+            let follow = |responder| SessionEvent::FollowHistory(since, after, responder);
+            return Ok(Response::new(self.query_leader(follow).await?.into()));
+        }
+        let request = query.map(|query| SessionRequest::ListHistory {
             request: REQUEST,
             query,
         });
-        let _turn = self.shared.history_query.acquire().await;
         self.call(&client, request, |response| match response {
             SessionResponse::ListedHistory { page, .. } => Ok(page.into()),
             other => Err(other),

@@ -1,11 +1,10 @@
 //! The RPCs that read the leader's whole state: backup and audit log.
 
-use super::{CoordinatorService, MAX_CALLS, RpcResult, rejection};
+use super::{CoordinatorService, MAX_CALLS, RpcResult};
 use crate::checkpoint;
 use crate::sessions::SessionEvent;
 use synod_coordinator_core::state_machine::audit::AuditRecord;
-use synod_coordinator_core::state_machine::{StateMachine, page_length};
-use synod_proto::session::Rejection;
+use synod_coordinator_core::state_machine::page_length;
 use synod_proto::v1;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -20,19 +19,12 @@ const MAX_BUFFERED_CHUNKS: usize = 2;
 pub(super) type BackupChunkStream = ReceiverStream<Result<v1::BackupChunk, Status>>;
 
 impl CoordinatorService {
-    async fn leader_state(&self) -> Result<StateMachine, Status> {
-        let state = self.query_driver(SessionEvent::State).await?;
-        let not_leading =
-            |leader| rejection::status(&Rejection::NotLeader { leader }, &self.shared.addresses);
-        state.map_err(not_leading)
-    }
-
     pub(super) async fn audit_page(
         &self,
         page: &v1::ListAuditRecordsRequest,
     ) -> RpcResult<v1::ListAuditRecordsResponse> {
         let _permit = self.acquire_permit(&self.shared.calls, "calls", MAX_CALLS)?;
-        let machine = self.leader_state().await?;
+        let machine = self.query_leader(SessionEvent::State).await?;
         let mut older = machine.audit_log().page(page.before).peekable();
         let record = |(number, audited): (u64, &AuditRecord)| v1::AuditRecord {
             number,
@@ -53,7 +45,7 @@ impl CoordinatorService {
 
     pub(super) async fn stream_backup(&self) -> RpcResult<BackupChunkStream> {
         let permit = self.acquire_permit(&self.shared.calls, "calls", MAX_CALLS)?;
-        let machine = self.leader_state().await?;
+        let machine = self.query_leader(SessionEvent::State).await?;
         let (chunks, stream) = mpsc::channel(MAX_BUFFERED_CHUNKS);
         let cluster = self.shared.cluster.clone();
         // The thread blocks on a slow client, and exits if the client disconnects.

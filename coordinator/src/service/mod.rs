@@ -22,7 +22,7 @@ use stream::ResponseStream;
 use synod_coordinator_core::authorization::{self, Action};
 use synod_proto::ids::{ClusterName, Gtid, Incarnation, ReplicaId, SessionId};
 use synod_proto::net::DenialLog;
-use synod_proto::session::{SessionRequest, SessionResponse};
+use synod_proto::session::{Rejection, SessionRequest, SessionResponse};
 use synod_proto::v1;
 use synod_proto::v1::coordinator_server::Coordinator;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -156,6 +156,15 @@ impl CoordinatorService {
         let (responder, receiver) = oneshot::channel();
         self.send_event(query(responder)).await?;
         receiver.await.map_err(|_| shutting_down())
+    }
+
+    /// Like [`query_driver`](Self::query_driver), for a query that a replica may redirect to the leader.
+    async fn query_leader<T>(
+        &self,
+        query: impl FnOnce(oneshot::Sender<Result<T, Option<ReplicaId>>>) -> SessionEvent,
+    ) -> Result<T, Status> {
+        let redirect = |leader| rejection::status(&Rejection::NotLeader { leader }, &self.shared.addresses);
+        self.query_driver(query).await?.map_err(redirect)
     }
 }
 

@@ -1,14 +1,14 @@
 //! Runs `synod console`, and reads its pages without a browser.
 
 use crate::cluster::Cluster;
-use crate::eventually;
 use crate::metrics::get;
-use crate::process::ChildProcess;
+use crate::process::{ChildProcess, Signal};
+use crate::{STEP_TIMEOUT, eventually_within};
 
 /// A console on a free port. Dropping it kills the process.
 pub struct ConsoleProcess {
     address: String,
-    _process: ChildProcess,
+    process: ChildProcess,
 }
 
 impl ConsoleProcess {
@@ -19,22 +19,31 @@ impl ConsoleProcess {
         let mut process = ChildProcess::start("console", command, cluster.directory());
         Self {
             address: process.line("console http://").await,
-            _process: process,
+            process,
         }
+    }
+
+    pub fn signal(&self, signal: Signal) {
+        self.process.signal(signal);
     }
 
     /// Waits until a page shows all of the phrases, and returns its text.
     pub async fn wait_for_page(&self, path: &str, phrases: &[&str]) -> String {
         let mut previous = String::new();
-        eventually(&format!("{phrases:?} on the page {path}"), async || {
-            let (_, page) = get(&self.address, path).await.filter(|(code, _)| *code == 200)?;
-            let text = without_tags(&page);
-            if text != previous {
-                println!("{path}: {text}");
-                previous.clone_from(&text);
-            }
-            phrases.iter().all(|phrase| text.contains(phrase)).then_some(text)
-        })
+        // A step is overdue 10 s after its deadline, and a console may pause for 30 s between two checks.
+        eventually_within(
+            3 * STEP_TIMEOUT,
+            &format!("{phrases:?} on the page {path}"),
+            async || {
+                let (_, page) = get(&self.address, path).await.filter(|(code, _)| *code == 200)?;
+                let text = without_tags(&page);
+                if text != previous {
+                    println!("{path}: {text}");
+                    previous.clone_from(&text);
+                }
+                phrases.iter().all(|phrase| text.contains(phrase)).then_some(text)
+            },
+        )
         .await
     }
 }

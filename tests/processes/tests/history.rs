@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use synod::stores::redb::RedbDatabase;
 use synod::{Attached, BoxError, Error, Participant, RetryOptions, TransactionHandle};
 use synod_processes::cluster::Cluster;
-use synod_processes::process::run;
+use synod_processes::console::ConsoleProcess;
+use synod_processes::process::{Signal, run};
 use synod_processes::{STEP_TIMEOUT, eventually};
 
 /// Long enough to make a transaction slow.
@@ -201,6 +202,50 @@ async fn slow_request_is_explained_until_the_leader_changes() {
         printed.contains("connection refused") && printed.contains(reason),
         "{printed}"
     );
+}
+
+#[tokio::test]
+#[ignore = "quiet"]
+async fn console_loses_nothing_in_a_planned_change_of_leader() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::new("planned", directory.path()).with_stable_leader();
+    cluster.start_all().await;
+    let console = ConsoleProcess::start(&cluster, None, &[]).await;
+    let orders = Service::start(&cluster, "orders").await;
+    let write = async |order: &str| {
+        let writing = orders.participant.transaction(async |txn| {
+            txn.label("order", order);
+            orders.write(&txn, false, Duration::ZERO).await
+        });
+        writing.await.unwrap();
+    };
+    // The search ignores spaces around a value.
+    let find = async |order: &str| {
+        let search = format!("/transactions?search={order}");
+        console
+            .wait_for_page(&search, &[&format!("order= {order}")])
+            .await;
+    };
+    for change in ["transfer", "restart"] {
+        write(&format!(" before-{change} ")).await;
+        find(&format!("before-{change}")).await;
+        let leader = cluster.leader().await;
+        // The console is paused, so it cannot have the last transaction when the leader steps down.
+        console.signal(Signal::STOP);
+        write(change).await;
+        if change == "transfer" {
+            let next = (leader % 3 + 1).to_string();
+            cluster
+                .cli(&["member", "lead", &next, "--author", "ann", "--reason", "a test"])
+                .await;
+            cluster.leader_other_than(Some(leader)).await;
+            console.signal(Signal::CONT);
+        } else {
+            let resume = async { console.signal(Signal::CONT) };
+            assert_eq!(tokio::join!(cluster.terminate(leader), resume).0, Some(0));
+        }
+        find(change).await;
+    }
 }
 
 #[tokio::test]

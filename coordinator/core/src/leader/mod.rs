@@ -68,7 +68,7 @@ use bulk_abort::BulkAbort;
 use bytes::Bytes;
 use core::hash::{Hash, Hasher};
 use deliveries::Deliveries;
-use history::History;
+pub(crate) use history::History;
 use initiators::Initiators;
 use inquiries::Inquiries;
 use locks::LeaderLockState;

@@ -16,7 +16,6 @@ use alloc::vec::Vec;
 use synod_proto::auth::{Principal, Role};
 use synod_proto::command::Command;
 use synod_proto::database::Database;
-use synod_proto::history::HistoryQuery;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, RequestId, ResourceId, SessionId};
 use synod_proto::limits::MAX_RESOURCES;
 use synod_proto::session::{
@@ -157,15 +156,6 @@ impl LeaderState {
                     max_count,
                 };
                 self.read(cx, (session, request), query_id);
-            }
-            // A follower asks often, and loses nothing by reading a deposed leader's history.
-            SessionRequest::ListHistory {
-                request,
-                query: query @ HistoryQuery::Follow { .. },
-            } => {
-                let page = self.history.query(&query, cx.machine.databases());
-                cx.effects
-                    .respond(session, SessionResponse::ListedHistory { request, page });
             }
             SessionRequest::ListHistory { request, query } => {
                 self.read(cx, (session, request), ReadQuery::History(query));

@@ -32,7 +32,7 @@ use scrub::Scrubber;
 use crate::authorization::{Action, authorize, stamp_author};
 use crate::clocks::SteadyClock;
 use crate::effects::{Effects, Fetch, Notice, OutgoingResponse, StepId, Unsynced};
-use crate::leader::{DeferredDrop, LeaderContext, LeaderState, check_database};
+use crate::leader::{DeferredDrop, History, LeaderContext, LeaderState, check_database};
 use crate::paxos::acceptor::Acceptor;
 use crate::paxos::durable::RecoveredState;
 use crate::paxos::election::ElectionState;
@@ -206,6 +206,8 @@ pub struct Replica {
     ignored: Vec<IgnoreReason>,
     stats: CoreStats,
     deferred_drop: DeferredDrop,
+    /// The history of this replica's previous leadership, whose end a console may not have fetched yet.
+    former_history: Option<History>,
     /// Reused buffer for an entry's commands. Empty between entries.
     commands: Vec<Command>,
     /// Reused buffer for a step's responses. Empty between steps.
@@ -262,6 +264,7 @@ impl Replica {
             ignored: Vec::new(),
             stats: CoreStats::default(),
             deferred_drop: DeferredDrop::default(),
+            former_history: None,
             commands: Vec::new(),
             responses: Vec::new(),
             loading: true,

@@ -326,7 +326,8 @@ impl Replica {
         effects: &mut Effects<Unsynced>,
     ) {
         let follower = PaxosRole::Follower { leader: None };
-        if let PaxosRole::Leader(leadership) = core::mem::replace(&mut self.role, follower) {
+        if let PaxosRole::Leader(mut leadership) = core::mem::replace(&mut self.role, follower) {
+            self.former_history = leadership.take_history().or(self.former_history.take());
             self.deferred_drop.add(leadership.step_down(effects));
             effects.notice(Notice::SteppedDown { reason });
         }

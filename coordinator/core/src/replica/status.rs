@@ -12,6 +12,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use bytes::Bytes;
 use core::hash::{Hash, Hasher};
+use synod_proto::history::{HistoryPage, HistoryQuery};
 use synod_proto::ids::{ClusterId, ProcessNonce, ReplicaId, UnixMillis};
 use synod_proto::version::ProtocolVersion;
 
@@ -364,6 +365,18 @@ impl Replica {
             self.is_draining,
         )
             .hash(state);
+    }
+
+    /// Answers a [`HistoryQuery::Follow`], or returns `None` if the reader should continue at the leader. A replica that
+    /// has stepped down still returns the rest of its own history.
+    #[must_use]
+    pub fn follow_history(&self, since: UnixMillis, after: u64) -> Option<HistoryPage> {
+        let history = match (&self.former_history, &self.role) {
+            (Some(former), _) if former.continues_after(since, after) => former,
+            (_, PaxosRole::Leader(leadership)) => leadership.history()?,
+            _ => return None,
+        };
+        Some(history.query(&HistoryQuery::Follow { since, after }, self.machine.databases()))
     }
 
     /// Returns the highest ballot and slot that `peer` acknowledged to this process. For checkers.

@@ -1,6 +1,6 @@
 //! The leader's history of decided and slow transactions, with their initiators' reports. See [`synod_proto::history`].
 //!
-//! It is diagnostic state: no decision reads it, and it ends with the leadership. It consists of three ring buffers.
+//! It is diagnostic state: no decision reads it, and each leader starts its own. It consists of three ring buffers.
 //! Fast commits are nearly all of the traffic and have one to themselves, and so has the progress of slow
 //! transactions. Neither can evict the slow, aborted and retried transactions in the third.
 //!
@@ -26,7 +26,7 @@ use synod_proto::session::{AbortCause, Decision, Progress};
 const PROGRESS_DIVISOR: usize = 8;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct History {
+pub(crate) struct History {
     since: UnixMillis,
     /// The number of the latest entry.
     entry_count: u64,
@@ -87,6 +87,14 @@ impl History {
 }
 
 impl LeaderState {
+    pub(crate) fn history(&self) -> Option<&History> {
+        self.is_serving.then_some(&self.history)
+    }
+
+    pub(crate) fn take_history(&mut self) -> Option<History> {
+        self.is_serving.then(|| core::mem::take(&mut self.history))
+    }
+
     /// Appends a decision to the history. `branches` are those of the proposal, and are read only after an abort.
     pub(super) fn record_history(
         &mut self,

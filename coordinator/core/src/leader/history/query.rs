@@ -13,7 +13,7 @@ use synod_proto::history::{
     HistoryCoverage, HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, Label, LockWait, MAX_ATTEMPTS,
     SpanKind, TimelineSpan, TransactionReport,
 };
-use synod_proto::ids::Gtid;
+use synod_proto::ids::{Gtid, UnixMillis};
 
 /// Maximum number of records in a page, and of spans and databases in its records. The page then fits in a gRPC
 /// client's default limit of 4 MiB.
@@ -21,7 +21,7 @@ const MAX_PAGE_RECORDS: usize = 256;
 const MAX_PAGE_ITEMS: usize = 8_192;
 
 impl History {
-    pub(in crate::leader) fn query(&self, query: &HistoryQuery, databases: &DatabaseRegistry) -> HistoryPage {
+    pub(crate) fn query(&self, query: &HistoryQuery, databases: &DatabaseRegistry) -> HistoryPage {
         let mut followed_up_to = 0;
         let records = match query {
             HistoryQuery::Attempts(gtid) => {
@@ -59,6 +59,11 @@ impl History {
             followed_up_to,
         };
         HistoryPage { records, coverage }
+    }
+
+    /// Returns whether this position is in this history, and before its end.
+    pub(crate) fn continues_after(&self, since: UnixMillis, after: u64) -> bool {
+        since == self.since && after < self.entry_count
     }
 
     /// Returns each ring's entries oldest first.
