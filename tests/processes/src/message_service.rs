@@ -89,6 +89,11 @@ impl MessageService {
         Self::new(name, directory, arguments.split(' ').map(str::to_owned).collect())
     }
 
+    /// Sets this sender's longest backoff, from its next start.
+    pub fn set_max_backoff_ms(&mut self, milliseconds: u64) {
+        self.arguments.push(format!("--max-backoff-ms={milliseconds}"));
+    }
+
     /// Makes this sender deliver to an inbox in its own process, from its next start.
     pub fn deliver_in_process(&mut self) {
         let index = self.arguments.iter().position(|argument| argument == "--to");

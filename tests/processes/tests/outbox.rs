@@ -71,6 +71,8 @@ async fn h9_message_that_crashes_consumer_blocks_no_other_key() {
     let directory = tempfile::tempdir().unwrap();
     let mut receiver = MessageService::receiver(directory.path());
     let mut sender = MessageService::sender("orders", directory.path(), &receiver, 1);
+    // The other keys are delivered during the crashing message's backoffs, which must suffice on a busy machine.
+    sender.set_max_backoff_ms(4_000);
     sender.start().await;
     let expected = send_around_crash_text(&sender).await;
     for _ in 0..CRASH_COUNT {

@@ -48,6 +48,8 @@ pub(crate) struct SenderArgs {
     /// Number of failed attempts after which a message is dead-lettered.
     #[arg(long)]
     attempts: u32,
+    #[arg(long, default_value_t = 400)]
+    max_backoff_ms: u64,
     /// Number of relays that compete for the outbox.
     #[arg(long)]
     relays: u32,
@@ -155,10 +157,10 @@ pub(crate) async fn send(args: &SenderArgs) -> Result<(), Box<dyn Error>> {
         }
         None => Consumer::new(&args.consumer, open_inbox(&store, accepts_poison.clone()).await?),
     };
-    let consumer = consumer
-        .topic(TOPIC)
-        .max_attempts(args.attempts)
-        .backoff(Duration::from_millis(20), Duration::from_millis(400));
+    let consumer = consumer.topic(TOPIC).max_attempts(args.attempts).backoff(
+        Duration::from_millis(20),
+        Duration::from_millis(args.max_backoff_ms),
+    );
     let outbox = Outbox::builder(&store)
         .consumer(consumer)
         .open_without_relay()
