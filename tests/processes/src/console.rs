@@ -37,9 +37,11 @@ impl ConsoleProcess {
             async || {
                 let (_, page) = get(&self.address, path).await.filter(|(code, _)| *code == 200)?;
                 let text = without_tags(&page);
-                if text != previous {
+                // Ages change every second, and would flood the output of a failed test.
+                let words = text.replace(|one: char| one.is_ascii_digit(), "");
+                if words != previous {
                     println!("{path}: {text}");
-                    previous.clone_from(&text);
+                    previous = words;
                 }
                 phrases.iter().all(|phrase| text.contains(phrase)).then_some(text)
             },

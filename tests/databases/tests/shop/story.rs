@@ -1,39 +1,28 @@
 //! What `synod txn get`, the console and the logs say about the shop. The integration test `browser` covers the dead
 //! letters, the blockers and the failover.
 
-use std::time::Duration;
-
+use futures::FutureExt as _;
 use serde_json::json;
 use synod_processes::cluster::REPLICAS;
 use synod_processes::console::ConsoleProcess;
 use synod_processes::eventually;
 use synod_processes::metrics::Scrape;
-use synod_processes::process::{ChildProcess, Signal};
+use synod_processes::process::ChildProcess;
 
 use super::deployment::ShopDeployment;
 
-/// Returns the status, or `None` after the timeout.
-async fn order(shop: &ShopDeployment, id: &str, card: &str, timeout: Duration) -> Option<u16> {
+/// Returns the status, or `None` if the service has not responded.
+fn order(shop: &ShopDeployment, id: &str, card: &str) -> impl Future<Output = Option<u16>> + use<> {
     let body = json!({ "id": id, "sku": "nut", "quantity": 1, "card": card });
     let request = reqwest::Client::new().post(format!("{}/orders", shop.urls["orders"]));
-    Some(
-        request
-            .json(&body)
-            .timeout(timeout)
-            .send()
-            .await
-            .ok()?
-            .status()
-            .as_u16(),
-    )
+    request
+        .json(&body)
+        .send()
+        .map(|response| Some(response.ok()?.status().as_u16()))
 }
 
 async fn place(shop: &ShopDeployment, id: &str) {
-    let placing = async || {
-        order(shop, id, "tok_visa", Duration::MAX)
-            .await
-            .filter(|status| *status < 300)
-    };
+    let placing = async || order(shop, id, "tok_visa").await.filter(|status| *status < 300);
     eventually("the order is placed", placing).await;
 }
 
@@ -54,10 +43,7 @@ async fn console_explains_a_disconnect_a_failed_call_and_a_crash() {
     let console =
         ConsoleProcess::start(&shop.cluster, None, &["--database", &shop.databases["orders"]]).await;
     place(&shop, "placed").await;
-    assert_eq!(
-        order(&shop, "declined", "tok_declined", Duration::MAX).await,
-        Some(402)
-    );
+    assert_eq!(order(&shop, "declined", "tok_declined").await, Some(402));
     wait_until_delivered(&shop).await;
     for (id, phase) in [("placed", "confirm"), ("declined", "cancel")] {
         let (_, listed) = shop
@@ -104,7 +90,7 @@ async fn console_explains_a_disconnect_a_failed_call_and_a_crash() {
     sqlx::raw_sql(insert).execute(&mut session).await.unwrap();
     let search = "/transactions?search=impatient";
     tokio::select! {
-        status = order(&shop, "impatient", "tok_visa", Duration::MAX) => panic!("{status:?}"),
+        status = order(&shop, "impatient", "tok_visa") => panic!("{status:?}"),
         _ = console.wait_for_page(search, &["Running", "Waiting for a lock in orders, behind the local session"]) => {}
     }
     let page = console
@@ -120,7 +106,7 @@ async fn console_explains_a_disconnect_a_failed_call_and_a_crash() {
         .execute(&mut inventory)
         .await
         .unwrap();
-    assert!(order(&shop, "broken", "tok_visa", Duration::MAX).await >= Some(500));
+    assert!(order(&shop, "broken", "tok_visa").await >= Some(500));
     console
         .wait_for_page(
             "/transactions?search=broken",
@@ -137,13 +123,11 @@ async fn console_explains_a_disconnect_a_failed_call_and_a_crash() {
         .await
         .unwrap();
     let search = "/transactions?search=crashed";
-    tokio::select! {
-        status = order(&shop, "crashed", "tok_visa", Duration::MAX) => panic!("{status:?}"),
-        _ = async {
-            console.wait_for_page(search, &["Running", "order= crashed"]).await;
-            shop.running.iter().filter(|((name, _), _)| *name == "orders").for_each(|(_, process)| process.signal(Signal::STOP));
-        } => {}
-    }
+    // The client stays connected, or the service would abort the transaction before it is killed.
+    tokio::spawn(order(&shop, "crashed", "tok_visa"));
+    console
+        .wait_for_page(search, &["Running", "order= crashed"])
+        .await;
     shop.kill_instances(&[("orders", 0), ("orders", 1)]).await;
     console
         .wait_for_page(search, &["Undecided", "order= crashed"])
