@@ -126,10 +126,16 @@ async fn e2_mysql_connection_that_reads_uncommitted_rows_sees_no_commit() {
 #[tokio::test(flavor = "multi_thread")]
 async fn postgres_works_with_unusual_defaults() {
     let url = crate::postgres::SERVER.create_database("defaults").unwrap();
+    // PostgreSQL 19 no longer allows nonstandard strings.
+    let is_conforming = "SELECT (current_setting('server_version_num')::int >= 190000)::text";
+    let strings = format!(
+        "standard_conforming_strings = {}",
+        sql(&url, is_conforming).await[0]
+    );
     let settings = [
         "default_transaction_isolation = serializable",
         "bytea_output = escape",
-        "standard_conforming_strings = off",
+        &strings,
         "search_path = missing, shop",
         "intervalstyle = sql_standard",
     ];

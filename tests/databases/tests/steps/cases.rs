@@ -107,8 +107,9 @@ async fn t18_steps_survive_the_savepoints_and_settings_of_the_applications_branc
     }
     run(&mut tx, "ROLLBACK TO SAVEPOINT before_step").await.unwrap();
     if shop.url.starts_with("postgres") {
-        let settings = "SET LOCAL search_path = ''; SET LOCAL standard_conforming_strings = off; \
-                        SET LOCAL ROLE pg_monitor";
+        // PostgreSQL 19 no longer allows nonstandard strings.
+        let settings = "SET LOCAL search_path = ''; SELECT set_config('standard_conforming_strings', 'off', true) \
+                        WHERE current_setting('server_version_num')::int < 190000; SET LOCAL ROLE pg_monitor";
         run(&mut tx, settings).await.unwrap();
     } else {
         let settings = "SET NAMES latin1, sql_mode = 'ANSI,NO_BACKSLASH_ESCAPES', sql_select_limit = 0, \
