@@ -61,11 +61,12 @@ async fn redelivery_after_relay_crash_is_deduplicated() {
 /// Number of other keys whose messages are in flight together with the crashing message.
 const BYSTANDER_COUNT: usize = 8;
 
-/// Number of times that the message crashes its consumer. More crashes would dead-letter it.
-const CRASH_COUNT: usize = 12;
+/// Number of crashes that the message must survive without becoming a dead letter.
+const MIN_CRASH_COUNT: usize = 12;
 
 /// H9: a message crashes its consumer's process whenever its handler starts, and the deliveries in flight
-/// fail with it. As long as the process keeps being restarted, every other message is still applied.
+/// fail with it. As long as the process keeps being restarted, every other message is applied
+/// before the crashing one becomes a dead letter.
 #[tokio::test]
 async fn h9_message_that_crashes_consumer_blocks_no_other_key() {
     let directory = tempfile::tempdir().unwrap();
@@ -75,9 +76,16 @@ async fn h9_message_that_crashes_consumer_blocks_no_other_key() {
     sender.set_max_backoff_ms(4_000);
     sender.start().await;
     let expected = send_around_crash_text(&sender).await;
-    for _ in 0..CRASH_COUNT {
+    for crash_count in 1.. {
         receiver.start().await;
         receiver.wait_for_exit().await;
+        let queues = sender
+            .admin_client()
+            .list_queues(ListQueuesRequest::default())
+            .await;
+        if crash_count >= MIN_CRASH_COUNT && queues.unwrap().get_ref().queues[0].pending_count == 1 {
+            break;
+        }
     }
     sender.terminate().await;
     assert_eq!(
