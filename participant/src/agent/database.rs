@@ -28,6 +28,11 @@ use crate::transaction::{Attached, Error, IdleBranch, TransactionHandle};
 /// After a restart or failover of the server, the application's transactions fail for at most this long.
 const FINGERPRINT_TTL: Duration = Duration::from_secs(1);
 
+/// How long an application that has not sent `end` keeps its connection after a deadline or disconnect. Its SDK rolls
+/// back at that very moment, so an immediate signal could hit the connection when it is back in the pool, and fail an
+/// unrelated request.
+pub(super) const TERMINATION_GRACE: Duration = Duration::from_secs(1);
+
 /// How often, and at what interval, a rollback waits for a terminated connection to end.
 const EXIT_POLL_COUNT: u32 = 100;
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -6,10 +6,10 @@ use std::time::Duration;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::connection::{Client, ConnectionClosed, Reply};
-use super::database::Database;
+use super::database::{Database, TERMINATION_GRACE};
 use super::protocol::{AppError, BarrierRequest, Failure, Request};
 use super::queue::Worker;
 use super::service::Service;
@@ -210,7 +210,10 @@ impl<'a> Handler<'a> {
     fn terminate(&mut self) {
         if let Some(Enlistment { tag, .. }) = self.enlistment.take() {
             let database = self.database.clone();
-            tokio::spawn(async move { database.scripts().terminate(tag).await });
+            tokio::spawn(async move {
+                sleep(TERMINATION_GRACE).await;
+                database.scripts().terminate(tag).await
+            });
         }
     }
 }

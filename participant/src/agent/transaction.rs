@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use super::connection::{Client, ConnectionClosed, Reply};
-use super::database::{Database, ExternalBranch};
+use super::database::{Database, ExternalBranch, TERMINATION_GRACE};
 use super::protocol::{AppError, Begin, Failure, FailureKind, Headers, Request};
 use super::service::Service;
 use crate::call::{CONTEXT_HEADER, OutgoingCall, VOTES_HEADER};
@@ -94,7 +94,7 @@ pub(super) async fn initiate(
         }
     };
     if reply.is_err() {
-        _ = timeout(ROLLBACK_WAIT, roll_back(branches)).await;
+        _ = timeout(ROLLBACK_WAIT, roll_back(branches, ended.is_ok())).await;
     }
     ended?;
     client
@@ -140,7 +140,7 @@ pub(super) async fn join(
         Err(error) => Ok(Err(error.into())),
     };
     if !matches!(reply, Ok(Ok(_))) {
-        _ = timeout(ROLLBACK_WAIT, roll_back(branches)).await;
+        _ = timeout(ROLLBACK_WAIT, roll_back(branches, reply.is_ok())).await;
     }
     client
         .send_with(reply?, json!({ "headers": header_strings(&headers) }))
@@ -149,10 +149,19 @@ pub(super) async fn join(
 
 type Branches = Vec<(Arc<dyn Database>, Arc<ExternalBranch>)>;
 
-/// Rolls back the branches that have not voted. That continues if the result is dropped.
-fn roll_back(branches: Branches) -> tokio::task::JoinHandle<Vec<()>> {
+/// Rolls back the branches that have not voted. That continues if the result is dropped. `has_ended` says that the
+/// application has sent `end`, and so has finished with its connections.
+fn roll_back(branches: Branches, has_ended: bool) -> tokio::task::JoinHandle<Vec<()>> {
     tokio::spawn(futures::future::join_all(branches.into_iter().map(
-        |(database, branch)| async move {
+        move |(database, branch)| async move {
+            if !has_ended {
+                // A prepared branch has left its connection, and need not wait.
+                let grace = sleep(TERMINATION_GRACE);
+                let listed = timeout(TERMINATION_GRACE, database.prepared()).await;
+                if !matches!(listed, Ok(Ok(prepared)) if prepared.contains(&branch.id)) {
+                    grace.await;
+                }
+            }
             let rolled_back = timeout(ROLLBACK_TIMEOUT, database.roll_back(&branch)).await;
             if !matches!(rolled_back, Ok(Ok(()))) {
                 tracing::debug!(branch = %branch.id, ?rolled_back, "cannot roll back; recovery will");
@@ -226,7 +235,7 @@ impl<'a> Work<'a> {
                     has_expired = true;
                     self.locks.clear();
                     // The application may still prepare a branch, so `end` repeats this.
-                    drop(roll_back(self.branches.clone()));
+                    drop(roll_back(self.branches.clone(), false));
                     continue;
                 }
             };

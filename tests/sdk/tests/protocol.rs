@@ -1,6 +1,7 @@
 //! What the agent does with a client that is wrong.
 
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use synod_sdk_tests::sql::Sql;
@@ -53,11 +54,16 @@ async fn check_vectors(world: &World) {
 
 /// Begins a branch on `a`, whose `begin` script runs on a connection to `url`. Returns the `end` script.
 async fn enlist(world: &World, url: &str, id: &str) -> (Wire, Sql, String) {
+    enlist_in(world, json!({ "op": "begin" }), url, id).await
+}
+
+/// Like [`enlist`], in the scope that the request `opening` opens.
+async fn enlist_in(world: &World, opening: Value, url: &str, id: &str) -> (Wire, Sql, String) {
     let (mut wire, mut sql) = (
         Wire::connect(&world.socket(0)).await.unwrap(),
         Sql::connect(url).await.unwrap(),
     );
-    wire.request(&json!({ "op": "begin" })).await.unwrap();
+    wire.request(&opening).await.unwrap();
     let scripts = wire
         .request(&json!({ "op": "branch", "database": "a" }))
         .await
@@ -72,12 +78,46 @@ async fn enlist(world: &World, url: &str, id: &str) -> (Wire, Sql, String) {
     (wire, sql, script("end"))
 }
 
+/// An SDK rolls back at the deadline, and when it gives up a request to its agent. If the agent terminated the
+/// connection at the same moment, it could hit the next borrower.
+async fn check_application_has_time_to_roll_back(world: &World) {
+    let began_at = Instant::now();
+    let gtid = Wire::connect(&world.socket(0))
+        .await
+        .unwrap()
+        .request(&json!({ "op": "begin" }))
+        .await
+        .unwrap()["gtid"]
+        .take();
+    let id = format!("{}/1/1/1", gtid.as_str().unwrap());
+    let barrier = json!({ "op": "barrier", "database": "a", "id": id, "phase": "try", "input": "1" });
+    let cases = [
+        ("transaction", json!({ "op": "begin" }), None),
+        ("handler", barrier, None),
+        (
+            "deadline",
+            json!({ "op": "begin", "deadline_ms": 5000 }),
+            Some(began_at + Duration::from_secs(5)),
+        ),
+    ];
+    let check = async |(name, opening, deadline): (&str, Value, Option<Instant>)| {
+        let (wire, mut sql, _) = enlist_in(world, opening, &world.database_url("a"), name).await;
+        let ended_at = deadline.unwrap_or_else(Instant::now);
+        // Without a deadline of its own, the case disconnects.
+        let _wire = deadline.map(move |_| wire);
+        sql.run("SELECT pg_sleep(15)").await.expect_err(name);
+        assert!(ended_at.elapsed() > Duration::from_millis(900), "{name}");
+    };
+    futures::future::join_all(cases.map(check)).await;
+}
+
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
 async fn t24_agent_believes_no_client() {
     let world = World::without_apps(adapter(Engine::Postgres)).await;
     let (url, end) = (world.database_url("a"), json!({ "op": "end" }));
     check_vectors(&world).await;
+    check_application_has_time_to_roll_back(&world).await;
 
     // A client that reports success without preparing loses its connection.
     let (mut wire, mut sql, script) = enlist(&world, &url, "unprepared").await;
