@@ -218,11 +218,12 @@ pub async fn check_each_point(world: &mut World, party: Party) {
 
 pub async fn check_at_random(world: &mut World, fault_count: u32) {
     world.record_order().await;
-    let is_done = Arc::new(AtomicBool::new(false));
+    let [is_done, has_committed] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
     let clients = Vec::from_iter((0..4).map(|client| {
-        let (http, is_done, own, other) = (
+        let (http, is_done, has_committed, own, other) = (
             world.http.clone(),
             is_done.clone(),
+            has_committed.clone(),
             world.url(client % 2),
             world.url(1 - client % 2),
         );
@@ -232,7 +233,9 @@ pub async fn check_at_random(world: &mut World, fault_count: u32) {
                 let id = format!("t{client}-{:05}", outcomes.len());
                 let request = http.post(format!("{own}/initiate")).json(&transfer(&other, &id));
                 let response = async { request.send().await?.json().await }.await;
-                outcomes.insert(id, response.unwrap_or_else(|_| json!({ "outcome": "unknown" })));
+                let response: Value = response.unwrap_or_else(|_| json!({ "outcome": "unknown" }));
+                has_committed.fetch_or(response["outcome"] == "committed", Ordering::Relaxed);
+                outcomes.insert(id, response);
                 sleep(Duration::from_millis(100)).await;
             }
             outcomes
@@ -246,6 +249,11 @@ pub async fn check_at_random(world: &mut World, fault_count: u32) {
             .disrupt(party, fastrand::usize(..2), fastrand::u8(..4) > 0, || {})
             .await;
     }
+    // On a busy machine, the faults may have left no time for one.
+    eventually("a transfer commits", async || {
+        has_committed.load(Ordering::Relaxed).then_some(())
+    })
+    .await;
     is_done.store(true, Ordering::Relaxed);
     let outcomes: Outcomes = futures::future::join_all(clients)
         .await
@@ -254,11 +262,6 @@ pub async fn check_at_random(world: &mut World, fault_count: u32) {
         .collect();
     world.recover().await;
     world.verify(&outcomes).await;
-    assert!(
-        outcomes
-            .values()
-            .any(|response| response["outcome"] == "committed")
-    );
 }
 
 /// Rows are free within 3 s of a killed initiator, and at the deadline of a paused one.
