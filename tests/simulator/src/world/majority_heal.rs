@@ -14,7 +14,7 @@ use crate::host::Host;
 use crate::rng::{pick, random_index};
 use std::collections::BTreeMap;
 use synod_coordinator_core::random::Random;
-use synod_coordinator_core::replica::AdmissionState;
+use synod_coordinator_core::replica::{AdmissionState, MemberRole};
 use synod_proto::ids::ReplicaId;
 
 /// The fault that a replica keeps after healing.
@@ -78,7 +78,9 @@ impl World {
             let rest = voters
                 .iter()
                 .filter(|one| **one != id && !unhealed.contains_key(*one));
-            if rest.filter(|one| self.is_intact(**one)).count() >= quorum_count {
+            // Until one of them has learned of a change, they need a majority of the previous voters (L6).
+            let is_informed = self.setup.spare_count == 0 || rest.clone().any(|one| self.knows_voters(*one));
+            if is_informed && rest.filter(|one| self.is_intact(**one)).count() >= quorum_count {
                 unhealed.insert(id, broken);
             }
         }
@@ -136,6 +138,18 @@ impl World {
     pub(super) fn is_dispensable(&self, id: ReplicaId) -> bool {
         let others = || self.voters().map(Host::id).filter(|one| *one != id);
         others().count() >= 3 && others().all(|one| self.is_intact(one))
+    }
+
+    /// Returns whether a replica has applied the latest change of the voters.
+    fn knows_voters(&self, id: ReplicaId) -> bool {
+        let latest = self.checkers.log.members().voters();
+        self.status(id).is_some_and(|status| {
+            let mut voters = status
+                .members
+                .iter()
+                .filter(|member| member.role == MemberRole::Voter);
+            status.voter_count == latest.len() && voters.all(|member| latest.contains(&member.replica))
+        })
     }
 
     fn is_intact(&self, id: ReplicaId) -> bool {
