@@ -10,11 +10,12 @@ use std::thread;
 use synod_coordinator::stderr;
 use synod_proto::secrets;
 use tracing::Level;
-use tracing_subscriber::Layer as _;
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime as _, SystemTime};
-use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::layer::{Identity, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{Layer, Registry};
 
 static FORMAT: OnceLock<LogFormat> = OnceLock::new();
 
@@ -29,7 +30,7 @@ pub(super) fn select_format(format: Option<LogFormat>) {
 }
 
 pub(super) fn init_logging(filter: &str) -> Result<(), CliError> {
-    init(filter, tracing_subscriber::layer::Identity::new())
+    init(filter, Identity::new(), Targets::new())
 }
 
 /// Also exports the library's spans with OTLP over gRPC if `OTEL_EXPORTER_OTLP_ENDPOINT` is set, until the result is dropped.
@@ -43,17 +44,15 @@ pub(super) fn init_with_traces(filter: &str) -> Result<Box<dyn Send>, CliError> 
         let provider = opentelemetry_sdk::trace::SdkTracerProvider::builder()
             .with_batch_exporter(exporter)
             .build();
-        let exported = tracing_subscriber::filter::Targets::new().with_target("synod::trace", Level::DEBUG);
+        let exported = Targets::new().with_target("synod::trace", Level::DEBUG);
         let spans = tracing_opentelemetry::layer().with_tracer(provider.tracer("synod"));
-        return init(filter, spans.with_filter(exported)).map(|()| Box::new(provider) as _);
+        return init(filter, spans, exported).map(|()| Box::new(provider) as _);
     }
     init_logging(filter).map(|()| Box::new(()) as _)
 }
 
-fn init(
-    filter: &str,
-    spans: impl tracing_subscriber::Layer<tracing_subscriber::Registry> + Send + Sync,
-) -> Result<(), CliError> {
+/// Every layer gets a filter. One without would enable all spans in the process, and h2 creates several for each frame.
+fn init(filter: &str, spans: impl Layer<Registry> + Send + Sync, exported: Targets) -> Result<(), CliError> {
     let filter = config::log_filter(filter).map_err(|text| CliError::new(ExitKind::Configuration, text))?;
     // sqlx logs a malformed line of `~/.pgpass` with its password.
     let filter = filter.with_target("sqlx_postgres::options::pgpass", Level::ERROR);
@@ -66,7 +65,7 @@ fn init(
         Some(LogFormat::Text) | None => lines.with_ansi(io::stderr().is_terminal()).boxed(),
     };
     tracing_subscriber::registry()
-        .with(spans)
+        .with(spans.with_filter(exported))
         .with(lines.with_filter(filter))
         .init();
     Ok(())
@@ -101,6 +100,14 @@ fn json_line(level: Level, message: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn spans_that_the_filter_hides_are_not_created() {
+        init_logging("off,synod=info").expect("a valid filter");
+        assert!(tracing::trace_span!(target: "synod", "hidden by its level").is_disabled());
+        assert!(tracing::info_span!(target: "h2", "hidden by its target").is_disabled());
+        assert!(!tracing::info_span!(target: "synod", "shown").is_disabled());
+    }
 
     #[test]
     fn panic_report_is_one_json_line() {
