@@ -10,7 +10,7 @@ use crate::host::{Host, HostOutput};
 use std::collections::BTreeMap;
 use synod_coordinator_core::paxos::members::Membership;
 use synod_coordinator_core::paxos::{PeerMessage, Slot};
-use synod_coordinator_core::replica::AdmissionState;
+use synod_coordinator_core::replica::{AdmissionState, CoreStatus};
 use synod_proto::ids::{Incarnation, ReplicaId};
 
 /// Checks which data directories participate in the protocol.
@@ -62,11 +62,17 @@ impl DirectoryChecker {
     /// Fails if a replica runs for election, votes or confirms a leader with a data directory that must not
     /// participate, is admitted with such a directory, or is admitted before it has applied the slot that
     /// readmits it.
-    pub fn after_turn(&mut self, host: &Host, output: &HostOutput, members: &Membership) -> CheckKind {
+    pub fn after_turn(
+        &mut self,
+        host: &Host,
+        status: Option<&CoreStatus>,
+        output: &HostOutput,
+        members: &Membership,
+    ) -> CheckKind {
         // A rejected data directory takes a new incarnation, and can participate only under that one.
         let (id, incarnation) = (host.id(), host.store.effective_incarnation());
-        if let (Some(what), Some(replica)) = (self.loss_cause(id, incarnation), host.replica()) {
-            let is_admitted = replica.status().admission == AdmissionState::Admitted;
+        if let (Some(what), Some(status)) = (self.loss_cause(id, incarnation), status) {
+            let is_admitted = status.admission == AdmissionState::Admitted;
             require(!is_admitted, || {
                 format!("replica {id} was admitted although its data directory {incarnation} was {what}")
             })?;
@@ -78,10 +84,9 @@ impl DirectoryChecker {
             .unwrap_or(incarnation);
         self.follow(members);
         let admitted_at = self.admitted_at.get(&(id, incarnation));
-        if let (Some(admitted_at), Some(replica)) = (admitted_at, host.replica()) {
+        if let (Some(admitted_at), Some(status)) = (admitted_at, status) {
             // Before that slot, the replica uses the old membership and accepts processes that the log has
             // replaced.
-            let status = replica.status();
             let is_early =
                 status.admission == AdmissionState::Admitted && status.applied_up_to < *admitted_at;
             require(!is_early, || {

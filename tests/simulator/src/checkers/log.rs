@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use synod_coordinator_core::entry;
 use synod_coordinator_core::paxos::members::Membership;
 use synod_coordinator_core::paxos::{Ballot, Slot};
-use synod_coordinator_core::replica::RoleName;
+use synod_coordinator_core::replica::{CoreStatus, RoleName};
 use synod_coordinator_core::state_machine::outcomes::{OutcomeRecord, RecordedOutcome};
 use synod_coordinator_core::state_machine::{ApplyResult, StateMachine};
 use synod_proto::command::{Command, Decide, Proposal};
@@ -105,9 +105,10 @@ impl LogChecker {
         &mut self,
         hosts: &BTreeMap<ReplicaId, Host>,
         host: &Host,
+        status: Option<&CoreStatus>,
         ballots: &BallotChecker,
     ) -> Result<Vec<(Gtid, OutcomeRecord)>, Violation> {
-        let Some(replica) = host.replica() else {
+        let Some((replica, status)) = host.replica().zip(status) else {
             return Ok(Vec::new());
         };
         if replica.machine().restore_count() != self.reference.restore_count() {
@@ -123,7 +124,6 @@ impl LogChecker {
             };
         }
         let from = seen.decided_up_to;
-        let status = replica.status();
         require(status.decided_up_to >= from, || {
             format!(
                 "replica {id}: the decided prefix shrank from {from} to {}",

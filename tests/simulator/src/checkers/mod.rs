@@ -99,11 +99,14 @@ impl Checkers {
         databases: &ModelDatabases,
     ) -> CheckKind {
         let host = &hosts[&id];
+        // Computed once: for each checker, it took an eighth of a run's time.
+        let status = host.replica().map(Replica::status);
+        let status = status.as_ref();
         self.coverage.after_turn(host, output);
         self.initiators
             .after_turn(now, host, output)
             .map_err(by("initiators"))?;
-        let decided = self.log.after_turn(hosts, host, &self.ballots);
+        let decided = self.log.after_turn(hosts, host, status, &self.ballots);
         for (gtid, record) in decided.map_err(by("agreement"))? {
             if self
                 .initiators
@@ -118,7 +121,6 @@ impl Checkers {
             .map_err(by("authorization"))?;
         let aborted_before = self.log.reference().outcomes().aborted_before();
         self.outcomes.on_aborted_before(aborted_before);
-        let status = host.replica().map(Replica::status);
         if let Some(status) = status.filter(|status| status.role == RoleName::Serving) {
             self.clocks.on_serving(now, status.ballot);
         }
@@ -132,10 +134,12 @@ impl Checkers {
             .after_turn(now, host, output, self.log.decided_up_to())
             .map_err(by("ballots"))?;
         self.directories
-            .after_turn(host, output, self.log.reference().members())
+            .after_turn(host, status, output, self.log.reference().members())
             .map_err(by("directories"))?;
         self.reads.after_turn(host, output).map_err(by("reads"))?;
-        self.queues.after_turn(host, output).map_err(by("queues"))?;
+        self.queues
+            .after_turn(host, status, output)
+            .map_err(by("queues"))?;
         reports::after_turn(output).map_err(by("reports"))?;
         if !self.directories.has_undetectable_loss() {
             let ignored = host.replica().map_or(&[][..], |replica| replica.ignored());

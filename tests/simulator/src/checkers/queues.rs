@@ -11,7 +11,7 @@ use crate::actors::ActorId;
 use crate::host::{Host, HostOutput};
 use std::collections::BTreeMap;
 use synod_coordinator_core::paxos::{Ballot, PeerMessage, Slot};
-use synod_coordinator_core::replica::{LeaderQueueLengths, Limits, MAX_PARKED, RoleName};
+use synod_coordinator_core::replica::{CoreStatus, LeaderQueueLengths, Limits, MAX_PARKED, RoleName};
 use synod_participant_core::session;
 use synod_proto::ids::ReplicaId;
 
@@ -35,11 +35,10 @@ impl QueueChecker {
     }
 
     /// Checks a replica's queues after its turn.
-    pub fn after_turn(&mut self, host: &Host, output: &HostOutput) -> CheckKind {
+    pub fn after_turn(&mut self, host: &Host, status: Option<&CoreStatus>, output: &HostOutput) -> CheckKind {
         // A sole voter sends no accept requests.
         self.proposed_up_to = self.proposed_up_to.max(host.store.meta().accepted_up_to);
-        if let Some(replica) = host.replica() {
-            let status = replica.status();
+        if let Some((replica, status)) = host.replica().zip(status) {
             let leads = matches!(status.role, RoleName::Leading | RoleName::Serving);
             let leading = leads.then_some((status.ballot, status.decided_up_to));
             self.check(host.id(), leading, replica.queues(), &host.config.limits)?;
