@@ -144,7 +144,12 @@ pub(super) async fn serve(console: Console, listener: io::Result<ConsoleListener
     match listener {
         Ok(listener) => {
             announce(format!("console {}\n", listener.url()));
-            CliError::new(ExitKind::Storage, console.serve(listener).await)
+            let error = console.serve(listener).await;
+            let kind = match error.kind() {
+                io::ErrorKind::InvalidInput => ExitKind::Configuration,
+                _ => ExitKind::Storage,
+            };
+            CliError::new(kind, error.to_string())
         }
         Err(error) => CliError::new(
             ExitKind::Address,

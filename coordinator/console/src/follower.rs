@@ -1,5 +1,6 @@
 //! Copies the leader's history into the store. The console pulls, so no commit ever waits for it.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ const LARGE_PAGE_RECORDS: usize = 128;
 
 impl ConsoleState {
     /// Returns the error if the store cannot be written, or belongs to another cluster.
-    pub(crate) async fn follow(self: &Arc<Self>) -> String {
+    pub(crate) async fn follow(self: &Arc<Self>) -> io::Error {
         let mut source = self.poller.cluster().await;
         loop {
             let (now, latest) = (WallClock::system().now(), self.poller.cluster().await);
@@ -31,15 +32,16 @@ impl ConsoleState {
             // The pages report an unavailable leader, and a history that has fallen behind.
             if let Ok((cluster_id, page)) = self.next_page(&source).await {
                 if let Err(error) = self.history.bind(cluster_id) {
-                    return format!("cannot continue the history: {error}");
+                    let text = format!("cannot continue the history: {error}");
+                    return io::Error::new(io::ErrorKind::InvalidInput, text);
                 }
                 record_count = page.records.len();
                 let console = self.clone();
                 let appending = async { spawn_blocking(move || console.history.append(page, now)).await? };
                 if let Err(error) = appending.await {
-                    return format!(
+                    return io::Error::other(format!(
                         "cannot write the history: {error}; free disk space or lower --history-mib, and restart the console"
-                    );
+                    ));
                 }
             }
             // A leader that has stepped down still has the end of its history.

@@ -22,8 +22,8 @@ pub mod story;
 pub mod text;
 mod widgets;
 
-use std::future;
 use std::sync::Arc;
+use std::{future, io};
 
 use axum::Router;
 use axum::http::header;
@@ -79,8 +79,9 @@ impl Console {
     }
 
     /// Serves the console until the future is dropped, or until the history cannot be written. Returns the reason for
-    /// that. An unavailable coordinator or database is reported on the pages that need it.
-    pub async fn serve(self, ConsoleListener { listener, proxy, .. }: ConsoleListener) -> String {
+    /// that, which has the kind `InvalidInput` if the history is another cluster's. An unavailable coordinator or database
+    /// is reported on the pages that need it.
+    pub async fn serve(self, ConsoleListener { listener, proxy, .. }: ConsoleListener) -> io::Error {
         let console = Arc::new(ConsoleState {
             poller: ClusterPoller::new(),
             flags: self.flags,
@@ -105,7 +106,7 @@ impl Console {
         tokio::select! {
             error = console.follow() => error,
             // None of these completes: axum retries when it cannot accept a connection.
-            served = axum::serve(listener, router.with_state(console.clone())).into_future() => format!("{served:?}"),
+            served = axum::serve(listener, router.with_state(console.clone())).into_future() => io::Error::other(format!("{served:?}")),
             never = console.poller.run(&self.endpoints, &self.connector, monitor.clone()) => match never {},
             never = monitor.run(&console.outboxes) => match never {},
         }

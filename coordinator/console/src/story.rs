@@ -3,7 +3,7 @@
 
 use futures::future::join_all;
 use synod_proto::history::{HistoryRecord, SpanKind, TimelineSpan};
-use synod_proto::ids::{Gtid, ResourceId};
+use synod_proto::ids::{Gtid, MessageId, ResourceId};
 use synod_proto::session::{BranchStatus, Outcome};
 use synod_proto::v1;
 
@@ -54,7 +54,8 @@ pub struct SourcedMessage<'a> {
 /// What one database has left of the transaction's steps.
 struct OpenTries {
     resource: Vec<u8>,
-    count: usize,
+    /// The idempotency keys of the tries that no step of the story has taken yet.
+    keys: Vec<MessageId>,
     /// Whether all its messages were listed.
     is_complete: bool,
 }
@@ -115,7 +116,12 @@ impl<'a> Story<'a> {
                     }
                     databases.push(OpenTries {
                         resource: tries.resource.to_vec(),
-                        count: tries.tries.len(),
+                        keys: Vec::from_iter(
+                            tries
+                                .tries
+                                .iter()
+                                .map(|one| MessageId(one.key[..].try_into().unwrap_or_default())),
+                        ),
                         is_complete,
                     });
                     story.messages.extend(
@@ -138,7 +144,7 @@ impl<'a> Story<'a> {
                 unread.join(", ")
             ));
         }
-        story.add_steps(outcome, record, &databases);
+        story.add_steps(outcome, record, &mut databases);
         story
     }
 
@@ -146,7 +152,7 @@ impl<'a> Story<'a> {
         &mut self,
         outcome: Option<Outcome>,
         record: Option<&'a HistoryRecord>,
-        databases: &[OpenTries],
+        databases: &mut [OpenTries],
     ) {
         for (span, can_commit) in record
             .and_then(HistoryRecord::timeline)
@@ -157,19 +163,18 @@ impl<'a> Story<'a> {
                 true => "confirm",
                 false => "cancel",
             });
-            let is_own = |step: &v1::StepPhase| {
-                step.name == span.name && phase.is_none_or(|phase| phase == step.phase)
-            };
-            let own = self
-                .messages
-                .iter()
-                .position(|one| one.message.step.as_ref().is_some_and(is_own));
+            let own = self.messages.iter().position(|SourcedMessage { message, .. }| {
+                message.step.is_some() && message.id.parse().is_ok_and(|key| span.is_try_of(key))
+            });
+            let is_open = databases
+                .iter_mut()
+                .any(|one| one.keys.extract_if(.., |key| span.is_try_of(*key)).count() > 0);
             let database = databases
                 .iter()
                 .find(|one| span.resource.is_some_and(|id| one.resource == id.0));
             let state = match (own, database) {
                 (Some(index), _) => StepState::Queued(Box::new(self.messages.remove(index))),
-                (None, Some(database)) if database.count > 0 => StepState::Open,
+                (None, _) if is_open => StepState::Open,
                 (None, Some(database)) if database.is_complete => StepState::Finished,
                 (None, _) => StepState::Unknown,
             };
@@ -184,12 +189,7 @@ impl<'a> Story<'a> {
                 StepState::Queued(Box::new(queued)),
             ));
         }
-        let shown_count = self
-            .steps
-            .iter()
-            .filter(|step| matches!(step.state, StepState::Open))
-            .count();
-        for _ in shown_count..databases.iter().map(|one| one.count).sum() {
+        for _ in databases.iter().flat_map(|one| &one.keys) {
             self.steps.push(StepStory::new("", None, None, StepState::Open));
         }
     }

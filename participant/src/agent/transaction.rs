@@ -388,7 +388,8 @@ impl<'a> Work<'a> {
                     .await?;
                 txn.require(&lock).map(|()| lock)
             };
-            let acquired = timeout(txn.scope().remaining(), acquiring).await;
+            let acquiring = timeout(txn.scope().remaining(), acquiring);
+            let acquired = txn.scope().record_lock_wait(&name, acquiring).await;
             let lock = acquired
                 .map_err(|_| Error::DeadlineExceeded { gtid: txn.gtid() })?
                 .map_err(lock_failure)?;

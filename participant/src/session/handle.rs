@@ -109,6 +109,11 @@ impl SessionHandle {
         let _unawaited = self.submit(abort.request(), self.outcome_timeout);
     }
 
+    /// Proposes a commit on whose outcome nothing depends.
+    pub(crate) fn commit_in_background(&self, commit: &CommitSubmission) {
+        let _unawaited = self.submit(commit.request(), self.outcome_timeout);
+    }
+
     pub(crate) fn report_progress(&self, progress: Progress) {
         self.send(SessionCommand::Input(SessionInput::Progress(progress)));
     }

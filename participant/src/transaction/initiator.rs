@@ -198,7 +198,12 @@ impl Transaction {
     /// have 8 labels; any other label is ignored with a warning in the log.
     pub fn label(&self, key: &str, value: impl fmt::Display) {
         let label = Label::new(key, value.to_string());
-        if !label.is_some_and(|label| self.scope().state().recorder.label(label)) {
+        let is_added = label.is_some_and(|label| {
+            let mut state = self.scope().state();
+            self.scope().start_reporting(&mut state);
+            state.recorder.label(label)
+        });
+        if !is_added {
             tracing::warn!(gtid = %self.gtid(), key, "ignoring a label: its key is invalid, or the transaction \
                  already has {MAX_LABELS}");
         }
@@ -232,8 +237,8 @@ impl Transaction {
     /// this process are visible, so that the service can read its own writes.
     /// [`Committed::is_visible`] says whether they do. [`Committed::completed`] also waits for other services.
     ///
-    /// A transaction that began no branch, made no call and required no lock succeeds without contacting the
-    /// coordinator, which therefore has no record of it.
+    /// A transaction that began no branch, made no call and required no lock succeeds without waiting for the
+    /// coordinator, which has a record of it only if it had a label and took more than 1 s.
     ///
     /// Dropping the future after its first poll does not cancel the commit.
     ///

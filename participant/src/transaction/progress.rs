@@ -11,7 +11,7 @@ use synod_proto::ids::{BranchId, ResourceId};
 use synod_proto::session::Progress;
 use tokio::time::sleep;
 
-use super::Scope;
+use super::scope::{Scope, ScopeState};
 use crate::resource::ResourceManager;
 
 /// Half of the shortest lock timeout of MySQL and MariaDB.
@@ -40,13 +40,40 @@ pub(super) struct WatchedBranch {
 }
 
 impl Scope {
+    /// Starts an initiator's reports, unless this is called outside a runtime.
+    pub(super) fn start_reporting(self: &Arc<Self>, state: &mut ScopeState) {
+        if self.is_initiator() && !state.core.is_closed() && tokio::runtime::Handle::try_current().is_ok() {
+            self.start_watchdog(state);
+        }
+    }
+
+    /// Shows the wait for a fenced lock in the timeline.
+    #[cfg(feature = "agent")]
+    pub(crate) async fn record_lock_wait<T>(
+        self: &Arc<Self>,
+        name: &str,
+        wait: impl Future<Output = T>,
+    ) -> T {
+        let id = synod_proto::ids::CallId(crate::random::random_u64());
+        {
+            let mut state = self.state();
+            state
+                .recorder
+                .start_named(id, synod_proto::history::SpanKind::Lock, name);
+            self.start_reporting(&mut state);
+        }
+        let result = wait.await;
+        self.state().recorder.finish(id, None);
+        result
+    }
+
     pub(super) async fn report_progress(&self) -> Infallible {
         // Most scopes end before this, and need only one timer.
         sleep(LOCK_WAIT_INTERVAL).await;
         let labels = async {
             sleep(REPORT_INTERVAL.saturating_sub(LOCK_WAIT_INTERVAL)).await;
             loop {
-                if self.is_initiator() {
+                if self.is_initiator() && self.state().core.votes.mark_reported() {
                     let report = self.state().recorder.progress();
                     self.send_progress(report, None);
                 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use synod_proto::history::{
     DISCARDED, EncodedReport, Label, MAX_LABELS, SpanKind, Timeline, TimelineSpan, TransactionReport,
 };
-use synod_proto::ids::{CallId, Gtid, ResourceId};
+use synod_proto::ids::{CallId, Gtid, MessageId, ResourceId};
 use synod_proto::text::redact_urls;
 use tokio::time::Instant;
 
@@ -30,7 +30,7 @@ pub(super) struct ReportRecorder {
 pub(super) struct EarlierAttempts {
     count: u32,
     first_began_at: Option<Instant>,
-    /// The last one that did any work. The coordinator never learns of the others.
+    /// The last one that did any work or was slow. The coordinator never learns of the others.
     previous: Option<Gtid>,
     labels: Vec<Label>,
 }
@@ -74,7 +74,7 @@ impl ReportRecorder {
         self.attempts = attempts;
     }
 
-    /// Returns what the next attempt inherits. `gtid` is this attempt's, unless it did no work.
+    /// Returns what the next attempt inherits. `gtid` is this attempt's, unless the coordinator cannot know of it.
     pub(super) fn for_next_attempt(&self, gtid: Option<Gtid>) -> EarlierAttempts {
         let earlier = &self.attempts;
         EarlierAttempts {
@@ -85,17 +85,18 @@ impl ReportRecorder {
         }
     }
 
-    pub(super) fn start_call(&mut self, call: CallId, target: &str) {
+    pub(super) fn start_named(&mut self, call: CallId, kind: SpanKind, name: &str) {
         let span = TimelineSpan {
-            name: target.to_owned(),
-            ..TimelineSpan::new(SpanKind::Call, self.elapsed_us(), 0)
+            name: name.to_owned(),
+            ..TimelineSpan::new(kind, self.elapsed_us(), 0)
         };
         self.running.insert(call, span);
     }
 
-    pub(super) fn start_try(&mut self, call: CallId, step: &str, resource: ResourceId) {
+    pub(super) fn start_try(&mut self, call: CallId, step: &str, key: MessageId, resource: ResourceId) {
         let span = TimelineSpan {
             name: step.to_owned(),
+            try_key: Some(key),
             resource: Some(resource),
             ..TimelineSpan::new(SpanKind::Try, self.elapsed_us(), 0)
         };

@@ -83,7 +83,7 @@ pub(super) struct ScopeState {
     /// The shared branches that contain work of this scope.
     shared: Vec<BranchId>,
     pub(super) watched: Vec<WatchedBranch>,
-    /// The task that expires the scope and reports its progress. It runs from the first work until the votes are in.
+    /// The task that expires the scope and reports its progress. It runs from the first work or label until the votes are in.
     watchdog: Option<AbortHandle>,
     expiry: Option<Expiry>,
     /// Whether the try of a step has started, in this scope or under one of its calls.
@@ -188,12 +188,9 @@ impl Scope {
             .core
             .call()
             .map_err(|rejected| self.rejection_error(rejected))?;
-        state.recorder.start_call(id, &target);
+        state.recorder.start_named(id, SpanKind::Call, &target);
         state.record_call(id, target);
-        // A call can be started outside a runtime.
-        if self.is_initiator && tokio::runtime::Handle::try_current().is_ok() {
-            self.start_watchdog(&mut state);
-        }
+        self.start_reporting(&mut state);
         let call = PendingCall {
             context: state.core.votes.context(id),
             timeline: Timeline::default(),
@@ -494,18 +491,21 @@ impl Scope {
     /// Builds the commit request, or returns `None` if there is nothing to decide.
     pub(super) fn commit_request(&self) -> Result<Option<CommitSubmission>, Error> {
         let mut state = self.state();
+        let commit = state.core.votes.submit_commit().map(|commit| CommitSubmission {
+            report: state.recorder.report(""),
+            ..commit
+        });
         if state.core.votes.is_trivial() {
+            // Only the history needs this outcome, if it shows the transaction as running.
+            if let Ok(commit) = commit {
+                self.participant.session().commit_in_background(&commit);
+            }
             return Ok(None);
         }
-        let report = state.recorder.report("");
-        let votes = &mut state.core.votes;
-        votes
-            .submit_commit()
-            .map(|commit| Some(CommitSubmission { report, ..commit }))
-            .map_err(|rejected| match rejected {
-                CommitRejection::Incomplete(rejected) => self.rejection_error(rejected),
-                rejected => Error::Invalid(format!("{} cannot commit: {rejected}", self.gtid)),
-            })
+        commit.map(Some).map_err(|rejected| match rejected {
+            CommitRejection::Incomplete(rejected) => self.rejection_error(rejected),
+            rejected => Error::Invalid(format!("{} cannot commit: {rejected}", self.gtid)),
+        })
     }
 
     /// Aborts in the background after the commit request was rejected or could not be sent.
@@ -514,8 +514,8 @@ impl Scope {
         self.abort_in_background();
     }
 
-    /// Rolls back the local work and builds the abort request. Returns `None` if no call was made and no
-    /// branch was begun.
+    /// Rolls back the local work and builds the abort request. Returns `None` if no other process can know of the
+    /// transaction.
     pub(super) fn abort(&self, cause: Option<AbortCause>) -> Option<AbortSubmission> {
         let mut state = self.state();
         state.on_closed();

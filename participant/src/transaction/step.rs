@@ -5,7 +5,7 @@ use std::any::Any;
 use std::sync::Arc;
 
 use synod_participant_core::scope::StepStart;
-use synod_participant_core::step::StepId;
+use synod_participant_core::step::{Phase, StepId};
 use synod_participant_core::transaction::CallRejection;
 use synod_proto::ids::{ExecutionId, ResourceId};
 use synod_proto::text::redact_urls;
@@ -40,7 +40,8 @@ impl PendingTry {
         let start = start.map_err(|rejected| scope.branch_rejection_error(&state, rejected))?;
         state.record_call(start.id.branch.call, database.label().clone());
         state.record_call(start.call, format!("the step `{name}`").into());
-        state.recorder.start_try(start.call, name, database.id());
+        let key = start.id.message_id(Phase::Try);
+        state.recorder.start_try(start.call, name, key, database.id());
         scope.start_watchdog(&mut state);
         Ok(Self {
             scope: scope.clone(),

@@ -1573,8 +1573,8 @@ pub struct TimelineSpan {
     /// The database of a branch, a prepare or a step's intent; otherwise empty.
     #[prost(bytes = "bytes", tag = "2")]
     pub resource: ::prost::bytes::Bytes,
-    /// The target of a call or the name of a step, at most 120 bytes. Otherwise, the leader fills in the display
-    /// name of the database.
+    /// The target of a call or the name of a step or lock, at most 120 bytes. Otherwise, the leader fills in the
+    /// display name of the database.
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
     /// The number of calls between the timeline's owner and the service that ran the span.
@@ -1588,6 +1588,9 @@ pub struct TimelineSpan {
     /// Why the span failed, at most 120 bytes; absent if it succeeded.
     #[prost(string, optional, tag = "7")]
     pub error: ::core::option::Option<::prost::alloc::string::String>,
+    /// The idempotency key of a try; otherwise absent.
+    #[prost(bytes = "bytes", optional, tag = "8")]
+    pub try_key: ::core::option::Option<::prost::bytes::Bytes>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadOnlyBranch {
@@ -1626,6 +1629,8 @@ pub enum SpanKind {
     Try = 7,
     /// The prepare of a branch that only confirms steps.
     PrepareSteps = 8,
+    /// An agent's wait for a fenced lock.
+    Lock = 9,
 }
 impl SpanKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1643,6 +1648,7 @@ impl SpanKind {
             Self::Decision => "SPAN_KIND_DECISION",
             Self::Try => "SPAN_KIND_TRY",
             Self::PrepareSteps => "SPAN_KIND_PREPARE_STEPS",
+            Self::Lock => "SPAN_KIND_LOCK",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1657,6 +1663,7 @@ impl SpanKind {
             "SPAN_KIND_DECISION" => Some(Self::Decision),
             "SPAN_KIND_TRY" => Some(Self::Try),
             "SPAN_KIND_PREPARE_STEPS" => Some(Self::PrepareSteps),
+            "SPAN_KIND_LOCK" => Some(Self::Lock),
             _ => None,
         }
     }
@@ -4622,6 +4629,9 @@ pub struct OpenTry {
     /// The transaction's deadline, after which the step is cancelled unless the transaction is in doubt.
     #[prost(uint64, tag = "2")]
     pub deadline_unix_ms: u64,
+    /// The idempotency key of the try.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub key: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MessageContent {

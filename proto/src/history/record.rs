@@ -110,7 +110,15 @@ impl HistoryRecord {
         self.total_us() >= SLOW_US
     }
 
-    /// Returns the failure behind a call that made the initiator abort, unless the cause already has its message.
+    /// Returns the longest span that did not wait for another, and the branches that overlap it. Returns nothing if the
+    /// initiator spent most of the time between spans.
+    #[must_use]
+    pub fn bottlenecks(&self) -> Vec<&TimelineSpan> {
+        let timeline = self.timeline().filter(|one| one.covers_half_of(self.duration_us));
+        timeline.map(Timeline::bottlenecks).unwrap_or_default()
+    }
+
+    /// Returns the failure behind a call that made the initiator abort, unless the cause already has its name and message.
     #[must_use]
     pub fn root_cause(&self) -> Option<&TimelineSpan> {
         let cause = self.cause.as_ref()?;
@@ -119,7 +127,8 @@ impl HistoryRecord {
             AbortKind::Requested | AbortKind::VotedAbort | AbortKind::RollbackOnly
         );
         let span = self.timeline()?.root_failure()?;
-        (is_initiators && !cause.text.contains(span.error.as_deref()?)).then_some(span)
+        let is_in_cause = cause.text.contains(span.error.as_deref()?) && cause.text.contains(&span.name);
+        (is_initiators && !is_in_cause).then_some(span)
     }
 
     /// Notes an attempt that names this one as its previous attempt, unless another identity has reported this one.

@@ -1,6 +1,6 @@
 //! Timelines: where the time of a transaction or a call went.
 
-use crate::ids::ResourceId;
+use crate::ids::{MessageId, ResourceId};
 use crate::text::truncate_to;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -16,6 +16,9 @@ const MAX_SPAN_TEXT_BYTES: usize = 120;
 
 /// Upper bound on the size of a span without its strings, in protobuf and in a report.
 const SPAN_BYTES: usize = 42;
+
+/// The same for a span's `try_key`.
+const TRY_KEY_BYTES: usize = 18;
 
 /// The error of a call that its caller has excluded from the transaction.
 pub const DISCARDED: &str = "discarded by the caller";
@@ -34,8 +37,8 @@ pub struct TimelineSpan {
     pub kind: SpanKind,
     /// The database of a branch, a prepare or a step's intent.
     pub resource: Option<ResourceId>,
-    /// The target of a call or the name of a step. Otherwise, the leader fills in the display name of the database, or
-    /// else its id.
+    /// The target of a call or the name of a step or lock. Otherwise, the leader fills in the display name of the
+    /// database, or else its id.
     pub name: String,
     /// The number of calls between the timeline's owner and the service that ran the span.
     pub depth: u8,
@@ -44,6 +47,8 @@ pub struct TimelineSpan {
     pub duration_us: u32,
     /// Why the span failed; `None` if it succeeded.
     pub error: Option<String>,
+    /// The idempotency key of a try, which tells apart several executions of one step.
+    pub try_key: Option<MessageId>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -63,6 +68,8 @@ pub enum SpanKind {
     Try,
     /// The prepare of a branch that only confirms steps.
     PrepareSteps,
+    /// An agent's wait for a fenced lock.
+    Lock,
 }
 
 impl fmt::Display for SpanKind {
@@ -76,6 +83,7 @@ impl fmt::Display for SpanKind {
             Self::Decision => "decision",
             Self::Try => "try",
             Self::PrepareSteps => "prepare steps",
+            Self::Lock => "lock",
         })
     }
 }
@@ -92,7 +100,16 @@ impl TimelineSpan {
             start_us,
             duration_us,
             error: None,
+            try_key: None,
         }
+    }
+
+    /// Returns whether this is the try of the step that has this idempotency key for one of its phases. Those keys differ
+    /// only in their last two bits.
+    #[must_use]
+    pub fn is_try_of(&self, key: MessageId) -> bool {
+        let step = |key: MessageId| u128::from_be_bytes(key.0) >> 2;
+        self.try_key.map(step) == Some(step(key))
     }
 
     fn is_branch(&self) -> bool {
@@ -116,7 +133,10 @@ impl TimelineSpan {
     }
 
     fn size_bytes(&self) -> usize {
-        SPAN_BYTES + self.name.len() + self.error.as_ref().map_or(0, String::len)
+        SPAN_BYTES
+            + self.try_key.map_or(0, |_| TRY_KEY_BYTES)
+            + self.name.len()
+            + self.error.as_ref().map_or(0, String::len)
     }
 
     fn truncate_strings(mut self) -> Self {
@@ -198,8 +218,7 @@ impl Timeline {
     ///
     /// A branch lasts as long as its local transaction is open, even while the service waits for another database. So
     /// a branch is followed by the service's other branches that were open for at least half of that time.
-    #[must_use]
-    pub fn bottlenecks(&self) -> Vec<&TimelineSpan> {
+    pub(super) fn bottlenecks(&self) -> Vec<&TimelineSpan> {
         let candidates = (0..self.spans.len()).filter(|index| !self.is_explained(*index));
         let Some(index) = candidates.max_by_key(|index| self.spans[*index].duration_us) else {
             return Vec::new();
@@ -209,6 +228,12 @@ impl Timeline {
             .siblings(index)
             .filter(|one| span.is_branch() && one.is_branch() && span.is_half_covered_by([*one]));
         [span].into_iter().chain(others).collect()
+    }
+
+    /// Returns whether the spans may account for half of a period that began with the timeline.
+    pub(super) fn covers_half_of(&self, duration_us: u64) -> bool {
+        let period = TimelineSpan::new(SpanKind::Call, 0, duration_us.try_into().unwrap_or(u32::MAX));
+        self.omitted_count > 0 || period.is_half_covered_by(self.spans.iter().filter(|one| one.depth == 0))
     }
 
     /// Follows the first call that failed down to the service in which the failure began.
@@ -241,11 +266,12 @@ impl Timeline {
         })
     }
 
-    /// Returns whether half of a branch was spent in calls, or half of a call in one nested span.
+    /// Returns whether half of a branch was spent in calls, tries and locks, or half of a call in one nested span.
     fn is_explained(&self, index: usize) -> bool {
         let span = &self.spans[index];
         if span.is_branch() {
-            let is_remote = |one: &&TimelineSpan| matches!(one.kind, SpanKind::Call | SpanKind::Try);
+            let is_remote =
+                |one: &&TimelineSpan| matches!(one.kind, SpanKind::Call | SpanKind::Try | SpanKind::Lock);
             return span.is_half_covered_by(self.siblings(index).filter(is_remote));
         }
         let following = self.spans[index + 1..].iter();

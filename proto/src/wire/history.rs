@@ -10,7 +10,7 @@ use crate::history::{
     Blocker, HistoryCoverage, HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, Label, LockWait,
     MAX_LABELS, MAX_LOCK_WAITS, SpanKind, Timeline, TimelineSpan, TransactionReport,
 };
-use crate::ids::{ResourceId, UnixMillis};
+use crate::ids::{MessageId, ResourceId, UnixMillis};
 use crate::limits::MAX_BRANCHES;
 use crate::session::Progress;
 use crate::text::truncate_text;
@@ -318,6 +318,7 @@ impl From<TimelineSpan> for v1::TimelineSpan {
                 SpanKind::Decision => v1::SpanKind::Decision,
                 SpanKind::Try => v1::SpanKind::Try,
                 SpanKind::PrepareSteps => v1::SpanKind::PrepareSteps,
+                SpanKind::Lock => v1::SpanKind::Lock,
             }),
             resource: span.resource.map(Into::into).unwrap_or_default(),
             name: span.name,
@@ -325,6 +326,7 @@ impl From<TimelineSpan> for v1::TimelineSpan {
             start_us: span.start_us,
             duration_us: span.duration_us,
             error: span.error,
+            try_key: span.try_key.map(|key| key.0.to_vec().into()),
         }
     }
 }
@@ -345,6 +347,7 @@ impl TryFrom<v1::TimelineSpan> for TimelineSpan {
                 Ok(v1::SpanKind::Decision) => SpanKind::Decision,
                 Ok(v1::SpanKind::Try) => SpanKind::Try,
                 Ok(v1::SpanKind::PrepareSteps) => SpanKind::PrepareSteps,
+                Ok(v1::SpanKind::Lock) => SpanKind::Lock,
                 Ok(v1::SpanKind::Unspecified) | Err(_) => {
                     return Err(unknown("TimelineSpan.kind", wire.kind));
                 }
@@ -355,6 +358,10 @@ impl TryFrom<v1::TimelineSpan> for TimelineSpan {
             start_us: wire.start_us,
             duration_us: wire.duration_us,
             error: error.transpose()?,
+            try_key: wire
+                .try_key
+                .and_then(|key| key[..].try_into().ok())
+                .map(MessageId),
         })
     }
 }

@@ -63,6 +63,11 @@ impl World {
     }
 
     pub async fn without_apps(adapter: Adapter) -> Self {
+        Self::with_cluster(adapter, |cluster| cluster).await
+    }
+
+    /// Like [`without_apps`](Self::without_apps), with other settings for the cluster.
+    pub async fn with_cluster(adapter: Adapter, configure: fn(Cluster) -> Cluster) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let server = match adapter.engine {
             Engine::Postgres => PrivateServer::postgres(),
@@ -80,7 +85,8 @@ impl World {
             url = server.create_database(name).unwrap();
             Sql::connect(&url).await.unwrap().run(TABLES).await.unwrap();
         }
-        let cluster = Cluster::start("sdk", directory.path()).await;
+        let mut cluster = configure(Cluster::new("sdk", directory.path()));
+        cluster.start_all().await;
         let ports = [(); 4].map(|()| ReservedPort::take());
         let socket = |name, index| directory.path().join(format!("{name}-{index}"));
         let mut world = Self {

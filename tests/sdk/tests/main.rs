@@ -1,5 +1,6 @@
 //! Tests of `synod agent`, with clients that are written in Rust.
 
+mod history;
 mod operation;
 mod protocol;
 

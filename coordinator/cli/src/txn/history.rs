@@ -10,7 +10,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use synod_proto::history::{
     Blocker, HistoryCoverage, HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, Label, LockWait,
-    NO_REPORT, Timeline, TimelineSpan,
+    NO_REPORT, TimelineSpan,
 };
 use synod_proto::ids::{Gtid, UnixMillis};
 use synod_proto::session::Outcome;
@@ -189,7 +189,7 @@ fn render_list(records: &[HistoryRecord], now_unix_ms: u64) -> String {
         if record.total_us() > record.duration_us {
             took.push_str(&format!(" of {}", precise_duration(record.total_us())));
         }
-        let bottlenecks = record.timeline().into_iter().flat_map(Timeline::bottlenecks);
+        let bottlenecks = record.bottlenecks().into_iter();
         let cause = record.cause.as_ref();
         vec![
             record.gtid.to_string(),
@@ -320,7 +320,7 @@ fn status(record: &HistoryRecord) -> String {
         .map_or_else(|| "undecided".to_owned(), |outcome| outcome.to_string())
 }
 
-fn root_cause(record: &HistoryRecord) -> Option<String> {
+pub(super) fn root_cause(record: &HistoryRecord) -> Option<String> {
     let span = record.root_cause()?;
     Some(format!("{span}: {}", span.error.as_ref()?))
 }

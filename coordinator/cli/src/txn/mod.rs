@@ -250,10 +250,11 @@ fn get(gtid: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Result<Exi
     let mut transaction = transaction(gtid, status.clone(), None);
     // Print the outcome first, because the history may have to wait for a leader.
     if !client_args.json {
-        print(&render_outcome(&transaction))?;
+        print(&format!("{gtid}: {}\n", transaction.status))?;
     }
     let mut attempts = Attempts::of(gtid, outcome, client_args);
     let record = attempts.records.iter().find(|record| record.gtid == gtid);
+    let root_cause = record.and_then(history::root_cause);
     match &status {
         TransactionStatus::Committed { branches, .. } => {
             for (index, row) in transaction.branches.iter_mut().enumerate() {
@@ -278,7 +279,10 @@ fn get(gtid: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Result<Exi
     found["story_notes"] = json!(story.notes);
     found["attempts"] = json!(attempts.rows());
     found["history_note"] = json!(attempts.note);
-    let text = render_branches(&transaction) + &story.render() + &attempts.render(now_unix_ms());
+    let text = render_outcome(&transaction, root_cause)
+        + &render_branches(&transaction)
+        + &story.render()
+        + &attempts.render(now_unix_ms());
     show(client_args.json, &found, &text)?;
     Ok(outcome.map_or(ExitKind::NoOutcome, |_| ExitKind::Success))
 }
@@ -442,8 +446,10 @@ fn cause(cause: AbortCause) -> AbortCauseRow {
     }
 }
 
-fn render_outcome(transaction: &TransactionRow) -> String {
-    let mut text = format!("{}: {}\n", transaction.gtid, transaction.status);
+fn render_outcome(transaction: &TransactionRow, root_cause: Option<String>) -> String {
+    let mut text = root_cause.map_or_else(String::new, |cause| {
+        format!("root cause: {}\n", printable(&cause))
+    });
     if let Some(cause) = &transaction.cause {
         text.push_str(&format!("cause: {}: {}\n", cause.kind, printable(&cause.text)));
     }
@@ -503,8 +509,9 @@ mod tests {
         let gtid = Gtid::new(UnixMillis(1_000), [0; 10]);
         let cause = AbortCause::new(synod_proto::session::AbortKind::VotedAbort, "no\n\u{1b}[2Jyes");
         let aborted = transaction(gtid, TransactionStatus::Aborted(cause), Some(2_000));
-        assert_eq!(render_outcome(&aborted).lines().count(), 2);
-        assert!(!render_outcome(&aborted).contains('\u{1b}'));
+        let shown = render_outcome(&aborted, Some("root\n\u{1b}".to_owned()));
+        assert_eq!(shown.lines().count(), 2);
+        assert!(!shown.contains('\u{1b}'));
         let listed = render_list(&[aborted], 3_000);
         assert_eq!(listed.lines().count(), 2, "a header and a row");
         assert!(

@@ -48,7 +48,7 @@ pub(super) async fn in_doubt(
 pub(super) fn limits(coverage: &Coverage) -> Markup {
     html! {
         @if let Some(time) = coverage.begins_at { "The history begins " (ago(time.0)) ". " }
-        "It lacks transactions without a branch, call or lock, and the labels of one whose initiator crashed within 1 s."
+        "It lacks fast transactions without a branch, call or lock, and the labels of one whose initiator crashed within 1 s."
     }
 }
 

@@ -86,8 +86,10 @@ pub(super) fn bottleneck(record: &HistoryRecord) -> Option<String> {
             elapsed(report.earlier_attempts_us)
         ));
     }
-    let spans = report.timeline.bottlenecks();
-    let longest = spans.first()?;
+    let spans = record.bottlenecks();
+    let Some(longest) = spans.first() else {
+        return Some("The initiator's own code took most of the time".to_owned());
+    };
     let names: Vec<_> = spans.iter().map(|span| span.name.as_str()).collect();
     let subject = match names[..] {
         [name] => format!("{} {name}", title(longest.kind)),
@@ -106,6 +108,7 @@ pub(super) fn title(kind: SpanKind) -> &'static str {
         SpanKind::PrepareSteps => "Prepare of the steps' branch in",
         SpanKind::Try => "Try of the step",
         SpanKind::Call => "Call",
+        SpanKind::Lock => "Waiting for the lock",
         SpanKind::LeaderWait => "Waiting for a leader",
         SpanKind::Decision => "Decision",
     }
@@ -117,7 +120,7 @@ fn span_tone(span: &TimelineSpan) -> Tone {
         SpanKind::Branch | SpanKind::SharedBranch | SpanKind::Prepare | SpanKind::PrepareSteps => {
             Tone::Accent
         }
-        SpanKind::LeaderWait => Tone::Warning,
+        SpanKind::LeaderWait | SpanKind::Lock => Tone::Warning,
         SpanKind::Call | SpanKind::Try | SpanKind::Decision => Tone::Neutral,
     }
 }

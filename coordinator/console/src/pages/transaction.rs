@@ -320,7 +320,10 @@ async fn undecided(
         div.actions {
             @match record {
                 Some(record) if history::is_running(record) => { p { "The transaction is still running." } }
-                Some(record) => { p { "It last reported its progress " (ago(record.recorded_at.0)) ", so its initiator has probably stopped." } }
+                Some(record) => { p {
+                    "It last reported its progress " (ago(record.recorded_at.0)) ", so its initiator has probably stopped. "
+                    "In that case, its branches roll back and its steps are cancelled, even if no outcome is ever recorded."
+                } }
                 None if waiting.is_empty() => { p { "The transaction may still be running, or it never reached the coordinator." } }
                 None => {}
             }
@@ -334,7 +337,7 @@ async fn undecided(
                 ))
             } @else {
                 (action(
-                    "Aborts the transaction before its deadline. If it has committed meanwhile, it stays committed.",
+                    "Aborts the transaction now. If it has committed meanwhile, it stays committed.",
                     &flags.action("txn resolve", &gtid.to_string(), &[("abort", None)]),
                 ))
             }

@@ -14,7 +14,7 @@ use super::history::{self, Blockers, link};
 use super::transaction::waiting_reason;
 use super::{PAGE_SIZE, respond, timeline};
 use crate::poller::ClusterView;
-use crate::store::Search;
+use crate::store::{Search, StoreResult};
 use crate::widgets::{Column, Row, Tone, ago, badge, counted, failure, icon, query_value, table};
 use crate::{ConsoleState, layout};
 
@@ -166,9 +166,14 @@ async fn recorded(
                     .map(|label| (label.value().to_owned(), None)),
             )?;
         }
-        Ok((Blockers::of(reader, found.iter().flatten())?, found))
+        let attempts = found.iter().map(|records| {
+            let attempts = reader.attempts(records[0].gtid)?;
+            Ok(Vec::from_iter(attempts.iter().map(|one| one.gtid)))
+        });
+        let attempts = attempts.collect::<StoreResult<Vec<_>>>()?;
+        Ok((Blockers::of(reader, found.iter().flatten())?, found, attempts))
     });
-    let ((blockers, found), coverage) = (reading.await?, console.history.coverage());
+    let ((blockers, found, attempts), coverage) = (reading.await?, console.history.coverage());
     let last = found.get(PAGE_SIZE as usize - 1).map(|records| records[0].gtid);
     let period =
         last.map_or(UnixMillis(0), Gtid::began_at)..=after.map_or(UnixMillis(u64::MAX), Gtid::began_at);
@@ -188,7 +193,16 @@ async fn recorded(
         Some(_) => None,
         None => history::status(cluster, records[0].gtid).await.ok(),
     }));
-    let rows = found.iter().zip(statuses.await);
+    let rows = found
+        .iter()
+        .zip(statuses.await)
+        .zip(attempts)
+        .map(|((records, status), attempts)| {
+            let has_dead_letter = attempts
+                .iter()
+                .any(|gtid| cluster.outboxes.has_dead_letter(*gtid));
+            recorded_row(records, status.as_ref(), has_dead_letter, &blockers)
+        });
     let columns = [
         Column::Short("Transaction"),
         Column::Short("Outcome"),
@@ -198,7 +212,7 @@ async fn recorded(
         Column::Number("Began"),
     ];
     let results = html! {
-        (table(columns, rows.map(|(records, status)| recorded_row(cluster, records, status.as_ref(), &blockers))))
+        (table(columns, rows))
         p.footnote { @if let Some(last) = last { (selection.next_page(last)) " · " } (limits) }
     };
     Ok((results, gaps))
@@ -206,9 +220,9 @@ async fn recorded(
 
 /// There is one record for each identity that has reported on the transaction.
 fn recorded_row(
-    cluster: &ClusterView,
     records: &[HistoryRecord],
     status: Option<&TransactionStatus>,
+    has_dead_letter: bool,
     blockers: &Blockers,
 ) -> Row<6> {
     let record = &records[0];
@@ -219,7 +233,7 @@ fn recorded_row(
             link(record.gtid),
             html! {
                 (history::status_badge(status, Some(record)))
-                @if cluster.outboxes.has_dead_letter(record.gtid) { " " (badge(Tone::Critical, "Dead letter")) }
+                @if has_dead_letter { " " (badge(Tone::Critical, "Dead letter")) }
                 @if attempt > 1 { span.muted { " attempt " (attempt) } }
             },
             history::labels(record),

@@ -68,7 +68,8 @@ impl StepId {
             call,
             execution,
         } = self.branch;
-        // The call and execution ids are random, so the bits need no mixing.
+        // The call and execution ids are random, so the bits need no mixing. `TimelineSpan::is_try_of` relies on the
+        // position of the phase.
         let branch =
             u128::from_be_bytes(gtid.to_bytes()) ^ (u128::from(call.0) << 64 | u128::from(execution.0));
         let mut bytes = (branch ^ (u128::from(self.number) << 2 | phase as u128)).to_be_bytes();

@@ -59,6 +59,8 @@ pub struct VoteSet {
     rejected: Option<CallRejection>,
     /// Locks that must be held for the commit to succeed.
     required_locks: BTreeSet<RequiredLock>,
+    /// Whether the leader's history has been told that the transaction is running.
+    is_reported: bool,
     state: TransactionState,
 }
 
@@ -76,6 +78,7 @@ impl VoteSet {
             failed: Vec::new(),
             rejected: None,
             required_locks: BTreeSet::new(),
+            is_reported: false,
             state: TransactionState::Open,
         }
     }
@@ -139,17 +142,24 @@ impl VoteSet {
         }
     }
 
-    /// Returns whether no call was made, so that no other process knows of the transaction.
+    /// Notes a report of progress, after which even a transaction without calls proposes an outcome. Returns `false` if it
+    /// has no coordinator to report to.
+    pub fn mark_reported(&mut self) -> bool {
+        self.is_reported = self.cluster_id.is_some();
+        self.is_reported
+    }
+
+    /// Returns whether no call was made and nothing was reported, so that no other process knows of the transaction.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.calls.is_empty()
+        self.calls.is_empty() && !self.is_reported
     }
 
     /// Returns whether the work attempted no call or branch and required no lock. There is then nothing to
-    /// decide, and the transaction succeeds without a log entry.
+    /// decide, and the transaction succeeds without waiting for a log entry.
     #[must_use]
     pub fn is_trivial(&self) -> bool {
-        self.is_empty() && self.rejected.is_none() && self.required_locks.is_empty()
+        self.calls.is_empty() && self.rejected.is_none() && self.required_locks.is_empty()
     }
 
     /// Records a call's reply. Only the votes in it matter here, not whether the call itself succeeded. The
@@ -393,14 +403,14 @@ impl VoteSet {
         let (branches, hints) = RoutingHints::split(voted.values().filter_map(|(_, routed)| routed.cloned()));
         let mut read_only_count = voted.len() - branches.len();
         if voted.is_empty() && shared.is_empty() {
-            if self.is_trivial() {
+            if self.is_trivial() && !self.is_reported {
                 return Err(CommitRejection::Empty);
             }
             if self.cluster_id.is_none() {
                 return Err(CommitRejection::Incomplete(CallRejection::NoCoordinator));
             }
-            // Discarded branches still need an outcome, and required locks a check. The initiator votes
-            // read-only, like a handler without a branch.
+            // Discarded branches and a report still need an outcome, and required locks a check. The initiator
+            // votes read-only, like a handler without a branch.
             read_only_count = 1;
         }
         let count = branches.len() + shared.len();

@@ -430,6 +430,20 @@ fn transaction_is_trivial_until_it_attempts_anything() {
     assert!(!rejected.is_trivial());
 }
 
+/// Without an outcome, the history would show it as a transaction whose initiator has crashed.
+#[test]
+fn trivial_transaction_has_an_outcome_to_propose_once_it_is_reported() {
+    let [mut committed, mut dropped] = [vote_set(9), vote_set(9)];
+    assert_eq!(committed.submit_commit(), Err(CommitRejection::Empty));
+    assert!(committed.mark_reported() && dropped.mark_reported());
+    assert!(committed.is_trivial() && committed.submit_commit().is_ok());
+    assert!(dropped.on_drop().is_some());
+
+    let mut offline = VoteSet::new(None, gtid(), DEADLINE, 1);
+    assert!(!offline.mark_reported());
+    assert_eq!(offline.on_drop(), None);
+}
+
 /// B4: contradictory replies about one call indicate a bug and prevent the commit.
 #[test]
 fn contradicting_replies_are_rejected() {
