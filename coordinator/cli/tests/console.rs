@@ -135,7 +135,7 @@ async fn history_of_another_cluster_is_rejected() {
     let output = run(console(&endpoints)).await;
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(
-        output.status.code() == Some(5) && error.contains("belongs to the cluster"),
+        output.status.code() == Some(3) && error.contains("belongs to the cluster"),
         "{output:?}"
     );
 }
