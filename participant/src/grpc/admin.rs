@@ -123,7 +123,7 @@ impl MessageAdmin for AdminService {
             .map(|intent| v1::OpenTry {
                 gtid: intent.id.branch.gtid.into(),
                 deadline_unix_ms: intent.deadline.0,
-                key: intent.id.message_id(Phase::Try).0.to_vec().into(),
+                key: intent.id.message_id(Phase::Try).into(),
             });
         Ok(Response::new(v1::ListOpenTriesResponse {
             resource: self.tables.resource().await.map_err(resource_status)?.into(),

@@ -326,7 +326,7 @@ impl From<TimelineSpan> for v1::TimelineSpan {
             start_us: span.start_us,
             duration_us: span.duration_us,
             error: span.error,
-            try_key: span.try_key.map(|key| key.0.to_vec().into()),
+            try_key: span.try_key.map(Into::into),
         }
     }
 }

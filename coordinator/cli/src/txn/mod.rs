@@ -279,7 +279,7 @@ fn get(gtid: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Result<Exi
     found["story_notes"] = json!(story.notes);
     found["attempts"] = json!(attempts.rows());
     found["history_note"] = json!(attempts.note);
-    let text = render_outcome(&transaction, root_cause)
+    let text = render_outcome_details(&transaction, root_cause)
         + &render_branches(&transaction)
         + &story.render()
         + &attempts.render(now_unix_ms());
@@ -446,7 +446,7 @@ fn cause(cause: AbortCause) -> AbortCauseRow {
     }
 }
 
-fn render_outcome(transaction: &TransactionRow, root_cause: Option<String>) -> String {
+fn render_outcome_details(transaction: &TransactionRow, root_cause: Option<String>) -> String {
     let mut text = root_cause.map_or_else(String::new, |cause| {
         format!("root cause: {}\n", printable(&cause))
     });
@@ -509,7 +509,7 @@ mod tests {
         let gtid = Gtid::new(UnixMillis(1_000), [0; 10]);
         let cause = AbortCause::new(synod_proto::session::AbortKind::VotedAbort, "no\n\u{1b}[2Jyes");
         let aborted = transaction(gtid, TransactionStatus::Aborted(cause), Some(2_000));
-        let shown = render_outcome(&aborted, Some("root\n\u{1b}".to_owned()));
+        let shown = render_outcome_details(&aborted, Some("root\n\u{1b}".to_owned()));
         assert_eq!(shown.lines().count(), 2);
         assert!(!shown.contains('\u{1b}'));
         let listed = render_list(&[aborted], 3_000);
