@@ -147,6 +147,7 @@ type SessionChannels = (
 /// Spawns the driver task. It exits on `Shutdown` or when all command senders are dropped.
 pub(super) fn spawn(config: SessionConfig, options: SessionOptions) -> SessionChannels {
     let SessionOptions {
+        startup_grace: _,
         outcome_timeout: _,
         shutdown_timeout: _,
         clock,

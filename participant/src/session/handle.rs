@@ -25,6 +25,7 @@ use synod_proto::locks::{LockServiceRequest, LockServiceResponse};
 use synod_proto::net::Connector;
 use synod_proto::session::{Decision, Progress, Rejection, TransactionStatus};
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Timeout of an outcome query, after which the coordinator is reported as unavailable.
@@ -35,6 +36,8 @@ const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
 pub(crate) struct SessionOptions {
+    /// Time from the session's start during which an attachment waits for the first leader.
+    pub(crate) startup_grace: Duration,
     /// Time that a proposal waits for a response before its outcome is in doubt.
     pub(crate) outcome_timeout: Duration,
     /// Time that a shutdown waits for branches and proposals.
@@ -53,6 +56,7 @@ pub(crate) struct SessionHandle {
     shared: Arc<SharedSessionState>,
     /// Cluster id reported by the first leader that accepted this session.
     connected: watch::Receiver<Option<ClusterId>>,
+    startup_ends_at: Instant,
     outcome_timeout: Duration,
     shutdown_timeout: Duration,
 }
@@ -77,11 +81,13 @@ impl SessionHandle {
             }
         }
         let (outcome_timeout, shutdown_timeout) = (options.outcome_timeout, options.shutdown_timeout);
+        let startup_ends_at = Instant::now() + options.startup_grace;
         let (commands, shared, connected) = driver::spawn(config, options);
         Ok(Self {
             commands,
             shared,
             connected,
+            startup_ends_at,
             outcome_timeout,
             shutdown_timeout,
         })
@@ -220,8 +226,8 @@ impl SessionHandle {
 
     /// Attaches a database: binds it to the coordinator if it is new, registers it for deliveries, and
     /// resolves all its prepared branches, now and later. If the coordinator is unreachable, this is retried
-    /// in the background indefinitely. If a leader has already been reached, waits for the attachment so that
-    /// the first branch is not rejected.
+    /// in the background indefinitely. If a leader is reached within the startup grace, waits for the
+    /// attachment so that the first branch is not rejected.
     pub(crate) async fn attach(&self, store: Arc<dyn ErasedResource>) -> Result<ResourceId, AttachError> {
         let connected = *self.connected.borrow();
         store.locate().await?;
@@ -263,7 +269,8 @@ impl SessionHandle {
             is_bound: identity.cluster_id.is_some(),
             attached: responder,
         });
-        if connected.is_none() {
+        let grace = self.startup_ends_at.saturating_duration_since(Instant::now());
+        if self.ready(grace).await.is_err() {
             return Ok(id);
         }
         match tokio::time::timeout(ATTACH_TIMEOUT, attached).await {

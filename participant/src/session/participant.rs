@@ -20,6 +20,10 @@ use crate::tls::Tls;
 /// Default time that [`ParticipantBuilder::connect`] waits for a leader.
 const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
+/// Time after [`ParticipantBuilder::connect_lazy`] during which [`Participant::attach`] waits for a leader. Otherwise a
+/// service could listen before its databases are attached, and reject requests in a rolling deployment.
+const STARTUP_GRACE: Duration = Duration::from_secs(3);
+
 /// Default time that a commit waits for the outcome before it is reported as in doubt. Well above the
 /// failover time, so that a leader failure causes a delay rather than an error.
 const OUTCOME_TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);
@@ -203,6 +207,7 @@ impl Participant {
             config: SessionConfig::new(Vec::new()),
             connect_timeout: CONNECT_TIMEOUT_DEFAULT,
             session: SessionOptions {
+                startup_grace: STARTUP_GRACE,
                 outcome_timeout: OUTCOME_TIMEOUT_DEFAULT,
                 shutdown_timeout: SHUTDOWN_TIMEOUT_DEFAULT,
                 clock: WallClock::system(),

@@ -93,7 +93,8 @@ impl Participant {
     /// one, new branches on it fail and its prepared branches are left to the new owner. The participant's other
     /// databases are unaffected, and it resumes if the database is assigned back.
     ///
-    /// If the coordinator is unreachable, attachment completes in the background once it is reachable.
+    /// If no leader is reached within 3 s of [`connect_lazy`](crate::ParticipantBuilder::connect_lazy), this returns, and
+    /// the attachment completes in the background.
     ///
     /// # Errors
     /// Returns [`AttachError::ForeignClusterId`] if the database belongs to a different coordinator. This

@@ -41,6 +41,7 @@ fn config(addresses: &[&str]) -> SessionConfig {
 
 fn options(outcome_timeout: Duration) -> SessionOptions {
     SessionOptions {
+        startup_grace: Duration::ZERO,
         outcome_timeout,
         shutdown_timeout: Duration::ZERO,
         clock: WallClock::system(),
