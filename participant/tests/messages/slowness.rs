@@ -74,6 +74,8 @@ async fn relay_that_cannot_reach_the_sink_yields_its_lease_and_does_not_take_it_
             .relay();
         eventually("the other relay delivers", async || sink.delivered("a") == "1").await;
         assert!(started_at.elapsed() < 5 * SECOND, "{:?}", started_at.elapsed());
+        // The first relay notices the loss at its next renewal, and fails new messages until then.
+        sleep(SECOND).await;
         for number in 2..=60 {
             first.publish("a", &number.to_string()).await;
             sleep(SECOND).await;
