@@ -109,15 +109,10 @@ impl SessionHandle {
             .decision()
     }
 
-    /// Proposes an abort without waiting, for dropped transactions. If the proposal is lost, the branches
-    /// inquire.
-    pub(crate) fn decide_in_background(&self, abort: &AbortSubmission) {
-        let _unawaited = self.submit(abort.request(), self.outcome_timeout);
-    }
-
-    /// Proposes a commit on whose outcome nothing depends.
-    pub(crate) fn commit_in_background(&self, commit: &CommitSubmission) {
-        let _unawaited = self.submit(commit.request(), self.outcome_timeout);
+    /// Proposes an outcome without waiting: an abort, or the commit of a transaction without branches. If the proposal is
+    /// lost, the branches inquire.
+    pub(crate) fn decide_in_background(&self, proposal: CallerRequest) {
+        let _unawaited = self.submit(proposal, self.outcome_timeout);
     }
 
     pub(crate) fn report_progress(&self, progress: Progress) {

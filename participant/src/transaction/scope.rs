@@ -498,7 +498,7 @@ impl Scope {
         if state.core.votes.is_trivial() {
             // Only the history needs this outcome, if it shows the transaction as running.
             if let Ok(commit) = commit {
-                self.participant.session().commit_in_background(&commit);
+                self.participant.session().decide_in_background(commit.request());
             }
             return Ok(None);
         }
@@ -537,7 +537,7 @@ impl Scope {
 
     pub(super) fn abort_in_background(&self) {
         if let Some(abort) = self.abort(None) {
-            self.participant.session().decide_in_background(&abort);
+            self.participant.session().decide_in_background(abort.request());
         }
     }
 
@@ -552,7 +552,7 @@ impl Scope {
         };
         let cause = failure.is_none_or(|failed| is_effect(&failed.cause.text));
         if let Some(abort) = self.abort(cause.then(|| AbortCause::new(AbortKind::Dropped, DROPPED))) {
-            self.participant.session().decide_in_background(&abort);
+            self.participant.session().decide_in_background(abort.request());
         }
     }
 

@@ -151,7 +151,7 @@ async fn requests_are_batched_without_timers() {
     let (session, mut stream) = connected(&mut fake).await;
     let message_count = stream.message_count();
     for number in 0..100 {
-        session.decide_in_background(&decide(number));
+        session.decide_in_background(decide(number).request());
     }
     for number in 0..100 {
         let (_, command) = stream.proposal().await;
