@@ -100,6 +100,9 @@ async fn check_executions_of_one_step(world: &World, console: &ConsoleProcess) {
         let (mut wire, gtid) = pay_twice("confirmed").await;
         request(&mut wire, json!({ "op": "end" })).await;
         expect_states(&gtid, ["done", "dead"]).await;
+        let get = ["txn", "get", &gtid, "--database", &world.database_url("a")];
+        let printed = String::from_utf8(run(world.cluster.cli_command(None, &get)).await.stdout).unwrap();
+        assert_eq!(printed.lines().nth(1), Some("dead letters: 1"), "{printed}");
 
         let (wire, gtid) = pay_twice("retried").await;
         abort(wire, "a conflict").await;

@@ -280,6 +280,7 @@ fn get(gtid: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Result<Exi
     found["attempts"] = json!(attempts.rows());
     found["history_note"] = json!(attempts.note);
     let text = render_outcome_details(&transaction, root_cause)
+        + &story.render_headline()
         + &render_branches(&transaction)
         + &story.render()
         + &attempts.render(now_unix_ms());

@@ -13,6 +13,7 @@ pub(super) struct StoryRows {
     pub(super) steps: Vec<StepRow>,
     pub(super) messages: Vec<MessageRow>,
     pub(super) notes: Vec<String>,
+    dead_letter_count: usize,
 }
 
 #[derive(Serialize)]
@@ -54,9 +55,18 @@ impl StoryRows {
                 message: step.message().map(MessageRow::from),
             }));
             rows.messages.extend(story.messages.iter().map(MessageRow::from));
+            rows.dead_letter_count += story.dead_letters().count();
             rows.notes.extend(story.notes);
         }
         rows
+    }
+
+    /// Returns the line that follows the outcome, which alone would suggest that nothing is left to do.
+    pub(super) fn render_headline(&self) -> String {
+        match self.dead_letter_count {
+            0 => String::new(),
+            count => format!("dead letters: {count}\n"),
+        }
     }
 
     pub(super) fn render(&self) -> String {
