@@ -299,7 +299,8 @@ async fn t23_a_handler_commits_nothing_after_many_failed_nested_begins() {
     let inbox = Inbox::builder(&billing.store, BILLING).handle(TOPIC, async |delivery, mut tx| {
         append(&delivery, &mut tx).await?;
         for _ in 0..if delivery.attempt == 1 { 40 } else { 0 } {
-            drop(tx.begin().now_or_never());
+            // A server that preempts this thread responds within the first poll.
+            while tx.begin().now_or_never().is_some() {}
             if let Ok(mut inner) = tx.begin().await {
                 append(&delivery, &mut inner).await.ok();
                 inner.commit().await.ok();
