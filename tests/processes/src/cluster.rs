@@ -338,7 +338,8 @@ impl Cluster {
         .await
     }
 
-    /// Waits for a leader without waiting for the followers.
+    /// Waits for a leader without waiting for the followers. A deposed leader claims the role until it hears of its
+    /// successor, so the highest ballot decides.
     pub async fn busy_leader(&self) -> u32 {
         self.leader_other_than(None).await
     }
@@ -347,14 +348,25 @@ impl Cluster {
     pub async fn leader_other_than(&self, deposed: Option<u32>) -> u32 {
         let ignored = [self.paused, deposed];
         eventually("a leader", async || {
+            let mut leaders = Vec::new();
             for id in self.running.keys().filter(|id| !ignored.contains(&Some(**id))) {
-                if self.status(*id).await.is_some_and(|view| view.role == "leader") {
-                    return Some(*id);
-                }
+                leaders.extend(self.status(*id).await.filter(|view| view.role == "leader"));
             }
-            None
+            let ballot = |view: &&v1::StatusResponse| view.ballot.map(|one| (one.round, one.replica));
+            Some(leaders.iter().max_by_key(ballot)?.replica)
         })
         .await
+    }
+
+    /// Waits until every running replica is connected to all of its peers.
+    pub async fn wait_until_connected(&self) {
+        for id in self.running.keys() {
+            eventually("the replicas are connected", async || {
+                let peers = self.status(*id).await?.peers;
+                peers.iter().all(|peer| peer.connected).then_some(())
+            })
+            .await;
+        }
     }
 
     pub async fn leader_client(&self) -> (CoordinatorClient<Channel>, ClusterId) {

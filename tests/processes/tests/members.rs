@@ -221,7 +221,8 @@ async fn l10_replica_wiped_during_bootstrap_is_readmitted() {
 #[tokio::test]
 async fn leader_transfer_under_load_aborts_nothing() {
     let directory = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::start("handed-over", directory.path()).await;
+    let mut cluster = Cluster::new("handed-over", directory.path()).with_stable_leader();
+    cluster.start_all().await;
     let first = cluster.leader().await;
     let lead = async |cluster: &Cluster, id: u32| {
         let mut lead = command("synod");
@@ -235,13 +236,29 @@ async fn leader_transfer_under_load_aborts_nothing() {
         lead.args(["--author", "ada", "--reason", "a busy machine"]);
         run(lead).await
     };
+
+    // This comes first, because the transfers lengthen the timeout that detects the replica's absence (L11).
+    let down = first % 3 + 1;
+    cluster.kill(down).await;
+    let rejected = eventually("the leader detects that the replica is down", async || {
+        let rejected = lead(&cluster, down).await;
+        let text = String::from_utf8_lossy(&rejected.stderr).into_owned();
+        text.contains("is unreachable").then_some(rejected)
+    });
+    assert_eq!(rejected.await.status.code(), Some(1));
+    assert_eq!(cluster.leader().await, first);
+    cluster.start_replica(down).await;
+    // A replica that sees the leader step down, but does not hear from its successor, starts an election.
+    cluster.wait_until_connected().await;
+
     let load = BenchLoad::start(&cluster, &["--in-flight", "8"]).await;
     for offset in 0..6 {
         let next = (first + offset) % 3 + 1;
-        // A replica that has not yet learned the previous transfer declines, and nothing changes.
+        // Until the replica has responded to the current leader and caught up, the request changes nothing.
         let led = eventually("the replica has caught up", async || {
             let led = lead(&cluster, next).await;
-            let is_behind = String::from_utf8_lossy(&led.stderr).contains("it is still catching up");
+            let text = String::from_utf8_lossy(&led.stderr);
+            let is_behind = text.contains("is unreachable") || text.contains("it is still catching up");
             (!is_behind).then_some(led)
         })
         .await;
@@ -250,17 +267,6 @@ async fn leader_transfer_under_load_aborts_nothing() {
     }
     let stats = load.stop().await;
     assert_eq!(stats["aborted"], 0, "{stats}");
-
-    let leader = cluster.leader().await;
-    let down = leader % 3 + 1;
-    cluster.kill(down).await;
-    let rejected = eventually("the leader detects that the replica is down", async || {
-        let rejected = lead(&cluster, down).await;
-        let text = String::from_utf8_lossy(&rejected.stderr).into_owned();
-        text.contains("is unreachable").then_some(rejected)
-    });
-    assert_eq!(rejected.await.status.code(), Some(1));
-    assert_eq!(cluster.leader().await, leader);
 }
 
 /// L6: under load, a cluster migrates to new machines with new replica ids. A random replica is killed during

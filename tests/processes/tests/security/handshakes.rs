@@ -47,13 +47,7 @@ async fn clients_and_peers_are_served_beside_2000_stalled_handshakes() {
     fixture.start_services_with_tls().await;
     fixture.committed("before").await;
     // Two replicas that dial each other at startup drop one of the connections.
-    for id in REPLICAS {
-        eventually("the replicas are connected", async || {
-            let peers = fixture.cluster.status(id).await?.peers;
-            peers.iter().all(|peer| peer.connected).then_some(())
-        })
-        .await;
-    }
+    fixture.cluster.wait_until_connected().await;
     let leader = fixture.cluster.leader().await;
     let process = fixture.cluster.process_id(leader);
     let memory_before_kib = peak_memory_kib(process);
