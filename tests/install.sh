@@ -36,7 +36,7 @@ install_from_conda_forge() {
     [ ! -e "$prefix/installed" ] || return 0
     command -v micromamba >/dev/null || die "micromamba not found; it is needed to install $* from conda-forge"
     rm -rf "$prefix"
-    micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge "$@"
+    micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge "$@" || die "cannot install $* from conda-forge"
     touch "$prefix/installed"
 }
 
@@ -63,8 +63,6 @@ install_servers() {
         install_packages postgresql
         as_root rm "$config"
     fi
-    # The packages without "-core" would add a service.
-    [ -x /usr/sbin/mariadbd ] || install_packages mariadb-server-core mariadb-client-core
     # Injects clock skew into replicas.
     compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || install_packages libfaketime
     # Creates certificates independently of `synod cert`.
@@ -72,6 +70,9 @@ install_servers() {
 }
 
 # The members of `./tests/run --integration`. Each function puts its server in PATH, or fails.
+
+# The packages without "-core" would add a service.
+install_mariadb() { [ -x /usr/sbin/mariadbd ] || install_packages mariadb-server-core mariadb-client-core; }
 
 install_browser() {
     { command -v chromium && command -v chromedriver; } >/dev/null || install_packages chromium chromium-driver fonts-inter
@@ -120,25 +121,30 @@ EOF
     java -cp "$KAFKA_LIBS/*" kafka.Kafka --version 2>/dev/null || die "cannot run Kafka $version; it needs Java 17 or later in PATH"
 }
 
+install_sdk-harness() { :; }
+
 install_tutorial() { :; }
 
-# Debian packages only MariaDB. Puts no server in PATH, but lists the directory of each version in `mysql_prefixes`.
-install_mysql() {
-    local version prefix
-    mysql_prefixes=()
-    for version in ${1:-8.4.2 9.6.0}; do
-        prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/mysql-$version")
-        install_from_conda_forge "$prefix" "mysql-server=$version" "mysql-client=$version"
-        "$prefix/bin/mysqld" --version || die "cannot run mysqld in $prefix; delete the directory to install it again"
-        mysql_prefixes+=("$prefix")
-    done
+# Debian packages only MariaDB. These put no server in PATH, but record its directory here, by the member's name.
+declare -A mysql_directories=()
+
+install_mysql-8() { install_mysql_version mysql-8 8.4.2; }
+
+install_mysql-9() { install_mysql_version mysql-9 9.6.0; }
+
+# install_mysql_version MEMBER VERSION
+install_mysql_version() {
+    local prefix
+    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/mysql-$2")
+    install_from_conda_forge "$prefix" "mysql-server=$2" "mysql-client=$2"
+    "$prefix/bin/mysqld" --version || die "cannot run mysqld in $prefix; delete the directory to install it again"
+    mysql_directories[$1]=$prefix/bin
 }
 
 # Puts the oldest version at the end of PATH, where it hides nothing.
 append_mysql_to_path() {
-    local mysql_prefixes
-    install_mysql 8.4.2
-    PATH=$PATH:${mysql_prefixes[0]}/bin
+    install_mysql-8
+    PATH=$PATH:${mysql_directories[mysql-8]}
 }
 
 install_nginx() {
@@ -218,6 +224,7 @@ install_sdk-python() {
         "$SDK_PYTHON/venv/bin/pip" install --quiet --no-deps --requirement tests/sdk/python/requirements.txt
         cp tests/sdk/python/requirements.txt "$SDK_PYTHON"
     fi
+    rm -f "$SDK_PYTHON"/*.whl
     "$SDK_PYTHON/venv/bin/pip" wheel --quiet --no-build-isolation --wheel-dir "$SDK_PYTHON" participant/sdk/python
     "$SDK_PYTHON/venv/bin/pip" install --quiet --force-reinstall "$SDK_PYTHON"/*.whl
 }
@@ -230,17 +237,16 @@ install_sdk-typescript() {
     SDK_TYPESCRIPT=$(realpath -m "${CARGO_TARGET_DIR:-target}/sdk/typescript")
     install_node
     mkdir -p "$SDK_TYPESCRIPT"/{sdk,adapter}
-    rm -rf "$SDK_TYPESCRIPT"/{sdk/{dist,src,test},adapter/*.ts}
+    rm -rf "$SDK_TYPESCRIPT"/{sdk/{dist,src,test,*.tgz},adapter/*.ts}
     cp -r participant/sdk/typescript/. "$SDK_TYPESCRIPT/sdk"
-    cp participant/sdk/vectors.json "$SDK_TYPESCRIPT"
     cp -r tests/sdk/typescript/. "$SDK_TYPESCRIPT/adapter"
     for name in sdk adapter; do
         cmp -s "$SDK_TYPESCRIPT/$name"/{package-lock.json,node_modules/.installed} || (
             cd "$SDK_TYPESCRIPT/$name" && npm ci --silent --ignore-scripts && cp package-lock.json node_modules/.installed)
     done
     env -C "$SDK_TYPESCRIPT/sdk" npm pack --silent
-    mkdir -p "$SDK_TYPESCRIPT/adapter/node_modules/synod"
-    tar -xzf "$SDK_TYPESCRIPT"/sdk/*.tgz --strip-components 1 -C "$SDK_TYPESCRIPT/adapter/node_modules/synod"
+    mkdir -p "$SDK_TYPESCRIPT/adapter/node_modules/synod-sdk"
+    tar -xzf "$SDK_TYPESCRIPT"/sdk/*.tgz --strip-components 1 -C "$SDK_TYPESCRIPT/adapter/node_modules/synod-sdk"
     env -C "$SDK_TYPESCRIPT/adapter" npm run --silent generate
 }
 
@@ -281,6 +287,20 @@ install_mdbook() {
     local prefix
     prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/mdbook-0.5.2")
     install_from_conda_forge "$prefix" mdbook=0.5.2 mdbook-mermaid=0.17.0
+    PATH=$prefix/bin:$PATH
+}
+
+install_script_linters() {
+    local prefix
+    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/actionlint-1.7.12")
+    install_from_conda_forge "$prefix" actionlint=1.7.12 shellcheck=0.11.0
+    PATH=$prefix/bin:$PATH
+}
+
+install_cargo_deny() {
+    local prefix
+    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/cargo-deny-0.19.0")
+    install_from_conda_forge "$prefix" cargo-deny=0.19.0
     PATH=$prefix/bin:$PATH
 }
 

@@ -1,3 +1,4 @@
+# Runs everything that `.ci/run` does, and the whole integration tier.
 name: CI
 
 on:
@@ -9,32 +10,88 @@ permissions:
   contents: read
 
 jobs:
-  ci:
-    runs-on: ubuntu-latest
-    timeout-minutes: 90
+  lint:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
-      # The workspace's `rust-version`. A fixed version keeps new clippy lints from failing unrelated changes.
-      - name: Install Rust
-        run: |
-          rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt
-          rustup default 1.95
-      # MySQL, RabbitMQ, mdBook and toolchains come from conda-forge.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: ./.github/actions/setup
         with:
-          init-shell: none
-      - name: Lint and test
-        run: .ci/run
+          cache: lint
+      - run: ./tests/lint
+      - run: .ci/site
 
-  # Needs no build. A new advisory can fail this job without a change to the repository.
-  dependencies:
-    runs-on: ubuntu-latest
+  # A new advisory can fail this job without a change to the repository.
+  advisories:
+    runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
       - uses: actions/checkout@v4
-      - name: Check advisories, licenses, bans and sources
-        uses: EmbarkStudios/cargo-deny-action@v2
+      - uses: ./.github/actions/setup
         with:
-          rust-version: "1.95"
-          arguments: --workspace --locked
-          command-arguments: advisories licenses bans sources
+          cache: advisories
+      - run: ./tests/lint advisories
+
+  tests:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+        with:
+          cache: tests
+      - run: ./tests/run
+      - run: ./tests/run --unit
+
+  simulator:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+        with:
+          cache: simulator
+      - run: ./tests/run --simulator
+
+  integration:
+    strategy:
+      fail-fast: false
+      matrix:
+        # A test in tests/repository checks that this lists every member.
+        member:
+          - browser
+          - deploy
+          - kafka
+          - mariadb
+          - mixed-shop
+          - mysql-8
+          - mysql-9
+          - nginx
+          - opentelemetry
+          - pgbouncer
+          - prometheus
+          - rabbitmq
+          - sdk-go
+          - sdk-harness
+          - sdk-java
+          - sdk-python
+          - sdk-typescript
+          - tutorial
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+        with:
+          cache: ${{ matrix.member }}
+      - name: Restore the other languages' packages
+        uses: actions/cache@v4
+        with:
+          path: |
+            ~/.cache/go-build
+            ~/.cache/pip
+            ~/.m2/repository
+            ~/.npm
+            ~/go/pkg/mod
+          key: ${{ matrix.member }}-${{ hashFiles('tests/install.sh', '**/go.sum', '**/package-lock.json', '**/pom.xml', '**/requirements.txt') }}
+      - run: ./tests/run --integration ${{ matrix.member }}

@@ -1,8 +1,8 @@
 //! The README's example: one atomic transaction across two databases. Run these commands in two terminals:
 //!
 //! ```text
-//! cargo run --bin synod -- dev
-//! cargo run --bin quickstart
+//! synod dev
+//! cargo run -p synod-examples --bin quickstart
 //! ```
 //!
 //! The example creates `wallets.redb` and `orders.redb` in the current directory. Each file is bound to the

@@ -277,8 +277,8 @@ async fn j3_startup_errors_have_distinct_codes_and_messages() {
     shell.record(&start("orders", 2, "mine", any), 3).await;
 }
 
-/// `synod dev` does not start in a directory that contains other files, or with the same port for two
-/// replicas.
+/// `synod dev` does not start in a directory that contains other files, with the same port for two replicas, or with
+/// permanent outcomes for a temporary database.
 #[tokio::test]
 async fn dev_rejects_invalid_directories_and_ports() {
     let shell = Shell::recording(transcript!());
@@ -298,6 +298,7 @@ async fn dev_rejects_invalid_directories_and_ports() {
     shell
         .record("synod dev --ports 7431,7432,7431 --data new", 2)
         .await;
+    shell.record("synod dev --postgres --data new", 2).await;
     assert!(!shell.path("new").exists(), "nothing was created");
 }
 

@@ -9,11 +9,12 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	agent, stop, err := synodtest.Run(os.Stderr, os.Getenv("DATABASE_URL"))
+	dev, err := synodtest.Run(os.Stderr)
 	if err != nil {
-		log.Fatal("the examples need an empty PostgreSQL database in DATABASE_URL: ", err)
+		log.Fatal(err)
 	}
-	defer stop()
-	os.Setenv("SYNOD_AGENT", agent)
+	defer dev.Stop()
+	os.Setenv("SYNOD_AGENT", dev.Agent)
+	os.Setenv("DATABASE_URL", dev.DatabaseURL)
 	m.Run()
 }

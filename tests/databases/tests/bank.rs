@@ -400,6 +400,7 @@ async fn check_bank(transfer_count: usize, kill_count: usize) -> Result<(), BoxE
 }
 
 #[tokio::test]
+#[ignore = "needs MariaDB"]
 async fn total_balance_is_conserved() {
     check_bank(1_500, 9).await.unwrap();
 }

@@ -190,23 +190,30 @@ async fn check_recipe(server: &PrivateServer, waiting: &str) {
     check_newer_schema(&url).await;
 }
 
-/// J9: in those tables, the column `schema_version` was named `version`.
 #[tokio::test(flavor = "multi_thread")]
-async fn j9_tables_from_before_the_first_release_are_rejected() {
-    for server in [&crate::postgres::SERVER, &crate::mysql::SERVER] {
-        let url = server.create_database("before_release").unwrap();
-        let (ddl, _) = database(&["schema", &url], 0).await;
-        sql(&url, &ddl.replace("schema_version", "version")).await;
-        let opened = match url.starts_with("postgres:") {
-            true => PostgresDatabase::open(&url).await.map(drop),
-            false => MySqlDatabase::open(&url).await.map(drop),
-        };
-        for error in [
-            opened.unwrap_err().to_string(),
-            database(&["in-doubt", &url], 1).await.1,
-        ] {
-            assert!(error.contains("created by a build before Synod 0.1.0"), "{error}");
-        }
+async fn j9_postgres_tables_from_before_the_first_release_are_rejected() {
+    check_tables_from_before_the_first_release(&crate::postgres::SERVER).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn j9_mysql_tables_from_before_the_first_release_are_rejected() {
+    check_tables_from_before_the_first_release(&crate::mysql::SERVER).await;
+}
+
+/// J9: in those tables, the column `schema_version` was named `version`.
+async fn check_tables_from_before_the_first_release(server: &PrivateServer) {
+    let url = server.create_database("before_release").unwrap();
+    let (ddl, _) = database(&["schema", &url], 0).await;
+    sql(&url, &ddl.replace("schema_version", "version")).await;
+    let opened = match url.starts_with("postgres:") {
+        true => PostgresDatabase::open(&url).await.map(drop),
+        false => MySqlDatabase::open(&url).await.map(drop),
+    };
+    for error in [
+        opened.unwrap_err().to_string(),
+        database(&["in-doubt", &url], 1).await.1,
+    ] {
+        assert!(error.contains("created by a build before Synod 0.1.0"), "{error}");
     }
 }
 

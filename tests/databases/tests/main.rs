@@ -1,8 +1,8 @@
 //! Tests of the PostgreSQL and MySQL resource managers against real servers, which the tests start themselves.
 //!
-//! The tests of the MySQL resource manager run on MariaDB. `./tests/run --integration mysql` repeats on MySQL every test
-//! without `postgres` or `mariadb` in its path, and adds those marked "needs MySQL". `./tests/run --long` repeats on
-//! newer versions of PostgreSQL every test without `mysql` or `mariadb` in its path.
+//! A test with `mysql` or `mariadb` in its path, or marked "needs MariaDB", is left to `./tests/run --integration mariadb`.
+//! `./tests/run --integration mysql` repeats those without `mariadb` in their path on MySQL, and adds those marked "needs
+//! MySQL". `./tests/run --long` repeats those without either name on the newest PostgreSQL.
 
 mod bank;
 mod barrier;

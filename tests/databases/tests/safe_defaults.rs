@@ -271,7 +271,7 @@ async fn mysql_warns_about_unsafe_tables_and_foreign_branches() {
 
 /// An Atomikos instance with a numeric name would otherwise take some of Synod's branches for its own.
 #[tokio::test]
-async fn xa_qualifier_does_not_begin_with_a_hex_digit() {
+async fn mysql_xa_qualifier_does_not_begin_with_a_hex_digit() {
     let server = crate::start_mysql().unwrap();
     let url = server.create_database("shop").unwrap();
     let store = MySqlDatabase::open(&url).await.unwrap();

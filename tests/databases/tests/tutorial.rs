@@ -10,8 +10,8 @@ use synod::stores::postgres::PostgresDatabase;
 use synod::testing::Coordinator;
 use synod_conformance::PrivateServer;
 use synod_processes::eventually;
-use synod_processes::process::{ChildProcess, ReservedPort, command};
-use synod_sdk_tests::tutorial::{RunningShop, code, files};
+use synod_processes::process::{self, ChildProcess, ReservedPort, command};
+use synod_sdk_tests::tutorial::{DevCluster, RunningShop, code, files};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
@@ -26,13 +26,14 @@ async fn http_services_build_without_grpc_and_match_the_transcript() {
     for name in ["tonic", "prost", "grpc"] {
         assert!(!dependencies.contains(name), "the manifest names {name}");
     }
-    let server = PrivateServer::postgres().unwrap();
-    let coordinator = Coordinator::start().await.unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let dev = DevCluster::start(directory.path()).await;
+    let (_, database_address) = dev.database_url.split_once('@').unwrap();
     let (inventory, orders) = (ReservedPort::take(), ReservedPort::take());
     let mut page = TUTORIAL.to_owned();
     for (documented, actual) in [
-        ("127.0.0.1:7401", coordinator.address()),
-        ("127.0.0.1:5432", server.url().split_once('@').unwrap().1),
+        ("127.0.0.1:7401", dev.coordinators.split(',').next().unwrap()),
+        ("127.0.0.1:7405", database_address.trim_end_matches("/app")),
         ("127.0.0.1:9001", &inventory.address()),
         ("127.0.0.1:8080", &orders.address()),
     ] {
@@ -47,15 +48,39 @@ async fn http_services_build_without_grpc_and_match_the_transcript() {
         .iter()
         .map(|(path, source)| (&path["src/".len()..], &**source));
     let binaries = build("tutorial", dependencies, sources).await;
-    run_psql_script(server.url(), &code(&page, "sql")).await;
+    run_psql_script(&dev, &code(&page, "sql")).await;
     let _inventory = start(&binaries.join("inventory"), &inventory).await;
     let shop = RunningShop {
         service: start(&binaries.join("orders"), &orders).await,
         address: &orders.address(),
-        database_url: &format!("{}/orders", server.url()),
-        coordinators: coordinator.address(),
+        database_url: &dev.url_of("orders"),
+        coordinators: &dev.coordinators,
     };
     shop.check(&code(&page, "console"), curl).await;
+}
+
+#[tokio::test]
+#[ignore = "tutorial"]
+async fn quickstart_commits_until_the_wallet_is_empty() {
+    let (coordinator, directory) = (Coordinator::start().await.unwrap(), tempfile::tempdir().unwrap());
+    let mut source = include_str!("../../../examples/quickstart/main.rs").to_owned();
+    for port in 7401..=7403 {
+        source = source.replace(
+            &format!("127.0.0.1:{port}\""),
+            &format!("{}\"", coordinator.address()),
+        );
+    }
+    let dependencies = r#"[dependencies]
+        synod-participant = { path = "../synod/participant" }
+        tokio = { version = "1", features = ["macros", "rt-multi-thread"] }"#;
+    let binaries = build("tutorial", dependencies, [("bin/quickstart.rs", &*source)]).await;
+    for expected in ["committed order-1", "committed order-1", "insufficient funds"] {
+        let mut quickstart = command(binaries.join("quickstart").to_str().unwrap());
+        quickstart.current_dir(&directory);
+        let output = process::run(quickstart).await;
+        let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(printed.contains(expected), "{printed}");
+    }
 }
 
 /// The guide quotes this. In the guide's own crate, it would compile the coordinator a second time.
@@ -118,12 +143,11 @@ pub(crate) async fn build(
 }
 
 /// Runs a script that has one statement or `\c DATABASE` per line.
-async fn run_psql_script(server_url: &str, script: &str) {
-    let mut connection = PgConnection::connect(server_url).await.unwrap();
+async fn run_psql_script(dev: &DevCluster, script: &str) {
+    let mut connection = PgConnection::connect(&dev.database_url).await.unwrap();
     for line in script.lines() {
         if let Some(database) = line.strip_prefix("\\c ") {
-            let url = format!("{server_url}/{database}");
-            connection = PgConnection::connect(&url).await.unwrap();
+            connection = PgConnection::connect(&dev.url_of(database)).await.unwrap();
         } else {
             let statement = sqlx::raw_sql(AssertSqlSafe(line));
             statement.execute(&mut connection).await.unwrap();

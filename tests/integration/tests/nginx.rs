@@ -14,6 +14,8 @@ use synod_conformance::PrivateServer;
 use synod_integration::nginx_server;
 use synod_processes::process::{ChildProcess, ReservedPort, command};
 use synod_processes::{Failpoint, STEP_TIMEOUT, eventually};
+use synod_sdk_tests::sql::Sql;
+use synod_sdk_tests::tutorial::{shell, succeed};
 use tempfile::TempDir;
 
 static SERVER: LazyLock<PrivateServer> = LazyLock::new(|| {
@@ -32,6 +34,63 @@ const INSTANCES: [&str; 2] = ["first", "second"];
 
 /// Enough for any votes. nginx rejects this `proxy_buffer_size` unless `proxy_buffers` is raised too.
 const LARGER_BUFFER: &str = "proxy_buffer_size 16k; proxy_buffers 8 16k;";
+
+// ---- the agent's HTTPS client ----
+
+#[tokio::test(flavor = "multi_thread")]
+async fn agent_sends_over_https_only_to_a_trusted_server_and_needs_no_ca_for_http() {
+    let directory = tempfile::tempdir().unwrap();
+    let directory = directory.path();
+    let certify = "for name in server other; do
+            openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout $name.key -out $name.crt \
+                -subj /CN=$name -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE
+        done";
+    succeed(shell(directory, certify)).await;
+    let ports = [(); 2].map(|()| ReservedPort::take());
+    let [secure, plain] = ports.each_ref().map(ReservedPort::address);
+    let server = format!(
+        "log_format paths $uri;
+        server {{
+            listen {secure} ssl; listen {plain};
+            ssl_certificate server.crt; ssl_certificate_key server.key;
+            access_log paths.log paths;
+            return 204;
+        }}"
+    );
+    let _nginx = nginx_server::start(directory, &server, &plain).await;
+    let received = || fs::read_to_string(directory.join("paths.log")).unwrap();
+
+    for (name, base_url, ca_file, is_delivered) in [
+        ("untrusted", format!("https://{secure}"), "other.crt", false),
+        ("trusted", format!("https://{secure}"), "server.crt", true),
+        ("plain", format!("http://{plain}"), "/dev/null", true),
+    ] {
+        let url = SERVER.create_database(name).unwrap();
+        let mut agent = command("synod");
+        agent
+            .args(["agent", "--database", &url])
+            .env("SYNOD_CONSUMERS__HOOK__URL", format!("{base_url}/{name}"))
+            .env("SYNOD_CONSUMERS__HOOK__TOPICS", "placed")
+            .env("SSL_CERT_FILE", directory.join(ca_file))
+            .env_remove("SSL_CERT_DIR");
+        let mut agent = ChildProcess::start(name, agent, directory);
+        agent.line("relaying").await;
+        let mut connection = Sql::connect(&url).await.unwrap();
+        connection
+            .run("SELECT synod.publish('placed', 'order 17')")
+            .await
+            .unwrap();
+        eventually(&format!("the agent has tried the {name} server"), async || {
+            match is_delivered {
+                true => received().contains(&format!("/{name}\n")),
+                false => agent.log_output().contains("certificate"),
+            }
+            .then_some(())
+        })
+        .await;
+    }
+    assert!(!received().contains("untrusted"));
+}
 
 // ---- an instance dies during a request ----
 

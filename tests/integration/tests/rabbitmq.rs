@@ -78,12 +78,16 @@ async fn committed_messages_take_effect_exactly_once_and_in_order_under_kills() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agents_relay_through_rabbitmq() {
-    let (_route, url) = (Route::declare("agents", &[]).await, RABBITMQ.uri());
+    let _route = Route::declare("agents", &[]).await;
+    // Covers both schemes.
+    let (secure_url, plain_url) = (RABBITMQ.tls_uri(), RABBITMQ.uri());
     let (consumer, source) = (
-        [("URL", &*url), ("EXCHANGE", "agents")],
-        [("URL", &*url), ("TOPICS", "agents")],
+        [("URL", &*secure_url), ("EXCHANGE", "agents")],
+        [("URL", &*plain_url), ("TOPICS", "agents")],
     );
-    synod_sdk_tests::relay::check(TOPIC, &consumer, &source).await;
+    let ca_file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&ca_file, RABBITMQ.certificate()).unwrap();
+    synod_sdk_tests::relay::check(TOPIC, &consumer, &source, ca_file.path().to_str()).await;
 }
 
 // ---- the sink ----

@@ -53,7 +53,6 @@ async fn lints_and_own_tests_pass() {
            go vet synod/... ./...; go tool staticcheck synod/... ./...; go test -race -count=1 -p=1 synod/... ./..."#,
     );
     checks
-        .env("DATABASE_URL", postgres.create_database("own").unwrap())
         .env("POSTGRES_URL", postgres.create_database("drivers").unwrap())
         .env("MYSQL_URL", mariadb.create_database("own").unwrap())
         .env("SYNOD_BINARY", binary("synod"));

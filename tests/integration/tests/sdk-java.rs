@@ -66,7 +66,10 @@ async fn own_tests_pass() {
     );
     let mut checks = shell(
         &installed("adapter"),
-        &format!("mvn --batch-mode --quiet test '-DargLine={JAVA_OPTIONS}'"),
+        &format!(
+            "mvn --batch-mode --quiet test '-DargLine={JAVA_OPTIONS}'
+             mvn --batch-mode --quiet --file ../sdk javadoc:javadoc"
+        ),
     );
     checks
         .env("POSTGRES_URL", postgres.url())
@@ -77,11 +80,12 @@ async fn own_tests_pass() {
 
 #[tokio::test]
 async fn tutorial_works_in_an_empty_project() {
+    let export_options = format!("export JAVA_TOOL_OPTIONS='{JAVA_OPTIONS}'");
     let tutorial = Tutorial {
         readme: README,
         package: &installed("sdk"),
-        prepare: "",
-        activate: &format!("export JAVA_TOOL_OPTIONS='{JAVA_OPTIONS}'"),
+        prepare: &export_options,
+        activate: &export_options,
         port: "8080",
     };
     tutorial.follow().await;

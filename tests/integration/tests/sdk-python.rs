@@ -50,11 +50,13 @@ async fn lints_and_own_tests_pass() {
 async fn tutorial_works_in_an_empty_project() {
     let tutorial = Tutorial {
         readme: include_str!("../../../participant/sdk/python/README.md"),
-        package: &installed(concat!("synod-", env!("CARGO_PKG_VERSION"), "-py3-none-any.whl")),
-        prepare: &format!(
-            "python3 -m venv venv; export PIP_CONSTRAINT={ROOT}/tests/sdk/python/requirements.txt PIP_NO_COMPILE=0"
-        ),
-        activate: "source venv/bin/activate",
+        package: &installed(concat!(
+            "synod_sdk-",
+            env!("CARGO_PKG_VERSION"),
+            "-py3-none-any.whl"
+        )),
+        prepare: &format!("export PIP_CONSTRAINT={ROOT}/tests/sdk/python/requirements.txt PIP_NO_COMPILE=0"),
+        activate: "source .venv/bin/activate",
         port: "8000",
     };
     tutorial.follow().await;

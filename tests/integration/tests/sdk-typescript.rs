@@ -52,11 +52,10 @@ async fn lints_and_own_tests_pass() {
     std::fs::write(installed("adapter/tutorial.ts"), &files(README)["shop.mts"]).unwrap();
     let mut checks = shell(
         &installed("sdk"),
-        "npm run lint; npm test; cd ../adapter; ../sdk/node_modules/.bin/tsc; DATABASE_URL=$EMPTY_URL node --test",
+        "npm run lint; npm test; cd ../adapter; ../sdk/node_modules/.bin/tsc; node --test",
     );
     checks
         .env("DATABASE_URL", server.create_database("own").unwrap())
-        .env("EMPTY_URL", server.create_database("empty").unwrap())
         .env("SYNOD_BINARY", binary("synod"));
     succeed(checks).await;
 }
@@ -65,7 +64,7 @@ async fn lints_and_own_tests_pass() {
 async fn tutorial_works_in_an_empty_project() {
     let tutorial = Tutorial {
         readme: README,
-        package: &installed(concat!("sdk/synod-", env!("CARGO_PKG_VERSION"), ".tgz")),
+        package: &installed(concat!("sdk/synod-sdk-", env!("CARGO_PKG_VERSION"), ".tgz")),
         prepare: &format!(
             "echo '{{}}' > package.json; cp {:?} .",
             installed("adapter/package-lock.json")

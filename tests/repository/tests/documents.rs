@@ -71,6 +71,47 @@ fn readme_snippet_is_from_the_python_guide() {
     assert!(read("participant/sdk/python/README.md").contains(snippet));
 }
 
+/// `./tests/run --long` runs the command.
+#[test]
+fn readme_and_every_guide_give_the_installation_command() {
+    let page = read("coordinator/docs/installation.md");
+    let command = page.lines().find(|line| line.starts_with("cargo install "));
+    let command = command.expect("a command");
+    let guides = ["", "/sdk/go", "/sdk/java", "/sdk/python", "/sdk/typescript"];
+    let guides = guides.map(|directory| format!("participant{directory}/README.md"));
+    for path in guides
+        .iter()
+        .map(String::as_str)
+        .chain(["README.md", "tests/run"])
+    {
+        assert!(read(path).contains(command), "{path} lacks `{command}`");
+    }
+}
+
+#[test]
+fn sdks_and_image_tags_have_the_version_of_the_workspace() {
+    let mut errors = Vec::new();
+    for (path, prefix) in [
+        ("coordinator/deploy/agent.yaml", "image: synod:"),
+        ("coordinator/deploy/compose.dev.yaml", "image: synod:"),
+        ("coordinator/deploy/compose.yaml", "image: synod:"),
+        ("coordinator/deploy/kubernetes.yaml", "image: synod:"),
+        (
+            "participant/sdk/java/README.md",
+            "synod-spring-boot-starter</artifactId><version>",
+        ),
+        ("participant/sdk/java/pom.xml", "<version>"),
+        ("participant/sdk/python/pyproject.toml", "version = \""),
+        ("participant/sdk/typescript/package.json", "\"version\": \""),
+    ] {
+        let expected = format!("{prefix}{}", env!("CARGO_PKG_VERSION"));
+        if !read(path).contains(&expected) {
+            errors.push(format!("{path} lacks `{expected}`"));
+        }
+    }
+    assert_no_errors(&errors);
+}
+
 #[test]
 fn every_server_behavior_that_the_library_relies_on_has_tests_that_run() {
     let stores = read("tests/STORES.md");

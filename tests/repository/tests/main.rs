@@ -2,7 +2,6 @@
 
 mod documents;
 mod failure_modes;
-mod generated;
 mod guides;
 mod mutations;
 mod support;

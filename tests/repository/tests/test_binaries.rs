@@ -7,6 +7,25 @@ use std::path::Path;
 use crate::support::{files, read, root};
 
 #[test]
+fn hosted_workflow_runs_every_member_of_the_integration_tier() {
+    let (script, workflow) = (read("tests/run"), read(".github/workflows/ci.yml"));
+    let (_, others) = script
+        .split_once("\nmembers_without_binary=(")
+        .expect("the members without a binary");
+    let (others, _) = others.split_once(')').expect("the list ends");
+    let entries = fs::read_dir(root().join("tests/integration/tests")).expect("a directory");
+    let names = entries
+        .flatten()
+        .map(|entry| entry.file_name().to_string_lossy().replace(".rs", ""));
+    let mut members: Vec<String> = names.chain(others.split(' ').map(str::to_owned)).collect();
+    members.sort();
+
+    let (_, matrix) = workflow.split_once("member:\n").expect("a matrix");
+    let listed = matrix.lines().map_while(|line| line.trim().strip_prefix("- "));
+    assert_eq!(Vec::from_iter(listed), members);
+}
+
+#[test]
 fn every_test_file_belongs_to_a_test_binary() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut forgotten = Vec::new();

@@ -9,12 +9,14 @@ use crate::wire::Wire;
 
 /// `consumer` and `source` are variables of the two agents, without their prefixes. The first gets a message on `topic`,
 /// and a worker of the second, which reads the source's `TOPICS`, must receive it.
-pub async fn check(topic: &str, consumer: &[(&str, &str)], source: &[(&str, &str)]) {
+/// Both trust the certificates in `ca_file`, if it is given.
+pub async fn check(topic: &str, consumer: &[(&str, &str)], source: &[(&str, &str)], ca_file: Option<&str>) {
     let (server, directory) = (PrivateServer::postgres().unwrap(), tempfile::tempdir().unwrap());
     let start = async |name: &str, table: &str, variables: &[(&str, &str)]| {
         let (url, socket) = (server.create_database(name).unwrap(), directory.path().join(name));
         let mut agent = command("synod");
         agent.args(["agent", "--database", &url, "--listen"]).arg(&socket);
+        agent.envs(ca_file.map(|file| ("SSL_CERT_FILE", file)));
         for (key, value) in variables {
             agent.env(format!("SYNOD_{table}__BROKER__{key}"), value);
         }

@@ -5,7 +5,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use synod::Participant;
-use synod_conformance::PrivateServer;
 use synod_processes::process::{ChildProcess, ReservedPort, Signal, binary, command, command_in_path, run};
 use synod_processes::{eventually, wait_for_listener};
 use tokio::net::TcpStream;
@@ -55,7 +54,7 @@ pub async fn succeed(mut script: Command) {
     assert!(output.status.success(), "{stdout}\n{stderr}");
 }
 
-/// Converts the URL of a [`PrivateServer`]'s PostgreSQL database.
+/// Converts the URL of a [`synod_conformance::PrivateServer`]'s PostgreSQL database.
 pub fn jdbc_url(url: &str) -> String {
     let url = reqwest::Url::parse(url).unwrap();
     let (host, port, user) = (url.host_str().unwrap(), url.port().unwrap(), url.username());
@@ -66,12 +65,56 @@ pub fn jdbc_url(url: &str) -> String {
     )
 }
 
+/// `synod dev --postgres`, with which every guide begins, on free ports.
+pub struct DevCluster {
+    /// The `export` lines that it has printed.
+    pub exports: String,
+    pub database_url: String,
+    /// Separated by commas.
+    pub coordinators: String,
+    _process: ChildProcess,
+}
+
+impl DevCluster {
+    /// Keeps its log in `directory`.
+    pub async fn start(directory: &Path) -> Self {
+        let mut dev = command("synod");
+        dev.args(["dev", "--postgres", "--ports=0,0,0", "--listen=127.0.0.1:0"]);
+        let mut dev = ChildProcess::start("dev", dev, directory);
+        let (mut exports, mut database_url, mut coordinators) = (String::new(), None, None);
+        while coordinators.is_none() || !exports.contains("SYNOD_AGENT") {
+            let line = dev.line("").await;
+            if let Some(addresses) = line.strip_prefix("ready ") {
+                coordinators = Some(addresses.to_owned());
+            }
+            if let Some(url) = line.strip_prefix("export DATABASE_URL=") {
+                database_url = Some(url.to_owned());
+            }
+            if line.starts_with("export ") {
+                exports += &format!("{line}\n");
+            }
+        }
+        Self {
+            exports,
+            database_url: database_url.unwrap(),
+            coordinators: coordinators.unwrap(),
+            _process: dev,
+        }
+    }
+
+    /// Returns the URL of another database on its server.
+    pub fn url_of(&self, database: &str) -> String {
+        format!("{}/{database}", self.database_url.rsplit_once('/').unwrap().0)
+    }
+}
+
 pub struct Tutorial<'a> {
     pub readme: &'a str,
     /// The built package.
     pub package: &'a Path,
-    /// Shell commands that precede the installation, and the start of the service.
+    /// Shell commands that precede the installation.
     pub prepare: &'a str,
+    /// Shell commands that precede the start of the service.
     pub activate: &'a str,
     /// The README's port, which is replaced.
     pub port: &'a str,
@@ -80,53 +123,33 @@ pub struct Tutorial<'a> {
 impl Tutorial<'_> {
     /// Runs it in an empty project.
     pub async fn follow(&self) {
-        let (project, server, port) = (
-            tempfile::tempdir().unwrap(),
-            PrivateServer::postgres().unwrap(),
-            ReservedPort::take(),
-        );
-        let (project, url, address) = (
-            project.path(),
-            server.create_database("shop").unwrap(),
-            port.address(),
-        );
+        let (project, port) = (tempfile::tempdir().unwrap(), ReservedPort::take());
+        let (project, address) = (project.path(), port.address());
         let port = address.rsplit_once(':').unwrap().1;
         for (path, source) in files(self.readme) {
             let path = project.join(path);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, source).unwrap();
         }
-        let test_url = server.create_database("test").unwrap();
-        let script = [self.prepare, self.activate, &code(self.readme, "sh")].join("\n");
+        let dev = DevCluster::start(project).await;
+        let (exports, url) = (&dev.exports, &dev.database_url);
+        let script = [exports, self.prepare, &code(self.readme, "sh")].join("\n");
         let mut install_and_test = shell(project, &script);
         install_and_test
             .env("SYNOD_SDK", self.package)
-            .env("SYNOD_BINARY", binary("synod"))
-            .env("TEST_JDBC_URL", jdbc_url(&test_url))
-            .env("TEST_DATABASE_URL", &test_url);
+            .env("SYNOD_BINARY", binary("synod"));
         succeed(install_and_test).await;
-        let invoices = query(&test_url, "SELECT order_id FROM invoices").await;
+        let invoices = query(&dev.url_of("test"), "SELECT order_id FROM invoices").await;
         assert_eq!(invoices, "T1", "the guide's own test has not run");
 
-        let mut dev = command("synod");
-        dev.args(["dev", "--ports=0,0,0", "--listen=127.0.0.1:0", "--database", &url]);
-        let mut dev = ChildProcess::start("dev", dev, project);
-        let (mut export, mut coordinators) = (String::new(), String::new());
-        while export.is_empty() || coordinators.is_empty() {
-            let line = dev.line("").await;
-            match line.split_once(' ') {
-                Some(("ready", addresses)) => addresses.clone_into(&mut coordinators),
-                Some(("export", _)) => export = line,
-                _ => {}
-            }
-        }
         let session = code(self.readme, "console").replace(self.port, port);
         let (start, transcript) = session.split_once('\n').unwrap();
         let start = start.trim_matches(['$', '&']);
-        let mut service = shell(project, &format!("{}\n{export}\nexec env {start}", self.activate));
+        let mut service = shell(
+            project,
+            &format!("{}\n{exports}\nexec env {start}", self.activate),
+        );
         service
-            .env("SPRING_DATASOURCE_URL", jdbc_url(&url))
-            .env("DATABASE_URL", &url)
             .env("SERVER_PORT", port)
             .env("PORT", port)
             .env("UVICORN_PORT", port);
@@ -140,8 +163,8 @@ impl Tutorial<'_> {
         let shop = RunningShop {
             service,
             address: &address,
-            database_url: &url,
-            coordinators: &coordinators,
+            database_url: url,
+            coordinators: &dev.coordinators,
         };
         shop.check(transcript, curl).await;
     }

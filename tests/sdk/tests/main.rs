@@ -1,5 +1,6 @@
 //! Tests of `synod agent`, with clients that are written in Rust.
 
+mod dev;
 mod history;
 mod operation;
 mod protocol;
@@ -42,7 +43,7 @@ async fn t24_agent_serves_an_sdk_on_mysql() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL"]
+#[ignore = "harness"]
 async fn t24_random_faults_leave_the_ledgers_equal_on_postgres() {
     faults::check_at_random(&mut World::start(adapter(Engine::Postgres)).await, 6).await;
 }
@@ -54,7 +55,7 @@ async fn t24_random_faults_leave_the_ledgers_equal_on_mysql() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL"]
+#[ignore = "harness"]
 async fn t24_agent_can_fail_at_each_point() {
     faults::check_each_point(&mut World::start(adapter(Engine::Postgres)).await, Party::Agent).await;
 }
@@ -70,7 +71,7 @@ async fn t24_every_party_can_fail_at_each_point() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL"]
+#[ignore = "harness"]
 async fn c17_harness_rejects_an_adapter_that_breaks_any_rule() {
     let mut world = World::without_apps(adapter(Engine::Postgres)).await;
     for rule in 1..=rules::RULE_COUNT {

@@ -195,32 +195,3 @@ async fn agent_under_load_stays_within_eight_connections() {
         () = watch => {}
     }
 }
-
-/// The second cluster has new data, and must still be able to use the database.
-#[tokio::test]
-#[ignore = "needs PostgreSQL"]
-async fn dev_agent_serves_the_same_database_twice() {
-    let (server, directory) = (PrivateServer::postgres().unwrap(), tempfile::tempdir().unwrap());
-    let (url, socket) = (
-        server.create_database("shop").unwrap(),
-        directory.path().join("socket"),
-    );
-    for _ in 0..2 {
-        let mut dev = command("synod");
-        dev.args(["dev", "--ports=0,0,0", "--database", &url, "--listen"])
-            .arg(&socket);
-        let mut dev = ChildProcess::start("dev", dev, directory.path());
-        while dev.line("").await != format!("export SYNOD_AGENT=unix://{}", socket.display()) {}
-        eventually("a branch begins", async || {
-            let mut wire = Wire::connect(&socket).await.unwrap();
-            wire.request(&json!({ "op": "begin" })).await.unwrap();
-            wire.request(&json!({ "op": "branch" }))
-                .await
-                .unwrap()
-                .get("end")
-                .map(drop)
-        })
-        .await;
-        assert_eq!(dev.terminate().await, Some(0));
-    }
-}

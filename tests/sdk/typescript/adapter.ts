@@ -3,7 +3,7 @@
 import { createServer, type IncomingMessage, type ServerResponse } from 'node:http';
 import { json } from 'node:stream/consumers';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { BarrierError, DeadlineExceededError, InDoubtError, type Phase, RetryableError, Synod } from 'synod';
+import { BarrierError, DeadlineExceededError, InDoubtError, type Phase, RetryableError, Synod } from 'synod-sdk';
 
 interface Op {
   [name: string]: unknown;
@@ -37,7 +37,7 @@ const { INTEGRATION, PEER, LISTEN = '', DATABASE_A = '', DATABASE_B = '' } = pro
 const both = <T>(open: (url: string) => T) => ({ a: open(DATABASE_A), b: open(DATABASE_B) });
 
 async function withPg(): Promise<Integration> {
-  const [{ Pool }, { enlist, publish }] = await Promise.all([import('pg'), import('synod/pg')]);
+  const [{ Pool }, { enlist, publish }] = await Promise.all([import('pg'), import('synod-sdk/pg')]);
   const pools = both((connectionString) => new Pool({ connectionString, max: 2 }).on('error', () => {}));
   const orm = INTEGRATION === 'drizzle' && {
     ...(await import('drizzle-orm/node-postgres')),
@@ -68,7 +68,7 @@ async function withPrisma(): Promise<Integration> {
   const [{ PrismaClient }, { PrismaPg }, { enlist, publish }] = await Promise.all([
     import('./generated/client.ts'),
     import('@prisma/adapter-pg'),
-    import('synod/prisma'),
+    import('synod-sdk/prisma'),
   ]);
   const clients = both((connectionString) => new PrismaClient({ adapter: new PrismaPg({ connectionString, max: 2 }) }));
   return {
@@ -85,7 +85,7 @@ async function withPrisma(): Promise<Integration> {
 }
 
 async function withMysql2(): Promise<Integration> {
-  const [{ createPool }, { enlist, publish }] = await Promise.all([import('mysql2/promise'), import('synod/mysql2')]);
+  const [{ createPool }, { enlist, publish }] = await Promise.all([import('mysql2/promise'), import('synod-sdk/mysql2')]);
   const pools = both((uri) => createPool({ uri, connectionLimit: 2 }));
   return {
     local: (sql) => pools.a.query(sql),

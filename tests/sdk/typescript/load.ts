@@ -2,8 +2,8 @@
 
 import { createInterface } from 'node:readline';
 import { Pool } from 'pg';
-import { Synod } from 'synod';
-import { enlist } from 'synod/pg';
+import { Synod } from 'synod-sdk';
+import { enlist } from 'synod-sdk/pg';
 
 const databases = Object.entries({
   sales: ['INSERT INTO orders (customer, item) VALUES ($1, $1)', 'UPDATE customers SET spent = spent + 5 WHERE id = $1'],

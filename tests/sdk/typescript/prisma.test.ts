@@ -7,9 +7,9 @@ import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { test } from 'node:test';
 import { PrismaPg } from '@prisma/adapter-pg';
-import { Synod, UsageError } from 'synod';
-import { enlist } from 'synod/prisma';
-import { startDevAgent } from 'synod/testing';
+import { Synod, UsageError } from 'synod-sdk';
+import { enlist } from 'synod-sdk/prisma';
+import { startDevAgent } from 'synod-sdk/testing';
 import { PrismaClient } from './generated/client.ts';
 
 const url = process.env.DATABASE_URL ?? '';

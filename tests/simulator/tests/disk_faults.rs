@@ -174,7 +174,7 @@ fn l10_swapped_directories_do_not_open() -> CheckKind {
     converge_after(&mut world, 500_000)
 }
 
-/// L7, C1, F2, F5: a sample of the full sweep, which is `cargo run --profile test --bin crash_points`.
+/// L7, C1, F2, F5: a sample of the full sweep, which is `cargo run --profile search --bin crash_points`.
 #[test]
 #[ignore = "long"]
 fn l7_sample_of_crash_points_and_corruption_sites() -> CheckKind {

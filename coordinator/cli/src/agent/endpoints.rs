@@ -53,7 +53,7 @@ impl Endpoint {
                 )
             }
             _ => {
-                let sink = HttpSink::new(&self.url)?;
+                let sink = self.http_sink()?;
                 Consumer::new(
                     name,
                     self.token
@@ -151,6 +151,25 @@ impl Endpoint {
             }
             _ => Box::new(|_| async { Ok(Box::new(()) as Running) }.boxed()),
         })
+    }
+
+    #[cfg(not(feature = "full"))]
+    fn http_sink(&self) -> Result<HttpSink, BoxError> {
+        Ok(HttpSink::new(&self.url)?)
+    }
+
+    #[cfg(feature = "full")]
+    fn http_sink(&self) -> Result<HttpSink, BoxError> {
+        #[allow(deprecated, reason = "the provider that `synod-tls` uses")]
+        let provider = rustls::crypto::ring::default_provider();
+        // Fails only if an earlier consumer has installed it.
+        _ = provider.install_default();
+        let client = match self.scheme()? {
+            "https" => reqwest::Client::builder(),
+            // Plain HTTP must also work on a system without CA certificates.
+            _ => reqwest::Client::builder().tls_certs_only([]),
+        };
+        Ok(HttpSink::with_client(&self.url, client)?)
     }
 
     #[cfg(feature = "full")]

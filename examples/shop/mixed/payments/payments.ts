@@ -10,8 +10,8 @@
 
 import express, { type NextFunction, type Request, type Response } from 'express';
 import { Pool } from 'pg';
-import { Synod, SynodError } from 'synod';
-import { enlist } from 'synod/pg';
+import { Synod, SynodError } from 'synod-sdk';
+import { enlist } from 'synod-sdk/pg';
 import { stopTraces, traced } from './traces.ts';
 
 const pool = new Pool({ connectionString: process.env.DATABASE_URL }).on('error', console.error);

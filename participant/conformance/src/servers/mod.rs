@@ -6,10 +6,12 @@ mod tests;
 use std::collections::BTreeMap;
 use std::env;
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Seek, Write};
+use std::iter::once;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
-use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -32,11 +34,13 @@ directory=$1
 shift
 
 watch() {
+    # If the parent dies, the kernel sends SIGHUP and SIGCONT to this orphaned process group once it has a stopped member.
+    trap '' HUP
     if read -r signal; then to_remove=; else signal=KILL to_remove=$directory; fi
     if [ "$signal" = KILL ]; then
         # PostgreSQL is many processes. Once the first one is stopped, there will be no new ones.
-        kill -STOP $$
         while
+            kill -STOP $$
             children=$(cat /proc/[0-9]*/stat | sed -n "s/^\([0-9]*\) (.*) [^Z] $$ .*/\1/p")
             [ -n "$children" ]
         do
@@ -98,22 +102,48 @@ impl PrivateServer {
     ///
     /// Returns an error if PostgreSQL is not installed or fails to start.
     pub fn postgres() -> io::Result<Self> {
-        // Debian installs versions side by side, outside `PATH`.
-        let mut versions: Vec<_> = fs::read_dir("/usr/lib/postgresql")
-            .map(|versions| versions.flatten().map(|version| version.path()).collect())
-            .unwrap_or_default();
-        versions.sort_by_key(|version| version.file_name()?.to_str()?.parse::<u32>().ok());
-        let newest = versions.pop().unwrap_or_default().join("bin");
-        let postgres = find_binary("postgres", search_path().chain([newest.clone()]), "postgresql")?;
-        // Some packages of other versions do not include the client.
-        let psql = find_binary("psql", [postgres.with_file_name(""), newest], "postgresql")?;
+        Self::start_postgres(free_address()?, None)
+    }
 
-        let environment = ServerEnvironment::new(Some("postgres"))?;
-        let (data, address) = (environment.data(), free_address()?);
-        let (ip, port) = (address.ip(), address.port());
-        let mut initdb = environment.command(postgres.with_file_name("initdb"));
+    /// Like [`postgres`](Self::postgres), but listens on `address`, and admits `postgres` only with `password`, which
+    /// must consist of letters and digits. Use it where other users share the machine: a superuser can run programs
+    /// under the server's account.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if PostgreSQL is not installed or fails to start.
+    pub fn postgres_with_password(address: SocketAddr, password: &str) -> io::Result<Self> {
+        Self::start_postgres(address, Some(password))
+    }
+
+    fn start_postgres(address: SocketAddr, password: Option<&str>) -> io::Result<Self> {
+        let directories = || search_path().chain(debian_postgres_directories());
+        // The directory in `PATH` may have only a link to it, without the other programs.
+        let postgres = fs::canonicalize(find_binary("postgres", directories(), "postgresql")?)?;
+        let own_directory = postgres.with_file_name("");
+        let initdb = find_binary("initdb", [own_directory.clone()], "postgresql")?;
+        // Some packages of other versions do not include the client.
+        let psql = find_binary("psql", once(own_directory).chain(directories()), "postgresql")?;
+
+        let mut environment = ServerEnvironment::new(Some("postgres"))?;
+        environment.postgres_password = password.map(str::to_owned);
+        let (data, ip, port) = (environment.data(), address.ip(), address.port());
+        let mut initdb = environment.command(initdb);
         initdb.args(["--no-sync", "--locale=C.UTF-8", "--encoding=UTF8"]);
-        run(initdb.args(["--auth=trust", "--username=postgres", "--pgdata", &data]))?;
+        initdb.args(["--username=postgres", "--pgdata", &data]);
+        let credentials = match password {
+            Some(password) => {
+                initdb.args(["--auth=scram-sha-256", "--pwfile"]);
+                initdb.arg(environment.write_file("password", password)?);
+                run(&mut initdb)?;
+                format!("postgres:{password}")
+            }
+            None => {
+                environment.install(initdb.arg("--auth=trust"))?;
+                environment.renew_system_identifier(&postgres.with_file_name("pg_resetwal"))?;
+                "postgres".to_owned()
+            }
+        };
 
         let server = [
             &*postgres.to_string_lossy(),
@@ -138,10 +168,11 @@ impl PrivateServer {
             &format!("--host={ip}"),
             &format!("--port={port}"),
             "--username=postgres",
+            "--no-password",
             "-XqtAc",
         ];
         let server = Self {
-            url: format!("postgres://postgres@{address}"),
+            url: format!("postgres://{credentials}@{address}"),
             address,
             server: server.map(String::from).into(),
             client: client.map(String::from).into(),
@@ -206,8 +237,7 @@ impl PrivateServer {
             "--innodb_redo_log_capacity=32M",
             "--innodb_doublewrite_pages=4",
         ];
-        let script = environment.directory.path().join("init.sql");
-        fs::write(&script, "RENAME USER root@localhost TO root@'%';\n")?;
+        let script = environment.write_file("init.sql", "RENAME USER root@localhost TO root@'%';\n")?;
         let mut install = environment.command(&mysqld);
         install.args([
             "--no-defaults",
@@ -389,13 +419,19 @@ struct ServerEnvironment {
     directory: TempDir,
     /// The server's uid and gid, if they differ from the test's.
     account: Option<(u32, u32)>,
+    /// The superuser's password, which `psql` reads from its environment.
+    postgres_password: Option<String>,
 }
 
 impl ServerEnvironment {
     /// `account` is for a server that does not run as root. Under root, uses that account, which the server's
     /// package creates, or else `nobody`.
     fn new(account: Option<&str>) -> io::Result<Self> {
-        let directory = tempfile::Builder::new().prefix("synod-").tempdir()?;
+        let mut directory = tempfile::Builder::new();
+        directory
+            .prefix("synod-")
+            .permissions(Permissions::from_mode(0o700));
+        let directory = directory.tempdir()?;
         let is_root = fs::metadata(&directory)?.uid() == 0;
         let accounts = fs::read_to_string("/etc/passwd")?;
         let ids_of = |name: &str| {
@@ -410,15 +446,29 @@ impl ServerEnvironment {
         if let Some((user, group)) = account {
             chown(&directory, Some(user), Some(group))?;
         }
-        Ok(Self { directory, account })
+        Ok(Self {
+            directory,
+            account,
+            postgres_password: None,
+        })
+    }
+
+    /// Creates a file that the server's account can read, whatever the umask, and returns its path.
+    fn write_file(&self, name: &str, contents: &str) -> io::Result<PathBuf> {
+        let path = self.directory.path().join(name);
+        fs::write(&path, contents)?;
+        if let Some((user, group)) = self.account {
+            chown(&path, Some(user), Some(group))?;
+        }
+        Ok(path)
     }
 
     fn data(&self) -> String {
         self.directory.path().join("data").display().to_string()
     }
 
-    /// Creates the data directory of MySQL or MariaDB. Their installers take seconds, so each runs once per process,
-    /// and later servers get a copy of its result. An installer's arguments must therefore differ only in paths.
+    /// Creates the data directory. An installer takes seconds, so each runs once per process, and later servers get a
+    /// copy of its result. An installer's arguments must therefore differ only in paths.
     fn install(&self, installer: &mut Command) -> io::Result<()> {
         // The archives have no name, so they disappear with the process.
         static ARCHIVES: Mutex<BTreeMap<OsString, File>> = Mutex::new(BTreeMap::new());
@@ -437,12 +487,36 @@ impl ServerEnvironment {
         Ok(())
     }
 
+    /// Makes a copy of a PostgreSQL data directory a server of its own. The identifier is the first field of `pg_control`,
+    /// and `pg_resetwal` brings that file's checksum and the write-ahead log into line with it.
+    fn renew_system_identifier(&self, pg_resetwal: &Path) -> io::Result<()> {
+        let identifier = RandomState::new().hash_one(self.directory.path()) >> 1;
+        let control = Path::new(&self.data()).join("global/pg_control");
+        File::options()
+            .write(true)
+            .open(control)?
+            .write_all(&identifier.to_ne_bytes())?;
+        run(self
+            .command(pg_resetwal)
+            .args(["--force", "--pgdata", &self.data()]))
+        .map(drop)
+    }
+
     fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new(program);
         // At startup, MariaDB deletes the temporary tables of all other servers in the same directory.
         command
             .current_dir(&self.directory)
             .env("TMPDIR", self.directory.path());
+        // Variables such as PGDATABASE and PGSSLMODE are meant for the user's own server.
+        for (name, _) in env::vars_os() {
+            if name.as_encoded_bytes().starts_with(b"PG") {
+                command.env_remove(name);
+            }
+        }
+        if let Some(password) = &self.postgres_password {
+            command.env("PGPASSWORD", password);
+        }
         if let Some((user, group)) = self.account {
             command.uid(user).gid(group);
         }
@@ -455,16 +529,29 @@ fn search_path() -> impl Iterator<Item = PathBuf> {
     env::split_paths(&path).collect::<Vec<_>>().into_iter()
 }
 
+/// Returns the directories of Debian's PostgreSQL versions, newest first. They are not in `PATH`, and some may have only
+/// the client.
+fn debian_postgres_directories() -> impl Iterator<Item = PathBuf> {
+    let entries = fs::read_dir("/usr/lib/postgresql")
+        .into_iter()
+        .flatten()
+        .flatten();
+    let mut versions: Vec<_> = entries.map(|version| version.path()).collect();
+    versions.sort_by_key(|version| version.file_name()?.to_str()?.parse::<u32>().ok());
+    versions.into_iter().rev().map(|version| version.join("bin"))
+}
+
 fn find_binary(
     program: &str,
     directories: impl IntoIterator<Item = PathBuf>,
     packages: &str,
 ) -> io::Result<PathBuf> {
-    let mut files = directories
-        .into_iter()
-        .map(|environment| environment.join(program));
+    let mut files = directories.into_iter().map(|directory| directory.join(program));
     files.find(|file| file.is_file()).ok_or_else(|| {
-        let missing = format!("{program} is not installed; on Debian: apt-get install {packages}");
+        let missing = format!(
+            "`{program}` is not installed; put its directory in PATH, or on Debian and Ubuntu run \
+             `apt-get install {packages}`"
+        );
         io::Error::new(io::ErrorKind::NotFound, missing)
     })
 }
@@ -487,7 +574,16 @@ fn free_address() -> io::Result<SocketAddr> {
 
 /// Runs a command to completion and returns its standard output.
 fn run(command: &mut Command) -> io::Result<String> {
-    let output = command.output()?;
+    let output = command.output().map_err(|error| {
+        let advice = match error.kind() {
+            io::ErrorKind::PermissionDenied => {
+                "; under root, a server runs as another user, who needs access to this program and to TMPDIR"
+            }
+            _ => "",
+        };
+        let program = command.get_program().display();
+        io::Error::new(error.kind(), format!("cannot run {program}: {error}{advice}"))
+    })?;
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
     if output.status.success() {
         return Ok(printed);

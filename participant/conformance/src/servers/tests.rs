@@ -81,6 +81,17 @@ fn postgres_restarts_and_cleans_up() {
 }
 
 #[test]
+#[ignore = "needs PostgreSQL"]
+fn postgres_servers_have_different_system_identifiers() {
+    let [first, second] = [(); 2].map(|()| {
+        let server = PrivateServer::postgres().expect("starts");
+        let select = "SELECT system_identifier FROM pg_control_system()";
+        server.sql(select, None).expect("readable")
+    });
+    assert_ne!(first, second);
+}
+
+#[test]
 #[ignore = "needs MariaDB"]
 fn mariadb_restarts_and_cleans_up() {
     let server = PrivateServer::mariadb().expect("starts");

@@ -16,43 +16,76 @@ import (
 	"synod"
 )
 
-// Start runs an agent with [Run] until the test ends, and returns a client for it.
-func Start(t testing.TB, databases ...string) *synod.Client {
+// Start runs an agent for these databases with [Run] until the test ends, and returns a client for it.
+func Start(t testing.TB, database string, more ...string) *synod.Client {
 	t.Helper()
-	agent, stop, err := Run(t.Output(), databases...)
-	if err != nil {
-		t.Fatal(err)
-	}
-	client := synod.New(synod.Config{Agent: agent})
-	t.Cleanup(func() { client.Close(); stop() })
+	client, _ := start(t, append([]string{database}, more...))
 	return client
 }
 
-// Run runs `synod dev` on free ports, for example in TestMain, and returns the address of its agent. Each database is a URL,
-// or NAME=URL. The binary is SYNOD_BINARY, or synod in the path. stop finishes all branches, and stops the cluster.
-func Run(log io.Writer, databases ...string) (agent string, stop func(), err error) {
-	dev := exec.Command(cmp.Or(os.Getenv("SYNOD_BINARY"), "synod"), "dev", "--ports=0,0,0", "--listen=127.0.0.1:0")
-	for _, database := range databases {
-		dev.Args = append(dev.Args, "--database="+database)
+// StartPostgres is like [Start], with a temporary PostgreSQL server. It also returns the URL of its empty database.
+func StartPostgres(t testing.TB) (client *synod.Client, databaseURL string) {
+	t.Helper()
+	return start(t, nil)
+}
+
+func start(t testing.TB, databases []string) (*synod.Client, string) {
+	t.Helper()
+	dev, err := Run(t.Output(), databases...)
+	if err != nil {
+		t.Fatal(err)
 	}
-	dev.Stderr = log
-	output, err := dev.StdoutPipe()
+	client := synod.New(synod.Config{Agent: dev.Agent})
+	t.Cleanup(func() { client.Close(); dev.Stop() })
+	return client, dev.DatabaseURL
+}
+
+// Dev is a running `synod dev`.
+type Dev struct {
+	// Agent is the address for [synod.Config].
+	Agent string
+	// DatabaseURL names the database of the temporary PostgreSQL server, if there is one.
+	DatabaseURL string
+
+	process *exec.Cmd
+	output  io.Reader
+}
+
+// Run runs `synod dev` on free ports, for example in TestMain. Each database is a URL, or NAME=URL. Without one, it also runs
+// a temporary PostgreSQL server. The binary is SYNOD_BINARY, or synod in the path.
+func Run(log io.Writer, databases ...string) (*Dev, error) {
+	process := exec.Command(cmp.Or(os.Getenv("SYNOD_BINARY"), "synod"), "dev", "--ports=0,0,0", "--listen=127.0.0.1:0")
+	for _, database := range databases {
+		process.Args = append(process.Args, "--database="+database)
+	}
+	if len(databases) == 0 {
+		process.Args = append(process.Args, "--postgres")
+	}
+	process.Stderr = log
+	output, err := process.StdoutPipe()
 	if err == nil {
-		err = dev.Start()
+		err = process.Start()
 	}
 	if err != nil {
-		return "", nil, fmt.Errorf("cannot run `synod dev`; set SYNOD_BINARY: %w", err)
+		return nil, fmt.Errorf("cannot run `synod dev`; set SYNOD_BINARY: %w", err)
 	}
-	stop = func() {
-		dev.Process.Signal(syscall.SIGTERM)
-		io.Copy(io.Discard, output)
-		dev.Wait()
-	}
+	dev := &Dev{process: process, output: output}
 	for lines := bufio.NewScanner(output); lines.Scan(); {
+		if url, ok := strings.CutPrefix(lines.Text(), "export DATABASE_URL="); ok {
+			dev.DatabaseURL = url
+		}
 		if agent, ok := strings.CutPrefix(lines.Text(), "export SYNOD_AGENT="); ok {
-			return agent, stop, nil
+			dev.Agent = agent
+			return dev, nil
 		}
 	}
-	stop()
-	return "", nil, errors.New("`synod dev` exited; its error is in the log")
+	dev.Stop()
+	return nil, errors.New("`synod dev` exited; its error is in the log")
+}
+
+// Stop finishes all branches, and stops the cluster.
+func (d *Dev) Stop() {
+	d.process.Process.Signal(syscall.SIGTERM)
+	io.Copy(io.Discard, d.output)
+	d.process.Wait()
 }

@@ -6,9 +6,12 @@ import threading
 from pathlib import Path
 
 import pytest
+from psycopg_pool import ConnectionPool
 
 import synod
 from synod import _agent
+from synod.psycopg import connection
+from synod.testing import dev_agent
 from synod.wsgi import SynodMiddleware
 
 VECTOR = json.loads((Path(__file__).parents[2] / "vectors.json").read_text())["handshake"]
@@ -54,6 +57,13 @@ def test_tls_admits_only_the_agents_own_identity(empty_database_url, tmp_path, m
                     pass
         finally:
             agent.terminate()
+
+
+def test_dev_agent_without_a_database_runs_a_temporary_one(monkeypatch):
+    monkeypatch.setenv("DATABASE_URL", "the user's own")
+    with dev_agent(), ConnectionPool(os.environ["DATABASE_URL"]) as pool, synod.Client().transaction():
+        connection(pool).execute("CREATE TABLE orders ()")
+    assert os.environ["DATABASE_URL"] == "the user's own"
 
 
 def test_nested_failure_prevents_the_commit(synod_agent):

@@ -12,22 +12,20 @@ export interface DevAgent extends AsyncDisposable {
 }
 
 /**
- * Runs `synod dev` on free ports, and sets `SYNOD_AGENT`. Each database is a URL, or NAME=URL. The binary is
- * `SYNOD_BINARY`, or `synod` in the path.
+ * Runs `synod dev` on free ports, and sets `SYNOD_AGENT`. Each database is a URL, or NAME=URL. Without one, it also
+ * runs a temporary PostgreSQL server, and sets `DATABASE_URL`. The binary is `SYNOD_BINARY`, or `synod` in the path.
  */
 export async function startDevAgent(...databases: string[]): Promise<DevAgent> {
-  const args = [
-    'dev',
-    '--ports=0,0,0',
-    '--listen=127.0.0.1:0',
-    ...databases.map((url) => `--database=${url}`),
-  ];
+  const databaseArgs = databases.length > 0 ? databases.map((url) => `--database=${url}`) : ['--postgres'];
+  const args = ['dev', '--ports=0,0,0', '--listen=127.0.0.1:0', ...databaseArgs];
   const child = spawn(process.env.SYNOD_BINARY ?? 'synod', args, { stdio: ['ignore', 'pipe', 'inherit'] });
   await once(child, 'spawn');
   const exited = once(child, 'exit');
   const kill = () => child.kill();
   process.once('exit', kill);
   for await (const line of createInterface(child.stdout)) {
+    const databaseUrl = /^export DATABASE_URL=(.*)/.exec(line)?.[1];
+    if (databaseUrl) process.env.DATABASE_URL = databaseUrl;
     const address = /^export SYNOD_AGENT=(.*)/.exec(line)?.[1];
     if (!address) continue;
     child.stdout.resume();

@@ -1,16 +1,21 @@
-/** `DATABASE_URL` names an empty PostgreSQL database that can prepare. `tests/sdk` has the tests of atomicity. */
+/** These need `synod` and the binaries of PostgreSQL. `tests/sdk` has the tests of atomicity. */
 
 import assert from 'node:assert/strict';
+import { execFileSync, spawn } from 'node:child_process';
 import { once } from 'node:events';
+import { mkdtempSync, rmSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { type AddressInfo, createServer as createTcpServer } from 'node:net';
+import { tmpdir } from 'node:os';
+import { join } from 'node:path';
+import { createInterface } from 'node:readline';
 import { after, test } from 'node:test';
 import { Pool } from 'pg';
 import { AbortedError, Synod, UsageError } from '../src/index.ts';
 import { enlist } from '../src/pg.ts';
 import { startDevAgent } from '../src/testing.ts';
 
-const agent = await startDevAgent(process.env.DATABASE_URL ?? '');
+const agent = await startDevAgent();
 const [synod, pool] = [new Synod(), new Pool({ connectionString: process.env.DATABASE_URL, max: 2 })];
 await pool.query('CREATE TABLE numbers (n INT PRIMARY KEY)');
 after(() => Promise.all([pool.end(), agent.stop()]));
@@ -26,6 +31,26 @@ test('each side must know the token', async (t) => {
   await once(impostor, 'listening');
   const address = `tcp://token@localhost:${(impostor.address() as AddressInfo).port}`;
   await assert.rejects(new Synod({ address }).transaction(Object), /does not know the token/);
+});
+
+test("TLS admits only the agent's own identity", async (t) => {
+  const [binary, cwd] = [process.env.SYNOD_BINARY ?? 'synod', mkdtempSync(join(tmpdir(), 'synod-'))];
+  t.after(() => rmSync(cwd, { recursive: true }));
+  for (const command of ['init shop', 'issue service orders --host 127.0.0.1', 'issue service other']) {
+    execFileSync(binary, ['cert', ...command.split(' ')], { cwd, stdio: 'pipe' });
+  }
+  await pool.query('CREATE DATABASE tls');
+  const database = `--database=${new URL('tls', process.env.DATABASE_URL)}`;
+  const args = ['agent', database, '--listen=127.0.0.1:0', '--tls-dir=certs/service/orders'];
+  const secure = spawn(binary, args, { cwd, stdio: ['ignore', 'pipe', 'inherit'] });
+  t.after(() => secure.kill());
+  const [line] = await once(createInterface(secure.stdout), 'line');
+  const begin = (identity: string) => {
+    process.env.SYNOD_TLS_DIR = join(cwd, 'certs/service', identity);
+    return new Synod({ address: line.split(' ')[1] }).transaction(Object, { maxAttempts: 1 });
+  };
+  await assert.rejects(begin('orders'), /has no coordinator/);
+  await assert.rejects(begin('other'), /cannot reach the agent/);
 });
 
 test('a task that outlives a failed Promise.all writes nothing', async () => {

@@ -1,7 +1,7 @@
 //! Tests of the headers' encoding, validation and size limit.
 
 use proptest::prelude::*;
-use protox::prost_reflect::{DescriptorPool, DynamicMessage};
+use prost_reflect::{DescriptorPool, DynamicMessage};
 use synod_proto::command::BranchRef;
 use synod_proto::history::{SpanKind, TimelineSpan};
 use synod_proto::ids::{InstanceId, ResourceId, SharedBranchToken};

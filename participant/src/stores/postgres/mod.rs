@@ -24,7 +24,7 @@
 //! [outbox](crate::outbox) and the [inbox](crate::inbox). Global transactions also need
 //! `max_prepared_transactions` at least twice the number of [concurrent branches](PostgresOptions::max_connections).
 //! [`open`](PostgresOptions::open) checks the former and [`attach`](crate::Participant::attach) the latter; both
-//! reject a server that cannot provide the guarantees, and report what to change. Tested with 15, 18 and 19.
+//! reject a server that cannot provide the guarantees, and report what to change. Tested with 15 and 18.
 //!
 //! The `synod_*` tables are created on first start, in the [schema](PostgresOptions::schema) `synod`. That requires the
 //! privilege `CREATE` on the database, or on the schema if it exists. After that, these privileges are sufficient,

@@ -44,11 +44,16 @@ pub(super) struct Deployment {
 }
 
 impl Deployment {
-    pub(super) async fn start(directory: &Path, accounts: &BTreeSet<String>) -> Result<Self, BoxError> {
+    /// One service uses PostgreSQL, and the other one `second`.
+    pub(super) async fn start(
+        directory: &Path,
+        second: PrivateServer,
+        accounts: &BTreeSet<String>,
+    ) -> Result<Self, BoxError> {
         let mut this = Self {
             databases: [
                 BankDatabase::create(PrivateServer::postgres()?, accounts.clone()).await?,
-                BankDatabase::create(crate::start_mysql()?, accounts.clone()).await?,
+                BankDatabase::create(second, accounts.clone()).await?,
             ],
             cluster: Cluster::new("chaos", directory),
             network: Network::default(),

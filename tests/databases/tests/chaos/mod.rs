@@ -1,4 +1,4 @@
-//! Runs a bank over PostgreSQL and MariaDB, with two instances of each service, while instances, databases and
+//! Runs a bank over two database servers, with two instances of each service, while instances, databases and
 //! the leader are killed, paused and cut off silently. Every instance also initiates transfers.
 //!
 //! Each round holds transfers so that every instance has open and prepared branches, injects its faults, and
@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use synod::BoxError;
+use synod_conformance::PrivateServer;
 use synod_processes::STEP_TIMEOUT;
 use synod_processes::bank::Verdict;
 use tokio::net::TcpListener;
@@ -54,13 +55,21 @@ const PARTIAL_CUTS: [Fault; 2] = [Fault::CutFromDatabase, Fault::CutFromCoordina
 #[ignore = "quiet"]
 async fn rows_are_freed_under_every_fault() {
     // The seed is fixed, so that a failure is caused by the change under test.
-    run(1, 0).await.unwrap();
+    run(PrivateServer::postgres().unwrap(), 1, 0).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "quiet"]
+async fn rows_are_freed_under_every_fault_with_mysql() {
+    run(crate::start_mysql().unwrap(), 1, 0).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "long, quiet"]
 async fn rows_are_freed_under_combined_faults() {
-    run(fastrand::u64(..), 30).await.unwrap();
+    run(crate::start_mysql().unwrap(), fastrand::u64(..), 30)
+        .await
+        .unwrap();
 }
 
 /// The faults that are injected together.
@@ -105,7 +114,7 @@ fn schedule(rng: &mut Rng, combined_count: usize) -> Vec<Round> {
     rounds.collect()
 }
 
-async fn run(seed: u64, combined_count: usize) -> Result<(), BoxError> {
+async fn run(second: PrivateServer, seed: u64, combined_count: usize) -> Result<(), BoxError> {
     let seed = std::env::var("CHAOS_SEED").map_or(Ok(seed), |seed| seed.parse())?;
     let only = std::env::var("CHAOS_ROUNDS").ok();
     let mut directory = tempfile::tempdir()?;
@@ -122,7 +131,7 @@ async fn run(seed: u64, combined_count: usize) -> Result<(), BoxError> {
     let mut accounts: BTreeSet<_> = held_transfers().map(|(.., account)| account).collect();
     accounts.extend((0..LOAD_ACCOUNT_COUNT).map(|number| format!("load-{number}")));
     let mut bank = Bank {
-        deployment: Deployment::start(directory.path(), &accounts).await?,
+        deployment: Deployment::start(directory.path(), second, &accounts).await?,
         teller: Teller::new()?,
         violations: Vec::new(),
     };

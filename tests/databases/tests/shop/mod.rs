@@ -13,6 +13,7 @@ use crate::markdown::blocks;
 use crate::tutorial::build;
 
 #[tokio::test]
+#[ignore = "needs MariaDB"]
 async fn launcher_matches_the_transcript_and_stops_on_ctrl_c() {
     // The launcher uses this server, and starts PostgreSQL itself.
     let mysql = crate::start_mysql().unwrap();
@@ -25,6 +26,7 @@ async fn launcher_matches_the_transcript_and_stops_on_ctrl_c() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs MariaDB"]
 async fn shop_adds_up_after_every_process_is_killed() {
     kills::run(
         ShopDeployment::start(false, crate::start_mysql().unwrap()).await,

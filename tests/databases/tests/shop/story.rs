@@ -38,6 +38,7 @@ async fn wait_until_delivered(shop: &ShopDeployment) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs MariaDB"]
 async fn console_explains_a_disconnect_a_failed_call_and_a_crash() {
     let mut shop = ShopDeployment::start(false, crate::start_mysql().unwrap()).await;
     let console =
@@ -138,7 +139,7 @@ async fn console_explains_a_disconnect_a_failed_call_and_a_crash() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "quiet"]
+#[ignore = "quiet, needs MariaDB"]
 async fn start_and_rolling_deployment_log_no_warning() {
     let mut shop = ShopDeployment::start(false, crate::start_mysql().unwrap()).await;
     for instance in shop.instances() {

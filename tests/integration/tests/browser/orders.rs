@@ -32,7 +32,7 @@ async fn operator_finds_a_dead_capture_a_blocker_and_an_order_from_before_a_fail
     .await;
     operator.browser.open(&operator.url).await;
     operator.browser.wait_for_text("The cluster is healthy").await;
-
+    healthy_order(&operator, &shop).await;
     dead_capture(&operator, &shop).await;
     blocked_order(&operator, &shop).await;
 
@@ -50,6 +50,19 @@ async fn operator_finds_a_dead_capture_a_blocker_and_an_order_from_before_a_fail
     operator.browser.save("order-before-failover").await;
     assert_eq!(operator.browser.take_errors().await, [""; 0]);
     operator.browser.close().await;
+}
+
+/// Its screenshot is the README's.
+async fn healthy_order(operator: &Operator, shop: &ShopDeployment) {
+    eventually("the order is placed", async || {
+        (place(shop, "o-17").await < 300).then_some(())
+    })
+    .await;
+    operator.open_order("o-17").await;
+    let is_confirmed = "[...document.querySelectorAll('td')].some((cell) => cell.innerText === 'Done')";
+    operator.browser.wait_for(is_confirmed).await;
+    operator.save_wide_and_narrow("order-healthy").await;
+    operator.browser.open(&operator.url).await;
 }
 
 async fn dead_capture(operator: &Operator, shop: &ShopDeployment) {

@@ -89,5 +89,5 @@ async fn agents_relay_through_kafka() {
         ("TOPICS", "agents"),
         ("PROPERTIES__CLIENT_ID", "billing"),
     ];
-    synod_sdk_tests::relay::check("agents", &[("URL", &url)], &source).await;
+    synod_sdk_tests::relay::check("agents", &[("URL", &url)], &source, None).await;
 }

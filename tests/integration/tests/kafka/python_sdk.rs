@@ -38,6 +38,14 @@ fn python(arguments: &[&str]) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
+/// This binary is built with the agent's feature `full`, under which reqwest needs a provider even for plain HTTP.
+fn http_client() -> reqwest::ClientBuilder {
+    #[allow(deprecated, reason = "the provider that `synod-tls` uses")]
+    let provider = rustls::crypto::ring::default_provider();
+    _ = provider.install_default();
+    reqwest::Client::builder().no_proxy()
+}
+
 async fn serve(routes: axum::Router) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -79,7 +87,7 @@ async fn python_reads_our_events() {
         sender.send((headers.collect(), body)).unwrap();
     };
     let url = serve(axum::Router::new().fallback(receive)).await;
-    HttpSink::with_client(url, reqwest::Client::builder().no_proxy())
+    HttpSink::with_client(url, http_client())
         .unwrap()
         .send(vec![message])
         .await
@@ -122,12 +130,7 @@ async fn we_read_pythons_binary_and_structured_events() {
         let id = format!("{transport} {mode}");
         let (headers, body): Wire = serde_json::from_value(python(&[transport, mode, &id])).unwrap();
         if transport == "http" {
-            let request = reqwest::Client::builder()
-                .no_proxy()
-                .build()
-                .unwrap()
-                .post(&url)
-                .body(body);
+            let request = http_client().build().unwrap().post(&url).body(body);
             let request = headers
                 .iter()
                 .fold(request, |request, (name, value)| request.header(name, value));

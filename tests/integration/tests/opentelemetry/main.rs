@@ -1,5 +1,6 @@
 //! Traces across processes, with the feature `opentelemetry`. `participant/tests/spans.rs` tests the spans without it.
 
+mod agent;
 mod propagation;
 mod receiver;
 mod shop;

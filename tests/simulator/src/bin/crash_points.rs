@@ -73,7 +73,9 @@ fn main() -> ExitCode {
     for (case, text) in &failed {
         let case = serde_json::to_string(case).expect("a case is serializable");
         let commit = commit().unwrap_or_default();
-        println!("{text}\ncargo run --profile test --bin crash_points -- --only '{case}' # commit {commit}");
+        println!(
+            "{text}\ncargo run --profile search --bin crash_points -- --only '{case}' # commit {commit}"
+        );
     }
     ExitCode::from(u8::from(!failed.is_empty()))
 }

@@ -14,7 +14,7 @@
 //! | [`transaction`] | the transaction model: one transaction |
 //! | [`models`] | the explored configurations and their bounds |
 //!
-//! `cargo run --profile test --bin explore` explores them all.
+//! `cargo run --profile search --bin explore` explores them all.
 
 pub mod fingerprint;
 pub mod models;

@@ -6,7 +6,14 @@ from .testing import dev_agent
 
 
 @pytest.fixture(scope="session")
-def synod_agent(synod_database_url: str) -> Iterator[str]:
-    """Run `synod dev` for the database of your fixture `synod_database_url`, and set SYNOD_AGENT."""
-    with dev_agent(synod_database_url) as address:
+def synod_database_url() -> str | None:
+    """Override this to test with your own database. By default, `synod_agent` runs a temporary PostgreSQL server."""
+    return None
+
+
+@pytest.fixture(scope="session")
+def synod_agent(synod_database_url: str | None) -> Iterator[str]:
+    """Run `synod dev` for `synod_database_url`, and set SYNOD_AGENT. For a temporary server, also set DATABASE_URL."""
+    databases = [] if synod_database_url is None else [synod_database_url]
+    with dev_agent(*databases) as address:
         yield address

@@ -3,33 +3,49 @@
 import contextlib
 import os
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from ._errors import SynodError
 
 __all__ = ["dev_agent"]
-
-_PREFIX = "export SYNOD_AGENT="
 
 
 @contextlib.contextmanager
 def dev_agent(*databases: str) -> Iterator[str]:
     """Run `synod dev` on free ports, and set `SYNOD_AGENT`. Each database is a URL, or NAME=URL.
 
-    The binary is `SYNOD_BINARY`, or `synod` in the path. On exit it finishes all branches.
+    Without a database, it also runs a temporary PostgreSQL server, and sets `DATABASE_URL`.
+    The binary is `SYNOD_BINARY`, or `synod` in the path. On exit it finishes all branches, and restores the variables.
     """
     command = [os.environ.get("SYNOD_BINARY", "synod"), "dev", "--ports=0,0,0", "--listen=127.0.0.1:0"]
-    command += [f"--database={database}" for database in databases]
-    previous = os.environ.get("SYNOD_AGENT")
+    command += [f"--database={database}" for database in databases] or ["--postgres"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
-            line = next((line for line in process.stdout or () if line.startswith(_PREFIX)), None)
-            if line is None:
-                raise SynodError("`synod dev` exited; its error is on stderr")
-            os.environ["SYNOD_AGENT"] = line.removeprefix(_PREFIX).strip()
-            yield os.environ["SYNOD_AGENT"]
+            variables = _read_variables(process.stdout or ())
+            with _setting(variables):
+                yield variables["SYNOD_AGENT"]
         finally:
-            os.environ.pop("SYNOD_AGENT", None)
-            if previous is not None:
-                os.environ["SYNOD_AGENT"] = previous
             process.terminate()
+
+
+def _read_variables(lines: Iterable[str]) -> dict[str, str]:
+    variables = {}
+    for line in lines:
+        name, _, value = line.strip().removeprefix("export ").partition("=")
+        if name in ("DATABASE_URL", "SYNOD_AGENT"):
+            variables[name] = value
+        if name == "SYNOD_AGENT":
+            return variables
+    raise SynodError("`synod dev` exited; its error is on stderr")
+
+
+@contextlib.contextmanager
+def _setting(variables: dict[str, str]) -> Iterator[None]:
+    previous = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables:
+            os.environ.pop(name, None)
+        os.environ.update(previous)

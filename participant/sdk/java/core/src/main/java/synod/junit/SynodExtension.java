@@ -16,20 +16,27 @@ import org.junit.jupiter.api.extension.TestInstancePreConstructCallback;
  * <p>Test classes with the same databases share it, as they share a Spring context. After the last, it finishes all branches.
  */
 public final class SynodExtension implements BeforeAllCallback, TestInstancePreConstructCallback {
-    private static final String EXPORT = "export SYNOD_AGENT=";
+    private static final String EXPORT_AGENT = "export SYNOD_AGENT=";
+    private static final String EXPORT_JDBC_URL = "export JDBC_DATABASE_URL=";
 
     private final List<String> command = new ArrayList<>(
             List.of(System.getenv().getOrDefault("SYNOD_BINARY", "synod"), "dev", "--ports=0,0,0", "--listen=127.0.0.1:0"));
 
-    /** Takes each database as {@code postgres://…} or {@code mysql://…}, or as {@code NAME=URL}. */
+    /**
+     * Takes each database as {@code postgres://…} or {@code mysql://…}, or as {@code NAME=URL}. Without one, it also runs a
+     * temporary PostgreSQL server, and sets the system property {@code JDBC_DATABASE_URL}.
+     */
     public SynodExtension(String... databases) {
         for (String database : databases) command.add("--database=" + database);
+        if (databases.length == 0) command.add("--postgres");
     }
 
     @Override
     public void beforeAll(ExtensionContext context) {
         var store = context.getRoot().getStore(ExtensionContext.Namespace.create(SynodExtension.class));
-        System.setProperty("synod.agent", store.computeIfAbsent(command, key -> start(), DevAgent.class).address);
+        DevAgent agent = store.computeIfAbsent(command, key -> start(), DevAgent.class);
+        System.setProperty("synod.agent", agent.address);
+        if (agent.jdbcUrl != null) System.setProperty("JDBC_DATABASE_URL", agent.jdbcUrl);
     }
 
     /** With one instance per class, Spring starts its context before {@code beforeAll}. */
@@ -42,8 +49,10 @@ public final class SynodExtension implements BeforeAllCallback, TestInstancePreC
         try {
             Process process = new ProcessBuilder(command).redirectError(ProcessBuilder.Redirect.INHERIT).start();
             BufferedReader output = process.inputReader();
+            String jdbcUrl = null;
             for (String line; (line = output.readLine()) != null; ) {
-                if (line.startsWith(EXPORT)) return new DevAgent(process, line.substring(EXPORT.length()));
+                if (line.startsWith(EXPORT_JDBC_URL)) jdbcUrl = line.substring(EXPORT_JDBC_URL.length()).replace("'", "");
+                if (line.startsWith(EXPORT_AGENT)) return new DevAgent(process, line.substring(EXPORT_AGENT.length()), jdbcUrl);
             }
             throw new IllegalStateException("`synod dev` exited; its error is on stderr");
         } catch (IOException error) {
@@ -51,7 +60,7 @@ public final class SynodExtension implements BeforeAllCallback, TestInstancePreC
         }
     }
 
-    private record DevAgent(Process process, String address) implements AutoCloseable {
+    private record DevAgent(Process process, String address, String jdbcUrl) implements AutoCloseable {
         @Override
         public void close() {
             // Unlike the process's own method, this leaves its output open.

@@ -1,8 +1,9 @@
 //! The code generated from the `.proto` files is committed, so that building Synod needs no protobuf
-//! compiler. This test regenerates the code and compares it.
+//! compiler. This program regenerates the code and compares it, or with `--update` writes it. `./tests/lint` runs it.
 
 use prost::Message as _;
 use std::path::Path;
+use std::process::ExitCode;
 
 /// The packages that have `.proto` files, with those files. Generated code lives in the package's
 /// `src/generated`.
@@ -31,11 +32,8 @@ const PACKAGES: [(&str, &[&str]); 3] = [
     ("tests/processes", &["proto/bank.proto", "proto/messaging.proto"]),
 ];
 
-/// Environment variable that makes the test write the generated code instead of comparing it.
-const UPDATE: &str = "UPDATE_GENERATED";
-
-#[test]
-fn generated_code_is_up_to_date() {
+fn main() -> ExitCode {
+    let is_update = std::env::args().any(|argument| argument == "--update");
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let made = tempfile::tempdir().expect("a directory");
     let mut outdated = Vec::new();
@@ -65,7 +63,7 @@ fn generated_code_is_up_to_date() {
                 .join("src/generated")
                 .join(made.file_name().expect("the path has a file name"));
             let text = std::fs::read(&made).expect("the generated file is readable");
-            if std::env::var_os(UPDATE).is_some() {
+            if is_update {
                 std::fs::create_dir_all(package.join("src/generated")).expect("created");
                 std::fs::write(&committed, text).expect("written");
             } else if std::fs::read(&committed).ok() != Some(text) {
@@ -73,8 +71,9 @@ fn generated_code_is_up_to_date() {
             }
         }
     }
-    assert!(
-        outdated.is_empty(),
-        "generated code is out of date: {outdated:?}; regenerate it with {UPDATE}=1 cargo test --workspace --test repository generated"
-    );
+    if outdated.is_empty() {
+        return ExitCode::SUCCESS;
+    }
+    eprintln!("The generated code is out of date: {outdated:?}. Run `./tests/lint generated-update`.");
+    ExitCode::FAILURE
 }

@@ -1,5 +1,7 @@
 //! `synod dev`: runs a three-replica cluster and optionally an agent in one process, for development.
 
+mod postgres;
+
 use super::agent::{self, Access, AgentConfig, AgentListener, DatabaseConfig};
 use super::client;
 use super::console;
@@ -8,6 +10,7 @@ use super::metrics::MetricsPort;
 use super::output::announce;
 use super::signals::shut_down_on_signal;
 use super::start;
+use postgres::TemporaryPostgres;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
@@ -25,7 +28,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Debug, clap::Args)]
 pub(super) struct DevArgs {
     /// Directory for the replicas' data. By default, a temporary directory that is removed on exit.
     #[arg(long, value_name = "DIR")]
@@ -39,13 +42,16 @@ pub(super) struct DevArgs {
     )]
     ports: Vec<u16>,
     /// Also run an agent for this `postgres://` or `mysql://` database. Repeat it for several, each as NAME=URL.
-    #[arg(long = "database", value_name = "URL")]
+    #[arg(long = "database", value_name = "URL", group = "agent")]
     databases: Vec<String>,
+    /// Also run a temporary PostgreSQL server, from the installed binaries, and an agent for it. Its data is deleted on exit.
+    #[arg(long, group = "agent", conflicts_with = "data")]
+    postgres: bool,
     /// The agent's socket, or its HOST:PORT, with the token SYNOD_TOKEN or a random one.
     #[arg(
         long,
         value_name = "ADDRESS",
-        requires = "databases",
+        requires = "agent",
         default_value = "127.0.0.1:7404"
     )]
     listen: String,
@@ -103,6 +109,28 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
         listeners.push((replica, listener));
     }
     reject_unknown_files(data)?;
+
+    // A cluster on arbitrary ports leaves the conventional ones to others.
+    let any_port = args.ports.contains(&0).then_some(0);
+    let postgres = match args.postgres {
+        true => match TemporaryPostgres::start(any_port.unwrap_or(postgres::DEFAULT_PORT)).await {
+            // Ctrl-C also interrupts the programs that set the server up.
+            _ if stop.is_cancelled() => return Ok(ExitKind::Success),
+            started => Some(started?),
+        },
+        false => None,
+    };
+    let mut agent_settings = DevAgentSettings {
+        databases: args.databases.clone(),
+        listen: args.listen.clone(),
+        exports: String::new(),
+    };
+    if let Some(TemporaryPostgres { url, jdbc_url, .. }) = &postgres {
+        agent_settings.databases.push(url.clone());
+        agent_settings.exports =
+            format!("export DATABASE_URL={url}\nexport JDBC_DATABASE_URL='{jdbc_url}'\n");
+    }
+
     let cluster = "dev"
         .parse()
         .map_err(|error| CliError::new(ExitKind::Configuration, format!("{error}")))?;
@@ -113,7 +141,7 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
         let directory = data.join(directory_name(replica));
         let mut settings = ReplicaSettings::new(Clone::clone(&cluster), replica, peers.clone(), directory);
         settings.cluster_id =
-            (args.data.is_none() && !args.databases.is_empty()).then_some(TEMPORARY_CLUSTER_ID);
+            (args.data.is_none() && !agent_settings.databases.is_empty()).then_some(TEMPORARY_CLUSTER_ID);
         let metrics = open_metrics_port(*port, &settings, &shutdown).await?;
         metrics_addresses.push(metrics.address);
         threads.push(spawn(
@@ -127,8 +155,6 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
     drop(events);
     let addresses: Vec<_> = peers.into_values().collect();
 
-    // A cluster on arbitrary ports leaves the conventional one to others.
-    let console_port = args.ports.contains(&0).then_some(0);
     let mut unopened_count = addresses.len();
     let (mut result, mut agent) = (Ok(ExitKind::Success), None);
     while let Some(event) = received.recv().await {
@@ -140,11 +166,11 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
                     announce(format!("metrics {}\n", metrics_addresses.join(",")));
                     tokio::spawn(announce_leader_and_serve_console(
                         addresses.clone(),
-                        console_port,
-                        args.databases.clone(),
+                        any_port,
+                        agent_settings.databases.clone(),
                     ));
                     let (running, shutdown) = (
-                        run_agent(args.clone(), addresses.clone(), stop.clone()),
+                        run_agent(agent_settings.clone(), addresses.clone(), stop.clone()),
                         shutdown.clone(),
                     );
                     agent = Some(tokio::spawn(async move {
@@ -172,13 +198,22 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
     }
 }
 
+#[derive(Clone)]
+struct DevAgentSettings {
+    /// Each is a URL, or NAME=URL.
+    databases: Vec<String>,
+    listen: String,
+    /// Lines to print before that of `SYNOD_AGENT`, which the SDKs' test helpers wait for.
+    exports: String,
+}
+
 /// Runs the agent, if there is a database, until `stop` is cancelled.
 async fn run_agent(
-    args: DevArgs,
+    settings: DevAgentSettings,
     endpoints: Vec<String>,
     stop: CancellationToken,
 ) -> Result<ExitKind, CliError> {
-    if args.databases.is_empty() {
+    if settings.databases.is_empty() {
         stop.cancelled().await;
         return Ok(ExitKind::Success);
     }
@@ -186,7 +221,7 @@ async fn run_agent(
         endpoints,
         ..AgentConfig::default()
     };
-    for database in args.databases {
+    for database in settings.databases {
         match split_name(&database) {
             (Some(name), url) => {
                 let url = url.to_owned();
@@ -207,11 +242,8 @@ async fn run_agent(
             (None, _) => config.database_url = Some(database),
         }
     }
-    let token = std::env::var("SYNOD_TOKEN").unwrap_or_else(|_| {
-        let random = || getrandom::u64().expect("the operating system provides random bytes");
-        format!("{:016x}{:016x}", random(), random())
-    });
-    let listener = AgentListener::bind(&args.listen, Some(Access::Development(token.clone()))).await?;
+    let token = std::env::var("SYNOD_TOKEN").unwrap_or_else(|_| random_secret());
+    let listener = AgentListener::bind(&settings.listen, Some(Access::Development(token.clone()))).await?;
     if !["unix:", "tcp://127.", "tcp://[::1]"]
         .iter()
         .any(|local| listener.url.starts_with(local))
@@ -227,10 +259,16 @@ async fn run_agent(
         config,
         None,
         Some(listener),
-        &format!("export SYNOD_AGENT={url}"),
+        &format!("{}export SYNOD_AGENT={url}", settings.exports),
         stop,
     )
     .await
+}
+
+/// Returns 128 random bits in hexadecimal.
+fn random_secret() -> String {
+    let random = || getrandom::u64().expect("the operating system provides random bytes");
+    format!("{:016x}{:016x}", random(), random())
 }
 
 async fn wait_for_leader(addresses: &[String]) {

@@ -1,0 +1,52 @@
+//! `synod dev --postgres`: a temporary PostgreSQL server that can prepare transactions.
+
+use super::random_secret;
+use crate::exit::{CliError, ExitKind};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use synod_conformance::PrivateServer;
+use tokio::net::TcpSocket;
+
+/// The conventional port, after that of the agent.
+pub(super) const DEFAULT_PORT: u16 = 7405;
+
+const DATABASE: &str = "app";
+
+/// A server with one empty database. It is stopped and its data is deleted when this is dropped, or when the process
+/// ends in any other way.
+pub(super) struct TemporaryPostgres {
+    pub(super) url: String,
+    pub(super) jdbc_url: String,
+    _server: PrivateServer,
+}
+
+impl TemporaryPostgres {
+    /// Starts the server on 127.0.0.1, at `port` if that is free, and otherwise at any free port.
+    pub(super) async fn start(port: u16) -> Result<Self, CliError> {
+        let started = tokio::task::spawn_blocking(move || Self::start_blocking(port)).await;
+        started.map_err(io::Error::other).flatten().map_err(|error| {
+            let message = format!("cannot start a temporary PostgreSQL server: {error}");
+            CliError::new(ExitKind::Configuration, message)
+        })
+    }
+
+    fn start_blocking(port: u16) -> io::Result<Self> {
+        let reservation = reserve(port).or_else(|_| reserve(0))?;
+        let (address, password) = (reservation.local_addr()?, random_secret());
+        let server = PrivateServer::postgres_with_password(address, &password)?;
+        Ok(Self {
+            url: server.create_database(DATABASE)?,
+            jdbc_url: format!("jdbc:postgresql://{address}/{DATABASE}?user=postgres&password={password}"),
+            _server: server,
+        })
+    }
+}
+
+/// Binds a port without listening on it. PostgreSQL can still listen there, because it too sets `SO_REUSEADDR`, but the
+/// kernel assigns the port to no other socket in the meantime.
+fn reserve(port: u16) -> io::Result<TcpSocket> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))?;
+    Ok(socket)
+}

@@ -1,0 +1,86 @@
+package synod_test
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"fmt"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"synod"
+	"synod/synodtest"
+)
+
+func TestAgentMustProveThatItKnowsTheToken(t *testing.T) {
+	impostor, err := net.Listen("tcp", "127.0.0.1:0")
+	check(t, err)
+	defer impostor.Close()
+	go func() {
+		conn, err := impostor.Accept()
+		if err != nil {
+			return
+		}
+		defer conn.Close()
+		for requests := bufio.NewScanner(conn); requests.Scan(); {
+			fmt.Fprintln(conn, "{}")
+		}
+	}()
+	expectFailure(t, synod.Config{Agent: "tcp://token@" + impostor.Addr().String()}, "does not know the token")
+}
+
+func TestTLSAdmitsOnlyTheAgentsOwnIdentity(t *testing.T) {
+	directory := t.TempDir()
+	command := func(arguments string) *exec.Cmd {
+		binary := exec.Command(cmp.Or(os.Getenv("SYNOD_BINARY"), "synod"), strings.Fields(arguments)...)
+		binary.Dir = directory
+		return binary
+	}
+	for _, arguments := range []string{"init shop", "issue service orders --host 127.0.0.1", "issue service other"} {
+		check(t, command("cert "+arguments).Run())
+	}
+	_, databaseURL := synodtest.StartPostgres(t)
+	agent := command("agent --listen=127.0.0.1:0 --tls-dir=certs/service/orders --database=" + databaseURL)
+	output, err := agent.StdoutPipe()
+	check(t, err)
+	check(t, agent.Start())
+	defer agent.Wait()
+	defer agent.Process.Kill()
+	var address string
+	_, err = fmt.Fscanf(output, "listening %s", &address)
+	check(t, err)
+
+	for identity, message := range map[string]string{"orders": "has no coordinator", "other": "check SYNOD_AGENT"} {
+		files := filepath.Join(directory, "certs/service", identity)
+		certificate, err := tls.LoadX509KeyPair(files+"/tls.crt", files+"/tls.key")
+		check(t, err)
+		ca, err := os.ReadFile(files + "/ca.crt")
+		check(t, err)
+		settings := &tls.Config{Certificates: []tls.Certificate{certificate}, RootCAs: x509.NewCertPool()}
+		settings.RootCAs.AppendCertsFromPEM(ca)
+		expectFailure(t, synod.Config{Agent: address, TLS: settings}, message)
+	}
+}
+
+func expectFailure(t *testing.T, config synod.Config, message string) {
+	t.Helper()
+	client := synod.New(config)
+	defer client.Close()
+	err := client.TransactWith(t.Context(), synod.Options{MaxAttempts: 1}, func(context.Context) error { return nil })
+	if err == nil || !strings.Contains(err.Error(), message) {
+		t.Errorf("got %v; want an error with %q", err, message)
+	}
+}
+
+func check(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}

@@ -1,0 +1,99 @@
+package rules;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+
+import java.io.BufferedReader;
+import java.io.IOException;
+import java.io.InputStreamReader;
+import java.net.InetAddress;
+import java.net.ServerSocket;
+import java.net.Socket;
+import java.nio.file.Path;
+import java.sql.DriverManager;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.Executors;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.extension.RegisterExtension;
+import org.junit.jupiter.api.io.TempDir;
+import org.springframework.boot.autoconfigure.AutoConfigurations;
+import org.springframework.boot.autoconfigure.ssl.SslAutoConfiguration;
+import org.springframework.boot.test.context.runner.ApplicationContextRunner;
+import org.springframework.boot.transaction.autoconfigure.TransactionAutoConfiguration;
+import synod.Synod;
+import synod.TransactionOptions;
+import synod.junit.SynodExtension;
+import synod.spring.SynodAutoConfiguration;
+
+/** The connection to the agent. */
+class AgentTest {
+    @RegisterExtension static SynodExtension synod = new SynodExtension();
+
+    @Test
+    void extensionWithoutADatabaseRunsATemporaryOne() throws Exception {
+        try (var connection = DriverManager.getConnection(System.getProperty("JDBC_DATABASE_URL"))) {
+            connection.createStatement().execute("SELECT FROM synod.synod_resource");
+        }
+    }
+
+    @Test
+    void agentMustProveThatItKnowsTheToken() throws IOException {
+        var thread = Executors.newSingleThreadExecutor();
+        try (var impostor = new ServerSocket(0, 1, InetAddress.getByName("127.0.0.1"))) {
+            thread.submit(() -> {
+                try (Socket socket = impostor.accept()) {
+                    var requests = new BufferedReader(new InputStreamReader(socket.getInputStream(), UTF_8));
+                    while (requests.readLine() != null) {
+                        socket.getOutputStream().write("{\"nonce\": \"0\", \"proof\": \"0\"}\n".getBytes(UTF_8));
+                    }
+                }
+                return null;
+            });
+            Synod client = Synod.builder().agent("tcp://token@127.0.0.1:" + impostor.getLocalPort()).build();
+            assertFails(client, "does not know the token");
+        } finally {
+            thread.shutdown();
+        }
+    }
+
+    @Test
+    void tlsAdmitsOnlyTheAgentsOwnIdentity(@TempDir Path directory) throws Exception {
+        for (String arguments : List.of("init shop", "issue service orders --host 127.0.0.1", "issue service other")) {
+            assertThat(start(directory, "cert " + arguments).waitFor()).isZero();
+        }
+        String database = Databases.create("POSTGRES", "tls");
+        Process agent = start(directory, "agent --listen=127.0.0.1:0 --tls-dir=certs/service/orders --database=" + database);
+        try {
+            String address = agent.inputReader().readLine().split(" ")[1];
+            Map.of("orders", "has no coordinator", "other", "cannot reach the agent").forEach((identity, message) -> {
+                String files = "file:" + directory.resolve("certs/service").resolve(identity);
+                new ApplicationContextRunner()
+                        .withConfiguration(AutoConfigurations.of(
+                                SynodAutoConfiguration.class, SslAutoConfiguration.class, TransactionAutoConfiguration.class))
+                        .withPropertyValues(
+                                "synod.agent=" + address,
+                                "synod.ssl-bundle=agent",
+                                "spring.ssl.bundle.pem.agent.keystore.certificate=" + files + "/tls.crt",
+                                "spring.ssl.bundle.pem.agent.keystore.private-key=" + files + "/tls.key",
+                                "spring.ssl.bundle.pem.agent.truststore.certificate=" + files + "/ca.crt")
+                        .run(context -> assertFails(context.getBean(Synod.class), message));
+            });
+        } finally {
+            agent.destroy();
+        }
+    }
+
+    private static void assertFails(Synod client, String message) {
+        TransactionOptions once = TransactionOptions.DEFAULTS.withMaxAttempts(1);
+        assertThatThrownBy(() -> client.transaction(once, () -> null)).hasStackTraceContaining(message);
+    }
+
+    private static Process start(Path directory, String arguments) throws IOException {
+        List<String> command = new ArrayList<>(List.of(System.getenv("SYNOD_BINARY")));
+        command.addAll(List.of(arguments.split(" ")));
+        return new ProcessBuilder(command).directory(directory.toFile()).redirectError(ProcessBuilder.Redirect.DISCARD).start();
+    }
+}

@@ -1,0 +1,116 @@
+//! The agent of `synod dev`, and its temporary PostgreSQL server.
+
+use std::collections::BTreeMap;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use serde_json::json;
+use synod_conformance::PrivateServer;
+use synod_processes::eventually;
+use synod_processes::process::{self, ChildProcess, Signal, binary, command, command_in_path};
+use synod_sdk_tests::sql::Sql;
+use synod_sdk_tests::wire::Wire;
+use tokio::net::TcpStream;
+
+/// The second cluster has new data, and must still be able to use the database.
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn dev_agent_serves_the_same_database_twice() {
+    let (server, directory) = (PrivateServer::postgres().unwrap(), tempfile::tempdir().unwrap());
+    let (url, socket) = (
+        server.create_database("shop").unwrap(),
+        directory.path().join("socket"),
+    );
+    for _ in 0..2 {
+        let mut dev = command("synod");
+        dev.args(["dev", "--ports=0,0,0", "--database", &url, "--listen"])
+            .arg(&socket);
+        let mut dev = ChildProcess::start("dev", dev, directory.path());
+        while dev.line("").await != format!("export SYNOD_AGENT=unix://{}", socket.display()) {}
+        eventually("a branch begins", async || {
+            let mut wire = Wire::connect(&socket).await.unwrap();
+            wire.request(&json!({ "op": "begin" })).await.unwrap();
+            wire.request(&json!({ "op": "branch" }))
+                .await
+                .unwrap()
+                .get("end")
+                .map(drop)
+        })
+        .await;
+        assert_eq!(dev.terminate().await, Some(0));
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn temporary_postgres_can_prepare_needs_its_password_and_leaves_nothing_behind() {
+    let (logs, temporary) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    // Under root, the server runs as another user.
+    fs::set_permissions(&temporary, Permissions::from_mode(0o1777)).unwrap();
+    for (signal, exit_code) in [(Signal::TERM, Some(0)), (Signal::KILL, None)] {
+        let mut dev = command_in_path("sh");
+        dev.args([
+            "-c",
+            "umask 077; exec $0 dev --postgres --ports=0,0,0 --listen=127.0.0.1:0",
+        ])
+        .arg(binary("synod"))
+        .env("TMPDIR", temporary.path())
+        .envs(["PGDATA", "PGDATABASE", "PGPASSWORD", "PGSERVICE"].map(|name| (name, "other")));
+        let mut dev = ChildProcess::start("dev", dev, logs.path());
+        let exports = read_exports(&mut dev).await;
+        let url = &exports["DATABASE_URL"];
+        let prepare = "BEGIN; CREATE TABLE orders (); PREPARE TRANSACTION 'a'";
+        Sql::connect(url).await.unwrap().run(prepare).await.unwrap();
+
+        let parsed = reqwest::Url::parse(url).unwrap();
+        let password = parsed.password().unwrap();
+        let address = format!("127.0.0.1:{}", parsed.port().unwrap());
+        assert_eq!(
+            exports["JDBC_DATABASE_URL"],
+            format!("'jdbc:postgresql://{address}/app?user=postgres&password={password}'")
+        );
+        let rejection = Sql::connect(&url.replace(password, "wrong")).await.unwrap_err();
+        assert!(rejection.to_string().contains("password"), "{rejection}");
+
+        dev.signal(signal);
+        assert_eq!(dev.wait().await, exit_code);
+        eventually("the server and its data are gone", async || {
+            let is_stopped = TcpStream::connect(&address).await.is_err();
+            (is_stopped && !has_server_directory(temporary.path())).then_some(())
+        })
+        .await;
+    }
+}
+
+/// A `postgres` in `PATH` hides Debian's, and this one has no `initdb` beside it.
+#[tokio::test]
+async fn missing_postgres_program_is_reported_with_its_package() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("postgres"), "").unwrap();
+    let mut dev = command("synod");
+    dev.args(["dev", "--postgres", "--ports=0,0,0"])
+        .env("PATH", directory.path());
+    let output = process::run(dev).await;
+    let expected = "synod: cannot start a temporary PostgreSQL server: `initdb` is not installed; put its directory in \
+                    PATH, or on Debian and Ubuntu run `apt-get install postgresql`\n";
+    assert_eq!(String::from_utf8_lossy(&output.stderr), expected);
+    assert_eq!(output.status.code(), Some(3));
+}
+
+fn has_server_directory(parent: &Path) -> bool {
+    let mut entries = fs::read_dir(parent).unwrap().flatten();
+    entries.any(|entry| entry.file_name().to_string_lossy().starts_with("synod-"))
+}
+
+/// Returns the variables that `synod dev` prints, up to `SYNOD_AGENT`.
+async fn read_exports(dev: &mut ChildProcess) -> BTreeMap<String, String> {
+    let mut exports = BTreeMap::new();
+    while !exports.contains_key("SYNOD_AGENT") {
+        let line = dev.line("").await;
+        if let Some((name, value)) = line.strip_prefix("export ").and_then(|rest| rest.split_once('=')) {
+            exports.insert(name.to_owned(), value.to_owned());
+        }
+    }
+    exports
+}
