@@ -1,0 +1,45 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  long:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+        with:
+          cache: long
+      - run: ./tests/run --long
+      - name: Keep the plans of failed simulations
+        if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: plans
+          path: target/sim
+          if-no-files-found: ignore
+
+  # Otherwise these would first run for a release.
+  artifacts:
+    strategy:
+      fail-fast: false
+      matrix:
+        command:
+          - .ci/release packages
+          - sudo apt-get update -q && sudo apt-get install -y -q musl-tools && rustup target add x86_64-unknown-linux-musl && .ci/release binary
+          - docker build --file coordinator/deploy/Dockerfile --tag synod . && docker run synod --version
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+        with:
+          cache: release
+      - run: ${{ matrix.command }}
