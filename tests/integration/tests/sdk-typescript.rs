@@ -52,7 +52,7 @@ async fn lints_and_own_tests_pass() {
     std::fs::write(installed("adapter/tutorial.ts"), &files(README)["shop.mts"]).unwrap();
     let mut checks = shell(
         &installed("sdk"),
-        "npm run lint; npm test; cd ../adapter; ../sdk/node_modules/.bin/tsc; node --test",
+        "npm run lint; env -u DATABASE_URL npm test; cd ../adapter; ../sdk/node_modules/.bin/tsc; node --test",
     );
     checks
         .env("DATABASE_URL", server.create_database("own").unwrap())

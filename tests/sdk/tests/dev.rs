@@ -56,6 +56,7 @@ async fn temporary_postgres_can_prepare_needs_its_password_and_leaves_nothing_be
         ])
         .arg(binary("synod"))
         .env("TMPDIR", temporary.path())
+        .env("PGSSLMODE", "require")
         .envs(["PGDATA", "PGDATABASE", "PGPASSWORD", "PGSERVICE"].map(|name| (name, "other")));
         let mut dev = ChildProcess::start("dev", dev, logs.path());
         let exports = read_exports(&mut dev).await;
@@ -87,7 +88,9 @@ async fn temporary_postgres_can_prepare_needs_its_password_and_leaves_nothing_be
 #[tokio::test]
 async fn missing_postgres_program_is_reported_with_its_package() {
     let directory = tempfile::tempdir().unwrap();
-    fs::write(directory.path().join("postgres"), "").unwrap();
+    let postgres = directory.path().join("postgres");
+    fs::write(&postgres, "").unwrap();
+    fs::set_permissions(postgres, Permissions::from_mode(0o755)).unwrap();
     let mut dev = command("synod");
     dev.args(["dev", "--postgres", "--ports=0,0,0"])
         .env("PATH", directory.path());

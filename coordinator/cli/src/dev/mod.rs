@@ -17,6 +17,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::thread;
 use synod::grpc::LeaderClient;
+use synod_console::text::shell_word;
 use synod_console::{Console, ConsoleListener};
 use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::data_dir::{DataDirError, LOST_AND_FOUND};
@@ -57,6 +58,9 @@ pub(super) struct DevArgs {
     listen: String,
 }
 
+/// The default of `--ports`.
+const DEFAULT_PORTS: [u16; 3] = [7401, 7402, 7403];
+
 /// The id of every cluster that runs an agent on temporary data, so that the next one can use the same databases.
 const TEMPORARY_CLUSTER_ID: ClusterId = ClusterId([0xde; 16]);
 
@@ -87,8 +91,9 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
         Some(data) => data.as_path(),
         None => {
             temporary = tempfile::tempdir().map_err(|error| {
-                let message =
-                    format!("cannot create a temporary directory: {error}; specify one with --data");
+                let message = format!(
+                    "cannot create a temporary directory: {error}; set TMPDIR to a writable directory"
+                );
                 CliError::new(ExitKind::Configuration, message)
             })?;
             temporary.path()
@@ -110,10 +115,14 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
     }
     reject_unknown_files(data)?;
 
-    // A cluster on arbitrary ports leaves the conventional ones to others.
-    let any_port = args.ports.contains(&0).then_some(0);
+    // Only one cluster at a time can have the default ports, so no other one competes for PostgreSQL's.
+    let postgres_port = if args.ports == DEFAULT_PORTS {
+        postgres::DEFAULT_PORT
+    } else {
+        0
+    };
     let postgres = match args.postgres {
-        true => match TemporaryPostgres::start(any_port.unwrap_or(postgres::DEFAULT_PORT)).await {
+        true => match TemporaryPostgres::start(postgres_port).await {
             // Ctrl-C also interrupts the programs that set the server up.
             _ if stop.is_cancelled() => return Ok(ExitKind::Success),
             started => Some(started?),
@@ -126,7 +135,8 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
         exports: String::new(),
     };
     if let Some(TemporaryPostgres { url, jdbc_url, .. }) = &postgres {
-        agent_settings.databases.push(url.clone());
+        // Overrides a PGSSLMODE that is meant for another server.
+        agent_settings.databases.push(format!("{url}?sslmode=disable"));
         agent_settings.exports =
             format!("export DATABASE_URL={url}\nexport JDBC_DATABASE_URL='{jdbc_url}'\n");
     }
@@ -155,6 +165,8 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
     drop(events);
     let addresses: Vec<_> = peers.into_values().collect();
 
+    // A cluster on arbitrary ports leaves the conventional one to others.
+    let console_port = args.ports.contains(&0).then_some(0);
     let mut unopened_count = addresses.len();
     let (mut result, mut agent) = (Ok(ExitKind::Success), None);
     while let Some(event) = received.recv().await {
@@ -166,7 +178,7 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
                     announce(format!("metrics {}\n", metrics_addresses.join(",")));
                     tokio::spawn(announce_leader_and_serve_console(
                         addresses.clone(),
-                        any_port,
+                        console_port,
                         agent_settings.databases.clone(),
                     ));
                     let (running, shutdown) = (
@@ -259,7 +271,7 @@ async fn run_agent(
         config,
         None,
         Some(listener),
-        &format!("{}export SYNOD_AGENT={url}", settings.exports),
+        &format!("{}export SYNOD_AGENT={}", settings.exports, shell_word(&url)),
         stop,
     )
     .await

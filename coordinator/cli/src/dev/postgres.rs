@@ -13,7 +13,7 @@ pub(super) const DEFAULT_PORT: u16 = 7405;
 const DATABASE: &str = "app";
 
 /// A server with one empty database. It is stopped and its data is deleted when this is dropped, or when the process
-/// ends in any other way.
+/// is killed. Only a kill during its setup leaves files behind.
 pub(super) struct TemporaryPostgres {
     pub(super) url: String,
     pub(super) jdbc_url: String,
@@ -31,11 +31,16 @@ impl TemporaryPostgres {
     }
 
     fn start_blocking(port: u16) -> io::Result<Self> {
-        let reservation = reserve(port).or_else(|_| reserve(0))?;
+        let reservation = reserve(port).or_else(|error| {
+            tracing::warn!(%error, "cannot listen on port {port}; PostgreSQL uses another one");
+            reserve(0)
+        })?;
         let (address, password) = (reservation.local_addr()?, random_secret());
         let server = PrivateServer::postgres_with_password(address, &password)?;
+        server.create_database(DATABASE)?;
         Ok(Self {
-            url: server.create_database(DATABASE)?,
+            // SQLAlchemy accepts only this spelling of the scheme.
+            url: format!("postgresql://postgres:{password}@{address}/{DATABASE}"),
             jdbc_url: format!("jdbc:postgresql://{address}/{DATABASE}?user=postgres&password={password}"),
             _server: server,
         })
@@ -43,7 +48,7 @@ impl TemporaryPostgres {
 }
 
 /// Binds a port without listening on it. PostgreSQL can still listen there, because it too sets `SO_REUSEADDR`, but the
-/// kernel assigns the port to no other socket in the meantime.
+/// kernel picks the port for no other socket in the meantime.
 fn reserve(port: u16) -> io::Result<TcpSocket> {
     let socket = TcpSocket::new_v4()?;
     socket.set_reuseaddr(true)?;

@@ -7,11 +7,10 @@ use std::collections::BTreeMap;
 use std::env;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Permissions};
-use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Seek, Write};
 use std::iter::once;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, fchown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -345,8 +344,7 @@ impl PrivateServer {
     /// Returns an error containing the server's log if it fails to start.
     pub fn start_with(&self, settings: &[(&str, &str)]) -> io::Result<()> {
         self.kill()?;
-        let log_path = self.environment.directory.path().join("log");
-        let log = File::create(&log_path)?;
+        let mut log = self.environment.create_file("log")?;
         let mut command = self.environment.command("sh");
         command
             .args(["-c", LAUNCH_SCRIPT, "sh"])
@@ -358,8 +356,9 @@ impl PrivateServer {
         let process = command
             .stdin(Stdio::piped())
             .stdout(log.try_clone()?)
-            .stderr(log)
-            .spawn()?;
+            .stderr(log.try_clone()?)
+            .spawn()
+            .map_err(|error| cannot_run(&command, &error))?;
         *self.process.lock().unwrap_or_else(PoisonError::into_inner) = Some(process);
 
         let since = Instant::now();
@@ -367,7 +366,8 @@ impl PrivateServer {
         while let Err(error) = TcpStream::connect(self.address).and_then(|_| self.sql("SELECT 1", None)) {
             if self.has_exited()? || since.elapsed() > START_TIMEOUT {
                 self.kill()?;
-                let log = fs::read_to_string(&log_path)?;
+                log.rewind()?;
+                let log = io::read_to_string(log)?;
                 let program = &self.server[0];
                 return Err(io::Error::other(format!(
                     "{program} failed to start: {error}\n{log}"
@@ -444,7 +444,11 @@ impl ServerEnvironment {
         let account = account.filter(|_| is_root);
         let account = account.and_then(|account| ids_of(account).or_else(|| ids_of("nobody")));
         if let Some((user, group)) = account {
-            chown(&directory, Some(user), Some(group))?;
+            chown(&directory, Some(user), Some(group)).map_err(|error| {
+                let message =
+                    format!("the server does not run as root, and cannot run as user {user}: {error}");
+                io::Error::new(error.kind(), message)
+            })?;
         }
         Ok(Self {
             directory,
@@ -453,14 +457,22 @@ impl ServerEnvironment {
         })
     }
 
-    /// Creates a file that the server's account can read, whatever the umask, and returns its path.
-    fn write_file(&self, name: &str, contents: &str) -> io::Result<PathBuf> {
+    /// Creates or replaces a file that belongs to the server's account. That account may have put a link in its place,
+    /// which root must not follow.
+    fn create_file(&self, name: &str) -> io::Result<File> {
         let path = self.directory.path().join(name);
-        fs::write(&path, contents)?;
+        let _is_new = fs::remove_file(&path);
+        let file = File::create_new(path)?;
         if let Some((user, group)) = self.account {
-            chown(&path, Some(user), Some(group))?;
+            fchown(&file, Some(user), Some(group))?;
         }
-        Ok(path)
+        Ok(file)
+    }
+
+    /// Returns the path of the new file.
+    fn write_file(&self, name: &str, contents: &str) -> io::Result<PathBuf> {
+        self.create_file(name)?.write_all(contents.as_bytes())?;
+        Ok(self.directory.path().join(name))
     }
 
     fn data(&self) -> String {
@@ -490,12 +502,8 @@ impl ServerEnvironment {
     /// Makes a copy of a PostgreSQL data directory a server of its own. The identifier is the first field of `pg_control`,
     /// and `pg_resetwal` brings that file's checksum and the write-ahead log into line with it.
     fn renew_system_identifier(&self, pg_resetwal: &Path) -> io::Result<()> {
-        let identifier = RandomState::new().hash_one(self.directory.path()) >> 1;
-        let control = Path::new(&self.data()).join("global/pg_control");
-        File::options()
-            .write(true)
-            .open(control)?
-            .write_all(&identifier.to_ne_bytes())?;
+        let overwrite = "if=/dev/urandom of=data/global/pg_control bs=8 count=1 conv=notrunc";
+        run(self.command("dd").args(overwrite.split(' ')))?;
         run(self
             .command(pg_resetwal)
             .args(["--force", "--pgdata", &self.data()]))
@@ -547,7 +555,9 @@ fn find_binary(
     packages: &str,
 ) -> io::Result<PathBuf> {
     let mut files = directories.into_iter().map(|directory| directory.join(program));
-    files.find(|file| file.is_file()).ok_or_else(|| {
+    let is_program =
+        |file: &PathBuf| fs::metadata(file).is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0);
+    files.find(is_program).ok_or_else(|| {
         let missing = format!(
             "`{program}` is not installed; put its directory in PATH, or on Debian and Ubuntu run \
              `apt-get install {packages}`"
@@ -574,16 +584,7 @@ fn free_address() -> io::Result<SocketAddr> {
 
 /// Runs a command to completion and returns its standard output.
 fn run(command: &mut Command) -> io::Result<String> {
-    let output = command.output().map_err(|error| {
-        let advice = match error.kind() {
-            io::ErrorKind::PermissionDenied => {
-                "; under root, a server runs as another user, who needs access to this program and to TMPDIR"
-            }
-            _ => "",
-        };
-        let program = command.get_program().display();
-        io::Error::new(error.kind(), format!("cannot run {program}: {error}{advice}"))
-    })?;
+    let output = command.output().map_err(|error| cannot_run(command, &error))?;
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
     if output.status.success() {
         return Ok(printed);
@@ -591,4 +592,15 @@ fn run(command: &mut Command) -> io::Result<String> {
     let program = command.get_program().display();
     let errors = String::from_utf8_lossy(&output.stderr);
     Err(io::Error::other(format!("{program} failed: {printed}{errors}")))
+}
+
+fn cannot_run(command: &Command, error: &io::Error) -> io::Error {
+    let advice = match error.kind() {
+        io::ErrorKind::PermissionDenied => {
+            "; under root, a server runs as another user, who needs access to this program and to TMPDIR"
+        }
+        _ => "",
+    };
+    let program = command.get_program().display();
+    io::Error::new(error.kind(), format!("cannot run {program}: {error}{advice}"))
 }

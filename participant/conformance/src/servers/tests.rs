@@ -1,9 +1,10 @@
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
-use super::PrivateServer;
+use super::{PrivateServer, ServerEnvironment};
 
 /// Returns the processes whose working directory is under `directory`.
 fn processes_in(directory: &Path) -> Vec<PathBuf> {
@@ -89,6 +90,15 @@ fn postgres_servers_have_different_system_identifiers() {
         server.sql(select, None).expect("readable")
     });
     assert_ne!(first, second);
+}
+
+#[test]
+fn link_in_the_directory_of_a_server_is_replaced_and_not_followed() {
+    let environment = ServerEnvironment::new(None).expect("a directory");
+    let other = environment.write_file("other", "unchanged").expect("written");
+    symlink(&other, other.with_file_name("log")).expect("linked");
+    environment.write_file("log", "output").expect("written");
+    assert_eq!(fs::read_to_string(other).expect("readable"), "unchanged");
 }
 
 #[test]

@@ -61,9 +61,12 @@ def test_tls_admits_only_the_agents_own_identity(empty_database_url, tmp_path, m
 
 def test_dev_agent_without_a_database_runs_a_temporary_one(monkeypatch):
     monkeypatch.setenv("DATABASE_URL", "the user's own")
+    with pytest.raises(synod.UsageError, match="DATABASE_URL is set"), dev_agent():
+        pass
+    monkeypatch.delenv("DATABASE_URL")
     with dev_agent(), ConnectionPool(os.environ["DATABASE_URL"]) as pool, synod.Client().transaction():
         connection(pool).execute("CREATE TABLE orders ()")
-    assert os.environ["DATABASE_URL"] == "the user's own"
+    assert "DATABASE_URL" not in os.environ
 
 
 def test_nested_failure_prevents_the_commit(synod_agent):

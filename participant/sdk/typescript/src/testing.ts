@@ -3,7 +3,7 @@
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { createInterface } from 'node:readline';
-import { SynodError } from './errors.ts';
+import { SynodError, UsageError } from './errors.ts';
 
 export interface DevAgent extends AsyncDisposable {
   readonly address: string;
@@ -13,13 +13,23 @@ export interface DevAgent extends AsyncDisposable {
 
 /**
  * Runs `synod dev` on free ports, and sets `SYNOD_AGENT`. Each database is a URL, or NAME=URL. Without one, it also
- * runs a temporary PostgreSQL server, and sets `DATABASE_URL`. The binary is `SYNOD_BINARY`, or `synod` in the path.
+ * runs a temporary PostgreSQL server, and sets `DATABASE_URL` until it stops; that variable must be unset. The binary is
+ * `SYNOD_BINARY`, or `synod` in the path.
  */
 export async function startDevAgent(...databases: string[]): Promise<DevAgent> {
-  const databaseArgs = databases.length > 0 ? databases.map((url) => `--database=${url}`) : ['--postgres'];
+  const isTemporary = databases.length === 0;
+  if (isTemporary && process.env.DATABASE_URL !== undefined) {
+    throw new UsageError(
+      'DATABASE_URL is set, so code that has already read it would use that database instead of the temporary one; ' +
+        'unset it, or name the database for the tests',
+    );
+  }
+  const databaseArgs = isTemporary ? ['--postgres'] : databases.map((url) => `--database=${url}`);
   const args = ['dev', '--ports=0,0,0', '--listen=127.0.0.1:0', ...databaseArgs];
   const child = spawn(process.env.SYNOD_BINARY ?? 'synod', args, { stdio: ['ignore', 'pipe', 'inherit'] });
-  await once(child, 'spawn');
+  await once(child, 'spawn').catch((error) => {
+    throw new SynodError(`cannot run \`synod dev\`; install it, or set SYNOD_BINARY to its path (${error})`);
+  });
   const exited = once(child, 'exit');
   const kill = () => child.kill();
   process.once('exit', kill);
@@ -32,6 +42,7 @@ export async function startDevAgent(...databases: string[]): Promise<DevAgent> {
     process.env.SYNOD_AGENT = address;
     const stop = async () => {
       process.off('exit', kill);
+      if (isTemporary) delete process.env.DATABASE_URL;
       kill();
       await exited;
     };

@@ -23,6 +23,10 @@ after(() => Promise.all([pool.end(), agent.stop()]));
 const has = async (n: number) => (await pool.query('SELECT FROM numbers WHERE n = $1', [n])).rowCount === 1;
 const insert = async (n: number) => (await enlist(pool)).query('INSERT INTO numbers VALUES ($1)', [n]);
 
+test('a temporary database does not replace one that is already named', async () => {
+  await assert.rejects(startDevAgent(), /DATABASE_URL is set/);
+});
+
 test('each side must know the token', async (t) => {
   const wrong = new Synod({ address: agent.address.replace('//', '//x') });
   await assert.rejects(wrong.transaction(Object), /wrong token/);

@@ -2,10 +2,11 @@
 
 import contextlib
 import os
+import shutil
 import subprocess
 from collections.abc import Iterable, Iterator
 
-from ._errors import SynodError
+from ._errors import SynodError, UsageError
 
 __all__ = ["dev_agent"]
 
@@ -14,10 +15,18 @@ __all__ = ["dev_agent"]
 def dev_agent(*databases: str) -> Iterator[str]:
     """Run `synod dev` on free ports, and set `SYNOD_AGENT`. Each database is a URL, or NAME=URL.
 
-    Without a database, it also runs a temporary PostgreSQL server, and sets `DATABASE_URL`.
+    Without a database, it also runs a temporary PostgreSQL server, and sets `DATABASE_URL`, which must be unset.
     The binary is `SYNOD_BINARY`, or `synod` in the path. On exit it finishes all branches, and restores the variables.
     """
-    command = [os.environ.get("SYNOD_BINARY", "synod"), "dev", "--ports=0,0,0", "--listen=127.0.0.1:0"]
+    if not databases and "DATABASE_URL" in os.environ:
+        raise UsageError(
+            "DATABASE_URL is set, so code that has already read it would use that database instead of the temporary "
+            "one; unset it, or name the database for the tests"
+        )
+    binary = os.environ.get("SYNOD_BINARY", "synod")
+    if shutil.which(binary) is None:
+        raise SynodError(f"cannot find `{binary}`; install it, or set SYNOD_BINARY to its path")
+    command = [binary, "dev", "--ports=0,0,0", "--listen=127.0.0.1:0"]
     command += [f"--database={database}" for database in databases] or ["--postgres"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
