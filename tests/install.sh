@@ -40,6 +40,14 @@ install_from_conda_forge() {
     touch "$prefix/installed"
 }
 
+# prepend_from_conda_forge NAME PACKAGE...: installs programs in the directory `servers/NAME`, and puts them first in PATH.
+prepend_from_conda_forge() {
+    local prefix
+    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/$1")
+    install_from_conda_forge "$prefix" "${@:2}"
+    PATH=$prefix/bin:$PATH
+}
+
 install_compiler() {
     command -v cargo >/dev/null || die "cargo not found; install Rust 1.95 or later"
     # Compiles and links a program, because Debian's gcc package does not include the C library's headers.
@@ -191,12 +199,7 @@ install_rabbitmq() {
 install_python() { python3 -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 11))' || install_packages python3-venv; }
 
 # Debian's Node.js is older than the oldest maintained version.
-install_node() {
-    local prefix
-    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/nodejs-22.22")
-    install_from_conda_forge "$prefix" nodejs=22.22
-    PATH=$prefix/bin:$PATH
-}
+install_node() { prepend_from_conda_forge nodejs-22.22 nodejs=22.22; }
 
 install_java() {
     command -v javac >/dev/null || install_packages default-jdk-headless
@@ -283,26 +286,11 @@ install_mixed-shop() {
 }
 
 # Builds the documentation site.
-install_mdbook() {
-    local prefix
-    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/mdbook-0.5.2")
-    install_from_conda_forge "$prefix" mdbook=0.5.2 mdbook-mermaid=0.17.0
-    PATH=$prefix/bin:$PATH
-}
+install_mdbook() { prepend_from_conda_forge mdbook-0.5.2 mdbook=0.5.2 mdbook-mermaid=0.17.0; }
 
-install_script_linters() {
-    local prefix
-    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/actionlint-1.7.12")
-    install_from_conda_forge "$prefix" actionlint=1.7.12 shellcheck=0.11.0
-    PATH=$prefix/bin:$PATH
-}
+install_script_linters() { prepend_from_conda_forge actionlint-1.7.12 actionlint=1.7.12 shellcheck=0.11.0; }
 
-install_cargo_deny() {
-    local prefix
-    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/cargo-deny-0.19.0")
-    install_from_conda_forge "$prefix" cargo-deny=0.19.0
-    PATH=$prefix/bin:$PATH
-}
+install_cargo_deny() { prepend_from_conda_forge cargo-deny-0.19.0 cargo-deny=0.19.0; }
 
 # A minimal Rust toolchain lacks both.
 install_linters() {
