@@ -156,7 +156,8 @@ async fn check_inbox<S: InboxStore>(cli: &Cli<'_>, store: &S) {
     let inbox = builder.open().await.unwrap();
     let intake = inbox.intake().await.unwrap();
     let message = |source: &str, time| Delivery::new(source, "7", TOPIC).with_time(Some(UnixMillis(time)));
-    intake.accept(vec![message("first", 2_000)]).await;
+    // On a slow database, the intake would also park a copy, which the pruning would turn into a third dead letter.
+    inbox.send(vec![message("first", 2_000)]).await.unwrap();
     let retention = Retention {
         timed: Duration::ZERO,
         untimed: None,
@@ -170,7 +171,11 @@ async fn check_inbox<S: InboxStore>(cli: &Cli<'_>, store: &S) {
         cli.rows("inbox list --state dead --consumer ledger", "messages")
             .await
     };
-    let dead = dead_letters().await;
+    // On a slow database, they are parked first, and become dead letters at their next attempt.
+    let dead = eventually("both are dead letters", async || {
+        Some(dead_letters().await).filter(|dead| dead.len() >= 2)
+    })
+    .await;
     assert_eq!(dead.len(), 2, "{dead:?}");
     assert_eq!(dead[0]["consumer"], "ledger");
     transcript.add("the dead letter's reason", dead[0]["reason"].as_str().unwrap());
