@@ -26,10 +26,7 @@ async fn operator_finds_a_dead_capture_a_blocker_and_an_order_from_before_a_fail
         console,
         url,
     };
-    eventually("the first order is placed", async || {
-        (place(&shop, "A1").await < 300).then_some(())
-    })
-    .await;
+    place_with_retries(&shop, "A1").await;
     operator.browser.open(&operator.url).await;
     operator.browser.wait_for_text("The cluster is healthy").await;
     healthy_order(&operator, &shop).await;
@@ -54,10 +51,7 @@ async fn operator_finds_a_dead_capture_a_blocker_and_an_order_from_before_a_fail
 
 /// Its screenshot is the README's.
 async fn healthy_order(operator: &Operator, shop: &ShopDeployment) {
-    eventually("the order is placed", async || {
-        (place(shop, "o-17").await < 300).then_some(())
-    })
-    .await;
+    place_with_retries(shop, "o-17").await;
     operator.open_order("o-17").await;
     let is_confirmed = "[...document.querySelectorAll('td')].some((cell) => cell.innerText === 'Done')";
     operator.browser.wait_for(is_confirmed).await;
@@ -70,10 +64,7 @@ async fn dead_capture(operator: &Operator, shop: &ShopDeployment) {
     let mut payments = shop.connect("payments").await;
     let mut run = async |sql: &'static str| sqlx::raw_sql(sql).execute(&mut payments).await.unwrap();
     run("ALTER TABLE ledger ADD CHECK (reference <> 'A2' OR operation <> 'capture')").await;
-    eventually("the order is placed", async || {
-        (place(shop, "A2").await < 300).then_some(())
-    })
-    .await;
+    place_with_retries(shop, "A2").await;
     run("UPDATE synod.synod_barrier SET state = 'cancelled' WHERE id IN (SELECT payment_id FROM ledger WHERE reference = 'A2')").await;
 
     let browser = &operator.browser;
@@ -182,6 +173,13 @@ async fn start_console(shop: &ShopDeployment) -> (ChildProcess, String) {
     let mut console = ChildProcess::start("console", command, shop.cluster.directory());
     let url = console.line("console").await;
     (console, url)
+}
+
+async fn place_with_retries(shop: &ShopDeployment, id: &str) {
+    eventually(&format!("order {id} is placed"), async || {
+        (place(shop, id).await < 300).then_some(())
+    })
+    .await;
 }
 
 async fn place(shop: &ShopDeployment, id: &str) -> u16 {
