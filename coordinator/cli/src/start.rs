@@ -174,8 +174,8 @@ pub(super) fn reflection() -> Routes {
 pub(super) fn cannot_listen(address: &str, error: &io::Error) -> CliError {
     let advice = match error.kind() {
         io::ErrorKind::AddrInUse => {
-            "another process is listening there; stop it or choose another port (`listen`, or \
-             `--ports` of `synod dev`)"
+            "another process is listening there; stop it or choose another port (`listen`; \
+             in `synod dev`, `--ports` for the replicas and `--listen` for the agent)"
         }
         io::ErrorKind::AddrNotAvailable => {
             "the address is not local to this machine; choose a local address or 0.0.0.0"
