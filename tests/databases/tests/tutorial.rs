@@ -14,6 +14,7 @@ use synod_processes::process::{self, ChildProcess, ReservedPort, command};
 use synod_sdk_tests::tutorial::{DevCluster, RunningShop, code, files};
 use tokio::net::TcpStream;
 use tokio::process::Command;
+use tokio::sync::Mutex;
 
 use crate::markdown::curl;
 
@@ -66,7 +67,7 @@ async fn quickstart_commits_until_the_wallet_is_empty() {
     let mut source = include_str!("../../../examples/quickstart/main.rs").to_owned();
     for port in 7401..=7403 {
         source = source.replace(
-            &format!("127.0.0.1:{port}\""),
+            &format!("http://127.0.0.1:{port}\""),
             &format!("{}\"", coordinator.address()),
         );
     }
@@ -113,6 +114,9 @@ pub(crate) async fn build(
     dependencies: &str,
     sources: impl IntoIterator<Item = (&str, &str)>,
 ) -> PathBuf {
+    // Tests share a directory for its compiled dependencies, and `--long` runs them concurrently.
+    static BUILDING: Mutex<()> = Mutex::const_new(());
+    let _building = BUILDING.lock().await;
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let project = Path::new(env!("CARGO_TARGET_TMPDIR")).join(directory);
     let _is_first_run = fs::remove_dir_all(project.join("src"));
