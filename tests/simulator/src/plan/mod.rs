@@ -5,7 +5,7 @@
 //! run whenever the generator changes; a plan keeps its configuration and faults. The workloads' actions
 //! still derive from the plan's seed, so a saved plan tests a kind of run rather than one fixed order of
 //! events, and each bug also needs its own test. Regression plans for past bugs live in
-//! `tests/simulator/regressions/` and replayed by `./tests/run --simulator`.
+//! `tests/simulator/regressions/` and are replayed by `./tests/run --simulator`.
 //!
 //! | task | where |
 //! |---|---|
