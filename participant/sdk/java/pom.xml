@@ -1,6 +1,6 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
-  <groupId>synod</groupId>
+  <groupId>example.synod</groupId>
   <artifactId>synod-parent</artifactId>
   <version>0.1.0</version>
   <packaging>pom</packaging>

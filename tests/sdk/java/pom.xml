@@ -1,13 +1,13 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <parent><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-parent</artifactId><version>4.2.0</version><relativePath/></parent>
-  <groupId>synod</groupId>
+  <groupId>example.synod</groupId>
   <artifactId>synod-tests</artifactId>
   <version>0.1.0</version>
   <description>The adapters, the load generator, and the tests that need a database</description>
 
   <dependencies>
-    <dependency><groupId>synod</groupId><artifactId>synod-spring-boot-starter</artifactId><version>${project.version}</version></dependency>
+    <dependency><groupId>example.synod</groupId><artifactId>synod-spring-boot-starter</artifactId><version>${project.version}</version></dependency>
     <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-data-jpa</artifactId></dependency>
     <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-restclient</artifactId></dependency>
     <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-webmvc</artifactId></dependency>
@@ -26,5 +26,6 @@
     <dependency><groupId>org.hibernate.orm</groupId><artifactId>hibernate-envers</artifactId><scope>test</scope></dependency>
     <dependency><groupId>org.hibernate.orm</groupId><artifactId>hibernate-jcache</artifactId><scope>test</scope></dependency>
     <dependency><groupId>com.github.ben-manes.caffeine</groupId><artifactId>jcache</artifactId><scope>test</scope></dependency>
+    <dependency><groupId>com.baomidou</groupId><artifactId>dynamic-datasource-spring-boot4-starter</artifactId><version>4.5.0</version><scope>test</scope></dependency>
   </dependencies>
 </project>

@@ -3,7 +3,7 @@
   <parent><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-parent</artifactId><version>4.2.0</version><relativePath/></parent>
   <groupId>shop</groupId><artifactId>orders</artifactId><version>1</version>
   <dependencies>
-    <dependency><groupId>synod</groupId><artifactId>synod-spring-boot-starter</artifactId><version>0.1.0</version></dependency>
+    <dependency><groupId>example.synod</groupId><artifactId>synod-spring-boot-starter</artifactId><version>0.1.0</version></dependency>
     <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-jdbc</artifactId></dependency>
     <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-opentelemetry</artifactId></dependency>
     <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-restclient</artifactId></dependency>

@@ -1,6 +1,6 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
-  <parent><groupId>synod</groupId><artifactId>synod-parent</artifactId><version>0.1.0</version></parent>
+  <parent><groupId>example.synod</groupId><artifactId>synod-parent</artifactId><version>0.1.0</version></parent>
   <artifactId>synod-core</artifactId>
   <description>Atomic transactions across the databases of several services, for plain JDBC</description>
 

@@ -1,11 +1,11 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
-  <parent><groupId>synod</groupId><artifactId>synod-parent</artifactId><version>0.1.0</version></parent>
+  <parent><groupId>example.synod</groupId><artifactId>synod-parent</artifactId><version>0.1.0</version></parent>
   <artifactId>synod-spring-boot-starter</artifactId>
   <description>Makes the transactions of a Spring Boot service global</description>
 
   <dependencies>
-    <dependency><groupId>synod</groupId><artifactId>synod-core</artifactId><version>${project.version}</version></dependency>
+    <dependency><groupId>example.synod</groupId><artifactId>synod-core</artifactId><version>${project.version}</version></dependency>
     <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-autoconfigure</artifactId></dependency>
     <dependency><groupId>org.springframework</groupId><artifactId>spring-jdbc</artifactId></dependency>
     <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-flyway</artifactId><optional>true</optional></dependency>

@@ -1,6 +1,14 @@
 package adapter;
 
 import com.zaxxer.hikari.HikariDataSource;
+import example.synod.AbortedException;
+import example.synod.Event;
+import example.synod.InDoubtException;
+import example.synod.RetryableException;
+import example.synod.Step;
+import example.synod.Synod;
+import example.synod.Transaction;
+import example.synod.TransactionOptions;
 import java.io.IOException;
 import java.io.UncheckedIOException;
 import java.lang.reflect.Field;
@@ -15,14 +23,6 @@ import java.util.HashMap;
 import java.util.Locale;
 import java.util.Map;
 import javax.sql.DataSource;
-import synod.AbortedException;
-import synod.Event;
-import synod.InDoubtException;
-import synod.RetryableException;
-import synod.Step;
-import synod.Synod;
-import synod.Transaction;
-import synod.TransactionOptions;
 import tools.jackson.databind.JsonNode;
 import tools.jackson.databind.json.JsonMapper;
 
@@ -30,7 +30,8 @@ import tools.jackson.databind.json.JsonMapper;
 public abstract class Operations implements Step<String, Void> {
     public static final JsonMapper JSON = JsonMapper.shared();
     /** A library and a driver, such as {@code jpa-mariadb}. */
-    public static final String[] INTEGRATION = System.getenv().getOrDefault("INTEGRATION", "").split("-");
+    public static final String[] INTEGRATION =
+            System.getenv().getOrDefault("INTEGRATION", "").split("-");
 
     protected final Synod synod;
     protected final Map<String, DataSource> databases;
@@ -93,9 +94,13 @@ public abstract class Operations implements Step<String, Void> {
         try {
             response.put("output", route(route, body));
         } catch (Exception error) {
-            String reason = error instanceof AbortedException own && !"sibling".equals(own.reason()) ? own.reason() : null;
-            response.put("outcome", error instanceof InDoubtException ? "in_doubt" : isRetryable(error) ? "retry"
-                    : reason == null ? "aborted" : reason);
+            String reason =
+                    error instanceof AbortedException own && !"sibling".equals(own.reason()) ? own.reason() : null;
+            response.put(
+                    "outcome",
+                    error instanceof InDoubtException
+                            ? "in_doubt"
+                            : isRetryable(error) ? "retry" : reason == null ? "aborted" : reason);
             response.put("message", error.toString());
         }
         return response;
@@ -103,9 +108,13 @@ public abstract class Operations implements Step<String, Void> {
 
     private Integer route(String route, JsonNode body) throws Exception {
         switch (route) {
-            case "initiate" -> initiate(body.path("ops"), TransactionOptions.DEFAULTS
-                    .withDeadline(Duration.ofMillis(body.path("deadline_ms").asLong(30_000)))
-                    .withMaxAttempts(body.path("max_attempts").asInt(0)));
+            case "initiate" ->
+                initiate(
+                        body.path("ops"),
+                        TransactionOptions.DEFAULTS
+                                .withDeadline(Duration.ofMillis(
+                                        body.path("deadline_ms").asLong(30_000)))
+                                .withMaxAttempts(body.path("max_attempts").asInt(0)));
             case "late" -> execute(kept, body.path("sql").asString());
             case "local" -> {
                 try (Connection connection = databases.get("a").getConnection()) {
@@ -115,11 +124,16 @@ public abstract class Operations implements Step<String, Void> {
             case "reset" -> returnToFirstAgent();
             default -> {
                 var phase = Step.Phase.valueOf(body.path("phase").asString().toUpperCase(Locale.ROOT));
-                return synod.barrier(databases.get("a"), body.path("id").asString(), phase, body.path("input"), Integer.class,
+                return synod.barrier(
+                        databases.get("a"),
+                        body.path("id").asString(),
+                        phase,
+                        body.path("input"),
+                        Integer.class,
                         () -> {
-                    work(body.path("ops"), 0);
-                    return body.path("output").asInt();
-                });
+                            work(body.path("ops"), 0);
+                            return body.path("output").asInt();
+                        });
             }
         }
         return null;
@@ -143,15 +157,19 @@ public abstract class Operations implements Step<String, Void> {
         String database = op.path("database").asString("");
         if (op.has("sql")) execute(database, op.path("sql").asString());
         if (op.has("orm")) save(database, op.path("orm").asString());
-        if (op.path("native").asString("").equals("commit")) connection(database).commit();
-        if (op.path("native").asString("").equals("rollback")) connection(database).rollback();
+        if (op.path("native").asString("").equals("commit"))
+            connection(database).commit();
+        if (op.path("native").asString("").equals("rollback"))
+            connection(database).rollback();
         if (op.has("keep")) execute(kept = connection(op.path("keep").asString()), "SELECT 1");
         if (op.has("hook")) hook(op.path("hook").asString());
         if (op.has("publish")) publish(new Event("events", op.path("key").asString(), op.path("publish")));
-        if (op.has("call")) call(op.path("call").asString() + "/join", "{\"ops\":" + op.path("ops") + "}", op.has("discard"));
+        if (op.has("call"))
+            call(op.path("call").asString() + "/join", "{\"ops\":" + op.path("ops") + "}", op.has("discard"));
         if (op.has("grpc")) callGrpc(op.path("grpc").asString(), op.path("ops").toString(), op.has("discard"));
         if (op.has("step")) payment.run(op.path("step").asString());
-        if (op.has("lock")) Transaction.current().orElseThrow().lock(op.path("lock").asString());
+        if (op.has("lock"))
+            Transaction.current().orElseThrow().lock(op.path("lock").asString());
         if (op.has("note")) note(op.path("note").asString(), "");
         if (op.has("sleep")) Thread.sleep(op.path("sleep").asLong());
         if (op.has("fail") && (attempt == 1 || op.path("fail").asString().equals("permanent"))) {
@@ -177,7 +195,8 @@ public abstract class Operations implements Step<String, Void> {
 
     public static void note(String event, String text) {
         try {
-            var request = (HttpURLConnection) URI.create(System.getenv("PEER") + "/note/" + event).toURL().openConnection();
+            var request = (HttpURLConnection)
+                    URI.create(System.getenv("PEER") + "/note/" + event).toURL().openConnection();
             request.setDoOutput(true);
             request.getOutputStream().write(text.getBytes());
             request.getInputStream().close();

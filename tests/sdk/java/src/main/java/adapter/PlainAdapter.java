@@ -3,6 +3,15 @@ package adapter;
 import com.google.protobuf.StringValue;
 import com.sun.net.httpserver.HttpExchange;
 import com.sun.net.httpserver.HttpServer;
+import example.synod.EnlistingDataSource;
+import example.synod.IncomingCall;
+import example.synod.RetryableException;
+import example.synod.Synod;
+import example.synod.SynodException;
+import example.synod.Transaction;
+import example.synod.TransactionOptions;
+import example.synod.grpc.SynodClientInterceptor;
+import example.synod.grpc.SynodServerInterceptor;
 import io.grpc.CallOptions;
 import io.grpc.Grpc;
 import io.grpc.InsecureChannelCredentials;
@@ -25,30 +34,28 @@ import java.net.http.HttpResponse;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.concurrent.Executors;
-import synod.EnlistingDataSource;
-import synod.IncomingCall;
-import synod.RetryableException;
-import synod.Synod;
-import synod.SynodException;
-import synod.Transaction;
-import synod.TransactionOptions;
-import synod.grpc.SynodClientInterceptor;
-import synod.grpc.SynodServerInterceptor;
 import tools.jackson.databind.JsonNode;
 
 /** The adapter without Spring: JDBC, the JDK's HTTP server and client, and with {@code grpc-DRIVER} also grpc-java. */
 public final class PlainAdapter extends Operations {
-    private final HttpClient http = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
+    private final HttpClient http =
+            HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
 
     private PlainAdapter() {
-        super(Synod.builder().build(), new EnlistingDataSource(pool("a"), "a"), new EnlistingDataSource(pool("b"), "b"));
+        super(
+                Synod.builder().build(),
+                new EnlistingDataSource(pool("a"), "a"),
+                new EnlistingDataSource(pool("b"), "b"));
     }
 
     public static void main(String[] arguments) throws Exception {
         System.setOut(System.err);
         PlainAdapter adapter = new PlainAdapter();
-        adapter.synod.consume("events", adapter.databases.get("a"), 4, message ->
-                adapter.work(JSON.readTree(message.body()), message.attempt()));
+        adapter.synod.consume(
+                "events",
+                adapter.databases.get("a"),
+                4,
+                message -> adapter.work(JSON.readTree(message.body()), message.attempt()));
         adapter.synod.startWorkers();
         if (INTEGRATION[0].equals("grpc")) Bank.serve(adapter);
         URI address = URI.create("http://" + System.getenv("LISTEN"));
@@ -56,7 +63,11 @@ public final class PlainAdapter extends Operations {
         server.createContext("/join", adapter::join);
         server.createContext("/", exchange -> {
             JsonNode body = JSON.readTree(exchange.getRequestBody());
-            send(exchange, 200, JSON.writeValueAsString(adapter.respond(exchange.getRequestURI().getPath().substring(1), body)));
+            send(
+                    exchange,
+                    200,
+                    JSON.writeValueAsString(
+                            adapter.respond(exchange.getRequestURI().getPath().substring(1), body)));
         });
         server.setExecutor(Executors.newCachedThreadPool());
         server.start();
@@ -106,17 +117,22 @@ public final class PlainAdapter extends Operations {
     protected void call(String url, String body, boolean discards) throws Exception {
         Transaction txn = Transaction.current().orElseThrow();
         Transaction.Call call = txn.beginCall("POST", url);
-        var request = HttpRequest.newBuilder(URI.create(url)).timeout(call.timeout()).header("content-type", "application/json");
+        var request = HttpRequest.newBuilder(URI.create(url))
+                .timeout(call.timeout())
+                .header("content-type", "application/json");
         call.headers().forEach(request::header);
         HttpResponse<String> response;
         try {
-            response = http.send(request.POST(HttpRequest.BodyPublishers.ofString(body)).build(),
+            response = http.send(
+                    request.POST(HttpRequest.BodyPublishers.ofString(body)).build(),
                     HttpResponse.BodyHandlers.ofString());
         } catch (IOException error) {
             call.fail(new RetryableException("no response", error), null);
             throw error;
         }
-        call.complete(response.statusCode(), response.headers().firstValue(Transaction.VOTES_HEADER).orElse(null));
+        call.complete(
+                response.statusCode(),
+                response.headers().firstValue(Transaction.VOTES_HEADER).orElse(null));
         if (discards) txn.discard(call.id());
         else if (response.statusCode() != 200) throw new IllegalStateException(response.body());
     }
@@ -124,7 +140,8 @@ public final class PlainAdapter extends Operations {
     @Override
     protected void callGrpc(String address, String ops, boolean discards) {
         ManagedChannel channel = Grpc.newChannelBuilder(address, InsecureChannelCredentials.create())
-                .intercept(new SynodClientInterceptor()).build();
+                .intercept(new SynodClientInterceptor())
+                .build();
         try {
             ClientCalls.blockingUnaryCall(channel, Bank.MOVE, CallOptions.DEFAULT, ops);
         } catch (StatusRuntimeException error) {
@@ -138,22 +155,29 @@ public final class PlainAdapter extends Operations {
     /** A StringValue has the encoding of the request's first field. */
     private static final class Bank implements MethodDescriptor.Marshaller<String> {
         static final MethodDescriptor<String, String> MOVE = MethodDescriptor.newBuilder(new Bank(), new Bank())
-                .setType(MethodDescriptor.MethodType.UNARY).setFullMethodName("bank.v1.Bank/Move").build();
+                .setType(MethodDescriptor.MethodType.UNARY)
+                .setFullMethodName("bank.v1.Bank/Move")
+                .build();
 
         static void serve(PlainAdapter adapter) throws IOException {
             var service = ServerServiceDefinition.builder("bank.v1.Bank")
                     .addMethod(MOVE, ServerCalls.asyncUnaryCall((ops, response) -> {
-                try {
-                    adapter.work(JSON.readTree(ops), 0);
-                    response.onNext("");
-                    response.onCompleted();
-                } catch (Exception error) {
-                    response.onError(Status.fromThrowable(error).withCause(error).asException());
-                }
-            }));
-            Grpc.newServerBuilderForPort(URI.create("http://" + System.getenv("GRPC_LISTEN")).getPort(),
-                    InsecureServerCredentials.create())
-                    .addService(service.build()).intercept(new SynodServerInterceptor(adapter.synod, MOVE)).build().start();
+                        try {
+                            adapter.work(JSON.readTree(ops), 0);
+                            response.onNext("");
+                            response.onCompleted();
+                        } catch (Exception error) {
+                            response.onError(
+                                    Status.fromThrowable(error).withCause(error).asException());
+                        }
+                    }));
+            Grpc.newServerBuilderForPort(
+                            URI.create("http://" + System.getenv("GRPC_LISTEN")).getPort(),
+                            InsecureServerCredentials.create())
+                    .addService(service.build())
+                    .intercept(new SynodServerInterceptor(adapter.synod, MOVE))
+                    .build()
+                    .start();
         }
 
         @Override

@@ -1,6 +1,8 @@
 package load;
 
 import adapter.Operations;
+import example.synod.EnlistingDataSource;
+import example.synod.Synod;
 import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.SQLException;
@@ -15,12 +17,11 @@ import java.util.concurrent.Future;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.stream.IntStream;
 import javax.sql.DataSource;
-import synod.EnlistingDataSource;
-import synod.Synod;
 
 /** The load generator of {@code ./tests/compare --sdk}; see {@code tests/benchmarks/src/sdk.rs}. */
 public final class Load {
-    private static final boolean IS_POSTGRES = System.getenv("SYNOD_DATABASES__SALES__URL").startsWith("postgres");
+    private static final boolean IS_POSTGRES =
+            System.getenv("SYNOD_DATABASES__SALES__URL").startsWith("postgres");
     private static final DataSource SALES = open("sales");
     private static final DataSource WAREHOUSE = open("warehouse");
     private static final Synod SYNOD = Synod.builder().build();
@@ -29,19 +30,22 @@ public final class Load {
     public static void main(String[] arguments) throws Exception {
         var results = System.out;
         System.setOut(System.err);
-        ((ch.qos.logback.classic.Logger) org.slf4j.LoggerFactory.getLogger("ROOT")).setLevel(ch.qos.logback.classic.Level.WARN);
+        ((ch.qos.logback.classic.Logger) org.slf4j.LoggerFactory.getLogger("ROOT"))
+                .setLevel(ch.qos.logback.classic.Level.WARN);
         ExecutorService threads = Executors.newFixedThreadPool(16);
         for (Scanner input = new Scanner(System.in); input.hasNextLine(); ) {
             boolean isBare = input.nextLine().equals("bare");
             long beganAt = System.nanoTime();
-            List<Callable<Integer>> customers = IntStream.range(0, 16).<Callable<Integer>>mapToObj(customer -> () -> {
-                int count = 0;
-                for (; System.nanoTime() - beganAt < 1e9; count++) {
-                    if (isBare) bare(customer);
-                    else throughSynod(customer);
-                }
-                return count;
-            }).toList();
+            List<Callable<Integer>> customers = IntStream.range(0, 16)
+                    .<Callable<Integer>>mapToObj(customer -> () -> {
+                        int count = 0;
+                        for (; System.nanoTime() - beganAt < 1e9; count++) {
+                            if (isBare) bare(customer);
+                            else throughSynod(customer);
+                        }
+                        return count;
+                    })
+                    .toList();
             int total = 0;
             for (Future<Integer> count : threads.invokeAll(customers)) total += count.get();
             results.println(List.of(total, (System.nanoTime() - beganAt) / 1e9));
@@ -56,7 +60,8 @@ public final class Load {
 
     private static void throughSynod(int customer) throws SQLException {
         SYNOD.transaction(() -> {
-            try (Connection sales = SALES.getConnection(); Connection warehouse = WAREHOUSE.getConnection()) {
+            try (Connection sales = SALES.getConnection();
+                    Connection warehouse = WAREHOUSE.getConnection()) {
                 buy(sales, warehouse, customer);
                 return null;
             }
@@ -66,7 +71,8 @@ public final class Load {
     /** As the drivers' XAResource does it. */
     private static void bare(int customer) throws SQLException {
         String name = "'java-" + PURCHASE_COUNT.incrementAndGet() + "'";
-        try (Connection sales = SALES.getConnection(); Connection warehouse = WAREHOUSE.getConnection()) {
+        try (Connection sales = SALES.getConnection();
+                Connection warehouse = WAREHOUSE.getConnection()) {
             List<Connection> both = List.of(sales, warehouse);
             for (Connection connection : both) {
                 if (IS_POSTGRES) connection.setAutoCommit(false);
@@ -78,7 +84,8 @@ public final class Load {
                 run(connection, (IS_POSTGRES ? "PREPARE TRANSACTION " : "XA PREPARE ") + name);
                 connection.setAutoCommit(true);
             }
-            for (Connection connection : both) run(connection, (IS_POSTGRES ? "COMMIT PREPARED " : "XA COMMIT ") + name);
+            for (Connection connection : both)
+                run(connection, (IS_POSTGRES ? "COMMIT PREPARED " : "XA COMMIT ") + name);
         }
     }
 

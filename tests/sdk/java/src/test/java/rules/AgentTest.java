@@ -4,6 +4,10 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
+import example.synod.Synod;
+import example.synod.TransactionOptions;
+import example.synod.junit.SynodExtension;
+import example.synod.spring.SynodAutoConfiguration;
 import java.io.BufferedReader;
 import java.io.IOException;
 import java.io.InputStreamReader;
@@ -23,14 +27,11 @@ import org.springframework.boot.autoconfigure.AutoConfigurations;
 import org.springframework.boot.autoconfigure.ssl.SslAutoConfiguration;
 import org.springframework.boot.test.context.runner.ApplicationContextRunner;
 import org.springframework.boot.transaction.autoconfigure.TransactionAutoConfiguration;
-import synod.Synod;
-import synod.TransactionOptions;
-import synod.junit.SynodExtension;
-import synod.spring.SynodAutoConfiguration;
 
 /** The connection to the agent. */
 class AgentTest {
-    @RegisterExtension static SynodExtension synod = new SynodExtension();
+    @RegisterExtension
+    static SynodExtension synod = new SynodExtension();
 
     @Test
     void extensionWithoutADatabaseRunsATemporaryOne() throws Exception {
@@ -52,7 +53,9 @@ class AgentTest {
                 }
                 return null;
             });
-            Synod client = Synod.builder().agent("tcp://token@127.0.0.1:" + impostor.getLocalPort()).build();
+            Synod client = Synod.builder()
+                    .agent("tcp://token@127.0.0.1:" + impostor.getLocalPort())
+                    .build();
             assertFails(client, "does not know the token");
         } finally {
             thread.shutdown();
@@ -65,22 +68,27 @@ class AgentTest {
             assertThat(start(directory, "cert " + arguments).waitFor()).isZero();
         }
         String database = Databases.create("POSTGRES", "tls");
-        Process agent = start(directory, "agent --listen=127.0.0.1:0 --tls-dir=certs/service/orders --database=" + database);
+        Process agent =
+                start(directory, "agent --listen=127.0.0.1:0 --tls-dir=certs/service/orders --database=" + database);
         try {
             String address = agent.inputReader().readLine().split(" ")[1];
-            Map.of("orders", "has no coordinator", "other", "cannot reach the agent").forEach((identity, message) -> {
-                String files = "file:" + directory.resolve("certs/service").resolve(identity);
-                new ApplicationContextRunner()
-                        .withConfiguration(AutoConfigurations.of(
-                                SynodAutoConfiguration.class, SslAutoConfiguration.class, TransactionAutoConfiguration.class))
-                        .withPropertyValues(
-                                "synod.agent=" + address,
-                                "synod.ssl-bundle=agent",
-                                "spring.ssl.bundle.pem.agent.keystore.certificate=" + files + "/tls.crt",
-                                "spring.ssl.bundle.pem.agent.keystore.private-key=" + files + "/tls.key",
-                                "spring.ssl.bundle.pem.agent.truststore.certificate=" + files + "/ca.crt")
-                        .run(context -> assertFails(context.getBean(Synod.class), message));
-            });
+            Map.of("orders", "has no coordinator", "other", "cannot reach the agent")
+                    .forEach((identity, message) -> {
+                        String files =
+                                "file:" + directory.resolve("certs/service").resolve(identity);
+                        new ApplicationContextRunner()
+                                .withConfiguration(AutoConfigurations.of(
+                                        SynodAutoConfiguration.class,
+                                        SslAutoConfiguration.class,
+                                        TransactionAutoConfiguration.class))
+                                .withPropertyValues(
+                                        "synod.agent=" + address,
+                                        "synod.ssl-bundle=agent",
+                                        "spring.ssl.bundle.pem.agent.keystore.certificate=" + files + "/tls.crt",
+                                        "spring.ssl.bundle.pem.agent.keystore.private-key=" + files + "/tls.key",
+                                        "spring.ssl.bundle.pem.agent.truststore.certificate=" + files + "/ca.crt")
+                                .run(context -> assertFails(context.getBean(Synod.class), message));
+                    });
         } finally {
             agent.destroy();
         }
@@ -94,6 +102,9 @@ class AgentTest {
     private static Process start(Path directory, String arguments) throws IOException {
         List<String> command = new ArrayList<>(List.of(System.getenv("SYNOD_BINARY")));
         command.addAll(List.of(arguments.split(" ")));
-        return new ProcessBuilder(command).directory(directory.toFile()).redirectError(ProcessBuilder.Redirect.DISCARD).start();
+        return new ProcessBuilder(command)
+                .directory(directory.toFile())
+                .redirectError(ProcessBuilder.Redirect.DISCARD)
+                .start();
     }
 }

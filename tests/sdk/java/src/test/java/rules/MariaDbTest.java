@@ -1,16 +1,17 @@
 package rules;
 
+import example.synod.junit.SynodExtension;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.extension.RegisterExtension;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
-import synod.junit.SynodExtension;
 
 @Import(MariaDbTest.Pool.class)
 class MariaDbTest extends SpringRules {
     static final String URL = Databases.create("MYSQL", "rules");
 
-    @RegisterExtension static SynodExtension synod = new SynodExtension(URL);
+    @RegisterExtension
+    static SynodExtension synod = new SynodExtension(URL);
 
     static class Pool {
         @Bean

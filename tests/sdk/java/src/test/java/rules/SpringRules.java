@@ -4,6 +4,14 @@ import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.awaitility.Awaitility.await;
 
+import example.synod.AbortedException;
+import example.synod.Event;
+import example.synod.RetryableException;
+import example.synod.Transaction;
+import example.synod.UsageException;
+import example.synod.spring.Outbox;
+import example.synod.spring.SynodListener;
+import example.synod.spring.SynodTransactional;
 import io.micrometer.core.instrument.MeterRegistry;
 import jakarta.persistence.Cacheable;
 import jakarta.persistence.Entity;
@@ -53,31 +61,41 @@ import org.springframework.transaction.event.TransactionalEventListener;
 import org.springframework.transaction.interceptor.TransactionAspectSupport;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
-import synod.AbortedException;
-import synod.Event;
-import synod.RetryableException;
-import synod.Transaction;
-import synod.UsageException;
-import synod.spring.Outbox;
-import synod.spring.SynodListener;
-import synod.spring.SynodTransactional;
 
 /** Spring's and Hibernate's rules keep their meaning in a global transaction. */
-@SpringBootTest(classes = SpringRules.Application.class, webEnvironment = SpringBootTest.WebEnvironment.NONE, properties = {
-    "spring.jpa.hibernate.ddl-auto=create", "spring.flyway.enabled=false", "logging.level.root=warn",
-    "spring.jpa.properties.hibernate.cache.region.factory_class=jcache",
-    "spring.jpa.properties.hibernate.cache.region_prefix=${random.uuid}", // The contexts share one cache manager.
-    "spring.jpa.properties.hibernate.javax.cache.missing_cache_strategy=create"})
+@SpringBootTest(
+        classes = SpringRules.Application.class,
+        webEnvironment = SpringBootTest.WebEnvironment.NONE,
+        properties = {
+            "spring.jpa.hibernate.ddl-auto=create",
+            "spring.flyway.enabled=false",
+            "logging.level.root=warn",
+            "spring.jpa.properties.hibernate.cache.region.factory_class=jcache",
+            "spring.jpa.properties.hibernate.cache.region_prefix=${random.uuid}", // The contexts share one cache
+                                                                                  // manager.
+            "spring.jpa.properties.hibernate.javax.cache.missing_cache_strategy=create"
+        })
 abstract class SpringRules {
     static final List<String> EVENTS = new CopyOnWriteArrayList<>();
     static ApplicationEventPublisher publisher;
 
-    @Autowired Service service;
-    @Autowired JdbcTemplate jdbc;
-    @Autowired DataSource dataSource;
-    @Autowired EntityManager entities;
-    @Autowired EntityManagerFactory factory;
-    @Autowired Outbox outbox;
+    @Autowired
+    Service service;
+
+    @Autowired
+    JdbcTemplate jdbc;
+
+    @Autowired
+    DataSource dataSource;
+
+    @Autowired
+    EntityManager entities;
+
+    @Autowired
+    EntityManagerFactory factory;
+
+    @Autowired
+    Outbox outbox;
 
     @EnableAutoConfiguration
     @Import(Service.class)
@@ -87,8 +105,13 @@ abstract class SpringRules {
     @Audited
     @Cacheable
     static class Account {
-        @Id @GeneratedValue(strategy = GenerationType.TABLE) Long id;
-        @Version int version;
+        @Id
+        @GeneratedValue(strategy = GenerationType.TABLE)
+        Long id;
+
+        @Version
+        int version;
+
         int balance;
 
         /** Runs in the last flush. */
@@ -101,28 +124,48 @@ abstract class SpringRules {
     record Change(String name) {}
 
     static class Service {
-        @Autowired JdbcTemplate jdbc;
+        @Autowired
+        JdbcTemplate jdbc;
 
-        @SynodTransactional(labels = "kind=#work.class.simpleName") @Transactional
-        void global(Executable work) throws Throwable { work.execute(); }
+        @SynodTransactional(labels = "kind=#work.class.simpleName")
+        @Transactional
+        void global(Executable work) throws Throwable {
+            work.execute();
+        }
 
-        @SynodTransactional(maxAttempts = 3) @Transactional
-        void retrying(Executable work) throws Throwable { work.execute(); }
+        @SynodTransactional(maxAttempts = 3)
+        @Transactional
+        void retrying(Executable work) throws Throwable {
+            work.execute();
+        }
 
-        @SynodTransactional @Transactional(readOnly = true)
-        void reading(Executable work) throws Throwable { work.execute(); }
+        @SynodTransactional
+        @Transactional(readOnly = true)
+        void reading(Executable work) throws Throwable {
+            work.execute();
+        }
 
-        @SynodTransactional @Transactional(isolation = Isolation.SERIALIZABLE, timeout = 1)
-        void strict(Executable work) throws Throwable { work.execute(); }
+        @SynodTransactional
+        @Transactional(isolation = Isolation.SERIALIZABLE, timeout = 1)
+        void strict(Executable work) throws Throwable {
+            work.execute();
+        }
 
-        @SynodTransactional @Transactional(propagation = Propagation.REQUIRES_NEW)
-        void anotherGlobal(Executable work) throws Throwable { work.execute(); }
+        @SynodTransactional
+        @Transactional(propagation = Propagation.REQUIRES_NEW)
+        void anotherGlobal(Executable work) throws Throwable {
+            work.execute();
+        }
 
         @Transactional
-        void local(Executable work) throws Throwable { work.execute(); }
+        void local(Executable work) throws Throwable {
+            work.execute();
+        }
 
         @Transactional(propagation = Propagation.REQUIRES_NEW)
-        void separate(Executable work) throws Throwable { work.execute(); }
+        void separate(Executable work) throws Throwable {
+            work.execute();
+        }
 
         @TransactionalEventListener
         void committed(Change change) {
@@ -134,7 +177,8 @@ abstract class SpringRules {
             EVENTS.add(change.name + " rolled back");
         }
 
-        @SynodListener("changes") @Transactional
+        @SynodListener("changes")
+        @Transactional
         void consume(Change change) {
             if (!change.name.equals("ignored")) jdbc.update("INSERT INTO log VALUES (?)", change.name);
         }
@@ -166,9 +210,10 @@ abstract class SpringRules {
     /** Runs work whose branch is prepared, and then aborts. */
     void abortLate(Executable work) {
         assertThatThrownBy(() -> service.global(() -> {
-            work.execute();
-            Transaction.current().orElseThrow().beginCall("POST", "a call that never completes");
-        })).isInstanceOf(AbortedException.class);
+                    work.execute();
+                    Transaction.current().orElseThrow().beginCall("POST", "a call that never completes");
+                }))
+                .isInstanceOf(AbortedException.class);
     }
 
     long newAccount() throws Throwable {
@@ -178,8 +223,10 @@ abstract class SpringRules {
     }
 
     List<Integer> state(long id) {
-        return List.of("SELECT balance FROM account", "SELECT version FROM account", "SELECT count(*) FROM account_aud").stream()
-                .map(select -> jdbc.queryForObject(select + " WHERE id = " + id, Integer.class)).toList();
+        return List.of("SELECT balance FROM account", "SELECT version FROM account", "SELECT count(*) FROM account_aud")
+                .stream()
+                .map(select -> jdbc.queryForObject(select + " WHERE id = " + id, Integer.class))
+                .toList();
     }
 
     @Test
@@ -219,17 +266,20 @@ abstract class SpringRules {
     @Test
     void rollbackRulesApply() throws Throwable {
         assertThatThrownBy(() -> service.global(() -> {
-            write("checked");
-            throw new IOException();
-        })).isInstanceOf(IOException.class);
+                    write("checked");
+                    throw new IOException();
+                }))
+                .isInstanceOf(IOException.class);
         service.global(() -> {
             write("rollback-only");
             TransactionAspectSupport.currentTransactionStatus().setRollbackOnly();
         });
         assertThatThrownBy(() -> service.global(() -> {
-            write("caught");
-            assertThatThrownBy(() -> service.global(() -> Integer.parseInt("x"))).isInstanceOf(NumberFormatException.class);
-        })).isInstanceOf(UnexpectedRollbackException.class);
+                    write("caught");
+                    assertThatThrownBy(() -> service.global(() -> Integer.parseInt("x")))
+                            .isInstanceOf(NumberFormatException.class);
+                }))
+                .isInstanceOf(UnexpectedRollbackException.class);
         assertThat(log()).containsExactly("checked");
     }
 
@@ -245,7 +295,7 @@ abstract class SpringRules {
             CompletableFuture.runAsync(() -> write("thread")).join();
             Connection connection = DataSourceUtils.getConnection(dataSource);
             assertThat(CompletableFuture.runAsync(() ->
-                    assertThatThrownBy(connection::createStatement).isInstanceOf(UsageException.class)))
+                            assertThatThrownBy(connection::createStatement).isInstanceOf(UsageException.class)))
                     .succeedsWithin(Duration.ofSeconds(30));
             service.local(() -> write("also aborted"));
         });
@@ -257,7 +307,8 @@ abstract class SpringRules {
         Executable work = () -> {
             write("one");
             Connection connection = DataSourceUtils.getConnection(dataSource);
-            try (var rows = jdbc.queryForStream("SELECT name FROM log", (row, number) -> row.getStatement().getConnection())) {
+            try (var rows = jdbc.queryForStream(
+                    "SELECT name FROM log", (row, number) -> row.getStatement().getConnection())) {
                 assertThat(rows).containsExactly(connection);
             }
             assertThat(connection.getMetaData().getConnection()).isSameAs(connection);
@@ -274,23 +325,27 @@ abstract class SpringRules {
         long id = newAccount();
         factory.getCache().evictAll();
         assertThatThrownBy(() -> service.global(() -> {
-            write("one");
-            Account lazy = entities.getReference(Account.class, id);
-            TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
-                @Override
-                public void afterCommit() {
-                    Hibernate.initialize(lazy);
-                    throw new RetryableException("another transaction", null);
-                }
-            });
-        })).hasMessageContaining("has committed").isNotInstanceOf(AbortedException.class);
+                    write("one");
+                    Account lazy = entities.getReference(Account.class, id);
+                    TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
+                        @Override
+                        public void afterCommit() {
+                            Hibernate.initialize(lazy);
+                            throw new RetryableException("another transaction", null);
+                        }
+                    });
+                }))
+                .hasMessageContaining("has committed")
+                .isNotInstanceOf(AbortedException.class);
         assertThat(log()).containsExactly("one");
     }
 
     @Test
     void readOnlyMethodIsNotEnlistedAndCannotWrite() throws Throwable {
-        service.reading(() -> assertThat(jdbc.queryForObject(isEnlistedSql(), Boolean.class)).isFalse());
-        service.global(() -> assertThat(jdbc.queryForObject(isEnlistedSql(), Boolean.class)).isTrue());
+        service.reading(() ->
+                assertThat(jdbc.queryForObject(isEnlistedSql(), Boolean.class)).isFalse());
+        service.global(() ->
+                assertThat(jdbc.queryForObject(isEnlistedSql(), Boolean.class)).isTrue());
         assertThatThrownBy(() -> service.reading(() -> write("one"))).isInstanceOf(DataAccessException.class);
         for (int count = 0; count < 4; count++) service.local(() -> write("" + System.nanoTime()));
     }
@@ -301,15 +356,18 @@ abstract class SpringRules {
     void isolationAndTimeoutApplyAndLeaveThePoolUnchanged() throws Throwable {
         String usual = jdbc.queryForObject(isolationSql(), String.class);
         assertThatThrownBy(() -> service.strict(() -> {
-            assertThat(jdbc.queryForObject(isolationSql(), String.class)).isEqualToIgnoringCase("serializable");
-            write("one");
-            Thread.sleep(1100);
-            write("two");
-        })).satisfiesAnyOf(
-                error -> assertThat(error).isInstanceOf(TransactionTimedOutException.class),
-                error -> assertThat(error).hasMessageContaining("deadline"));
+                    assertThat(jdbc.queryForObject(isolationSql(), String.class))
+                            .isEqualToIgnoringCase("serializable");
+                    write("one");
+                    Thread.sleep(1100);
+                    write("two");
+                }))
+                .satisfiesAnyOf(
+                        error -> assertThat(error).isInstanceOf(TransactionTimedOutException.class),
+                        error -> assertThat(error).hasMessageContaining("deadline"));
         assertThat(log()).isEmpty();
-        service.global(() -> assertThat(jdbc.queryForObject(isolationSql(), String.class)).isEqualTo(usual));
+        service.global(() ->
+                assertThat(jdbc.queryForObject(isolationSql(), String.class)).isEqualTo(usual));
     }
 
     @Test
@@ -336,11 +394,13 @@ abstract class SpringRules {
             Account again = view.createQuery(select, Account.class).getSingleResult();
             assertThat(again.balance).isZero();
             service.global(() -> again.balance = 2);
-            assertThat(view.createQuery(select, Account.class).getSingleResult().balance).isEqualTo(2);
+            assertThat(view.createQuery(select, Account.class).getSingleResult().balance)
+                    .isEqualTo(2);
             // The rollback detaches the entity, so a second attempt would succeed without the write.
             assertThatThrownBy(() -> service.retrying(() -> {
-                if (++again.balance == 3) throw new RetryableException("a conflict", null);
-            })).isInstanceOf(RetryableException.class);
+                        if (++again.balance == 3) throw new RetryableException("a conflict", null);
+                    }))
+                    .isInstanceOf(RetryableException.class);
         } finally {
             TransactionSynchronizationManager.unbindResource(factory);
         }
@@ -363,11 +423,15 @@ abstract class SpringRules {
     }
 
     @Test
-    void actuatorShowsTheAgentAndTheTransactions(@Autowired @Qualifier("synodHealthIndicator") HealthIndicator health,
-            @Autowired MeterRegistry meters)
+    void actuatorShowsTheAgentAndTheTransactions(
+            @Autowired @Qualifier("synodHealthIndicator") HealthIndicator health, @Autowired MeterRegistry meters)
             throws Throwable {
         service.global(() -> {});
         assertThat(health.health().getStatus()).isEqualTo(Status.UP);
-        assertThat(meters.get("synod.scope").tags("kind", "initiator", "outcome", "success").timer().count()).isPositive();
+        assertThat(meters.get("synod.scope")
+                        .tags("kind", "initiator", "outcome", "success")
+                        .timer()
+                        .count())
+                .isPositive();
     }
 }

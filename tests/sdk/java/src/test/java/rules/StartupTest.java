@@ -5,6 +5,13 @@ import static org.assertj.core.api.Assertions.catchThrowable;
 import static org.awaitility.Awaitility.await;
 
 import com.zaxxer.hikari.HikariDataSource;
+import example.synod.IncomingCall;
+import example.synod.Synod;
+import example.synod.Transaction;
+import example.synod.junit.SynodExtension;
+import example.synod.spring.SynodAutoConfiguration;
+import example.synod.spring.SynodJoin;
+import example.synod.spring.SynodTransactional;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
@@ -43,13 +50,6 @@ import org.springframework.transaction.event.TransactionalEventListener;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionTemplate;
-import synod.IncomingCall;
-import synod.Synod;
-import synod.Transaction;
-import synod.junit.SynodExtension;
-import synod.spring.SynodAutoConfiguration;
-import synod.spring.SynodJoin;
-import synod.spring.SynodTransactional;
 
 /** What needs an application context of its own. */
 class StartupTest {
@@ -58,33 +58,42 @@ class StartupTest {
     static final String LATE = Databases.create("POSTGRES", "late");
     static final String MYSQL = Databases.create("MYSQL", "startup");
 
-    @RegisterExtension static SynodExtension synod =
+    @RegisterExtension
+    static SynodExtension synod =
             new SynodExtension("postgres=" + POSTGRES, "mysql=" + MYSQL, "callee=" + CALLEE, "late=" + LATE);
 
     static ApplicationContextRunner on(String url, Class<?>... configurations) {
         return new ApplicationContextRunner()
-                .withConfiguration(AutoConfigurations.of(SynodAutoConfiguration.class, TransactionAutoConfiguration.class))
+                .withConfiguration(
+                        AutoConfigurations.of(SynodAutoConfiguration.class, TransactionAutoConfiguration.class))
                 .withConfiguration(AutoConfigurations.of(configurations))
                 .withBean("dataSource", DataSource.class, () -> Databases.pool(url))
                 .withPropertyValues("synod.databases.dataSource=" + url.split(":")[0]);
     }
 
     static void assertRejected(ApplicationContextRunner runner, String name) {
-        runner.run(context -> assertThat(context).getFailure().hasStackTraceContaining("Synod").hasStackTraceContaining(name));
+        runner.run(context -> assertThat(context)
+                .getFailure()
+                .hasStackTraceContaining("Synod")
+                .hasStackTraceContaining(name));
     }
 
     @Test
     void flywayMigratesBeforeAndAfterTheAgent(@TempDir Path migrations) throws IOException {
         Files.writeString(migrations.resolve("V1__create.sql"), "CREATE TABLE migrated (id INT)");
         for (String url : new String[] {POSTGRES, POSTGRES, MYSQL, MYSQL, Databases.create("MYSQL", "without_agent")}) {
-            on(url, FlywayAutoConfiguration.class).withPropertyValues("spring.flyway.locations=filesystem:" + migrations)
-                    .run(context -> new JdbcTemplate(context.getBean(DataSource.class)).execute("SELECT * FROM migrated"));
+            on(url, FlywayAutoConfiguration.class)
+                    .withPropertyValues("spring.flyway.locations=filesystem:" + migrations)
+                    .run(context ->
+                            new JdbcTemplate(context.getBean(DataSource.class)).execute("SELECT * FROM migrated"));
         }
     }
 
     static class Reactive {
         @SynodTransactional
-        Flow.Publisher<String> order() { return null; }
+        Flow.Publisher<String> order() {
+            return null;
+        }
     }
 
     @AutoConfigurationPackage
@@ -99,21 +108,31 @@ class StartupTest {
     @Test
     void unsafeCombinationsAreRejectedByName() {
         assertRejected(on(POSTGRES).withBean(Reactive.class), "reactive methods");
-        assertRejected(on(POSTGRES, HibernateJpaAutoConfiguration.class).withUserConfiguration(Callee.class).withPropertyValues(
-                "spring.jpa.properties.hibernate.cache.region.factory_class=jcache",
-                "spring.jpa.properties.hibernate.javax.cache.missing_cache_strategy=create"), "second-level or query cache");
+        assertRejected(
+                on(POSTGRES, HibernateJpaAutoConfiguration.class)
+                        .withUserConfiguration(Callee.class)
+                        .withPropertyValues(
+                                "spring.jpa.properties.hibernate.cache.region.factory_class=jcache",
+                                "spring.jpa.properties.hibernate.javax.cache.missing_cache_strategy=create"),
+                "second-level or query cache");
         Configuration mybatis = new Configuration();
         mybatis.addMapper(CachedMapper.class);
-        assertRejected(on(POSTGRES).withBean(SqlSessionFactory.class, () -> new DefaultSqlSessionFactory(mybatis)),
+        assertRejected(
+                on(POSTGRES).withBean(SqlSessionFactory.class, () -> new DefaultSqlSessionFactory(mybatis)),
                 "cache of MyBatis");
         var routing = new AbstractRoutingDataSource() {
             @Override
-            protected Object determineCurrentLookupKey() { return 1; }
+            protected Object determineCurrentLookupKey() {
+                return 1;
+            }
         };
         routing.setTargetDataSources(Map.of(1, Databases.pool(POSTGRES)));
-        assertRejected(on(POSTGRES)
-                .withBean("shards", DataSource.class, () -> routing, bean -> bean.setAutowireCandidate(false)), "'shards'");
-        new ReactiveWebApplicationContextRunner().withConfiguration(AutoConfigurations.of(SynodAutoConfiguration.class))
+        assertRejected(
+                on(POSTGRES)
+                        .withBean("shards", DataSource.class, () -> routing, bean -> bean.setAutowireCandidate(false)),
+                "'shards'");
+        new ReactiveWebApplicationContextRunner()
+                .withConfiguration(AutoConfigurations.of(SynodAutoConfiguration.class))
                 .run(context -> assertThat(context).getFailure().hasStackTraceContaining("WebFlux"));
     }
 
@@ -123,18 +142,22 @@ class StartupTest {
             Transaction txn = Transaction.current().orElseThrow();
             Transaction.Call call = txn.beginCall("POST", "a test");
             return CompletableFuture.supplyAsync(() -> {
-                IncomingCall incoming = synod.join("POST", "/", call.headers()::get);
-                Throwable error = incoming.end(catchThrowable(work::run));
-                call.complete(error == null ? 200 : 500, incoming.votes());
-                if (error != null) txn.discard(call.id());
-                return error;
-            }).join();
+                        IncomingCall incoming = synod.join("POST", "/", call.headers()::get);
+                        Throwable error = incoming.end(catchThrowable(work::run));
+                        call.complete(error == null ? 200 : 500, incoming.votes());
+                        if (error != null) txn.discard(call.id());
+                        return error;
+                    })
+                    .join();
         });
     }
 
     static class LateWork {
-        @SynodTransactional @Transactional("first")
-        void run(Executable work) throws Throwable { work.execute(); }
+        @SynodTransactional
+        @Transactional("first")
+        void run(Executable work) throws Throwable {
+            work.execute();
+        }
     }
 
     @Test
@@ -143,33 +166,44 @@ class StartupTest {
         pool.setAutoCommit(false);
         DataSource first = new LazyConnectionDataSourceProxy(pool);
         new ApplicationContextRunner()
-                .withConfiguration(AutoConfigurations.of(SynodAutoConfiguration.class, TransactionAutoConfiguration.class))
-                .withPropertyValues("synod.databases.a=late", "synod.databases.b=mysql").withBean(LateWork.class)
-                .withBean("a", DataSource.class, () -> first).withBean("b", DataSource.class, () -> Databases.pool(MYSQL))
-                .withInitializer(context -> List.of("a first", "b second").forEach(names -> ((GenericApplicationContext) context)
-                        .registerBean(names.substring(2), PlatformTransactionManager.class,
-                                () -> new JdbcTransactionManager(context.getBean(names.substring(0, 1), DataSource.class)))))
+                .withConfiguration(
+                        AutoConfigurations.of(SynodAutoConfiguration.class, TransactionAutoConfiguration.class))
+                .withPropertyValues("synod.databases.a=late", "synod.databases.b=mysql")
+                .withBean(LateWork.class)
+                .withBean("a", DataSource.class, () -> first)
+                .withBean("b", DataSource.class, () -> Databases.pool(MYSQL))
+                .withInitializer(context -> List.of("a first", "b second")
+                        .forEach(names -> ((GenericApplicationContext) context)
+                                .registerBean(
+                                        names.substring(2),
+                                        PlatformTransactionManager.class,
+                                        () -> new JdbcTransactionManager(
+                                                context.getBean(names.substring(0, 1), DataSource.class)))))
                 .run(context -> {
-            var a = new JdbcTemplate(first);
-            var b = new JdbcTemplate(context.getBean("b", DataSource.class));
-            var separate = new TransactionTemplate(context.getBean("second", PlatformTransactionManager.class));
-            separate.setPropagationBehavior(TransactionDefinition.PROPAGATION_REQUIRES_NEW);
-            LateWork service = context.getBean(LateWork.class);
-            service.run(() -> a.execute("CREATE TABLE log (id INT)"));
-            b.execute("CREATE TABLE synod_test_log (id INT)");
-            assertThat(catchThrowable(() -> service.run(() -> {
-                separate.execute(status -> new SimpleJdbcInsert(a).withTableName("log").execute(Map.of("id", 1)));
-                a.update("INSERT INTO log VALUES (2)");
-                Transaction.current().orElseThrow().beginCall("POST", "a call that never completes");
-            }))).hasMessageContaining("never completes");
-            assertThat(a.queryForList("SELECT * FROM log")).isEmpty();
-            // A checked exception commits, also if the method's own data source had nothing to do.
-            assertThat(catchThrowable(() -> service.run(() -> {
-                b.update("INSERT INTO synod_test_log VALUES (1)");
-                throw new IOException();
-            }))).isInstanceOf(IOException.class);
-            assertThat(b.queryForList("SELECT * FROM synod_test_log")).hasSize(1);
-        });
+                    var a = new JdbcTemplate(first);
+                    var b = new JdbcTemplate(context.getBean("b", DataSource.class));
+                    var separate = new TransactionTemplate(context.getBean("second", PlatformTransactionManager.class));
+                    separate.setPropagationBehavior(TransactionDefinition.PROPAGATION_REQUIRES_NEW);
+                    LateWork service = context.getBean(LateWork.class);
+                    service.run(() -> a.execute("CREATE TABLE log (id INT)"));
+                    b.execute("CREATE TABLE synod_test_log (id INT)");
+                    assertThat(catchThrowable(() -> service.run(() -> {
+                                separate.execute(status -> new SimpleJdbcInsert(a)
+                                        .withTableName("log")
+                                        .execute(Map.of("id", 1)));
+                                a.update("INSERT INTO log VALUES (2)");
+                                Transaction.current().orElseThrow().beginCall("POST", "a call that never completes");
+                            })))
+                            .hasMessageContaining("never completes");
+                    assertThat(a.queryForList("SELECT * FROM log")).isEmpty();
+                    // A checked exception commits, also if the method's own data source had nothing to do.
+                    assertThat(catchThrowable(() -> service.run(() -> {
+                                b.update("INSERT INTO synod_test_log VALUES (1)");
+                                throw new IOException();
+                            })))
+                            .isInstanceOf(IOException.class);
+                    assertThat(b.queryForList("SELECT * FROM synod_test_log")).hasSize(1);
+                });
     }
 
     static class Listener {
@@ -179,34 +213,42 @@ class StartupTest {
 
     @Test
     void calleeRunsSeveralLocalTransactionsInOneBranchButNothingAfterTheCommit() {
-        on(CALLEE, DataSourceTransactionManagerAutoConfiguration.class).withBean(Listener.class)
-                .withPropertyValues("synod.databases.dataSource=callee").run(context -> {
-            Synod synod = context.getBean(Synod.class);
-            var jdbc = new JdbcTemplate(context.getBean(DataSource.class));
-            var writing = new TransactionTemplate(context.getBean(PlatformTransactionManager.class));
-            var reading = new TransactionTemplate(writing.getTransactionManager());
-            reading.setReadOnly(true);
-            jdbc.execute("CREATE TABLE log (id INT)");
-            Runnable write = () -> writing.execute(status -> jdbc.update("INSERT INTO log VALUES (1)"));
-            IntSupplier count = () -> reading.execute(status -> jdbc.queryForObject("SELECT count(*) FROM log", Integer.class));
+        on(CALLEE, DataSourceTransactionManagerAutoConfiguration.class)
+                .withBean(Listener.class)
+                .withPropertyValues("synod.databases.dataSource=callee")
+                .run(context -> {
+                    Synod synod = context.getBean(Synod.class);
+                    var jdbc = new JdbcTemplate(context.getBean(DataSource.class));
+                    var writing = new TransactionTemplate(context.getBean(PlatformTransactionManager.class));
+                    var reading = new TransactionTemplate(writing.getTransactionManager());
+                    reading.setReadOnly(true);
+                    jdbc.execute("CREATE TABLE log (id INT)");
+                    Runnable write = () -> writing.execute(status -> jdbc.update("INSERT INTO log VALUES (1)"));
+                    IntSupplier count = () ->
+                            reading.execute(status -> jdbc.queryForObject("SELECT count(*) FROM log", Integer.class));
 
-            Runnable listener = () -> context.publishEvent("an event");
-            Runnable callback = () -> TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
-                @Override
-                public void afterCommit() {}
-            });
-            for (Runnable hook : List.of(listener, callback)) {
-                assertThat(joinAndCommit(synod, () -> {
-                    write.run();
-                    writing.executeWithoutResult(status -> hook.run());
-                })).hasMessageContaining("publish a message");
-            }
-            assertThat(joinAndCommit(synod, () -> {
-                // As in find-or-create.
-                catchThrowable(() -> reading.execute(status -> jdbc.queryForObject("SELECT id FROM log", Integer.class)));
-                for (int expected = 0; expected < 3; expected++, write.run()) assertThat(count.getAsInt()).isEqualTo(expected);
-            })).isNull();
-            await().until(() -> count.getAsInt() == 3);
-        });
+                    Runnable listener = () -> context.publishEvent("an event");
+                    Runnable callback = () ->
+                            TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
+                                @Override
+                                public void afterCommit() {}
+                            });
+                    for (Runnable hook : List.of(listener, callback)) {
+                        assertThat(joinAndCommit(synod, () -> {
+                                    write.run();
+                                    writing.executeWithoutResult(status -> hook.run());
+                                }))
+                                .hasMessageContaining("publish a message");
+                    }
+                    assertThat(joinAndCommit(synod, () -> {
+                                // As in find-or-create.
+                                catchThrowable(() -> reading.execute(
+                                        status -> jdbc.queryForObject("SELECT id FROM log", Integer.class)));
+                                for (int expected = 0; expected < 3; expected++, write.run())
+                                    assertThat(count.getAsInt()).isEqualTo(expected);
+                            }))
+                            .isNull();
+                    await().until(() -> count.getAsInt() == 3);
+                });
     }
 }

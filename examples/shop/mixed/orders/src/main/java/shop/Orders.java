@@ -1,5 +1,7 @@
 package shop;
 
+import example.synod.*;
+import example.synod.spring.*;
 import java.util.Map;
 import org.springframework.beans.factory.annotation.Value;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
@@ -10,8 +12,6 @@ import org.springframework.jdbc.core.simple.JdbcClient;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.web.bind.annotation.*;
 import org.springframework.web.client.RestClient;
-import synod.*;
-import synod.spring.*;
 
 /**
  * The shop's public API, on PostgreSQL. Placing an order is one transaction: it inserts the order, authorizes the payment,
@@ -41,12 +41,24 @@ public class Orders {
     private final RestClient inventory;
     private final Step.Runner<Charge, Void> payment;
 
-    Orders(JdbcTemplate jdbc, Outbox outbox, Synod synod, RestClient.Builder http,
-            @Value("${INVENTORY_URL}") String inventoryUrl, @Value("${PAYMENTS_URL}") String paymentsUrl) {
+    Orders(
+            JdbcTemplate jdbc,
+            Outbox outbox,
+            Synod synod,
+            RestClient.Builder http,
+            @Value("${INVENTORY_URL}") String inventoryUrl,
+            @Value("${PAYMENTS_URL}") String paymentsUrl) {
         this.db = JdbcClient.create(jdbc);
         this.outbox = outbox;
-        this.inventory = http.clone().baseUrl(inventoryUrl).requestInterceptor(new SynodRequestInterceptor()).build();
-        this.payment = synod.step("payment", Charge.class, Void.class, new Payment(http.baseUrl(paymentsUrl).build()));
+        this.inventory = http.clone()
+                .baseUrl(inventoryUrl)
+                .requestInterceptor(new SynodRequestInterceptor())
+                .build();
+        this.payment = synod.step(
+                "payment",
+                Charge.class,
+                Void.class,
+                new Payment(http.baseUrl(paymentsUrl).build()));
         jdbc.execute(SCHEMA);
     }
 
@@ -64,13 +76,19 @@ public class Orders {
     @SynodTransactional(maxAttempts = 3, labels = "order=#request.id")
     @Transactional(timeout = 8)
     ResponseEntity<Order> place(@RequestBody NewOrder request) {
-        if (request.id == null || request.id.isEmpty() || request.id.length() > 64 || request.quantity < 1
+        if (request.id == null
+                || request.id.isEmpty()
+                || request.id.length() > 64
+                || request.quantity < 1
                 || request.card == null) {
             throw new Rejection(400, "invalid id, quantity or card");
         }
         // The insert waits for the outcome of another request for this id.
-        int inserted = db.sql("INSERT INTO orders SELECT :id, sku, :quantity, :quantity * cents FROM products WHERE sku = :sku"
-                + " ON CONFLICT DO NOTHING").paramSource(request).update();
+        int inserted = db.sql(
+                        "INSERT INTO orders SELECT :id, sku, :quantity, :quantity * cents FROM products WHERE sku = :sku"
+                                + " ON CONFLICT DO NOTHING")
+                .paramSource(request)
+                .update();
         Order order = find(request.id, new Rejection(400, "unknown sku"));
         if (!order.sku.equals(request.sku) || order.quantity != request.quantity) {
             throw new Rejection(409, "another order has this id");
@@ -79,8 +97,14 @@ public class Orders {
         outbox.publish(new Event("orders.placed", null, order));
         // The payment comes first, so that the stock is not locked while the provider responds.
         payment.run(new Charge(order.id, request.card, order.cents));
-        inventory.post().uri("/reservations").body(Map.of("sku", order.sku, "quantity", order.quantity)).retrieve()
-                .onStatus(status -> status.value() == 422, (sent, response) -> { throw new Rejection(422, "out of stock"); })
+        inventory
+                .post()
+                .uri("/reservations")
+                .body(Map.of("sku", order.sku, "quantity", order.quantity))
+                .retrieve()
+                .onStatus(status -> status.value() == 422, (sent, response) -> {
+                    throw new Rejection(422, "out of stock");
+                })
                 .toBodilessEntity();
         return ResponseEntity.status(201).body(order);
     }
@@ -91,7 +115,11 @@ public class Orders {
     }
 
     private Order find(String id, Rejection absent) {
-        return db.sql("SELECT * FROM orders WHERE id = ?").param(id).query(Order.class).optional().orElseThrow(() -> absent);
+        return db.sql("SELECT * FROM orders WHERE id = ?")
+                .param(id)
+                .query(Order.class)
+                .optional()
+                .orElseThrow(() -> absent);
     }
 
     /** The provider cannot prepare, so the payment is a step: an authorization, and then a capture or a void. */
@@ -112,15 +140,23 @@ public class Orders {
         }
 
         private Void post(String action, Context step, Charge charge) {
-            return provider.post().uri("/" + action).header("idempotency-key", step.idempotencyKey())
-                    .body(Map.of("id", step.id(), "charge", charge)).retrieve()
-                    .onStatus(status -> status.value() == 402, (sent, response) -> { throw new Rejection(402, "card declined"); })
+            return provider.post()
+                    .uri("/" + action)
+                    .header("idempotency-key", step.idempotencyKey())
+                    .body(Map.of("id", step.id(), "charge", charge))
+                    .retrieve()
+                    .onStatus(status -> status.value() == 402, (sent, response) -> {
+                        throw new Rejection(402, "card declined");
+                    })
                     // Makes a capture or void a dead letter. After any other error, it is retried until it succeeds.
-                    .onStatus(status -> status.value() == 409, (sent, response) ->
-                            { throw new PermanentException(action + " was rejected"); })
-                    .onStatus(status -> status.is3xxRedirection(), (sent, response) ->
-                            { throw new IllegalStateException("a redirect"); })
-                    .toBodilessEntity().getBody();
+                    .onStatus(status -> status.value() == 409, (sent, response) -> {
+                        throw new PermanentException(action + " was rejected");
+                    })
+                    .onStatus(status -> status.is3xxRedirection(), (sent, response) -> {
+                        throw new IllegalStateException("a redirect");
+                    })
+                    .toBodilessEntity()
+                    .getBody();
         }
     }
 

@@ -32,6 +32,7 @@ class Reservation {
     @Id
     @GeneratedValue
     Long id;
+
     String item;
 }
 

@@ -1,6 +1,16 @@
 package adapter.spring;
 
 import adapter.Operations;
+import example.synod.Event;
+import example.synod.Message;
+import example.synod.Synod;
+import example.synod.Transaction;
+import example.synod.TransactionOptions;
+import example.synod.spring.Outbox;
+import example.synod.spring.SynodJoin;
+import example.synod.spring.SynodListener;
+import example.synod.spring.SynodRequestInterceptor;
+import example.synod.spring.SynodTransactional;
 import jakarta.persistence.Entity;
 import jakarta.persistence.Id;
 import java.sql.Connection;
@@ -38,16 +48,6 @@ import org.springframework.web.bind.annotation.RequestHeader;
 import org.springframework.web.bind.annotation.RestController;
 import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
-import synod.Event;
-import synod.Message;
-import synod.Synod;
-import synod.Transaction;
-import synod.TransactionOptions;
-import synod.spring.Outbox;
-import synod.spring.SynodJoin;
-import synod.spring.SynodListener;
-import synod.spring.SynodRequestInterceptor;
-import synod.spring.SynodTransactional;
 import tools.jackson.databind.JsonNode;
 
 /** The adapter with Spring MVC. On {@code a} it uses {@code template}, {@code jpa} or {@code mybatis}; on {@code b}, JdbcTemplate. */
@@ -60,11 +60,19 @@ public class SpringAdapter {
         String jpa = "org.springframework.boot.hibernate.autoconfigure.HibernateJpaAutoConfiguration,"
                 + "org.springframework.boot.data.jpa.autoconfigure.DataJpaRepositoriesAutoConfiguration";
         String mybatis = "org.mybatis.spring.boot.autoconfigure.MybatisAutoConfiguration";
-        new SpringApplicationBuilder(SpringAdapter.class).properties(
-                "server.port=" + System.getenv("LISTEN").split(":")[1], "synod.databases.a=a", "synod.databases.b=b",
-                "spring.http.clients.redirects=dont-follow", "spring.http.clients.read-timeout=10s", "logging.level.root=warn",
-                "spring.autoconfigure.exclude="
-                        + (LIBRARY.equals("jpa") ? mybatis : LIBRARY.equals("mybatis") ? jpa : jpa + "," + mybatis)).run();
+        new SpringApplicationBuilder(SpringAdapter.class)
+                .properties(
+                        "server.port=" + System.getenv("LISTEN").split(":")[1],
+                        "synod.databases.a=a",
+                        "synod.databases.b=b",
+                        "spring.http.clients.redirects=dont-follow",
+                        "spring.http.clients.read-timeout=10s",
+                        "logging.level.root=warn",
+                        "spring.autoconfigure.exclude="
+                                + (LIBRARY.equals("jpa")
+                                        ? mybatis
+                                        : LIBRARY.equals("mybatis") ? jpa : jpa + "," + mybatis))
+                .run();
     }
 
     @Bean
@@ -87,8 +95,10 @@ public class SpringAdapter {
     record Routes(SpringOperations operations, Transactions transactions) {
         @SynodJoin
         @PostMapping("/join")
-        ResponseEntity<Void> join(@RequestBody JsonNode body, @RequestHeader Map<String, String> headers) throws Exception {
-            if (headers.containsKey(Transaction.CONTEXT_HEADER)) throw new AssertionError("the handler sees the context");
+        ResponseEntity<Void> join(@RequestBody JsonNode body, @RequestHeader Map<String, String> headers)
+                throws Exception {
+            if (headers.containsKey(Transaction.CONTEXT_HEADER))
+                throw new AssertionError("the handler sees the context");
             return ResponseEntity.status(transactions.local(body.path("ops"))).build();
         }
 
@@ -136,15 +146,23 @@ public class SpringAdapter {
         private final RestClient client;
         private final RestTemplate template;
 
-        SpringOperations(Synod synod, DataSource a, @Qualifier("b") DataSource b, BeanFactory beans,
+        SpringOperations(
+                Synod synod,
+                DataSource a,
+                @Qualifier("b") DataSource b,
+                BeanFactory beans,
                 ApplicationEventPublisher events,
-                RestClient.Builder client, RestTemplateBuilder template) {
+                RestClient.Builder client,
+                RestTemplateBuilder template) {
             super(synod, a, b);
             this.beans = beans;
             this.events = events;
             this.client = client.requestInterceptor(new SynodRequestInterceptor())
-                    .defaultStatusHandler(status -> true, (request, response) -> {}).build();
-            this.template = template.interceptors(new SynodRequestInterceptor()).errorHandler(response -> false).build();
+                    .defaultStatusHandler(status -> true, (request, response) -> {})
+                    .build();
+            this.template = template.interceptors(new SynodRequestInterceptor())
+                    .errorHandler(response -> false)
+                    .build();
         }
 
         /** An annotation has fixed options. */
@@ -163,16 +181,21 @@ public class SpringAdapter {
 
         @Override
         protected void execute(String database, String sql) {
-            if (database.equals("a") && LIBRARY.equals("mybatis")) beans.getBean(LedgerMapper.class).execute(sql);
+            if (database.equals("a") && LIBRARY.equals("mybatis"))
+                beans.getBean(LedgerMapper.class).execute(sql);
             else new JdbcTemplate(databases.get(database)).execute(sql);
         }
 
         @Override
         protected void save(String database, String id) {
-            if (database.equals("a") && LIBRARY.equals("jpa")) beans.getBean(LedgerRepository.class).save(new Ledger(id));
-            else if (database.equals("a") && LIBRARY.equals("mybatis")) beans.getBean(LedgerMapper.class).save(id);
-            else new TransactionTemplate(beans.getBean("managerOfB", PlatformTransactionManager.class))
-                    .execute(status -> new JdbcTemplate(databases.get(database)).update("INSERT INTO ledger VALUES (?)", id));
+            if (database.equals("a") && LIBRARY.equals("jpa"))
+                beans.getBean(LedgerRepository.class).save(new Ledger(id));
+            else if (database.equals("a") && LIBRARY.equals("mybatis"))
+                beans.getBean(LedgerMapper.class).save(id);
+            else
+                new TransactionTemplate(beans.getBean("managerOfB", PlatformTransactionManager.class))
+                        .execute(status ->
+                                new JdbcTemplate(databases.get(database)).update("INSERT INTO ledger VALUES (?)", id));
         }
 
         @Override
@@ -183,10 +206,21 @@ public class SpringAdapter {
         @Override
         protected void call(String url, String body, boolean discards) {
             ResponseEntity<String> response = LIBRARY.equals("mybatis")
-                    ? template.exchange(RequestEntity.method(HttpMethod.POST, url).contentType(MediaType.APPLICATION_JSON)
-                            .body(body), String.class)
-                    : client.post().uri(url).contentType(MediaType.APPLICATION_JSON).body(body).retrieve().toEntity(String.class);
-            if (discards) Transaction.current().orElseThrow().discard(response.getHeaders().getFirst(Transaction.CALL_HEADER));
+                    ? template.exchange(
+                            RequestEntity.method(HttpMethod.POST, url)
+                                    .contentType(MediaType.APPLICATION_JSON)
+                                    .body(body),
+                            String.class)
+                    : client.post()
+                            .uri(url)
+                            .contentType(MediaType.APPLICATION_JSON)
+                            .body(body)
+                            .retrieve()
+                            .toEntity(String.class);
+            if (discards)
+                Transaction.current()
+                        .orElseThrow()
+                        .discard(response.getHeaders().getFirst(Transaction.CALL_HEADER));
             else if (!response.getStatusCode().is2xxSuccessful()) throw new IllegalStateException(response.getBody());
         }
 

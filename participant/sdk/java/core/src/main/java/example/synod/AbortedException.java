@@ -1,0 +1,19 @@
+package example.synod;
+
+/** The transaction, call or request has failed, and has no effect. */
+public class AbortedException extends SynodException {
+    private final String reason;
+
+    AbortedException(String message, int status, String reason, Throwable cause) {
+        super(message, status, cause);
+        this.reason = reason;
+    }
+
+    /**
+     * Returns null, {@code deadline}, {@code sibling} (another call of the same transaction holds the lock), or a barrier's
+     * {@code cancelled}, {@code confirmed}, {@code not_tried}, {@code mismatch} or {@code expired}.
+     */
+    public String reason() {
+        return reason;
+    }
+}

@@ -1,0 +1,170 @@
+package example.synod;
+
+import static example.synod.Channel.op;
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import example.synod.Channel.AgentLostException;
+import java.io.IOException;
+import java.net.InetSocketAddress;
+import java.net.URI;
+import java.net.UnixDomainSocketAddress;
+import java.nio.channels.Channels;
+import java.nio.channels.SocketChannel;
+import java.security.GeneralSecurityException;
+import java.security.MessageDigest;
+import java.util.ArrayList;
+import java.util.HexFormat;
+import java.util.List;
+import java.util.Map;
+import java.util.UUID;
+import java.util.concurrent.LinkedBlockingDeque;
+import javax.crypto.Mac;
+import javax.crypto.spec.SecretKeySpec;
+import javax.net.ssl.SSLContext;
+import javax.net.ssl.SSLParameters;
+import javax.net.ssl.SSLSocket;
+import tools.jackson.databind.JsonNode;
+
+/** A pool of channels to one agent, or to any of several. */
+final class Agent {
+    private static final int VERSION = 1;
+    private static final int MAX_IDLE_CHANNELS = 32;
+    private static final long RESOLVE_TIMEOUT_NS = 30_000_000_000L;
+
+    private final List<URI> addresses = new ArrayList<>();
+    private final SSLContext tls;
+    private final LinkedBlockingDeque<Channel> idle = new LinkedBlockingDeque<>(MAX_IDLE_CHANNELS);
+    /** Selects the address to try first. A lost update only repeats a failover. */
+    private volatile int first;
+
+    record Opening(Channel channel, JsonNode reply) {}
+
+    Agent(String urls, SSLContext tls) {
+        this.tls = tls;
+        for (String url : urls.split(",")) {
+            // The message of a parser's error would show the token.
+            if (!url.trim().matches("unix:///\\S+|tcp://\\S+@\\S+:\\d+" + (tls == null ? "" : "|tls://\\S+:\\d+"))) {
+                throw new UsageException(
+                        "the agent's address must be unix:///PATH, tcp://TOKEN@HOST:PORT, or tls://HOST:PORT with an SSL context");
+            }
+            addresses.add(URI.create(url.trim()));
+        }
+    }
+
+    /** Sends a request that is safe to repeat, and returns its channel for the rest of the scope. */
+    Opening open(Map<String, Object> request, long waitMs) {
+        while (true) {
+            Channel reused = idle.pollFirst();
+            Channel channel = reused == null ? connect() : reused;
+            try {
+                return new Opening(channel, channel.request(request, waitMs));
+            } catch (AgentLostException lost) {
+                first = (first + 1) % addresses.size();
+                close();
+                if (reused == null) throw lost;
+            } catch (RuntimeException error) {
+                channel.close();
+                throw error;
+            }
+        }
+    }
+
+    void release(Channel channel) {
+        if (!idle.offerFirst(channel)) channel.close();
+    }
+
+    void close() {
+        for (Channel channel; (channel = idle.poll()) != null; ) channel.close();
+    }
+
+    boolean resolve(String gtid) {
+        for (long beganAt = System.nanoTime(); ; ) {
+            try {
+                Opening opening = open(op("resolve", "gtid", gtid), Channel.END_GRACE_MS);
+                release(opening.channel);
+                return opening.reply.path("outcome").asString().equals("committed");
+            } catch (RuntimeException error) {
+                if (System.nanoTime() - beganAt > RESOLVE_TIMEOUT_NS || !sleep(100))
+                    throw new InDoubtException(gtid, error);
+            }
+        }
+    }
+
+    /** Returns false if the thread is interrupted. */
+    static boolean sleep(long durationMs) {
+        try {
+            Thread.sleep(durationMs);
+            return true;
+        } catch (InterruptedException interrupt) {
+            Thread.currentThread().interrupt();
+            return false;
+        }
+    }
+
+    Channel connect() {
+        List<String> problems = new ArrayList<>();
+        for (int start = first, count = 0; count < addresses.size(); count++) {
+            int index = (start + count) % addresses.size();
+            URI address = addresses.get(index);
+            try {
+                Channel channel = dial(address);
+                first = index;
+                return channel;
+            } catch (IOException | AgentLostException error) {
+                problems.add((address.getHost() == null ? address.getPath() : address.getHost()) + ": "
+                        + error.getMessage());
+            }
+        }
+        throw new RetryableException("cannot reach the agent; check its address " + problems, null);
+    }
+
+    private Channel dial(URI address) throws IOException {
+        boolean isLocal = address.getScheme().equals("unix");
+        SocketChannel socket =
+                isLocal ? SocketChannel.open(UnixDomainSocketAddress.of(address.getPath())) : SocketChannel.open();
+        try {
+            if (!isLocal) {
+                socket.socket().setTcpNoDelay(true);
+                socket.socket()
+                        .connect(new InetSocketAddress(address.getHost(), address.getPort()), (int) Channel.TIMEOUT_MS);
+            }
+            Channel channel = new Channel(socket, Channels.newInputStream(socket), Channels.newOutputStream(socket));
+            if (address.getScheme().equals("tls")) {
+                var secure = (SSLSocket) tls.getSocketFactory()
+                        .createSocket(socket.socket(), address.getHost(), address.getPort(), true);
+                SSLParameters parameters = secure.getSSLParameters();
+                parameters.setEndpointIdentificationAlgorithm("HTTPS");
+                secure.setSSLParameters(parameters);
+                channel = new Channel(socket, secure.getInputStream(), secure.getOutputStream());
+            }
+            handshake(channel, address.getUserInfo());
+            return channel;
+        } catch (IOException | RuntimeException error) {
+            socket.close();
+            throw error;
+        }
+    }
+
+    private static void handshake(Channel channel, String token) {
+        String nonce = UUID.randomUUID().toString();
+        JsonNode hello = channel.request(op("hello", "version", VERSION, "nonce", nonce), Channel.TIMEOUT_MS);
+        if (token == null) return;
+        String nonces = ":" + nonce + ":" + hello.path("nonce").asString();
+        JsonNode reply = channel.request(op("authenticate", "proof", proof(token, "sdk" + nonces)), Channel.TIMEOUT_MS);
+        if (!MessageDigest.isEqual(
+                reply.path("proof").asString().getBytes(UTF_8),
+                proof(token, "agent" + nonces).getBytes(UTF_8))) {
+            throw new UsageException("the process at the agent's address does not know the token");
+        }
+    }
+
+    private static String proof(String token, String text) {
+        try {
+            Mac mac = Mac.getInstance("HmacSHA256");
+            mac.init(new SecretKeySpec(token.getBytes(UTF_8), mac.getAlgorithm()));
+            return HexFormat.of().formatHex(mac.doFinal(text.getBytes(UTF_8)));
+        } catch (GeneralSecurityException error) {
+            throw new IllegalStateException("every JVM has HmacSHA256", error);
+        }
+    }
+}

@@ -1,0 +1,151 @@
+package example.synod;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import java.io.BufferedReader;
+import java.io.EOFException;
+import java.io.IOException;
+import java.io.InputStream;
+import java.io.InputStreamReader;
+import java.io.OutputStream;
+import java.net.SocketException;
+import java.nio.channels.SocketChannel;
+import java.sql.SQLException;
+import java.sql.SQLRecoverableException;
+import java.sql.SQLTransientConnectionException;
+import java.util.HashMap;
+import java.util.Map;
+import java.util.concurrent.ScheduledThreadPoolExecutor;
+import java.util.concurrent.TimeUnit;
+import tools.jackson.core.JacksonException;
+import tools.jackson.databind.JsonNode;
+import tools.jackson.databind.json.JsonMapper;
+
+/** A connection to the agent. {@code participant/sdk/protocol.md} specifies what it carries. */
+final class Channel {
+    /** For connecting, and for a request that the agent answers from memory. */
+    static final long TIMEOUT_MS = 5_000;
+    /** After the deadline, the agent may still wait 15 s for an outcome. */
+    static final long END_GRACE_MS = 20_000;
+
+    private static final JsonMapper JSON = JsonMapper.shared();
+    /** A Unix domain socket has no read timeout. */
+    private static final ScheduledThreadPoolExecutor TIMER = new ScheduledThreadPoolExecutor(1, task -> {
+        Thread thread = new Thread(task, "synod-timer");
+        thread.setDaemon(true);
+        return thread;
+    });
+
+    static {
+        TIMER.setRemoveOnCancelPolicy(true);
+    }
+
+    private final SocketChannel socket;
+    private final BufferedReader input;
+    private final OutputStream output;
+
+    /** No reply arrived, so the agent may or may not have processed the request. */
+    static final class AgentLostException extends RetryableException {
+        AgentLostException(Object problem) {
+            super("no reply from the agent: " + problem, null);
+        }
+    }
+
+    Channel(SocketChannel socket, InputStream input, OutputStream output) {
+        this.socket = socket;
+        this.input = new BufferedReader(new InputStreamReader(input, UTF_8));
+        this.output = output;
+    }
+
+    /** Returns the reply, even if it is an error. Without one it closes the channel: a late one would pass for the next. */
+    JsonNode exchange(Map<String, Object> request, long waitMs) {
+        byte[] line = (JSON.writeValueAsString(request) + "\n").getBytes(UTF_8);
+        // A pending interrupt would close the socket, and leave a commit in doubt.
+        boolean wasInterrupted = Thread.interrupted();
+        var timeout = TIMER.schedule(this::close, waitMs, TimeUnit.MILLISECONDS);
+        try {
+            output.write(line);
+            String reply = input.readLine();
+            if (reply == null) throw new EOFException("it closed the connection");
+            return JSON.readTree(reply);
+        } catch (IOException | JacksonException error) {
+            close();
+            throw new AgentLostException(
+                    timeout.getDelay(TimeUnit.NANOSECONDS) > 0 ? error : "waited " + waitMs + " ms");
+        } finally {
+            timeout.cancel(false);
+            if (wasInterrupted) Thread.currentThread().interrupt();
+        }
+    }
+
+    JsonNode request(Map<String, Object> request, long waitMs) {
+        JsonNode reply = exchange(request, waitMs);
+        if (reply.has("error")) throw failure(reply, null);
+        return reply;
+    }
+
+    void close() {
+        try {
+            socket.close();
+        } catch (IOException ignored) {
+            // Nothing was left to send.
+        }
+    }
+
+    /** Returns a request with these names and values, without the null ones. */
+    static Map<String, Object> op(String op, Object... fields) {
+        Map<String, Object> request = new HashMap<>(Map.of("op", op));
+        for (int index = 0; index < fields.length; index += 2) {
+            if (fields[index + 1] != null) request.put((String) fields[index], fields[index + 1]);
+        }
+        return request;
+    }
+
+    static Map<String, String> headers(JsonNode node) {
+        Map<String, String> headers = new HashMap<>();
+        node.path("headers").forEachEntry((name, value) -> headers.put(name, value.asString()));
+        return headers;
+    }
+
+    static AbortedException failure(JsonNode reply, Throwable cause) {
+        String message = reply.path("message").asString();
+        if (reply.path("error").asString().equals("retry")) return new RetryableException(message, cause);
+        return new AbortedException(
+                message, reply.path("status").asInt(), reply.path("reason").asString(null), cause);
+    }
+
+    /** Returns an error as the agent takes it. The agent classifies a database's codes. */
+    static Map<String, Object> describe(Throwable error) {
+        if (error == null) return null;
+        Throwable shown = error;
+        boolean retryable = false;
+        boolean permanent = false;
+        String code = null;
+        Throwable cause = error;
+        for (int depth = 0; cause != null && depth < 16; depth++, cause = cause.getCause()) {
+            permanent |= cause instanceof PermanentException;
+            retryable |= cause instanceof SocketException || cause instanceof EOFException;
+            if (cause instanceof SynodException) {
+                shown = cause;
+                retryable = cause instanceof RetryableException;
+                if (retryable || !(cause.getCause() instanceof SQLException)) break;
+            } else if (cause instanceof SQLException sql) {
+                shown = sql;
+                code = sql.getErrorCode() > 0 ? String.valueOf(sql.getErrorCode()) : sql.getSQLState();
+                retryable |= sql instanceof SQLTransientConnectionException && sql.getErrorCode() <= 0
+                        || sql instanceof SQLRecoverableException
+                        || String.valueOf(sql.getSQLState()).startsWith("08");
+            }
+        }
+        // The other lines may hold SQL parameters, which operators must not see.
+        String text = shown instanceof SynodException ? shown.getMessage() : shown.toString();
+        String summary = text.lines().findFirst().orElse("");
+        // The agent rejects half a surrogate pair.
+        summary =
+                new String(summary.substring(0, Math.min(summary.length(), 500)).getBytes(UTF_8), UTF_8);
+        Map<String, Object> described = new HashMap<>(Map.of("message", summary, "retryable", retryable));
+        described.put("permanent", permanent);
+        described.put("code", code);
+        return described;
+    }
+}

@@ -1,0 +1,94 @@
+package example.synod;
+
+import static example.synod.Channel.op;
+
+import java.lang.System.Logger.Level;
+import java.util.concurrent.CountDownLatch;
+import tools.jackson.databind.JsonNode;
+
+/** Pulls messages, or confirms and cancels, from the agent. While it waits, it holds no database connection. */
+final class Worker extends Thread {
+    /** The agent replies to {@code next} after 5 s at the latest. */
+    private static final long POLL_TIMEOUT_MS = 10_000;
+
+    private static final long RECONNECT_DELAY_MS = 250;
+
+    /** {@code field} is {@code topic} or {@code step}. Only a topic has a {@code recorder}. */
+    record Subscription(
+            String field,
+            String name,
+            String database,
+            EnlistingDataSource recorder,
+            int concurrency,
+            JobHandler handler) {}
+
+    interface JobHandler {
+        void handle(JsonNode job) throws Throwable;
+    }
+
+    final CountDownLatch started = new CountDownLatch(1);
+    private final Synod synod;
+    private final Subscription subscription;
+    private final boolean reportsOutages;
+    private volatile boolean isStopping;
+    private volatile Channel waiting;
+
+    Worker(Synod synod, Subscription subscription, int number) {
+        super("synod-" + subscription.name + "-" + number);
+        this.synod = synod;
+        this.subscription = subscription;
+        this.reportsOutages = number == 0;
+    }
+
+    /** Lets a running handler finish. */
+    void requestStop() {
+        isStopping = true;
+        Channel channel = waiting;
+        if (channel != null) channel.close();
+    }
+
+    @Override
+    public void run() {
+        for (boolean isReported = false; !isStopping; Agent.sleep(isStopping ? 0 : RECONNECT_DELAY_MS)) {
+            Channel channel = null;
+            try {
+                var request = op("subscribe", subscription.field, subscription.name, "database", subscription.database);
+                channel = synod.agent.open(request, POLL_TIMEOUT_MS).channel();
+                started.countDown();
+                isReported = false;
+                while (!isStopping) serve(channel);
+            } catch (Throwable error) {
+                if (reportsOutages && !isReported && !isStopping) {
+                    Synod.LOG.log(Level.WARNING, getName() + " is disconnected: " + error);
+                }
+                isReported = true;
+            } finally {
+                started.countDown();
+                if (channel != null) channel.close();
+            }
+        }
+    }
+
+    private void serve(Channel channel) {
+        waiting = channel;
+        if (isStopping) return;
+        JsonNode reply = channel.request(op("next"), POLL_TIMEOUT_MS);
+        waiting = null;
+        JsonNode job = reply.path(subscription.recorder == null ? "step" : "message");
+        if (job.isMissingNode()) return;
+        Scope.Kind kind = subscription.recorder == null ? Scope.Kind.STEP : Scope.Kind.CONSUMER;
+        Scope scope = new Scope(synod, kind, subscription.name, Channel.headers(job));
+        scope.recorder = subscription.recorder;
+        scope.enter(channel, reply);
+        try {
+            scope.run(() -> {
+                subscription.handler.handle(job);
+                return null;
+            });
+        } catch (Throwable error) {
+            Synod.LOG.log(Level.WARNING, "the handler of " + subscription.name + " failed", error);
+        }
+        // A handler may have left it set.
+        Thread.interrupted();
+    }
+}

@@ -1,0 +1,118 @@
+package example.synod.grpc;
+
+import example.synod.IncomingCall;
+import example.synod.Synod;
+import example.synod.SynodException;
+import example.synod.Transaction;
+import example.synod.UsageException;
+import io.grpc.ForwardingServerCall.SimpleForwardingServerCall;
+import io.grpc.ForwardingServerCallListener.SimpleForwardingServerCallListener;
+import io.grpc.Metadata;
+import io.grpc.MethodDescriptor;
+import io.grpc.ServerCall;
+import io.grpc.ServerCallHandler;
+import io.grpc.ServerInterceptor;
+import io.grpc.Status;
+import java.lang.System.Logger.Level;
+import java.util.HashSet;
+import java.util.Set;
+
+/**
+ * Makes unary methods part of their caller's transaction. Each must respond before it returns, and an error rolls it back. A
+ * call without a transaction fails with {@code FAILED_PRECONDITION}. Do not expose the methods to the public: the transaction
+ * context is not authenticated.
+ */
+public final class SynodServerInterceptor implements ServerInterceptor {
+    private final Synod synod;
+    private final Set<String> names = new HashSet<>();
+
+    /** Marks these methods. Others pass unchanged. */
+    public SynodServerInterceptor(Synod synod, MethodDescriptor<?, ?>... methods) {
+        this.synod = synod;
+        for (MethodDescriptor<?, ?> method : methods) {
+            if (method.getType() != MethodDescriptor.MethodType.UNARY) throw new UsageException(Headers.NO_STREAMS);
+            names.add(method.getFullMethodName());
+        }
+    }
+
+    @Override
+    public <Q, R> ServerCall.Listener<Q> interceptCall(
+            ServerCall<Q, R> call, Metadata headers, ServerCallHandler<Q, R> next) {
+        String name = call.getMethodDescriptor().getFullMethodName();
+        if (!names.contains(name)) return next.startCall(call, headers);
+        String context = Headers.get(headers, Transaction.CONTEXT_HEADER);
+        // A service to which the method passed this on would join too, and its vote would be lost.
+        Headers.set(headers, Transaction.CONTEXT_HEADER, null);
+        HeldCall<Q, R> held = new HeldCall<>(call);
+        return new SimpleForwardingServerCallListener<>(next.startCall(held, headers)) {
+            /** Runs the method. */
+            @Override
+            public void onHalfClose() {
+                IncomingCall incoming;
+                try {
+                    incoming = synod.join(
+                            "POST",
+                            name,
+                            key -> key.equals(Transaction.CONTEXT_HEADER) ? context : Headers.get(headers, key));
+                } catch (SynodException error) {
+                    held.close(Headers.toStatus(error), new Metadata());
+                    return;
+                }
+                Throwable thrown = null;
+                held.isHolding = true;
+                try {
+                    super.onHalfClose();
+                } catch (RuntimeException | Error error) {
+                    thrown = error;
+                }
+                held.finish(incoming, thrown);
+            }
+        };
+    }
+
+    private static final class HeldCall<Q, R> extends SimpleForwardingServerCall<Q, R> {
+        /** Before the method runs, a close is an interceptor's rejection. */
+        volatile boolean isHolding;
+
+        private Metadata headers = new Metadata();
+        private Metadata trailers = new Metadata();
+        private R response;
+        private Status status;
+
+        HeldCall(ServerCall<Q, R> call) {
+            super(call);
+        }
+
+        @Override
+        public synchronized void sendHeaders(Metadata headers) {
+            this.headers = headers;
+        }
+
+        @Override
+        public synchronized void sendMessage(R response) {
+            this.response = response;
+        }
+
+        @Override
+        public synchronized void close(Status status, Metadata trailers) {
+            if (!isHolding) super.close(status, trailers);
+            if (this.status != null) return;
+            this.status = status;
+            this.trailers = trailers;
+        }
+
+        void finish(IncomingCall incoming, Throwable thrown) {
+            close(
+                    Headers.toStatus(new UsageException("a method that joins must respond before it returns")),
+                    new Metadata());
+            Throwable failure = thrown != null || status.isOk() ? thrown : status.asRuntimeException();
+            Throwable reported = incoming.end(failure);
+            Headers.set(headers, Transaction.VOTES_HEADER, incoming.votes());
+            super.sendHeaders(headers);
+            if (reported == null) super.sendMessage(response);
+            super.close(reported == null ? status : Headers.toStatus(reported), trailers);
+            // grpc-java would have logged it.
+            if (thrown != null) System.getLogger("synod").log(Level.WARNING, "a method that joins failed", thrown);
+        }
+    }
+}

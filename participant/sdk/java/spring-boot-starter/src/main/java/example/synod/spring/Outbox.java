@@ -1,0 +1,33 @@
+package example.synod.spring;
+
+import example.synod.Event;
+import example.synod.Scope;
+import example.synod.Synod;
+import example.synod.UsageException;
+import javax.sql.DataSource;
+import org.springframework.jdbc.core.ConnectionCallback;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+
+/** Publishes messages in the thread's transaction, which may be global or local. The primary data source has such a bean. */
+public final class Outbox {
+    private final Synod synod;
+    private final JdbcTemplate jdbc;
+
+    /** Creates the outbox of a data source. */
+    public Outbox(Synod synod, DataSource dataSource) {
+        this.synod = synod;
+        this.jdbc = new JdbcTemplate(dataSource);
+    }
+
+    /** Publishes a message if the transaction commits. It fails until the topic's first consumer has started. */
+    public void publish(Event event) {
+        if (Scope.current() == null && !TransactionSynchronizationManager.hasResource(jdbc.getDataSource())) {
+            throw new UsageException("publishing needs a transaction on the outbox's data source");
+        }
+        jdbc.execute((ConnectionCallback<Void>) connection -> {
+            synod.publish(connection, event);
+            return null;
+        });
+    }
+}

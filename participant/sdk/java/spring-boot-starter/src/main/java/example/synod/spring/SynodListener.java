@@ -1,0 +1,27 @@
+package example.synod.spring;
+
+import java.lang.annotation.Documented;
+import java.lang.annotation.ElementType;
+import java.lang.annotation.Retention;
+import java.lang.annotation.RetentionPolicy;
+import java.lang.annotation.Target;
+
+/**
+ * Makes a bean's method the consumer of a topic. Its parameter is a {@link example.synod.Message}, or the type of the JSON body.
+ *
+ * <p>What it writes to the data source takes effect exactly once, in order per key. If it rolls back, the message is retried, and
+ * in the end becomes a dead letter. See also {@link example.synod.PermanentException}.
+ */
+@Documented
+@Retention(RetentionPolicy.RUNTIME)
+@Target(ElementType.METHOD)
+public @interface SynodListener {
+    /** The topic. */
+    String value();
+
+    /** The name of the data source's bean, unless it is the primary one. */
+    String dataSource() default "";
+
+    /** The number of messages that this process handles at once. */
+    int concurrency() default 4;
+}

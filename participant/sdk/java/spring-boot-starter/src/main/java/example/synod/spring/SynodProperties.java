@@ -1,0 +1,26 @@
+package example.synod.spring;
+
+import java.time.Duration;
+import java.util.Map;
+import java.util.Set;
+import org.springframework.boot.context.properties.ConfigurationProperties;
+import org.springframework.boot.context.properties.bind.DefaultValue;
+
+/**
+ * The properties under {@code synod}.
+ *
+ * @param agent Addresses of the agent, separated by commas: unix:///PATH, tcp://TOKEN@HOST:PORT or tls://HOST:PORT.
+ * @param sslBundle SSL bundle with the client certificate and the CA, for a tls:// address.
+ * @param deadline Time limit of a transaction whose method has no timeout.
+ * @param databases Name of each database at the agent, by the name of its data source's bean. Needed if the agent has several.
+ * @param localDataSources Beans of data sources that never take part in a global transaction.
+ * @param schema PostgreSQL schema of Synod's tables.
+ */
+@ConfigurationProperties("synod")
+public record SynodProperties(
+        @DefaultValue("unix:///run/synod/agent.sock") String agent,
+        String sslBundle,
+        @DefaultValue("30s") Duration deadline,
+        @DefaultValue Map<String, String> databases,
+        @DefaultValue Set<String> localDataSources,
+        @DefaultValue("synod") String schema) {}
