@@ -34,6 +34,7 @@ sdk_tests! {
 #[tokio::test]
 async fn lints_and_own_tests_pass() {
     let server = synod_conformance::PrivateServer::postgres().unwrap();
+    let mariadb = synod_conformance::PrivateServer::mariadb().unwrap();
     let script = format!(
         "source {:?}; ruff check --no-cache; ruff format --check --no-cache; mypy --cache-dir {:?}; pytest -q -p no:cacheprovider",
         installed("venv/bin/activate"),
@@ -42,6 +43,7 @@ async fn lints_and_own_tests_pass() {
     let mut checks = shell(&Path::new(ROOT).join("participant/sdk/python"), &script);
     checks
         .env("SERVER_URL", server.url())
+        .env("MYSQL_URL", mariadb.create_database("own").unwrap())
         .env("SYNOD_BINARY", binary("synod"));
     succeed(checks).await;
 }
@@ -57,7 +59,7 @@ async fn tutorial_works_in_an_empty_project() {
         )),
         prepare: &format!("export PIP_CONSTRAINT={ROOT}/tests/sdk/python/requirements.txt PIP_NO_COMPILE=0"),
         activate: "source .venv/bin/activate",
-        port: "8000",
+        test_summary: "1 passed",
     };
     tutorial.follow().await;
 }

@@ -2,43 +2,67 @@
 
 import asyncio
 import contextlib
+import contextvars
 import urllib.request
 
 import httpx
 import synod
 import synod.httpx
-from common import INTEGRATION, PEER, URLS, Entry, failure, options, reset, sqlalchemy_url
+from common import INTEGRATION, PEER, POOL_SIZE, URLS, Entry, Undo, failure, insert, options, reset, sqlalchemy_url
 from fastapi import FastAPI, Request, Response
-from synod.asgi import SynodMiddleware
+from synod.fastapi import SynodMiddleware, SynodRoute
 
-client, kept = synod.AsyncClient(), []
+client = synod.AsyncClient()
+# What one request leaves for a later one.
+kept = {}
 http = httpx.AsyncClient(transport=synod.httpx.AsyncTransport(), timeout=30, follow_redirects=True)
 
 if INTEGRATION == "psycopg":
     import synod.psycopg
     from psycopg_pool import AsyncConnectionPool
 
-    pools = {name: AsyncConnectionPool(url, min_size=2, open=False) for name, url in URLS.items()}
+    pools = {name: AsyncConnectionPool(url, min_size=POOL_SIZE, open=False) for name, url in URLS.items()}
+    for name, pool in pools.items():
+        synod.psycopg.register(pool, database=name)
 
     async def enlist(name):
         await pools[name].open()
-        return await synod.psycopg.async_connection(pools[name], database=name)
+        return await synod.psycopg.async_enlist(pools[name])
 
-    def begin():
-        return pools["a"].connection()
+    @contextlib.asynccontextmanager
+    async def borrow(name):
+        await pools[name].open()
+        async with pools[name].connection() as conn:
+            yield conn
+
+    def begin_local(handle):
+        return handle.transaction()
 
     publish, text = synod.psycopg.async_publish, str
 else:
     import synod.sqlalchemy
     from sqlalchemy import event, text
     from sqlalchemy.ext.asyncio import create_async_engine
+    from sqlalchemy.util import await_only
 
-    engines = {name: create_async_engine(sqlalchemy_url(name), pool_size=2, max_overflow=0) for name in URLS}
+    engines = {name: create_async_engine(sqlalchemy_url(name), pool_size=POOL_SIZE, max_overflow=0) for name in URLS}
+    for name, engine in engines.items():
+        synod.sqlalchemy.register(engine, database=name)
 
     async def enlist(name):
-        return await synod.sqlalchemy.async_session(engines[name], database=name)
+        return await synod.sqlalchemy.async_enlist(engines[name])
 
-    publish, begin = synod.sqlalchemy.async_publish, engines["a"].begin
+    def borrow(name):
+        return engines[name].begin()
+
+    def begin_local(handle):
+        return handle.begin()
+
+    publish = synod.sqlalchemy.async_publish
+
+
+async def execute(handle, sql):
+    await handle.execute(text(sql))
 
 
 def note_now(event, body=""):
@@ -51,6 +75,11 @@ async def note(event, body=""):
 
 @client.step("payment", database="a")
 async def payment(step, input):
+    if input.startswith("write:"):
+        await execute_on_pool(insert(input))
+    elif input.startswith("barrier:"):
+        ops = [{"sql": insert(input), "database": "a"}]
+        await client.barrier(step.id, "try", input, lambda: work(ops), database="a")
     await note("try", input)
 
 
@@ -74,30 +103,27 @@ async def work(ops, attempt=0, hooks=None):
 
 
 async def perform(op, attempt, hooks):
-    handle = await enlist(op.get("database") or op["keep"]) if "database" in op or "keep" in op else None
     match op:
-        case {"sql": sql}:
-            await handle.execute(text(sql))
-        case {"orm": id} if INTEGRATION == "psycopg":
-            await handle.execute("INSERT INTO ledger VALUES (%s)", [id])
-        case {"orm": id}:
-            handle.add(Entry(id=id))
-        case {"native": action}:
-            await getattr(handle, action)()
-        case {"keep": _}:
-            kept[:] = [handle]
-        case {"publish": ops, "key": key}:
-            await publish(handle, "events", ops, key=key)
-        case {"hook": name} if INTEGRATION == "psycopg":
-            hooks.append(name)
-        case {"hook": name}:
-            event.listen(handle.sync_session, "after_commit", lambda _: note_now(name))
+        case {"sql": sql, "on": "pool"}:
+            await execute_on_pool(sql, op["database"])
+        case {"sql": sql, "on": "outside"}:
+            with synod.outside():
+                await execute_on_pool(sql, op["database"])
+        case {"publish": ops, "on": "pool"}:
+            async with borrow(op["database"]) as conn:
+                await publish(conn, "events", ops, key=op["key"])
+        case {"database": name}:
+            await perform_enlisted(await enlist(name), op, hooks)
+        case {"keep": name}:
+            kept.update(handle=await enlist(name), context=contextvars.copy_context())
+        case {"local": sql, "end": end}:
+            await run_local_transaction(await enlist("a"), sql, end)
+        case {"spawn": ops}:
+            await spawn(ops)
+        case {"foreign": ops}:
+            await asyncio.create_task(client.transactional(work)(ops))
         case {"call": url, "ops": ops}:
-            response = await http.post(f"{url}/join", json={"ops": ops})
-            if op.get("discard"):
-                await synod.AsyncTransaction.current().discard(response)
-            elif response.status_code != 200:
-                raise RuntimeError(response.text)
+            await call(url, ops, op.get("discard"))
         case {"step": input}:
             await payment(input)
         case {"lock": name}:
@@ -110,6 +136,128 @@ async def perform(op, attempt, hooks):
             raise RuntimeError("the work failed")
 
 
+async def perform_enlisted(handle, op, hooks):
+    match op:
+        case {"sql": sql}:
+            await handle.execute(text(sql))
+        case {"orm": id} if INTEGRATION == "psycopg":
+            await handle.execute("INSERT INTO ledger VALUES (%s)", [id])
+        case {"orm": id}:
+            handle.add(Entry(id=id))
+        case {"native": action}:
+            await getattr(handle, action)()
+        case {"publish": ops, "key": key}:
+            await publish(handle, "events", ops, key=key)
+        case {"hook": name} if INTEGRATION == "psycopg":
+            hooks.append(name)
+        case {"hook": name}:
+            event.listen(handle.sync_session, "after_commit", lambda _: await_only(run_hook(name)))
+
+
+async def execute_on_pool(sql, name="a"):
+    async with borrow(name) as conn:
+        await execute(conn, sql)
+
+
+async def run_local_transaction(handle, sql, end):
+    if end == "open":
+        await begin_local(handle).__aenter__()
+        await execute(handle, sql)
+        return
+    with contextlib.suppress(Undo):
+        async with begin_local(handle):
+            await execute(handle, sql)
+            if end == "rollback":
+                raise Undo
+
+
+async def call(url, ops, discards):
+    try:
+        result = await http.post(f"{url}/join", json={"ops": ops})
+    except Exception as error:
+        if not discards:
+            raise
+        result = error
+    if discards:
+        await synod.AsyncTransaction.current().discard(result)
+    elif result.status_code != 200:
+        raise RuntimeError(result.text)
+
+
+async def spawn(ops):
+    first_is_done = asyncio.Event()
+
+    @client.transactional
+    async def nested():
+        try:
+            await work(ops[:1])
+        finally:
+            first_is_done.set()
+        await work(ops[1:])
+
+    kept["spawned"] = asyncio.create_task(synod.share(nested()))
+    await first_is_done.wait()
+
+
+async def initiate(body):
+    task = kept["initiator"] = asyncio.create_task(run_transaction(body))
+    return await asyncio.wait_for(task, body["cancel_after_ms"] / 1000 if "cancel_after_ms" in body else None)
+
+
+async def run_transaction(body):
+    hooks = []
+
+    @client.transactional(**options(body))
+    async def attempt():
+        hooks.clear()
+        await work(body["ops"], hooks=hooks)
+        return synod.AsyncTransaction.current()
+
+    txn = await attempt()
+    # psycopg has no hooks of its own.
+    for name in hooks:
+        await run_hook(name)
+    return {"visible": txn.visible}
+
+
+async def run_hook(name):
+    if name.startswith("write:"):
+        await execute_on_pool(insert(name))
+    await note(name)
+
+
+async def barrier(body):
+    async def handler():
+        await work(body["ops"])
+        return body["output"]
+
+    return {"output": await client.barrier(body["id"], body["phase"], body["input"], handler, database="a")}
+
+
+async def dispatch(route, body):
+    """Return the fields of the response, if it has any beyond the outcome `committed`."""
+    match route:
+        case "initiate":
+            return await initiate(body)
+        case "barrier":
+            return await barrier(body)
+        case "resolve":
+            return {"outcome": "committed" if await client.resolve(body["gtid"]) else "aborted"}
+        case "interrupt":
+            kept["initiator"].cancel()
+        case "late" if "on" in body:
+            await asyncio.create_task(execute_on_pool(body["sql"]), context=kept["context"])
+        case "late":
+            await execute(kept["handle"], body["sql"])
+        case "local":
+            await execute_on_pool(body["sql"])
+        case "unmarked/join":
+            await execute_on_pool(body["ops"][0]["sql"])
+        case "reset":
+            reset(client)
+    return {}
+
+
 @contextlib.asynccontextmanager
 async def lifespan(app):
     async with client.workers():
@@ -117,6 +265,7 @@ async def lifespan(app):
 
 
 app = FastAPI(lifespan=lifespan)
+app.router.route_class = SynodRoute
 app.add_middleware(SynodMiddleware)
 
 
@@ -124,31 +273,15 @@ app.add_middleware(SynodMiddleware)
 @client.join
 async def join(body: dict, request: Request) -> Response:
     assert "synod-context-bin" not in request.headers
-    return Response(status_code=await work(body["ops"]))
+    status = await work(body["ops"])
+    if status == 0:
+        raise RuntimeError("a FastAPI view cannot return without a response")
+    return Response(status_code=status)
 
 
-@app.post("/{route}")
+@app.post("/{route:path}")
 async def respond(route: str, body: dict) -> dict:
-    async def handler():
-        await work(body["ops"])
-        return body["output"]
-
-    output, hooks = None, []
     try:
-        if route == "initiate":
-            async with asyncio.timeout(body.get("cancel_after_ms", 1e9) / 1000):
-                await client.transactional(**options(body))(work)(body["ops"], hooks=hooks)
-        elif route == "barrier":
-            output = await client.barrier(body["id"], body["phase"], body["input"], handler, database="a")
-        elif route == "late":
-            await kept[0].execute(text(body["sql"]))
-        elif route == "local":
-            async with begin() as conn:
-                await conn.execute(text(body["sql"]))
-        else:
-            reset(client)
-    except Exception as error:
+        return {"outcome": "committed"} | await dispatch(route, body)
+    except (Exception, asyncio.CancelledError) as error:
         return failure(error)
-    for name in hooks:
-        await note(name)
-    return {"outcome": "committed", "output": output}

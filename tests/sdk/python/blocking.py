@@ -1,35 +1,46 @@
 """The adapter for blocking code, under gunicorn: Flask with psycopg or SQLAlchemy, or Django."""
 
-import functools
+import contextlib
+import contextvars
+import ctypes
 import json
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 import requests
 import synod
 import synod.httpx
 import synod.requests
-from common import INTEGRATION, PEER, URLS, Entry, failure, options, reset, sqlalchemy_url
+from common import INTEGRATION, PEER, POOL_SIZE, URLS, Entry, Undo, failure, insert, options, reset, sqlalchemy_url
 from synod.wsgi import SynodMiddleware
 
-client, kept = synod.Client(), []
+client = synod.Client()
+# What one request leaves for a later one.
+kept = {}
 
 if INTEGRATION == "psycopg":
     import synod.psycopg
     from psycopg_pool import ConnectionPool
 
-    pools = {name: ConnectionPool(url, min_size=2, open=False) for name, url in URLS.items()}
+    pools = {name: ConnectionPool(url, min_size=POOL_SIZE, open=False) for name, url in URLS.items()}
+    for name, pool in pools.items():
+        synod.psycopg.register(pool, database=name)
 
     def enlist(name):
         pools[name].open()
-        return synod.psycopg.connection(pools[name], database=name)
+        return synod.psycopg.enlist(pools[name])
 
     def execute(handle, sql):
         handle.execute(sql)
 
-    def local(sql):
-        with pools["a"].connection() as conn:
-            conn.execute(sql)
+    def borrow(name):
+        pools[name].open()
+        return pools[name].connection()
+
+    def begin_local(handle):
+        return handle.transaction()
 
     def save(handle, id):
         handle.execute("INSERT INTO ledger VALUES (%s)", [id])
@@ -47,12 +58,25 @@ elif INTEGRATION == "django":
     def setting(name):
         url = urlsplit(URLS[name])
         login = {"USER": url.username, "PASSWORD": url.password, "HOST": url.hostname, "PORT": url.port}
-        return {"ENGINE": "django.db.backends.postgresql", "NAME": name, "OPTIONS": {"pool": {"min_size": 2}}, **login}
+        return {
+            "ENGINE": "django.db.backends.postgresql",
+            "NAME": name,
+            "OPTIONS": {"pool": {"min_size": POOL_SIZE}},
+            **login,
+        }
 
     aliases = {"a": "default", "b": "b"}
     databases = {alias: setting(name) for name, alias in aliases.items()}
-    settings.configure(DATABASES=databases, ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="none")
+    settings.configure(
+        DATABASES=databases,
+        ROOT_URLCONF=__name__,
+        ALLOWED_HOSTS=["*"],
+        SECRET_KEY="none",
+        MIDDLEWARE=["synod.django.SynodMiddleware"],
+    )
     django.setup()
+    for name, alias in aliases.items():
+        synod.django.register(alias, database=name)
 
     class Row(models.Model):
         id = models.CharField(primary_key=True)
@@ -66,14 +90,16 @@ elif INTEGRATION == "django":
             self.commit, self.rollback = connections[using].commit, connections[using].rollback
 
     def enlist(name):
-        synod.django.enlist(aliases[name], database=name)
         return Handle(aliases[name])
 
     def execute(handle, sql):
         handle.cursor.execute(sql)
 
-    def local(sql):
-        connections["default"].cursor().execute(sql)
+    def borrow(name):
+        return contextlib.nullcontext(Handle(aliases[name]))
+
+    def begin_local(handle):
+        return transaction.atomic(handle.using)
 
     def save(handle, id):
         Row.objects.using(handle.using).create(id=id)
@@ -88,17 +114,21 @@ else:
     import synod.sqlalchemy
     from sqlalchemy import create_engine, event, text
 
-    engines = {name: create_engine(sqlalchemy_url(name), pool_size=2, max_overflow=0) for name in URLS}
+    engines = {name: create_engine(sqlalchemy_url(name), pool_size=POOL_SIZE, max_overflow=0) for name in URLS}
+    for name, engine in engines.items():
+        synod.sqlalchemy.register(engine, database=name)
 
     def enlist(name):
-        return synod.sqlalchemy.session(engines[name], database=name)
+        return synod.sqlalchemy.enlist(engines[name])
 
     def execute(handle, sql):
         handle.execute(text(sql))
 
-    def local(sql):
-        with engines["a"].begin() as conn:
-            conn.execute(text(sql))
+    def borrow(name):
+        return engines[name].begin()
+
+    def begin_local(handle):
+        return handle.begin()
 
     def save(handle, id):
         handle.add(Entry(id=id))
@@ -121,6 +151,11 @@ def note(event, body=""):
 
 @client.step("payment", database="a")
 def payment(step, input):
+    if input.startswith("write:"):
+        execute_on_pool(insert(input))
+    elif input.startswith("barrier:"):
+        ops = [{"sql": insert(input), "database": "a"}]
+        client.barrier(step.id, "try", input, lambda: work(ops), database="a")
     note("try", input)
 
 
@@ -144,27 +179,28 @@ def work(ops, attempt=0, hooks=None):
 
 
 def perform(op, attempt, hooks):
-    handle = enlist(op.get("database") or op["keep"]) if "database" in op or "keep" in op else None
     match op:
-        case {"sql": sql}:
-            execute(handle, sql)
-        case {"orm": id}:
-            save(handle, id)
-        case {"native": action}:
-            getattr(handle, action)()
-        case {"keep": _}:
-            kept[:] = [handle]
-        case {"publish": ops, "key": key}:
-            publish(handle, "events", ops, key=key)
-        case {"hook": event}:
-            hook = functools.partial(note, event)
-            on_commit(handle, hook) if on_commit else hooks.append(hook)
+        case {"sql": sql, "on": "pool"}:
+            execute_on_pool(sql, op["database"])
+        case {"sql": sql, "on": "outside"}:
+            with synod.outside():
+                execute_on_pool(sql, op["database"])
+        case {"publish": ops, "on": "pool"}:
+            with borrow(op["database"]) as conn:
+                publish(conn, "events", ops, key=op["key"])
+        case {"database": name}:
+            perform_enlisted(enlist(name), op, hooks)
+        case {"keep": name}:
+            kept.update(handle=enlist(name), context=contextvars.copy_context())
+        case {"local": sql, "end": end}:
+            run_local_transaction(enlist("a"), sql, end)
+        case {"spawn": ops}:
+            spawn(ops)
+        case {"foreign": ops}:
+            with ThreadPoolExecutor() as executor:
+                executor.submit(contextvars.copy_context().run, client.transactional(work), ops).result()
         case {"call": url, "ops": ops}:
-            response = http.post(f"{url}/join", json={"ops": ops})
-            if op.get("discard"):
-                synod.Transaction.current().discard(response)
-            elif response.status_code != 200:
-                raise RuntimeError(response.text)
+            call(url, ops, op.get("discard"))
         case {"step": input}:
             payment(input)
         case {"lock": name}:
@@ -177,11 +213,97 @@ def perform(op, attempt, hooks):
             raise RuntimeError("the work failed")
 
 
+def perform_enlisted(handle, op, hooks):
+    match op:
+        case {"sql": sql}:
+            execute(handle, sql)
+        case {"orm": id}:
+            save(handle, id)
+        case {"native": action}:
+            getattr(handle, action)()
+        case {"publish": ops, "key": key}:
+            publish(handle, "events", ops, key=key)
+        case {"hook": name} if on_commit:
+            on_commit(handle, lambda: run_hook(name))
+        case {"hook": name}:
+            hooks.append(name)
+
+
+def execute_on_pool(sql, name="a"):
+    with borrow(name) as conn:
+        execute(conn, sql)
+
+
+def run_local_transaction(handle, sql, end):
+    if end == "open":
+        begin_local(handle).__enter__()
+        execute(handle, sql)
+        return
+    with contextlib.suppress(Undo):
+        with begin_local(handle):
+            execute(handle, sql)
+            if end == "rollback":
+                raise Undo
+
+
+def call(url, ops, discards):
+    try:
+        result = http.post(f"{url}/join", json={"ops": ops})
+    except Exception as error:
+        if not discards:
+            raise
+        result = error
+    if discards:
+        synod.Transaction.current().discard(result)
+    elif result.status_code != 200:
+        raise RuntimeError(result.text)
+
+
+def spawn(ops):
+    first_is_done = threading.Event()
+
+    @client.transactional
+    def nested():
+        try:
+            work(ops[:1])
+        finally:
+            first_is_done.set()
+        work(ops[1:])
+
+    threading.Thread(target=synod.share(nested), daemon=True).start()
+    first_is_done.wait()
+
+
 def initiate(body):
+    kept["initiator"] = threading.get_ident()
+    return run_transaction(body)
+
+
+def interrupt(thread_id):
+    """Raise an exception in another thread, as a signal handler does in the main one."""
+    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread_id), ctypes.py_object(RuntimeError))
+
+
+def run_transaction(body):
     hooks = []
-    client.transactional(**options(body))(work)(body["ops"], hooks=hooks)
-    for hook in hooks:
-        hook()
+
+    @client.transactional(**options(body))
+    def attempt():
+        hooks.clear()
+        work(body["ops"], hooks=hooks)
+        return synod.Transaction.current()
+
+    txn = attempt()
+    # psycopg has no hooks of its own.
+    for name in hooks:
+        run_hook(name)
+    return {"visible": txn.visible}
+
+
+def run_hook(name):
+    if name.startswith("write:"):
+        execute_on_pool(insert(name))
+    note(name)
 
 
 def barrier(body):
@@ -189,21 +311,36 @@ def barrier(body):
         work(body["ops"])
         return body["output"]
 
-    return client.barrier(body["id"], body["phase"], body["input"], handler, database="a")
+    return {"output": client.barrier(body["id"], body["phase"], body["input"], handler, database="a")}
 
 
-ROUTES = {
-    "initiate": initiate,
-    "barrier": barrier,
-    "late": lambda body: execute(kept[0], body["sql"]),
-    "local": lambda body: local(body["sql"]),
-    "reset": lambda body: reset(client),
-}
+def dispatch(route, body):
+    """Return the fields of the response, if it has any beyond the outcome `committed`."""
+    match route:
+        case "initiate":
+            return initiate(body)
+        case "barrier":
+            return barrier(body)
+        case "resolve":
+            return {"outcome": "committed" if client.resolve(body["gtid"]) else "aborted"}
+        case "interrupt":
+            interrupt(kept["initiator"])
+        case "late" if "on" in body:
+            kept["context"].run(execute_on_pool, body["sql"])
+        case "late":
+            execute(kept["handle"], body["sql"])
+        case "local":
+            execute_on_pool(body["sql"])
+        case "unmarked/join":
+            execute_on_pool(body["ops"][0]["sql"])
+        case "reset":
+            reset(client)
+    return {}
 
 
 def respond(route, body):
     try:
-        return {"outcome": "committed", "output": ROUTES[route](body)}
+        return {"outcome": "committed"} | dispatch(route, body)
     except Exception as error:
         return failure(error)
 
@@ -213,18 +350,30 @@ if INTEGRATION == "django":
     from django.http import HttpResponse, JsonResponse
     from django.urls import path
 
+    @client.join
+    def join(request):
+        assert "synod-context-bin" not in request.headers
+        status = work(json.loads(request.body)["ops"])
+        return HttpResponse(status=status) if status else None
+
     urlpatterns = [
-        path("join", client.join(lambda request: HttpResponse(status=work(json.loads(request.body)["ops"])))),
-        path("<route>", lambda request, route: JsonResponse(respond(route, json.loads(request.body)))),
+        path("join", join),
+        path("<path:route>", lambda request, route: JsonResponse(respond(route, json.loads(request.body)))),
     ]
-    app = SynodMiddleware(get_wsgi_application())
+    app = get_wsgi_application()
 else:
     from flask import Flask, request
 
     app = Flask(__name__)
-    app.wsgi_app = SynodMiddleware(app.wsgi_app)
-    app.add_url_rule("/join", "join", client.join(lambda: ("", work(request.json["ops"]))), methods=["POST"])
-    app.add_url_rule("/<route>", "other", lambda route: respond(route, request.json), methods=["POST"])
+    app.wsgi_app = SynodMiddleware(app.wsgi_app, joins=["POST /join"])
+
+    @app.post("/join")
+    @client.join
+    def join():
+        status = work(request.json["ops"])
+        return ("", status) if status else None
+
+    app.add_url_rule("/<path:route>", "other", lambda route: respond(route, request.json), methods=["POST"])
 
 # The worker inherits this connection to the agent, and must not use it.
 with client.transaction():

@@ -10,6 +10,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 INTEGRATION = os.environ["INTEGRATION"]
 PEER = os.environ["PEER"]
 URLS = {"a": os.environ["DATABASE_A"], "b": os.environ["DATABASE_B"]}
+POOL_SIZE = 3
 
 
 class Base(DeclarativeBase):
@@ -28,11 +29,26 @@ def sqlalchemy_url(database: str) -> str:
 
 
 def options(body: dict[str, Any]) -> dict[str, Any]:
-    return {"deadline": body.get("deadline_ms", 30_000) / 1000, "max_attempts": body.get("max_attempts")}
+    chosen = {}
+    if "deadline_ms" in body:
+        chosen["deadline"] = body["deadline_ms"] / 1000
+    if "max_attempts" in body:
+        chosen["max_attempts"] = body["max_attempts"]
+    return chosen
 
 
-def failure(error: Exception) -> dict[str, str]:
-    outcomes = {synod.InDoubtError: "in_doubt", synod.RetryableError: "retry", synod.DeadlineExceededError: "deadline"}
+def insert(id: str) -> str:
+    return f"INSERT INTO ledger VALUES ('{id}')"
+
+
+class Undo(Exception):
+    """Rolls a local transaction back."""
+
+
+def failure(error: BaseException) -> dict[str, str]:
+    if in_doubt := synod.InDoubtError.find(error):
+        return {"outcome": "in_doubt", "message": repr(error), "gtid": in_doubt.gtid}
+    outcomes = {synod.RetryableError: "retry", synod.DeadlineExceededError: "deadline"}
     outcome = next((name for kind, name in outcomes.items() if isinstance(error, kind)), "aborted")
     return {"outcome": error.reason if isinstance(error, synod.BarrierError) else outcome, "message": repr(error)}
 

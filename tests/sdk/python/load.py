@@ -8,7 +8,7 @@ import time
 
 import synod
 from psycopg_pool import AsyncConnectionPool
-from synod.psycopg import async_connection
+from synod.psycopg import async_enlist, register
 
 WORK = {
     "sales": (
@@ -37,7 +37,7 @@ async def bare(customer):
 @client.transactional
 async def through_synod(customer):
     for database, statements in WORK.items():
-        conn = await async_connection(pools[database], database=database)
+        conn = await async_enlist(pools[database])
         for sql in statements:
             await conn.execute(sql, {"id": customer})
 
@@ -53,7 +53,9 @@ async def shop(buy, customer, ends_at):
 async def main():
     for name in WORK:
         url = os.environ[f"SYNOD_DATABASES__{name.upper()}__URL"]
-        pools[name] = AsyncConnectionPool(url, min_size=16, kwargs={"autocommit": True}, open=False)
+        # One connection for each of the 16 customers, and the one that branches leave free.
+        pools[name] = AsyncConnectionPool(url, min_size=17, kwargs={"autocommit": True}, open=False)
+        register(pools[name], database=name)
         await pools[name].open(wait=True)
     while variant := await asyncio.to_thread(sys.stdin.readline):
         began_at, buy = time.monotonic(), bare if variant == "bare\n" else through_synod

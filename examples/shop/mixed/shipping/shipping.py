@@ -14,7 +14,8 @@ import uvicorn
 from fastapi import FastAPI
 from opentelemetry import propagate, trace
 from psycopg_pool import AsyncConnectionPool
-from synod.psycopg import async_connection
+from synod.fastapi import SynodMiddleware
+from synod.psycopg import async_enlist, register
 
 SCHEMA = """
     SELECT pg_advisory_xact_lock(1); -- Another instance may be starting too.
@@ -23,6 +24,7 @@ SCHEMA = """
     CREATE INDEX IF NOT EXISTS shipments_order_id ON shipments (order_id)"""
 
 pool = AsyncConnectionPool(os.environ["DATABASE_URL"], open=False, check=AsyncConnectionPool.check_connection)
+register(pool)
 client = synod.AsyncClient()
 
 
@@ -31,7 +33,7 @@ async def ship(event: synod.Message) -> None:
     """The insert commits together with the record of the event."""
     parent = propagate.extract(event.headers)
     with trace.get_tracer("shop").start_as_current_span(f"process {event.topic}", parent, trace.SpanKind.CONSUMER):
-        db = await async_connection(pool)
+        db = await async_enlist(pool)
         await db.execute("INSERT INTO shipments (order_id, sku, quantity) VALUES (%(id)s, %(sku)s, %(quantity)s)", event.json())
 
 
@@ -45,6 +47,7 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
 
 
 app = FastAPI(lifespan=lifespan)
+app.add_middleware(SynodMiddleware)
 
 
 @app.get("/shipments/{order_id}")

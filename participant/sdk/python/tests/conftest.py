@@ -1,10 +1,15 @@
-"""`SERVER_URL` names a PostgreSQL server that can prepare. `tests/sdk` has the tests of atomicity."""
+"""`SERVER_URL` names a PostgreSQL server that can prepare, and `MYSQL_URL` a MariaDB database."""
 
+import contextlib
 import os
 import uuid
 
 import psycopg
 import pytest
+from psycopg_pool import ConnectionPool
+from support import registered_engine
+
+import synod.psycopg
 
 
 def create_database() -> str:
@@ -22,3 +27,40 @@ def synod_database_url() -> str:
 @pytest.fixture
 def empty_database_url() -> str:
     return create_database()
+
+
+@pytest.fixture
+def client(synod_agent):
+    with contextlib.closing(synod.Client()) as client:
+        yield client
+
+
+@pytest.fixture
+def balances(synod_agent, synod_database_url):
+    """Create one account with a balance of 100. The fixture is a function that returns all committed balances."""
+    with psycopg.connect(synod_database_url, autocommit=True) as conn:
+        conn.execute("DROP TABLE IF EXISTS accounts")
+        conn.execute("CREATE TABLE accounts (id SERIAL PRIMARY KEY, balance INT, version INT DEFAULT 0)")
+        conn.execute("INSERT INTO accounts (balance) VALUES (100)")
+
+        def read():
+            with conn.transaction():
+                # This waits for the outcome of any branch that has written.
+                conn.execute("SET LOCAL lock_timeout = '60s'; LOCK accounts IN SHARE MODE")
+                return [balance for (balance,) in conn.execute("SELECT balance FROM accounts ORDER BY id")]
+
+        yield read
+
+
+@pytest.fixture
+def engine(synod_database_url):
+    engine = registered_engine(synod_database_url)
+    yield engine
+    engine.dispose()
+
+
+@pytest.fixture
+def pool(synod_database_url):
+    with ConnectionPool(synod_database_url, min_size=3, kwargs={"autocommit": True}, open=False) as pool:
+        synod.psycopg.register(pool)
+        yield pool

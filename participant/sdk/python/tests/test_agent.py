@@ -10,7 +10,7 @@ from psycopg_pool import ConnectionPool
 
 import synod
 from synod import _agent
-from synod.psycopg import connection
+from synod.psycopg import enlist, register
 from synod.testing import dev_agent
 from synod.wsgi import SynodMiddleware
 
@@ -53,7 +53,7 @@ def test_tls_admits_only_the_agents_own_identity(empty_database_url, tmp_path, m
             address = agent.stdout.readline().split()[1]
             for identity, message in (("orders", "has no coordinator"), ("other", "cannot reach the agent")):
                 monkeypatch.setenv("SYNOD_TLS_DIR", str(tmp_path / "certs/service" / identity))
-                with pytest.raises(synod.AbortedError, match=message), synod.Client(address).transaction():
+                with pytest.raises(synod.AbortedError, match=message), synod.Client(address).transaction(timeout=3):
                     pass
         finally:
             agent.terminate()
@@ -65,7 +65,8 @@ def test_dev_agent_without_a_database_runs_a_temporary_one(monkeypatch):
         pass
     monkeypatch.delenv("DATABASE_URL")
     with dev_agent(), ConnectionPool(os.environ["DATABASE_URL"]) as pool, synod.Client().transaction():
-        connection(pool).execute("CREATE TABLE orders ()")
+        register(pool)
+        enlist(pool).execute("CREATE TABLE orders ()")
     assert "DATABASE_URL" not in os.environ
 
 
@@ -84,7 +85,7 @@ def test_nested_failure_prevents_the_commit(synod_agent):
 def test_conflict_in_a_task_group_is_retried(synod_agent):
     errors = [ExceptionGroup("tasks", [synod.RetryableError("a conflict")])]
 
-    @synod.Client().transactional
+    @synod.Client().transactional(max_attempts=2)
     def work():
         if errors:
             raise errors.pop()
@@ -93,7 +94,7 @@ def test_conflict_in_a_task_group_is_retried(synod_agent):
 
 
 def test_called_view_cannot_commit_on_its_own(synod_agent):
-    app = SynodMiddleware(synod.Client().transactional(lambda environ, start_response: []))
+    app = SynodMiddleware(synod.Client().transactional(lambda environ, start_response: []), joins=["POST /"])
     with pytest.raises(synod.UsageError, match="`join`"):
         app({"REQUEST_METHOD": "POST", "HTTP_SYNOD_CONTEXT_BIN": "any"}, print)
 
@@ -108,7 +109,7 @@ def test_blocking_client_rejects_async_work(synod_agent):
 
 def test_trace_context_reaches_a_call(synod_agent, monkeypatch):
     parent = {"traceparent": f"00-{'1' * 32}-{'2' * 16}-01"}
-    monkeypatch.setattr("synod._transaction.trace_headers", lambda: parent)
+    monkeypatch.setattr("synod._initiator.trace_headers", lambda: parent)
     with pytest.raises(synod.AbortedError), synod.Client().transaction() as txn, txn.call("GET", "http://a/") as call:
         headers = call.headers
     assert headers["traceparent"].startswith(parent["traceparent"][:35])

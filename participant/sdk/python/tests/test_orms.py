@@ -11,21 +11,17 @@ from alembic.migration import MigrationContext
 from alembic.operations import Operations
 from fastapi import FastAPI
 from psycopg import IsolationLevel
-from psycopg_pool import AsyncConnectionPool, ConnectionPool
-from sqlalchemy import Column, Integer, MetaData, Table, create_engine, event, text
-from sqlalchemy.ext.asyncio import create_async_engine
+from psycopg_pool import AsyncConnectionPool
+from sqlalchemy import Column, Integer, MetaData, Table, event, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
+from support import registered_engine
 
 import synod
 from synod import asgi
-from synod.psycopg import async_connection, async_publish, connection
-from synod.sqlalchemy import async_session, session
+from synod.psycopg import async_publish, register
+from synod.sqlalchemy import async_enlist, enlist
 from synod.testing import dev_agent
 from synod.wsgi import SynodMiddleware
-
-
-def engine_for(url):
-    return create_engine(url.replace("postgres:", "postgresql+psycopg:"))
 
 
 class Base(DeclarativeBase):
@@ -40,8 +36,8 @@ class Order(Base):
 
 @pytest.mark.filterwarnings("error::sqlalchemy.exc.SAWarning")
 @pytest.mark.parametrize("is_prepared", [False, True])
-def test_retry_writes_the_same_objects_again(synod_agent, synod_database_url, is_prepared):
-    engine, attempts = engine_for(synod_database_url), []
+def test_second_call_writes_the_same_objects_again(synod_agent, synod_database_url, is_prepared):
+    engine, attempts = registered_engine(synod_database_url), []
     Base.metadata.drop_all(engine)
     Base.metadata.create_all(engine)
     new, changed, deleted = (Order(id=id, quantity=0) for id in (1, 2, 3))
@@ -50,7 +46,7 @@ def test_retry_writes_the_same_objects_again(synod_agent, synod_database_url, is
 
     @synod.Client().transactional
     def work():
-        db = session(engine)
+        db = enlist(engine)
         db.add_all([new, changed])
         changed.quantity = 5
         db.delete(deleted)
@@ -62,6 +58,8 @@ def test_retry_writes_the_same_objects_again(synod_agent, synod_database_url, is
             with synod.Transaction.current().call("POST", "http://a/") as call:
                 call.complete(503, {})
 
+    with pytest.raises(synod.RetryableError):
+        work()
     work()
     with engine.connect() as conn:
         assert conn.execute(text("SELECT * FROM orders ORDER BY id")).all() == [(1, 0), (2, 5)]
@@ -69,29 +67,29 @@ def test_retry_writes_the_same_objects_again(synod_agent, synod_database_url, is
 
 
 def test_session_that_routes_elsewhere_is_rejected(synod_agent, synod_database_url):
-    engine = engine_for(synod_database_url)
+    engine = registered_engine(synod_database_url)
 
     class Routing(Session):
         def get_bind(self, *args, **kwargs):
             return engine
 
     with pytest.raises(synod.UsageError, match="get_bind"):
-        synod.Client().transactional(session)(sessionmaker(engine, class_=Routing))
+        synod.Client().transactional(enlist)(sessionmaker(engine, class_=Routing))
 
 
 def test_unsupported_sessions_are_named(synod_agent, synod_database_url):
-    engine = engine_for(synod_database_url)
+    engine = registered_engine(synod_database_url)
     for bind, name in [
         (scoped_session(sessionmaker(engine)), "scoped_session"),
         (engine.execution_options(isolation_level="AUTOCOMMIT"), "AUTOCOMMIT"),
     ]:
         with pytest.raises(synod.UsageError, match=name):
-            synod.Client().transactional(session)(bind)
+            synod.Client().transactional(enlist)(bind)
 
 
-def test_psycopg_connection_rejects_settings(synod_agent, synod_database_url):
-    with ConnectionPool(synod_database_url, min_size=1, open=True) as pool, synod.Client().transaction():
-        conn = connection(pool)
+def test_psycopg_connection_rejects_settings(client, pool):
+    with client.transaction():
+        conn = synod.psycopg.enlist(pool)
         with pytest.raises(synod.UsageError, match="isolation_level"):
             conn.isolation_level = IsolationLevel.SERIALIZABLE
 
@@ -101,7 +99,7 @@ def test_alembic_migrates_before_and_after_the_agents_first_start(empty_database
 
     def migrate(name):
         Table(name, metadata, Column("id", Integer, primary_key=True))
-        with engine_for(empty_database_url).begin() as conn:
+        with registered_engine(empty_database_url).begin() as conn:
             context = MigrationContext.configure(conn)
             assert [(change, table.name) for change, table in compare_metadata(context, metadata)] == [
                 ("add_table", name)
@@ -131,23 +129,27 @@ def test_django_migrates_before_and_after_the_agents_first_start(empty_database_
         assert "synod" not in django("inspectdb").lower()
         enlisting = (
             "import synod, synod.django; from django.db.transaction import atomic\n"
-            "try: atomic(synod.Client().transactional(synod.django.enlist))()\n"
+            "from django.db import connection; synod.django.register()\n"
+            "try: atomic(synod.Client().transactional(connection.cursor))()\n"
             "except synod.UsageError as error: print(error)"
         )
         assert "use TransactionTestCase" in django("shell", "-c", enlisting)
 
 
 def test_session_in_an_outer_transaction_names_the_remedy(synod_agent, synod_database_url):
-    with engine_for(synod_database_url).begin() as outer, pytest.raises(synod.UsageError, match="truncate the tables"):
-        synod.Client().transactional(session)(sessionmaker(outer))
+    with (
+        registered_engine(synod_database_url).begin() as outer,
+        pytest.raises(synod.UsageError, match="truncate the tables"),
+    ):
+        synod.Client().transactional(enlist)(sessionmaker(outer))
 
 
 def test_savepoint_is_undone_and_fires_no_hook(synod_agent, synod_database_url):
-    engine, events = engine_for(synod_database_url), []
+    engine, events = registered_engine(synod_database_url), []
     factory = sessionmaker(engine)
     event.listen(factory, "after_commit", lambda _: events.append("committed"))
     with synod.Client().transaction():
-        db = session(factory)
+        db = enlist(factory)
         db.execute(text("CREATE TABLE numbers (n INT UNIQUE); INSERT INTO numbers VALUES (1)"))
         with pytest.raises(Exception, match="duplicate key"), db.begin_nested():
             db.execute(text("INSERT INTO numbers VALUES (2), (1)"))
@@ -162,12 +164,12 @@ def test_savepoint_is_undone_and_fires_no_hook(synod_agent, synod_database_url):
 def test_callee_rejects_after_commit_hooks(synod_agent, synod_database_url):
     client, statuses = synod.Client(), []
 
-    @SynodMiddleware
-    def app(environ, start_response):
-        client.join(lambda: event.listen(session(engine_for(synod_database_url)), "after_commit", print))()
+    def view(environ, start_response):
+        client.join(lambda: event.listen(enlist(registered_engine(synod_database_url)), "after_commit", print))()
         start_response("200 OK", [])
         return [b""]
 
+    app = SynodMiddleware(view, joins=["POST /"])
     with pytest.raises(synod.AbortedError), client.transaction() as txn, txn.call("POST", "http://a/") as call:
         environ = {"REQUEST_METHOD": "POST", "HTTP_SYNOD_CONTEXT_BIN": call.headers["synod-context-bin"]}
         body = b"".join(app(environ, lambda status, _: statuses.append(status)))
@@ -178,7 +180,7 @@ def test_callee_rejects_after_commit_hooks(synod_agent, synod_database_url):
 def test_exception_in_an_asgi_view_reaches_the_server_and_the_vote_the_caller(synod_agent):
     async def main():
         client, app, sent = synod.AsyncClient(), FastAPI(), []
-        app.add_middleware(asgi.SynodMiddleware)
+        app.add_middleware(asgi.SynodMiddleware, joins=["POST /"])
 
         @app.post("/")
         @client.join
@@ -201,14 +203,15 @@ def test_exception_in_an_asgi_view_reaches_the_server_and_the_vote_the_caller(sy
 
 def test_consumer_survives_its_handlers_mistakes(synod_agent, synod_database_url, caplog):
     client, handled = synod.AsyncClient(), asyncio.Event()
-    pool = AsyncConnectionPool(synod_database_url, min_size=1, open=False)
+    pool = AsyncConnectionPool(synod_database_url, min_size=2, open=False)
+    register(pool)
 
     @client.consumer("mistakes", concurrency=1)
     async def consume(message):
         if message.attempt == 1:
             raise asyncio.CancelledError
         if message.attempt > 2:
-            await async_connection(pool)
+            await synod.psycopg.async_enlist(pool)
             handled.set()
 
     async def main():
@@ -224,13 +227,13 @@ def test_consumer_survives_its_handlers_mistakes(synod_agent, synod_database_url
 @pytest.mark.parametrize("work_seconds", [0, 60])
 def test_deadline_holds_while_the_database_is_paused(synod_agent, synod_database_url, work_seconds):
     async def main():
-        engine = create_async_engine(synod_database_url.replace("postgres:", "postgresql+asyncpg:"))
+        engine = registered_engine(synod_database_url, "postgresql+asyncpg")
         async with engine.connect() as conn:
             pid = await conn.scalar(text("SELECT pg_backend_pid()"))
 
         @synod.AsyncClient().transactional(deadline=2)
         async def work():
-            await async_session(engine)
+            await async_enlist(engine)
             os.kill(pid, signal.SIGSTOP)
             await asyncio.sleep(work_seconds)
 

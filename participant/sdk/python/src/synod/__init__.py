@@ -1,9 +1,12 @@
 """Distributed transactions, steps and messages, through `synod agent`.
 
-The integrations are modules of their own, such as `synod.sqlalchemy` and `synod.httpx`.
+The integrations are modules of their own, such as `synod.sqlalchemy` and `synod.httpx`. To add one, see
+`synod.integration`.
 """
 
 from ._client import AsyncClient, Client
+from ._context import in_scope, share
+from ._database import outside
 from ._errors import (
     AbortedError,
     BarrierError,
@@ -37,4 +40,7 @@ __all__ = [
     "SynodError",
     "Transaction",
     "UsageError",
+    "in_scope",
+    "outside",
+    "share",
 ]

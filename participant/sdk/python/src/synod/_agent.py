@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from ._errors import RetryableError, UsageError, from_reply
+from ._errors import InDoubtError, RetryableError, UsageError, from_reply
 from ._io import Endpoint, Runtime, Stream
 
 VERSION = 1
@@ -47,6 +47,8 @@ class Channel:
 
     async def request(self, op: str, timeout: float, /, **fields: Any) -> Reply:
         reply = await self.exchange(op, timeout, **fields)
+        if reply.get("error") == "in_doubt" and "gtid" in fields:
+            raise InDoubtError(reply["message"], fields["gtid"])
         if "error" in reply:
             raise from_reply(reply)
         return reply

@@ -1,19 +1,21 @@
 import asyncio
 import contextlib
-import functools
 import inspect
 import ssl
 import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from typing import Any, ParamSpec, TypeVar, overload
 
 from ._agent import TIMEOUT, Agent
+from ._context import in_scope
 from ._errors import UsageError
 from ._incoming import join
-from ._io import Asyncio, Blocking, Runtime, run
+from ._initiator import Initiator, resolve
+from ._io import Asyncio, Blocking, Runtime, invoke, invoke_async, run
+from ._marks import ViewMark, Work, decorate
 from ._steps import AsyncStep, Invoke, Phase, Step, StepContext, guard
-from ._transaction import AsyncTransaction, Attempts, Transaction, attempt, resolve, retry
+from ._transaction import AsyncTransaction, Transaction
 from ._workers import Message, Subscription, Worker, decode_message
 
 P = ParamSpec("P")
@@ -24,24 +26,11 @@ Consumer = TypeVar("Consumer", bound=Callable[[Message], object])
 Async = Coroutine[Any, Any, T]
 
 
-async def _invoke(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
-    result = function(*args, **kwargs)
-    # Its work would run after the commit, or never.
-    if inspect.isawaitable(result) or inspect.isgenerator(result):
-        getattr(result, "close", lambda: None)()
-        raise UsageError(f"{function!r} is async or a generator; synod.Client needs a plain function")
-    return result
-
-
-async def _invoke_async(function: Callable[..., Awaitable[T]], /, *args: Any, **kwargs: Any) -> T:
-    if not inspect.isawaitable(result := function(*args, **kwargs)):
-        raise UsageError(f"{function!r} is not async; use synod.Client")
-    return await result
-
-
 class _BaseClient:
     def __init__(self, runtime: Runtime, invoke: Invoke, address: str | None, tls: ssl.SSLContext | None) -> None:
-        self._agent, self._invoke = Agent(runtime, address, tls), invoke
+        self._agent = Agent(runtime, address, tls)
+        self._invoke = invoke
+        self._is_async = isinstance(runtime, Asyncio)
         self._subscriptions: list[Subscription] = []
 
     def consumer(
@@ -49,8 +38,8 @@ class _BaseClient:
     ) -> Callable[[Consumer], Consumer]:
         """Register the handler of a topic, which `workers` runs.
 
-        It must enlist its database, also to ignore a message. What it writes there takes effect exactly once, in
-        order per key. If it raises, the message is retried, and in the end becomes a dead letter.
+        Except with Django, it must enlist its database, also to ignore a message. Its writes there take effect exactly
+        once, in order per key. If it raises, the message is retried, and in the end becomes a dead letter.
         """
 
         def register(handler: Consumer) -> Consumer:
@@ -66,6 +55,36 @@ class _BaseClient:
     def close(self) -> None:
         """Close the idle connections to the agent."""
         self._agent.close()
+
+    def _transactional(
+        self,
+        function: Callable[..., Any],
+        *,
+        labels: Callable[..., Mapping[str, str]] | None = None,
+        deadline: float | None = None,
+        max_attempts: int = 1,
+        timeout: float | None = None,
+    ) -> Callable[..., Any]:
+        if max_attempts < 1:
+            raise UsageError(f"`max_attempts` is {max_attempts}, but must be at least 1")
+
+        async def run_in_transaction(work: Work, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+            initiator = Initiator(
+                self._agent,
+                labels=labels(*args, **kwargs) if labels and not in_scope() else None,
+                deadline=deadline,
+                timeout=timeout,
+                arguments=[*args, *kwargs.values()],
+            )
+            return await initiator.run(work, max_attempts)
+
+        return decorate(function, ViewMark(joins=False, is_async=self._is_async, run=run_in_transaction))
+
+    def _join(self, view: Callable[..., Any]) -> Callable[..., Any]:
+        async def run_as_callee(work: Work, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+            return await join(self._agent, work, [*args, *kwargs.values()])
+
+        return decorate(view, ViewMark(joins=True, is_async=self._is_async, run=run_as_callee))
 
     def _subscribe(self, fields: dict[str, str | None], handle: Invoke, concurrency: int) -> None:
         if any(known.fields == fields for known in self._subscriptions):
@@ -87,7 +106,7 @@ class Client(_BaseClient):
     """
 
     def __init__(self, address: str | None = None, *, tls: ssl.SSLContext | None = None) -> None:
-        super().__init__(Blocking(), _invoke, address, tls)
+        super().__init__(Blocking(), invoke, address, tls)
 
     @overload
     def transactional(self, work: Callable[P, T], /) -> Callable[P, T]: ...
@@ -98,32 +117,34 @@ class Client(_BaseClient):
         /,
         *,
         labels: Callable[..., Mapping[str, str]] | None = None,
-        deadline: float = 30,
-        max_attempts: int | None = None,
-        timeout: float = 60,
+        deadline: float | None = None,
+        max_attempts: int = 1,
+        timeout: float | None = None,
     ) -> Callable[[Callable[P, T]], Callable[P, T]]: ...
 
     def transactional(self, work: Any = None, /, **options: Any) -> Any:
         """Run a function in a global transaction, and commit it when it returns.
 
-        After a conflict or an outage it runs again: up to `max_attempts` times (20, or 3 once a step has run)
-        within `timeout` seconds. Each attempt has `deadline` seconds. `labels` gets the function's arguments.
+        The function runs once. With `max_attempts` above 1, it may run again after a conflict or an outage. A retry
+        restores the database but not the program's memory, so set that only if the function loads everything that it
+        changes, and consumes nothing from outside, such as an iterator or an upload.
 
-        Any exception but `InDoubtError` means that the transaction has no effect.
+        `deadline` limits one attempt and `timeout` all of them, in seconds; the agent's defaults are 30 and 60.
+        `labels` gets the function's arguments. Called inside a transaction, the function becomes part of that one.
+
+        An exception means that the transaction has aborted, unless `InDoubtError.find` returns an error for it.
         """
         if work is None:
             return lambda work: self.transactional(work, **options)
-
-        @functools.wraps(work)
-        def wrapper(*args: Any, **kwargs: Any) -> Any:
-            return run(_transact(self._agent, lambda: _invoke(work, *args, **kwargs), args, kwargs, **options))
-
-        return wrapper
+        return self._transactional(work, **options)
 
     @contextlib.contextmanager
-    def transaction(self, *, labels: Mapping[str, str] | None = None, deadline: float = 30) -> Iterator[Transaction]:
-        """Like `transactional`, for a block, which cannot be retried."""
-        manager = attempt(self._agent, Attempts(deadline, labels))
+    def transaction(
+        self, *, labels: Mapping[str, str] | None = None, deadline: float | None = None, timeout: float | None = None
+    ) -> Iterator[Transaction]:
+        """Like `transactional`, for a block, which cannot be retried. It must not be in a generator."""
+        _reject_generator()
+        manager = Initiator(self._agent, labels=labels, deadline=deadline, timeout=timeout).attempt()
         scope = run(manager.__aenter__())
         try:
             yield Transaction(scope)
@@ -137,12 +158,7 @@ class Client(_BaseClient):
 
         It needs a `SynodMiddleware`, and rejects other requests with 400. Do not expose it to the public.
         """
-
-        @functools.wraps(view)
-        def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
-            return run(join(self._agent, lambda: _invoke(view, *args, **kwargs)))
-
-        return wrapper
+        return self._join(view)
 
     def step(
         self, name: str, *, database: str | None = None, concurrency: int = 4
@@ -150,7 +166,7 @@ class Client(_BaseClient):
         """Define a step by its try. Its input and output are stored as JSON. `workers` confirms and cancels it."""
 
         def define(on_try: Callable[[StepContext, Input], T]) -> Step[Input, T]:
-            step = Step[Input, T](name, database, on_try, _invoke)
+            step = Step[Input, T](name, database, on_try, invoke)
             self._subscribe({"step": name, "database": database}, step._finish, concurrency)
             return step
 
@@ -170,7 +186,7 @@ class Client(_BaseClient):
         The handler must enlist its database. A duplicate of a try gets the first result, and the other phases
         return `None`. A cancel without a try succeeds without the handler. Raises `BarrierError` for a late try.
         """
-        return run(guard(self._agent, database, step_id, phase, input, lambda: _invoke(handler)))  # type: ignore[no-any-return]
+        return run(guard(self._agent, database, step_id, phase, input, lambda: invoke(handler)))  # type: ignore[no-any-return]
 
     def resolve(self, gtid: str) -> bool:
         """Return whether a transaction that was in doubt has committed. If it is undecided, it aborts."""
@@ -198,11 +214,11 @@ class Client(_BaseClient):
 class AsyncClient(_BaseClient):
     """Like `Client`, for asyncio. The work is cancelled at its deadline.
 
-    Cancelling a task aborts its transaction, unless the commit has begun.
+    Cancelling a task aborts its transaction, unless the commit has begun; see `InDoubtError.find`.
     """
 
     def __init__(self, address: str | None = None, *, tls: ssl.SSLContext | None = None) -> None:
-        super().__init__(Asyncio(), _invoke_async, address, tls)
+        super().__init__(Asyncio(), invoke_async, address, tls)
 
     @overload
     def transactional(self, work: Callable[P, Awaitable[T]], /) -> Callable[P, Async[T]]: ...
@@ -213,40 +229,32 @@ class AsyncClient(_BaseClient):
         /,
         *,
         labels: Callable[..., Mapping[str, str]] | None = None,
-        deadline: float = 30,
-        max_attempts: int | None = None,
-        timeout: float = 60,
+        deadline: float | None = None,
+        max_attempts: int = 1,
+        timeout: float | None = None,
     ) -> Callable[[Callable[P, Awaitable[T]]], Callable[P, Async[T]]]: ...
 
     def transactional(self, work: Any = None, /, **options: Any) -> Any:
         if work is None:
             return lambda work: self.transactional(work, **options)
-
-        @functools.wraps(work)
-        async def wrapper(*args: Any, **kwargs: Any) -> Any:
-            return await _transact(self._agent, lambda: _invoke_async(work, *args, **kwargs), args, kwargs, **options)
-
-        return wrapper
+        return self._transactional(work, **options)
 
     @contextlib.asynccontextmanager
     async def transaction(
-        self, *, labels: Mapping[str, str] | None = None, deadline: float = 30
+        self, *, labels: Mapping[str, str] | None = None, deadline: float | None = None, timeout: float | None = None
     ) -> AsyncIterator[AsyncTransaction]:
-        async with attempt(self._agent, Attempts(deadline, labels)) as scope:
+        _reject_generator()
+        async with Initiator(self._agent, labels=labels, deadline=deadline, timeout=timeout).attempt() as scope:
             yield AsyncTransaction(scope)
 
     def join(self, view: Callable[P, Awaitable[T]]) -> Callable[P, Async[T]]:
-        @functools.wraps(view)
-        async def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
-            return await join(self._agent, lambda: _invoke_async(view, *args, **kwargs))
-
-        return wrapper
+        return self._join(view)
 
     def step(
         self, name: str, *, database: str | None = None, concurrency: int = 4
     ) -> Callable[[Callable[[StepContext, Input], Awaitable[T]]], AsyncStep[Input, T]]:
         def define(on_try: Callable[[StepContext, Input], Awaitable[T]]) -> AsyncStep[Input, T]:
-            step = AsyncStep[Input, T](name, database, on_try, _invoke_async)
+            step = AsyncStep[Input, T](name, database, on_try, invoke_async)
             self._subscribe({"step": name, "database": database}, step._finish, concurrency)
             return step
 
@@ -261,7 +269,7 @@ class AsyncClient(_BaseClient):
         *,
         database: str | None = None,
     ) -> T:
-        return await guard(self._agent, database, step_id, phase, input, lambda: _invoke_async(handler))  # type: ignore[no-any-return]
+        return await guard(self._agent, database, step_id, phase, input, lambda: invoke_async(handler))  # type: ignore[no-any-return]
 
     async def resolve(self, gtid: str) -> bool:
         return await resolve(self._agent, gtid)
@@ -282,17 +290,18 @@ class AsyncClient(_BaseClient):
             await asyncio.gather(*tasks)
 
 
-async def _transact(
-    agent: Agent,
-    work: Callable[[], Awaitable[T]],
-    args: tuple[Any, ...],
-    kwargs: dict[str, Any],
-    /,
-    *,
-    labels: Callable[..., Mapping[str, str]] | None = None,
-    deadline: float = 30,
-    max_attempts: int | None = None,
-    timeout: float = 60,
-) -> T:
-    attempts = Attempts(deadline, labels(*args, **kwargs) if labels else None)
-    return await retry(agent, attempts, max_attempts, timeout, work)
+def _reject_generator() -> None:
+    """Reject a `transaction` block in a generator, which may be resumed in another context, too late, or never."""
+    frame = inspect.currentframe()
+    # Skip the frames between here and the application's `with` statement.
+    while frame and (
+        frame.f_globals.get("__name__") in (__name__, "contextlib")
+        or frame.f_code.co_name in ("__enter__", "__aenter__")
+    ):
+        frame = frame.f_back
+    if frame and frame.f_code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR):
+        raise UsageError(
+            f"the generator `{frame.f_code.co_name}` began a transaction, which could end after its caller has "
+            "reported success; begin it in a plain function. With FastAPI, mark the view with `transactional`, "
+            "use the route class `SynodRoute`, and only `enlist` in the dependency"
+        )

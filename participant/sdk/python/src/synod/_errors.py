@@ -1,3 +1,4 @@
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -9,7 +10,7 @@ class SynodError(Exception):
 
 
 class AbortedError(SynodError):
-    """The transaction, call or request has failed, and has no effect."""
+    """The transaction, call or request has failed, and none of its enlisted work takes effect."""
 
 
 class RetryableError(AbortedError):
@@ -41,6 +42,19 @@ class InDoubtError(SynodError):
         super().__init__(message)
         self.gtid = gtid
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Keep the gtid when a task queue or a process pool pickles the error."""
+        return type(self), (str(self), self.gtid)
+
+    @staticmethod
+    def find(error: BaseException) -> "InDoubtError | None":
+        """Return the in-doubt error among an exception and its causes.
+
+        A cancellation, `KeyboardInterrupt` or `SystemExit` that interrupts a commit keeps its type, and has this
+        error as its cause. So does, indirectly, the `TimeoutError` of `asyncio.timeout`.
+        """
+        return next((cause for cause in causes(error) if isinstance(cause, InDoubtError)), None)
+
 
 class UsageError(SynodError):
     """The application did something that could break atomicity."""
@@ -48,6 +62,14 @@ class UsageError(SynodError):
 
 class PermanentError(Exception):
     """Raise this in a consumer, confirm or cancel to make its message a dead letter at once."""
+
+
+def require_version(library: str, version: str, *, minimum: tuple[int, ...], below: tuple[int, ...]) -> None:
+    """Raise a `UsageError` that names a library's version, unless it is in the supported range."""
+    numbers = tuple(int(number) for number in re.findall(r"\d+", version))
+    if not minimum <= numbers < below:
+        lower, upper = (".".join(map(str, bound)) for bound in (minimum, below))
+        raise UsageError(f"{library} {version} is not supported; install {library}>={lower},<{upper}")
 
 
 def from_reply(reply: Mapping[str, Any]) -> AbortedError:
@@ -71,7 +93,7 @@ def describe(error: BaseException) -> dict[str, Any]:
     summary = str(error).partition("\n")[0][:500].encode(errors="replace").decode()
     message = summary if isinstance(error, SynodError) else f"{type(error).__name__}: {summary}"
     described: dict[str, Any] = {"message": message, "permanent": isinstance(error, PermanentError)}
-    for cause in _causes(error):
+    for cause in causes(error):
         package = type(cause).__module__.partition(".")[0]
         number = cause.args[0] if package in _MYSQL_DRIVERS and cause.args else None
         if isinstance(cause, SynodError):
@@ -100,7 +122,7 @@ _OUTAGES = (
 )
 
 
-def _causes(error: BaseException | None) -> Iterator[BaseException]:
+def causes(error: BaseException | None) -> Iterator[BaseException]:
     for _ in range(16):
         if error is None:
             return

@@ -1,34 +1,42 @@
-"""An incoming call. The view prepares its branches in its own thread or task, and the middleware then votes."""
+"""The interface for a server framework.
 
+A view that joins prepares its branches in its own thread or task. The middleware then votes, once it knows the status.
+"""
+
+import contextlib
 import json
-from collections.abc import Awaitable, Callable, Mapping
-from contextvars import ContextVar
+import re
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import TypeVar
 
 from ._agent import TIMEOUT, Agent, AgentLostError
+from ._context import ambient_scope, incoming, require, setting
+from ._database import outside
 from ._errors import SynodError, UsageError, from_reply
 from ._io import Asyncio
-from ._scope import Scope, trace_headers
+from ._scope import Scope
+from ._tracing import trace_headers
 
 T = TypeVar("T")
 
-# Hidden from the application: a service to which a view passed it on would join too, and its vote would be lost.
 CONTEXT_HEADER = "synod-context-bin"
-HEADERS = (CONTEXT_HEADER, "traceparent", "tracestate")
+"""Remove this from a request. A service to which a view passed it on would join too, and its vote would be lost."""
 
-incoming: ContextVar["IncomingRequest | None"] = ContextVar("synod_request", default=None)
+REQUEST_HEADERS = (CONTEXT_HEADER, "traceparent", "tracestate")
+"""The headers that `IncomingRequest` needs."""
 
 
 @dataclass
 class Verdict:
+    """What a middleware must do to the response: `merge` its headers, or send the `problem` if there is an `error`."""
+
     headers: list[tuple[str, str]]
-    # If set, it replaces the application's response.
     error: SynodError | None
 
     def problem(self) -> tuple[HTTPStatus, list[tuple[str, str]], bytes]:
-        """Return the error as a problem detail (RFC 9457)."""
+        """Return the status, headers and body of the error as a problem detail (RFC 9457)."""
         status = HTTPStatus(self.error.status if self.error else 500)
         detail = str(self.error or "the view raised an exception")
         body = json.dumps({"title": status.phrase, "status": status, "detail": detail}).encode()
@@ -40,56 +48,141 @@ class Verdict:
         return [(name, value) for name, value in headers if name.lower() not in own] + self.headers
 
 
-class IncomingRequest:
-    def __init__(self, method: str, headers: Mapping[str, str]) -> None:
-        self.method, self.headers = method, headers
-        self.scope: Scope | None = None
-        self.error: Exception | None = None
-        self.is_pending = False
-        # A WSGI server runs an async view in an event loop that has ended by the time of the vote.
-        self.allows_async = True
+class RouteList:
+    """The routes that join, such as `POST /reservations/{item}`. A placeholder matches one segment of the path."""
 
-    async def finish(self, status: int) -> Verdict:
-        """End the scope, given the status of the application's response."""
+    def __init__(self, routes: Iterable[str]) -> None:
+        self._patterns = []
+        for route in routes:
+            if not re.fullmatch(r"[A-Z]+ /\S*", route):
+                raise UsageError(f"`joins` takes a list of routes such as 'POST /reservations/{{item}}', not {route!r}")
+            literals = re.split(r"\{\w+\}", route)
+            self._patterns.append(re.compile("[^/]+".join(map(re.escape, literals))))
+
+    def matches(self, method: str, path: str) -> bool:
+        return any(pattern.fullmatch(f"{method} {path}") for pattern in self._patterns)
+
+
+class IncomingRequest:
+    """Any request to the application, as its middleware sees it.
+
+    If the request `carries_transaction` and its route does not join, respond with the `rejection`. Otherwise call the
+    application in `activate`. If the request then `is_pending`, hold the response until `finish` has returned.
+
+    `sees_marks` is false if the middleware relies on a list of routes. The list may be wrong, so the request cannot
+    use a registered pool until its view has joined. `allows_async` is false if `finish` is not awaited in the event
+    loop of an async view.
+    """
+
+    def __init__(self, method: str, headers: Mapping[str, str], *, sees_marks: bool, allows_async: bool) -> None:
+        self.carries_transaction = CONTEXT_HEADER in headers
         self.is_pending = False
-        if self.scope is None:
-            return Verdict([], self.error if isinstance(self.error, SynodError) else None)
-        is_success = 200 <= status < 300
+        self.has_voted = False
+        self._method = method
+        self._headers = headers
+        self._sees_marks = sees_marks
+        self._allows_async = allows_async
+        self._scope: Scope | None = None
+        self._error: Exception | None = None
+
+    @property
+    def is_blocking(self) -> bool:
+        """Whether `finish` blocks, and so must be passed to `run_blocking` outside the event loop."""
+        return self._scope is not None and not self._scope.is_async
+
+    def rejection(self) -> Verdict:
+        remedy = "mark the route's view with `@client.join`"
+        if not self._sees_marks:
+            remedy += " and list the route in the middleware's `joins`"
+        error = UsageError(
+            f"the request carries a transaction, but its route does not join; {remedy}, "
+            "or call it outside the transaction"
+        )
+        error.status = 400
+        return Verdict([], error)
+
+    @contextlib.contextmanager
+    def activate(self) -> Iterator[None]:
+        """Let a view join during the block. If the block ends without `finish`, the call fails."""
         try:
-            reply = await self.scope.end(self.error or (None if is_success else SynodError(f"status {status}")))
-        except AgentLostError as error:
-            return Verdict([], error)
+            # A server may start a request in the context of an earlier one on the same connection.
+            with outside(), setting(incoming, self):
+                yield
+        finally:
+            if self.is_pending and self._scope:
+                self._scope.channel.stream.close()
+
+    async def finish(self, status: int, error: Exception | None = None) -> Verdict:
+        """Vote, given the status of the application's response, and its exception if it has raised one."""
+        self.is_pending = False
+        self.has_voted = True
+        if self._error is not None:
+            error = self._error
+        if self._scope is None:
+            return Verdict([], error if isinstance(error, SynodError) else None)
+        is_success = 200 <= status < 300
+        if error is None and not is_success:
+            error = SynodError(f"status {status}")
+        try:
+            reply = await self._scope.end(error)
+        except AgentLostError as lost:
+            self._scope.settle(aborted=True)
+            return Verdict([], lost)
         failure = from_reply(reply) if "error" in reply else None
-        # A 500 is the framework's response to an exception, of which the agent may know more.
+        self._scope.settle(aborted=failure is not None)
+        # A 500 is the framework's response to an exception, for which the agent may know a more specific status.
         is_replaced = is_success or (status == 500 and reply.get("status") != 500)
         return Verdict(list(reply.get("headers", {}).items()), failure if is_replaced else None)
 
-    def abandon(self) -> None:
-        if self.is_pending and self.scope:
-            self.scope.channel.stream.close()
+    def _check_local_statement(self) -> None:
+        """Reject a statement that would commit on its own, or read the rows as they were before the view."""
+        if not self.carries_transaction or self.has_voted:
+            return
+        may_not_join = not self._sees_marks and not self.is_pending
+        is_prepared = self.is_pending and self._error is None
+        if may_not_join or is_prepared:
+            self._error = UsageError(
+                "a request that carries a transaction used a registered pool in code that does not join; enlist it in "
+                "a view that is marked with `@client.join`, or use `with synod.outside():` for independent work"
+            )
+            raise self._error
+
+    async def _join(self, agent: Agent, view: Callable[[], Awaitable[T]], arguments: Sequence[object]) -> T:
+        if isinstance(agent.runtime, Asyncio) and not self._allows_async:
+            raise UsageError("an async view can join only under an ASGI middleware")
+        self.is_pending = True
+        try:
+            headers = {**self._headers, **trace_headers()}
+            channel, opening = await agent.open("join", TIMEOUT, method=self._method, headers=headers)
+            scope = self._scope = Scope(agent, channel, "callee", opening)
+            scope.arguments = arguments
+            if self._error is not None:
+                scope.prevent_commit(self._error)
+            # A middleware with a timeout may respond while the view is running. That must not count as success.
+            self._error = SynodError("the view has not finished")
+            async with scope.activate():
+                response = await view()
+        except Exception as error:
+            self._error = error
+            raise
+        try:
+            await scope.prepare()
+            self._error = None
+        except Exception as error:
+            # The view may have handled a database error and be reporting it. `finish` replaces only a success.
+            self._error = error
+        return response
 
 
-async def join(agent: Agent, view: Callable[[], Awaitable[T]]) -> T:
+async def join(agent: Agent, view: Callable[[], Awaitable[T]], arguments: Sequence[object]) -> T:
+    outer = ambient_scope()
+    if outer and outer.kind == "callee":
+        async with require(is_async=isinstance(agent.runtime, Asyncio)).nest():
+            return await view()
     request = incoming.get()
-    if request is None or request.is_pending:
-        raise UsageError("`join` marks one view per request, which must be under a SynodMiddleware")
-    if isinstance(agent.runtime, Asyncio) and not request.allows_async:
-        raise UsageError("an async view can join only under ASGI")
-    request.is_pending = True
-    try:
-        headers = {**request.headers, **trace_headers()}
-        channel, opening = await agent.open("join", TIMEOUT, method=request.method, headers=headers)
-        scope = request.scope = Scope(agent, channel, "callee", opening)
-        async with scope.activate():
-            response = await view()
-    except BaseException as error:
-        request.error = error if isinstance(error, Exception) else SynodError("the view was cancelled")
-        raise
-    # If the view has handled a database error and reports it, its response is better than this error.
-    request.error = SynodError("the view was cancelled")
-    try:
-        await scope.prepare()
-        request.error = None
-    except Exception as error:
-        request.error = error
-    return response
+    if outer or request is None or request.is_pending or request.has_voted:
+        raise UsageError(
+            "`join` marks one view per request, which must be under a SynodMiddleware; "
+            "mark other functions with `transactional`"
+        )
+    return await request._join(agent, view, arguments)

@@ -6,16 +6,19 @@ Everything above this module is written once, as coroutines. With `Blocking` the
 
 import asyncio
 import contextlib
+import inspect
 import os
 import socket
 import ssl
 import threading
 import time
 import weakref
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
+
+from ._errors import UsageError
 
 T = TypeVar("T")
 
@@ -61,13 +64,41 @@ class Runtime(Protocol):
         """Return whether an error is meant for a worker, and is not just a failure of its handler."""
 
 
+class Slots(Protocol):
+    """Limits how many of a pool's connections are in branches."""
+
+    async def acquire(self, timeout: float) -> bool: ...
+
+    def release(self) -> None: ...
+
+
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Complete a coroutine that never suspends, and return its result."""
     try:
         coroutine.send(None)
     except StopIteration as stop:
         return stop.value  # type: ignore[no-any-return]
     coroutine.close()
     raise TypeError("a synod.Client cannot await; use synod.AsyncClient")
+
+
+async def invoke(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+    """Call a blocking function of the application."""
+    result = function(*args, **kwargs)
+    # The work of such a result would run after the commit, or never.
+    if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
+        if inspect.iscoroutine(result):
+            result.close()
+        raise UsageError(f"{function!r} is async or a generator; synod.Client needs a plain function")
+    return result
+
+
+async def invoke_async(function: Callable[..., Awaitable[T]], /, *args: Any, **kwargs: Any) -> T:
+    """Call an async function of the application."""
+    result = function(*args, **kwargs)
+    if not inspect.isawaitable(result):
+        raise UsageError(f"{function!r} is not async; use synod.Client")
+    return await result
 
 
 class Blocking:
@@ -133,6 +164,38 @@ class Asyncio:
         if isinstance(error, asyncio.CancelledError) and (task := asyncio.current_task()):
             return task.cancelling() > 0
         return not isinstance(error, Exception)
+
+
+class BlockingSlots:
+    def __init__(self, count: int) -> None:
+        self._semaphore = threading.Semaphore(count)
+
+    async def acquire(self, timeout: float) -> bool:
+        return self._semaphore.acquire(timeout=timeout)
+
+    def release(self) -> None:
+        self._semaphore.release()
+
+
+class AsyncioSlots:
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._semaphore = asyncio.Semaphore(count)
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    async def acquire(self, timeout: float) -> bool:
+        # A semaphore belongs to one event loop, and an application's tests may start a new loop each.
+        if self._loop is not asyncio.get_running_loop():
+            self._loop = asyncio.get_running_loop()
+            self._semaphore = asyncio.Semaphore(self._count)
+        try:
+            async with asyncio.timeout(timeout):
+                return await self._semaphore.acquire()
+        except TimeoutError:
+            return False
+
+    def release(self) -> None:
+        self._semaphore.release()
 
 
 def _connect_unix(path: str, timeout: float) -> socket.socket:

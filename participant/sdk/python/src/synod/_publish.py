@@ -5,8 +5,9 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, TypedDict
 
+from ._database import EngineName
 from ._errors import UsageError
-from ._scope import trace_headers
+from ._tracing import trace_headers
 
 
 class PublishOptions(TypedDict, total=False):
@@ -18,8 +19,8 @@ class PublishOptions(TypedDict, total=False):
     """The PostgreSQL schema of Synod's tables, if it is not `synod`."""
 
 
-def statement(
-    engine: str, placeholder: str, topic: str, body: object, options: PublishOptions
+def publish_statement(
+    engine: EngineName, placeholder: str, topic: str, body: object, options: PublishOptions
 ) -> tuple[str, dict[str, Any]]:
     """Return the SQL and its parameters. `placeholder` formats a parameter's name for the driver."""
     if unknown := options.keys() - PublishOptions.__optional_keys__:

@@ -1,175 +1,282 @@
 """One attempt of a transaction, one incoming call, or one run of a handler."""
 
 import contextlib
-import json
 import logging
-import sys
+import threading
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextvars import ContextVar
-from dataclasses import dataclass
-from functools import partial
-from typing import Any, Literal, Protocol
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal, NoReturn
 
 from ._agent import TIMEOUT, Agent, AgentLostError, Channel, Reply
+from ._context import Membership, is_managing_branch, membership, setting
+from ._database import Branch, Database, Hook, outside, registered_databases
 from ._errors import DeadlineExceededError, UsageError, describe, from_reply
-from ._io import Asyncio
+from ._io import Asyncio, Slots
 
 logger = logging.getLogger("synod")
 
 # After the deadline, the agent may still wait 15 s for an outcome.
 END_GRACE = 20.0
 
-Hook = Callable[[], object]
 Kind = Literal["initiator", "callee", "consumer", "step", "barrier"]
-
-current: ContextVar["Scope | None"] = ContextVar("synod_scope", default=None)
-
-
-class Branch(Protocol):
-    """A local transaction on a connection that an integration has taken from the application's pool."""
-
-    @property
-    def engine(self) -> str: ...
-
-    @property
-    def handle(self) -> Any:
-        """What the application works with."""
-
-    async def run(self, sql: str) -> None: ...
-
-    async def flush(self) -> list[Hook]:
-        """Make the ORM's last writes, stop the handle, and return the after-commit hooks."""
-
-    async def close(self, *, failed: bool) -> None:
-        """Return the connection to its pool without an open transaction, or destroy it."""
-
-    def settle(self, *, aborted: bool) -> None:
-        """Update the ORM's objects, without I/O. It follows a `close` that has not failed."""
+Connect = Callable[[float], Awaitable[Branch]]
 
 
 @dataclass
-class _Enlisted:
+class _Enlistment:
     branch: Branch
-    end: list[str]
+    slots: Slots | None
+    end_script: list[str] = field(default_factory=list)
+
+    async def run(self, script: list[str]) -> None:
+        with setting(is_managing_branch, True):
+            for sql in script:
+                await self.branch.run(sql)
+
+    async def close(self, *, failed: bool) -> None:
+        try:
+            with setting(is_managing_branch, True):
+                await self.branch.close(failed=failed)
+        finally:
+            if self.slots:
+                self.slots.release()
 
 
 class Scope:
-    def __init__(self, agent: Agent, channel: Channel, kind: Kind, opening: Reply) -> None:
-        self.agent, self.channel, self.kind = agent, channel, kind
+    def __init__(
+        self, agent: Agent, channel: Channel, kind: Kind, opening: Reply, *, handler_database: str | None = None
+    ) -> None:
+        self.agent = agent
+        self.channel = channel
+        self.kind = kind
         self.gtid: str = opening.get("gtid", "")
+        self.is_async = isinstance(agent.runtime, Asyncio)
+        self.thread = threading.current_thread()
+        self.is_open = True
+        self.is_visible = False
         self.ran_step = False
-        # Set if the work must not commit, although it has returned.
-        self.doom: BaseException | None = None
+        # The arguments of the decorated function, if there is one.
+        self.arguments: Sequence[object] = ()
+        self.is_retry = False
+        # The ORM objects that a retry has created, by id. Holding them keeps the ids from being reused.
+        self.created_objects: dict[int, object] = {}
+        # A ticket for each piece of work that was passed to `share` and has not finished.
+        self.shared_work: set[object] = set()
+        self.share_count = 0
+        self._handler_database = handler_database
         self._deadline: float = time.monotonic() + opening["timeout_ms"] / 1000
-        self._is_open = True
-        self._enlisted: dict[object, _Enlisted] = {}
+        # The first error that prevents the commit even if the work returns normally.
+        self._failure: BaseException | None = None
+        self._enlisted: dict[Database[Any], _Enlistment] = {}
         self._prepared: list[Branch] = []
         self._hooks: list[Hook] = []
-        self._requesting, self._enlisting = agent.runtime.new_lock(), agent.runtime.new_lock()
+        self._request_lock = agent.runtime.new_lock()
+        self._enlist_lock = agent.runtime.new_lock()
 
     @property
     def remaining(self) -> float:
         return max(self._deadline - time.monotonic(), 0.001)
 
+    @property
+    def is_expired(self) -> bool:
+        return time.monotonic() >= self._deadline
+
+    @property
+    def has_branches(self) -> bool:
+        return bool(self._enlisted)
+
+    def has_branch_in(self, database: Database[Any]) -> bool:
+        return database in self._enlisted
+
+    def prevent_commit(self, error: BaseException) -> None:
+        if self._failure is None:
+            self._failure = error
+
+    def reject(self, message: str) -> NoReturn:
+        error = UsageError(message)
+        self.prevent_commit(error)
+        raise error
+
     def check_open(self) -> None:
-        if not self._is_open:
+        if not self.is_open:
             raise UsageError(
-                "the transaction has ended; finish all its tasks before it does, "
-                "or start an independent one with `context=contextvars.Context()`"
+                "the transaction has ended, so nothing more can be enlisted in it; finish this work before it ends, "
+                "or start independent work in `with synod.outside():`"
             )
 
+    def check_caller(self) -> None:
+        """Raise unless the scope is open, and the running task or thread is part of it."""
+        self.check_open()
+        member = membership.get()
+        if member is None or member.scope is not self:
+            self.reject(
+                "an enlisted handle was used outside its scope; in `outside` or a step's try, take another "
+                "connection from the pool, and pass work for another thread through `synod.share`"
+            )
+        if not member.includes_caller():
+            self.reject(
+                "a task or thread that has only inherited a transaction's context tried to use it; pass its work "
+                "through `synod.share` to enlist it, or start independent work in `with synod.outside():`"
+            )
+
+    def add_shared_work(self) -> object:
+        ticket = object()
+        self.shared_work.add(ticket)
+        self.share_count += 1
+        return ticket
+
     async def request(self, op: str, /, **fields: Any) -> Reply:
-        async with self._requesting:
+        async with self._request_lock:
             self.check_open()
             return await self.channel.request(op, self.remaining + TIMEOUT, **fields)
 
-    async def enlist(self, pool: object, database: str | None, connect: Callable[[], Awaitable[Branch]]) -> Any:
-        async with self._enlisting:
+    async def enlist(self, database: Database[Any], slots: Slots | None, connect: Connect) -> Branch:
+        async with self._enlist_lock:
             self.check_open()
-            if (key := (id(pool), database)) not in self._enlisted:
-                self._enlisted[key] = await self._begin(await connect(), database)
-            return self._enlisted[key].branch.handle
+            if database not in self._enlisted:
+                try:
+                    await self._begin(database, await self._connect(slots, connect))
+                except BaseException as error:
+                    self.prevent_commit(error)
+                    raise
+            return self._enlisted[database].branch
 
-    async def _begin(self, branch: Branch, database: str | None) -> _Enlisted:
+    async def _connect(self, slots: Slots | None, connect: Connect) -> _Enlistment:
+        if slots and not await slots.acquire(self.remaining):
+            raise DeadlineExceededError("the deadline expired while other branches held the pool's connections")
         try:
-            scripts = await self.request("branch", database=database)
-            if scripts["engine"] != branch.engine:
-                raise UsageError(f"the connection is to {branch.engine}, the agent's to {scripts['engine']}")
-            for sql in scripts["begin"]:
-                await branch.run(sql)
+            with setting(is_managing_branch, True):
+                return _Enlistment(await connect(self.remaining), slots)
+        except BaseException:
+            if slots:
+                slots.release()
+            raise
+
+    async def _begin(self, database: Database[Any], enlistment: _Enlistment) -> None:
+        try:
+            scripts = await self.request("branch", database=database.name)
+            if scripts["engine"] != enlistment.branch.engine:
+                raise UsageError(f"the connection is to {enlistment.branch.engine}, the agent's to {scripts['engine']}")
+            await enlistment.run(scripts["begin"])
             self.check_open()
         except BaseException:
-            await self.agent.runtime.clean_up(_close_quietly(branch))
+            await self.agent.runtime.clean_up(_roll_back_quietly([enlistment]))
             raise
-        return _Enlisted(branch, scripts["end"])
-
-    async def set_output(self, output: str) -> None:
-        for enlisted in self._enlisted.values():
-            enlisted.end = (await self.request("output", output=output))["end"]
+        enlistment.end_script = scripts["end"]
+        self._enlisted[database] = enlistment
 
     @contextlib.asynccontextmanager
     async def activate(self) -> AsyncIterator[None]:
         """Run the application's work. If that fails, roll its branches back."""
         try:
-            with use(self):
+            with setting(membership, Membership(self)):
                 async with self.agent.runtime.limit(self.remaining):
                     yield
         except BaseException as error:
             await self._roll_back()
-            if isinstance(error, TimeoutError) and time.monotonic() >= self._deadline:
+            if isinstance(error, TimeoutError) and self.is_expired:
                 raise DeadlineExceededError("the deadline expired before the work finished") from error
             raise
 
-    async def prepare(self) -> None:
-        """Run each branch's `end` script, or roll all back."""
+    @contextlib.asynccontextmanager
+    async def nest(self) -> AsyncIterator[None]:
+        """Run a transactional function as a part of this scope. It cannot fail separately."""
+        try:
+            yield
+            # The caller may read generated values from the function's result, as it could after a commit.
+            if self._failure is None and not self.shared_work:
+                await self._flush()
+        except BaseException as error:
+            self.prevent_commit(error)
+            raise
+
+    async def prepare(self, *, output: str | None = None) -> None:
+        """Run each branch's end script, or roll all back. `output` is the result of a barrier's try."""
         try:
             async with self.activate():
-                await self._prepare()
+                await self._finish_work(output)
+                for database, enlistment in list(self._enlisted.items()):
+                    await enlistment.run(enlistment.end_script)
+                    del self._enlisted[database]
+                    self._prepared.append(enlistment.branch)
+                    await enlistment.close(failed=False)
         except BaseException:
             self.settle(aborted=True)
             raise
-        # Only an initiator learns the outcome.
-        if self.kind != "initiator":
-            self.settle(aborted=False)
 
-    async def _prepare(self) -> None:
-        if self.doom:
-            raise UsageError(f"an earlier error was ignored: {self.doom!r}") from self.doom
+    async def _finish_work(self, output: str | None) -> None:
+        self.check_open()
+        self._check_success()
+        for database in registered_databases():
+            database.check_work(self.arguments)
         if self.kind in ("consumer", "barrier") and not self._enlisted:
-            raise UsageError("a handler must enlist its database, which records it, even if it writes nothing")
-        # An ORM's last hooks may still enlist another database, or make a call.
-        flushed_count = 0
-        while flushed_count < len(self._enlisted):
-            self._hooks += await list(self._enlisted.values())[flushed_count].branch.flush()
-            flushed_count += 1
-        self._is_open = False
+            self._enlist_handler()
+        await self._flush()
+        # An ORM's last listeners may still enlist another database, make a call, or fail the scope.
+        finished_count = 0
+        while finished_count < len(self._enlisted):
+            self._hooks += await list(self._enlisted.values())[finished_count].branch.finish()
+            finished_count += 1
+        if output is not None:
+            for enlistment in self._enlisted.values():
+                enlistment.end_script = (await self.request("output", output=output))["end"]
+        self.is_open = False
+        self._check_success()
         if self._hooks and self.kind == "callee":
             raise UsageError(
                 "a called service responds before the outcome, so it cannot run after-commit hooks; "
                 "publish a message instead"
             )
-        for key, enlisted in list(self._enlisted.items()):
-            for sql in enlisted.end:
-                await enlisted.branch.run(sql)
-            self._prepared.append(self._enlisted.pop(key).branch)
-            await enlisted.branch.close(failed=False)
+
+    def _check_success(self) -> None:
+        # Shared work records its failure before it returns its ticket, so the order of these checks matters.
+        if self.shared_work:
+            raise UsageError("work that was passed to `share` is still running; wait for it before the scope ends")
+        if self._failure is not None:
+            raise UsageError(f"an earlier error was ignored: {describe(self._failure)['message']}") from self._failure
+        if any(enlistment.branch.has_open_savepoint for enlistment in self._enlisted.values()):
+            raise UsageError("a local transaction was left open; commit it or roll it back before the scope ends")
+
+    def _enlist_handler(self) -> None:
+        for database in registered_databases():
+            # A name is optional only if the agent has a single database.
+            is_handlers_database = self._handler_database is None or database.name in (None, self._handler_database)
+            if is_handlers_database and database.is_async == self.is_async:
+                database.enlist_implicitly()
+            if self._enlisted:
+                return
+        raise UsageError("a handler must enlist its database, which records it, even if it writes nothing")
+
+    async def _flush(self) -> None:
+        for enlistment in list(self._enlisted.values()):
+            await enlistment.branch.flush()
 
     def settle(self, *, aborted: bool) -> None:
+        """Update the ORM's objects. Errors are only logged, because the caller would take them for the outcome."""
         while self._prepared:
-            branch = self._prepared.pop()
-            if aborted:
-                branch.settle(aborted=True)
-            else:
-                _run_after_commit(partial(branch.settle, aborted=False))
+            try:
+                self._prepared.pop().settle(aborted=aborted)
+            except Exception:
+                logger.exception("cannot update the ORM's objects after the transaction")
+
+    async def after_commit(self) -> None:
+        """Update the ORM's objects, and run the hooks. Their errors are only logged too."""
+        self.settle(aborted=False)
+        for hook in self._hooks:
+            try:
+                with setting(membership, Membership(self)), outside():
+                    await hook()
+            except Exception:
+                logger.exception("an after-commit hook failed")
 
     async def end(self, error: BaseException | None = None) -> Reply:
         """Report the result to the agent, and return its reply, which may be an error."""
-        self._is_open = False
-        timeout = TIMEOUT * 2 if error else self.remaining + END_GRACE
+        self.is_open = False
+        timeout = self.remaining + END_GRACE if error is None else TIMEOUT * 2
         try:
-            async with self._requesting:
-                reply = await self.channel.exchange("end", timeout, error=error and describe(error))
+            async with self._request_lock:
+                reply = await self.channel.exchange("end", timeout, error=None if error is None else describe(error))
         except BaseException:
             self.channel.stream.close()
             raise
@@ -189,29 +296,17 @@ class Scope:
         except AgentLostError:
             return error
 
-    def run_hooks(self) -> None:
-        for hook in self._hooks:
-            _run_after_commit(hook)
-
     async def _roll_back(self) -> None:
-        self._is_open = False
-        branches = [enlisted.branch for enlisted in self._enlisted.values()]
+        self.is_open = False
+        enlistments = list(self._enlisted.values())
         self._enlisted.clear()
-        await self.agent.runtime.clean_up(_close_quietly(*branches))
+        await self.agent.runtime.clean_up(_roll_back_quietly(enlistments))
 
 
-def _run_after_commit(hook: Hook) -> None:
-    """An error is only logged, because the caller would take it for a failure of the transaction."""
-    try:
-        hook()
-    except Exception:
-        logger.exception("an after-commit hook failed")
-
-
-async def _close_quietly(*branches: Branch) -> None:
-    for branch in branches:
+async def _roll_back_quietly(enlistments: list[_Enlistment]) -> None:
+    for enlistment in enlistments:
         try:
-            await branch.close(failed=True)
+            await enlistment.close(failed=True)
         except Exception:
             logger.debug("cannot roll back; the agent will", exc_info=True)
 
@@ -223,54 +318,3 @@ def choose_error(reply: Reply, error: BaseException) -> BaseException:
     explained = from_reply(reply)
     explained.__cause__ = error
     return explained
-
-
-@contextlib.contextmanager
-def use(scope: Scope | None) -> Iterator[None]:
-    token = current.set(scope)
-    try:
-        yield
-    finally:
-        current.reset(token)
-
-
-def require(*, is_async: bool) -> Scope:
-    if (scope := current.get()) is None:
-        raise UsageError("there is no transaction here; use `transactional`, `join`, a consumer or a barrier")
-    if isinstance(scope.agent.runtime, Asyncio) != is_async:
-        raise UsageError("blocking code needs a scope of synod.Client, and async code one of synod.AsyncClient")
-    return scope
-
-
-def in_transaction() -> bool:
-    scope = current.get()
-    return scope is not None and scope.kind in ("initiator", "callee")
-
-
-def to_json(value: object) -> str:
-    """Encode a value that is read back much later, when it would be too late to fail."""
-    text = json.dumps(value, allow_nan=False)
-    if json.loads(text) != value:
-        raise UsageError("the value would come back changed from JSON; avoid tuples, and keys other than str")
-    return text
-
-
-def trace_headers() -> dict[str, str]:
-    """Return the W3C trace context, if the application uses OpenTelemetry."""
-    headers: dict[str, str] = {}
-    if propagate := sys.modules.get("opentelemetry.propagate"):
-        propagate.inject(headers)
-    return {name: value for name, value in headers.items() if name in ("traceparent", "tracestate")}
-
-
-@contextlib.contextmanager
-def continue_trace(headers: Mapping[str, str]) -> Iterator[None]:
-    if not (propagate := sys.modules.get("opentelemetry.propagate")):
-        yield
-        return
-    context = sys.modules["opentelemetry.context"]
-    token = context.attach(propagate.extract(headers))
-    try:
-        yield
-    finally:
-        context.detach(token)

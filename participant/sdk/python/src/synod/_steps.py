@@ -7,9 +7,11 @@ from dataclasses import dataclass
 from typing import Any, Generic, Literal, TypeVar
 
 from ._agent import Agent, AgentLostError, Reply
+from ._context import ambient_scope, require
+from ._database import outside
 from ._errors import AbortedError, UsageError, describe, from_reply
 from ._io import run
-from ._scope import Scope, choose_error, current, require, to_json, use
+from ._scope import Scope, choose_error
 
 Input = TypeVar("Input")
 Output = TypeVar("Output")
@@ -52,11 +54,12 @@ class _BaseStep:
     async def _try(self, scope: Scope, input: object) -> Any:
         if "cancel" not in self._handlers:
             raise UsageError(f"the step {self.name!r} has no `on_cancel`")
-        step = await scope.request("try", database=self._database, step=self.name, input=to_json(input))
+        encoded_input = to_json(input)
         scope.ran_step = True
+        step = await scope.request("try", database=self._database, step=self.name, input=encoded_input)
         try:
-            # The provider is not a participant, so requests to it are not calls.
-            with use(None):
+            # The try's effects must survive an abort, so that the cancel finds them.
+            with outside():
                 output = await self._invoke(self._handlers["try"], StepContext(step["id"], step["key"]), input)
             stored = to_json(output) if "confirm" in self._handlers else None
         except Exception as error:
@@ -68,7 +71,7 @@ class _BaseStep:
 
     async def _finish(self, step: Reply) -> None:
         values = [step["input"], step["output"]] if step["phase"] == "confirm" else [step["input"]]
-        with use(None):
+        with outside():
             context = StepContext(step["id"], step["key"])
             await self._invoke(self._handlers[step["phase"]], context, *map(json.loads, values))
 
@@ -96,34 +99,44 @@ async def guard(
     input: object,
     work: Callable[[], Awaitable[Any]],
 ) -> Any:
-    if current.get():
-        raise UsageError("a barrier commits on its own, so it cannot run inside a transaction or handler")
+    if outer := ambient_scope():
+        outer.reject(
+            "a barrier commits on its own, so it cannot be part of a transaction or handler; "
+            "run it in a step's try, or in `with synod.outside():`"
+        )
     channel, reply = await agent.open(
         "barrier", BARRIER_TIMEOUT, database=database, id=id, phase=phase, input=to_json(input)
     )
     if "output" in reply:
         agent.release(channel)
         return json.loads(reply["output"])
-    scope = Scope(agent, channel, "barrier", reply)
+    scope = Scope(agent, channel, "barrier", reply, handler_database=database)
     try:
         async with scope.activate():
             output = await work()
-            if phase == "try":
-                await scope.set_output(to_json(output))
-        await scope.prepare()
+            encoded_output = to_json(output) if phase == "try" else None
+        await scope.prepare(output=encoded_output)
     except Exception as error:
         try:
             reply = await scope.end(error)
         except AgentLostError:
             raise error from None
-        # Otherwise a concurrent duplicate has succeeded.
+        # A reply without an error means that a concurrent duplicate has done the work.
         if "error" in reply:
             raise choose_error(reply, error)  # noqa: B904
     except BaseException:
         channel.stream.close()
         raise
     else:
-        scope.run_hooks()
+        await scope.after_commit()
         if "error" in (reply := await scope.end()):
             raise from_reply(reply)
     return json.loads(reply["output"])
+
+
+def to_json(value: object) -> str:
+    """Encode a value that is read back much later, when it would be too late to fail."""
+    text = json.dumps(value, allow_nan=False)
+    if json.loads(text) != value:
+        raise UsageError("the value would come back changed from JSON; avoid tuples, and keys other than str")
+    return text

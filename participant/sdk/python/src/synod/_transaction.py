@@ -1,130 +1,26 @@
-"""Global transactions: their calls, locks, commit and retries."""
+"""What the application can do with a global transaction: calls and locks."""
 
 import contextlib
-import itertools
-import random
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeVar
+from collections.abc import AsyncIterator, Iterator, Mapping, MutableMapping
+from typing import Any, Protocol
 
-from ._agent import TIMEOUT, Agent, AgentLostError, Reply
-from ._errors import AbortedError, InDoubtError, RetryableError, SynodError, UsageError, describe, from_reply
-from ._incoming import incoming
+from ._agent import Reply
+from ._context import require
+from ._errors import AbortedError, UsageError, causes, describe
 from ._io import run
-from ._scope import END_GRACE, Scope, current, in_transaction, require, trace_headers
-
-T = TypeVar("T")
+from ._scope import Scope
 
 VOTES_HEADER = "synod-votes-bin"
+
+# Where `discard` finds a call's id: in a header of its response, or in an attribute of its exception.
 CALL_HEADER = "synod-call"
-
-# The limits of the Rust library. Each attempt repeats a step's try, and the previous one's cancel needs time.
-MAX_ATTEMPTS, MAX_ATTEMPTS_AFTER_STEP = 20, 3
-RESOLVE_TIMEOUT = 30.0
-
-
-@dataclass
-class Attempts:
-    deadline: float
-    labels: Mapping[str, str] | None
-    count: int = 0
-    last: Scope | None = None
-    began_at: float = field(default_factory=time.monotonic)
-
-
-@contextlib.asynccontextmanager
-async def attempt(agent: Agent, attempts: Attempts) -> AsyncIterator[Scope]:
-    """Run a block in a new transaction and commit it, or as part of the one that is running."""
-    if outer := current.get():
-        if not in_transaction():
-            raise UsageError("a handler cannot begin a transaction, which would repeat with it; publish a message")
-        try:
-            yield outer
-        except BaseException as error:
-            outer.doom = error
-            raise
-        return
-    if (request := incoming.get()) and request.scope is None and "synod-context-bin" in request.headers:
-        raise UsageError("this request is a call of another transaction, so its view needs `join`")
-    channel, opening = await agent.open(
-        "begin",
-        TIMEOUT,
-        deadline_ms=max(round(attempts.deadline * 1000), 1),
-        labels={key: str(value) for key, value in (attempts.labels or {}).items()},
-        headers=trace_headers(),
-        retries=attempts.count,
-        previous=attempts.last and attempts.last.gtid,
-        elapsed_ms=round((time.monotonic() - attempts.began_at) * 1000),
-    )
-    scope = attempts.last = Scope(agent, channel, "initiator", opening)
-    try:
-        async with scope.activate():
-            yield scope
-        await scope.prepare()
-    except BaseException as error:
-        raise await scope.fail(error)  # noqa: B904
-    try:
-        await _commit(scope)
-    except BaseException:
-        scope.settle(aborted=True)
-        raise
-    scope.settle(aborted=False)
-    scope.run_hooks()
-
-
-async def _commit(scope: Scope) -> None:
-    try:
-        reply = await scope.end()
-    except AgentLostError:
-        reply = {"error": "in_doubt"}
-    if reply.get("error") == "in_doubt":
-        if not await resolve(scope.agent, scope.gtid):
-            raise RetryableError(f"{scope.gtid} aborted, because its commit got no response")
-    elif "error" in reply:
-        raise from_reply(reply)
-
-
-async def resolve(agent: Agent, gtid: str) -> bool:
-    ends_at = time.monotonic() + RESOLVE_TIMEOUT
-    while True:
-        try:
-            channel, reply = await agent.open("resolve", END_GRACE, gtid=gtid)
-        except SynodError as error:
-            if time.monotonic() > ends_at:
-                raise InDoubtError(f"{gtid} may have committed: {error}", gtid) from error
-            await agent.runtime.sleep(0.1)
-        else:
-            agent.release(channel)
-            return bool(reply["outcome"] == "committed")
-
-
-async def retry(
-    agent: Agent,
-    attempts: Attempts,
-    max_attempts: int | None,
-    timeout: float,
-    work: Callable[[], Awaitable[T]],
-) -> T:
-    is_nested, ran_step, deadline = current.get() is not None, False, attempts.deadline
-    for attempts.count in itertools.count():
-        attempts.deadline = min(deadline, attempts.began_at + timeout - time.monotonic())
-        try:
-            async with attempt(agent, attempts):
-                return await work()
-        except RetryableError:
-            ran_step |= bool(attempts.last and attempts.last.ran_step)
-            limit = max_attempts or (MAX_ATTEMPTS_AFTER_STEP if ran_step else MAX_ATTEMPTS)
-            delay = ran_step + random.uniform(0, min(0.02 * 2 ** min(attempts.count, 16), 1))
-            if is_nested or attempts.count + 1 >= limit or time.monotonic() + delay > attempts.began_at + timeout:
-                raise
-        await agent.runtime.sleep(delay)
-    raise AssertionError("unreachable")
+CALL_ATTRIBUTE = "_synod_call"
 
 
 class _BaseCall:
     def __init__(self, scope: Scope, reply: Reply) -> None:
-        self._scope, self._is_finished = scope, False
+        self._scope = scope
+        self._is_finished = False
         self.id: str = reply["call"]
         self.headers: dict[str, str] = reply["headers"]
         """The headers to add to the request."""
@@ -135,8 +31,17 @@ class _BaseCall:
         self._is_finished = True
         await self._scope.request("result", call=self.id, **result)
 
-    async def _fail(self, error: Exception, retry_on: tuple[type[Exception], ...]) -> None:
-        if not self._is_finished:
+    async def _complete(self, status: int, headers: Mapping[str, str]) -> None:
+        await self._report(status=status, votes=headers.get(VOTES_HEADER))
+        if isinstance(headers, MutableMapping):
+            # A view that forwards this response must not forward the votes as its own.
+            headers.pop(VOTES_HEADER, None)
+            headers[CALL_HEADER] = self.id
+
+    async def _fail(self, error: BaseException, retry_on: tuple[type[Exception], ...]) -> None:
+        setattr(error, CALL_ATTRIBUTE, self.id)
+        # A cancelled task must not wait for the agent. Its call stays open, which also prevents the commit.
+        if not self._is_finished and isinstance(error, Exception):
             with contextlib.suppress(AbortedError):
                 await self._report(error=describe(error) | {"retryable": isinstance(error, retry_on)})
 
@@ -145,15 +50,18 @@ class Call(_BaseCall):
     """A request to another service that has not completed yet."""
 
     def complete(self, status: int, headers: Mapping[str, str]) -> None:
-        """Hand in the response, after its whole body. Any status but 2xx prevents the commit."""
-        run(self._report(status=status, votes=headers.get(VOTES_HEADER)))
+        """Report the response, after its whole body. Any status but 2xx prevents the commit.
+
+        If the headers are mutable, the call's id replaces the votes in them, so that `discard` accepts the response.
+        """
+        run(self._complete(status, headers))
 
 
 class AsyncCall(_BaseCall):
     """Like `Call`."""
 
     async def complete(self, status: int, headers: Mapping[str, str]) -> None:
-        await self._report(status=status, votes=headers.get(VOTES_HEADER))
+        await self._complete(status, headers)
 
 
 class _Response(Protocol):
@@ -172,8 +80,26 @@ class _BaseTransaction:
         """The global transaction id, which is the same in all services."""
         return self._scope.gtid
 
-    async def _discard(self, call: str | _Response) -> None:
-        await self._scope.request("discard", call=call if isinstance(call, str) else call.headers[CALL_HEADER])
+    @property
+    def visible(self) -> bool:
+        """Whether the transaction has committed, and its writes were readable when the commit returned.
+
+        False after a commit is not an error: the writes are durable, and become readable shortly.
+        """
+        return self._scope.is_visible
+
+    async def _discard(self, call: str | _Response | BaseException) -> None:
+        call_id: str | None
+        if isinstance(call, str):
+            call_id = call
+        elif isinstance(call, BaseException):
+            failures = (cause for cause in causes(call) if hasattr(cause, CALL_ATTRIBUTE))
+            call_id = getattr(next(failures, None), CALL_ATTRIBUTE, None)
+        else:
+            call_id = call.headers.get(CALL_HEADER)
+        if call_id is None:
+            raise UsageError(f"cannot discard {call!r}; pass a call's response, or its exception if it got none")
+        await self._scope.request("discard", call=call_id)
 
 
 class Transaction(_BaseTransaction):
@@ -191,16 +117,20 @@ class Transaction(_BaseTransaction):
     def call(
         self, method: str, url: str, *, retry_on: tuple[type[Exception], ...] = (ConnectionError,)
     ) -> Iterator[Call]:
-        """Make a call with an HTTP client that has no integration. It must not follow redirects."""
+        """Make one request a call of this transaction. This is the interface for an HTTP or RPC client.
+
+        In the block, send the request with the call's `headers` and `timeout`, follow no redirect, and `complete` it.
+        `retry_on` lists the client's exceptions for an outage, after which a new transaction may succeed.
+        """
         call = Call(self._scope, run(self._scope.request("call", method=method, target=f"{method} {url}")))
         try:
             yield call
-        except Exception as error:
+        except BaseException as error:
             run(call._fail(error, retry_on))
             raise
 
-    def discard(self, call: str | _Response) -> None:
-        """Commit without a call, given its response or id. None of its work takes effect."""
+    def discard(self, call: str | _Response | BaseException) -> None:
+        """Commit without a call, given its response, its exception or its id. None of its work takes effect."""
         run(self._discard(call))
 
 
@@ -221,9 +151,9 @@ class AsyncTransaction(_BaseTransaction):
         call = AsyncCall(self._scope, await self._scope.request("call", method=method, target=f"{method} {url}"))
         try:
             yield call
-        except Exception as error:
+        except BaseException as error:
             await call._fail(error, retry_on)
             raise
 
-    async def discard(self, call: str | _Response) -> None:
+    async def discard(self, call: str | _Response | BaseException) -> None:
         await self._discard(call)

@@ -9,7 +9,8 @@ from typing import Any
 
 from ._agent import Agent, Channel, Reply
 from ._errors import SynodError
-from ._scope import Scope, continue_trace, logger
+from ._scope import Kind, Scope, logger
+from ._tracing import continue_trace
 
 # The agent replies to `next` after 5 s at the latest.
 POLL_TIMEOUT = 10.0
@@ -85,9 +86,9 @@ class Worker:
                 reply = await channel.request("next", POLL_TIMEOUT)
                 self._waiting = None
                 if job := reply.get("message") or reply.get("step"):
-                    await self._handle(
-                        Scope(self._agent, channel, "step" if "step" in reply else "consumer", reply), job
-                    )
+                    kind: Kind = "step" if "step" in reply else "consumer"
+                    database = self._subscription.fields["database"]
+                    await self._handle(Scope(self._agent, channel, kind, reply, handler_database=database), job)
         except SynodError as error:
             if self._logs_outages and not self._is_stopping:
                 logger.warning("reconnecting to the agent: %s", error)
@@ -106,5 +107,5 @@ class Worker:
             logger.warning("the handler of %s failed", job["id"], exc_info=True)
             await scope.end(error)
         else:
-            scope.run_hooks()
+            await scope.after_commit()
             await scope.end()

@@ -1,11 +1,13 @@
-"""The middleware for FastAPI, Starlette, Django and other ASGI applications."""
+"""The middleware for Starlette and other ASGI applications. FastAPI and Django have their own."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, MutableMapping
+from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from typing import Any
 
-from ._incoming import CONTEXT_HEADER, HEADERS, IncomingRequest, Verdict, incoming
-from ._io import Blocking, run
+from . import SynodError
+from .integration import CONTEXT_HEADER, REQUEST_HEADERS, IncomingRequest, RouteList, Verdict, run_blocking
+
+__all__ = ["SynodMiddleware"]
 
 _Message = MutableMapping[str, Any]
 _Send = Callable[[_Message], Awaitable[None]]
@@ -13,35 +15,59 @@ _Receive = Callable[[], Awaitable[_Message]]
 
 
 class SynodMiddleware:
-    """Adds the vote to the responses of views that are marked with `join`. Other requests pass through."""
+    """Rejects a request that carries a transaction unless its route joins, and adds the vote to the response.
 
-    def __init__(self, app: Callable[..., Awaitable[None]]) -> None:
+    `joins` lists the routes whose views are marked with `join`, as in `["POST /reservations/{item}"]`. It can also be a
+    function that finds the view for an ASGI scope, and returns whether it has that mark.
+    """
+
+    def __init__(
+        self, app: Callable[..., Awaitable[None]], *, joins: Iterable[str] | Callable[[_Message], bool] = ()
+    ) -> None:
         self.app = app
+        self._joins = joins if callable(joins) else RouteList(joins)
 
     async def __call__(self, scope: _Message, receive: _Receive, send: _Send) -> None:
         if scope["type"] != "http":
             return await self.app(scope, receive, send)
         headers: dict[str, str] = {}
         for name, value in _decode(scope["headers"]):
-            if name in HEADERS:
+            if name in REQUEST_HEADERS:
                 headers[name] = f"{headers[name]},{value}" if name in headers else value
         scope["headers"] = [pair for pair in scope["headers"] if pair[0] != CONTEXT_HEADER.encode()]
-        request, is_replaced = IncomingRequest(scope["method"], headers), False
+        request = IncomingRequest(scope["method"], headers, sees_marks=callable(self._joins), allows_async=True)
+        if request.carries_transaction and not self._route_joins(scope):
+            return await _send_problem(send, request.rejection())
+        with request.activate():
+            await self._handle(request, scope, receive, send)
+
+    def _route_joins(self, scope: _Message) -> bool:
+        if isinstance(self._joins, RouteList):
+            return self._joins.matches(scope["method"], scope["path"].removeprefix(scope.get("root_path", "")))
+        return self._joins(scope)
+
+    async def _handle(self, request: IncomingRequest, scope: _Message, receive: _Receive, send: _Send) -> None:
+        is_replaced = False
 
         async def send_with_vote(message: _Message) -> None:
             nonlocal is_replaced
             if message["type"] == "http.response.start" and request.is_pending:
                 verdict = await _finish(request, message["status"])
-                if is_replaced := verdict.error is not None:
+                if verdict.error:
+                    is_replaced = True
                     await _send_problem(send, verdict)
+                    # Stop the application, which would go on to run the background tasks of a successful response.
+                    if 200 <= message["status"] < 300:
+                        raise verdict.error
                 message["headers"] = _encode(verdict.merge(_decode(message.get("headers", ()))))
             if not is_replaced:
                 await send(message)
 
-        token = incoming.set(request)
         try:
             await self.app(scope, receive, send_with_vote)
-        except Exception:
+        except Exception as error:
+            if is_replaced and isinstance(error, SynodError):
+                return
             if not request.is_pending:
                 raise
             verdict = await _finish(request, 500)
@@ -50,14 +76,11 @@ class SynodMiddleware:
                 await _send_problem(send, verdict)
             if verdict.error is None:
                 raise
-        finally:
-            incoming.reset(token)
-            request.abandon()
 
 
 async def _finish(request: IncomingRequest, status: int) -> Verdict:
-    if request.scope and isinstance(request.scope.agent.runtime, Blocking):
-        return await asyncio.to_thread(run, request.finish(status))
+    if request.is_blocking:
+        return await asyncio.to_thread(run_blocking, request.finish(status))
     return await request.finish(status)
 
 

@@ -1,70 +1,247 @@
-"""The integration for Django's ORM, on PostgreSQL with psycopg 3."""
+"""The integration for Django, on PostgreSQL with psycopg 3."""
 
 import contextlib
+import functools
 import weakref
-from typing import Any, Unpack, cast
+from collections.abc import Callable, Iterator
+from typing import Any, Unpack
 
+import django
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.db.models import Model, signals
+from django.http import HttpRequest, HttpResponse, HttpResponseBase
 
-from ._errors import UsageError
-from ._io import run
-from ._publish import PublishOptions, statement
-from ._scope import Hook, require
+from . import UsageError, in_scope
+from .integration import (
+    CONTEXT_HEADER,
+    REQUEST_HEADERS,
+    Branch,
+    Database,
+    Hook,
+    IncomingRequest,
+    PublishOptions,
+    Verdict,
+    check_object_saved,
+    mark_of,
+    on_object_created,
+    publish_statement,
+    reject_in_scope,
+    require_version,
+    run_blocking,
+)
 
-__all__ = ["enlist", "publish"]
+__all__ = ["SynodMiddleware", "publish", "register"]
+
+# No public interface reports the first use of a connection, or hands over its `on_commit` hooks.
+require_version("Django", django.__version__, minimum=(5, 2), below=(7, 0))
+
+# The default `min_size` of psycopg's pool, which is also its limit if it has no `max_size`.
+_DEFAULT_POOL_SIZE = 4
+
+_OTHER_THREAD = (
+    "a second thread used a Django database in a scope, but Django binds its connections to threads; "
+    "run the queries in the thread that began the scope"
+)
+
+_databases: dict[str, "_RegisteredAlias"] = {}
 
 
-def enlist(using: str = DEFAULT_DB_ALIAS, *, database: str | None = None) -> None:
-    """Make this thread's further queries part of the current scope, as if it were an `atomic` block.
+def register(using: str = DEFAULT_DB_ALIAS, *, database: str | None = None) -> None:
+    """Register a database, once, in `AppConfig.ready`. `database` is its name at the agent, if that has several.
 
-    `database` is the name at the agent, if it has several. `on_commit` hooks run after the global commit.
+    It then joins each scope that uses it, as if the scope were an `atomic` block. `on_commit` hooks run after the
+    global commit.
     """
-    scope = require(is_async=False)
-
-    async def connect() -> _Branch:
-        return _Branch(using, is_in_request=scope.kind != "consumer")
-
-    run(scope.enlist(connections[using], database, connect))
+    connection: Any = connections[using]
+    driver = connection.Database.__name__
+    if connection.vendor != "postgresql" or driver != "psycopg":
+        raise UsageError(f"Django on {connection.vendor} with {driver} is not supported; use PostgreSQL with psycopg 3")
+    if not connection.settings_dict["AUTOCOMMIT"]:
+        raise UsageError(f"the database {using!r} has `AUTOCOMMIT: False`, which is not supported; remove the setting")
+    if using in _databases:
+        raise UsageError(f"the database {using!r} is registered already; call `register` once, at startup")
+    _databases[using] = _RegisteredAlias(using, database)
+    _intercept_orm()
+    _intercept_backend(connection.__class__)
 
 
 def publish(topic: str, body: object, *, using: str = DEFAULT_DB_ALIAS, **options: Unpack[PublishOptions]) -> None:
     """Publish a message if the current transaction commits. A body other than bytes or str is sent as JSON."""
-    engine = "mysql" if connections[using].vendor == "mysql" else "postgres"
+    if using not in _databases:
+        reject_in_scope(f"the database {using!r}, which lacks `synod.django.register`, was given to `publish`")
+    is_mysql = connections[using].vendor == "mysql"
     with connections[using].cursor() as cursor:
-        cursor.execute(*statement(engine, "%({})s", topic, body, options))
+        cursor.execute(*publish_statement("mysql" if is_mysql else "postgres", "%({})s", topic, body, options))
 
 
-class _Branch:
-    engine = "postgres"
-    handle = None
+class SynodMiddleware:
+    """Rejects a request that carries a transaction unless its view joins, and adds the vote to the response.
 
-    def __init__(self, using: str, *, is_in_request: bool) -> None:
-        self._using, self._is_in_request = using, is_in_request
-        self._connection = cast(Any, connections[using])
-        if self._connection.vendor != "postgresql" or self._connection.Database.__name__ != "psycopg":
-            raise UsageError("with Django, only PostgreSQL with psycopg 3 is supported")
-        if self._connection.in_atomic_block:
+    List `synod.django.SynodMiddleware` last in `MIDDLEWARE`.
+    """
+
+    def __init__(self, get_response: Callable[[HttpRequest], HttpResponseBase]) -> None:
+        if not _databases:
+            raise UsageError("no database would join a transaction; call `synod.django.register` in `AppConfig.ready`")
+        self._get_response = get_response
+
+    def __call__(self, request: HttpRequest) -> HttpResponseBase:
+        headers = {name: request.headers[name] for name in REQUEST_HEADERS if name in request.headers}
+        request.META.pop("HTTP_" + CONTEXT_HEADER.upper().replace("-", "_"), None)
+        # `headers` is a cached copy of META.
+        del request.headers
+        incoming = IncomingRequest(str(request.method), headers, sees_marks=True, allows_async=False)
+        vars(request)["_synod_request"] = incoming
+        with incoming.activate():
+            response = self._get_response(request)
+            if not incoming.is_pending:
+                return response
+            verdict = run_blocking(incoming.finish(response.status_code))
+        if verdict.error:
+            return _problem_response(verdict)
+        for name, value in verdict.headers:
+            response[name] = value
+        return response
+
+    def process_view(self, request: HttpRequest, view: Any, *_: object) -> HttpResponse | None:
+        incoming: IncomingRequest = vars(request)["_synod_request"]
+        if not incoming.carries_transaction:
+            return None
+        method = getattr(getattr(view, "view_class", None), str(request.method).lower(), None)
+        mark = mark_of(view) or mark_of(method)
+        return None if mark and mark.joins else _problem_response(incoming.rejection())
+
+
+def _problem_response(verdict: Verdict) -> HttpResponse:
+    status, headers, body = verdict.problem()
+    return HttpResponse(body, status=status, headers=dict(headers))
+
+
+class _RegisteredAlias(Database["_DjangoBranch"]):
+    def __init__(self, alias: str, name: str | None) -> None:
+        super().__init__(name, max_connections=_max_connections(connections[alias]), is_async=False)
+        self._alias = alias
+
+    def before_use(self, connection: Any) -> None:
+        """Enlist the connection if the caller is in a scope."""
+        if branch := _branch_of(connection):
+            branch.check_statement()
+        elif not in_scope() or connection is not connections[self._alias]:
+            self.check_unenlisted()
+        else:
+            self.enlist_implicitly()
+
+    def enlist_implicitly(self) -> None:
+        connection = connections[self._alias]
+
+        async def connect(timeout: float) -> _DjangoBranch:
+            return _DjangoBranch(connection)
+
+        branch = run_blocking(self.enlist(connect, has_connection=connection.connection is not None))
+        if branch is not _branch_of(connection):
+            branch.reject(_OTHER_THREAD)
+
+    @contextlib.contextmanager
+    def suspend(self) -> Iterator[None]:
+        original = connections[self._alias]
+        connection = self._create_substitute(original) if original.in_atomic_block else original
+        was_connected = connection.connection is not None
+        connections[self._alias] = connection
+        try:
+            yield
+        finally:
+            connections[self._alias] = original
+            if connection.connection is not None and not was_connected:
+                connection.close()
+
+    def _create_substitute(self, original: Any) -> Any:
+        substitute = connections.create_connection(self._alias)
+        substitute.execute_wrappers = [*original.execute_wrappers, self._execute_outside]
+        branch = _branch_of(original)
+        if branch is None or branch.was_connected:
+            # The thread took its connection before the scope, possibly the pool's last one. Waiting could deadlock.
+            options = {**original.settings_dict["OPTIONS"], "pool": False}
+            substitute.settings_dict = {**original.settings_dict, "OPTIONS": options}
+        return substitute
+
+    def _execute_outside(self, execute: Callable[..., Any], sql: str, params: Any, many: bool, context: Any) -> Any:
+        with self.outside_deadline(context["connection"].connection.cancel_safe):
+            return execute(sql, params, many, context)
+
+
+class _DjangoBranch(Branch):
+    def __init__(self, connection: Any) -> None:
+        super().__init__("postgres")
+        if not self.is_in_scope_thread:
+            raise UsageError(_OTHER_THREAD)
+        if connection.in_atomic_block:
             raise UsageError(
-                "a branch cannot be prepared inside `atomic`. Enlist first; mark the view with "
-                "`non_atomic_requests`; in tests, use TransactionTestCase"
+                "a scope was opened inside `atomic`, where its branch cannot be prepared. Open the scope first; with "
+                "ATOMIC_REQUESTS, mark the view with `non_atomic_requests`; in tests, use TransactionTestCase"
             )
-        if not self._connection.settings_dict["AUTOCOMMIT"]:
-            raise UsageError("a database with `AUTOCOMMIT: False` cannot be enlisted")
-        self._atomic = transaction.atomic(using)
+        self.was_connected = connection.connection is not None
+        self._connection = connection
+        self._atomic = transaction.atomic(connection.alias)
         try:
             self._atomic.__enter__()
         except BaseException:
-            self._connection.close()
+            connection.close()
             raise
-        # The agent's script makes its own transaction writable. One that follows a stray ROLLBACK is not.
-        self._driver = self._connection.connection
-        self._was_read_only, self._driver.read_only = self._driver.read_only, True
-        # Afterwards, a cursor would write on its own, or in the transaction of the connection's next borrower.
+        # The agent's script makes its own transaction writable. One that follows a stray ROLLBACK stays read-only.
+        self._driver = connection.connection
+        self._was_read_only = self._driver.read_only
+        self._driver.read_only = True
+        # After the scope, a cursor would write on its own, or in the transaction of the connection's next borrower.
         self._cursors: weakref.WeakSet[Any] = weakref.WeakSet()
-        self._connection.create_cursor = self._create_cursor
+        # Each saved object, with its primary key and `_state.adding` before that.
+        self._identities: list[tuple[weakref.ref[Model], object, bool]] = []
+        connection.create_cursor = self._create_cursor
+        connection._synod_branch = self
+
+    def remember_identity(self, instance: Model) -> None:
+        self._identities.append((weakref.ref(instance), instance.pk, instance._state.adding))
+
+    async def run(self, sql: str) -> None:
+        # Unlike the driver's cursor, Django's refuses to run after `set_rollback` or an ignored error.
+        with self._connection.cursor() as cursor:
+            cursor.execute(sql)
+
+    async def finish(self) -> list[Hook]:
+        if self._connection.savepoint_ids:
+            raise UsageError("an `atomic` block was left open; leave it before the scope ends")
+        self._close_cursors()
+        hooks, self._connection.run_on_commit = self._connection.run_on_commit, []
+        return [functools.partial(_run_hook, hook) for _, hook, _ in hooks]
+
+    async def close(self, *, failed: bool) -> None:
+        connection = self._connection
+        del connection.create_cursor, connection._synod_branch
+        try:
+            self._close_cursors()
+            # This also leaves the blocks that the application has left open.
+            for block in reversed(connection.atomic_blocks.copy()):
+                connection.set_rollback(True)
+                block.__exit__(None, None, None)
+        finally:
+            with contextlib.suppress(connection.Database.Error):
+                self._driver.read_only = self._was_read_only
+            if failed:
+                self.settle(aborted=True)
+            # Django does this at the end of a request. A worker has none, and other branches may be waiting.
+            if not self.was_connected or self._driver.closed:
+                connection.close_if_unusable_or_obsolete()
+
+    def settle(self, *, aborted: bool) -> None:
+        if not aborted:
+            return
+        for reference, primary_key, was_adding in reversed(self._identities):
+            if (instance := reference()) is not None:
+                instance.pk = primary_key
+                instance._state.adding = was_adding
 
     def _create_cursor(self, name: str | None = None) -> Any:
-        self._cursors.add(cursor := type(self._connection).create_cursor(self._connection, name))
+        cursor = type(self._connection).create_cursor(self._connection, name)
+        self._cursors.add(cursor)
         return cursor
 
     def _close_cursors(self) -> None:
@@ -72,30 +249,67 @@ class _Branch:
             with contextlib.suppress(self._connection.Database.Error):
                 cursor.close()
 
-    async def run(self, sql: str) -> None:
-        # Unlike the driver's cursor, Django's refuses to run after `set_rollback` or an ignored error.
-        with self._connection.cursor() as cursor:
-            cursor.execute(sql)
 
-    async def flush(self) -> list[Hook]:
-        if self._connection.savepoint_ids:
-            raise UsageError("an `atomic` block is still open")
-        self._close_cursors()
-        hooks, self._connection.run_on_commit = self._connection.run_on_commit, []
-        return [hook for _, hook, _ in hooks]
+async def _run_hook(hook: Callable[[], object]) -> None:
+    hook()
 
-    async def close(self, *, failed: bool) -> None:
-        try:
-            del self._connection.create_cursor
-            self._close_cursors()
-            transaction.set_rollback(True, self._using)
-            self._atomic.__exit__(None, None, None)
-        finally:
-            with contextlib.suppress(self._connection.Database.Error):
-                self._driver.read_only = self._was_read_only
-            # Django does this at the end of a request, and a worker has none.
-            if failed or not self._is_in_request:
-                self._connection.close_if_unusable_or_obsolete()
 
-    def settle(self, *, aborted: bool) -> None:
-        pass
+def _branch_of(connection: Any) -> _DjangoBranch | None:
+    return getattr(connection, "_synod_branch", None)
+
+
+def _max_connections(connection: Any) -> int | None:
+    # Asking for `connection.pool` would create it, before a test runner has switched to its own database.
+    options = connection.settings_dict["OPTIONS"].get("pool")
+    if not options:
+        return None
+    if options is True:
+        return _DEFAULT_POOL_SIZE
+    return int(options.get("max_size") or options.get("min_size", _DEFAULT_POOL_SIZE))
+
+
+def _before_use(connection: Any) -> None:
+    if database := _databases.get(connection.alias):
+        database.before_use(connection)
+
+
+@functools.cache
+def _intercept_backend(backend: type) -> None:
+    """Enlist before a new cursor, a statement on an older cursor, and a hook. `execute_wrapper` would miss COPY."""
+
+    def intercept(method: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(method)
+        def wrapper(connection: Any, *args: Any, **kwargs: Any) -> Any:
+            _before_use(connection)
+            return method(connection, *args, **kwargs)
+
+        return wrapper
+
+    for name in ("ensure_connection", "validate_no_broken_transaction", "on_commit"):
+        setattr(backend, name, intercept(getattr(backend, name)))
+
+
+@functools.cache
+def _intercept_orm() -> None:
+    """Enlist before `atomic` looks at the connection, so that it becomes a savepoint. Also track the model objects."""
+    get_connection = transaction.get_connection
+
+    def get_enlisted_connection(using: str | None = None) -> Any:
+        connection = get_connection(using)
+        if in_scope():
+            _before_use(connection)
+        return connection
+
+    transaction.get_connection = get_enlisted_connection
+    signals.post_init.connect(_after_init)
+    signals.pre_save.connect(_before_save)
+
+
+def _after_init(instance: Model, **_: object) -> None:
+    on_object_created(instance)
+
+
+def _before_save(instance: Model, using: str, **_: object) -> None:
+    if in_scope() and (branch := _branch_of(transaction.get_connection(using))):
+        check_object_saved(instance)
+        branch.remember_identity(instance)

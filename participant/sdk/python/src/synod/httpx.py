@@ -5,8 +5,8 @@ The service that is called must `join`. Use another client for those that do not
 
 import httpx
 
-from ._scope import in_transaction
-from ._transaction import CALL_HEADER, VOTES_HEADER, AsyncCall, AsyncTransaction, Call, Transaction
+from . import AsyncCall, AsyncTransaction, Call, Transaction
+from .integration import in_transaction
 
 __all__ = ["AsyncTransport", "Transport"]
 
@@ -28,7 +28,7 @@ class Transport(httpx.BaseTransport):
             finally:
                 response.close()
             call.complete(response.status_code, response.headers)
-        return _buffered(response, body, call)
+        return _buffered(response, body)
 
     def close(self) -> None:
         self._transport.close()
@@ -49,7 +49,7 @@ class AsyncTransport(httpx.AsyncBaseTransport):
             finally:
                 await response.aclose()
             await call.complete(response.status_code, response.headers)
-        return _buffered(response, body, call)
+        return _buffered(response, body)
 
     async def aclose(self) -> None:
         await self._transport.aclose()
@@ -70,10 +70,7 @@ def _with_context(request: httpx.Request, call: Call | AsyncCall) -> httpx.Reque
     return copy
 
 
-def _buffered(response: httpx.Response, body: bytes, call: Call | AsyncCall) -> httpx.Response:
-    # A view that forwards this response must not forward the votes as its own.
-    response.headers.pop(VOTES_HEADER, None)
-    response.headers[CALL_HEADER] = call.id
+def _buffered(response: httpx.Response, body: bytes) -> httpx.Response:
     return httpx.Response(
         response.status_code,
         headers=response.headers,

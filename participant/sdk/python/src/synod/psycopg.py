@@ -1,41 +1,64 @@
 """The integration for psycopg 3 and its pools."""
 
+import contextlib
+import functools
 import inspect
 import weakref
-from typing import Any, Unpack, cast
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import Any, Self, Unpack, cast
 
+import psycopg
 from psycopg import AsyncConnection, Connection
 from psycopg.pq import TransactionStatus
 from psycopg_pool import AsyncConnectionPool, ConnectionPool
 
-from ._errors import UsageError
-from ._io import run
-from ._publish import PublishOptions, statement
-from ._scope import Hook, require
+from . import UsageError
+from .integration import (
+    Branch,
+    Database,
+    Hook,
+    PublishOptions,
+    publish_statement,
+    reject_in_scope,
+    require_version,
+    run_blocking,
+)
 
-__all__ = ["async_connection", "async_publish", "connection", "publish"]
+__all__ = ["async_enlist", "async_publish", "enlist", "publish", "register"]
+
+# The guards rely on every operation of a connection and its cursors passing through `Connection.wait`.
+require_version("psycopg", psycopg.__version__, minimum=(3, 2), below=(4, 0))
 
 
-def connection(pool: ConnectionPool[Any], *, database: str | None = None) -> Connection[Any]:
-    """Return the current scope's connection from this pool. `database` is its name at the agent, if it has several.
+def register(pool: ConnectionPool[Any] | AsyncConnectionPool[Any], *, database: str | None = None) -> None:
+    """Register a pool, once, at startup. Inside a scope, it can then be used only through `enlist` or in `outside`.
 
-    The connection offers `execute`, `cursor` and `transaction` (a savepoint) until the scope ends.
+    `database` is its name at the agent, if that has several.
     """
-    scope = require(is_async=False)
-    enlisting = scope.enlist(pool, database, lambda: _Branch.open(pool, scope.remaining))
-    return cast(Connection[Any], run(enlisting))
+    if not isinstance(pool, ConnectionPool | AsyncConnectionPool):
+        raise UsageError(f"cannot register a {type(pool).__name__}; register each psycopg_pool pool behind it")
+    if "_synod_database" in vars(pool):
+        raise UsageError(f"the pool {pool.name!r} is registered already; call `register` once, at startup")
+    vars(pool)["_synod_database"] = _RegisteredPool(pool, database)
 
 
-async def async_connection(pool: AsyncConnectionPool[Any], *, database: str | None = None) -> AsyncConnection[Any]:
-    """Like `connection`."""
-    scope = require(is_async=True)
-    enlisting = scope.enlist(pool, database, lambda: _Branch.open(pool, scope.remaining))
-    return cast(AsyncConnection[Any], await enlisting)
+def enlist(pool: ConnectionPool[Any]) -> Connection[Any]:
+    """Return the current scope's connection from a registered pool. It works until the scope ends.
+
+    Its `transaction` is a savepoint, its `commit` does nothing, and its `rollback` fails the scope.
+    """
+    return cast(Connection[Any], run_blocking(_enlist(pool, is_async=False)))
+
+
+async def async_enlist(pool: AsyncConnectionPool[Any]) -> AsyncConnection[Any]:
+    """Like `enlist`."""
+    return cast(AsyncConnection[Any], await _enlist(pool, is_async=True))
 
 
 def publish(conn: Connection[Any], topic: str, body: object, **options: Unpack[PublishOptions]) -> None:
     """Publish a message if the connection's transaction commits. A body other than bytes or str is sent as JSON."""
-    sql, values = statement("postgres", "%({})s", topic, body, options)
+    _check_publisher(conn, Connection)
+    sql, values = publish_statement("postgres", "%({})s", topic, body, options)
     conn.execute(sql.encode(), values)
 
 
@@ -43,29 +66,164 @@ async def async_publish(
     conn: AsyncConnection[Any], topic: str, body: object, **options: Unpack[PublishOptions]
 ) -> None:
     """Like `publish`."""
-    sql, values = statement("postgres", "%({})s", topic, body, options)
+    _check_publisher(conn, AsyncConnection)
+    sql, values = publish_statement("postgres", "%({})s", topic, body, options)
     await conn.execute(sql.encode(), values)
 
 
-async def _settle(result: Any) -> Any:
+def _check_publisher(conn: object, expected: type) -> None:
+    if not isinstance(conn, _Handle):
+        reject_in_scope(f"a {type(conn).__name__} was given to `publish`")
+    if not isinstance(conn, expected):
+        raise UsageError(
+            f"cannot publish on a {conn.__class__.__name__}; `publish` takes a Connection, "
+            "and `async_publish` an AsyncConnection"
+        )
+
+
+async def _enlist(pool: Any, *, is_async: bool) -> "_Handle":
+    database: _RegisteredPool | None = getattr(pool, "__dict__", {}).get("_synod_database")
+    if database is None:
+        raise UsageError(f"this {type(pool).__name__} is not registered; call `synod.psycopg.register` at startup")
+    if database.is_async != is_async:
+        raise UsageError("`enlist` takes a ConnectionPool, and `async_enlist` an AsyncConnectionPool")
+    branch = await database.enlist(functools.partial(_PsycopgBranch.open, pool))
+    return branch.handle
+
+
+async def _maybe_await(result: Any) -> Any:
     return await result if inspect.isawaitable(result) else result
 
 
-class _Handle:
-    """Keeps the connection from ending its transaction, and from being used after it."""
+class _RegisteredPool(Database["_PsycopgBranch"]):
+    """Guards a pool, and each connection while the application has it. The pool's own maintenance is not affected."""
 
-    def __init__(self, conn: Any) -> None:
-        self._conn = conn
-        self._cursors: weakref.WeakSet[Any] = weakref.WeakSet()
+    def __init__(self, pool: Any, name: str | None) -> None:
+        super().__init__(name, max_connections=pool.max_size or None, is_async=isinstance(pool, AsyncConnectionPool))
+        self._getconn = pool.getconn
+        self._putconn = pool.putconn
+        pool.getconn = self._async_get if self.is_async else self._get
+        pool.putconn = self._put
+
+    def _get(self, timeout: float | None = None) -> Any:
+        self.check_unenlisted()
+        return self._guard(self._getconn(timeout))
+
+    async def _async_get(self, timeout: float | None = None) -> Any:
+        self.check_unenlisted()
+        return self._guard(await self._getconn(timeout))
+
+    def _put(self, conn: Any) -> Any:
+        vars(conn).pop("wait", None)
+        return self._putconn(conn)
+
+    def _guard(self, conn: Any) -> Any:
+        def wait(*args: Any, **kwargs: Any) -> Any:
+            self.check_unenlisted()
+            # An async statement is cancelled with its task at the deadline.
+            with contextlib.nullcontext() if self.is_async else self.outside_deadline(conn.cancel_safe):
+                return type(conn).wait(conn, *args, **kwargs)
+
+        conn.wait = wait
+        return conn
+
+
+class _PsycopgBranch(Branch):
+    def __init__(self, pool: Any) -> None:
+        super().__init__("postgres")
+        self.conn: Any = None
+        self.cursors: weakref.WeakSet[Any] = weakref.WeakSet()
+        self.handle = _AsyncHandle(self) if isinstance(pool, AsyncConnectionPool) else _BlockingHandle(self)
+        self._pool = pool
+        self._original_modes: tuple[bool, bool | None] = (False, None)
+
+    @classmethod
+    async def open(cls, pool: Any, timeout: float) -> Self:
+        branch = cls(pool)
+        conn = branch.conn = await _maybe_await(pool.getconn(min(timeout, pool.timeout)))
+        conn.wait = branch._wait
+        branch._original_modes = (conn.autocommit, conn.read_only)
+        try:
+            # The agent's script makes its own transaction writable. One that follows a stray ROLLBACK stays read-only.
+            await branch._set_modes(autocommit=False, read_only=True)
+        except BaseException:
+            await branch.close(failed=True)
+            raise
+        return branch
+
+    async def run(self, sql: str) -> None:
+        await _maybe_await(self.conn.execute(sql, prepare=False))
+
+    async def finish(self) -> list[Hook]:
+        await self._close_cursors()
+        return []
+
+    async def close(self, *, failed: bool) -> None:
+        is_clean = False
+        try:
+            await self._close_cursors()
+            if failed:
+                await _maybe_await(self.conn.rollback())
+            await self._set_modes(*self._original_modes)
+            is_clean = self.conn.info.transaction_status == TransactionStatus.IDLE and not self.is_shared
+        finally:
+            if not is_clean:
+                await _maybe_await(self.conn.close())
+            await _maybe_await(self._pool.putconn(self.conn))
+
+    @contextlib.contextmanager
+    def savepoint(self) -> Iterator[Callable[[Any], None]]:
+        """Report a savepoint to the scope. It counts as rolled back unless the block passes it to the callback."""
+        is_released = False
+
+        def on_success(transaction: Any) -> None:
+            nonlocal is_released
+            is_released = not transaction.force_rollback
+
+        self.check_statement()
+        self.on_savepoint_begin()
+        try:
+            yield on_success
+        except GeneratorExit:
+            # The garbage collector is closing a block that the application entered and never left.
+            self.prevent_commit(UsageError("a local transaction was left open; use `transaction` in a `with` block"))
+            raise
+        finally:
+            self.on_savepoint_end(rolled_back=not is_released)
+
+    def _wait(self, *args: Any, **kwargs: Any) -> Any:
+        self.check_statement()
+        return type(self.conn).wait(self.conn, *args, **kwargs)
+
+    async def _close_cursors(self) -> None:
+        for cursor in list(self.cursors):
+            await _maybe_await(cursor.close())
+
+    async def _set_modes(self, autocommit: bool, read_only: bool | None) -> None:
+        await _maybe_await(self.conn.set_autocommit(autocommit))
+        await _maybe_await(self.conn.set_read_only(read_only))
+
+
+class _Handle:
+    """Stands in for the connection. It cannot end the transaction, or be used after the scope."""
+
+    _ATTRIBUTES = ("adapters", "autocommit", "broken", "closed", "info", "isolation_level", "row_factory")
+
+    def __init__(self, branch: _PsycopgBranch) -> None:
+        self._branch = branch
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """Pass the application's `isinstance` checks."""
+        return type(self._branch.conn)
 
     def __getattr__(self, name: str) -> Any:
-        if self._conn is None:
-            raise UsageError("the transaction of this connection has ended")
-        if name in ("adapters", "info", "row_factory", "transaction"):
-            return getattr(self._conn, name)
-        if hasattr(self._conn, name) and not name.startswith("_"):
+        if name.startswith("_") or not hasattr(self._branch.conn, name):
+            raise AttributeError(name)
+        self._branch.check_statement()
+        if name not in self._ATTRIBUTES:
             raise UsageError(f"`{name}` is not available in a scope; use `execute`, `cursor` or `transaction`")
-        raise AttributeError(name)
+        return getattr(self._branch.conn, name)
 
     def __setattr__(self, name: str, value: object) -> None:
         if not name.startswith("_"):
@@ -74,61 +232,63 @@ class _Handle:
             )
         super().__setattr__(name, value)
 
+    @property
+    def connection(self) -> Any:
+        """The underlying connection, which `psycopg.sql` needs for quoting."""
+        self._branch.check_statement()
+        return self._branch.conn
+
     def cursor(self, *args: Any, **kwargs: Any) -> Any:
-        _ = self.info
-        self._cursors.add(cursor := self._conn.cursor(*args, **kwargs))
+        cursor = self.connection.cursor(*args, **kwargs)
+        self._branch.cursors.add(cursor)
         return cursor
 
     def execute(self, *args: Any, **kwargs: Any) -> Any:
         return self.cursor().execute(*args, **kwargs)
 
-    async def _revoke(self) -> None:
-        self._conn = None
-        for cursor in list(self._cursors):
-            await _settle(cursor.close())
+    def _roll_back(self) -> None:
+        message = "the work rolled back its enlisted connection; to undo only a part, use `with conn.transaction():`"
+        self._branch.prevent_commit(UsageError(message))
 
 
-class _Branch:
-    engine = "postgres"
+class _BlockingHandle(_Handle):
+    def __enter__(self) -> Self:
+        return self
 
-    def __init__(self, pool: Any, conn: Any) -> None:
-        self._pool, self._conn, self._modes = pool, conn, (conn.autocommit, conn.read_only)
-        self.handle = _Handle(conn)
+    def __exit__(self, error_type: type | None, *_: object) -> None:
+        if error_type:
+            self._roll_back()
 
-    @classmethod
-    async def open(cls, pool: Any, timeout: float) -> "_Branch":
-        branch = cls(pool, await _settle(pool.getconn(min(timeout, pool.timeout))))
-        try:
-            # The agent's script makes its own transaction writable. One that follows a stray ROLLBACK is not.
-            await branch._set_modes(False, True)
-        except BaseException:
-            await branch.close(failed=True)
-            raise
-        return branch
+    def commit(self) -> None:
+        self._branch.check_statement()
 
-    async def run(self, sql: str) -> None:
-        await _settle(self._conn.execute(sql, prepare=False))
+    def rollback(self) -> None:
+        self._roll_back()
 
-    async def flush(self) -> list[Hook]:
-        await self.handle._revoke()
-        return []
+    @contextlib.contextmanager
+    def transaction(self, *args: Any, **kwargs: Any) -> Iterator[Any]:
+        with self._branch.savepoint() as on_success, self.connection.transaction(*args, **kwargs) as transaction:
+            yield transaction
+            on_success(transaction)
 
-    async def close(self, *, failed: bool) -> None:
-        is_clean = False
-        try:
-            await self.handle._revoke()
-            if failed:
-                await _settle(self._conn.rollback())
-            await self._set_modes(*self._modes)
-            is_clean = self._conn.info.transaction_status == TransactionStatus.IDLE
-        finally:
-            if not is_clean:
-                await _settle(self._conn.close())
-            await _settle(self._pool.putconn(self._conn))
 
-    def settle(self, *, aborted: bool) -> None:
-        pass
+class _AsyncHandle(_Handle):
+    async def __aenter__(self) -> Self:
+        return self
 
-    async def _set_modes(self, autocommit: bool, read_only: bool | None) -> None:
-        await _settle(self._conn.set_autocommit(autocommit))
-        await _settle(self._conn.set_read_only(read_only))
+    async def __aexit__(self, error_type: type | None, *_: object) -> None:
+        if error_type:
+            self._roll_back()
+
+    async def commit(self) -> None:
+        self._branch.check_statement()
+
+    async def rollback(self) -> None:
+        self._roll_back()
+
+    @contextlib.asynccontextmanager
+    async def transaction(self, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        with self._branch.savepoint() as on_success:
+            async with self.connection.transaction(*args, **kwargs) as transaction:
+                yield transaction
+                on_success(transaction)

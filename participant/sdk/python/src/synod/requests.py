@@ -8,8 +8,8 @@ from typing import Any
 import requests
 from requests.adapters import HTTPAdapter
 
-from ._scope import in_transaction
-from ._transaction import CALL_HEADER, VOTES_HEADER, Transaction
+from . import Transaction
+from .integration import in_transaction
 
 __all__ = ["Adapter"]
 
@@ -30,7 +30,4 @@ class Adapter(HTTPAdapter):
             response = super().send(copy, *args, **kwargs)
             _ = response.content
             call.complete(response.status_code, response.headers)
-        # A view that forwards this response must not forward the votes as its own.
-        response.headers.pop(VOTES_HEADER, None)
-        response.headers[CALL_HEADER] = call.id
         return response

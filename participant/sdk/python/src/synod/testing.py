@@ -6,7 +6,7 @@ import shutil
 import subprocess
 from collections.abc import Iterable, Iterator
 
-from ._errors import SynodError, UsageError
+from . import SynodError, UsageError
 
 __all__ = ["dev_agent"]
 

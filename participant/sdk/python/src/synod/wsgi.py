@@ -1,50 +1,75 @@
-"""The middleware for Flask, Django and other WSGI applications."""
+"""The middleware for Flask and other WSGI applications. Django has its own."""
 
 from collections.abc import Callable, Iterable
 from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-from ._errors import UsageError
-from ._incoming import CONTEXT_HEADER, HEADERS, IncomingRequest, Verdict, incoming
-from ._io import run
+from . import UsageError
+from .integration import CONTEXT_HEADER, REQUEST_HEADERS, IncomingRequest, RouteList, Verdict, run_blocking
+
+__all__ = ["SynodMiddleware"]
 
 
 class SynodMiddleware:
-    """Adds the vote to the responses of views that are marked with `join`. Other requests pass through."""
+    """Rejects a request that carries a transaction unless its route joins, and adds the vote to the response.
 
-    def __init__(self, app: WSGIApplication) -> None:
+    `joins` lists the routes whose views are marked with `join`, as in `["POST /reservations/{item}"]`. It can also be a
+    function that finds the view for a WSGI environment, and returns whether it has that mark.
+    """
+
+    def __init__(self, app: WSGIApplication, *, joins: Iterable[str] | Callable[[WSGIEnvironment], bool] = ()) -> None:
         self.app = app
+        self._joins = joins if callable(joins) else RouteList(joins)
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        keys = {name: "HTTP_" + name.upper().replace("-", "_") for name in HEADERS}
+        keys = {name: "HTTP_" + name.upper().replace("-", "_") for name in REQUEST_HEADERS}
         headers = {name: environ[key] for name, key in keys.items() if key in environ}
         environ.pop(keys[CONTEXT_HEADER], None)
-        request, verdict = IncomingRequest(environ["REQUEST_METHOD"], headers), Verdict([], None)
-        request.allows_async = False
+        # A WSGI server runs an async view in an event loop that has ended by the time of the vote.
+        request = IncomingRequest(
+            environ["REQUEST_METHOD"], headers, sees_marks=callable(self._joins), allows_async=False
+        )
+        if request.carries_transaction and not self._route_joins(environ):
+            return _send_problem(start_response, request.rejection())
+        with request.activate():
+            return self._handle(request, environ, start_response)
 
-        def start(status: str, headers: list[tuple[str, str]], *exc_info: Any) -> Callable[[bytes], object]:
+    def _route_joins(self, environ: WSGIEnvironment) -> bool:
+        if isinstance(self._joins, RouteList):
+            return self._joins.matches(environ["REQUEST_METHOD"], environ.get("PATH_INFO") or "/")
+        return self._joins(environ)
+
+    def _handle(
+        self, request: IncomingRequest, environ: WSGIEnvironment, start_response: StartResponse
+    ) -> Iterable[bytes]:
+        verdict = Verdict([], None)
+
+        def start_with_vote(status: str, headers: list[tuple[str, str]], *exc_info: Any) -> Callable[[bytes], object]:
             nonlocal verdict
             if request.is_pending:
-                verdict = run(request.finish(int(status[:3])))
+                verdict = run_blocking(request.finish(int(status[:3])))
             if verdict.error:
                 return lambda _: None
             return start_response(status, verdict.merge(headers), *exc_info)
 
-        token = incoming.set(request)
         try:
-            body = self.app(environ, start)
+            body = self.app(environ, start_with_vote)
             if request.is_pending:
                 raise UsageError("a view that joins must start its response before it returns the body")
             if verdict.error is None:
                 return body
-            getattr(body, "close", lambda: None)()
+            if hasattr(body, "close"):
+                body.close()
         except Exception as error:
-            request.error = request.error or error
-            if not request.is_pending or (verdict := run(request.finish(500))).error is None:
+            if not request.is_pending:
                 raise
-        finally:
-            incoming.reset(token)
-            request.abandon()
-        status, problem_headers, problem = verdict.problem()
-        start_response(f"{status.value} {status.phrase}", problem_headers)
-        return [problem]
+            verdict = run_blocking(request.finish(500, error))
+            if verdict.error is None:
+                raise
+        return _send_problem(start_response, verdict)
+
+
+def _send_problem(start_response: StartResponse, verdict: Verdict) -> list[bytes]:
+    status, headers, body = verdict.problem()
+    start_response(f"{status.value} {status.phrase}", headers)
+    return [body]

@@ -1,0 +1,240 @@
+"""The interface for a database library, and `outside`."""
+
+import abc
+import contextlib
+import threading
+import weakref
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Any, Generic, Literal, NoReturn, TypeVar, cast
+
+from ._context import (
+    ambient_scope,
+    in_scope,
+    incoming,
+    is_managing_branch,
+    membership,
+    require,
+    setting,
+    suspended,
+    waiting_scope,
+)
+from ._errors import DeadlineExceededError, UsageError
+from ._io import AsyncioSlots, BlockingSlots, Slots
+
+Hook = Callable[[], Awaitable[object]]
+EngineName = Literal["postgres", "mysql"]
+
+
+class Branch(abc.ABC):
+    """A scope's local transaction, on a connection from the application's pool.
+
+    The scope calls `run` with the agent's begin script, and lets the application work. It then calls `flush`,
+    `finish`, `run` with the end script, `close` and `settle`. After an error, it skips to `close`.
+    For a blocking library, the coroutines block and never suspend.
+    """
+
+    def __init__(self, engine: EngineName) -> None:
+        self.engine = engine
+        self.__scope = require()
+        # For each open savepoint, the scope's `share_count` when it began, or None if shared work was running.
+        self.__savepoints: list[int | None] = []
+
+    @abc.abstractmethod
+    async def run(self, sql: str) -> None:
+        """Run a script without parameters. See "Scripts" in the agent protocol."""
+
+    async def flush(self) -> None:  # noqa: B027
+        """Send an ORM's pending changes. The work may continue afterwards."""
+
+    @abc.abstractmethod
+    async def finish(self) -> list[Hook]:
+        """Make the last writes, revoke the application's handle, and return the after-commit hooks."""
+
+    @abc.abstractmethod
+    async def close(self, *, failed: bool) -> None:
+        """Return the connection to its pool without an open transaction, or destroy it."""
+
+    def settle(self, *, aborted: bool) -> None:  # noqa: B027
+        """Update an ORM's objects to match the outcome, without I/O. Called only after `close(failed=False)`."""
+
+    def check_statement(self) -> None:
+        """Call this before each statement. It raises if the scope has ended, or the caller is not part of it."""
+        if not is_managing_branch.get():
+            self.__scope.check_caller()
+
+    def prevent_commit(self, error: BaseException) -> None:
+        """Make the scope fail at its end."""
+        self.__scope.prevent_commit(error)
+
+    def reject(self, message: str) -> NoReturn:
+        """Raise a `UsageError`, which fails the scope even if the application catches it."""
+        self.__scope.reject(message)
+
+    def on_savepoint_begin(self) -> None:
+        """Report a local transaction. The scope fails if it is left open."""
+        self.__savepoints.append(None if self.is_shared else self.__scope.share_count)
+
+    def on_savepoint_end(self, *, rolled_back: bool) -> None:
+        """Report the end of the latest local transaction. The scope fails if it may have undone concurrent writes."""
+        ran_alone = self.__savepoints.pop() == self.__scope.share_count
+        if rolled_back and not ran_alone:
+            message = (
+                "a savepoint that overlapped with shared work was rolled back, which may have undone another task's "
+                "writes; use the savepoint before or after that work"
+            )
+            self.prevent_commit(UsageError(message))
+
+    @property
+    def has_open_savepoint(self) -> bool:
+        return bool(self.__savepoints)
+
+    @property
+    def is_in_scope_thread(self) -> bool:
+        """Whether the caller runs in the thread that will prepare and close the branch."""
+        return threading.current_thread() is self.__scope.thread
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether another task or thread may be using the connection."""
+        return bool(self.__scope.shared_work)
+
+
+B = TypeVar("B", bound=Branch)
+
+
+class Database(Generic[B]):
+    """A registered pool. An integration creates one in its `register`, and keeps it for as long as the pool exists.
+
+    `name` is the database's name at the agent. `max_connections` is the pool's limit, if it has one.
+    """
+
+    def __init__(self, name: str | None, *, max_connections: int | None, is_async: bool) -> None:
+        if max_connections is not None and max_connections < 2:
+            raise UsageError(
+                f"the pool is limited to {max_connections} connection, but branches leave the last one to `outside` "
+                "and to steps; allow at least 2"
+            )
+        self.name = name
+        self.is_async = is_async
+        self.__slots: Slots | None = None
+        if max_connections is not None:
+            self.__slots = (AsyncioSlots if is_async else BlockingSlots)(max_connections - 1)
+        with _registry_lock:
+            _registry.add(self)
+
+    async def enlist(self, connect: Callable[[float], Awaitable[B]], *, has_connection: bool = False) -> B:
+        """Return the current scope's branch. The first call creates it with `connect(seconds_until_deadline)`.
+
+        That waits until the pool has a connection to spare, unless the caller already `has_connection`.
+        """
+        scope = require(is_async=self.is_async)
+        # The last connection is reserved for work that another branch is waiting for, such as a barrier in a try.
+        outer = waiting_scope()
+        blocks_a_branch = outer is not None and outer.has_branches
+        slots = None if has_connection or blocks_a_branch else self.__slots
+        return cast(B, await scope.enlist(self, slots, connect))
+
+    def check_unenlisted(self) -> None:
+        """Call this before the pool lends a connection, and before each statement that is not in a branch."""
+        if is_managing_branch.get():
+            return
+        reject_in_scope("a registered pool was used")
+        if request := incoming.get():
+            request._check_local_statement()
+
+    def check_outside_deadline(self) -> None:
+        """Raise if the caller is in `outside`, and the scope's branch in this database is past its deadline.
+
+        A statement that waits for that branch's locks gets them when the branch expires. It must not commit then.
+        """
+        scope = waiting_scope()
+        if scope and scope.has_branch_in(self) and scope.is_expired:
+            raise DeadlineExceededError(
+                "the deadline expired in `outside` or a step's try; make sure that its statements do not need a row "
+                "that the transaction has locked"
+            )
+
+    @contextlib.contextmanager
+    def outside_deadline(self, cancel: Callable[[], object]) -> Iterator[None]:
+        """Apply `check_outside_deadline` around a blocking statement, and `cancel` it from a thread at the deadline."""
+        scope = waiting_scope()
+        if scope is None or not scope.has_branch_in(self):
+            yield
+            return
+        self.check_outside_deadline()
+        timer = threading.Timer(scope.remaining, cancel)
+        timer.start()
+        try:
+            yield
+        except Exception:
+            self.check_outside_deadline()
+            raise
+        finally:
+            # A late cancellation would hit the connection's next statement.
+            timer.cancel()
+            timer.join()
+
+    def check_work(self, arguments: Sequence[object]) -> None:
+        """Override this to raise if any scope's work, which was given `arguments`, has left changes unenlisted."""
+
+    def enlist_implicitly(self) -> None:
+        """Override this if the library needs no `enlist`. It is called for a handler that has run no statement."""
+
+    def suspend(self) -> contextlib.AbstractContextManager[None]:
+        """Override this if the library binds a connection to the thread, to bind another one during `outside`."""
+        return contextlib.nullcontext()
+
+
+_registry: weakref.WeakSet[Database[Any]] = weakref.WeakSet()
+_registry_lock = threading.Lock()
+
+
+def registered_databases() -> list[Database[Any]]:
+    with _registry_lock:
+        return list(_registry)
+
+
+@contextlib.contextmanager
+def outside() -> Iterator[None]:
+    """Run a block outside the current scope, in blocking or async code. Its work commits on its own.
+
+    It uses other connections, so it cannot see the scope's writes, and must not need rows that the scope has locked.
+    A task that is created in the block is independent of the scope, and may outlive it.
+    """
+    member = membership.get()
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(setting(membership, None))
+        stack.enter_context(setting(incoming, None))
+        if member and member.includes_caller():
+            stack.enter_context(setting(suspended, member))
+            for database in registered_databases():
+                stack.enter_context(database.suspend())
+        yield
+
+
+def reject_in_scope(action: str) -> None:
+    """Fail the context's scope, if there is one, because `action` would take effect outside it."""
+    scope = ambient_scope()
+    if scope and in_scope():
+        place = "inside a Synod scope" if scope.is_open else "by code that has outlived its Synod scope"
+        scope.reject(
+            f"{action} {place} without being enlisted, so its work would commit on its own; use the handle that "
+            "`enlist` returns while the scope is open, or `with synod.outside():` for work that is independent of it"
+        )
+
+
+def on_object_created(instance: object) -> None:
+    """Report that an ORM has created or loaded an object."""
+    scope = ambient_scope()
+    if scope and scope.is_retry and scope.is_open:
+        scope.created_objects[id(instance)] = instance
+
+
+def check_object_saved(instance: object) -> None:
+    """Call this before an ORM saves an object. It fails a retry unless that attempt has created the object."""
+    scope = ambient_scope()
+    if scope and scope.is_retry and id(instance) not in scope.created_objects:
+        scope.reject(
+            f"the work cannot be retried, because it saves a {type(instance).__name__} that it has not loaded itself, "
+            "and the failed attempt may have changed that object; load it inside the work, or remove `max_attempts`"
+        )

@@ -1,0 +1,193 @@
+"""Begins and commits global transactions, and repeats their work when the agent says so."""
+
+import contextlib
+import random
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from typing import Any, TypeVar
+
+from ._agent import TIMEOUT, Agent, AgentLostError, Channel, Reply
+from ._context import in_scope, in_transaction, incoming, require
+from ._errors import AbortedError, InDoubtError, RetryableError, SynodError, UsageError, from_reply
+from ._io import Asyncio
+from ._scope import END_GRACE, Scope, logger
+from ._tracing import trace_headers
+
+T = TypeVar("T")
+
+# How many seconds to keep repeating a request that no work has followed. The protocol prescribes these values.
+BEGIN_TIMEOUT = 10.0
+RESOLVE_TIMEOUT = 30.0
+FIRST_BACKOFF = 0.02
+MAX_BACKOFF = 1.0
+
+
+class Initiator:
+    """One request of the application for a transaction, with all its attempts."""
+
+    def __init__(
+        self,
+        agent: Agent,
+        *,
+        labels: Mapping[str, str] | None,
+        deadline: float | None,
+        timeout: float | None,
+        arguments: Sequence[object] = (),
+    ) -> None:
+        self._agent = agent
+        self._labels = {key: str(value) for key, value in (labels or {}).items()}
+        self._deadline = deadline
+        self._timeout = timeout
+        self._arguments = arguments
+        self._began_at = time.monotonic()
+        self._attempt_count = 0
+        self._latest: Scope | None = None
+        self._ran_step = False
+
+    async def run(self, work: Callable[[], Awaitable[T]], max_attempts: int) -> T:
+        while True:
+            count_before = self._attempt_count
+            try:
+                async with self.attempt():
+                    return await work()
+            except RetryableError:
+                # No attempt has begun if the work is nested in another transaction, or if `begin` has timed out.
+                if max_attempts == 1 or self._attempt_count == count_before:
+                    raise
+                delay = await self._ask_for_retry(max_attempts)
+                if delay is None:
+                    raise
+            await self._agent.runtime.sleep(delay)
+
+    @contextlib.asynccontextmanager
+    async def attempt(self) -> AsyncIterator[Scope]:
+        """Run a block in a new transaction and commit it, or as part of the one that is running."""
+        if in_scope():
+            outer = require(is_async=isinstance(self._agent.runtime, Asyncio))
+            if not in_transaction():
+                outer.reject("a handler cannot begin a transaction, which would repeat with it; publish a message")
+            async with outer.nest():
+                yield outer
+            return
+        scope = await self._begin()
+        try:
+            async with scope.activate():
+                yield scope
+            await scope.prepare()
+        except BaseException as error:
+            raise await scope.fail(error)  # noqa: B904
+        await _commit(scope)
+
+    async def _begin(self) -> Scope:
+        request = incoming.get()
+        if request and request.carries_transaction and not request.has_voted:
+            raise UsageError("this request is a call of another transaction, so its view needs `join`")
+        channel, opening = await self._request(
+            "begin",
+            deadline_ms=_to_milliseconds(self._deadline),
+            labels=self._labels,
+            headers=trace_headers(),
+            retries=self._attempt_count,
+            previous=self._latest.gtid if self._latest else None,
+        )
+        scope = Scope(self._agent, channel, "initiator", opening)
+        scope.arguments = self._arguments
+        scope.is_retry = self._attempt_count > 0
+        self._latest = scope
+        self._attempt_count += 1
+        return scope
+
+    async def _ask_for_retry(self, max_attempts: int) -> float | None:
+        """Return the seconds to wait before the next attempt, or None if there is none."""
+        assert self._latest is not None
+        self._ran_step |= self._latest.ran_step
+        try:
+            channel, reply = await self._request(
+                "retry", attempts=self._attempt_count, max_attempts=max_attempts, ran_step=self._ran_step
+            )
+        except SynodError as error:
+            logger.warning("cannot ask the agent whether to retry: %s", error)
+            return None
+        self._agent.release(channel)
+        delay_ms: int | None = reply.get("delay_ms")
+        return None if delay_ms is None else delay_ms / 1000
+
+    async def _request(self, op: str, /, **fields: Any) -> tuple[Channel, Reply]:
+        fields["timeout_ms"] = _to_milliseconds(self._timeout)
+        fields = {name: value for name, value in fields.items() if value is not None}
+
+        async def send() -> tuple[Channel, Reply]:
+            elapsed_ms = round((time.monotonic() - self._began_at) * 1000)
+            return await self._agent.open(op, TIMEOUT, elapsed_ms=elapsed_ms, **fields)
+
+        ends_at = time.monotonic() + BEGIN_TIMEOUT
+        if self._timeout is not None:
+            ends_at = min(ends_at, self._began_at + self._timeout)
+        return await _repeat(self._agent, send, ends_at)
+
+
+async def _commit(scope: Scope) -> None:
+    """Commit a prepared scope. A signal handler or a cancellation can raise any exception at any point of this."""
+    try:
+        abort = await _decide(scope)
+        if abort is None:
+            if not scope.is_visible:
+                logger.warning("%s has committed, but its writes may not be readable yet", scope.gtid)
+            await scope.after_commit()
+            return
+    except BaseException as error:
+        scope.settle(aborted=True)
+        if isinstance(error, InDoubtError):
+            raise
+        in_doubt = InDoubtError(f"{scope.gtid} may have committed: {error!r} interrupted its commit", scope.gtid)
+        if isinstance(error, Exception):
+            raise in_doubt from error
+        # A cancellation or an exit must keep its type, and often ends up unreported.
+        logger.warning("%s", in_doubt)
+        vars(error)["gtid"] = scope.gtid
+        raise error from in_doubt
+    scope.settle(aborted=True)
+    raise abort
+
+
+async def _decide(scope: Scope) -> AbortedError | None:
+    """Request the commit. Return the cause if the transaction has aborted instead."""
+    try:
+        reply = await scope.end()
+    except AgentLostError:
+        reply = {"error": "in_doubt"}
+    if "error" not in reply:
+        scope.is_visible = reply["visible"]
+        return None
+    if reply["error"] != "in_doubt":
+        return from_reply(reply)
+    if await resolve(scope.agent, scope.gtid):
+        return None
+    return RetryableError(f"{scope.gtid} aborted, because its commit got no response")
+
+
+async def resolve(agent: Agent, gtid: str) -> bool:
+    ends_at = time.monotonic() + RESOLVE_TIMEOUT
+    try:
+        channel, reply = await _repeat(agent, lambda: agent.open("resolve", END_GRACE, gtid=gtid), ends_at)
+    except SynodError as error:
+        raise InDoubtError(f"{gtid} may have committed: {error}", gtid) from error
+    agent.release(channel)
+    return bool(reply["outcome"] == "committed")
+
+
+async def _repeat(agent: Agent, send: Callable[[], Awaitable[T]], ends_at: float) -> T:
+    backoff = FIRST_BACKOFF
+    while True:
+        try:
+            return await send()
+        except (RetryableError, InDoubtError):
+            delay = random.uniform(0, backoff)
+            if time.monotonic() + delay >= ends_at:
+                raise
+        await agent.runtime.sleep(delay)
+        backoff = min(backoff * 2, MAX_BACKOFF)
+
+
+def _to_milliseconds(seconds: float | None) -> int | None:
+    return None if seconds is None else max(round(seconds * 1000), 1)

@@ -1,0 +1,162 @@
+"""The integration for FastAPI: `app.add_middleware(SynodMiddleware)` and `APIRouter(route_class=SynodRoute)`."""
+
+import contextlib
+import functools
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from typing import Any, cast
+
+import anyio.from_thread
+import anyio.to_thread
+import fastapi.routing
+from fastapi import Request, Response
+from starlette.routing import BaseRoute, Match
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from . import UsageError, asgi
+from .integration import ViewMark, lend_scope, mark_of, require_version, run_blocking
+
+__all__ = ["SynodMiddleware", "SynodRoute"]
+
+require_version("FastAPI", fastapi.__version__, minimum=(0, 141), below=(1, 0))
+
+# Where FastAPI collects the exit code of dependencies with `yield`, outermost first. These keys are not public.
+_EXIT_STACKS = ("fastapi_inner_astack", "fastapi_function_astack")
+
+# The limit on a blocking route's concurrent scopes, each of which occupies a thread. It is FastAPI's default for views.
+_MAX_BLOCKING_SCOPES = 40
+
+_Handler = Callable[[Request], Coroutine[Any, Any, Response]]
+
+
+class SynodRoute(fastapi.routing.APIRoute):
+    """Extends the scope of a view that is marked with `transactional` or `join`. Other views are unaffected.
+
+    The scope covers the dependencies, including their code after `yield`, the view and the serialization. It ends
+    before the response is sent, so background tasks run outside it. A status of 400 or above aborts the transaction.
+    `labels` gets the path parameters, because the view's arguments do not exist yet when the transaction begins.
+    """
+
+    def get_route_handler(self) -> _Handler:
+        handler = super().get_route_handler()
+        mark = mark_of(self.endpoint)
+        if mark is None:
+            return handler
+        limiter = anyio.CapacityLimiter(_MAX_BLOCKING_SCOPES)
+
+        async def handle_in_scope(request: Request) -> Response:
+            work = functools.partial(_respond, mark, handler, request)
+            try:
+                if mark.is_async:
+                    response = await mark.run(work, (), request.path_params)
+                else:
+                    response = await anyio.to_thread.run_sync(_run_in_thread, mark, work, request, limiter=limiter)
+            except _ErrorResponse as error:
+                return error.response
+            return cast(Response, response)
+
+        return handle_in_scope
+
+
+class SynodMiddleware(asgi.SynodMiddleware):
+    """Like the ASGI middleware, but finds the routes that join by their marks, and checks the marks at startup."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        super().__init__(app, joins=lambda scope: _route_joins(scope["app"].routes, scope))
+        self._has_checked_routes = False
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if not self._has_checked_routes:
+            try:
+                if "app" not in scope:
+                    raise UsageError("SynodMiddleware cannot see the routes; install it with `app.add_middleware`")
+                _check_routes(scope["app"].routes)
+            except UsageError as error:
+                # Without this message, a server assumes that the application has no lifespan, and starts anyway.
+                if scope["type"] == "lifespan":
+                    await receive()
+                    await send({"type": "lifespan.startup.failed", "message": str(error)})
+                raise
+            self._has_checked_routes = True
+        await super().__call__(scope, receive, send)
+
+
+class _ErrorResponse(Exception):
+    """Aborts a scope whose view has returned an error status."""
+
+    def __init__(self, response: Response) -> None:
+        super().__init__(f"status {response.status_code}")
+        self.response = response
+
+
+async def _respond(mark: ViewMark, handler: _Handler, request: Request) -> Response:
+    """Run FastAPI's handler, and then the exit code of its dependencies, which would otherwise follow the response."""
+    response = None
+    async with contextlib.AsyncExitStack() as stacks:
+        for key in _EXIT_STACKS:
+            if key not in request.scope:
+                raise UsageError(f"FastAPI {fastapi.__version__} is not supported, because its requests lack `{key}`")
+            stacks.callback(request.scope.update, {key: request.scope[key]})
+            request.scope[key] = await stacks.enter_async_context(contextlib.AsyncExitStack())
+        response = await handler(request)
+    if response is None:
+        raise UsageError("a dependency has swallowed the view's exception; raise it again after `yield`")
+    # For a view that joins, the middleware checks the status.
+    if response.status_code >= 400 and not mark.joins:
+        raise _ErrorResponse(response)
+    return response
+
+
+def _run_in_thread(mark: ViewMark, work: Callable[[], Awaitable[Response]], request: Request) -> Any:
+    """Hold a blocking scope in this thread, while the event loop passes the work to FastAPI's threads as usual."""
+
+    async def run_in_loop() -> Response:
+        with _additional_worker_thread():
+            return await work()
+
+    async def wait_for_loop() -> Response:
+        return anyio.from_thread.run(lend_scope(run_in_loop, is_worker_thread=_is_worker_thread))
+
+    return run_blocking(mark.run(wait_for_loop, (), request.path_params))
+
+
+@contextlib.contextmanager
+def _additional_worker_thread() -> Iterator[None]:
+    """Prevent a deadlock in which all threads wait for connections, whose holders need a thread for their views."""
+    limiter = anyio.to_thread.current_default_thread_limiter()
+    limiter.total_tokens += 1
+    try:
+        yield
+    finally:
+        limiter.total_tokens -= 1
+
+
+def _is_worker_thread() -> bool:
+    try:
+        anyio.from_thread.check_cancelled()
+    except RuntimeError:
+        return False
+    return True
+
+
+def _route_joins(routes: Sequence[BaseRoute], scope: Scope) -> bool:
+    for route in fastapi.routing.iter_route_contexts(routes):
+        match, child_scope = route.matches(scope)
+        if match != Match.FULL:
+            continue
+        if mounted := getattr(route.original_route, "routes", None):
+            return _route_joins(mounted, {**scope, **child_scope})
+        mark = mark_of(getattr(route.original_route, "endpoint", None))
+        return mark is not None and mark.joins
+    return False
+
+
+def _check_routes(routes: Sequence[BaseRoute]) -> None:
+    for context in fastapi.routing.iter_route_contexts(routes):
+        route = context.original_route
+        _check_routes(getattr(route, "routes", ()))
+        is_marked = mark_of(getattr(route, "endpoint", None)) is not None
+        if is_marked and isinstance(route, fastapi.routing.APIRoute) and not isinstance(route, SynodRoute):
+            raise UsageError(
+                f"the dependencies and the serialization of {context.path} would run outside its transaction; use "
+                "`APIRouter(route_class=SynodRoute)`, or set `app.router.route_class` before adding the route"
+            )

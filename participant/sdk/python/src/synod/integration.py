@@ -1,0 +1,42 @@
+"""The interfaces for adding a library. The built-in integrations import only this module and `synod`.
+
+- **A database library** creates a `Database` for each registered pool, and implements `Branch`. See `synod.psycopg`.
+- **A server framework** creates an `IncomingRequest` for each request, and finds out with `mark_of` whether its view
+  joins. See `synod.wsgi`.
+- **An HTTP or RPC client** wraps a request in `synod.Transaction.call` if it is `in_transaction`. See `synod.requests`.
+
+Blocking and async libraries share these interfaces. With a `synod.Client` their coroutines never suspend, and
+`run_blocking` completes them without an event loop.
+"""
+
+from ._context import current_owner, in_transaction, lend_scope
+from ._database import Branch, Database, EngineName, Hook, check_object_saved, on_object_created, reject_in_scope
+from ._errors import require_version
+from ._incoming import CONTEXT_HEADER, REQUEST_HEADERS, IncomingRequest, RouteList, Verdict
+from ._io import run as run_blocking
+from ._marks import ViewMark, mark_of
+from ._publish import PublishOptions, publish_statement
+
+__all__ = [
+    "CONTEXT_HEADER",
+    "REQUEST_HEADERS",
+    "Branch",
+    "Database",
+    "EngineName",
+    "Hook",
+    "IncomingRequest",
+    "PublishOptions",
+    "RouteList",
+    "Verdict",
+    "ViewMark",
+    "check_object_saved",
+    "current_owner",
+    "in_transaction",
+    "lend_scope",
+    "mark_of",
+    "on_object_created",
+    "publish_statement",
+    "reject_in_scope",
+    "require_version",
+    "run_blocking",
+]

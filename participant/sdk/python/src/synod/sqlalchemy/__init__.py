@@ -1,0 +1,139 @@
+"""The integration for SQLAlchemy 2: PostgreSQL with psycopg 3 or asyncpg, and MySQL and MariaDB."""
+
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
+
+import sqlalchemy
+from sqlalchemy import Connection, Engine, text
+from sqlalchemy.orm import Session, sessionmaker
+
+from .. import UsageError
+from ..integration import PublishOptions, publish_statement, reject_in_scope, require_version, run_blocking
+from ._branch import SessionBranch, branch_of, engine_name
+from ._engine import RegisteredEngine, database_of
+
+# SQLAlchemy's asyncio extension needs greenlet, which is optional.
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
+
+__all__ = ["async_enlist", "async_publish", "enlist", "publish", "register"]
+
+# No public interface splits a session's commit in two, or returns the limit of a pool.
+require_version("SQLAlchemy", sqlalchemy.__version__, minimum=(2, 0, 22), below=(2, 2))
+
+S = TypeVar("S", bound=Session)
+A = TypeVar("A", bound="AsyncSession")
+
+
+def register(engine: "Engine | AsyncEngine", *, database: str | None = None) -> None:
+    """Register an engine, once, at startup. Inside a scope, it can then be used only through `enlist` or in `outside`.
+
+    That includes the engines that `execution_options` derives from it. `database` is its name at the agent, if that
+    has several.
+    """
+    sync_engine = getattr(engine, "sync_engine", engine)
+    if type(sync_engine) is not Engine:
+        raise UsageError(
+            f"cannot register a {type(sync_engine).__name__}; register each engine behind it, "
+            "as `create_engine` or `create_async_engine` returned it"
+        )
+    if database_of(sync_engine):
+        raise UsageError(f"{sync_engine!r} is registered already; call `register` once, at startup")
+    RegisteredEngine(sync_engine, database).install()
+
+
+@overload
+def enlist(bind: Engine) -> Session: ...
+
+
+@overload
+def enlist(bind: Engine, *, class_: type[S]) -> S: ...
+
+
+@overload
+def enlist(bind: sessionmaker[S]) -> S: ...
+
+
+def enlist(bind: Any, *, class_: Any = Session) -> Any:
+    """Return the current scope's session, given a registered engine or a `sessionmaker` that is bound to one.
+
+    The scope flushes, commits and closes the session. Its objects then keep their attributes. Until then, its `commit`
+    only flushes, `begin` creates a savepoint, and `rollback` fails the scope, as does a `close` with changes since the
+    last `commit`.
+    """
+    factory = bind if isinstance(bind, sessionmaker) else class_
+    engine = _engine_of(bind) if isinstance(bind, sessionmaker) else bind
+    if not isinstance(engine, Engine):
+        raise UsageError(f"`enlist` takes an Engine or a sessionmaker, not a {type(engine).__name__}")
+    return run_blocking(_enlist(engine, factory))
+
+
+@overload
+async def async_enlist(bind: "AsyncEngine") -> "AsyncSession": ...
+
+
+@overload
+async def async_enlist(bind: "AsyncEngine", *, class_: type[A]) -> A: ...
+
+
+@overload
+async def async_enlist(bind: "async_sessionmaker[A]") -> A: ...
+
+
+async def async_enlist(bind: Any, *, class_: Any = None) -> Any:
+    """Like `enlist`."""
+    from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
+
+    is_factory = isinstance(bind, async_sessionmaker | sessionmaker)
+    engine = _engine_of(bind) if is_factory else bind
+    if not isinstance(engine, AsyncEngine):
+        raise UsageError(f"`async_enlist` takes an AsyncEngine or an async_sessionmaker, not a {type(engine).__name__}")
+    return await _enlist(engine, bind if is_factory else class_ or AsyncSession)
+
+
+def publish(session: Session | Connection, topic: str, body: object, **options: Unpack[PublishOptions]) -> None:
+    """Publish a message if the session's transaction commits. A body other than bytes or str is sent as JSON."""
+    if not isinstance(session, Session | Connection):
+        raise UsageError(f"`publish` takes a Session or a Connection, not a {type(session).__name__}")
+    connection = session if isinstance(session, Connection) else session.connection()
+    if branch := branch_of(connection):
+        branch.has_uncommitted_writes = True
+    else:
+        reject_in_scope(f"a {type(session).__name__} was given to `publish`")
+    sql, values = publish_statement(engine_name(connection.dialect), ":{}", topic, body, options)
+    session.execute(text(sql), values)
+
+
+async def async_publish(
+    session: "AsyncSession | AsyncConnection", topic: str, body: object, **options: Unpack[PublishOptions]
+) -> None:
+    """Like `publish`."""
+    await session.run_sync(lambda sync: publish(sync, topic, body, **options))
+
+
+def _engine_of(factory: Any) -> Any:
+    for option in ("binds", "twophase"):
+        if factory.kw.get(option):
+            raise UsageError(f"a sessionmaker with `{option}` is not supported; use a plain one for each engine")
+    bind = factory.kw.get("bind")
+    if bind is None:
+        raise UsageError("the sessionmaker has no `bind`; bind it to a registered engine")
+    if isinstance(getattr(bind, "sync_connection", bind), Connection):
+        raise UsageError(
+            "the sessionmaker is bound to a Connection, but a branch needs one of its own; bind it to the engine, "
+            "and in tests, truncate the tables instead of rolling back"
+        )
+    return bind
+
+
+async def _enlist(engine: Any, factory: Any) -> Any:
+    database = database_of(engine)
+    if database is None:
+        raise UsageError(f"the engine for {engine.url} is not registered; call `synod.sqlalchemy.register` at startup")
+    branch = await database.enlist(lambda _: SessionBranch.open(engine, factory))
+    # Another factory or derived engine may have other options or listeners, such as a tenant's schema.
+    if branch.bind is not engine or branch.factory is not factory:
+        branch.reject(
+            "this database is already enlisted through another sessionmaker, session class or derived engine, and a "
+            "scope has one session per database; give `enlist` the same arguments each time, or pass the session on"
+        )
+    return branch.handle

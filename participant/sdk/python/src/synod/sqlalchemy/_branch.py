@@ -1,0 +1,334 @@
+"""A branch whose handle is a session of the application's own class."""
+
+import contextlib
+import re
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Self, TypeVar, cast
+
+from sqlalchemy import Connection, Dialect, event
+from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.orm.exc import ObjectDeletedError
+
+from .. import UsageError
+from ..integration import Branch, EngineName, Hook, check_object_saved
+
+T = TypeVar("T")
+
+_POSTGRES_DRIVERS = ("psycopg", "asyncpg")
+# MySQL Connector/Python is absent because it reads each reply one statement late after a CALL that returns rows.
+_MYSQL_DRIVERS = ("pymysql", "mysqldb", "aiomysql", "asyncmy")
+
+_WRITES_NOTHING = re.compile(r"[\s(]*(SELECT|SHOW|SET|SAVEPOINT|RELEASE|ROLLBACK)\b", re.IGNORECASE)
+
+_ENDED = "the work ended the transaction of its enlisted session; to undo only a part of it, use `begin_nested`"
+
+
+def engine_name(dialect: Dialect) -> EngineName:
+    if dialect.name in ("mysql", "mariadb") and dialect.driver in _MYSQL_DRIVERS:
+        return "mysql"
+    if dialect.name == "postgresql" and dialect.driver in _POSTGRES_DRIVERS:
+        return "postgres"
+    drivers = ", ".join(_POSTGRES_DRIVERS + _MYSQL_DRIVERS)
+    raise UsageError(f"{dialect.name}+{dialect.driver} is not supported; use one of the drivers {drivers}")
+
+
+def branch_of(connection: object) -> "SessionBranch | None":
+    return getattr(connection, "_synod_branch", None)
+
+
+def pending_objects(session: Session) -> list[object]:
+    return [*session.new, *session.deleted, *filter(session.is_modified, session.dirty)]
+
+
+class SessionBranch(Branch):
+    _connection: Connection
+    _session: Session
+    _root: SessionTransaction
+
+    def __init__(self, bind: Any, factory: Any) -> None:
+        super().__init__(engine_name(bind.dialect))
+        self.bind = bind
+        self.factory = factory
+        # A Session or an AsyncSession.
+        self.handle: Any = None
+        # Whether the application has written since it last called `commit`.
+        self.has_uncommitted_writes = False
+        self.is_finishing = False
+        self._has_begun = False
+        self._is_prepared = False
+        self._after_commit: Any = ()
+
+    @classmethod
+    async def open(cls, bind: Any, factory: Any) -> Self:
+        branch = cls(bind, factory)
+        is_async = bind.dialect.is_async
+        connection = await bind.connect() if is_async else bind.connect()
+        branch._connection = connection.sync_connection if is_async else connection
+        vars(branch._connection)["_synod_branch"] = branch
+        try:
+            branch.handle = factory(bind=connection, join_transaction_mode="rollback_only", close_resets_only=False)
+            branch._session = branch.handle.sync_session if is_async else branch.handle
+        except BaseException:
+            await branch._call(branch._connection.close)
+            raise
+        return branch
+
+    async def run(self, sql: str) -> None:
+        await self._call(self._run, sql)
+
+    async def flush(self) -> None:
+        await self._call(self._flush)
+
+    async def finish(self) -> list[Hook]:
+        await self._call(self._finish)
+        return [partial(self._call, listener, self._session) for listener in self._after_commit]
+
+    async def close(self, *, failed: bool) -> None:
+        await self._call(self._close, failed)
+
+    def settle(self, *, aborted: bool) -> None:
+        if aborted:
+            # This is what `rollback` does to the objects: new ones become transient, and the others expire.
+            self._root._restore_snapshot()
+        else:
+            # The connection is gone, so expired attributes could never be loaded.
+            self._session.expire_on_commit = False
+            self._root.commit()
+        type(self._session).close(self._session)
+
+    async def _call(self, function: Callable[..., T], *args: object) -> T:
+        """Call SQLAlchemy's blocking interface, which an async driver supports only inside a greenlet."""
+        if not self.bind.dialect.is_async:
+            return function(*args)
+        from sqlalchemy.util import greenlet_spawn
+
+        return await greenlet_spawn(function, *args)
+
+    def _run(self, sql: str) -> None:
+        connection = self._connection
+        if not self._has_begun:
+            self._begin_connection()
+            self._begin_session()
+            self._has_begun = True
+        if connection.dialect.driver == "asyncpg":
+            # SQLAlchemy would prepare the script as one statement.
+            cast(Any, connection.connection.dbapi_connection).run_async(lambda driver: driver.execute(sql))
+        else:
+            connection.exec_driver_sql(sql, execution_options={"no_parameters": True}).close()
+        self.has_uncommitted_writes = False
+
+    def _begin_connection(self) -> None:
+        connection = self._connection
+        if self.engine == "postgres":
+            if cast(Any, connection.connection.dbapi_connection).autocommit:
+                raise UsageError("an engine with the isolation level AUTOCOMMIT has no transaction to enlist")
+            # The agent's script makes its own transaction writable. One that follows a stray ROLLBACK stays read-only.
+            connection.execution_options(postgresql_readonly=True)
+        connection.begin()
+        if connection.dialect.driver == "asyncpg":
+            # SQLAlchemy sends BEGIN with its first statement, and does not repeat it after a stray ROLLBACK.
+            connection.exec_driver_sql("SET TRANSACTION READ WRITE")
+            event.listen(connection, "before_cursor_execute", self._check_asyncpg)
+        event.listen(connection, "after_cursor_execute", self._after_statement)
+        event.listen(connection, "begin", self._reject_end)
+        event.listen(connection, "commit", self._reject_end)
+        event.listen(connection, "rollback", self._on_rollback)
+        event.listen(connection, "savepoint", lambda *_: self.on_savepoint_begin())
+        event.listen(connection, "release_savepoint", lambda *_: self.on_savepoint_end(rolled_back=False))
+        event.listen(connection, "rollback_savepoint", lambda *_: self.on_savepoint_end(rolled_back=True))
+
+    def _begin_session(self) -> None:
+        session = self._session
+        self._root = session.begin()
+        event.listen(session, "after_begin", self._reject_other_connection)
+        session.connection()
+        event.listen(session, "before_commit", self._before_commit)
+        # No public interface defers these listeners. They would also fire for each savepoint.
+        self._after_commit = session.dispatch.after_commit.for_modify(session.dispatch)
+        session.dispatch.after_commit = _DeferredListeners(self._after_commit)  # type: ignore[attr-defined]
+        _SessionOverrides(self, session).install()
+
+    def _flush(self) -> None:
+        # After a failed flush, the application may be returning its own error. `finish` prevents the commit.
+        if self._session.is_active:
+            self._session.flush()
+            self._load_expired_attributes()
+
+    def _load_expired_attributes(self) -> None:
+        """Load what a flush or `commit` has expired, such as a column with `onupdate`, while that is still possible."""
+        for state in self._session.identity_map.all_states():
+            instance = state.object
+            if instance is None or not state.expired_attributes:
+                continue
+            for column in state.mapper.column_attrs:
+                if column.key in state.expired_attributes and not column.deferred:
+                    # Reading one expired attribute loads them all.
+                    with contextlib.suppress(ObjectDeletedError):
+                        getattr(instance, column.key)
+                    break
+
+    def _finish(self) -> None:
+        if self._session.get_transaction() is not self._root or not self._root.is_active:
+            raise UsageError(_ENDED)
+        self.is_finishing = True
+        # This is the first half of `commit`: its listeners and last flushes. The session then rejects statements.
+        self._root._prepare_impl()
+
+    def _close(self, failed: bool) -> None:
+        self._is_prepared = not failed
+        with self._connection:
+            if not failed:
+                return
+            try:
+                # The scripts have changed the settings of a MySQL connection, and an XA transaction rejects ROLLBACK.
+                if self.engine == "mysql":
+                    self._connection.invalidate()
+                # An inner savepoint must go first, or the objects that were inserted in it would still look saved.
+                while savepoint := self._session.get_nested_transaction():
+                    savepoint.rollback()
+            finally:
+                self._roll_back_session()
+
+    def _roll_back_session(self) -> None:
+        try:
+            type(self._session).rollback(self._session)
+        finally:
+            if self.is_shared:
+                self._connection.invalidate()
+            type(self._session).close(self._session)
+
+    def _after_statement(
+        self, connection: Connection, cursor: Any, statement: str, parameters: object, context: Any, executemany: bool
+    ) -> None:
+        construct = getattr(getattr(context, "compiled", None), "statement", None)
+        if getattr(construct, "is_select", False) or _WRITES_NOTHING.match(statement):
+            return
+        self.has_uncommitted_writes = True
+        if self.engine == "mysql" and not connection.dialect.is_async and cursor.description:
+            cursor.close = partial(self._close_cursor, cursor.close)
+
+    def _close_cursor(self, close: Callable[[], None]) -> None:
+        """Keep an error that follows a procedure's first result set. It is raised here, and SQLAlchemy only logs it."""
+        try:
+            close()
+        except Exception as error:
+            self.prevent_commit(error)
+            raise
+
+    def _before_commit(self, session: Session) -> None:
+        if self.is_finishing:
+            # The application's own listeners have run by now, and may have changed objects.
+            self._flush()
+        elif not session.in_nested_transaction():
+            self.reject("the work committed the root transaction of its enlisted session; leave that to the scope")
+
+    def _on_rollback(self, connection: Connection) -> None:
+        if self.engine == "mysql" and not self._is_prepared:
+            connection.invalidate()
+
+    def _reject_end(self, connection: Connection) -> None:
+        # After an error in a listener, SQLAlchemy would return the connection to its pool without a rollback.
+        connection.invalidate()
+        self.reject(_ENDED)
+
+    def _reject_other_connection(self, _: Session, __: object, connection: Connection) -> None:
+        if connection is not self._connection:
+            connection.invalidate()
+            self.reject("an enlisted session may use only its own connection; do not override `get_bind`")
+
+    def _check_asyncpg(self, connection: Connection, *_: object) -> None:
+        if not cast(Any, connection.connection.driver_connection).is_in_transaction():
+            self.reject(_ENDED)
+
+
+class _SessionOverrides:
+    """Replaces the methods with which existing code manages a session's transaction. An AsyncSession calls them too."""
+
+    def __init__(self, branch: SessionBranch, session: Session) -> None:
+        self._branch = branch
+        self._session = session
+        self._class = type(session)
+        # The savepoints that stand in for `begin`, and which `commit` therefore releases.
+        self._local_transactions: list[SessionTransaction] = []
+        self._is_merging = False
+
+    def install(self) -> None:
+        for name in ("begin", "commit", "rollback", "close", "connection", "merge"):
+            setattr(self._session, name, getattr(self, name))
+        event.listen(self._session, "before_attach", self._before_attach)
+        event.listen(self._session, "after_transaction_end", self._after_transaction)
+
+    def begin(self, nested: bool = False) -> SessionTransaction:
+        self._branch.check_statement()
+        savepoint = self._class.begin(self._session, nested=True)
+        # SQLAlchemy would delay SAVEPOINT until the next statement, and the branch would not know that one is open.
+        self._session.connection()
+        if not nested:
+            self._local_transactions.append(savepoint)
+        return savepoint
+
+    def commit(self) -> None:
+        self._branch.check_statement()
+        self._session.flush()
+        if self._local_transactions:
+            self._local_transactions[-1].commit()
+        self._branch.has_uncommitted_writes = False
+        # Existing code relies on this to see what its SQL statements and triggers have changed.
+        if self._session.expire_on_commit:
+            self._session.expire_all()
+
+    def rollback(self) -> None:
+        # This does not raise, because the caller is usually about to report an error of its own.
+        self._branch.prevent_commit(UsageError(_ENDED))
+        if not self._branch.is_finishing:
+            self._class.rollback(self._session)
+
+    def close(self) -> None:
+        if self._branch.has_uncommitted_writes or pending_objects(self._session):
+            message = (
+                "the work closed its enlisted session with uncommitted changes, which discards them; "
+                "call `commit` first, or let the scope close the session"
+            )
+            self._branch.prevent_commit(UsageError(message))
+
+    def connection(self, bind_arguments: Any = None, execution_options: Any = None) -> Connection:
+        if execution_options:
+            self._branch.reject(
+                f"the options {sorted(execution_options)} cannot be applied to a branch that has begun; "
+                "enlist `engine.execution_options(...)` instead"
+            )
+        return self._class.connection(self._session, bind_arguments)
+
+    def merge(self, instance: T, **options: Any) -> T:
+        if instance not in self._session:
+            check_object_saved(instance)
+        self._is_merging = True
+        try:
+            return self._class.merge(self._session, instance, **options)
+        finally:
+            self._is_merging = False
+
+    def _before_attach(self, _: Session, instance: object) -> None:
+        # A rollback attaches deleted objects again, and `merge` attaches its own copy of an object.
+        if self._session.is_active and not self._is_merging:
+            self._branch.check_statement()
+            check_object_saved(instance)
+
+    def _after_transaction(self, _: Session, transaction: SessionTransaction) -> None:
+        if transaction in self._local_transactions:
+            self._local_transactions.remove(transaction)
+            self._branch.has_uncommitted_writes = False
+
+
+class _DeferredListeners:
+    """Stands in for a session's listeners of one event. It accepts new ones, but calls none."""
+
+    def __init__(self, listeners: Any) -> None:
+        self._listeners = listeners
+
+    def __call__(self, *_: object) -> None:
+        pass
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._listeners, name)

@@ -1,0 +1,125 @@
+"""Rejects the use of a registered engine that is not enlisted."""
+
+import functools
+import threading
+import weakref
+from collections.abc import Sequence
+from typing import Any, cast
+
+from sqlalchemy import Connection, Engine, NullPool, Pool, QueuePool, event, inspect
+from sqlalchemy.exc import UnboundExecutionError
+from sqlalchemy.orm import Mapper, Session, object_session
+
+from .. import SynodError, UsageError, in_scope
+from ..integration import Database, current_owner, on_object_created, reject_in_scope
+from ._branch import SessionBranch, branch_of, engine_name, pending_objects
+
+# The sessions that each request, task or thread has used. Changing an object sends no statement that a guard could
+# reject, so the scope inspects these sessions at its end.
+_sessions: weakref.WeakKeyDictionary[object, weakref.WeakSet[Session]] = weakref.WeakKeyDictionary()
+_sessions_lock = threading.Lock()
+
+
+class RegisteredEngine(Database[SessionBranch]):
+    def __init__(self, engine: Engine, name: str | None) -> None:
+        # This rejects an unsupported driver at startup.
+        engine_name(engine.dialect)
+        super().__init__(name, max_connections=_max_connections(engine.pool), is_async=engine.dialect.is_async)
+        self._engine = engine
+
+    def install(self) -> None:
+        _listen_to_orm()
+        self._guard_pool(self._engine)
+        event.listen(self._engine, "engine_disposed", self._guard_pool)
+        event.listen(self._engine, "before_cursor_execute", self._before_statement)
+        event.listen(self._engine, "after_cursor_execute", self._after_statement)
+        event.listen(self._engine, "commit", self._before_commit)
+
+    def check_work(self, arguments: Sequence[object]) -> None:
+        with _sessions_lock:
+            sessions = set(_sessions.get(current_owner(), ()))
+        sessions.update(filter(None, map(_session_of, arguments)))
+        for session in sessions:
+            if branch_of(session.bind):
+                continue
+            for instance in pending_objects(session):
+                if _unenlisted_database(session, instance) is self:
+                    reject_in_scope(f"a session held changes to a {type(instance).__name__}")
+
+    def _guard_pool(self, engine: Engine) -> None:
+        """Check before the wait for a connection. The pool's `checkout` event fires only after it."""
+        connect = engine.pool.connect
+
+        def guarded_connect() -> Any:
+            self.check_unenlisted()
+            return connect()
+
+        vars(engine.pool).update(connect=guarded_connect, _synod_database=self)
+
+    def _before_statement(self, connection: Connection, *_: object) -> None:
+        if branch := branch_of(connection):
+            branch.check_statement()
+        else:
+            self.check_unenlisted()
+
+    def _after_statement(self, *_: object) -> None:
+        self.check_outside_deadline()
+
+    def _before_commit(self, connection: Connection) -> None:
+        if branch_of(connection):
+            return
+        try:
+            self.check_unenlisted()
+            self.check_outside_deadline()
+        except SynodError:
+            # After an error in this listener, SQLAlchemy would return the connection to its pool without a rollback.
+            connection.invalidate()
+            raise
+
+
+def database_of(bind: Any) -> RegisteredEngine | None:
+    """Return the registration of an engine, a derived engine or a connection."""
+    return getattr(bind.engine.pool, "_synod_database", None)
+
+
+def _max_connections(pool: Pool) -> int | None:
+    if isinstance(pool, NullPool):
+        return None
+    if not isinstance(pool, QueuePool):
+        raise UsageError(f"an engine with a {type(pool).__name__} is not supported; use a QueuePool or a NullPool")
+    return None if pool._max_overflow < 0 else pool.size() + pool._max_overflow
+
+
+@functools.cache
+def _listen_to_orm() -> None:
+    event.listen(Session, "after_transaction_create", _remember_session)
+    event.listen(Session, "before_attach", _check_attach)
+    event.listen(Mapper, "init", lambda instance, *_: on_object_created(instance))
+
+
+def _remember_session(session: Session, _: object) -> None:
+    with _sessions_lock:
+        _sessions.setdefault(current_owner(), weakref.WeakSet()).add(session)
+
+
+def _check_attach(session: Session, instance: object) -> None:
+    if in_scope() and _unenlisted_database(session, instance):
+        reject_in_scope(f"a session was given a {type(instance).__name__}")
+
+
+def _unenlisted_database(session: Session, instance: object) -> RegisteredEngine | None:
+    """Return the registered engine to which a session would write an object outside any branch."""
+    try:
+        bind = session.get_bind(inspect(type(instance)))
+    except UnboundExecutionError:
+        return None
+    return None if branch_of(bind) else database_of(bind)
+
+
+def _session_of(argument: object) -> Session | None:
+    # Ordinary attribute access would evaluate a lazy object, such as Django's `request.user`.
+    if issubclass(type(argument), Session):
+        return cast(Session, argument)
+    if inspect(type(argument), raiseerr=False) is not None:
+        return object_session(argument)
+    return None

@@ -1,0 +1,64 @@
+import contextlib
+import socket
+import threading
+
+import httpx
+import uvicorn
+from sqlalchemy import create_engine, make_url, text
+from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+
+import synod.httpx
+from synod.sqlalchemy import register
+
+# Matches the error for a statement that is not enlisted.
+UNENLISTED = "enlist.*outside"
+
+DEBIT = "UPDATE accounts SET balance = balance - 10 WHERE id = 1"
+OPEN_ACCOUNT = "INSERT INTO accounts (balance) VALUES (5)"
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Account(Base):
+    __tablename__ = "accounts"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    balance: Mapped[int]
+    version: Mapped[int] = mapped_column(server_default="0", onupdate=text("accounts.version + 1"))
+
+
+class Abort(Exception):
+    pass
+
+
+def registered_engine(url, driver="postgresql+psycopg"):
+    create = create_async_engine if "async" in driver else create_engine
+    engine = create(make_url(url).set(drivername=driver), pool_size=3, max_overflow=0)
+    register(engine)
+    return engine
+
+
+def call_unavailable_service():
+    """Make the current transaction abort with a retryable error, after its branches have been prepared."""
+    with synod.Transaction.current().call("POST", "http://unavailable/") as call:
+        call.complete(503, {})
+
+
+@contextlib.contextmanager
+def serve(app):
+    """Run an ASGI application, and yield a client for it. On exit, wait for its background tasks."""
+    server = uvicorn.Server(uvicorn.Config(app, log_config=None))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        thread = threading.Thread(target=server.run, args=[[listener]])
+        thread.start()
+        try:
+            # uvicorn closes a connection after an exception, which would race with its reuse.
+            headers = {"connection": "close"}
+            with httpx.Client(base_url=url, headers=headers, transport=synod.httpx.Transport(), timeout=120) as http:
+                yield http
+        finally:
+            server.should_exit = True
+            thread.join()

@@ -1,0 +1,190 @@
+import contextlib
+import queue
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import urlsplit
+
+import django
+import pytest
+from django.conf import settings
+from django.core.asgi import get_asgi_application
+from django.db import connection, models, transaction
+from django.http import HttpResponse
+from django.urls import path
+from django.utils.decorators import method_decorator
+from django.views import View
+from support import DEBIT, OPEN_ACCOUNT, Abort, call_unavailable_service, serve
+
+import synod.django
+
+urlpatterns = []
+
+
+@pytest.fixture(scope="module", autouse=True)
+def wallets(synod_database_url):
+    """Set Django up, and return the manager of a model for the table `accounts`."""
+    url = urlsplit(synod_database_url)
+    database = {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": url.path[1:],
+        "USER": url.username,
+        "PASSWORD": url.password,
+        "HOST": url.hostname,
+        "PORT": url.port,
+        "OPTIONS": {"pool": {"min_size": 3}},
+    }
+    settings.configure(
+        DATABASES={"default": database},
+        ROOT_URLCONF=__name__,
+        ALLOWED_HOSTS=["*"],
+        SECRET_KEY="none",
+        MIDDLEWARE=["synod.django.SynodMiddleware"],
+    )
+    django.setup()
+    synod.django.register()
+
+    class Wallet(models.Model):
+        balance = models.IntegerField()
+
+        class Meta:
+            app_label = "tests"
+            db_table = "accounts"
+
+    yield Wallet.objects
+    connection.close_pool()
+
+
+@pytest.fixture(autouse=True)
+def close_connection():
+    yield
+    connection.close()
+
+
+def execute(sql):
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+
+
+@pytest.mark.parametrize("first_use", ["atomic", "copy", "earlier cursor", "on_commit", "select_for_update"])
+def test_any_first_use_joins(client, wallets, balances, first_use):
+    def work(earlier_cursor):
+        match first_use:
+            case "atomic":
+                transaction.atomic(execute)(OPEN_ACCOUNT)
+            case "copy":
+                with connection.cursor().copy("COPY accounts (balance) FROM STDIN") as copy:
+                    copy.write_row([5])
+            case "earlier cursor":
+                earlier_cursor.execute(OPEN_ACCOUNT)
+            case "on_commit":
+                transaction.on_commit(lambda: execute(OPEN_ACCOUNT))
+            case "select_for_update":
+                wallets.select_for_update().get(id=1)
+                wallets.create(balance=5)
+
+    for commits in (False, True):
+        with connection.cursor() as cursor, contextlib.suppress(Abort), client.transaction():
+            work(cursor)
+            if not commits:
+                raise Abort
+    assert balances() == [100, 5]
+
+
+def test_message_of_an_aborted_transaction_is_not_delivered(client):
+    received = queue.Queue()
+    client.consumer("django")(lambda message: received.put(message.body))
+    with client.workers():
+        with pytest.raises(Abort), client.transaction():
+            synod.django.publish("django", "aborted", key="k")
+            raise Abort
+        with client.transaction():
+            synod.django.publish("django", "first", key="k")
+            synod.django.publish("django", "second", key="k")
+        assert [received.get(timeout=60) for _ in range(2)] == [b"first", b"second"]
+
+
+def test_cancel_finds_what_the_try_wrote(client, wallets, balances):
+    found = queue.Queue()
+    authorize = client.step("authorize")(lambda step, input: execute(OPEN_ACCOUNT))
+    authorize.on_cancel(lambda step, input: found.put(wallets.count()))
+    with client.workers():
+        with pytest.raises(Abort), client.transaction():
+            execute(DEBIT)
+            authorize(None)
+            raise Abort
+        assert found.get(timeout=60) == 2
+    assert balances() == [100, 5]
+
+
+def test_outside_works_when_earlier_queries_have_taken_the_whole_pool(client, wallets, balances):
+    all_connected = threading.Barrier(3)
+
+    def request(_):
+        with contextlib.closing(connection):
+            wallets.count()
+            all_connected.wait(60)
+            with client.transaction():
+                execute(OPEN_ACCOUNT)
+                with synod.outside():
+                    execute(DEBIT)
+
+    with ThreadPoolExecutor(3) as executor:
+        list(executor.map(request, range(3)))
+    assert balances() == [70, 5, 5, 5]
+
+
+def test_outside_on_a_locked_row_does_not_commit(client, balances):
+    with pytest.raises(synod.DeadlineExceededError), client.transaction(deadline=1):
+        execute(DEBIT)
+        with synod.outside():
+            execute(DEBIT)
+    assert balances() == [100]
+
+
+def test_retry_saves_only_what_it_has_loaded(client, wallets, balances):
+    def debit(load, failures):
+        wallet = load()
+        wallet.balance -= 10
+        if failures:
+            raise failures.pop()
+        wallet.save()
+
+    argument = wallets.get()
+    outage = synod.RetryableError("an outage")
+    with pytest.raises(synod.RetryableError):
+        client.transactional(debit)(lambda: argument, [outage])
+    with pytest.raises(synod.UsageError, match="cannot be retried"):
+        client.transactional(max_attempts=3)(debit)(lambda: argument, [outage])
+    client.transactional(max_attempts=3)(debit)(wallets.get, [outage])
+    assert balances() == [90]
+
+
+def test_created_object_looks_new_after_an_abort(client, wallets, balances):
+    with pytest.raises(synod.RetryableError), client.transaction():
+        wallet = wallets.create(balance=5)
+        call_unavailable_service()
+    assert (wallet.pk, wallet._state.adding) == (None, True)
+
+
+def test_second_thread_is_rejected(client, balances):
+    with pytest.raises(synod.UsageError, match="second thread"), client.transaction(), ThreadPoolExecutor() as executor:
+        executor.submit(synod.share(execute), DEBIT)
+    assert balances() == [100]
+
+
+def test_method_of_a_class_based_view_joins_under_asgi(client, balances):
+    class Debit(View):
+        def put(self, request):
+            execute(DEBIT)
+            return HttpResponse()
+
+        @method_decorator(client.join)
+        def post(self, request):
+            return self.put(request)
+
+    urlpatterns.append(path("debit", Debit.as_view()))
+    with serve(get_asgi_application()) as http, client.transaction() as txn:
+        rejected = http.put("/debit")
+        txn.discard(rejected)
+        assert (rejected.status_code, http.post("/debit").status_code) == (400, 200)
+    assert balances() == [90]

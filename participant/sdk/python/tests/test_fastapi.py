@@ -1,0 +1,196 @@
+import asyncio
+import contextlib
+from concurrent.futures import ThreadPoolExecutor
+from typing import Annotated
+
+import pytest
+from fastapi import APIRouter, BackgroundTasks, Depends, FastAPI, Response
+from pydantic import BaseModel
+from sqlalchemy import text
+from sqlalchemy.orm import Session
+from support import DEBIT, OPEN_ACCOUNT, Abort, Account, call_unavailable_service, registered_engine, serve
+
+import synod
+from synod.fastapi import SynodMiddleware, SynodRoute
+from synod.sqlalchemy import async_enlist, enlist
+
+
+class AccountBody(BaseModel):
+    balance: int
+    version: int
+
+
+@pytest.fixture
+def app():
+    app = FastAPI()
+    app.add_middleware(SynodMiddleware)
+    app.router.route_class = SynodRoute
+    return app
+
+
+@pytest.fixture
+def get_db(engine):
+    def get_db():
+        with enlist(engine) as db:
+            yield db
+            db.commit()
+
+    return get_db
+
+
+@pytest.mark.parametrize("is_set_up", [True, False])
+@pytest.mark.parametrize("path", ["/statement", "/attribute"])
+def test_ordinary_session_dependency_fails(app, client, engine, balances, caplog, is_set_up, path):
+    app = app if is_set_up else FastAPI()
+
+    def get_db():
+        with Session(engine) as db:
+            yield db
+            db.commit()
+
+    def get_account(db: Annotated[Session, Depends(get_db)]):
+        return db.get(Account, 1)
+
+    @app.post("/statement")
+    @client.transactional
+    def statement(db: Annotated[Session, Depends(get_db)]):
+        db.execute(text(DEBIT))
+
+    @app.post("/attribute")
+    @client.transactional
+    def attribute(account: Annotated[Account, Depends(get_account)]):
+        account.balance -= 10
+
+    with serve(app) as http:
+        assert http.post(path).status_code == 500
+    assert "without being enlisted" in caplog.text
+    assert balances() == [100]
+
+
+def test_transaction_in_a_dependency_is_rejected(app, client, engine, caplog):
+    def blocking():
+        with client.transaction():
+            yield enlist(engine)
+
+    async def asynchronous():
+        async with synod.AsyncClient().transaction():
+            yield
+
+    for dependency in (blocking, asynchronous):
+        app.post(f"/{dependency.__name__}", dependencies=[Depends(dependency)])(lambda: None)
+    with serve(app) as http:
+        assert [http.post(path).status_code for path in ("/blocking", "/asynchronous")] == [500, 500]
+    assert "the generator `blocking`" in caplog.text
+    assert "the generator `asynchronous`" in caplog.text
+
+
+@pytest.mark.parametrize("joins", [False, True])
+def test_response_shows_the_update_and_background_task_runs_outside(app, client, engine, get_db, balances, joins):
+    router = APIRouter(route_class=SynodRoute, prefix="/accounts")
+
+    def open_account():
+        with engine.begin() as connection:
+            connection.execute(text(OPEN_ACCOUNT))
+
+    @router.post("/{id}", response_model=AccountBody)
+    @(client.join if joins else client.transactional)
+    def debit(id: int, db: Annotated[Session, Depends(get_db)], tasks: BackgroundTasks):
+        tasks.add_task(open_account)
+        account = db.get(Account, id)
+        account.balance -= 10
+        return account
+
+    mounted = FastAPI()
+    mounted.include_router(router, prefix="/v1")
+    app.mount("/api", mounted)
+    with serve(app) as http, client.transaction() if joins else contextlib.nullcontext():
+        assert http.post("/api/v1/accounts/1").json() == {"balance": 90, "version": 1}
+    assert balances() == [90, 5]
+
+
+def test_async_view_returns_an_updated_object(app, synod_database_url, balances):
+    engine = registered_engine(synod_database_url, "postgresql+asyncpg")
+
+    async def get_db():
+        yield await async_enlist(engine)
+
+    @app.post("/", response_model=AccountBody)
+    @synod.AsyncClient().transactional
+    async def debit(db: Annotated[object, Depends(get_db)]):
+        account = await db.get(Account, 1)
+        account.balance -= 10
+        await db.commit()
+        return account
+
+    with serve(app) as http:
+        assert http.post("/").json() == {"balance": 90, "version": 1}
+    assert balances() == [90]
+
+
+@pytest.mark.parametrize("stage", ["status", "serialization", "dependency", "commit"])
+def test_failure_after_the_view_aborts_before_the_response(app, client, get_db, balances, stage):
+    def check():
+        yield
+        if stage == "dependency":
+            raise Abort
+
+    @app.post("/", response_model=int, dependencies=[Depends(check)])
+    @client.transactional
+    def debit(db: Annotated[Session, Depends(get_db)]):
+        db.execute(text(DEBIT))
+        db.commit()
+        if stage == "commit":
+            call_unavailable_service()
+        return {"status": Response(status_code=409), "serialization": "no number"}.get(stage, 1)
+
+    with serve(app) as http:
+        assert http.post("/").status_code == (409 if stage == "status" else 500)
+    assert balances() == [100]
+
+
+def test_callee_that_cannot_prepare_runs_no_background_task(app, client, engine):
+    ran = []
+
+    @app.post("/")
+    @client.join
+    def view(tasks: BackgroundTasks):
+        tasks.add_task(ran.append, True)
+        enlist(engine).rollback()
+
+    with serve(app) as http, pytest.raises(synod.AbortedError), client.transaction():
+        assert http.post("/").status_code == 500
+    assert ran == []
+
+
+def test_more_requests_than_threads_all_finish(app, client, get_db, balances):
+    @app.post("/")
+    @client.transactional(deadline=60)
+    def open_account(db: Annotated[Session, Depends(get_db)]):
+        db.execute(text(OPEN_ACCOUNT))
+
+    with serve(app) as http, ThreadPoolExecutor(60) as executor:
+        assert set(executor.map(lambda _: http.post("/").status_code, range(60))) == {200}
+
+
+def test_join_on_a_service_function_does_not_admit_the_request(app, client):
+    service = client.join(lambda: None)
+    app.post("/")(lambda: service())
+    with serve(app) as http, pytest.raises(synod.AbortedError), client.transaction():
+        response = http.post("/")
+    assert response.status_code == 400
+    assert "does not join" in response.text
+
+
+@pytest.mark.parametrize("remedy", ["below the route's decorator", "route_class"])
+def test_misplaced_mark_fails_at_startup(app, client, remedy):
+    router = APIRouter()
+    if remedy == "route_class":
+        router.post("/")(client.transactional(lambda: None))
+    else:
+        client.transactional(router.post("/")(lambda: None))
+    app.include_router(router)
+    received, sent = asyncio.Queue(), asyncio.Queue()
+    received.put_nowait({"type": "lifespan.startup"})
+    with pytest.raises(synod.UsageError, match=remedy):
+        asyncio.run(app({"type": "lifespan"}, received.get, sent.put))
+    assert sent.get_nowait()["type"] == "lifespan.startup.failed"
