@@ -79,6 +79,12 @@ async fn own_tests_pass() {
 }
 
 #[tokio::test]
+async fn all_java_is_formatted() {
+    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    succeed(shell(&repository, "tests/sdk/java/formatter/run --check")).await;
+}
+
+#[tokio::test]
 async fn tutorial_works_in_an_empty_project() {
     let export_options = format!("export JAVA_TOOL_OPTIONS='{JAVA_OPTIONS}'");
     let tutorial = Tutorial {
@@ -86,7 +92,7 @@ async fn tutorial_works_in_an_empty_project() {
         package: &installed("sdk"),
         prepare: &export_options,
         activate: &export_options,
-        port: "8080",
+        test_summary: "Tests run: 1, Failures: 0, Errors: 0, Skipped: 0",
     };
     tutorial.follow().await;
 }

@@ -22,7 +22,9 @@ import java.time.Duration;
 import java.util.HashMap;
 import java.util.Locale;
 import java.util.Map;
+import java.util.concurrent.FutureTask;
 import javax.sql.DataSource;
+import org.springframework.jdbc.core.JdbcTemplate;
 import tools.jackson.databind.JsonNode;
 import tools.jackson.databind.json.JsonMapper;
 
@@ -37,6 +39,7 @@ public abstract class Operations implements Step<String, Void> {
     protected final Map<String, DataSource> databases;
     private final Step.Runner<String, Void> payment;
     private volatile Connection kept;
+    private volatile Thread latestInitiator;
 
     protected Operations(Synod synod, DataSource a, DataSource b) {
         this.synod = synod;
@@ -57,12 +60,15 @@ public abstract class Operations implements Step<String, Void> {
     }
 
     public static HikariDataSource pool(String name) {
-        return pool(INTEGRATION[1], System.getenv("DATABASE_" + name.toUpperCase(Locale.ROOT)), 2);
+        return pool(INTEGRATION[1], System.getenv("DATABASE_" + name.toUpperCase(Locale.ROOT)), 3);
     }
 
-    protected abstract void initiate(JsonNode ops, TransactionOptions options) throws Exception;
+    /** Returns whether the writes are visible. */
+    protected abstract boolean initiate(JsonNode ops, TransactionOptions options) throws Exception;
 
     protected abstract Connection connection(String database) throws SQLException;
+
+    protected abstract void runLocalTransaction(String sql, String end) throws SQLException;
 
     protected abstract void call(String url, String body, boolean discards) throws Exception;
 
@@ -76,8 +82,22 @@ public abstract class Operations implements Step<String, Void> {
         execute(connection(database), sql);
     }
 
+    protected void executeOnPool(String database, String sql) {
+        new JdbcTemplate(databases.get(database)).execute(sql);
+    }
+
+    /** Runs an after-commit hook. */
+    protected void runHook(String event) {
+        if (event.startsWith("write:")) executeOnPool("a", insert(event));
+        note(event, "");
+    }
+
+    private static String insert(String id) {
+        return "INSERT INTO ledger VALUES ('" + id + "')";
+    }
+
     protected void save(String database, String id) throws SQLException {
-        execute(database, "INSERT INTO ledger VALUES ('" + id + "')");
+        execute(database, insert(id));
     }
 
     protected void publish(Event event) throws SQLException {
@@ -92,39 +112,51 @@ public abstract class Operations implements Step<String, Void> {
     public Map<String, Object> respond(String route, JsonNode body) {
         Map<String, Object> response = new HashMap<>(Map.of("outcome", "committed"));
         try {
-            response.put("output", route(route, body));
+            route(route, body, response);
         } catch (Exception error) {
-            String reason =
-                    error instanceof AbortedException own && !"sibling".equals(own.reason()) ? own.reason() : null;
-            response.put(
-                    "outcome",
-                    error instanceof InDoubtException
-                            ? "in_doubt"
-                            : isRetryable(error) ? "retry" : reason == null ? "aborted" : reason);
+            response.put("outcome", outcomeOf(error));
             response.put("message", error.toString());
+            if (error instanceof InDoubtException inDoubt) response.put("gtid", inDoubt.gtid());
         }
+        // A pending interrupt would close the response's socket.
+        Thread.interrupted();
         return response;
     }
 
-    private Integer route(String route, JsonNode body) throws Exception {
+    private String outcomeOf(Exception error) {
+        if (error instanceof InDoubtException) return "in_doubt";
+        if (isRetryable(error)) return "retry";
+        String reason = error instanceof AbortedException own ? own.reason() : null;
+        return reason == null || reason.equals("sibling") ? "aborted" : reason;
+    }
+
+    private static TransactionOptions options(JsonNode body) {
+        TransactionOptions options = TransactionOptions.DEFAULTS;
+        if (body.has("deadline_ms")) {
+            options = options.withDeadline(
+                    Duration.ofMillis(body.path("deadline_ms").asLong()));
+        }
+        return body.has("max_attempts")
+                ? options.withMaxAttempts(body.path("max_attempts").asInt())
+                : options;
+    }
+
+    private void route(String route, JsonNode body, Map<String, Object> response) throws Exception {
         switch (route) {
-            case "initiate" ->
-                initiate(
-                        body.path("ops"),
-                        TransactionOptions.DEFAULTS
-                                .withDeadline(Duration.ofMillis(
-                                        body.path("deadline_ms").asLong(30_000)))
-                                .withMaxAttempts(body.path("max_attempts").asInt(0)));
-            case "late" -> execute(kept, body.path("sql").asString());
-            case "local" -> {
-                try (Connection connection = databases.get("a").getConnection()) {
-                    execute(connection, body.path("sql").asString());
-                }
+            case "initiate" -> {
+                latestInitiator = Thread.currentThread();
+                response.put("visible", initiate(body.path("ops"), options(body)));
             }
+            case "interrupt" -> latestInitiator.interrupt();
+            case "resolve" ->
+                response.put("outcome", synod.resolve(body.path("gtid").asString()) ? "committed" : "aborted");
+            case "late" -> execute(kept, body.path("sql").asString());
+            case "local" -> executeOnPool("a", body.path("sql").asString());
+            case "unmarked/join" -> executeOnPool("a", body.at("/ops/0/sql").asString());
             case "reset" -> returnToFirstAgent();
             default -> {
                 var phase = Step.Phase.valueOf(body.path("phase").asString().toUpperCase(Locale.ROOT));
-                return synod.barrier(
+                Integer output = synod.barrier(
                         databases.get("a"),
                         body.path("id").asString(),
                         phase,
@@ -134,9 +166,9 @@ public abstract class Operations implements Step<String, Void> {
                             work(body.path("ops"), 0);
                             return body.path("output").asInt();
                         });
+                response.put("output", output);
             }
         }
-        return null;
     }
 
     /** Returns the response's status. */
@@ -155,29 +187,59 @@ public abstract class Operations implements Step<String, Void> {
 
     private void perform(JsonNode op, int attempt) throws Exception {
         String database = op.path("database").asString("");
-        if (op.has("sql")) execute(database, op.path("sql").asString());
+        String target = op.path("on").asString("handle");
+        if (op.has("sql")) executeOn(target, database, op.path("sql").asString());
+        if (op.has("local")) {
+            runLocalTransaction(op.path("local").asString(), op.path("end").asString());
+        }
+        if (op.has("spawn")) throw new UnsupportedOperationException("a transaction belongs to one thread");
+        if (op.has("foreign")) {
+            var task = new FutureTask<>(() -> initiate(op.path("foreign"), TransactionOptions.DEFAULTS));
+            new Thread(task).start();
+            task.get();
+        }
         if (op.has("orm")) save(database, op.path("orm").asString());
-        if (op.path("native").asString("").equals("commit"))
+        if (op.path("native").asString("").equals("commit")) {
             connection(database).commit();
-        if (op.path("native").asString("").equals("rollback"))
+        }
+        if (op.path("native").asString("").equals("rollback")) {
             connection(database).rollback();
+        }
         if (op.has("keep")) execute(kept = connection(op.path("keep").asString()), "SELECT 1");
         if (op.has("hook")) hook(op.path("hook").asString());
-        if (op.has("publish")) publish(new Event("events", op.path("key").asString(), op.path("publish")));
-        if (op.has("call"))
+        if (op.has("publish")) {
+            Event event = new Event("events", op.path("key").asString(), op.path("publish"));
+            if (target.equals("pool")) synod.publish(databases.get("a").getConnection(), event);
+            else publish(event);
+        }
+        if (op.has("call")) {
             call(op.path("call").asString() + "/join", "{\"ops\":" + op.path("ops") + "}", op.has("discard"));
+        }
         if (op.has("grpc")) callGrpc(op.path("grpc").asString(), op.path("ops").toString(), op.has("discard"));
         if (op.has("step")) payment.run(op.path("step").asString());
-        if (op.has("lock"))
+        if (op.has("lock")) {
             Transaction.current().orElseThrow().lock(op.path("lock").asString());
+        }
         if (op.has("note")) note(op.path("note").asString(), "");
         if (op.has("sleep")) Thread.sleep(op.path("sleep").asLong());
         if (op.has("fail") && (attempt == 1 || op.path("fail").asString().equals("permanent"))) {
-            throw new IllegalStateException("the work failed");
+            throw new IOException("the work failed");
         }
     }
 
-    private static void execute(Connection connection, String sql) throws SQLException {
+    private void executeOn(String target, String database, String sql) throws SQLException {
+        switch (target) {
+            case "pool" -> executeOnPool(database, sql);
+            case "outside" ->
+                synod.outside(() -> {
+                    executeOnPool(database, sql);
+                    return null;
+                });
+            default -> execute(database, sql);
+        }
+    }
+
+    protected static void execute(Connection connection, String sql) throws SQLException {
         try (Statement statement = connection.createStatement()) {
             statement.execute(sql);
         }
@@ -208,6 +270,17 @@ public abstract class Operations implements Step<String, Void> {
     @Override
     public Void onTry(Context step, String input) {
         note("try", input);
+        if (input.startsWith("write:")) executeOnPool("a", insert(input));
+        if (input.startsWith("barrier:")) {
+            try {
+                synod.barrier(database(), step.id(), Phase.TRY, input, Void.class, () -> {
+                    execute("a", insert(input));
+                    return null;
+                });
+            } catch (SQLException error) {
+                throw new IllegalStateException(error);
+            }
+        }
         return null;
     }
 
@@ -222,7 +295,7 @@ public abstract class Operations implements Step<String, Void> {
     }
 
     @Override
-    public String database() {
-        return "a";
+    public DataSource database() {
+        return databases.get("a");
     }
 }

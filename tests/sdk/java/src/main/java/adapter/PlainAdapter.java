@@ -3,9 +3,9 @@ package adapter;
 import com.google.protobuf.StringValue;
 import com.sun.net.httpserver.HttpExchange;
 import com.sun.net.httpserver.HttpServer;
-import example.synod.EnlistingDataSource;
 import example.synod.IncomingCall;
-import example.synod.RetryableException;
+import example.synod.OutgoingCall;
+import example.synod.RegisteredPool;
 import example.synod.Synod;
 import example.synod.SynodException;
 import example.synod.Transaction;
@@ -42,10 +42,7 @@ public final class PlainAdapter extends Operations {
             HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
 
     private PlainAdapter() {
-        super(
-                Synod.builder().build(),
-                new EnlistingDataSource(pool("a"), "a"),
-                new EnlistingDataSource(pool("b"), "b"));
+        super(Synod.builder().build(), Synod.register(pool("a"), "a"), Synod.register(pool("b"), "b"));
     }
 
     public static void main(String[] arguments) throws Exception {
@@ -61,16 +58,21 @@ public final class PlainAdapter extends Operations {
         URI address = URI.create("http://" + System.getenv("LISTEN"));
         HttpServer server = HttpServer.create(new InetSocketAddress(address.getHost(), address.getPort()), 128);
         server.createContext("/join", adapter::join);
-        server.createContext("/", exchange -> {
-            JsonNode body = JSON.readTree(exchange.getRequestBody());
-            send(
-                    exchange,
-                    200,
-                    JSON.writeValueAsString(
-                            adapter.respond(exchange.getRequestURI().getPath().substring(1), body)));
-        });
+        server.createContext("/", adapter::serveUnmarked);
         server.setExecutor(Executors.newCachedThreadPool());
         server.start();
+    }
+
+    private void serveUnmarked(HttpExchange exchange) throws IOException {
+        String path = exchange.getRequestURI().getPath();
+        try {
+            IncomingCall.checkUnmarkedRoute(path, exchange.getRequestHeaders()::getFirst, "use /join");
+        } catch (SynodException error) {
+            send(exchange, error.status(), error.getMessage());
+            return;
+        }
+        JsonNode body = JSON.readTree(exchange.getRequestBody());
+        send(exchange, 200, JSON.writeValueAsString(respond(path.substring(1), body)));
     }
 
     private void join(HttpExchange exchange) throws IOException {
@@ -85,13 +87,14 @@ public final class PlainAdapter extends Operations {
         Throwable failure = null;
         try {
             status = work(JSON.readTree(exchange.getRequestBody()).path("ops"), 0);
-            if (status != 200) throw new IOException("status " + status);
+
         } catch (Exception error) {
             failure = error;
         }
-        failure = call.end(failure);
+        SynodException replacement = call.end(status, failure).orElse(null);
         if (call.votes() != null) exchange.getResponseHeaders().set(Transaction.VOTES_HEADER, call.votes());
-        send(exchange, failure instanceof SynodException own ? own.status() : status, String.valueOf(failure));
+        if (replacement == null) send(exchange, status, String.valueOf(failure));
+        else send(exchange, replacement.status(), replacement.getMessage());
     }
 
     private static void send(HttpExchange exchange, int status, String body) throws IOException {
@@ -102,21 +105,33 @@ public final class PlainAdapter extends Operations {
     }
 
     @Override
-    protected void initiate(JsonNode ops, TransactionOptions options) throws Exception {
-        synod.transaction(options, () -> work(ops, 0));
+    protected boolean initiate(JsonNode ops, TransactionOptions options) throws Exception {
+        boolean isVisible = synod.transaction(options, () -> work(ops, 0)).visible();
         // JDBC has no after-commit hooks.
-        for (JsonNode op : ops) if (op.has("hook")) note(op.path("hook").asString(), "");
+        for (JsonNode op : ops) {
+            if (op.has("hook")) runHook(op.path("hook").asString());
+        }
+        return isVisible;
     }
 
     @Override
-    protected Connection connection(String database) throws SQLException {
-        return databases.get(database).getConnection();
+    protected Connection connection(String database) {
+        return ((RegisteredPool) databases.get(database)).enlist();
+    }
+
+    @Override
+    protected void runLocalTransaction(String sql, String end) throws SQLException {
+        Connection connection = connection("a");
+        connection.setAutoCommit(false);
+        execute(connection, sql);
+        if (end.equals("commit")) connection.commit();
+        if (end.equals("rollback")) connection.rollback();
     }
 
     @Override
     protected void call(String url, String body, boolean discards) throws Exception {
         Transaction txn = Transaction.current().orElseThrow();
-        Transaction.Call call = txn.beginCall("POST", url);
+        OutgoingCall call = txn.beginCall("POST", url);
         var request = HttpRequest.newBuilder(URI.create(url))
                 .timeout(call.timeout())
                 .header("content-type", "application/json");
@@ -127,8 +142,10 @@ public final class PlainAdapter extends Operations {
                     request.POST(HttpRequest.BodyPublishers.ofString(body)).build(),
                     HttpResponse.BodyHandlers.ofString());
         } catch (IOException error) {
-            call.fail(new RetryableException("no response", error), null);
-            throw error;
+            call.fail(error, true, null);
+            if (!discards) throw error;
+            txn.discard(error);
+            return;
         }
         call.complete(
                 response.statusCode(),
@@ -163,7 +180,7 @@ public final class PlainAdapter extends Operations {
             var service = ServerServiceDefinition.builder("bank.v1.Bank")
                     .addMethod(MOVE, ServerCalls.asyncUnaryCall((ops, response) -> {
                         try {
-                            adapter.work(JSON.readTree(ops), 0);
+                            if (adapter.work(JSON.readTree(ops), 0) == IncomingCall.NO_RESPONSE) return;
                             response.onNext("");
                             response.onCompleted();
                         } catch (Exception error) {

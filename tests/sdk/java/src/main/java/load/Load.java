@@ -1,8 +1,9 @@
 package load;
 
 import adapter.Operations;
-import example.synod.EnlistingDataSource;
+import example.synod.RegisteredPool;
 import example.synod.Synod;
+import example.synod.TransactionOptions;
 import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.SQLException;
@@ -16,14 +17,13 @@ import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.stream.IntStream;
-import javax.sql.DataSource;
 
 /** The load generator of {@code ./tests/compare --sdk}; see {@code tests/benchmarks/src/sdk.rs}. */
 public final class Load {
     private static final boolean IS_POSTGRES =
             System.getenv("SYNOD_DATABASES__SALES__URL").startsWith("postgres");
-    private static final DataSource SALES = open("sales");
-    private static final DataSource WAREHOUSE = open("warehouse");
+    private static final RegisteredPool SALES = open("sales");
+    private static final RegisteredPool WAREHOUSE = open("warehouse");
     private static final Synod SYNOD = Synod.builder().build();
     private static final AtomicLong PURCHASE_COUNT = new AtomicLong();
 
@@ -53,15 +53,16 @@ public final class Load {
         threads.shutdown();
     }
 
-    private static DataSource open(String name) {
+    private static RegisteredPool open(String name) {
         String url = System.getenv("SYNOD_DATABASES__" + name.toUpperCase(Locale.ROOT) + "__URL");
-        return new EnlistingDataSource(Operations.pool(IS_POSTGRES ? "postgresql" : "mariadb", url, 16), name);
+        // One connection for each customer, and the one that branches leave free.
+        return Synod.register(Operations.pool(IS_POSTGRES ? "postgresql" : "mariadb", url, 17), name);
     }
 
     private static void throughSynod(int customer) throws SQLException {
-        SYNOD.transaction(() -> {
-            try (Connection sales = SALES.getConnection();
-                    Connection warehouse = WAREHOUSE.getConnection()) {
+        SYNOD.transaction(TransactionOptions.DEFAULTS.withMaxAttempts(20), () -> {
+            try (Connection sales = SALES.enlist();
+                    Connection warehouse = WAREHOUSE.enlist()) {
                 buy(sales, warehouse, customer);
                 return null;
             }
@@ -84,8 +85,9 @@ public final class Load {
                 run(connection, (IS_POSTGRES ? "PREPARE TRANSACTION " : "XA PREPARE ") + name);
                 connection.setAutoCommit(true);
             }
-            for (Connection connection : both)
+            for (Connection connection : both) {
                 run(connection, (IS_POSTGRES ? "COMMIT PREPARED " : "XA COMMIT ") + name);
+            }
         }
     }
 

@@ -16,6 +16,7 @@ import java.net.ServerSocket;
 import java.net.Socket;
 import java.nio.file.Path;
 import java.sql.DriverManager;
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
@@ -35,7 +36,7 @@ class AgentTest {
 
     @Test
     void extensionWithoutADatabaseRunsATemporaryOne() throws Exception {
-        try (var connection = DriverManager.getConnection(System.getProperty("JDBC_DATABASE_URL"))) {
+        try (var connection = DriverManager.getConnection(System.getProperty("synod.test.jdbc-url"))) {
             connection.createStatement().execute("SELECT FROM synod.synod_resource");
         }
     }
@@ -95,7 +96,7 @@ class AgentTest {
     }
 
     private static void assertFails(Synod client, String message) {
-        TransactionOptions once = TransactionOptions.DEFAULTS.withMaxAttempts(1);
+        TransactionOptions once = TransactionOptions.DEFAULTS.withTimeout(Duration.ofSeconds(1));
         assertThatThrownBy(() -> client.transaction(once, () -> null)).hasStackTraceContaining(message);
     }
 

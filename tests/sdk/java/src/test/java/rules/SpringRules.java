@@ -2,11 +2,16 @@ package rules;
 
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.assertj.core.api.Assertions.catchThrowable;
 import static org.awaitility.Awaitility.await;
 
+import com.baomidou.dynamic.datasource.spring.boot.autoconfigure.DynamicDataSourceAutoConfiguration;
 import example.synod.AbortedException;
 import example.synod.Event;
+import example.synod.Message;
 import example.synod.RetryableException;
+import example.synod.Step;
+import example.synod.Synod;
 import example.synod.Transaction;
 import example.synod.UsageException;
 import example.synod.spring.Outbox;
@@ -23,13 +28,17 @@ import jakarta.persistence.Id;
 import jakarta.persistence.LockModeType;
 import jakarta.persistence.PostUpdate;
 import jakarta.persistence.Version;
+import java.io.FileNotFoundException;
 import java.io.IOException;
 import java.sql.Connection;
 import java.time.Duration;
+import java.util.HashMap;
 import java.util.List;
+import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.function.Supplier;
 import javax.sql.DataSource;
 import org.hibernate.Hibernate;
 import org.hibernate.envers.Audited;
@@ -37,6 +46,8 @@ import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.function.Executable;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.EnumSource;
 import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.beans.factory.annotation.Qualifier;
 import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
@@ -44,6 +55,7 @@ import org.springframework.boot.health.contributor.HealthIndicator;
 import org.springframework.boot.health.contributor.Status;
 import org.springframework.boot.test.context.SpringBootTest;
 import org.springframework.context.ApplicationEventPublisher;
+import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
 import org.springframework.dao.CannotAcquireLockException;
 import org.springframework.dao.DataAccessException;
@@ -51,6 +63,7 @@ import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DataSourceUtils;
 import org.springframework.orm.jpa.EntityManagerHolder;
 import org.springframework.test.context.transaction.TestTransaction;
+import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionTimedOutException;
 import org.springframework.transaction.UnexpectedRollbackException;
 import org.springframework.transaction.annotation.Isolation;
@@ -59,8 +72,10 @@ import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.event.TransactionPhase;
 import org.springframework.transaction.event.TransactionalEventListener;
 import org.springframework.transaction.interceptor.TransactionAspectSupport;
+import org.springframework.transaction.support.DefaultTransactionDefinition;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.transaction.support.TransactionTemplate;
 
 /** Spring's and Hibernate's rules keep their meaning in a global transaction. */
 @SpringBootTest(
@@ -72,7 +87,7 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
             "logging.level.root=warn",
             "spring.jpa.properties.hibernate.cache.region.factory_class=jcache",
             "spring.jpa.properties.hibernate.cache.region_prefix=${random.uuid}", // The contexts share one cache
-                                                                                  // manager.
+            // manager.
             "spring.jpa.properties.hibernate.javax.cache.missing_cache_strategy=create"
         })
 abstract class SpringRules {
@@ -97,9 +112,36 @@ abstract class SpringRules {
     @Autowired
     Outbox outbox;
 
-    @EnableAutoConfiguration
+    @Autowired
+    Synod client;
+
+    @Autowired
+    PlatformTransactionManager manager;
+
+    @Autowired
+    Step.Runner<String, Void> authorization;
+
+    @EnableAutoConfiguration(exclude = DynamicDataSourceAutoConfiguration.class)
     @Import(Service.class)
-    static class Application {}
+    static class Application {
+        @Bean
+        Step.Runner<String, Void> authorization(Synod synod, JdbcTemplate jdbc) {
+            return synod.step("authorization", String.class, Void.class, new Authorization(jdbc));
+        }
+    }
+
+    record Authorization(JdbcTemplate jdbc) implements Step<String, Void> {
+        @Override
+        public Void onTry(Context step, String name) {
+            jdbc.update("INSERT INTO log VALUES (?)", name);
+            return null;
+        }
+
+        @Override
+        public void onCancel(Context step, String name) {
+            jdbc.update("UPDATE log SET name = 'voided' WHERE name = ?", name);
+        }
+    }
 
     @Entity(name = "account")
     @Audited
@@ -165,6 +207,27 @@ abstract class SpringRules {
         @Transactional(propagation = Propagation.REQUIRES_NEW)
         void separate(Executable work) throws Throwable {
             work.execute();
+        }
+
+        @SynodTransactional
+        @Transactional(noRollbackFor = FileNotFoundException.class)
+        void lenient(Executable work) throws Throwable {
+            work.execute();
+        }
+
+        @SynodTransactional(maxAttempts = 3)
+        @Transactional
+        void debit(Account account) {
+            account.balance -= 10;
+            throw new RetryableException("a conflict", null);
+        }
+
+        @SynodListener("transfers")
+        @Transactional
+        void transfer(Message message) throws IOException {
+            jdbc.update("INSERT INTO log VALUES (?)", "debit " + message.attempt());
+            if (message.attempt() == 1) throw new IOException("between two writes");
+            jdbc.update("INSERT INTO log VALUES (?)", "credit " + message.attempt());
         }
 
         @TransactionalEventListener
@@ -264,7 +327,7 @@ abstract class SpringRules {
     }
 
     @Test
-    void rollbackRulesApply() throws Throwable {
+    void exceptionsAndRollbackOnlyAbort() throws Throwable {
         assertThatThrownBy(() -> service.global(() -> {
                     write("checked");
                     throw new IOException();
@@ -280,7 +343,132 @@ abstract class SpringRules {
                             .isInstanceOf(NumberFormatException.class);
                 }))
                 .isInstanceOf(UnexpectedRollbackException.class);
-        assertThat(log()).containsExactly("checked");
+        assertThat(log()).isEmpty();
+    }
+
+    @Test
+    void onlyANamedExceptionCommits() {
+        for (IOException error : List.of(new IOException("unnamed"), new FileNotFoundException("named"))) {
+            Executable work = () -> {
+                write(error.getMessage());
+                throw error;
+            };
+            assertThatThrownBy(() -> service.lenient(work)).isSameAs(error);
+        }
+        assertThat(log()).containsExactly("named");
+    }
+
+    @Test
+    void checkedExceptionOfANestedMethodAbortsEvenIfItIsCaught() {
+        Executable half = () -> {
+            write("debit");
+            throw new IOException();
+        };
+        assertThatThrownBy(() -> service.global(() -> catchThrowable(() -> service.global(half))))
+                .isInstanceOf(UnexpectedRollbackException.class);
+        assertThat(log()).isEmpty();
+    }
+
+    @Test
+    void checkedExceptionOfAListenerRollsBackAndRedelivers() throws Throwable {
+        service.local(() -> outbox.publish(new Event("transfers", null, "")));
+        await().atMost(Duration.ofSeconds(60)).until(() -> !log().isEmpty());
+        assertThat(log()).containsExactly("credit 2", "debit 2");
+    }
+
+    @Test
+    void cancelFindsWhatTheTryWrote() {
+        abortLate(() -> {
+            write("before");
+            authorization.run("authorized");
+            write("after");
+        });
+        await().atMost(Duration.ofSeconds(60)).until(() -> log().equals(List.of("voided")));
+    }
+
+    @Test
+    void outsideDoesNotFlushTheChangesOfTheTransaction() throws Throwable {
+        long id = newAccount();
+        Account separate = new Account();
+        abortLate(() -> {
+            entities.find(Account.class, id).balance = 7;
+            client.outside(() -> {
+                service.local(() -> entities.persist(separate));
+                return null;
+            });
+        });
+        assertThat(List.of(state(id), state(separate.id))).containsOnly(List.of(0, 0, 1));
+    }
+
+    @Test
+    void entityThatAnAfterCommitCallbackSavesIsCommitted() throws Throwable {
+        Account account = new Account();
+        var callback = new TransactionSynchronization() {
+            @Override
+            public void afterCommit() {
+                new TransactionTemplate(manager).executeWithoutResult(status -> entities.persist(account));
+            }
+        };
+        service.global(() -> TransactionSynchronizationManager.registerSynchronization(callback));
+        assertThat(state(account.id)).containsExactly(0, 0, 1);
+    }
+
+    @ParameterizedTest
+    @EnumSource(names = {"REQUIRED", "REQUIRES_NEW"})
+    void localTransactionThatIsLeftOpenFailsTheScope(Propagation propagation) {
+        Executable work = () -> {
+            write("before");
+            manager.getTransaction(new DefaultTransactionDefinition(propagation.value()));
+            write("inside");
+        };
+        assertThatThrownBy(() -> service.global(work)).hasMessageContaining("left a local transaction open");
+        assertThat(TransactionSynchronizationManager.getResourceMap()).isEmpty();
+        assertThat(log()).isEmpty();
+    }
+
+    @Test
+    void entitiesLookUnsavedAfterAnAbort() throws Throwable {
+        long id = newAccount();
+        Account persisted = new Account();
+        Map<String, Account> others = new HashMap<>();
+        abortLate(() -> {
+            entities.persist(persisted);
+            others.put("merged", entities.merge(new Account()));
+            others.put("updated", entities.find(Account.class, id));
+            others.get("updated").balance = 7;
+        });
+        assertThat(persisted.id).isNull();
+        assertThat(others.get("merged").id).isNull();
+        assertThat(others.get("updated").version).isZero();
+
+        service.global(() -> {
+            entities.persist(persisted);
+            entities.merge(others.get("updated"));
+        });
+        assertThat(List.of(state(persisted.id), state(id))).containsExactly(List.of(0, 0, 1), List.of(7, 1, 2));
+    }
+
+    @Test
+    void retryIsRefusedIfTheWorkDidNotLoadItsEntity() throws Throwable {
+        long id = newAccount();
+        Account detached = entities.find(Account.class, id);
+        assertThatThrownBy(() -> service.debit(detached)).isInstanceOf(RetryableException.class);
+        assertThat(detached.balance).isEqualTo(-10);
+
+        assertThatThrownBy(() -> debitWithOneConflict(() -> detached)).hasMessageContaining("that it had not loaded");
+        assertThat(state(id)).containsExactly(0, 0, 1);
+        debitWithOneConflict(() -> entities.find(Account.class, id));
+        assertThat(state(id)).containsExactly(-10, 1, 2);
+    }
+
+    private void debitWithOneConflict(Supplier<Account> source) throws Throwable {
+        AtomicInteger attempts = new AtomicInteger();
+        service.retrying(() -> {
+            Account account = source.get();
+            account.balance -= 10;
+            if (attempts.incrementAndGet() == 1) throw new RetryableException("a conflict", null);
+            entities.merge(account);
+        });
     }
 
     @Test
@@ -293,11 +481,11 @@ abstract class SpringRules {
             });
             service.anotherGlobal(() -> write("second global"));
             CompletableFuture.runAsync(() -> write("thread")).join();
+            service.local(() -> write("also aborted"));
             Connection connection = DataSourceUtils.getConnection(dataSource);
             assertThat(CompletableFuture.runAsync(() ->
                             assertThatThrownBy(connection::createStatement).isInstanceOf(UsageException.class)))
                     .succeedsWithin(Duration.ofSeconds(30));
-            service.local(() -> write("also aborted"));
         });
         assertThat(log()).containsExactly("local", "second global", "thread");
     }

@@ -1,17 +1,22 @@
 package rules;
 
 import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.assertj.core.api.Assertions.catchThrowable;
 import static org.awaitility.Awaitility.await;
 
 import com.zaxxer.hikari.HikariDataSource;
+import example.synod.Committed;
 import example.synod.IncomingCall;
+import example.synod.OutgoingCall;
 import example.synod.Synod;
 import example.synod.Transaction;
 import example.synod.junit.SynodExtension;
 import example.synod.spring.SynodAutoConfiguration;
 import example.synod.spring.SynodJoin;
+import example.synod.spring.SynodListener;
 import example.synod.spring.SynodTransactional;
+import jakarta.persistence.EntityManagerFactory;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
@@ -25,10 +30,14 @@ import org.apache.ibatis.annotations.CacheNamespace;
 import org.apache.ibatis.session.Configuration;
 import org.apache.ibatis.session.SqlSessionFactory;
 import org.apache.ibatis.session.defaults.DefaultSqlSessionFactory;
+import org.hibernate.engine.spi.SessionFactoryImplementor;
+import org.hibernate.event.spi.EventType;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.api.function.Executable;
 import org.junit.jupiter.api.io.TempDir;
+import org.springframework.aop.framework.ProxyFactory;
+import org.springframework.beans.factory.config.BeanPostProcessor;
 import org.springframework.boot.autoconfigure.AutoConfigurationPackage;
 import org.springframework.boot.autoconfigure.AutoConfigurations;
 import org.springframework.boot.flyway.autoconfigure.FlywayAutoConfiguration;
@@ -37,6 +46,7 @@ import org.springframework.boot.jdbc.autoconfigure.DataSourceTransactionManagerA
 import org.springframework.boot.test.context.runner.ApplicationContextRunner;
 import org.springframework.boot.test.context.runner.ReactiveWebApplicationContextRunner;
 import org.springframework.boot.transaction.autoconfigure.TransactionAutoConfiguration;
+import org.springframework.context.annotation.Bean;
 import org.springframework.context.support.GenericApplicationContext;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.core.simple.SimpleJdbcInsert;
@@ -45,11 +55,14 @@ import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
 import org.springframework.jdbc.support.JdbcTransactionManager;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.annotation.Propagation;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.event.TransactionalEventListener;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionTemplate;
+import org.springframework.web.bind.annotation.PostMapping;
+import org.springframework.web.bind.annotation.RestController;
 
 /** What needs an application context of its own. */
 class StartupTest {
@@ -136,25 +149,131 @@ class StartupTest {
                 .run(context -> assertThat(context).getFailure().hasStackTraceContaining("WebFlux"));
     }
 
+    static class JoiningService {
+        @SynodJoin
+        void reserve() {}
+    }
+
+    @RestController
+    static class LeavingRoute {
+        @SynodJoin
+        @PostMapping("/")
+        @Transactional(propagation = Propagation.REQUIRES_NEW)
+        void reserve() {}
+    }
+
+    static class EarlyReturn {
+        @SynodTransactional
+        CompletableFuture<Void> order() {
+            return new CompletableFuture<>();
+        }
+    }
+
+    static class InitiatingListener {
+        @SynodListener("topic")
+        @SynodTransactional
+        void consume(String message) {}
+    }
+
+    @Test
+    void misplacedAnnotationsAreRejected() {
+        ApplicationContextRunner runner = on(POSTGRES, DataSourceTransactionManagerAutoConfiguration.class);
+        assertRejected(runner.withBean(JoiningService.class), "move it to the controller's method");
+        assertRejected(runner.withBean(LeavingRoute.class), "would leave the transaction");
+        assertRejected(runner.withBean(EarlyReturn.class), "the asynchronous method");
+        assertRejected(runner.withBean(InitiatingListener.class), "on the listener");
+    }
+
+    @Test
+    void poolThatIsNotABeanIsRejected() {
+        assertRejected(
+                on(POSTGRES).withBean("reports", JdbcTemplate.class, () -> new JdbcTemplate(Databases.pool(POSTGRES))),
+                "'reports'");
+    }
+
+    static class Shards {
+        @Bean(defaultCandidate = false)
+        DataSource shards(DataSource dataSource) {
+            var router = new AbstractRoutingDataSource() {
+                @Override
+                protected Object determineCurrentLookupKey() {
+                    return 1;
+                }
+            };
+            router.setTargetDataSources(Map.of(1, dataSource));
+            return router;
+        }
+    }
+
+    @Test
+    void springsRouterEnlistsThePoolsBehindIt() {
+        on(LATE).withPropertyValues("synod.databases.dataSource=late")
+                .withUserConfiguration(Shards.class)
+                .run(context -> {
+                    var jdbc = new JdbcTemplate(context.getBean("shards", AbstractRoutingDataSource.class));
+                    Committed<String> name = context.getBean(Synod.class)
+                            .transaction(() -> jdbc.queryForObject("SHOW application_name", String.class));
+                    assertThat(name.value()).startsWith("synod:");
+                });
+    }
+
+    @AutoConfigurationPackage
+    static class Entities {}
+
+    @Test
+    void hibernatesPostCommitListenerCannotRunBeforeTheGlobalCommit() {
+        ApplicationContextRunner runner = on(POSTGRES, HibernateJpaAutoConfiguration.class)
+                .withUserConfiguration(Entities.class)
+                .withPropertyValues("spring.jpa.properties.hibernate.cache.use_second_level_cache=false");
+        runner.run(context -> {
+            var local = new TransactionTemplate(context.getBean(PlatformTransactionManager.class));
+            Runnable global = () -> context.getBean(Synod.class).transaction(() -> local.execute(status -> null));
+            global.run();
+            var factory = context.getBean(EntityManagerFactory.class).unwrap(SessionFactoryImplementor.class);
+            factory.getEventListenerRegistry()
+                    .getEventListenerGroup(EventType.POST_COMMIT_INSERT)
+                    .appendListener(event -> {});
+            assertThatThrownBy(global::run).hasMessageContaining("post-commit listeners");
+        });
+    }
+
+    static class Decorator implements BeanPostProcessor {
+        @Override
+        public Object postProcessAfterInitialization(Object bean, String name) {
+            return bean instanceof DataSource ? new ProxyFactory(bean).getProxy() : bean;
+        }
+    }
+
+    @Test
+    void decoratorIsAcceptedOnlyIfItsPoolIsNamed() {
+        ApplicationContextRunner runner = on(POSTGRES, DataSourceTransactionManagerAutoConfiguration.class)
+                .withBean(Decorator.class);
+        assertRejected(runner, "synod.pools-behind");
+        runner.withPropertyValues("synod.pools-behind.dataSource=dataSource")
+                .run(context -> assertThat(context).hasNotFailed());
+    }
+
     /** Runs work as the callee of a transaction, on another thread, and commits. Returns the callee's error. */
     static Throwable joinAndCommit(Synod synod, Runnable work) {
         return synod.transaction(() -> {
-            Transaction txn = Transaction.current().orElseThrow();
-            Transaction.Call call = txn.beginCall("POST", "a test");
-            return CompletableFuture.supplyAsync(() -> {
-                        IncomingCall incoming = synod.join("POST", "/", call.headers()::get);
-                        Throwable error = incoming.end(catchThrowable(work::run));
-                        call.complete(error == null ? 200 : 500, incoming.votes());
-                        if (error != null) txn.discard(call.id());
-                        return error;
-                    })
-                    .join();
-        });
+                    Transaction txn = Transaction.current().orElseThrow();
+                    OutgoingCall call = txn.beginCall("POST", "a test");
+                    return CompletableFuture.supplyAsync(() -> {
+                                IncomingCall incoming = synod.join("POST", "/", call.headers()::get);
+                                Throwable error = incoming.end(200, catchThrowable(work::run))
+                                        .orElse(null);
+                                call.complete(error == null ? 200 : 500, incoming.votes());
+                                if (error != null) txn.discard(call.id());
+                                return error;
+                            })
+                            .join();
+                })
+                .value();
     }
 
     static class LateWork {
         @SynodTransactional
-        @Transactional("first")
+        @Transactional(value = "first", noRollbackFor = IOException.class)
         void run(Executable work) throws Throwable {
             work.execute();
         }
@@ -196,7 +315,7 @@ class StartupTest {
                             })))
                             .hasMessageContaining("never completes");
                     assertThat(a.queryForList("SELECT * FROM log")).isEmpty();
-                    // A checked exception commits, also if the method's own data source had nothing to do.
+                    // A named exception commits, also if the method's own data source had nothing to do.
                     assertThat(catchThrowable(() -> service.run(() -> {
                                 b.update("INSERT INTO synod_test_log VALUES (1)");
                                 throw new IOException();
@@ -244,8 +363,9 @@ class StartupTest {
                                 // As in find-or-create.
                                 catchThrowable(() -> reading.execute(
                                         status -> jdbc.queryForObject("SELECT id FROM log", Integer.class)));
-                                for (int expected = 0; expected < 3; expected++, write.run())
+                                for (int expected = 0; expected < 3; expected++, write.run()) {
                                     assertThat(count.getAsInt()).isEqualTo(expected);
+                                }
                             }))
                             .isNull();
                     await().until(() -> count.getAsInt() == 3);

@@ -1,7 +1,14 @@
 package shop;
 
 import example.synod.*;
+import example.synod.Event;
+import example.synod.PermanentException;
+import example.synod.Step;
+import example.synod.Synod;
 import example.synod.spring.*;
+import example.synod.spring.Outbox;
+import example.synod.spring.SynodRequestInterceptor;
+import example.synod.spring.SynodTransactional;
 import java.util.Map;
 import org.springframework.beans.factory.annotation.Value;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
@@ -11,11 +18,17 @@ import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.core.simple.JdbcClient;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.web.bind.annotation.*;
+import org.springframework.web.bind.annotation.ExceptionHandler;
+import org.springframework.web.bind.annotation.GetMapping;
+import org.springframework.web.bind.annotation.PathVariable;
+import org.springframework.web.bind.annotation.PostMapping;
+import org.springframework.web.bind.annotation.RequestBody;
+import org.springframework.web.bind.annotation.RestController;
 import org.springframework.web.client.RestClient;
 
 /**
- * The shop's public API, on PostgreSQL. Placing an order is one transaction: it inserts the order, authorizes the payment,
- * reserves the stock and publishes an event.
+ * The shop's public API, on PostgreSQL. Placing an order is one transaction: it inserts the order, authorizes the
+ * payment, reserves the stock and publishes an event.
  *
  * <p>Environment: SERVER_PORT, SPRING_DATASOURCE_URL, SYNOD_AGENT, INVENTORY_URL, PAYMENTS_URL.
  */
@@ -29,7 +42,10 @@ public class Orders {
                     cents INT8 NOT NULL);
             INSERT INTO products VALUES ('bolt', 450), ('nut', 120) ON CONFLICT DO NOTHING""";
 
-    /** The client chooses the id, and repeats the request after a 5xx status. The card is a token: operators can read it. */
+    /**
+     * The client chooses the id, and repeats the request after a 5xx status. The card is a token: operators can read
+     * it.
+     */
     record NewOrder(String id, String sku, int quantity, String card) {}
 
     record Order(String id, String sku, int quantity, long cents) {}
@@ -69,8 +85,8 @@ public class Orders {
     }
 
     /**
-     * After an exception, the order, the event and the reservation are rolled back, and the payment is voided. Each attempt
-     * authorizes the card. {@code synod txn list --label order=ID} finds them all.
+     * After an exception, the order, the event and the reservation are rolled back, and the payment is voided. Each
+     * attempt authorizes the card. {@code synod txn list --label order=ID} finds them all.
      */
     @PostMapping("/orders")
     @SynodTransactional(maxAttempts = 3, labels = "order=#request.id")

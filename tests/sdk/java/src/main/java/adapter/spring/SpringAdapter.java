@@ -2,6 +2,7 @@ package adapter.spring;
 
 import adapter.Operations;
 import example.synod.Event;
+import example.synod.IncomingCall;
 import example.synod.Message;
 import example.synod.Synod;
 import example.synod.Transaction;
@@ -29,7 +30,6 @@ import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Primary;
 import org.springframework.dao.TransientDataAccessException;
 import org.springframework.data.jpa.repository.JpaRepository;
-import org.springframework.http.HttpMethod;
 import org.springframework.http.MediaType;
 import org.springframework.http.RequestEntity;
 import org.springframework.http.ResponseEntity;
@@ -38,8 +38,11 @@ import org.springframework.jdbc.datasource.DataSourceUtils;
 import org.springframework.jdbc.support.JdbcTransactionManager;
 import org.springframework.stereotype.Component;
 import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.TransactionStatus;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.event.TransactionalEventListener;
+import org.springframework.transaction.support.DefaultTransactionDefinition;
 import org.springframework.transaction.support.TransactionTemplate;
 import org.springframework.web.bind.annotation.PathVariable;
 import org.springframework.web.bind.annotation.PostMapping;
@@ -50,7 +53,10 @@ import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
 import tools.jackson.databind.JsonNode;
 
-/** The adapter with Spring MVC. On {@code a} it uses {@code template}, {@code jpa} or {@code mybatis}; on {@code b}, JdbcTemplate. */
+/**
+ * The adapter with Spring MVC. On {@code a} it uses {@code template}, {@code jpa} or {@code mybatis}; on {@code b},
+ * JdbcTemplate.
+ */
 @SpringBootApplication
 public class SpringAdapter {
     private static final String LIBRARY = Operations.INTEGRATION[0];
@@ -97,9 +103,18 @@ public class SpringAdapter {
         @PostMapping("/join")
         ResponseEntity<Void> join(@RequestBody JsonNode body, @RequestHeader Map<String, String> headers)
                 throws Exception {
-            if (headers.containsKey(Transaction.CONTEXT_HEADER))
+            if (headers.containsKey(Transaction.CONTEXT_HEADER)) {
                 throw new AssertionError("the handler sees the context");
-            return ResponseEntity.status(transactions.local(body.path("ops"))).build();
+            }
+            int status = transactions.local(body.path("ops"));
+            return status == IncomingCall.NO_RESPONSE
+                    ? null
+                    : ResponseEntity.status(status).build();
+        }
+
+        @PostMapping("/unmarked/join")
+        Map<String, Object> unmarked(@RequestBody JsonNode body) {
+            return operations.respond("unmarked/join", body);
         }
 
         @PostMapping("/{route}")
@@ -111,7 +126,7 @@ public class SpringAdapter {
     record Hook(String event) {}
 
     @Component
-    @Transactional(rollbackFor = Exception.class)
+    @Transactional
     static class Transactions {
         private final SpringOperations operations;
 
@@ -124,13 +139,15 @@ public class SpringAdapter {
         }
 
         @SynodTransactional
-        void once(JsonNode ops) throws Exception {
+        Transaction once(JsonNode ops) throws Exception {
             local(ops);
+            return Transaction.current().orElseThrow();
         }
 
         @SynodTransactional(maxAttempts = 20)
-        void untilCommitted(JsonNode ops) throws Exception {
+        Transaction untilCommitted(JsonNode ops) throws Exception {
             local(ops);
+            return Transaction.current().orElseThrow();
         }
 
         @SynodListener("events")
@@ -167,11 +184,28 @@ public class SpringAdapter {
 
         /** An annotation has fixed options. */
         @Override
-        protected void initiate(JsonNode ops, TransactionOptions options) throws Exception {
+        protected boolean initiate(JsonNode ops, TransactionOptions options) throws Exception {
             Transactions transactions = beans.getBean(Transactions.class);
-            if (options.equals(TransactionOptions.DEFAULTS)) transactions.untilCommitted(ops);
-            else if (options.equals(TransactionOptions.DEFAULTS.withMaxAttempts(1))) transactions.once(ops);
-            else synod.transaction(options, () -> transactions.local(ops));
+            if (options.equals(TransactionOptions.DEFAULTS)) {
+                return transactions.once(ops).visible();
+            }
+            if (options.equals(TransactionOptions.DEFAULTS.withMaxAttempts(20))) {
+                return transactions.untilCommitted(ops).visible();
+            }
+            return synod.transaction(options, () -> transactions.local(ops)).visible();
+        }
+
+        @Override
+        protected void runLocalTransaction(String sql, String end) {
+            // JPA has no savepoints.
+            int propagation = LIBRARY.equals("jpa")
+                    ? TransactionDefinition.PROPAGATION_REQUIRED
+                    : TransactionDefinition.PROPAGATION_NESTED;
+            PlatformTransactionManager manager = beans.getBean("transactionManager", PlatformTransactionManager.class);
+            TransactionStatus status = manager.getTransaction(new DefaultTransactionDefinition(propagation));
+            execute("a", sql);
+            if (end.equals("commit")) manager.commit(status);
+            if (end.equals("rollback")) manager.rollback(status);
         }
 
         @Override
@@ -188,14 +222,15 @@ public class SpringAdapter {
 
         @Override
         protected void save(String database, String id) {
-            if (database.equals("a") && LIBRARY.equals("jpa"))
+            if (database.equals("a") && LIBRARY.equals("jpa")) {
                 beans.getBean(LedgerRepository.class).save(new Ledger(id));
-            else if (database.equals("a") && LIBRARY.equals("mybatis"))
+            } else if (database.equals("a") && LIBRARY.equals("mybatis")) {
                 beans.getBean(LedgerMapper.class).save(id);
-            else
+            } else {
+                var jdbc = new JdbcTemplate(databases.get(database));
                 new TransactionTemplate(beans.getBean("managerOfB", PlatformTransactionManager.class))
-                        .execute(status ->
-                                new JdbcTemplate(databases.get(database)).update("INSERT INTO ledger VALUES (?)", id));
+                        .execute(status -> jdbc.update("INSERT INTO ledger VALUES (?)", id));
+            }
         }
 
         @Override
@@ -205,23 +240,30 @@ public class SpringAdapter {
 
         @Override
         protected void call(String url, String body, boolean discards) {
-            ResponseEntity<String> response = LIBRARY.equals("mybatis")
-                    ? template.exchange(
-                            RequestEntity.method(HttpMethod.POST, url)
-                                    .contentType(MediaType.APPLICATION_JSON)
-                                    .body(body),
-                            String.class)
-                    : client.post()
-                            .uri(url)
-                            .contentType(MediaType.APPLICATION_JSON)
-                            .body(body)
-                            .retrieve()
-                            .toEntity(String.class);
-            if (discards)
-                Transaction.current()
-                        .orElseThrow()
-                        .discard(response.getHeaders().getFirst(Transaction.CALL_HEADER));
+            Transaction txn = Transaction.current().orElseThrow();
+            ResponseEntity<String> response;
+            try {
+                response = post(url, body);
+            } catch (RuntimeException error) {
+                if (!discards) throw error;
+                txn.discard(error);
+                return;
+            }
+            if (discards) txn.discard(response.getHeaders().getFirst(Transaction.CALL_HEADER));
             else if (!response.getStatusCode().is2xxSuccessful()) throw new IllegalStateException(response.getBody());
+        }
+
+        private ResponseEntity<String> post(String url, String body) {
+            if (LIBRARY.equals("mybatis")) {
+                var request = RequestEntity.post(url).contentType(MediaType.APPLICATION_JSON);
+                return template.exchange(request.body(body), String.class);
+            }
+            return client.post()
+                    .uri(url)
+                    .contentType(MediaType.APPLICATION_JSON)
+                    .body(body)
+                    .retrieve()
+                    .toEntity(String.class);
         }
 
         @Override
@@ -231,7 +273,7 @@ public class SpringAdapter {
 
         @TransactionalEventListener
         void afterCommit(Hook hook) {
-            note(hook.event, "");
+            runHook(hook.event);
         }
 
         @Override

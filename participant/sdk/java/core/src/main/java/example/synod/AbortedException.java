@@ -1,6 +1,6 @@
 package example.synod;
 
-/** The transaction, call or request has failed, and has no effect. */
+/** The transaction, call or request has failed, and none of its enlisted work has any effect. */
 public class AbortedException extends SynodException {
     private final String reason;
 
@@ -10,8 +10,8 @@ public class AbortedException extends SynodException {
     }
 
     /**
-     * Returns null, {@code deadline}, {@code sibling} (another call of the same transaction holds the lock), or a barrier's
-     * {@code cancelled}, {@code confirmed}, {@code not_tried}, {@code mismatch} or {@code expired}.
+     * Returns null, {@code deadline}, {@code sibling} (another call of the same transaction holds the lock), or a
+     * barrier's {@code cancelled}, {@code confirmed}, {@code not_tried}, {@code mismatch} or {@code expired}.
      */
     public String reason() {
         return reason;

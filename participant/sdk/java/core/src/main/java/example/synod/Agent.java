@@ -1,6 +1,5 @@
 package example.synod;
 
-import static example.synod.Channel.op;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import example.synod.Channel.AgentLostException;
@@ -15,7 +14,6 @@ import java.security.MessageDigest;
 import java.util.ArrayList;
 import java.util.HexFormat;
 import java.util.List;
-import java.util.Map;
 import java.util.UUID;
 import java.util.concurrent.LinkedBlockingDeque;
 import javax.crypto.Mac;
@@ -29,7 +27,8 @@ import tools.jackson.databind.JsonNode;
 final class Agent {
     private static final int VERSION = 1;
     private static final int MAX_IDLE_CHANNELS = 32;
-    private static final long RESOLVE_TIMEOUT_NS = 30_000_000_000L;
+    private static final long RESOLVE_TIMEOUT_MS = 30_000;
+    private static final long RESOLVE_DELAY_MS = 100;
 
     private final List<URI> addresses = new ArrayList<>();
     private final SSLContext tls;
@@ -52,7 +51,7 @@ final class Agent {
     }
 
     /** Sends a request that is safe to repeat, and returns its channel for the rest of the scope. */
-    Opening open(Map<String, Object> request, long waitMs) {
+    Opening open(Request request, long waitMs) {
         while (true) {
             Channel reused = idle.pollFirst();
             Channel channel = reused == null ? connect() : reused;
@@ -77,27 +76,20 @@ final class Agent {
         for (Channel channel; (channel = idle.poll()) != null; ) channel.close();
     }
 
+    /** Returns whether the transaction has committed, or throws {@link InDoubtException}. */
     boolean resolve(String gtid) {
-        for (long beganAt = System.nanoTime(); ; ) {
+        long beganAtNs = System.nanoTime();
+        while (true) {
             try {
-                Opening opening = open(op("resolve", "gtid", gtid), Channel.END_GRACE_MS);
+                Opening opening = open(new Request("resolve").with("gtid", gtid), Channel.END_GRACE_MS);
                 release(opening.channel);
                 return opening.reply.path("outcome").asString().equals("committed");
-            } catch (RuntimeException error) {
-                if (System.nanoTime() - beganAt > RESOLVE_TIMEOUT_NS || !sleep(100))
-                    throw new InDoubtException(gtid, error);
+            } catch (RetryableException | InDoubtException error) {
+                boolean hasTimedOut = Timers.elapsedMs(beganAtNs) > RESOLVE_TIMEOUT_MS;
+                if (hasTimedOut || !Timers.sleep(RESOLVE_DELAY_MS)) throw new InDoubtException(gtid, error);
+            } catch (RuntimeException | Error error) {
+                throw new InDoubtException(gtid, error);
             }
-        }
-    }
-
-    /** Returns false if the thread is interrupted. */
-    static boolean sleep(long durationMs) {
-        try {
-            Thread.sleep(durationMs);
-            return true;
-        } catch (InterruptedException interrupt) {
-            Thread.currentThread().interrupt();
-            return false;
         }
     }
 
@@ -147,10 +139,12 @@ final class Agent {
 
     private static void handshake(Channel channel, String token) {
         String nonce = UUID.randomUUID().toString();
-        JsonNode hello = channel.request(op("hello", "version", VERSION, "nonce", nonce), Channel.TIMEOUT_MS);
+        JsonNode hello =
+                channel.request(new Request("hello").with("version", VERSION).with("nonce", nonce), Channel.TIMEOUT_MS);
         if (token == null) return;
         String nonces = ":" + nonce + ":" + hello.path("nonce").asString();
-        JsonNode reply = channel.request(op("authenticate", "proof", proof(token, "sdk" + nonces)), Channel.TIMEOUT_MS);
+        JsonNode reply = channel.request(
+                new Request("authenticate").with("proof", proof(token, "sdk" + nonces)), Channel.TIMEOUT_MS);
         if (!MessageDigest.isEqual(
                 reply.path("proof").asString().getBytes(UTF_8),
                 proof(token, "agent" + nonces).getBytes(UTF_8))) {

@@ -1,19 +1,21 @@
 package example.synod;
 
-import static example.synod.Channel.op;
-
 import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.concurrent.TimeUnit;
 import tools.jackson.databind.JsonNode;
 
 /** A scope's connection from one pool. It is borrowed and enlisted as late as possible. */
 final class Branch {
     static final int DEFAULT_ISOLATION = -1;
-    /** After this long, the agent terminates the connection instead. Also lets the server report a deadline first. */
+    /**
+     * How long to wait for a rollback, or beyond the deadline for the server's own error. After that the connection is
+     * destroyed.
+     */
     private static final int ROLLBACK_WAIT_MS = 500;
 
     private enum State {
@@ -23,50 +25,87 @@ final class Branch {
     }
 
     private final Scope scope;
-    private final EnlistingDataSource source;
+    private final RegisteredPool pool;
     /** Closed before the {@code end} script, because an open result would block it. */
     private final List<Statement> statements = new ArrayList<>();
 
+    /** The number of statements that may have written, through any handle. */
+    long statementCount;
+
+    private boolean holdsSlot;
     private Connection connection;
     private State state = State.IDLE;
     private boolean isPostgres;
     private JsonNode endScript;
     private int isolation = DEFAULT_ISOLATION;
-    // The pool's settings.
+    // The connection's original settings, which are restored when it returns to the pool.
     private boolean autoCommit;
     private boolean readOnly;
     private int networkTimeoutMs;
     private int poolIsolation = DEFAULT_ISOLATION;
 
-    Branch(Scope scope, EnlistingDataSource source) {
+    Branch(Scope scope, RegisteredPool pool) {
         this.scope = scope;
-        this.source = source;
+        this.pool = pool;
     }
 
     /** Returns the connection, on which no statement outlasts the deadline even if the server stops responding. */
     Connection borrow() throws SQLException {
-        if (connection == null) {
-            Runnable resume = Scope.suspend(); // The pool may be a decorator of another enlisting one.
-            try {
-                connection = source.pool.getConnection();
-            } finally {
-                resume.run();
-            }
-            autoCommit = connection.getAutoCommit();
-            networkTimeoutMs = connection.getNetworkTimeout();
-        }
+        if (connection == null) acquire();
         long limitMs = Math.min(Math.max(scope.remainingMs(), 0) + ROLLBACK_WAIT_MS, Integer.MAX_VALUE);
         connection.setNetworkTimeout(
                 Runnable::run, (int) (networkTimeoutMs > 0 ? Math.min(networkTimeoutMs, limitMs) : limitMs));
         return connection;
     }
 
+    boolean holdsConnection() {
+        return connection != null;
+    }
+
+    private void acquire() throws SQLException {
+        try {
+            if (!mayUseLastConnection()) acquireSlot();
+            connection = pool.original.getConnection();
+            autoCommit = connection.getAutoCommit();
+            networkTimeoutMs = connection.getNetworkTimeout();
+            pool.checkDriver(connection);
+        } catch (SQLException | RuntimeException error) {
+            scope.fail(error);
+            throw error;
+        }
+    }
+
+    /**
+     * The last connection is reserved for work outside a suspended scope, which keeps its slot until that work ends.
+     */
+    private boolean mayUseLastConnection() {
+        ThreadState thread = ThreadState.get();
+        if (thread.suspended.contains(scope)) return false;
+        if (scope.kind() == Scope.Kind.BARRIER) return !thread.suspended.isEmpty();
+        return thread.suspendedHolders(pool).findAny().isPresent();
+    }
+
+    private void acquireSlot() {
+        try {
+            holdsSlot = pool.branchSlots.tryAcquire(scope.remainingMs(), TimeUnit.MILLISECONDS);
+        } catch (InterruptedException interrupt) {
+            Thread.currentThread().interrupt();
+            throw new AbortedException("interrupted while waiting for a connection of " + pool, 500, null, interrupt);
+        }
+        if (!holdsSlot) {
+            String message = "the deadline expired while waiting for a connection of " + pool
+                    + "; enlarge the pool, or run fewer transactions at once";
+            throw new AbortedException(message, 504, "deadline", null);
+        }
+    }
+
+    /** Returns the connection, after running the {@code begin} script on it if that has not happened yet. */
     Connection enlist(int level) throws SQLException {
         if (state == State.ENLISTED) return requireIsolation(level);
         try {
             endReadOnly();
             setIsolation(level);
-            JsonNode scripts = scope.request(op("branch", "database", source.database));
+            JsonNode scripts = scope.request(new Request("branch").with("database", pool.database));
             isPostgres = scripts.path("engine").asString().equals("postgres");
             endScript = scripts.path("end");
             state = State.ENLISTED;
@@ -97,7 +136,7 @@ final class Branch {
         return connection;
     }
 
-    /** Returns false if the connection is enlisted. */
+    /** Ends a read-only transaction, if there is one. Returns false if the connection is enlisted. */
     boolean endReadOnly() throws SQLException {
         if (state == State.READ_ONLY && connection != null) {
             connection.rollback();
@@ -107,14 +146,15 @@ final class Branch {
     }
 
     void track(Statement statement) throws SQLException {
-        for (int index = statements.size() - 1;
-                index >= 0 && statements.get(index).isClosed();
-                index--) statements.remove(index);
+        // Forgets closed statements, so that a long transaction does not accumulate them.
+        while (!statements.isEmpty() && statements.get(statements.size() - 1).isClosed()) {
+            statements.remove(statements.size() - 1);
+        }
         statements.add(statement);
     }
 
     void setOutput(String output) {
-        endScript = scope.request(op("output", "output", output)).path("end");
+        endScript = scope.request(new Request("output").with("output", output)).path("end");
     }
 
     void end() throws SQLException {
@@ -128,14 +168,17 @@ final class Branch {
 
     /** Returns the connection to its pool without an open transaction, or destroys it. */
     void release(boolean rollsBack) {
-        if (connection == null) return;
+        // On MySQL, the scripts have changed the session, and an XA transaction rejects ROLLBACK.
+        boolean abandonsXaTransaction = rollsBack && state == State.ENLISTED && !isPostgres;
         try (Connection released = connection) {
-            // On MySQL, the scripts have changed the session, and an XA transaction rejects ROLLBACK.
-            if (rollsBack && state == State.ENLISTED && !isPostgres || !restore(rollsBack)) destroy(released);
+            if (released == null) return;
+            if (abandonsXaTransaction || !restore(rollsBack)) pool.adapter.destroy(released);
         } catch (SQLException | RuntimeException error) {
             Synod.LOG.log(Level.DEBUG, "cannot close a connection", error);
         } finally {
             connection = null;
+            if (holdsSlot) pool.branchSlots.release();
+            holdsSlot = false;
         }
     }
 
@@ -154,32 +197,13 @@ final class Branch {
         }
     }
 
-    /** With MySQL's driver, HikariCP would lend an aborted connection again. */
-    private void destroy(Connection connection) throws SQLException {
-        try {
-            connection.abort(Runnable::run);
-        } finally {
-            try {
-                Class<?> hikari = Class.forName(
-                        "com.zaxxer.hikari.HikariDataSource",
-                        false,
-                        source.pool.getClass().getClassLoader());
-                if (source.pool.isWrapperFor(hikari)) {
-                    hikari.getMethod("evictConnection", Connection.class)
-                            .invoke(source.pool.unwrap(hikari), connection);
-                }
-            } catch (ReflectiveOperationException absent) {
-                Synod.LOG.log(Level.TRACE, "the pool is not HikariCP", absent);
-            }
-        }
-    }
-
     private void setIsolation(int level) throws SQLException {
         borrow();
         if (level == DEFAULT_ISOLATION) level = poolIsolation;
         if (level == isolation) return;
         if (poolIsolation == DEFAULT_ISOLATION) poolIsolation = connection.getTransactionIsolation();
-        connection.setTransactionIsolation(isolation = level);
+        isolation = level;
+        connection.setTransactionIsolation(level);
     }
 
     private Connection requireIsolation(int level) throws SQLException {
@@ -187,11 +211,11 @@ final class Branch {
         if (level == DEFAULT_ISOLATION) return connection;
         if (isolation == DEFAULT_ISOLATION) isolation = poolIsolation = connection.getTransactionIsolation();
         if (level <= isolation) return connection;
-        throw new UsageException(
-                "the transaction has begun on this database at a weaker isolation level; set it before the first statement");
+        throw scope.reject("the transaction has begun on this database at a weaker isolation level; "
+                + "set it before the first statement");
     }
 
-    /** Not a batch, in which MySQL's drivers continue after an error. */
+    /** Runs the statements one by one. In a batch, MySQL's drivers would continue after an error. */
     private void run(JsonNode script) throws SQLException {
         try (Statement statement = connection.createStatement()) {
             statement.setEscapeProcessing(false);

@@ -15,7 +15,6 @@ import java.sql.SQLRecoverableException;
 import java.sql.SQLTransientConnectionException;
 import java.util.HashMap;
 import java.util.Map;
-import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import tools.jackson.core.JacksonException;
 import tools.jackson.databind.JsonNode;
@@ -28,17 +27,10 @@ final class Channel {
     /** After the deadline, the agent may still wait 15 s for an outcome. */
     static final long END_GRACE_MS = 20_000;
 
-    private static final JsonMapper JSON = JsonMapper.shared();
-    /** A Unix domain socket has no read timeout. */
-    private static final ScheduledThreadPoolExecutor TIMER = new ScheduledThreadPoolExecutor(1, task -> {
-        Thread thread = new Thread(task, "synod-timer");
-        thread.setDaemon(true);
-        return thread;
-    });
+    /** Limits the search through the causes of an exception, which may form a cycle. */
+    static final int MAX_CAUSES = 16;
 
-    static {
-        TIMER.setRemoveOnCancelPolicy(true);
-    }
+    private static final JsonMapper JSON = JsonMapper.shared();
 
     private final SocketChannel socket;
     private final BufferedReader input;
@@ -57,12 +49,16 @@ final class Channel {
         this.output = output;
     }
 
-    /** Returns the reply, even if it is an error. Without one it closes the channel: a late one would pass for the next. */
-    JsonNode exchange(Map<String, Object> request, long waitMs) {
-        byte[] line = (JSON.writeValueAsString(request) + "\n").getBytes(UTF_8);
+    /**
+     * Returns the reply, even if it is an error. If none arrives, it closes the channel, because a late reply would be
+     * taken for the next request's.
+     */
+    JsonNode exchange(Request request, long waitMs) {
+        byte[] line = (JSON.writeValueAsString(request.fields) + "\n").getBytes(UTF_8);
         // A pending interrupt would close the socket, and leave a commit in doubt.
         boolean wasInterrupted = Thread.interrupted();
-        var timeout = TIMER.schedule(this::close, waitMs, TimeUnit.MILLISECONDS);
+        // A Unix domain socket has no read timeout.
+        var timeout = Timers.schedule(this::close, waitMs);
         try {
             output.write(line);
             String reply = input.readLine();
@@ -78,8 +74,11 @@ final class Channel {
         }
     }
 
-    JsonNode request(Map<String, Object> request, long waitMs) {
+    JsonNode request(Request request, long waitMs) {
         JsonNode reply = exchange(request, waitMs);
+        if (reply.path("error").asString("").equals("in_doubt") && request.fields.get("gtid") instanceof String gtid) {
+            throw new InDoubtException(gtid, reply.path("message").asString());
+        }
         if (reply.has("error")) throw failure(reply, null);
         return reply;
     }
@@ -90,15 +89,6 @@ final class Channel {
         } catch (IOException ignored) {
             // Nothing was left to send.
         }
-    }
-
-    /** Returns a request with these names and values, without the null ones. */
-    static Map<String, Object> op(String op, Object... fields) {
-        Map<String, Object> request = new HashMap<>(Map.of("op", op));
-        for (int index = 0; index < fields.length; index += 2) {
-            if (fields[index + 1] != null) request.put((String) fields[index], fields[index + 1]);
-        }
-        return request;
     }
 
     static Map<String, String> headers(JsonNode node) {
@@ -122,7 +112,7 @@ final class Channel {
         boolean permanent = false;
         String code = null;
         Throwable cause = error;
-        for (int depth = 0; cause != null && depth < 16; depth++, cause = cause.getCause()) {
+        for (int depth = 0; cause != null && depth < MAX_CAUSES; depth++, cause = cause.getCause()) {
             permanent |= cause instanceof PermanentException;
             retryable |= cause instanceof SocketException || cause instanceof EOFException;
             if (cause instanceof SynodException) {
@@ -132,9 +122,7 @@ final class Channel {
             } else if (cause instanceof SQLException sql) {
                 shown = sql;
                 code = sql.getErrorCode() > 0 ? String.valueOf(sql.getErrorCode()) : sql.getSQLState();
-                retryable |= sql instanceof SQLTransientConnectionException && sql.getErrorCode() <= 0
-                        || sql instanceof SQLRecoverableException
-                        || String.valueOf(sql.getSQLState()).startsWith("08");
+                retryable |= isConnectionError(sql);
             }
         }
         // The other lines may hold SQL parameters, which operators must not see.
@@ -147,5 +135,12 @@ final class Channel {
         described.put("permanent", permanent);
         described.put("code", code);
         return described;
+    }
+
+    private static boolean isConnectionError(SQLException error) {
+        // MariaDB's driver also uses this type for errors of the server, which have a code.
+        boolean isTransient = error instanceof SQLTransientConnectionException && error.getErrorCode() <= 0;
+        boolean hasConnectionState = String.valueOf(error.getSQLState()).startsWith("08");
+        return isTransient || hasConnectionState || error instanceof SQLRecoverableException;
     }
 }

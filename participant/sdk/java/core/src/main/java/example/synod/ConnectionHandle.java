@@ -1,145 +1,170 @@
 package example.synod;
 
 import java.lang.reflect.InvocationHandler;
-import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
-import java.lang.reflect.Proxy;
-import java.sql.CallableStatement;
 import java.sql.Connection;
-import java.sql.DatabaseMetaData;
-import java.sql.PreparedStatement;
-import java.sql.ResultSet;
 import java.sql.SQLException;
+import java.sql.Savepoint;
 import java.sql.Statement;
+import java.util.ArrayList;
+import java.util.IdentityHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
 import java.util.Set;
 
-/** What the application gets for a {@link Branch}. A framework's cleanup succeeds even after the scope. */
+/**
+ * Implements {@link EnlistedConnection} on a {@link Branch}. Settings and {@code close} affect only the handle, so a
+ * framework's cleanup succeeds even after the scope.
+ */
 final class ConnectionHandle implements InvocationHandler {
-    /** Anything else may begin a transaction or a savepoint, which must not precede the {@code begin} script. */
+    /**
+     * The methods that need no branch. Others may begin a transaction or a savepoint, which must follow the
+     * {@code begin} script.
+     */
     private static final Set<String> INQUIRIES =
             Set.of("getTransactionIsolation", "getHoldability", "getNetworkTimeout", "isValid", "isWrapperFor");
-    /** These lead back to their connection. Spring closes that with a stream, which would return the branch to its pool. */
-    private static final Set<Class<?>> CHILDREN = Set.of(
-            Statement.class, PreparedStatement.class, CallableStatement.class, ResultSet.class, DatabaseMetaData.class);
 
-    final Connection proxy = (Connection) proxy(Connection.class, this);
+    final EnlistedConnection proxy = JdbcProxies.create(EnlistedConnection.class, this);
     private final Scope scope;
-    private final EnlistingDataSource source;
-    /** The framework's commit during which this was opened beside its own connection, and which is therefore not its own. */
+    private final RegisteredPool pool;
+    private final List<Work<?, ?>> checks = new ArrayList<>();
+    /** For each savepoint, the number of statements that other handles had run on the branch before it. */
+    private final Map<Savepoint, Long> savepoints = new IdentityHashMap<>();
+    /**
+     * A callback may open a second handle while a framework is committing the first. This is that commit, or null. A
+     * call of {@code commit} on the second handle must not be mistaken for the framework's.
+     */
     private final Runnable foreignCommit;
-    /** For a framework's callbacks after an early commit, which may load more. */
-    private Connection local;
+    /** Serves lazy loading in a framework's after-commit callbacks, when the branch has ended. */
+    private Connection afterCommitConnection;
 
+    private long statementCount;
     private boolean isClosed;
     private boolean autoCommit = true;
     private boolean readOnly;
     private int isolation = Branch.DEFAULT_ISOLATION;
 
-    ConnectionHandle(Scope scope, EnlistingDataSource source) {
+    ConnectionHandle(Scope scope, RegisteredPool pool) {
         this.scope = scope;
-        this.source = source;
-        this.foreignCommit = scope.handleCounts.merge(source, 1, Integer::sum) > 1 ? scope.onLocalCommit : null;
+        this.pool = pool;
+        boolean isOnlyHandle = scope.handleCounts.merge(pool, 1, Integer::sum) == 1;
+        this.foreignCommit = isOnlyHandle ? null : scope.onLocalCommit;
     }
 
     @Override
     public Object invoke(Object self, Method method, Object[] arguments) throws Throwable {
+        return switch (method.getName()) {
+            case "equals" -> self == arguments[0];
+            case "hashCode" -> hashCode();
+            case "toString" -> "an enlisted connection of " + pool;
+            case "pool" -> pool;
+            case "isClosed" -> isClosed;
+            case "getAutoCommit" -> autoCommit;
+            case "isReadOnly" -> readOnly;
+            case "getWarnings", "clearWarnings" -> null;
+            default -> applyToHandle(method, arguments) ? null : forward(method, arguments);
+        };
+    }
+
+    /** Runs a method that must not reach the driver. Returns false for any other. */
+    private boolean applyToHandle(Method method, Object[] arguments) throws SQLException {
         switch (method.getName()) {
-            case "equals" -> {
-                return self == arguments[0];
-            }
-            case "hashCode" -> {
-                return hashCode();
-            }
-            case "toString" -> {
-                return "a connection in a Synod transaction";
-            }
-            case "isClosed" -> {
-                return isClosed;
-            }
-            case "getAutoCommit" -> {
-                return autoCommit;
-            }
-            case "isReadOnly" -> {
-                return readOnly;
-            }
-            case "getWarnings", "clearWarnings" -> {}
-            case "close" -> close();
+            case "beforeEachStatement" -> checks.add((Work<?, ?>) arguments[0]);
             case "setAutoCommit" -> autoCommit = (boolean) arguments[0];
             case "setReadOnly" -> readOnly = (boolean) arguments[0];
             case "setTransactionIsolation" -> isolation = (int) arguments[0];
+            case "close" -> close();
             case "commit" -> commit();
-            case "abort" -> scope.fail(new UsageException("the work aborted its connection"));
+            case "abort" -> scope.reject("the work aborted an enlisted connection; throw an exception instead");
+            case "rollback" -> {
+                if (arguments == null) rollback();
+                else rollbackTo((Savepoint) arguments[0]);
+            }
             default -> {
-                if (!method.getName().equals("rollback") || arguments != null) return forward(method, arguments);
-                if (readOnly && scope.isOpen()) scope.branchOf(source).endReadOnly();
-                else
-                    scope.fail(
-                            new UsageException("a local transaction has rolled back, so the global one cannot commit"));
+                return false;
             }
         }
-        return null;
+        return true;
     }
 
     private void close() throws SQLException {
-        if (!isClosed) scope.handleCounts.merge(source, -1, Integer::sum);
+        if (!isClosed) scope.handleCounts.merge(pool, -1, Integer::sum);
         isClosed = true;
-        if (local != null) local.close();
+        if (afterCommitConnection != null) afterCommitConnection.close();
     }
 
     private void commit() throws SQLException {
-        boolean wasReadOnly = readOnly && scope.branchOf(source).endReadOnly();
-        if (scope.onLocalCommit != null && scope.onLocalCommit != foreignCommit) {
+        boolean wasReadOnly = readOnly && scope.branchOf(pool).endReadOnly();
+        boolean isFrameworkCommit = scope.onLocalCommit != null && scope.onLocalCommit != foreignCommit;
+        if (isFrameworkCommit) {
+            scope.uncommittedHandles.remove(this);
             scope.onLocalCommit.run();
         } else if (!wasReadOnly) {
-            UsageException error = new UsageException("Synod commits an enlisted connection, when the work returns");
-            scope.fail(error);
-            throw error;
+            throw scope.reject(
+                    "the work called commit on an enlisted connection, which Synod commits when the work returns; "
+                            + "remove the local transaction, or use Synod.outside for work that must commit alone");
         }
+    }
+
+    private void rollback() throws SQLException {
+        if (readOnly && scope.isOpen()) {
+            scope.branchOf(pool).endReadOnly();
+        } else {
+            scope.reject("a local transaction has rolled back, so the global one cannot commit; "
+                    + "use a savepoint to undo only a part of the work");
+        }
+    }
+
+    private void rollbackTo(Savepoint savepoint) throws SQLException {
+        Branch branch = scope.branchOf(pool);
+        if (!Objects.equals(savepoints.get(savepoint), statementsOfOthers(branch))) {
+            throw scope.reject("a rollback to a savepoint would undo the statements of another enlisted connection; "
+                    + "use one connection from the savepoint until its rollback");
+        }
+        branch.borrow().rollback(savepoint);
+    }
+
+    private long statementsOfOthers(Branch branch) {
+        return branch.statementCount - statementCount;
     }
 
     private Object forward(Method method, Object[] arguments) throws Throwable {
         String name = method.getName();
         if (isClosed) throw new SQLException("the connection is closed");
         if (name.equals("getTransactionIsolation") && isolation != Branch.DEFAULT_ISOLATION) return isolation;
-        if (name.equals("unwrap") && ((Class<?>) arguments[0]).isInstance(proxy)) return proxy;
+        if (name.equals("isWrapperFor") && ((Class<?>) arguments[0]).isInstance(proxy)) return true;
+        if (JdbcProxies.unwrapsTo(proxy, method, arguments)) return proxy;
         if (scope.isInCommitCallbacks()) {
-            if (local == null) local = source.pool.getConnection();
-            return call(local, method, arguments);
-        }
-        Branch branch = scope.branchOf(source);
-        if (INQUIRIES.contains(name)) return call(branch.borrow(), method, arguments);
-        Object result = call(readOnly ? branch.read(isolation) : branch.enlist(isolation), method, arguments);
-        if (result instanceof Statement statement) branch.track(statement);
-        return guard(result, method, null);
-    }
-
-    private Object guard(Object target, Method creator, Object parent) {
-        if (target == null || !CHILDREN.contains(creator.getReturnType())) return target;
-        return proxy(creator.getReturnType(), (self, method, arguments) -> {
-            String name = method.getName();
-            if (name.equals("equals")) return self == arguments[0];
-            if (name.equals("getConnection")) return proxy;
-            if (name.equals("getStatement") && parent instanceof Statement) return parent;
-            if (name.startsWith("execute")) {
-                // An enlisted branch is not read-only.
-                if (readOnly && (name.endsWith("Update") || name.endsWith("Batch"))) {
-                    throw new SQLException("the connection is read-only", "25006");
-                }
-                scope.branchOf(source).borrow();
+            if (afterCommitConnection == null) {
+                afterCommitConnection = LocalConnection.guard(pool, pool.original.getConnection());
             }
-            return guard(call(target, method, arguments), method, self);
-        });
-    }
-
-    private static Object proxy(Class<?> type, InvocationHandler handler) {
-        return Proxy.newProxyInstance(ConnectionHandle.class.getClassLoader(), new Class<?>[] {type}, handler);
-    }
-
-    private static Object call(Object target, Method method, Object[] arguments) throws Throwable {
-        try {
-            return method.invoke(target, arguments);
-        } catch (InvocationTargetException error) {
-            throw error.getCause();
+            return JdbcProxies.call(afterCommitConnection, method, arguments);
         }
+
+        Branch branch = scope.branchOf(pool);
+        if (INQUIRIES.contains(name)) return JdbcProxies.call(branch.borrow(), method, arguments);
+        Connection connection = readOnly ? branch.read(isolation) : branch.enlist(isolation);
+        Object result = JdbcProxies.call(connection, method, arguments);
+        if (result instanceof Statement statement) branch.track(statement);
+        if (result instanceof Savepoint savepoint) savepoints.put(savepoint, statementsOfOthers(branch));
+        return JdbcProxies.wrapResult(result, method, proxy, proxy, this::execute);
+    }
+
+    private Object execute(Object target, Method method, Object[] arguments) throws Throwable {
+        // A read-only handle may share an enlisted branch, in which the server would accept the write.
+        boolean isWrite =
+                method.getName().endsWith("Update") || method.getName().endsWith("Batch");
+        if (readOnly && isWrite) throw new SQLException("the connection is read-only", "25006");
+        Branch branch = scope.branchOf(pool);
+        for (Work<?, ?> check : checks) check.run();
+        // This renews the network timeout.
+        branch.borrow();
+        if (!readOnly) {
+            statementCount++;
+            branch.statementCount++;
+            if (!autoCommit) scope.uncommittedHandles.add(this);
+        }
+        return JdbcProxies.call(target, method, arguments);
     }
 }

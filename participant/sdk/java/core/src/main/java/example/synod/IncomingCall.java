@@ -1,7 +1,25 @@
 package example.synod;
 
-/** A request that is part of its caller's transaction, from {@link Synod#join} until {@link #end}, on one thread. */
+import java.io.IOException;
+import java.util.Optional;
+import java.util.function.UnaryOperator;
+
+/**
+ * The interface for a server framework: a request that is part of its caller's transaction.
+ *
+ * <p>An integration sees every request before its handler. If the route is not marked to join, it calls
+ * {@link #checkUnmarkedRoute}. Otherwise it does the following, on one thread:
+ *
+ * <ol>
+ *   <li>Call {@link Synod#join}, and hide {@link Transaction#CONTEXT_HEADER} from the handler.
+ *   <li>Run the handler, and hold its response.
+ *   <li>Call {@link #end}, and send the response or the error with the {@link #votes}.
+ * </ol>
+ */
 public final class IncomingCall {
+    /** The status of a handler that has set neither a status nor a body. */
+    public static final int NO_RESPONSE = 0;
+
     private final Scope scope;
 
     IncomingCall(Scope scope) {
@@ -9,17 +27,47 @@ public final class IncomingCall {
     }
 
     /**
-     * Prepares the work and votes, or rolls it back. Send no response before that.
+     * Rejects a request that carries a transaction to a route that does not join, whose handler would commit on its
+     * own.
      *
-     * @param error why the work failed, or null. Any status but 2xx is a failure.
-     * @return the error to report, or null. It is a {@link SynodException} if Synod knows more than the application.
+     * @param header returns a header of the request, or null
+     * @param remedy how to mark a route in this framework, such as "add @SynodJoin to it"
+     * @throws AbortedException with the status 400
      */
-    public Throwable end(Throwable error) {
+    public static void checkUnmarkedRoute(String route, UnaryOperator<String> header, String remedy) {
+        if (header.apply(Transaction.CONTEXT_HEADER) == null) return;
+        String message = "the request carries a transaction, but " + route + " does not join; " + remedy
+                + ", or call it outside the transaction";
+        throw new AbortedException(message, 400, null, null);
+    }
+
+    /**
+     * Prepares the work and votes to commit if the status is 2xx and there is no error. Otherwise rolls it back.
+     *
+     * @param status the HTTP status of the held response, or {@link #NO_RESPONSE}
+     * @param error the handler's exception, even if the framework has turned it into a response, or null
+     * @return the error to send in place of the handler's response, if Synod knows more than the handler
+     */
+    public Optional<SynodException> end(int status, Throwable error) {
+        boolean claimsSuccess = status / 100 == 2;
+        Throwable failure = error;
+        if (failure == null && status == NO_RESPONSE) {
+            failure = new UsageException(
+                    "the handler returned without responding; set a status or write a body before it returns");
+        } else if (failure == null && !claimsSuccess) {
+            failure = new IOException("status " + status);
+        }
+
         try {
-            scope.leave(error);
-            return null;
-        } catch (Throwable failure) {
-            return failure;
+            scope.leave(failure);
+            return Optional.empty();
+        } catch (SynodException own) {
+            boolean isDeliberateRejection = status >= 300 && status < 500;
+            return isDeliberateRejection ? Optional.empty() : Optional.of(own);
+        } catch (Throwable other) {
+            if (!claimsSuccess && status != NO_RESPONSE) return Optional.empty();
+            String message = "the handler failed and has rolled back, but set no error status; respond with 4xx or 5xx";
+            return Optional.of(new AbortedException(message, 500, null, other));
         }
     }
 

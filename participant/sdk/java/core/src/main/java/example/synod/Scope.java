@@ -1,23 +1,28 @@
 package example.synod;
 
-import static example.synod.Channel.op;
-
 import example.synod.Channel.AgentLostException;
 import java.sql.SQLException;
 import java.util.ArrayList;
+import java.util.Collections;
+import java.util.HashSet;
+import java.util.IdentityHashMap;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Future;
 import java.util.concurrent.locks.ReentrantLock;
 import java.util.function.BiConsumer;
 import java.util.function.Consumer;
+import java.util.function.Supplier;
 import tools.jackson.databind.JsonNode;
 import tools.jackson.databind.node.MissingNode;
 
 /**
- * One attempt of a transaction, one incoming call, or one run of a handler. It belongs to the thread that opened it. Only a
- * framework's integration needs this class; applications use {@link Transaction}.
+ * One attempt of a transaction, one incoming call, or one run of a handler. It belongs to the thread that opened it.
+ * Only a framework's integration needs this class; applications use {@link Transaction}.
  */
 public final class Scope {
     /** What opened a scope. A step's is a confirm or cancel, and has no local transaction. */
@@ -36,23 +41,30 @@ public final class Scope {
         UNKNOWN
     }
 
-    private static final ThreadLocal<Scope> CURRENT = new ThreadLocal<>();
-
     final Synod synod;
     final Map<String, String> traceHeaders;
-    final Map<EnlistingDataSource, Branch> branches = new LinkedHashMap<>();
-    final Map<EnlistingDataSource, Integer> handleCounts = new ConcurrentHashMap<>();
+    final Map<RegisteredPool, Branch> branches = new LinkedHashMap<>();
+    final Map<RegisteredPool, Integer> handleCounts = new ConcurrentHashMap<>();
+    /** The handles that have run a statement in a local transaction, and have not committed it. */
+    final Set<ConnectionHandle> uncommittedHandles = new HashSet<>();
+    /** The id of each failed call, by its exception. */
+    final Map<Throwable, String> failedCalls = Collections.synchronizedMap(new IdentityHashMap<>());
+
     String gtid;
-    /** Set during a step's try, whose requests are no calls of the transaction. */
-    boolean isTrying;
+    /** Set during {@link Synod#outside}, whose work must not reach this scope's branches. */
+    boolean isOutside;
+
+    boolean isRetry;
 
     boolean ranStep;
+    /** The agent's reply to {@code end}. */
     JsonNode ending = MissingNode.getInstance();
+
     Outcome outcome = Outcome.ABORTED;
     /** Set while a framework commits a local transaction. */
     Runnable onLocalCommit;
     /** The database that records a message or a barrier's request. */
-    EnlistingDataSource recorder;
+    RegisteredPool recorder;
     /** The result of a barrier's try, as JSON. */
     String output;
 
@@ -60,7 +72,9 @@ public final class Scope {
     private final Thread owner = Thread.currentThread();
     private final BiConsumer<String, Throwable> afterScope;
     private final List<Consumer<Outcome>> hooks = new ArrayList<>();
-    /** The result of a call may arrive on another thread. */
+    /**
+     * Serializes the requests and the end of the scope. Another thread may report a call's result, or fail the scope.
+     */
     private final ReentrantLock requesting = new ReentrantLock();
 
     private Channel channel;
@@ -69,7 +83,12 @@ public final class Scope {
     private volatile Throwable failure;
 
     Scope(Synod synod, Kind kind, String name, Map<String, String> traceHeaders) {
-        if (current() != null) throw new UsageException("this cannot run inside a transaction or handler");
+        if (current() != null) {
+            throw current()
+                    .reject("a transaction or handler was started inside another; call its work directly to make it "
+                            + "part of the open one, or use Synod.outside to let it commit alone");
+        }
+        synod.framework.beforeScope();
         this.synod = synod;
         this.kind = kind;
         this.traceHeaders = traceHeaders;
@@ -78,19 +97,25 @@ public final class Scope {
 
     /** Returns this thread's scope, or null. */
     public static Scope current() {
-        return CURRENT.get();
+        return ThreadState.get().current;
     }
 
-    /** Takes this thread out of its scope, until the result is run. */
+    /**
+     * Takes this thread out of its scope, until the result is run. The framework's own state stays bound; applications
+     * use {@link Synod#outside}.
+     */
     public static Runnable suspend() {
-        Scope suspended = current();
-        CURRENT.remove();
-        return () -> CURRENT.set(suspended);
+        return ThreadState.get().suspend();
     }
 
     /** Returns what opened it. */
     public Kind kind() {
         return kind;
+    }
+
+    /** Returns whether the same work has run before, in an attempt that aborted. */
+    public boolean isRetry() {
+        return isRetry;
     }
 
     /** Runs a hook after the scope, outside it. The hook's exception reaches the scope's caller. */
@@ -100,36 +125,59 @@ public final class Scope {
 
     /** Prevents the commit, and rolls back the local transactions. */
     public void fail(Throwable cause) {
-        if (hasEnded) return;
-        if (failure == null) failure = cause;
+        requesting.lock();
+        try {
+            if (hasEnded) return;
+            if (failure == null) failure = cause;
+        } finally {
+            requesting.unlock();
+        }
         if (Thread.currentThread() == owner) branches.values().forEach(branch -> branch.release(true));
     }
 
     /**
-     * Runs a framework's commit of a local transaction. Meanwhile, {@code Connection.commit} runs {@code onCommit} instead of
-     * failing.
+     * Fails the scope because of a misuse, and returns the exception to throw. The scope stays failed if the
+     * application catches it.
+     *
+     * @param message what the program did, and what to do instead
+     */
+    public UsageException reject(String message) {
+        UsageException error = new UsageException(message);
+        fail(error);
+        return error;
+    }
+
+    /**
+     * Runs a framework's commit of a local transaction. Meanwhile, {@code Connection.commit} runs {@code onCommit}
+     * instead of failing.
      */
     public void commitLocally(Runnable commit, Runnable onCommit) {
         Runnable outer = onLocalCommit;
         onLocalCommit = onCommit;
         try {
             commit.run();
+        } catch (RuntimeException | Error error) {
+            if (outcome == Outcome.COMMITTED && failure == null) throw new AfterCommitException(gtid, error);
+            throw error;
         } finally {
             onLocalCommit = outer;
         }
     }
 
-    /** Commits before the work has returned and leaves the scope, or throws why it cannot. A second call repeats the result. */
+    /**
+     * Commits before the work has returned and leaves the scope, or throws why it cannot. A second call repeats the
+     * result.
+     */
     public void commit() {
         end(null);
         if (failure != null) throw Scope.<RuntimeException>rethrow(failure);
-        CURRENT.remove();
+        ThreadState.get().current = null;
     }
 
     /** Sends the opening request. */
-    JsonNode open(Map<String, Object> request, long waitMs) {
+    JsonNode open(Supplier<Agent.Opening> request) {
         try {
-            Agent.Opening opening = synod.agent.open(request, waitMs);
+            Agent.Opening opening = request.get();
             enter(opening.channel(), opening.reply());
             return opening.reply();
         } catch (RuntimeException error) {
@@ -142,7 +190,7 @@ public final class Scope {
         this.channel = channel;
         gtid = opening.path("gtid").asString(null);
         deadlineNs = System.nanoTime() + opening.path("timeout_ms").asLong(0) * 1_000_000;
-        if (kind != Kind.STEP) CURRENT.set(this);
+        if (kind != Kind.STEP) ThreadState.get().current = this;
     }
 
     /** Leaves a barrier's scope that the agent did not open, because the request is done. */
@@ -157,6 +205,20 @@ public final class Scope {
         return (deadlineNs - System.nanoTime()) / 1_000_000;
     }
 
+    boolean isVisible() {
+        return ending.path("visible").asBoolean(false);
+    }
+
+    /** Returns whether the attempt has aborted, and the agent has not ruled out that another may succeed. */
+    boolean canBeRetried() {
+        return outcome == Outcome.ABORTED && !ending.path("error").asString("").equals("failed");
+    }
+
+    boolean holdsConnection(RegisteredPool pool) {
+        Branch branch = branches.get(pool);
+        return branch != null && branch.holdsConnection();
+    }
+
     boolean isOpen() {
         return !hasEnded && failure == null && remainingMs() >= 0;
     }
@@ -167,21 +229,32 @@ public final class Scope {
     }
 
     void checkOpen() {
-        if (hasEnded) throw new UsageException("the transaction has ended, and its connections and calls with it");
-        if (remainingMs() < 0 && failure == null) failure = expiry(null);
+        if (hasEnded) {
+            String message = "a connection or call was used after its transaction has ended; "
+                    + "finish the work before it returns, or get a new connection";
+            throw current() == null ? new UsageException(message) : current().reject(message);
+        }
+        if (remainingMs() < 0) fail(expiry(null));
         if (failure instanceof SynodException own) throw own;
-        if (failure != null)
+        if (failure != null) {
             throw new AbortedException("the transaction has rolled back: " + failure, 500, null, failure);
+        }
     }
 
-    Branch branchOf(EnlistingDataSource source) {
+    Branch branchOf(RegisteredPool pool) {
         checkOpen();
-        if (Thread.currentThread() != owner)
-            throw new UsageException("a transaction's connection belongs to its thread");
-        return branches.computeIfAbsent(source, key -> new Branch(this, key));
+        if (Thread.currentThread() != owner) {
+            throw reject("an enlisted connection was used on another thread; run its statements on " + owner.getName());
+        }
+        if (isOutside) {
+            throw reject(
+                    "an enlisted connection was used in Synod.outside or in a step's try, which must commit alone; "
+                            + "get another connection from the pool there");
+        }
+        return branches.computeIfAbsent(pool, key -> new Branch(this, key));
     }
 
-    JsonNode request(Map<String, Object> request) {
+    JsonNode request(Request request) {
         requesting.lock();
         try {
             checkOpen();
@@ -199,6 +272,7 @@ public final class Scope {
         Throwable error = null;
         try {
             value = work.run();
+            if (!hasEnded && value instanceof Future<?> future) requireSuccess(future);
         } catch (Throwable thrown) {
             error = thrown;
         }
@@ -206,30 +280,60 @@ public final class Scope {
         return value;
     }
 
+    /** Work that returns a future has succeeded only if the future has. */
+    private void requireSuccess(Future<?> future) throws InterruptedException {
+        if (!future.isDone()) throw reject("the work returned a future that is still running; wait for it in the work");
+        try {
+            future.get();
+        } catch (ExecutionException error) {
+            throw new AbortedException("the work returned a failed future", 500, null, error.getCause());
+        }
+    }
+
     /** Ends the scope unless {@link #commit} has, runs its hooks, and throws the error for the caller. */
     void leave(Throwable error) {
-        boolean hadEnded = hasEnded;
+        boolean hasEndedEarly = hasEnded;
+        try {
+            synod.framework.afterWork(this);
+        } catch (RuntimeException | Error frameworkError) {
+            fail(frameworkError);
+        }
         try {
             end(error);
         } finally {
-            CURRENT.remove();
+            ThreadState.get().current = null;
         }
-        // After an early commit, the work may still throw. A barrier succeeds despite an error if a duplicate did the
-        // work.
-        Throwable thrown = failure == null && hadEnded ? error : failure;
-        afterScope.accept(gtid, thrown);
-        for (Consumer<Outcome> hook : hooks) {
+
+        Throwable thrown = failure;
+        if (failure == null && hasEndedEarly) {
+            // A framework commits despite an exception that the application has named. It must not look like an abort.
+            thrown = error instanceof AbortedException ? new AfterCommitException(gtid, error) : error;
+        }
+        thrown = runHooks(thrown);
+        if (thrown != null) throw Scope.<RuntimeException>rethrow(thrown);
+    }
+
+    /**
+     * Runs everything that follows the scope, and returns the error to throw. A failed hook never hides the outcome.
+     */
+    private Throwable runHooks(Throwable error) {
+        List<Runnable> tasks = new ArrayList<>();
+        tasks.add(() -> afterScope.accept(gtid, error));
+        tasks.add(() -> synod.framework.afterScope(error != null));
+        hooks.forEach(hook -> tasks.add(() -> hook.accept(outcome)));
+        Throwable thrown = error;
+        for (Runnable task : tasks) {
             try {
-                hook.accept(outcome);
-            } catch (RuntimeException hookError) {
-                if (thrown == null) thrown = hookError;
-                else if (thrown != hookError) thrown.addSuppressed(hookError);
+                task.run();
+            } catch (Throwable hookError) {
+                if (thrown == null) {
+                    thrown = outcome == Outcome.COMMITTED ? new AfterCommitException(gtid, hookError) : hookError;
+                } else if (thrown != hookError) {
+                    thrown.addSuppressed(hookError);
+                }
             }
         }
-        if (thrown instanceof SynodException && outcome == Outcome.COMMITTED && failure == null) {
-            throw new IllegalStateException("the transaction has committed, but what followed it failed", thrown);
-        }
-        if (thrown != null) throw Scope.<RuntimeException>rethrow(thrown);
+        return thrown;
     }
 
     private void end(Throwable error) {
@@ -254,34 +358,60 @@ public final class Scope {
     }
 
     private void prepare() throws SQLException {
+        if (!uncommittedHandles.isEmpty()) {
+            throw reject("the work began a local transaction with setAutoCommit(false), and left it open; "
+                    + "remove the local transaction, since Synod commits when the work returns");
+        }
         if (recorder != null) branchOf(recorder).enlist(Branch.DEFAULT_ISOLATION);
         if (output != null) branchOf(recorder).setOutput(output);
         checkOpen();
         for (Branch branch : branches.values()) branch.end();
     }
 
-    /** Sends {@code end}, and returns the error to throw. That is the application's own, unless the agent knows more. */
+    /**
+     * Sends {@code end}, and returns the error to throw. That is the application's own, unless the agent knows more.
+     */
     private Throwable report() {
         boolean hasExpired = remainingMs() < 0;
         try {
             long waitMs = failure == null ? Math.max(remainingMs(), 0) + Channel.END_GRACE_MS : 2 * Channel.TIMEOUT_MS;
-            ending = channel.exchange(op("end", "error", Channel.describe(failure)), waitMs);
-        } catch (AgentLostException lost) {
-            if (failure != null) return failure;
-            if (kind == Kind.INITIATOR) return resolve();
-            // A handler's own commit has succeeded.
-            outcome = kind == Kind.CALLEE ? Outcome.ABORTED : Outcome.COMMITTED;
-            return kind == Kind.CONSUMER ? null : lost;
+            ending = channel.exchange(new Request("end").with("error", Channel.describe(failure)), waitMs);
+        } catch (RuntimeException | Error interruption) {
+            channel.close();
+            return concludeWithoutReply(interruption);
         }
-        if (kind != Kind.CONSUMER && kind != Kind.STEP) synod.agent.release(channel);
+        boolean belongsToWorker = kind == Kind.CONSUMER || kind == Kind.STEP;
+        if (!belongsToWorker) synod.agent.release(channel);
         ranStep |= ending.path("ran_step").asBoolean(false);
         String error = ending.path("error").asString("");
-        if (failure == null && error.equals("in_doubt") && kind == Kind.INITIATOR) return resolve();
-        if (failure == null && (error.isEmpty() || recorder != null)) {
+        return failure == null ? concludeSuccess(error) : concludeFailure(error, hasExpired);
+    }
+
+    private Throwable concludeWithoutReply(Throwable interruption) {
+        if (failure != null) return failure;
+        if (kind == Kind.INITIATOR) return resolve();
+        // A callee has no votes to send. The `end` script of any other handler has committed.
+        outcome = kind == Kind.CALLEE ? Outcome.ABORTED : Outcome.COMMITTED;
+        return kind == Kind.CONSUMER ? null : interruption;
+    }
+
+    /** Interprets the reply after the work and its scripts have succeeded. */
+    private Throwable concludeSuccess(String error) {
+        if (error.isEmpty()) {
             outcome = kind == Kind.CALLEE ? Outcome.UNKNOWN : Outcome.COMMITTED;
+            return null;
         }
+        if (error.equals("in_doubt") && kind == Kind.INITIATOR) return resolve();
+        // The `end` script of a consumer or barrier has committed, regardless of the reply.
+        if (recorder != null) outcome = Outcome.COMMITTED;
+        return Channel.failure(ending, null);
+    }
+
+    /** Interprets the reply after the work has rolled back. */
+    private Throwable concludeFailure(String error, boolean hasExpired) {
+        // A barrier succeeds despite the failure if a duplicate did the work.
         if (error.isEmpty()) return kind == Kind.BARRIER ? null : failure;
-        if (failure == null || error.equals("retry") || ending.has("reason")) return Channel.failure(ending, failure);
+        if (error.equals("retry") || ending.has("reason")) return Channel.failure(ending, failure);
         return hasExpired ? expiry(failure) : failure;
     }
 

@@ -3,7 +3,7 @@ package example.synod;
 import java.util.Map;
 import java.util.function.BiConsumer;
 
-/** Lets a framework or a tracer take part in every {@link Scope}. */
+/** Observes every {@link Scope}, for traces and metrics. */
 @FunctionalInterface
 public interface ScopeListener {
     /**
@@ -14,9 +14,4 @@ public interface ScopeListener {
      * @return what runs after the scope, with its gtid and its error, each of which may be null
      */
     BiConsumer<String, Throwable> beforeScope(Scope.Kind kind, String name, Map<String, String> traceHeaders);
-
-    /** Returns whether the connection that this thread is asking for must commit on its own. */
-    default boolean needsLocalConnection() {
-        return false;
-    }
 }

@@ -1,8 +1,10 @@
 package example.synod;
 
+import javax.sql.DataSource;
+
 /**
- * An operation that cannot be prepared. Exactly one of confirm and cancel follows a try, at least once, in a process that
- * runs workers. Both must be idempotent, and are retried without limit. The input and output are stored as JSON.
+ * An operation that cannot be prepared. Exactly one of confirm and cancel follows a try, at least once, in a process
+ * that runs workers. Both must be idempotent, and are retried without limit. The input and output are stored as JSON.
  *
  * @param <I> the input
  * @param <O> the output of the try
@@ -35,7 +37,10 @@ public interface Step<I, O> {
         O run(I input);
     }
 
-    /** Reserves the effect, or in a saga step performs it. Its requests are outside the transaction, but its SQL is inside. */
+    /**
+     * Reserves the effect, or in a saga step performs it. It runs {@linkplain Synod#outside outside} the transaction,
+     * so its SQL and its requests commit on their own.
+     */
     O onTry(Context step, I input);
 
     /** Runs after the commit. A saga step has none. */
@@ -44,8 +49,8 @@ public interface Step<I, O> {
     /** Undoes the try, and must also succeed if that had no effect. */
     void onCancel(Context step, I input);
 
-    /** Returns the name at the agent of the database that records the step, or null if it has only one. */
-    default String database() {
+    /** Returns the registered pool of the database that records the step, or null if the agent has only one. */
+    default DataSource database() {
         return null;
     }
 }

@@ -1,8 +1,8 @@
 package example.synod;
 
-import static example.synod.Channel.op;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import example.synod.pool.ConnectionPool;
 import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.SQLException;
@@ -15,7 +15,7 @@ import java.util.List;
 import java.util.Locale;
 import java.util.Map;
 import java.util.Objects;
-import java.util.concurrent.ThreadLocalRandom;
+import java.util.Optional;
 import java.util.function.UnaryOperator;
 import javax.net.ssl.SSLContext;
 import javax.sql.DataSource;
@@ -23,18 +23,19 @@ import tools.jackson.databind.JsonNode;
 import tools.jackson.databind.json.JsonMapper;
 
 /**
- * A service's connection to its agent, which runs the protocol. One per process is enough, and it is thread-safe. Only the
- * connections of an {@link EnlistingDataSource} are part of a transaction.
+ * A service's connection to its agent, which runs the protocol. One per process is enough, and it is thread-safe. Only
+ * the connections of a {@linkplain #register registered} pool can be part of a transaction.
  */
 public final class Synod implements AutoCloseable {
     static final System.Logger LOG = System.getLogger("synod");
     private static final int STEP_CONCURRENCY = 4;
-    private static final long RETRY_LIMIT_MS = 60_000;
+
     /** The agent may wait for a concurrent request to the same step. */
     private static final long BARRIER_TIMEOUT_MS = 20_000;
 
     final Agent agent;
     final ScopeListener listener;
+    final TransactionFramework framework;
     private final JsonMapper json;
     private final String publishSql;
     private final List<Worker.Subscription> subscriptions = new ArrayList<>();
@@ -49,11 +50,14 @@ public final class Synod implements AutoCloseable {
         private JsonMapper json = JsonMapper.shared();
         private ScopeListener listener = (kind, name, headers) -> (gtid, error) -> {};
 
+        private TransactionFramework framework = new TransactionFramework() {};
+
         private Builder() {}
 
         /**
-         * Sets a comma-separated list of {@code unix:///PATH}, {@code tcp://TOKEN@HOST:PORT} or {@code tls://HOST:PORT}. The
-         * default is the system property {@code synod.agent}, {@code SYNOD_AGENT}, or {@code unix:///run/synod/agent.sock}.
+         * Sets a comma-separated list of {@code unix:///PATH}, {@code tcp://TOKEN@HOST:PORT} or
+         * {@code tls://HOST:PORT}. The default is the system property {@code synod.agent}, {@code SYNOD_AGENT}, or
+         * {@code unix:///run/synod/agent.sock}.
          */
         public Builder agent(String agent) {
             this.agent = agent;
@@ -84,6 +88,12 @@ public final class Synod implements AutoCloseable {
             return this;
         }
 
+        /** Sets the library that manages local transactions. The default is plain JDBC. */
+        public Builder framework(TransactionFramework framework) {
+            this.framework = framework;
+            return this;
+        }
+
         /** Returns an instance, which connects when it is used. */
         public Synod build() {
             return new Synod(this);
@@ -93,6 +103,7 @@ public final class Synod implements AutoCloseable {
     private Synod(Builder builder) {
         agent = new Agent(builder.agent, builder.tls);
         listener = builder.listener;
+        framework = builder.framework;
         json = builder.json;
         publishSql = "SELECT \"" + builder.schema.replace("\"", "\"\"")
                 + "\".publish(?::text, ?::bytea, ?::text, ?::text::jsonb, ?::text::timestamp AT TIME ZONE 'UTC')";
@@ -103,59 +114,78 @@ public final class Synod implements AutoCloseable {
         return new Builder();
     }
 
+    /** Registers the pool of the agent's only database; see {@link #register(DataSource, String)}. */
+    public static RegisteredPool register(DataSource pool) {
+        return register(pool, null);
+    }
+
+    /**
+     * Registers a configured HikariCP pool, once, at startup. Use only the result from then on: Synod cannot see
+     * statements on the original.
+     *
+     * @param database the name at the agent, or null if the agent has only one database
+     * @throws UsageException for any other data source, and for a pool with fewer than two connections
+     */
+    public static RegisteredPool register(DataSource pool, String database) {
+        Optional<ConnectionPool> adapter = ConnectionPool.find(pool);
+        if (adapter.isEmpty()) {
+            throw new UsageException(
+                    "Synod does not know the data source " + pool.getClass().getName()
+                            + "; if it is a wrapper or router, register the pools behind it instead, "
+                            + "and if it is a pool, register ConnectionPool.of(pool, maxConnections)");
+        }
+        return register(adapter.get(), database);
+    }
+
+    /** Registers any pool through its adapter; see {@link #register(DataSource, String)}. */
+    public static RegisteredPool register(ConnectionPool pool, String database) {
+        return new RegisteredPool(pool, database);
+    }
+
     /** Runs a transaction with {@link TransactionOptions#DEFAULTS}. */
-    public <T, E extends Throwable> T transaction(Work<T, E> work) throws E {
+    public <T, E extends Throwable> Committed<T> transaction(Work<T, E> work) throws E {
         return transaction(TransactionOptions.DEFAULTS, work);
     }
 
     /**
-     * Runs the work in a global transaction, and commits it unless it throws. After a conflict or an outage, the work runs
-     * again. Inside another transaction, it becomes part of that one, and its exception aborts both.
+     * Runs the work in a global transaction on this thread, and commits it unless it throws. The work runs once, unless
+     * the options {@linkplain TransactionOptions#withMaxAttempts allow more}.
      *
-     * @throws InDoubtException if it may have committed. After any other exception it has no effect.
-     * @throws AbortedException if Synod knows more than the work's own exception, which is then the cause
+     * @throws InDoubtException if it may have committed, as after an interrupt during the commit. The interrupt stays
+     *     pending.
+     * @throws AfterCommitException if it has committed, and a hook has failed
+     * @throws AbortedException if it has aborted, and Synod knows more than the work's own exception, which is then the
+     *     cause
+     * @throws UsageException inside another transaction or handler
      */
-    public <T, E extends Throwable> T transaction(TransactionOptions options, Work<T, E> work) throws E {
-        if (Scope.current() != null) return failOnError(Transaction.require(), work);
-        long beganAt = System.nanoTime();
-        String previous = null;
-        boolean ranStep = false;
-        for (int retries = 0; ; retries++) {
-            Scope scope = new Scope(this, Scope.Kind.INITIATOR, null, new HashMap<>());
-            try {
-                scope.open(
-                        op(
-                                "begin",
-                                "deadline_ms",
-                                Math.max(options.deadline().toMillis(), 1),
-                                "labels",
-                                options.labels(),
-                                "headers",
-                                scope.traceHeaders,
-                                "retries",
-                                retries,
-                                "previous",
-                                previous,
-                                "elapsed_ms",
-                                (System.nanoTime() - beganAt) / 1_000_000),
-                        Channel.TIMEOUT_MS);
-                previous = scope.gtid;
-                return scope.run(work);
-            } catch (RetryableException error) {
-                // The limits of the Rust library. Each attempt repeats a try, and the previous one's cancel needs time.
-                ranStep |= scope.ranStep;
-                int maxAttempts = options.maxAttempts() > 0 ? options.maxAttempts() : ranStep ? 3 : 20;
-                long delayMs = (ranStep ? 1_000 : 0)
-                        + ThreadLocalRandom.current().nextLong(Math.min(20 << Math.min(retries, 6), 1_000));
-                boolean isLast = retries + 1 >= maxAttempts
-                        || (System.nanoTime() - beganAt) / 1_000_000 + delayMs > RETRY_LIMIT_MS;
-                if (isLast || scope.outcome != Scope.Outcome.ABORTED || !Agent.sleep(delayMs)) throw error;
-            }
+    public <T, E extends Throwable> Committed<T> transaction(TransactionOptions options, Work<T, E> work) throws E {
+        return new Initiator(this, options).run(work);
+    }
+
+    /**
+     * Runs work that commits on its own, as if this thread had no transaction or handler. It uses other connections, so
+     * it neither sees the transaction's writes nor gets its row locks. If the transaction uses the same pool, a
+     * statement is cancelled shortly before the deadline.
+     */
+    public <T, E extends Throwable> T outside(Work<T, E> work) throws E {
+        ThreadState thread = ThreadState.get();
+        Scope scope = thread.current;
+        Runnable resumeFramework = framework.suspend();
+        Runnable resumeScope = thread.suspend();
+        Runnable restorePins = thread.unpinAll();
+        if (scope != null) scope.isOutside = true;
+        try {
+            return work.run();
+        } finally {
+            if (scope != null) scope.isOutside = false;
+            restorePins.run();
+            resumeScope.run();
+            resumeFramework.run();
         }
     }
 
     /**
-     * Makes this thread part of a caller's transaction, in a server that has no integration. Do not expose such a route to the
+     * Makes this thread part of a caller's transaction; see {@link IncomingCall}. Do not expose such a route to the
      * public: the transaction context is not authenticated.
      *
      * @param header returns a header of the request, or null
@@ -163,19 +193,29 @@ public final class Synod implements AutoCloseable {
      */
     public IncomingCall join(String method, String route, UnaryOperator<String> header) {
         Map<String, String> headers = new HashMap<>();
-        for (String name : List.of("traceparent", "tracestate"))
+        for (String name : List.of("traceparent", "tracestate")) {
             headers.compute(name, (key, none) -> header.apply(key));
+        }
         Scope scope = new Scope(this, Scope.Kind.CALLEE, route, headers);
         Map<String, String> withContext = new HashMap<>(headers);
         withContext.compute(Transaction.CONTEXT_HEADER, (key, none) -> header.apply(key));
-        scope.open(op("join", "method", method, "headers", withContext), Channel.TIMEOUT_MS);
+        Request request = new Request("join").with("method", method).with("headers", withContext);
+        scope.open(() -> agent.open(request, Channel.TIMEOUT_MS));
         return new IncomingCall(scope);
     }
 
-    /** Publishes a message if the connection's transaction commits. That may also be a local transaction. */
+    /**
+     * Publishes a message if the connection's transaction commits. In a transaction or handler, the connection must be
+     * enlisted. Elsewhere, its local transaction decides.
+     */
     public void publish(Connection connection, Event event) throws SQLException {
+        Scope scope = Scope.current();
+        if (scope != null && !connection.isWrapperFor(EnlistedConnection.class)) {
+            throw scope.reject("publish got a connection that is not enlisted, so the message would survive an abort; "
+                    + "enlist a registered pool, or use Synod.outside to publish regardless of the outcome");
+        }
         Map<String, String> headers = new HashMap<>();
-        if (Scope.current() != null) headers.putAll(Scope.current().traceHeaders);
+        if (scope != null) headers.putAll(scope.traceHeaders);
         headers.keySet().retainAll(List.of("traceparent", "tracestate"));
         Object body = event.body() instanceof String text ? text.getBytes(UTF_8) : event.body();
         if (!(body instanceof byte[])) {
@@ -201,13 +241,13 @@ public final class Synod implements AutoCloseable {
     }
 
     /**
-     * Registers the handler of a topic, for {@link #startWorkers}. What it writes to this data source takes effect exactly
-     * once, in order per key. It cannot use another one. See also {@link PermanentException}.
+     * Registers the handler of a topic, for {@link #startWorkers}. What it writes to this data source takes effect
+     * exactly once, in order per key. It cannot use another one. See also {@link PermanentException}.
      *
      * @param concurrency the number of handlers that run at once in this process
      */
     public void consume(String topic, DataSource dataSource, int concurrency, Message.Handler handler) {
-        EnlistingDataSource recorder = EnlistingDataSource.of(dataSource);
+        RegisteredPool recorder = RegisteredPool.of(dataSource);
         subscribe(new Worker.Subscription("topic", topic, recorder.database, recorder, concurrency, job -> {
             Instant time = job.hasNonNull("time_ms")
                     ? Instant.ofEpochMilli(job.path("time_ms").asLong())
@@ -226,7 +266,8 @@ public final class Synod implements AutoCloseable {
 
     /** Registers a step's confirm and cancel for {@link #startWorkers}, and returns what runs its try. */
     public <I, O> Step.Runner<I, O> step(String name, Class<I> inputType, Class<O> outputType, Step<I, O> step) {
-        subscribe(new Worker.Subscription("step", name, step.database(), null, STEP_CONCURRENCY, job -> {
+        String database = step.database() == null ? null : RegisteredPool.of(step.database()).database;
+        subscribe(new Worker.Subscription("step", name, database, null, STEP_CONCURRENCY, job -> {
             var context =
                     new Step.Context(job.path("id").asString(), job.path("key").asString());
             I input = json.readValue(job.path("input").asString(), inputType);
@@ -235,31 +276,36 @@ public final class Synod implements AutoCloseable {
                 step.onConfirm(context, input, json.readValue(job.path("output").asString(), outputType));
         }));
         return input -> {
-            Scope scope = Transaction.require();
-            return failOnError(scope, () -> {
+            if (Transaction.current().isEmpty()) {
+                throw new UsageException("the step '" + name + "' was run without a global transaction; "
+                        + "begin one, or publish a message if this is a handler");
+            }
+            Scope scope = Scope.current();
+            try {
                 String stored = json.writeValueAsString(input);
-                // What the confirm or cancel will get, so that the loss of a field shows at once.
+                // The try gets the same input as the confirm or cancel, so that the loss of a field shows at once.
                 I decoded = json.readValue(stored, inputType);
-                JsonNode intent = scope.request(op("try", "database", step.database(), "step", name, "input", stored));
                 scope.ranStep = true;
-                String id = intent.path("id").asString();
-                scope.isTrying = true;
-                try {
-                    O output =
-                            step.onTry(new Step.Context(id, intent.path("key").asString()), decoded);
-                    scope.request(op("tried", "id", id, "output", encode(output, outputType)));
-                    return output;
-                } finally {
-                    scope.isTrying = false;
-                }
-            });
+                JsonNode intent = scope.request(new Request("try")
+                        .with("database", database)
+                        .with("step", name)
+                        .with("input", stored));
+                var context = new Step.Context(
+                        intent.path("id").asString(), intent.path("key").asString());
+                O output = outside(() -> step.onTry(context, decoded));
+                scope.request(new Request("tried").with("id", context.id()).with("output", encode(output, outputType)));
+                return output;
+            } catch (Throwable error) {
+                scope.fail(error);
+                throw error;
+            }
         };
     }
 
     /**
-     * Handles a step's request as its provider: at most once, and only in a legal order. The handler's writes to the data
-     * source commit with that record. A duplicate of a try gets the first result, and the other phases return null. A cancel
-     * without a try succeeds without the handler.
+     * Handles a step's request as its provider: at most once, and only in a legal order. The handler's writes to the
+     * data source commit with that record. A duplicate of a try gets the first result, and the other phases return
+     * null. A cancel without a try succeeds without the handler.
      *
      * @param id the step's id, from its caller
      * @param input everything else that the handler takes from the request; a duplicate must have the same JSON
@@ -269,27 +315,24 @@ public final class Synod implements AutoCloseable {
     public <T, E extends Throwable> T barrier(
             DataSource dataSource, String id, Step.Phase phase, Object input, Class<T> outputType, Work<T, E> handler)
             throws E {
-        EnlistingDataSource recorder = EnlistingDataSource.of(dataSource);
-        var request = op(
-                "barrier",
-                "database",
-                recorder.database,
-                "id",
-                id,
-                "phase",
-                phase.name().toLowerCase(Locale.ROOT),
-                "input",
-                json.writeValueAsString(input));
+        RegisteredPool recorder = RegisteredPool.of(dataSource);
+        var request = new Request("barrier")
+                .with("database", recorder.database)
+                .with("id", id)
+                .with("phase", phase.name().toLowerCase(Locale.ROOT))
+                .with("input", json.writeValueAsString(input));
         Scope scope = new Scope(this, Scope.Kind.BARRIER, null, new HashMap<>());
         scope.recorder = recorder;
-        JsonNode opening = scope.open(request, BARRIER_TIMEOUT_MS);
-        if (opening.has("output")) scope.skip(opening);
-        else
-            scope.<Void, E>run(() -> {
+        JsonNode opening = scope.open(() -> agent.open(request, BARRIER_TIMEOUT_MS));
+        if (opening.has("output")) {
+            scope.skip(opening);
+        } else {
+            scope.<T, E>run(() -> {
                 T output = handler.run();
                 if (phase == Step.Phase.TRY) scope.output = encode(output, outputType);
-                return null;
+                return output;
             });
+        }
         return json.readValue(scope.ending.path("output").asString(), outputType);
     }
 
@@ -303,19 +346,25 @@ public final class Synod implements AutoCloseable {
         agent.connect().close();
     }
 
-    /** Runs the consumers, confirms and cancels. Returns when each worker has subscribed, or has failed to and keeps trying. */
+    /**
+     * Runs the consumers, confirms and cancels. Returns when each worker has subscribed, or has failed to and keeps
+     * trying.
+     */
     public synchronized void startWorkers() throws InterruptedException {
         if (workers != null) return;
         workers = new ArrayList<>();
         for (Worker.Subscription subscription : subscriptions) {
-            for (int number = 0; number < subscription.concurrency(); number++)
+            for (int number = 0; number < subscription.concurrency(); number++) {
                 workers.add(new Worker(this, subscription, number));
+            }
         }
         workers.forEach(Thread::start);
         for (Worker worker : workers) worker.started.await();
     }
 
-    /** Waits for the running handlers, stops the workers, and closes the idle connections. The instance stays usable. */
+    /**
+     * Waits for the running handlers, stops the workers, and closes the idle connections. The instance stays usable.
+     */
     @Override
     public synchronized void close() {
         try {
@@ -342,16 +391,6 @@ public final class Synod implements AutoCloseable {
             }
         }
         subscriptions.add(added);
-    }
-
-    /** A part of a transaction cannot be undone alone. */
-    private static <T, E extends Throwable> T failOnError(Scope scope, Work<T, E> work) throws E {
-        try {
-            return work.run();
-        } catch (Throwable error) {
-            scope.fail(error);
-            throw error;
-        }
     }
 
     /** Checks that the value can be decoded again, because that happens when it is too late to fail. */

@@ -1,6 +1,6 @@
 package example.synod;
 
-/** The base of Synod's errors. Every one but {@link InDoubtException} means that the transaction has no effect. */
+/** The base of Synod's errors. Only an {@link AbortedException} means that the transaction has no effect. */
 public abstract class SynodException extends RuntimeException {
     private final int status;
 

@@ -1,11 +1,6 @@
 package example.synod;
 
-import static example.synod.Channel.op;
-
-import java.time.Duration;
-import java.util.Map;
 import java.util.Optional;
-import tools.jackson.databind.JsonNode;
 
 /** A global transaction, as its initiator or a called service sees it. */
 public final class Transaction {
@@ -13,7 +8,7 @@ public final class Transaction {
     public static final String CONTEXT_HEADER = "synod-context-bin";
     /** The response's header with the callee's votes, in base64. */
     public static final String VOTES_HEADER = "synod-votes-bin";
-    /** The interceptors add this header to a response when it arrives. It holds the id for {@link #discard}. */
+    /** The interceptors add this header to a response when it arrives. It holds the id for {@link #discard(String)}. */
     public static final String CALL_HEADER = "synod-call";
 
     private final Scope scope;
@@ -25,15 +20,8 @@ public final class Transaction {
     /** Returns this thread's transaction. A consumer, a barrier or a step's try has none. */
     public static Optional<Transaction> current() {
         return Optional.ofNullable(Scope.current())
-                .filter(scope -> scope.gtid != null && !scope.isTrying)
+                .filter(scope -> scope.gtid != null)
                 .map(Transaction::new);
-    }
-
-    static Scope require() {
-        return current()
-                .orElseThrow(() ->
-                        new UsageException("there is no global transaction here; a handler can publish a message"))
-                .scope;
     }
 
     /** Returns the global transaction id, which is the same in all services. */
@@ -41,61 +29,48 @@ public final class Transaction {
         return scope.gtid;
     }
 
+    /**
+     * Returns whether the transaction has committed and all its writes are readable. The initiator can ask after the
+     * commit; see {@link Committed#visible}.
+     */
+    public boolean visible() {
+        return scope.isVisible();
+    }
+
     /** Waits for a lock, and returns its fencing token. The transaction commits only while its initiator holds it. */
     public long lock(String name) {
-        return scope.request(op("lock", "name", name)).path("token").asLong();
+        return scope.request(new Request("lock").with("name", name))
+                .path("token")
+                .asLong();
     }
 
     /** Lets the transaction commit without a call, none of whose work then takes effect. */
     public void discard(String callId) {
-        scope.request(op("discard", "call", callId));
+        scope.request(new Request("discard").with("call", callId));
     }
 
-    /** Begins a call with a client that has no interceptor. Until it completes, the transaction cannot commit. */
-    public Call beginCall(String method, String target) {
-        return new Call(scope.request(op("call", "method", method, "target", target)));
-    }
-
-    /** A request to another service. It must follow no redirect. */
-    public final class Call {
-        private final JsonNode reply;
-
-        private Call(JsonNode reply) {
-            this.reply = reply;
-        }
-
-        /** Returns the id for {@link Transaction#discard}. */
-        public String id() {
-            return reply.path("call").asString();
-        }
-
-        /** Returns the headers to add to the request. */
-        public Map<String, String> headers() {
-            return Channel.headers(reply);
-        }
-
-        /** Returns the time until the transaction's deadline. */
-        public Duration timeout() {
-            return Duration.ofMillis(Math.max(scope.remainingMs(), 1));
-        }
-
-        /**
-         * Reports the response after its whole body. Any status but 2xx prevents the commit.
-         *
-         * @param votes the value of {@link Transaction#VOTES_HEADER}, or null
-         * @throws AbortedException if a successful response lacks valid votes
-         */
-        public void complete(int status, String votes) {
-            scope.request(op("result", "call", id(), "status", status, "votes", votes));
-        }
-
-        /** Reports a failure, which prevents the commit. A {@link RetryableException} makes the transaction retry. */
-        public void fail(Throwable error, String votes) {
-            try {
-                scope.request(op("result", "call", id(), "error", Channel.describe(error), "votes", votes));
-            } catch (AbortedException expected) {
-                // The agent replies with the same error, and a call without a result prevents the commit too.
+    /**
+     * Lets the transaction commit without a call that got no response.
+     *
+     * @param error what the HTTP client threw
+     */
+    public void discard(Throwable error) {
+        Throwable cause = error;
+        for (int depth = 0; cause != null && depth < Channel.MAX_CAUSES; depth++) {
+            String callId = scope.failedCalls.get(cause);
+            if (callId != null) {
+                discard(callId);
+                return;
             }
+            cause = cause.getCause();
         }
+        throw scope.reject("discard got a " + error.getClass().getName()
+                + " that identifies no call; pass the header or trailer " + CALL_HEADER + " of the call's response");
+    }
+
+    /** Begins a call to a service that joins. The target describes it in error messages. */
+    public OutgoingCall beginCall(String method, String target) {
+        return new OutgoingCall(
+                scope, scope.request(new Request("call").with("method", method).with("target", target)));
     }
 }

@@ -8,27 +8,44 @@ import java.util.Map;
  * The options of a transaction.
  *
  * @param labels let an operator find it, with {@code synod txn list --label order=17}
- * @param deadline limits each attempt
- * @param maxAttempts 0 means 20, and 3 once a step has run. No attempt begins later than 60 s after the first.
+ * @param deadline limits each attempt; null selects the agent's default of 30 s
+ * @param timeout limits all attempts together; null selects the agent's default of 60 s, or the deadline if that is
+ *     longer
+ * @param maxAttempts see {@link #withMaxAttempts}
  */
-public record TransactionOptions(Map<String, String> labels, Duration deadline, int maxAttempts) {
-    /** No labels, 30 s, and retries. */
-    public static final TransactionOptions DEFAULTS = new TransactionOptions(Map.of(), Duration.ofSeconds(30), 0);
+public record TransactionOptions(Map<String, String> labels, Duration deadline, Duration timeout, int maxAttempts) {
+    /** No labels, the agent's time limits, and one attempt. */
+    public static final TransactionOptions DEFAULTS = new TransactionOptions(Map.of(), null, null, 1);
+
+    /** Validates the options. */
+    public TransactionOptions {
+        if (maxAttempts < 1) throw new UsageException("maxAttempts is " + maxAttempts + "; it must be at least 1");
+        labels = Map.copyOf(labels);
+    }
 
     /** Returns a copy with another label. */
     public TransactionOptions withLabel(String name, Object value) {
         Map<String, String> more = new HashMap<>(labels);
         more.put(name, String.valueOf(value));
-        return new TransactionOptions(Map.copyOf(more), deadline, maxAttempts);
+        return new TransactionOptions(more, deadline, timeout, maxAttempts);
     }
 
-    /** Returns a copy with this deadline. */
+    /** Returns a copy with this limit for each attempt. */
     public TransactionOptions withDeadline(Duration deadline) {
-        return new TransactionOptions(labels, deadline, maxAttempts);
+        return new TransactionOptions(labels, deadline, timeout, maxAttempts);
     }
 
-    /** Returns a copy with this number of attempts. */
+    /** Returns a copy with this limit for all attempts together. */
+    public TransactionOptions withTimeout(Duration timeout) {
+        return new TransactionOptions(labels, deadline, timeout, maxAttempts);
+    }
+
+    /**
+     * Returns a copy that lets the work run up to this often after conflicts and outages. A retry restores the
+     * databases, but not the program's memory. So the work must load everything that it changes, and consume nothing
+     * from outside, such as a stream or an iterator.
+     */
     public TransactionOptions withMaxAttempts(int maxAttempts) {
-        return new TransactionOptions(labels, deadline, maxAttempts);
+        return new TransactionOptions(labels, deadline, timeout, maxAttempts);
     }
 }

@@ -1,7 +1,5 @@
 package example.synod;
 
-import static example.synod.Channel.op;
-
 import java.lang.System.Logger.Level;
 import java.util.concurrent.CountDownLatch;
 import tools.jackson.databind.JsonNode;
@@ -15,12 +13,7 @@ final class Worker extends Thread {
 
     /** {@code field} is {@code topic} or {@code step}. Only a topic has a {@code recorder}. */
     record Subscription(
-            String field,
-            String name,
-            String database,
-            EnlistingDataSource recorder,
-            int concurrency,
-            JobHandler handler) {}
+            String field, String name, String database, RegisteredPool recorder, int concurrency, JobHandler handler) {}
 
     interface JobHandler {
         void handle(JsonNode job) throws Throwable;
@@ -49,10 +42,12 @@ final class Worker extends Thread {
 
     @Override
     public void run() {
-        for (boolean isReported = false; !isStopping; Agent.sleep(isStopping ? 0 : RECONNECT_DELAY_MS)) {
+        for (boolean isReported = false; !isStopping; Timers.sleep(isStopping ? 0 : RECONNECT_DELAY_MS)) {
             Channel channel = null;
             try {
-                var request = op("subscribe", subscription.field, subscription.name, "database", subscription.database);
+                var request = new Request("subscribe")
+                        .with(subscription.field, subscription.name)
+                        .with("database", subscription.database);
                 channel = synod.agent.open(request, POLL_TIMEOUT_MS).channel();
                 started.countDown();
                 isReported = false;
@@ -72,7 +67,7 @@ final class Worker extends Thread {
     private void serve(Channel channel) {
         waiting = channel;
         if (isStopping) return;
-        JsonNode reply = channel.request(op("next"), POLL_TIMEOUT_MS);
+        JsonNode reply = channel.request(new Request("next"), POLL_TIMEOUT_MS);
         waiting = null;
         JsonNode job = reply.path(subscription.recorder == null ? "step" : "message");
         if (job.isMissingNode()) return;

@@ -8,7 +8,8 @@ import java.util.Base64;
 
 /** Converts between gRPC's metadata and statuses, and Synod's headers and errors. */
 final class Headers {
-    static final String NO_STREAMS = "a streaming call cannot take part in a global transaction";
+    static final String NO_STREAMS =
+            "a streaming call cannot take part in a global transaction; use a unary method, or Synod.outside";
 
     private Headers() {}
 
@@ -31,10 +32,8 @@ final class Headers {
         }
     }
 
-    static RuntimeException toException(Status status) {
-        RuntimeException error = status.asRuntimeException();
-        boolean isRetryable = status.getCode() == Status.Code.ABORTED || status.getCode() == Status.Code.UNAVAILABLE;
-        return isRetryable ? new RetryableException(error.getMessage(), error) : error;
+    static boolean isRetryable(Status status) {
+        return status.getCode() == Status.Code.ABORTED || status.getCode() == Status.Code.UNAVAILABLE;
     }
 
     static Status toStatus(Throwable error) {

@@ -1,8 +1,9 @@
 package example.synod.grpc;
 
+import example.synod.OutgoingCall;
+import example.synod.Scope;
 import example.synod.SynodException;
 import example.synod.Transaction;
-import example.synod.UsageException;
 import io.grpc.CallOptions;
 import io.grpc.Channel;
 import io.grpc.ClientCall;
@@ -28,8 +29,10 @@ public final class SynodClientInterceptor implements ClientInterceptor {
     public <Q, R> ClientCall<Q, R> interceptCall(MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
         Transaction txn = Transaction.current().orElse(null);
         if (txn == null) return next.newCall(method, options);
-        if (method.getType() != MethodDescriptor.MethodType.UNARY) throw new UsageException(Headers.NO_STREAMS);
-        Transaction.Call call = txn.beginCall("POST", "/" + method.getFullMethodName());
+        if (method.getType() != MethodDescriptor.MethodType.UNARY) {
+            throw Scope.current().reject(Headers.NO_STREAMS);
+        }
+        OutgoingCall call = txn.beginCall("POST", "/" + method.getFullMethodName());
         Deadline deadline = Deadline.after(call.timeout().toMillis(), TimeUnit.MILLISECONDS);
         if (options.getDeadline() != null) deadline = deadline.minimum(options.getDeadline());
         return new SimpleForwardingClientCall<>(next.newCall(method, options.withDeadline(deadline))) {
@@ -42,10 +45,10 @@ public final class SynodClientInterceptor implements ClientInterceptor {
     }
 
     private static final class ResultListener<R> extends SimpleForwardingClientCallListener<R> {
-        private final Transaction.Call call;
+        private final OutgoingCall call;
         private String votes;
 
-        ResultListener(ClientCall.Listener<R> listener, Transaction.Call call) {
+        ResultListener(ClientCall.Listener<R> listener, OutgoingCall call) {
             super(listener);
             this.call = call;
         }
@@ -63,7 +66,7 @@ public final class SynodClientInterceptor implements ClientInterceptor {
             trailers.put(CALL_ID, call.id());
             try {
                 if (status.isOk()) call.complete(200, votes);
-                else call.fail(Headers.toException(status), votes);
+                else call.fail(status.asRuntimeException(), Headers.isRetryable(status), votes);
             } catch (SynodException error) {
                 status = Headers.toStatus(error);
             }

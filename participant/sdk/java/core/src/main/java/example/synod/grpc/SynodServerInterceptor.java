@@ -15,18 +15,22 @@ import io.grpc.ServerInterceptor;
 import io.grpc.Status;
 import java.lang.System.Logger.Level;
 import java.util.HashSet;
+import java.util.Optional;
 import java.util.Set;
 
 /**
- * Makes unary methods part of their caller's transaction. Each must respond before it returns, and an error rolls it back. A
- * call without a transaction fails with {@code FAILED_PRECONDITION}. Do not expose the methods to the public: the transaction
- * context is not authenticated.
+ * Makes unary methods part of their caller's transaction. Each must respond before it returns, and an error rolls it
+ * back. A call without a transaction fails with {@code FAILED_PRECONDITION}. Do not expose the methods to the public:
+ * the transaction context is not authenticated.
  */
 public final class SynodServerInterceptor implements ServerInterceptor {
     private final Synod synod;
     private final Set<String> names = new HashSet<>();
 
-    /** Marks these methods. Others pass unchanged. */
+    /**
+     * Marks the methods that join. Install it on the whole server: it rejects a call that carries a transaction to any
+     * other method.
+     */
     public SynodServerInterceptor(Synod synod, MethodDescriptor<?, ?>... methods) {
         this.synod = synod;
         for (MethodDescriptor<?, ?> method : methods) {
@@ -39,7 +43,16 @@ public final class SynodServerInterceptor implements ServerInterceptor {
     public <Q, R> ServerCall.Listener<Q> interceptCall(
             ServerCall<Q, R> call, Metadata headers, ServerCallHandler<Q, R> next) {
         String name = call.getMethodDescriptor().getFullMethodName();
-        if (!names.contains(name)) return next.startCall(call, headers);
+        if (!names.contains(name)) {
+            try {
+                IncomingCall.checkUnmarkedRoute(
+                        name, key -> Headers.get(headers, key), "pass the method to SynodServerInterceptor");
+            } catch (SynodException error) {
+                call.close(Headers.toStatus(error), new Metadata());
+                return new ServerCall.Listener<>() {};
+            }
+            return next.startCall(call, headers);
+        }
         String context = Headers.get(headers, Transaction.CONTEXT_HEADER);
         // A service to which the method passed this on would join too, and its vote would be lost.
         Headers.set(headers, Transaction.CONTEXT_HEADER, null);
@@ -101,16 +114,24 @@ public final class SynodServerInterceptor implements ServerInterceptor {
             this.trailers = trailers;
         }
 
-        void finish(IncomingCall incoming, Throwable thrown) {
-            close(
-                    Headers.toStatus(new UsageException("a method that joins must respond before it returns")),
-                    new Metadata());
-            Throwable failure = thrown != null || status.isOk() ? thrown : status.asRuntimeException();
-            Throwable reported = incoming.end(failure);
+        /** Votes, and then sends the held response or the error. */
+        synchronized void finish(IncomingCall incoming, Throwable thrown) {
+            Optional<SynodException> replacement;
+            if (thrown != null) {
+                status = Headers.toStatus(thrown);
+                replacement = incoming.end(500, thrown);
+            } else if (status != null && !status.isOk()) {
+                replacement = incoming.end(500, status.asRuntimeException());
+            } else {
+                boolean hasResponded = status != null && response != null;
+                replacement = incoming.end(hasResponded ? 200 : IncomingCall.NO_RESPONSE, null);
+            }
+            status = replacement.map(Headers::toStatus).orElse(status);
+
             Headers.set(headers, Transaction.VOTES_HEADER, incoming.votes());
             super.sendHeaders(headers);
-            if (reported == null) super.sendMessage(response);
-            super.close(reported == null ? status : Headers.toStatus(reported), trailers);
+            if (status.isOk()) super.sendMessage(response);
+            super.close(status, trailers);
             // grpc-java would have logged it.
             if (thrown != null) System.getLogger("synod").log(Level.WARNING, "a method that joins failed", thrown);
         }

@@ -10,10 +10,11 @@ import org.junit.jupiter.api.extension.TestInstanceFactoryContext;
 import org.junit.jupiter.api.extension.TestInstancePreConstructCallback;
 
 /**
- * Runs a real cluster and agent with {@code synod dev}, on free ports, and sets the system property {@code synod.agent}. The
- * binary is {@code SYNOD_BINARY}, or {@code synod} in the path.
+ * Runs a real cluster and agent with {@code synod dev}, on free ports, and sets the system property
+ * {@code synod.agent}. The binary is {@code SYNOD_BINARY}, or {@code synod} in the path.
  *
- * <p>Test classes with the same databases share it, as they share a Spring context. After the last, it finishes all branches.
+ * <p>Test classes with the same databases share it, as they share a Spring context. After the last, it finishes all
+ * branches.
  */
 public final class SynodExtension implements BeforeAllCallback, TestInstancePreConstructCallback {
     private static final String EXPORT_AGENT = "export SYNOD_AGENT=";
@@ -23,8 +24,8 @@ public final class SynodExtension implements BeforeAllCallback, TestInstancePreC
             System.getenv().getOrDefault("SYNOD_BINARY", "synod"), "dev", "--ports=0,0,0", "--listen=127.0.0.1:0"));
 
     /**
-     * Takes each database as {@code postgres://…} or {@code mysql://…}, or as {@code NAME=URL}. Without one, it also runs a
-     * temporary PostgreSQL server, and sets the system property {@code JDBC_DATABASE_URL}.
+     * Takes each database as {@code postgres://…} or {@code mysql://…}, or as {@code NAME=URL}. Without one, it also
+     * runs a temporary PostgreSQL server, and sets the system property {@code synod.test.jdbc-url}.
      */
     public SynodExtension(String... databases) {
         for (String database : databases) command.add("--database=" + database);
@@ -36,7 +37,7 @@ public final class SynodExtension implements BeforeAllCallback, TestInstancePreC
         var store = context.getRoot().getStore(ExtensionContext.Namespace.create(SynodExtension.class));
         DevAgent agent = store.computeIfAbsent(command, key -> start(), DevAgent.class);
         System.setProperty("synod.agent", agent.address);
-        if (agent.jdbcUrl != null) System.setProperty("JDBC_DATABASE_URL", agent.jdbcUrl);
+        if (agent.jdbcUrl != null) System.setProperty("synod.test.jdbc-url", agent.jdbcUrl);
     }
 
     /** With one instance per class, Spring starts its context before {@code beforeAll}. */
@@ -50,13 +51,17 @@ public final class SynodExtension implements BeforeAllCallback, TestInstancePreC
             Process process = new ProcessBuilder(command)
                     .redirectError(ProcessBuilder.Redirect.INHERIT)
                     .start();
+            // JUnit does not close its store if the run is interrupted.
+            Runtime.getRuntime().addShutdownHook(new Thread(process.toHandle()::destroy));
             BufferedReader output = process.inputReader();
             String jdbcUrl = null;
             for (String line; (line = output.readLine()) != null; ) {
-                if (line.startsWith(EXPORT_JDBC_URL))
+                if (line.startsWith(EXPORT_JDBC_URL)) {
                     jdbcUrl = line.substring(EXPORT_JDBC_URL.length()).replace("'", "");
-                if (line.startsWith(EXPORT_AGENT))
+                }
+                if (line.startsWith(EXPORT_AGENT)) {
                     return new DevAgent(process, line.substring(EXPORT_AGENT.length()), jdbcUrl);
+                }
             }
             throw new IllegalStateException("`synod dev` exited; its error is on stderr");
         } catch (IOException error) {

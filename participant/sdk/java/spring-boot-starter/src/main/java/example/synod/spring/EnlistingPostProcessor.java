@@ -1,37 +1,27 @@
 package example.synod.spring;
 
-import example.synod.EnlistingDataSource;
-import example.synod.UsageException;
-import java.sql.SQLException;
-import java.util.ArrayList;
-import java.util.Collections;
-import java.util.IdentityHashMap;
+import example.synod.RegisteredPool;
 import java.util.List;
-import java.util.Set;
-import java.util.stream.Collectors;
+import java.util.function.BooleanSupplier;
 import javax.sql.DataSource;
 import org.springframework.aop.framework.ProxyFactory;
 import org.springframework.beans.factory.config.BeanPostProcessor;
 import org.springframework.core.Ordered;
 import org.springframework.jdbc.datasource.DataSourceTransactionManager;
-import org.springframework.jdbc.datasource.DelegatingDataSource;
-import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
 import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.interceptor.TransactionAspectSupport;
 
-/** Wraps the data sources, and their transaction managers. */
+/** Registers the data sources, and adapts Spring's transaction managers and rollback rules. */
 final class EnlistingPostProcessor implements BeanPostProcessor, Ordered {
+    final DataSources dataSources;
     /** Whether an enlisted Hibernate has a second-level or query cache. */
     volatile boolean hasCache;
 
-    private final SynodProperties properties;
-    private final Set<DataSource> local =
-            Collections.synchronizedSet(Collections.newSetFromMap(new IdentityHashMap<>()));
-
-    EnlistingPostProcessor(SynodProperties properties) {
-        this.properties = properties;
+    EnlistingPostProcessor(DataSources dataSources) {
+        this.dataSources = dataSources;
     }
 
-    /** Before other decorators, so that it wraps the pool itself. */
+    /** Runs before other decorators, so that it sees the pool itself. */
     @Override
     public int getOrder() {
         return HIGHEST_PRECEDENCE;
@@ -39,62 +29,32 @@ final class EnlistingPostProcessor implements BeanPostProcessor, Ordered {
 
     @Override
     public Object postProcessAfterInitialization(Object bean, String name) {
-        if (bean instanceof DataSource source) {
-            if (!properties.localDataSources().contains(name)) return wrap(source, name);
-            local.add(source);
-        } else if (bean instanceof PlatformTransactionManager manager) {
-            boolean isJpa = HibernateSupport.IS_PRESENT && HibernateSupport.manages(manager);
-            if (!isJpa && !(manager instanceof DataSourceTransactionManager)) return bean;
-            DataSource source = isJpa
-                    ? HibernateSupport.dataSource(manager)
-                    : ((DataSourceTransactionManager) manager).getDataSource();
-            check(source, name);
-            List<EnlistingDataSource> sources = findEnlisting(source);
-            // Its methods are final, so the proxy has only its interfaces.
-            ProxyFactory proxy = new ProxyFactory(manager);
-            boolean isCached = isJpa && !sources.isEmpty() && HibernateSupport.hasCache(manager);
-            hasCache |= isCached;
-            proxy.addAdvice(new LocalTransactions(manager, sources, isCached));
-            return proxy.getProxy(getClass().getClassLoader());
+        if (bean instanceof DataSource source) return dataSources.register(source, name);
+        if (bean instanceof TransactionAspectSupport aspect) RollbackRules.install(aspect);
+        if (bean instanceof DataSourceTransactionManager manager) {
+            return intercept(manager, dataSources.registeredPools(manager.getDataSource(), name), () -> false);
+        }
+        if (HibernateSupport.IS_PRESENT && HibernateSupport.manages(bean)) {
+            return interceptJpa((PlatformTransactionManager) bean, name);
         }
         return bean;
     }
 
-    /** Throws if a connection from this bean could silently write outside the transaction. */
-    void check(DataSource source, String name) {
-        if (findEnlisting(source) == null) {
-            throw new UsageException("Synod cannot enlist the connections of '" + name
-                    + "'; declare each of its pools as a bean that no "
-                    + "post-processor depends on, or list the data source in synod.local-data-sources");
-        }
+    private Object interceptJpa(PlatformTransactionManager manager, String name) {
+        List<RegisteredPool> pools = dataSources.registeredPools(HibernateSupport.dataSource(manager), name);
+        if (pools.isEmpty()) return intercept(manager, pools, () -> false);
+        EntityTracker.install(HibernateSupport.sessionFactory(manager));
+        boolean isCached = HibernateSupport.hasCache(manager);
+        hasCache |= isCached;
+        // The application may add its listeners later.
+        return intercept(manager, pools, () -> isCached || HibernateSupport.hasPostCommitListeners(manager));
     }
 
-    private DataSource wrap(DataSource source, String name) {
-        if (source instanceof AbstractRoutingDataSource || findEnlisting(source) != null) return source;
-        if (!(source instanceof DelegatingDataSource outer)) {
-            return new EnlistingDataSource(source, properties.databases().get(name));
-        }
-        outer.setTargetDataSource(wrap(outer.getTargetDataSource(), name));
-        return outer;
-    }
-
-    /** Returns what enlists this data source's connections, or null if it has a pool that is neither enlisted nor local. */
-    private List<EnlistingDataSource> findEnlisting(DataSource source) {
-        if (local.contains(source)) return List.of();
-        if (source instanceof DelegatingDataSource outer) return findEnlisting(outer.getTargetDataSource());
-        if (source instanceof AbstractRoutingDataSource routing) {
-            List<DataSource> targets =
-                    new ArrayList<>(routing.getResolvedDataSources().values());
-            if (routing.getResolvedDefaultDataSource() != null) targets.add(routing.getResolvedDefaultDataSource());
-            var found = targets.stream().map(this::findEnlisting).collect(Collectors.toList());
-            return found.contains(null)
-                    ? null
-                    : found.stream().flatMap(List::stream).distinct().toList();
-        }
-        try {
-            return source == null ? null : List.of(source.unwrap(EnlistingDataSource.class));
-        } catch (SQLException | RuntimeException absent) {
-            return null;
-        }
+    private Object intercept(
+            PlatformTransactionManager manager, List<RegisteredPool> pools, BooleanSupplier actsOnCommit) {
+        // The manager's methods are final, so the proxy has only its interfaces.
+        ProxyFactory proxy = new ProxyFactory(manager);
+        proxy.addAdvice(new LocalTransactions(manager, pools, actsOnCommit));
+        return proxy.getProxy(getClass().getClassLoader());
     }
 }

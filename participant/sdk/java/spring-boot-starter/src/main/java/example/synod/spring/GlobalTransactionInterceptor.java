@@ -1,14 +1,18 @@
 package example.synod.spring;
 
+import example.synod.Committed;
 import example.synod.RetryableException;
 import example.synod.Scope;
 import example.synod.Synod;
 import example.synod.Transaction;
 import example.synod.TransactionOptions;
 import example.synod.UsageException;
+import java.lang.System.Logger.Level;
 import java.lang.reflect.Method;
 import java.time.Duration;
+import java.util.Arrays;
 import java.util.Map;
+import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import org.aopalliance.intercept.MethodInterceptor;
 import org.aopalliance.intercept.MethodInvocation;
@@ -36,6 +40,12 @@ import org.springframework.util.function.SingletonSupplier;
 final class GlobalTransactionInterceptor implements MethodInterceptor {
     /** Lets Spring report a method's own timeout, which it rounds up to seconds. */
     static final Duration TIMEOUT_GRACE = Duration.ofSeconds(2);
+
+    private static final System.Logger LOG = System.getLogger("synod");
+    private static final Set<Integer> ACTUAL_TRANSACTIONS = Set.of(
+            TransactionDefinition.PROPAGATION_REQUIRED,
+            TransactionDefinition.PROPAGATION_MANDATORY,
+            TransactionDefinition.PROPAGATION_NESTED);
 
     private final BeanFactory beans;
     private final SingletonSupplier<Synod> synod;
@@ -70,38 +80,47 @@ final class GlobalTransactionInterceptor implements MethodInterceptor {
             }
         }
         if (Scope.current() == null) return initiate(invocation, method, type, attribute);
-        // The method's own rules decide whether its exception rolls back.
-        return attribute != null && Transaction.current().isPresent()
-                ? invocation.proceed()
-                : synod.obtain().transaction(invocation::proceed);
+        Scope scope = Scope.current();
+        if (Transaction.current().isEmpty()) {
+            throw scope.reject("a consumer or barrier called the @SynodTransactional " + method
+                    + "; publish a message instead, or use Synod.outside to let it commit alone");
+        }
+        return participate(invocation, scope, attribute);
+    }
+
+    /** Runs the method as a part of the open transaction. */
+    private static Object participate(MethodInvocation invocation, Scope scope, TransactionAttribute attribute)
+            throws Throwable {
+        // In an actual transaction, Spring rolls back or marks it. Otherwise nothing would undo the method's writes.
+        boolean isUndoneBySpring =
+                attribute != null && ACTUAL_TRANSACTIONS.contains(attribute.getPropagationBehavior());
+        try {
+            return invocation.proceed();
+        } catch (Throwable error) {
+            if (!isUndoneBySpring) scope.fail(error);
+            throw error;
+        }
     }
 
     private Object initiate(MethodInvocation invocation, Method method, Class<?> type, TransactionAttribute attribute)
             throws Throwable {
-        SynodTransactional annotation = AnnotatedElementUtils.findMergedAnnotation(method, SynodTransactional.class);
-        boolean hasTimeout = attribute != null && attribute.getTimeout() >= 0;
-        int maxAttempts =
-                annotation.maxAttempts() > 1 && !HibernateSupport.hasManagedEntities() ? annotation.maxAttempts() : 1;
-        Duration limit = hasTimeout ? TIMEOUT_GRACE.plusSeconds(attribute.getTimeout()) : deadline;
-        var options = new TransactionOptions(Map.of(), limit, maxAttempts);
-        for (String label : annotation.labels()) {
-            String[] parts = label.split("=", 2);
-            if (parts.length < 2) throw new UsageException("the label '" + label + "' must be NAME=EXPRESSION");
-            var context = new MethodBasedEvaluationContext(
-                    null, method, invocation.getArguments(), new DefaultParameterNameDiscoverer());
-            options = options.withLabel(
-                    parts[0].trim(),
-                    expressions
-                            .computeIfAbsent(parts[1], new SpelExpressionParser()::parseExpression)
-                            .getValue(context));
-        }
+        TransactionOptions options = options(method, invocation.getArguments(), attribute);
+        String name = ClassUtils.getQualifiedMethodName(method, type);
         try {
-            return synod.obtain().transaction(options, () -> {
-                var outermost = new LocalTransactions.Outermost(ClassUtils.getQualifiedMethodName(method, type));
+            Committed<Object> result = synod.obtain().transaction(options, () -> {
+                var outermost = new LocalTransactions.Outermost(name);
                 Object value = outermost.run(((ProxyMethodInvocation) invocation).invocableClone()::proceed);
                 if (outermost.hasRolledBack) throw new RequestedRollback(value);
                 return value;
             });
+            if (!result.visible()) {
+                LOG.log(
+                        Level.WARNING,
+                        "{0} has committed {1}, but its writes may not be readable yet",
+                        name,
+                        result.gtid());
+            }
+            return result.value();
         } catch (RuntimeException error) {
             if (error instanceof RequestedRollback rollback) return rollback.value;
             if (error.getCause() instanceof RequestedRollback rollback) return rollback.value;
@@ -110,6 +129,25 @@ final class GlobalTransactionInterceptor implements MethodInterceptor {
                     ? own
                     : error;
         }
+    }
+
+    private TransactionOptions options(Method method, Object[] arguments, TransactionAttribute attribute) {
+        SynodTransactional annotation = AnnotatedElementUtils.findMergedAnnotation(method, SynodTransactional.class);
+        boolean hasTimeout = attribute != null && attribute.getTimeout() >= 0;
+        // An entity would bring the changes of one attempt into the next.
+        boolean refusesRetry = annotation.maxAttempts() > 1 && HibernateSupport.holdsEntity(Arrays.asList(arguments));
+        TransactionOptions options = TransactionOptions.DEFAULTS
+                .withDeadline(hasTimeout ? TIMEOUT_GRACE.plusSeconds(attribute.getTimeout()) : deadline)
+                .withMaxAttempts(refusesRetry ? 1 : annotation.maxAttempts());
+        for (String label : annotation.labels()) {
+            String[] parts = label.split("=", 2);
+            if (parts.length < 2) throw new UsageException("the label '" + label + "' must be NAME=EXPRESSION");
+            var context =
+                    new MethodBasedEvaluationContext(null, method, arguments, new DefaultParameterNameDiscoverer());
+            Expression expression = expressions.computeIfAbsent(parts[1], new SpelExpressionParser()::parseExpression);
+            options = options.withLabel(parts[0].trim(), expression.getValue(context));
+        }
+        return options;
     }
 
     /** After {@code setRollbackOnly}, the method returns its value. */

@@ -1,10 +1,17 @@
 package example.synod.spring;
 
+import example.synod.UsageException;
+import jakarta.persistence.Entity;
+import java.util.ArrayList;
+import java.util.Collection;
 import java.util.List;
 import java.util.Set;
+import java.util.stream.Stream;
 import javax.sql.DataSource;
 import org.hibernate.engine.spi.SessionFactoryImplementor;
 import org.hibernate.engine.spi.SessionImplementor;
+import org.hibernate.event.spi.EventType;
+import org.springframework.core.annotation.AnnotatedElementUtils;
 import org.springframework.orm.jpa.EntityManagerHolder;
 import org.springframework.orm.jpa.JpaTransactionManager;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
@@ -27,17 +34,49 @@ final class HibernateSupport {
         return ((JpaTransactionManager) manager).getDataSource();
     }
 
+    static SessionFactoryImplementor sessionFactory(Object manager) {
+        var factory = ((JpaTransactionManager) manager).getEntityManagerFactory();
+        try {
+            return factory.unwrap(SessionFactoryImplementor.class);
+        } catch (RuntimeException otherProvider) {
+            throw new UsageException("Synod does not support the JPA provider of " + factory + "; use Hibernate");
+        }
+    }
+
+    static List<Object> listeners(SessionFactoryImplementor factory, EventType<?> type) {
+        List<Object> found = new ArrayList<>();
+        // This is the only way to visit them that is not deprecated.
+        factory.getEventListenerRegistry()
+                .getEventListenerGroup(type)
+                .fireEventOnEachListener(found, (listener, list) -> list.add(listener));
+        return found;
+    }
+
+    static boolean hasPostCommitListeners(Object manager) {
+        return Stream.<EventType<?>>of(
+                        EventType.POST_COMMIT_INSERT, EventType.POST_COMMIT_UPDATE, EventType.POST_COMMIT_DELETE)
+                .anyMatch(type -> !listeners(sessionFactory(manager), type).isEmpty());
+    }
+
+    /** Returns whether a method's argument is an entity, or a collection that holds one. */
+    static boolean holdsEntity(Object argument) {
+        if (!IS_PRESENT || argument == null) return false;
+        if (argument instanceof Collection<?> elements) {
+            return elements.stream().anyMatch(HibernateSupport::holdsEntity);
+        }
+        return AnnotatedElementUtils.hasAnnotation(argument.getClass(), Entity.class);
+    }
+
     static boolean hasCache(Object manager) {
-        var factory =
-                ((JpaTransactionManager) manager).getEntityManagerFactory().unwrap(SessionFactoryImplementor.class);
+        SessionFactoryImplementor factory = sessionFactory(manager);
         Set<String> regions = factory.getCache().getCacheRegionNames();
         return regions != null && !regions.isEmpty()
                 || factory.getSessionFactoryOptions().isQueryCacheEnabled();
     }
 
     /**
-     * With open-in-view, a session keeps its connection across transactions. One from outside a scope would write outside
-     * it, and one from inside is dead afterwards.
+     * Releases the connections of open-in-view sessions, which otherwise keep them across transactions. A connection
+     * from outside a scope cannot be used inside it, and one from inside cannot be used afterwards.
      */
     static void disconnect() {
         if (!IS_PRESENT) return;
@@ -47,14 +86,17 @@ final class HibernateSupport {
         }
     }
 
-    /** Returns whether an open-in-view session holds entities. A rollback detaches them, so a retry would lose their changes. */
+    /**
+     * Returns whether an open-in-view session holds entities. A rollback detaches them, so a retry would lose their
+     * changes.
+     */
     static boolean hasManagedEntities() {
         return IS_PRESENT
                 && idleSessions().stream()
                         .anyMatch(session -> session.getStatistics().getEntityCount() > 0);
     }
 
-    /** As Spring does after a rollback. */
+    /** Detaches the entities of an open-in-view session, as Spring does after a rollback. */
     static void clear() {
         if (IS_PRESENT) idleSessions().forEach(SessionImplementor::clear);
     }

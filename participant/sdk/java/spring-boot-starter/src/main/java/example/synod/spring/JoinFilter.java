@@ -6,6 +6,7 @@ import example.synod.SynodException;
 import example.synod.Transaction;
 import example.synod.UsageException;
 import jakarta.servlet.AsyncContext;
+import jakarta.servlet.DispatcherType;
 import jakarta.servlet.FilterChain;
 import jakarta.servlet.ServletException;
 import jakarta.servlet.ServletRequest;
@@ -14,18 +15,24 @@ import jakarta.servlet.http.HttpServletRequest;
 import jakarta.servlet.http.HttpServletRequestWrapper;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
+import java.io.OutputStream;
+import java.io.Writer;
 import java.util.Collections;
 import java.util.Enumeration;
-import java.util.Map;
+import java.util.Optional;
+import java.util.stream.Stream;
 import org.springframework.web.filter.OncePerRequestFilter;
 import org.springframework.web.method.HandlerMethod;
 import org.springframework.web.servlet.DispatcherServlet;
 import org.springframework.web.servlet.HandlerInterceptor;
 import org.springframework.web.servlet.HandlerMapping;
+import org.springframework.web.servlet.ModelAndView;
 import org.springframework.web.util.ContentCachingResponseWrapper;
-import tools.jackson.databind.json.JsonMapper;
 
-/** Implements {@link SynodJoin}. Only an interceptor knows the route, and only a filter sees the final response. */
+/**
+ * Implements {@link SynodJoin}, and rejects a transaction on every other route. Only an interceptor knows the route,
+ * and only a filter sees the final response.
+ */
 final class JoinFilter extends OncePerRequestFilter implements HandlerInterceptor {
     private static final String RESPONSE = JoinFilter.class.getName();
 
@@ -38,20 +45,41 @@ final class JoinFilter extends OncePerRequestFilter implements HandlerIntercepto
     @Override
     public boolean preHandle(HttpServletRequest request, HttpServletResponse response, Object handler)
             throws IOException {
-        if (!(handler instanceof HandlerMethod method) || !method.hasMethodAnnotation(SynodJoin.class)) return true;
         HeldResponse held = (HeldResponse) request.getAttribute(RESPONSE);
-        if (held != null && held.call != null) return true; // It has joined already.
+        boolean hasJoined = held != null && held.call != null;
+        if (hasJoined || request.getDispatcherType() == DispatcherType.ERROR) return true;
         try {
-            String route = String.valueOf(request.getAttribute(HandlerMapping.BEST_MATCHING_PATTERN_ATTRIBUTE));
-            // Without the filter, there is no context, and the agent rejects this.
-            IncomingCall call =
-                    synod.join(request.getMethod(), route, name -> held == null ? null : request.getHeader(name));
-            held.call = call;
+            if (handler instanceof HandlerMethod method && method.hasMethodAnnotation(SynodJoin.class)) {
+                String route = String.valueOf(request.getAttribute(HandlerMapping.BEST_MATCHING_PATTERN_ATTRIBUTE));
+                // The filter holds the response of each request with a context. The agent rejects any other.
+                IncomingCall call =
+                        synod.join(request.getMethod(), route, name -> held == null ? null : request.getHeader(name));
+                held.call = call;
+            } else {
+                IncomingCall.checkUnmarkedRoute(
+                        request.getRequestURI(), request::getHeader, "add @SynodJoin to its controller's method");
+            }
             return true;
         } catch (SynodException error) {
-            sendProblem(response, error);
+            ServletGuard.sendProblem(response, error);
             return false;
         }
+    }
+
+    /** A void method without access to the response can fail only by throwing, so its return is an explicit success. */
+    @Override
+    public void postHandle(
+            HttpServletRequest request, HttpServletResponse response, Object handler, ModelAndView view) {
+        if (request.getAttribute(RESPONSE) instanceof HeldResponse held && handler instanceof HandlerMethod method) {
+            boolean writesResponse =
+                    Stream.of(method.getMethod().getParameterTypes()).anyMatch(JoinFilter::isResponse);
+            held.hasStatus |= method.isVoid() && !writesResponse;
+        }
+    }
+
+    private static boolean isResponse(Class<?> parameter) {
+        return Stream.of(ServletResponse.class, OutputStream.class, Writer.class)
+                .anyMatch(type -> type.isAssignableFrom(parameter));
     }
 
     @Override
@@ -75,42 +103,28 @@ final class JoinFilter extends OncePerRequestFilter implements HandlerIntercepto
             request.removeAttribute(RESPONSE);
         }
         if (held.call != null) {
-            int status = held.errorStatus == 0 ? held.getStatus() : held.errorStatus;
+
             // An exception that a handler has turned into a response.
             Throwable failure = (Throwable) request.getAttribute(DispatcherServlet.EXCEPTION_ATTRIBUTE);
-            if (failure == null && status / 100 != 2) failure = new IOException("status " + status);
-            if (vote(held, response, failure, status)) return;
+            if (vote(held, response, failure, held.explicitStatus())) return;
         }
         if (held.errorStatus == 0) held.copyBodyToResponse();
         else response.sendError(held.errorStatus, held.errorMessage);
     }
 
-    /** Returns whether it has replaced the response. */
+    /** Ends the call, and returns whether an error has replaced the response. */
     private static boolean vote(HeldResponse held, HttpServletResponse response, Throwable failure, int status)
             throws IOException {
-        Throwable reported = held.call.end(failure);
-        if (reported != null && status / 100 == 2 && !(reported instanceof SynodException)) {
-            reported = new UsageException("the handler failed, but its response has the status " + status);
-        }
-        boolean replaces = reported instanceof SynodException && (status / 100 == 2 || status >= 500);
-        if (replaces) response.reset();
+        Optional<SynodException> replacement = held.call.end(status, failure);
+        if (replacement.isPresent()) response.reset();
         response.setHeader(Transaction.VOTES_HEADER, held.call.votes());
-        if (replaces) sendProblem(response, (SynodException) reported);
-        return replaces;
-    }
-
-    /** Responds with a problem detail (RFC 9457). */
-    private static void sendProblem(HttpServletResponse response, SynodException error) throws IOException {
-        response.setStatus(error.status());
-        response.setContentType("application/problem+json");
-        response.getOutputStream()
-                .write(JsonMapper.shared()
-                        .writeValueAsBytes(Map.of("status", error.status(), "detail", error.getMessage())));
+        if (replacement.isPresent()) ServletGuard.sendProblem(response, replacement.get());
+        return replacement.isPresent();
     }
 
     /**
-     * Hides the context: a service to which the handler passed it on would join too, and its vote would be lost. Rejects an
-     * asynchronous response, which would run outside the transaction.
+     * Hides the context: a service to which the handler passed it on would join too, and its vote would be lost.
+     * Rejects an asynchronous response, which would run outside the transaction.
      */
     private static final class JoinedRequest extends HttpServletRequestWrapper {
         private final HeldResponse held;
@@ -155,11 +169,24 @@ final class JoinFilter extends OncePerRequestFilter implements HandlerIntercepto
     /** After {@code sendError} or {@code sendRedirect}, the container would ignore the header with the votes. */
     private static final class HeldResponse extends ContentCachingResponseWrapper {
         IncomingCall call;
+        boolean hasStatus;
         int errorStatus;
         String errorMessage;
 
         HeldResponse(HttpServletResponse response) {
             super(response);
+        }
+
+        int explicitStatus() {
+            if (errorStatus != 0) return errorStatus;
+            boolean hasResponded = hasStatus || getStatus() != SC_OK || getContentSize() > 0;
+            return hasResponded ? getStatus() : IncomingCall.NO_RESPONSE;
+        }
+
+        @Override
+        public void setStatus(int status) {
+            hasStatus = true;
+            super.setStatus(status);
         }
 
         @Override

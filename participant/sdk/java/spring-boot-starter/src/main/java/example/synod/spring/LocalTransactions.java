@@ -1,46 +1,41 @@
 package example.synod.spring;
 
-import example.synod.EnlistingDataSource;
+import example.synod.RegisteredPool;
 import example.synod.Scope;
 import example.synod.SynodException;
 import example.synod.UsageException;
 import example.synod.Work;
 import java.util.ArrayDeque;
-import java.util.ArrayList;
 import java.util.Deque;
 import java.util.List;
 import java.util.Map;
-import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.regex.Pattern;
+import java.util.function.BooleanSupplier;
 import org.aopalliance.intercept.MethodInterceptor;
 import org.aopalliance.intercept.MethodInvocation;
-import org.springframework.beans.DirectFieldAccessor;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.TransactionStatus;
-import org.springframework.transaction.event.TransactionPhase;
-import org.springframework.transaction.event.TransactionalApplicationListener;
 import org.springframework.transaction.support.DefaultTransactionStatus;
-import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
-import org.springframework.transaction.support.TransactionSynchronizationUtils;
-import org.springframework.util.ReflectionUtils;
 
 /**
  * Intercepts a transaction manager, whose transactions in a scope all run in one branch.
  *
- * <p>Their commit only flushes, and their callbacks wait for the scope's outcome. Hibernate updates its cache as soon as
- * {@code Connection.commit} returns, so the transaction of the scope's own method, the <i>outermost</i>, commits globally there.
+ * <p>Their commit only flushes, and their callbacks wait for the scope's outcome. Hibernate updates its cache as soon
+ * as {@code Connection.commit} returns, so the transaction of the scope's own method, the <i>outermost</i>, commits
+ * globally there.
  */
 final class LocalTransactions implements MethodInterceptor {
     private static final ThreadLocal<Outermost> OUTERMOST = new ThreadLocal<>();
-    private static final Set<Integer> SUSPENDING =
-            Set.of(TransactionDefinition.PROPAGATION_REQUIRES_NEW, TransactionDefinition.PROPAGATION_NOT_SUPPORTED);
+    /** The thread's open transactions, innermost first. */
+    private static final ThreadLocal<Deque<OpenTransaction>> OPEN = ThreadLocal.withInitial(ArrayDeque::new);
 
     private final PlatformTransactionManager manager;
-    private final List<EnlistingDataSource> sources;
-    private final boolean hasCache;
+    private final List<RegisteredPool> pools;
+    /** Whether the ORM updates a cache or runs listeners as soon as its connection has committed. */
+    private final BooleanSupplier actsOnCommit;
+    /** What to undo on the thread when a transaction completes. */
     private final Map<TransactionStatus, Deque<Runnable>> cleanups = new ConcurrentHashMap<>();
 
     /** The method that has opened a scope. */
@@ -55,6 +50,11 @@ final class LocalTransactions implements MethodInterceptor {
             this.name = name;
         }
 
+        /** Returns whether this is the definition of the method's own transaction. */
+        boolean begins(TransactionDefinition definition) {
+            return scope == Scope.current() && status == null && name.equals(definition.getName());
+        }
+
         <T, E extends Throwable> T run(Work<T, E> method) throws E {
             Outermost outer = OUTERMOST.get();
             OUTERMOST.set(this);
@@ -66,38 +66,67 @@ final class LocalTransactions implements MethodInterceptor {
         }
     }
 
-    LocalTransactions(PlatformTransactionManager manager, List<EnlistingDataSource> sources, boolean hasCache) {
+    /** A local transaction that has begun in a scope, and has not completed. */
+    private record OpenTransaction(LocalTransactions owner, TransactionStatus status, Scope scope) {}
+
+    LocalTransactions(PlatformTransactionManager manager, List<RegisteredPool> pools, BooleanSupplier actsOnCommit) {
         this.manager = manager;
-        this.sources = sources;
-        this.hasCache = hasCache;
+        this.pools = pools;
+        this.actsOnCommit = actsOnCommit;
+    }
+
+    static boolean suspends(TransactionDefinition definition) {
+        return definition.getPropagationBehavior() == TransactionDefinition.PROPAGATION_REQUIRES_NEW
+                || definition.getPropagationBehavior() == TransactionDefinition.PROPAGATION_NOT_SUPPORTED;
+    }
+
+    /**
+     * Rolls back the local transactions that the work has left open, and fails the scope if there are any.
+     *
+     * @param enclosing the transaction at which to stop, or null
+     * @return the scope's error, or null if none was open
+     */
+    static UsageException rollBackAbandoned(Scope scope, TransactionStatus enclosing) {
+        UsageException error = null;
+        for (OpenTransaction open : List.copyOf(OPEN.get())) {
+            if (open.scope != scope || open.status == enclosing) break;
+            error = scope.reject("the work left a local transaction open; commit or roll back each one that it begins");
+            try {
+                open.owner.complete(open.status, false);
+            } catch (RuntimeException expected) {
+                // A savepoint is gone with its branch.
+            }
+        }
+        return error;
     }
 
     @Override
     public Object invoke(MethodInvocation invocation) throws Throwable {
         String name = invocation.getMethod().getName();
-        if (name.equals("getTransaction"))
+        if (name.equals("getTransaction")) {
             return begin((TransactionDefinition) invocation.getArguments()[0]);
+        }
         if (!name.equals("commit") && !name.equals("rollback")) return invocation.proceed();
         TransactionStatus status = (TransactionStatus) invocation.getArguments()[0];
-        Deque<Runnable> cleanup = cleanups.remove(status);
-        try {
-            if (Scope.current() == null) return invocation.proceed();
-            complete(Scope.current(), status, name.equals("commit"));
-            return null;
-        } finally {
-            if (cleanup != null) cleanup.forEach(Runnable::run);
-        }
+        boolean commits = name.equals("commit");
+        UsageException abandoned = isOutermost(status) ? rollBackAbandoned(OUTERMOST.get().scope, status) : null;
+        complete(status, commits && abandoned == null);
+        if (commits && abandoned != null) throw abandoned;
+        return null;
     }
 
     private TransactionStatus begin(TransactionDefinition given) {
         TransactionDefinition definition = given == null ? TransactionDefinition.withDefaults() : given;
         Scope scope = Scope.current();
         Outermost outermost = OUTERMOST.get();
-        boolean isOutermost = outermost != null
-                && outermost.scope == scope
-                && outermost.status == null
-                && outermost.name.equals(definition.getName());
-        boolean suspends = !isOutermost && SUSPENDING.contains(definition.getPropagationBehavior());
+        boolean isOutermost = outermost != null && outermost.begins(definition);
+        boolean suspends = !isOutermost && suspends(definition);
+        if (isOutermost && !RollbackRules.applyTo(definition)) {
+            throw scope.reject(
+                    "a checked exception of " + definition.getName() + " would commit, because Synod cannot reach "
+                            + "its TransactionInterceptor; declare that as a bean, or remove @Transactional");
+        }
+
         Deque<Runnable> cleanup = new ArrayDeque<>();
         try {
             if (suspends && scope != null) {
@@ -105,16 +134,23 @@ final class LocalTransactions implements MethodInterceptor {
                 cleanup.push(HibernateSupport::disconnect);
                 cleanup.push(Scope.suspend());
             }
-            // Another manager's transaction does not suspend this one, whose connection may be borrowed during it.
+            // This transaction may borrow its connection late, while another manager's has suspended the scope.
             boolean isOptional = definition.getPropagationBehavior() == TransactionDefinition.PROPAGATION_SUPPORTS;
-            if (suspends || scope != null && !isOptional) sources.forEach(source -> cleanup.push(source.pin()));
+            if (suspends || (scope != null && !isOptional)) pools.forEach(pool -> cleanup.push(pool.pin()));
             TransactionStatus status = manager.getTransaction(definition);
             if (isOutermost) outermost.status = status;
-            if (hasCache && !isOutermost && Scope.current() != null && status.isNewTransaction()) {
-                complete(scope, status, false);
-                throw new UsageException(
-                        "with Hibernate's second-level cache, the method that begins the global transaction "
-                                + "must be @Transactional with this transaction manager");
+            boolean commitsBeforeScope = !isOutermost && Scope.current() != null && status.isNewTransaction();
+            if (commitsBeforeScope && actsOnCommit.getAsBoolean()) {
+                UsageException error = scope.reject("Hibernate's second-level cache or post-commit listeners would act "
+                        + "before the global commit; the method that begins the global transaction "
+                        + "must be @Transactional with this transaction manager");
+                completeInScope(scope, status, false);
+                throw error;
+            }
+            if (scope != null) {
+                OpenTransaction open = new OpenTransaction(this, status, scope);
+                OPEN.get().push(open);
+                cleanup.push(() -> OPEN.get().remove(open));
             }
             if (!cleanup.isEmpty()) cleanups.put(status, cleanup);
             return status;
@@ -124,34 +160,51 @@ final class LocalTransactions implements MethodInterceptor {
         }
     }
 
-    private void complete(Scope scope, TransactionStatus status, boolean commits) {
-        Outermost outermost = OUTERMOST.get();
-        boolean isOutermost = outermost != null && outermost.status == status;
+    private void complete(TransactionStatus status, boolean commits) {
+        Deque<Runnable> cleanup = cleanups.remove(status);
+        try {
+            if (Scope.current() != null) completeInScope(Scope.current(), status, commits);
+            else if (commits) manager.commit(status);
+            else manager.rollback(status);
+        } finally {
+            if (cleanup != null) cleanup.forEach(Runnable::run);
+        }
+    }
+
+    private void completeInScope(Scope scope, TransactionStatus status, boolean commits) {
+        boolean isOutermost = isOutermost(status);
         boolean rollsBack = !commits || status.isRollbackOnly();
-        // A read-only transaction has nothing to undo, and a nested or participating one is Spring's concern.
-        boolean aborts = rollsBack && status.isNewTransaction() && (isOutermost || !status.isReadOnly());
-        if (isOutermost) outermost.hasRolledBack = rollsBack;
-        Callbacks callbacks = new Callbacks();
-        boolean defers =
-                (aborts || !rollsBack) && status instanceof DefaultTransactionStatus own && own.isNewSynchronization();
-        if (defers) {
+        if (isOutermost) OUTERMOST.get().hasRolledBack = rollsBack;
+        // A read-only transaction has nothing to undo, and Spring handles a nested or participating one.
+        boolean mayHaveWritten = isOutermost || !status.isReadOnly();
+        boolean abortsScope = rollsBack && status.isNewTransaction() && mayHaveWritten;
+        boolean ownsCallbacks = status instanceof DefaultTransactionStatus own && own.isNewSynchronization();
+        boolean defersCallbacks = ownsCallbacks && (abortsScope || !rollsBack);
+
+        DeferredCallbacks callbacks = new DeferredCallbacks();
+        if (defersCallbacks) {
             TransactionSynchronizationManager.registerSynchronization(callbacks);
             scope.afterCompletion(callbacks::run);
         }
+        Runnable onConnectionCommit = () -> {
+            if (defersCallbacks) {
+                if (!callbacks.hasFinishedBeforeCommit()) {
+                    throw scope.reject("a before-commit callback called commit on its connection; remove that call");
+                }
+                // The last flush may have registered more.
+                callbacks.takeRegistered();
+            }
+            if (isOutermost) {
+                scope.commit();
+                if (defersCallbacks) callbacks.runAfterLocalCommit();
+            }
+        };
+
         try {
-            if (!commits) manager.rollback(status);
-            else
-                scope.commitLocally(() -> manager.commit(status), () -> {
-                    if (defers && !callbacks.hasStarted)
-                        throw new UsageException("a before-commit callback must not commit");
-                    // The last flush may have registered more.
-                    if (defers) callbacks.beforeCompletion();
-                    if (isOutermost) scope.commit();
-                    // They may still need the persistence context.
-                    if (isOutermost) callbacks.giveBack();
-                });
-            if (!rollsBack && scope.kind() == Scope.Kind.CALLEE) callbacks.rejectAfterCommit();
-            // It may have had no connection.
+            if (commits) scope.commitLocally(() -> manager.commit(status), onConnectionCommit);
+            else manager.rollback(status);
+            if (!rollsBack && scope.kind() == Scope.Kind.CALLEE) callbacks.rejectIfOutcomeIsNeeded();
+            // A transaction that never borrowed a connection has not committed the scope yet.
             if (!rollsBack && isOutermost) scope.commit();
         } catch (RuntimeException | Error error) {
             if (status.isNewTransaction() || error instanceof UsageException) scope.fail(error);
@@ -160,68 +213,13 @@ final class LocalTransactions implements MethodInterceptor {
             }
             throw error;
         }
-        if (aborts)
-            scope.fail(new UsageException("a local transaction has rolled back, so the global one cannot commit"));
+        if (abortsScope) {
+            scope.reject("a local transaction has rolled back, so the global one cannot commit; "
+                    + "use NESTED to undo only a part of the work");
+        }
     }
 
-    /** Takes a local transaction's synchronizations from Spring, which would report its commit too early. */
-    private static final class Callbacks implements TransactionSynchronization {
-        /** These release sessions and connections, which must happen on time. */
-        private static final Pattern INFRASTRUCTURE =
-                Pattern.compile("org\\.(springframework\\.(jdbc|orm)|mybatis)\\..*");
-
-        private final List<TransactionSynchronization> taken = new ArrayList<>();
-        boolean hasStarted;
-
-        @Override
-        public void beforeCompletion() {
-            hasStarted = true;
-            List<TransactionSynchronization> all = TransactionSynchronizationManager.getSynchronizations();
-            TransactionSynchronizationManager.clearSynchronization();
-            TransactionSynchronizationManager.initSynchronization();
-            for (TransactionSynchronization callback : all) {
-                if (!INFRASTRUCTURE.matcher(callback.getClass().getName()).matches()) taken.add(callback);
-                else TransactionSynchronizationManager.registerSynchronization(callback);
-            }
-        }
-
-        void giveBack() {
-            taken.forEach(TransactionSynchronizationManager::registerSynchronization);
-            taken.clear();
-        }
-
-        void run(Scope.Outcome outcome) {
-            try {
-                if (outcome == Scope.Outcome.COMMITTED) TransactionSynchronizationUtils.invokeAfterCommit(taken);
-            } finally {
-                TransactionSynchronizationUtils.invokeAfterCompletion(
-                        taken,
-                        switch (outcome) {
-                            case COMMITTED -> STATUS_COMMITTED;
-                            case ABORTED -> STATUS_ROLLED_BACK;
-                            case UNKNOWN -> STATUS_UNKNOWN;
-                        });
-            }
-        }
-
-        void rejectAfterCommit() {
-            for (TransactionSynchronization callback : taken) {
-                String name = callback.getClass().getName();
-                Class<?> implementer = ReflectionUtils.findMethod(callback.getClass(), "afterCommit")
-                        .getDeclaringClass();
-                boolean needsOutcome = implementer != TransactionSynchronization.class;
-                if (name.startsWith("org.springframework.transaction.event.")) {
-                    var listener = (TransactionalApplicationListener<?>)
-                            new DirectFieldAccessor(callback).getPropertyValue("listener");
-                    TransactionPhase phase = listener.getTransactionPhase();
-                    needsOutcome = phase == TransactionPhase.AFTER_COMMIT || phase == TransactionPhase.AFTER_ROLLBACK;
-                    name = listener.getListenerId();
-                }
-                if (needsOutcome) {
-                    throw new UsageException("a service that joins responds before the outcome, so " + name
-                            + " cannot run; publish a message");
-                }
-            }
-        }
+    private static boolean isOutermost(TransactionStatus status) {
+        return OUTERMOST.get() != null && OUTERMOST.get().status == status;
     }
 }

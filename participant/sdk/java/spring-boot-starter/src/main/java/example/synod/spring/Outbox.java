@@ -9,7 +9,10 @@ import org.springframework.jdbc.core.ConnectionCallback;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
-/** Publishes messages in the thread's transaction, which may be global or local. The primary data source has such a bean. */
+/**
+ * Publishes messages in the thread's transaction, which may be global or local. The primary data source has such a
+ * bean.
+ */
 public final class Outbox {
     private final Synod synod;
     private final JdbcTemplate jdbc;
@@ -23,7 +26,8 @@ public final class Outbox {
     /** Publishes a message if the transaction commits. It fails until the topic's first consumer has started. */
     public void publish(Event event) {
         if (Scope.current() == null && !TransactionSynchronizationManager.hasResource(jdbc.getDataSource())) {
-            throw new UsageException("publishing needs a transaction on the outbox's data source");
+            throw new UsageException(
+                    "publishing needs a transaction on the outbox's data source; " + "make the method @Transactional");
         }
         jdbc.execute((ConnectionCallback<Void>) connection -> {
             synod.publish(connection, event);

@@ -1,10 +1,10 @@
 package example.synod.spring;
 
+import example.synod.AfterCommitException;
 import example.synod.InDoubtException;
 import example.synod.RetryableException;
 import example.synod.Scope;
 import example.synod.ScopeListener;
-import example.synod.UsageException;
 import io.micrometer.observation.Observation;
 import io.micrometer.observation.ObservationRegistry;
 import io.micrometer.observation.transport.Kind;
@@ -14,21 +14,12 @@ import java.util.Locale;
 import java.util.Map;
 import java.util.function.BiConsumer;
 import java.util.function.Supplier;
-import org.springframework.jdbc.datasource.ConnectionHolder;
-import org.springframework.transaction.support.TransactionSynchronizationManager;
 
-/** Separates a scope from the thread's other transactions, and records it as the observation {@code synod.scope}. */
+/** Records each scope as the observation {@code synod.scope}. */
 record SpringScopeListener(Supplier<ObservationRegistry> registry) implements ScopeListener {
     @Override
     public BiConsumer<String, Throwable> beforeScope(Scope.Kind kind, String name, Map<String, String> traceHeaders) {
-        if (TransactionSynchronizationManager.isActualTransactionActive()
-                || TransactionSynchronizationManager.getResourceMap().values().stream()
-                        .anyMatch(ConnectionHolder.class::isInstance)) {
-            throw new UsageException(
-                    "a global transaction cannot begin inside a local one; annotate the outermost @Transactional "
-                            + "method, use REQUIRES_NEW with its manager, or remove @Transactional from the test");
-        }
-        HibernateSupport.disconnect();
+
         String title = kind.name().toLowerCase(Locale.ROOT);
         Observation observation = Observation.createNotStarted(
                         "synod.scope", () -> context(kind, traceHeaders), registry.get())
@@ -42,23 +33,14 @@ record SpringScopeListener(Supplier<ObservationRegistry> registry) implements Sc
             current.close();
             if (gtid != null) observation.highCardinalityKeyValue("gtid", gtid);
             if (error != null) observation.error(error);
-            observation
-                    .lowCardinalityKeyValue(
-                            "outcome",
-                            error == null
-                                    ? "success"
-                                    : error instanceof InDoubtException
-                                            ? "in_doubt"
-                                            : error instanceof RetryableException ? "retry" : "failure")
-                    .stop();
-            HibernateSupport.disconnect();
-            if (error != null) HibernateSupport.clear();
+            observation.lowCardinalityKeyValue("outcome", outcomeOf(error)).stop();
         };
     }
 
-    @Override
-    public boolean needsLocalConnection() {
-        return HibernateSupport.isAllocatingIds();
+    private static String outcomeOf(Throwable error) {
+        if (error == null || error instanceof AfterCommitException) return "success";
+        if (error instanceof InDoubtException) return "in_doubt";
+        return error instanceof RetryableException ? "retry" : "failure";
     }
 
     private static Observation.Context context(Scope.Kind kind, Map<String, String> headers) {

@@ -18,6 +18,7 @@ import org.springframework.aop.support.annotation.AnnotationMatchingPointcut;
 import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.beans.factory.config.BeanDefinition;
+import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.beans.factory.support.BeanDefinitionRegistryPostProcessor;
 import org.springframework.boot.LazyInitializationExcludeFilter;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
@@ -50,8 +51,8 @@ import tools.jackson.databind.json.JsonMapper;
 @EnableConfigurationProperties(SynodProperties.class)
 public final class SynodAutoConfiguration {
     @Bean
-    static EnlistingPostProcessor synodPostProcessor(Environment environment) {
-        return new EnlistingPostProcessor(bind(environment));
+    static EnlistingPostProcessor synodPostProcessor(ConfigurableListableBeanFactory beans, Environment environment) {
+        return new EnlistingPostProcessor(new DataSources(beans, bind(environment)));
     }
 
     /** Without it, the annotation would be ignored silently. */
@@ -101,6 +102,7 @@ public final class SynodAutoConfiguration {
                                         .createSslContext())
                 .schema(properties.schema())
                 .json(json.getIfUnique(JsonMapper::shared))
+                .framework(new SpringFramework())
                 .listener(new SpringScopeListener(
                         SingletonSupplier.of(() -> registry.getIfUnique(() -> ObservationRegistry.NOOP))))
                 .build();
@@ -121,6 +123,15 @@ public final class SynodAutoConfiguration {
     @ConditionalOnSingleCandidate(DataSource.class)
     Outbox synodOutbox(Synod synod, DataSource dataSource) {
         return new Outbox(synod, dataSource);
+    }
+
+    @Configuration(proxyBeanMethods = false)
+    @ConditionalOnWebApplication(type = ConditionalOnWebApplication.Type.SERVLET)
+    static class ServletConfiguration {
+        @Bean
+        ServletGuard synodServletGuard() {
+            return new ServletGuard();
+        }
     }
 
     @Configuration(proxyBeanMethods = false)
@@ -160,7 +171,9 @@ public final class SynodAutoConfiguration {
     @Configuration(proxyBeanMethods = false)
     @ConditionalOnClass(FlywayConfigurationCustomizer.class)
     static class FlywayConfiguration {
-        /** On MySQL, the agent's tables are in the application's database, and Flyway rejects a first migration there. */
+        /**
+         * On MySQL, the agent's tables are in the application's database, and Flyway rejects a first migration there.
+         */
         @Bean
         FlywayConfigurationCustomizer synodFlywayCustomizer() {
             return flyway -> {

@@ -7,10 +7,12 @@ import java.lang.annotation.RetentionPolicy;
 import java.lang.annotation.Target;
 
 /**
- * Makes a bean's method the consumer of a topic. Its parameter is a {@link example.synod.Message}, or the type of the JSON body.
+ * Makes a bean's method the consumer of a topic. Its parameter is a {@link example.synod.Message}, or the type of the
+ * JSON body.
  *
- * <p>What it writes to the data source takes effect exactly once, in order per key. If it rolls back, the message is retried, and
- * in the end becomes a dead letter. See also {@link example.synod.PermanentException}.
+ * <p>What it writes to the data source takes effect exactly once, in order per key. After any exception that
+ * {@code noRollbackFor} does not name, it rolls back, the message is retried, and in the end becomes a dead letter. See
+ * also {@link example.synod.PermanentException}.
  */
 @Documented
 @Retention(RetentionPolicy.RUNTIME)

@@ -1,6 +1,7 @@
 package example.synod.spring;
 
 import java.time.Duration;
+import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import org.springframework.boot.context.properties.ConfigurationProperties;
@@ -11,8 +12,10 @@ import org.springframework.boot.context.properties.bind.DefaultValue;
  *
  * @param agent Addresses of the agent, separated by commas: unix:///PATH, tcp://TOKEN@HOST:PORT or tls://HOST:PORT.
  * @param sslBundle SSL bundle with the client certificate and the CA, for a tls:// address.
- * @param deadline Time limit of a transaction whose method has no timeout.
- * @param databases Name of each database at the agent, by the name of its data source's bean. Needed if the agent has several.
+ * @param deadline Time limit of a transaction whose method has no timeout. The agent's default is 30 seconds.
+ * @param databases Name of each database at the agent, by the name of its data source's bean. Needed if the agent has
+ *     several.
+ * @param poolsBehind Beans of the pools behind a wrapper or router that Synod does not know, by the name of its bean.
  * @param localDataSources Beans of data sources that never take part in a global transaction.
  * @param schema PostgreSQL schema of Synod's tables.
  */
@@ -20,7 +23,8 @@ import org.springframework.boot.context.properties.bind.DefaultValue;
 public record SynodProperties(
         @DefaultValue("unix:///run/synod/agent.sock") String agent,
         String sslBundle,
-        @DefaultValue("30s") Duration deadline,
+        Duration deadline,
         @DefaultValue Map<String, String> databases,
+        @DefaultValue Map<String, List<String>> poolsBehind,
         @DefaultValue Set<String> localDataSources,
         @DefaultValue("synod") String schema) {}

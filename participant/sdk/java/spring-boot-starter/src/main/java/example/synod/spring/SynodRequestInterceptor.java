@@ -1,6 +1,6 @@
 package example.synod.spring;
 
-import example.synod.RetryableException;
+import example.synod.OutgoingCall;
 import example.synod.Transaction;
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
@@ -15,9 +15,9 @@ import org.springframework.http.client.ClientHttpRequestInterceptor;
 import org.springframework.http.client.ClientHttpResponse;
 
 /**
- * Passes the thread's transaction on, for a {@code RestClient} or {@code RestTemplate} that calls routes that join. It reads the
- * whole response. Any status but 2xx prevents the commit, unless the call is {@linkplain Transaction#discard discarded}. Other
- * requests pass unchanged.
+ * Passes the thread's transaction on, for a {@code RestClient} or {@code RestTemplate} that calls routes that join. It
+ * reads the whole response. Any status but 2xx prevents the commit, unless the call is
+ * {@linkplain Transaction#discard discarded}. Other requests pass unchanged.
  *
  * <p>An interceptor cannot change the client's settings: give it a read timeout, and turn off its redirects.
  */
@@ -27,7 +27,7 @@ public final class SynodRequestInterceptor implements ClientHttpRequestIntercept
             throws IOException {
         Transaction txn = Transaction.current().orElse(null);
         if (txn == null) return execution.execute(request, body);
-        Transaction.Call call = txn.beginCall(request.getMethod().name(), request.getMethod() + " " + request.getURI());
+        OutgoingCall call = txn.beginCall(request.getMethod().name(), request.getMethod() + " " + request.getURI());
         call.headers().forEach((name, value) -> {
             // The application's own span is a closer parent.
             if (name.equals(Transaction.CONTEXT_HEADER) || !request.getHeaders().containsHeader(name)) {
@@ -44,7 +44,7 @@ public final class SynodRequestInterceptor implements ClientHttpRequestIntercept
         } catch (IOException | RuntimeException error) {
             boolean isOutage = error instanceof IOException
                     && !(error instanceof InterruptedIOException || error instanceof HttpTimeoutException);
-            call.fail(isOutage ? new RetryableException(error.toString(), error) : error, null);
+            call.fail(error, isOutage, null);
             throw error;
         }
         call.complete(buffered.getStatusCode.value(), buffered.getHeaders.getFirst(Transaction.VOTES_HEADER));

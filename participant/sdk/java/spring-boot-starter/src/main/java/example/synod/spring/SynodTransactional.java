@@ -7,18 +7,23 @@ import java.lang.annotation.RetentionPolicy;
 import java.lang.annotation.Target;
 
 /**
- * Makes a method's transaction global. Keep its {@code @Transactional}, whose propagation, rollback rules, isolation and timeout
- * still apply. Inside another global transaction, the method becomes part of that one, unless it {@code REQUIRES_NEW}.
+ * Makes a method's transaction global. Keep its {@code @Transactional}, whose propagation, isolation and timeout still
+ * apply. Inside another global transaction, the method becomes part of that one, unless it {@code REQUIRES_NEW}.
  *
- * <p>Any exception of Synod but {@link example.synod.InDoubtException} means that the transaction has no effect.
+ * <p>Every exception aborts the transaction, also a checked one, unless {@code noRollbackFor} names it. Only
+ * {@link example.synod.InDoubtException} and {@link example.synod.AfterCommitException} report another outcome.
+ *
+ * <p>If the writes are not {@linkplain example.synod.Transaction#visible visible} when the method returns, a warning is
+ * logged.
  */
 @Documented
 @Retention(RetentionPolicy.RUNTIME)
 @Target(ElementType.METHOD)
 public @interface SynodTransactional {
     /**
-     * How often the method may run after conflicts and outages. It must then create or load its entities itself, because
-     * those of a failed attempt keep their ids and versions.
+     * How often the method may run after conflicts and outages. A retry restores the databases, but not the program's
+     * memory. So the method must load everything that it changes, and consume nothing from outside, such as a stream.
+     * It runs only once if an argument is an entity, or if open-in-view holds entities.
      */
     int maxAttempts() default 1;
 

@@ -1,0 +1,13 @@
+package example.synod;
+
+/** The transaction has committed, and a hook failed afterwards. Do not repeat the work. */
+public final class AfterCommitException extends SynodException {
+    AfterCommitException(String gtid, Throwable problem) {
+        // The problem is not the cause, where a handler for an abort would find it.
+        super(
+                (gtid == null ? "the handler" : gtid) + " has committed, but what followed it failed: " + problem,
+                500,
+                null);
+        addSuppressed(problem);
+    }
+}

@@ -1,0 +1,98 @@
+package example.synod;
+
+import java.time.Duration;
+import java.util.HashMap;
+import java.util.concurrent.ThreadLocalRandom;
+import java.util.function.Supplier;
+import tools.jackson.databind.JsonNode;
+
+/** Runs the attempts of one transaction. The agent decides whether and when the work is repeated. */
+final class Initiator {
+    // The backoff for requests that no work has followed; see "Retries" in the protocol.
+    private static final long UNREACHABLE_LIMIT_MS = 10_000;
+    private static final long FIRST_DELAY_MS = 20;
+    private static final long MAX_DELAY_MS = 1_000;
+
+    private final Synod synod;
+    private final TransactionOptions options;
+    private final long beganAtNs = System.nanoTime();
+    private int attempts;
+    private String previousGtid;
+    private boolean ranStep;
+
+    Initiator(Synod synod, TransactionOptions options) {
+        this.synod = synod;
+        this.options = options;
+    }
+
+    <T, E extends Throwable> Committed<T> run(Work<T, E> work) throws E {
+        boolean mayRetry = options.maxAttempts() > 1 && synod.framework.allowsRetry();
+        while (true) {
+            Scope scope = new Scope(synod, Scope.Kind.INITIATOR, null, new HashMap<>());
+            scope.open(() -> sendWithBackoff(() -> beginRequest(scope)));
+            scope.isRetry = attempts > 0;
+            attempts++;
+            previousGtid = scope.gtid;
+            try {
+                T value = scope.run(work);
+                return new Committed<>(value, scope.gtid, scope.isVisible());
+            } catch (RetryableException error) {
+                ranStep |= scope.ranStep;
+                if (!mayRetry || !scope.canBeRetried() || !awaitRetry(error)) throw error;
+            }
+        }
+    }
+
+    /** Waits as long as the agent says, and returns whether to run the work again. */
+    private boolean awaitRetry(RetryableException error) {
+        try {
+            Agent.Opening opening = sendWithBackoff(this::retryRequest);
+            synod.agent.release(opening.channel());
+            JsonNode delayMs = opening.reply().path("delay_ms");
+            return delayMs.isNumber() && Timers.sleep(delayMs.asLong());
+        } catch (AbortedException unanswered) {
+            error.addSuppressed(unanswered);
+            return false;
+        }
+    }
+
+    private Agent.Opening sendWithBackoff(Supplier<Request> request) {
+        long firstSentAtNs = System.nanoTime();
+        for (long maxDelayMs = FIRST_DELAY_MS; ; maxDelayMs = Math.min(2 * maxDelayMs, MAX_DELAY_MS)) {
+            try {
+                return synod.agent.open(request.get(), Channel.TIMEOUT_MS);
+            } catch (RetryableException error) {
+                long delayMs = ThreadLocalRandom.current().nextLong(maxDelayMs);
+                boolean exceedsLimit = Timers.elapsedMs(firstSentAtNs) + delayMs >= UNREACHABLE_LIMIT_MS;
+                boolean exceedsTimeout = options.timeout() != null
+                        && Timers.elapsedMs(beganAtNs) + delayMs
+                                >= options.timeout().toMillis();
+                if (exceedsLimit || exceedsTimeout || !Timers.sleep(delayMs)) throw error;
+            }
+        }
+    }
+
+    private Request beginRequest(Scope scope) {
+        return new Request("begin")
+                .with("deadline_ms", toMillis(options.deadline()))
+                .with("timeout_ms", toMillis(options.timeout()))
+                .with("elapsed_ms", Timers.elapsedMs(beganAtNs))
+                .with("labels", options.labels())
+                .with("headers", scope.traceHeaders)
+                .with("retries", attempts)
+                .with("previous", previousGtid);
+    }
+
+    private Request retryRequest() {
+        return new Request("retry")
+                .with("attempts", attempts)
+                .with("max_attempts", options.maxAttempts())
+                .with("timeout_ms", toMillis(options.timeout()))
+                .with("elapsed_ms", Timers.elapsedMs(beganAtNs))
+                .with("ran_step", ranStep);
+    }
+
+    private static Long toMillis(Duration limit) {
+        return limit == null ? null : Math.max(limit.toMillis(), 1);
+    }
+}

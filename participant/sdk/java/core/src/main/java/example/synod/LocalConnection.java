@@ -1,0 +1,73 @@
+package example.synod;
+
+import java.lang.reflect.InvocationHandler;
+import java.lang.reflect.Method;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.SQLTimeoutException;
+import java.sql.Statement;
+import java.util.OptionalLong;
+
+/** Guards a connection that was borrowed outside a scope, and therefore commits on its own. */
+final class LocalConnection implements InvocationHandler {
+    /** How long before a suspended scope's deadline a statement is cancelled, so that the cancel arrives in time. */
+    private static final long CANCEL_MARGIN_MS = 2_000;
+
+    private final RegisteredPool pool;
+    private final Connection connection;
+
+    private LocalConnection(RegisteredPool pool, Connection connection) {
+        this.pool = pool;
+        this.connection = connection;
+    }
+
+    static Connection guard(RegisteredPool pool, Connection connection) {
+        return JdbcProxies.create(Connection.class, new LocalConnection(pool, connection));
+    }
+
+    @Override
+    public Object invoke(Object self, Method method, Object[] arguments) throws Throwable {
+        if (method.getName().equals("equals")) return self == arguments[0];
+        if (JdbcProxies.unwrapsTo(self, method, arguments)) return self;
+        // The driver's own interfaces can write too, as with COPY.
+        if (method.getName().equals("unwrap")) rejectInScope();
+        Object result = JdbcProxies.call(connection, method, arguments);
+        return JdbcProxies.wrapResult(result, method, self, (Connection) self, this::execute);
+    }
+
+    private Object execute(Object target, Method method, Object[] arguments) throws Throwable {
+        rejectInScope();
+        OptionalLong remainingMs = ThreadState.get()
+                .suspendedHolders(pool)
+                .mapToLong(Scope::remainingMs)
+                .filter(remaining -> remaining > 0)
+                .min();
+        if (remainingMs.isEmpty() || !(target instanceof Statement statement)) {
+            return JdbcProxies.call(target, method, arguments);
+        }
+
+        // The statement may wait for a row that this thread's own branch has locked. The deadline would release that
+        // lock, and the statement would then commit.
+        long marginMs = Math.min(remainingMs.getAsLong() / 2, CANCEL_MARGIN_MS);
+        StatementTimeout timeout = new StatementTimeout(statement, remainingMs.getAsLong() - marginMs);
+        try {
+            return JdbcProxies.call(statement, method, arguments);
+        } catch (SQLException error) {
+            if (!timeout.hasFired()) throw error;
+            String message = "a statement outside the transaction was cancelled because the deadline is near; "
+                    + "if it needs a row that the transaction has locked, run it inside the transaction or afterwards";
+            throw new SQLTimeoutException(message, error);
+        } finally {
+            timeout.stop();
+        }
+    }
+
+    private void rejectInScope() {
+        Scope scope = Scope.current();
+        if (scope != null) {
+            throw scope.reject(
+                    "a transaction or handler used a connection of " + pool + " that was borrowed outside it; "
+                            + "enlist the pool in the work, or use Synod.outside for work that must commit alone");
+        }
+    }
+}

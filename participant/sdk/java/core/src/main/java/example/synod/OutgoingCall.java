@@ -1,0 +1,76 @@
+package example.synod;
+
+import java.time.Duration;
+import java.util.Map;
+import tools.jackson.databind.JsonNode;
+
+/**
+ * The interface for an HTTP or RPC client: a request to a service that joins.
+ *
+ * <p>An integration calls {@link Transaction#beginCall}, sends the request with the {@link #headers} and without
+ * following redirects, and then calls {@link #complete} or {@link #fail}, on any thread. Until then, the transaction
+ * cannot commit.
+ */
+public final class OutgoingCall {
+    private final Scope scope;
+    private final JsonNode reply;
+
+    OutgoingCall(Scope scope, JsonNode reply) {
+        this.scope = scope;
+        this.reply = reply;
+    }
+
+    /** Returns the id for {@link Transaction#discard(String)}. */
+    public String id() {
+        return reply.path("call").asString();
+    }
+
+    /** Returns the headers to add to the request. */
+    public Map<String, String> headers() {
+        return Channel.headers(reply);
+    }
+
+    /** Returns the time until the transaction's deadline. */
+    public Duration timeout() {
+        return Duration.ofMillis(Math.max(scope.remainingMs(), 1));
+    }
+
+    /**
+     * Reports the response after its whole body. Any status but 2xx prevents the commit.
+     *
+     * @param votes the value of {@link Transaction#VOTES_HEADER}, or null
+     * @throws AbortedException if a successful response lacks valid votes. The callee may then have committed on its
+     *     own.
+     */
+    public void complete(int status, String votes) {
+        try {
+            scope.request(new Request("result")
+                    .with("call", id())
+                    .with("status", status)
+                    .with("votes", votes));
+        } catch (AbortedException error) {
+            scope.failedCalls.put(error, id());
+            throw error;
+        }
+    }
+
+    /**
+     * Reports a failure, which prevents the commit.
+     *
+     * @param error the exception that the application will get, and can pass to {@link Transaction#discard(Throwable)}
+     * @param isRetryable whether a new transaction may succeed, as after a refused connection
+     * @param votes the value of {@link Transaction#VOTES_HEADER} if there was a response, or null
+     */
+    public void fail(Throwable error, boolean isRetryable, String votes) {
+        scope.failedCalls.put(error, id());
+        Throwable reported = isRetryable ? new RetryableException(error.toString(), error) : error;
+        try {
+            scope.request(new Request("result")
+                    .with("call", id())
+                    .with("error", Channel.describe(reported))
+                    .with("votes", votes));
+        } catch (AbortedException expected) {
+            // The agent replies with the same error, and a call without a result prevents the commit too.
+        }
+    }
+}

@@ -1,0 +1,47 @@
+package example.synod;
+
+/**
+ * The interface for a database library that binds connections and local transactions to the thread, as Spring does.
+ * Each method runs on the scope's thread. The defaults describe plain JDBC.
+ *
+ * <p>The library's own commits must run in {@link Scope#commitLocally}, and its after-commit hooks in
+ * {@link Scope#afterCompletion}.
+ */
+public interface TransactionFramework {
+    /** Returns whether {@link RegisteredPool#getConnection()} enlists inside a scope, instead of failing. */
+    default boolean enlistsAutomatically() {
+        return false;
+    }
+
+    /**
+     * Returns whether the connection that the library is requesting must commit on its own, although a scope is open.
+     */
+    default boolean needsLocalConnection() {
+        return false;
+    }
+
+    /**
+     * Runs before a transaction's first attempt, and returns false if the thread has state that a retry would not
+     * restore.
+     */
+    default boolean allowsRetry() {
+        return true;
+    }
+
+    /** Runs before a scope opens. It throws if the thread has a local transaction. */
+    default void beforeScope() {}
+
+    /**
+     * Runs when the work has returned or thrown. It rolls back local transactions that are still open, and then fails
+     * the scope.
+     */
+    default void afterWork(Scope scope) {}
+
+    /** Runs after a scope has ended, and before its hooks. */
+    default void afterScope(boolean hasFailed) {}
+
+    /** Unbinds the thread's connections and local transactions for {@link Synod#outside}, until the result is run. */
+    default Runnable suspend() {
+        return () -> {};
+    }
+}

@@ -1,0 +1,45 @@
+package example.synod.pool;
+
+import com.zaxxer.hikari.HikariDataSource;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.util.Optional;
+import javax.sql.DataSource;
+
+/**
+ * The interface for a connection pool. Synod works at the level of JDBC, so a library above the pool needs no adapter.
+ *
+ * <p>All connections of a pool must lead to one database. A router is not a pool: register each pool behind it.
+ */
+public interface ConnectionPool {
+    /** Returns the source of the connections. */
+    DataSource dataSource();
+
+    /** Returns the number of connections that can be borrowed at once. It is read once, at registration. */
+    int maxConnections();
+
+    /**
+     * Ends the server's session of a borrowed connection, and ensures that the pool does not lend it again. Synod
+     * closes the connection afterwards.
+     */
+    default void destroy(Connection connection) throws SQLException {
+        connection.abort(Runnable::run);
+    }
+
+    /** Describes a pool that evicts aborted connections. Without a limit, pass {@link Integer#MAX_VALUE}. */
+    static ConnectionPool of(DataSource dataSource, int maxConnections) {
+        record GenericPool(DataSource dataSource, int maxConnections) implements ConnectionPool {}
+        return new GenericPool(dataSource, maxConnections);
+    }
+
+    /** Returns the built-in adapter for this pool, if there is one. HikariCP has one. */
+    static Optional<ConnectionPool> find(DataSource dataSource) {
+        // HikariCP is an optional dependency, so its class may be absent.
+        for (Class<?> type = dataSource.getClass(); type != null; type = type.getSuperclass()) {
+            if (type.getName().equals("com.zaxxer.hikari.HikariDataSource")) {
+                return Optional.of(new HikariConnectionPool((HikariDataSource) dataSource));
+            }
+        }
+        return Optional.empty();
+    }
+}

@@ -1,0 +1,136 @@
+package example.synod.spring;
+
+import example.synod.RegisteredPool;
+import example.synod.Synod;
+import example.synod.UsageException;
+import example.synod.pool.ConnectionPool;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+import java.util.concurrent.ConcurrentHashMap;
+import javax.sql.DataSource;
+import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
+import org.springframework.jdbc.datasource.AbstractDriverBasedDataSource;
+import org.springframework.jdbc.datasource.DelegatingDataSource;
+import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
+import org.springframework.util.ClassUtils;
+
+/** Registers the pools among the beans, and knows which of them are behind each data source. */
+final class DataSources {
+    private final ConfigurableListableBeanFactory beans;
+    private final SynodProperties properties;
+    /** Each data source by its bean's name, before later post-processors have decorated it. */
+    private final Map<String, DataSource> undecorated = new ConcurrentHashMap<>();
+
+    DataSources(ConfigurableListableBeanFactory beans, SynodProperties properties) {
+        this.beans = beans;
+        this.properties = properties;
+    }
+
+    /** Returns the data source that replaces this bean. */
+    DataSource register(DataSource source, String name) {
+        List<String> named = properties.poolsBehind().getOrDefault(name, List.of());
+        DataSource replacement;
+        if (properties.localDataSources().contains(name)) {
+            replacement = source;
+        } else if (!named.isEmpty() && !named.contains(name)) {
+            replacement = guardRouter(source, name, namedPools(name));
+        } else {
+            replacement = registerKnown(source, name);
+        }
+        undecorated.put(name, replacement);
+        return replacement;
+    }
+
+    /**
+     * Returns the registered pools behind a data source, which the named bean is or uses.
+     *
+     * @throws UsageException if one of its connections could silently write outside the transaction
+     */
+    List<RegisteredPool> registeredPools(DataSource source, String name) {
+        return pools(source, name).stream()
+                .filter(RegisteredPool.class::isInstance)
+                .map(RegisteredPool.class::cast)
+                .distinct()
+                .toList();
+    }
+
+    private DataSource registerKnown(DataSource source, String name) {
+        if (source instanceof RegisteredPool || beanNameOf(source).isPresent()) return source;
+        if (source instanceof AbstractRoutingDataSource) return guardRouter(source, name, pools(source, name));
+        if (source instanceof DelegatingDataSource wrapper && hasSpringsBehavior(wrapper)) {
+            wrapper.setTargetDataSource(registerKnown(wrapper.getTargetDataSource(), name));
+            return wrapper;
+        }
+        boolean isUnpooled = source instanceof AbstractDriverBasedDataSource && hasSpringsBehavior(source);
+        ConnectionPool pool = isUnpooled
+                ? ConnectionPool.of(source, Integer.MAX_VALUE)
+                : ConnectionPool.find(source).orElseThrow(() -> unknown(source, name));
+        return Synod.register(pool, properties.databases().get(name));
+    }
+
+    private static DataSource guardRouter(DataSource router, String name, List<DataSource> pools) {
+        // With a local data source behind it, a connection that is not enlisted is no mistake.
+        boolean alwaysEnlists = pools.stream().allMatch(RegisteredPool.class::isInstance);
+        return alwaysEnlists ? RouterGuard.wrap(router, name) : router;
+    }
+
+    /** Returns the registered pools and the local data sources to which a data source leads. */
+    private List<DataSource> pools(DataSource source, String name) {
+        if (source instanceof RegisteredPool) return List.of(source);
+        String bean = beanNameOf(source).orElse("");
+        if (properties.localDataSources().contains(bean)) return List.of(source);
+        if (source instanceof DelegatingDataSource wrapper && hasSpringsBehavior(wrapper)) {
+            return pools(wrapper.getTargetDataSource(), name);
+        }
+        List<String> named = properties.poolsBehind().getOrDefault(bean, List.of());
+        // A bean names itself if a later post-processor decorates it.
+        boolean isBehindItsDecorator = named.contains(bean) && undecorated.get(bean) == source;
+        if (!named.isEmpty() && !isBehindItsDecorator) return namedPools(bean);
+        if (source instanceof AbstractRoutingDataSource router) {
+            List<DataSource> targets =
+                    new ArrayList<>(router.getResolvedDataSources().values());
+            if (router.getResolvedDefaultDataSource() != null) targets.add(router.getResolvedDefaultDataSource());
+            return targets.stream()
+                    .flatMap(target -> pools(target, name).stream())
+                    .toList();
+        }
+        throw unknown(source, name);
+    }
+
+    private List<DataSource> namedPools(String wrapper) {
+        List<DataSource> found = new ArrayList<>();
+        for (String name : properties.poolsBehind().get(wrapper)) {
+            DataSource target = name.equals(wrapper) ? undecorated.get(name) : beans.getBean(name, DataSource.class);
+            found.addAll(pools(target, name));
+        }
+        return found;
+    }
+
+    private Optional<String> beanNameOf(DataSource source) {
+        return undecorated.keySet().stream()
+                .filter(name -> undecorated.get(name) == source
+                        || beans.containsSingleton(name) && beans.getSingleton(name) == source)
+                .findFirst();
+    }
+
+    /** A subclass that overrides {@code getConnection} may route anywhere. */
+    private static boolean hasSpringsBehavior(DataSource source) {
+        Class<?> implementer =
+                ClassUtils.getMethod(source.getClass(), "getConnection").getDeclaringClass();
+        return implementer.getName().startsWith("org.springframework.jdbc.");
+    }
+
+    private static UsageException unknown(DataSource source, String name) {
+        String type = source == null
+                ? "missing data source"
+                : ClassUtils.getUserClass(source).getName();
+        return new UsageException("""
+                Synod cannot enlist the connections of '%s', because its %s is not a registered pool.
+                Declare each pool as a bean that no post-processor depends on.
+                For a wrapper or router, name those beans in synod.pools-behind.BEAN.
+                For a pool other than HikariCP, declare Synod.register(ConnectionPool.of(pool, limit), name).
+                If it never takes part in a transaction, list its bean in synod.local-data-sources.""".formatted(name, type));
+    }
+}

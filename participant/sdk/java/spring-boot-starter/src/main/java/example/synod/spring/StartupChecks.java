@@ -1,0 +1,133 @@
+package example.synod.spring;
+
+import example.synod.UsageException;
+import java.lang.reflect.Method;
+import java.lang.reflect.Modifier;
+import java.util.List;
+import java.util.concurrent.Callable;
+import java.util.concurrent.CompletionStage;
+import java.util.concurrent.Flow;
+import java.util.concurrent.Future;
+import javax.sql.DataSource;
+import org.apache.ibatis.session.SqlSessionFactory;
+import org.springframework.aop.support.AopUtils;
+import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
+import org.springframework.core.KotlinDetector;
+import org.springframework.core.ReactiveAdapterRegistry;
+import org.springframework.core.annotation.AnnotatedElementUtils;
+import org.springframework.core.annotation.MergedAnnotations;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.scheduling.annotation.Async;
+import org.springframework.stereotype.Controller;
+import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.ReactiveTransactionManager;
+import org.springframework.transaction.interceptor.TransactionAttribute;
+import org.springframework.transaction.interceptor.TransactionAttributeSource;
+import org.springframework.util.ClassUtils;
+
+/** Rejects the beans and annotations that cannot be made safe. */
+record StartupChecks(ConfigurableListableBeanFactory beans) {
+    private static final List<Class<?>> ASYNCHRONOUS_RESULTS =
+            List.of(Future.class, CompletionStage.class, Callable.class);
+
+    void checkBeans() {
+        DataSources sources = beans.getBean(EnlistingPostProcessor.class).dataSources;
+        beans.getBeansOfType(DataSource.class).forEach((name, source) -> sources.registeredPools(source, name));
+        beans.getBeansOfType(JdbcTemplate.class).forEach((name, template) -> {
+            if (template.getDataSource() != null) sources.registeredPools(template.getDataSource(), name);
+        });
+        reject(
+                beans.getBeanNamesForType(ReactiveTransactionManager.class).length > 0,
+                "reactive transactions (R2DBC)",
+                "use JDBC");
+        for (PlatformTransactionManager manager :
+                beans.getBeansOfType(PlatformTransactionManager.class).values()) {
+            reject(manager.getClass().getName().contains("Jta"), "JTA", "remove its transaction manager");
+        }
+        if (ClassUtils.isPresent(
+                "org.apache.ibatis.session.SqlSessionFactory", getClass().getClassLoader())) {
+            for (String name : beans.getBeanNamesForType(SqlSessionFactory.class)) checkMyBatis(name, sources);
+        }
+    }
+
+    void checkMethod(String bean, Class<?> type, Method method) {
+        boolean listens = AnnotatedElementUtils.hasAnnotation(method, SynodListener.class);
+        boolean joins = AnnotatedElementUtils.hasAnnotation(method, SynodJoin.class);
+        boolean initiates = AnnotatedElementUtils.hasAnnotation(method, SynodTransactional.class);
+        if (!listens && !joins && !initiates) return;
+        checkSynchronous(type, method, listens || joins);
+        if (initiates) checkInitiator(bean, method);
+        if (joins) checkCallee(type, method);
+        if (listens) {
+            reject(method.getParameterCount() != 1, "the listener " + method, "give it exactly one parameter");
+            reject(initiates, "@SynodTransactional on the listener " + method, "remove it, and publish a message");
+        }
+    }
+
+    private void checkMyBatis(String name, DataSources sources) {
+        var configuration = beans.getBean(name, SqlSessionFactory.class).getConfiguration();
+        reject(
+                configuration.isCacheEnabled() && !configuration.getCacheNames().isEmpty(),
+                "the second-level cache of MyBatis, which is filled before the commit",
+                "set mybatis.configuration.cache-enabled=false");
+        if (configuration.getEnvironment() != null) {
+            sources.registeredPools(configuration.getEnvironment().getDataSource(), name);
+        }
+    }
+
+    private static void checkSynchronous(Class<?> type, Method method, boolean isHandler) {
+        Class<?> result = method.getReturnType();
+        boolean returnsEarly = ASYNCHRONOUS_RESULTS.stream().anyMatch(known -> known.isAssignableFrom(result))
+                || result.getPackageName().equals("org.springframework.web.context.request.async");
+        boolean hasReactiveAdapter =
+                !returnsEarly && ReactiveAdapterRegistry.getSharedInstance().getAdapter(result) != null;
+        boolean isReactive = hasReactiveAdapter
+                || Flow.Publisher.class.isAssignableFrom(result)
+                || KotlinDetector.isSuspendingFunction(method);
+        reject(isReactive, "reactive methods (WebFlux, Reactor, coroutines), such as " + method, "make it blocking");
+
+        // With @Async, an initiator's whole transaction runs on the other thread, but a handler's scope stays behind.
+        boolean isAsync = AnnotatedElementUtils.hasAnnotation(method, Async.class)
+                || AnnotatedElementUtils.hasAnnotation(type, Async.class);
+        boolean outlivesScope = isAsync ? isHandler : returnsEarly;
+        reject(outlivesScope, "the asynchronous method " + method, "finish its work before it returns");
+    }
+
+    private void checkInitiator(String bean, Method method) {
+        boolean isOverridable = (method.getModifiers() & (Modifier.PRIVATE | Modifier.FINAL | Modifier.STATIC)) == 0;
+        reject(!isOverridable, "@SynodTransactional on the private, final or static " + method, "remove the modifier");
+        boolean lacksProxy = beans.containsSingleton(bean) && !AopUtils.isAopProxy(beans.getBean(bean));
+        reject(
+                lacksProxy || hasAnnotation(method, "jakarta.annotation.PostConstruct"),
+                "@SynodTransactional on " + method + ", which is called without a proxy",
+                "move it to an ordinary method of a bean that no post-processor depends on");
+    }
+
+    private void checkCallee(Class<?> type, Method method) {
+        reject(
+                beans.getBean(EnlistingPostProcessor.class).hasCache,
+                "Hibernate's second-level or query cache in a service that joins, as " + method + " does",
+                "turn the cache off, since it would keep aborted or stale values");
+        boolean isMapped = hasAnnotation(method, "org.springframework.web.bind.annotation.RequestMapping")
+                || hasAnnotation(method, "org.springframework.web.service.annotation.HttpExchange");
+        boolean isRoute = isMapped && AnnotatedElementUtils.hasAnnotation(type, Controller.class);
+        reject(!isRoute, "@SynodJoin on " + method + ", which is not a route", "move it to the controller's method");
+        for (TransactionAttributeSource source : beans.getBeanProvider(TransactionAttributeSource.class)) {
+            TransactionAttribute attribute = source.getTransactionAttribute(method, type);
+            reject(
+                    attribute != null && LocalTransactions.suspends(attribute),
+                    "REQUIRES_NEW or NOT_SUPPORTED on " + method + ", which would leave the transaction that it joins",
+                    "use the default propagation");
+        }
+    }
+
+    /** Finds an annotation of an optional dependency. */
+    private static boolean hasAnnotation(Method method, String name) {
+        return MergedAnnotations.from(method, MergedAnnotations.SearchStrategy.TYPE_HIERARCHY)
+                .isPresent(name);
+    }
+
+    private static void reject(boolean isUsed, String feature, String remedy) {
+        if (isUsed) throw new UsageException("Synod does not support " + feature + "; " + remedy);
+    }
+}

@@ -1,0 +1,252 @@
+package rules;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.assertj.core.api.Assertions.catchThrowable;
+import static org.awaitility.Awaitility.await;
+
+import com.zaxxer.hikari.HikariDataSource;
+import example.synod.Event;
+import example.synod.RegisteredPool;
+import example.synod.Step;
+import example.synod.Synod;
+import example.synod.Transaction;
+import example.synod.TransactionOptions;
+import example.synod.UsageException;
+import example.synod.Work;
+import example.synod.junit.SynodExtension;
+import example.synod.pool.ConnectionPool;
+import java.io.IOException;
+import java.sql.Connection;
+import java.sql.PreparedStatement;
+import java.sql.SQLException;
+import java.sql.Savepoint;
+import java.sql.Statement;
+import java.time.Duration;
+import java.util.Collections;
+import java.util.List;
+import java.util.Map;
+import java.util.UUID;
+import java.util.concurrent.Callable;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Executors;
+import java.util.concurrent.Future;
+import java.util.concurrent.FutureTask;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.Assumptions;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.extension.RegisterExtension;
+import org.junit.jupiter.api.function.Executable;
+import org.junit.jupiter.params.ParameterizedClass;
+import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.DelegatingDataSource;
+import org.springframework.jdbc.datasource.DriverManagerDataSource;
+
+/** The guards of the core, without Spring's transactions. */
+@ParameterizedClass
+@ValueSource(strings = {"postgres", "mysql"})
+class JdbcTest {
+    static final Map<String, String> URLS =
+            Map.of("postgres", Databases.create("POSTGRES", "jdbc"), "mysql", Databases.create("MYSQL", "jdbc"));
+
+    @RegisterExtension
+    static SynodExtension dev = new SynodExtension("postgres=" + URLS.get("postgres"), "mysql=" + URLS.get("mysql"));
+
+    final Synod synod = Synod.builder().build();
+    final String database;
+    final HikariDataSource original;
+    final RegisteredPool pool;
+    final JdbcTemplate jdbc;
+
+    JdbcTest(String database) {
+        this.database = database;
+        this.original = Databases.pool(URLS.get(database));
+        this.pool = Synod.register(original, database);
+        this.jdbc = new JdbcTemplate(pool);
+        jdbc.execute("CREATE TABLE IF NOT EXISTS log (name VARCHAR(50) PRIMARY KEY)");
+        jdbc.execute("DELETE FROM log");
+    }
+
+    @AfterEach
+    void close() throws IOException {
+        synod.close();
+        pool.close();
+    }
+
+    @Test
+    void unenlistedStatementsFailTheScope() throws SQLException {
+        assertRejected("call enlist", this::log);
+        try (Connection earlier = pool.getConnection();
+                PreparedStatement prepared = earlier.prepareStatement("INSERT INTO log VALUES ('prepared')")) {
+            assertRejected("borrowed outside it", () -> write(earlier, "earlier"));
+            assertRejected("borrowed outside it", prepared::execute);
+        }
+        try (Connection unregistered = original.getConnection()) {
+            assertRejected("would survive an abort", () -> synod.publish(unregistered, new Event("topic", null, "")));
+        }
+    }
+
+    @Test
+    void enlistedConnectionIsRejectedOutsideAndOnAnotherThread() {
+        assertRejected("get another connection", () -> {
+            Connection enlisted = pool.enlist();
+            synod.outside(() -> write(enlisted, "outside"));
+        });
+        assertRejected("on another thread", () -> {
+            Connection enlisted = pool.enlist();
+            var task = new FutureTask<>(() -> write(enlisted, "thread"));
+            new Thread(task).start();
+            task.get();
+        });
+    }
+
+    @Test
+    void transactionInsideAnotherIsRejected() {
+        assertRejected("started inside another", () -> synod.transaction(() -> write(pool.enlist(), "inner")));
+    }
+
+    @Test
+    void localTransactionThatIsClosedWithoutACommitFailsTheScope() {
+        assertRejected("left it open", () -> {
+            try (Connection connection = pool.enlist()) {
+                connection.setAutoCommit(false);
+                write(connection, "half");
+            }
+        });
+    }
+
+    @Test
+    void savepointUndoesOnlyTheWritesOfItsOwnConnection() throws SQLException {
+        assertRejected("would undo the statements of another", () -> {
+            Connection connection = pool.enlist();
+            Savepoint savepoint = connection.setSavepoint();
+            write(pool.enlist(), "other");
+            connection.rollback(savepoint);
+        });
+        synod.transaction(() -> {
+            Connection connection = pool.enlist();
+            Savepoint savepoint = connection.setSavepoint();
+            write(connection, "undone");
+            connection.rollback(savepoint);
+            return write(connection, "kept");
+        });
+        assertThat(log()).containsExactly("kept");
+    }
+
+    @Test
+    void futureThatIsRunningOrHasFailedPreventsTheCommit() {
+        for (Future<?> future : List.of(new CompletableFuture<>(), CompletableFuture.failedFuture(new IOException()))) {
+            Work<?, SQLException> work = () -> {
+                write(pool.enlist(), "debit");
+                return future;
+            };
+            assertThatThrownBy(() -> synod.transaction(work)).hasMessageContaining("future");
+        }
+        assertThat(log()).isEmpty();
+    }
+
+    @Test
+    void outsideDoesNotWaitForTheDeadlineToReleaseItsOwnBranchsLock() {
+        Work<?, SQLException> work = () -> {
+            write(pool.enlist(), "contended");
+            return synod.outside(() -> jdbc.update("INSERT INTO log VALUES ('contended')"));
+        };
+        TransactionOptions options = TransactionOptions.DEFAULTS.withDeadline(Duration.ofSeconds(5));
+        assertThatThrownBy(() -> synod.transaction(options, work)).hasStackTraceContaining("the deadline is near");
+        assertThat(log()).isEmpty();
+    }
+
+    @Test
+    void fiftyBranchesThatEachRunABarrierAllFinish() throws Exception {
+        TransactionOptions options = TransactionOptions.DEFAULTS.withDeadline(Duration.ofSeconds(60));
+        Work<Integer, SQLException> insert =
+                () -> write(pool.enlist(), UUID.randomUUID().toString());
+        Callable<Object> request = () -> synod.transaction(options, () -> {
+            insert.run();
+            String step = Transaction.current().orElseThrow().gtid() + "/1/1/1";
+            return synod.outside(() -> synod.barrier(pool, step, Step.Phase.TRY, 1, Integer.class, insert));
+        });
+        ExecutorService threads = Executors.newCachedThreadPool();
+        try {
+            for (Future<?> result : threads.invokeAll(Collections.nCopies(50, request))) result.get();
+        } finally {
+            threads.shutdown();
+        }
+        await().atMost(Duration.ofSeconds(30)).until(() -> log().size() == 100);
+    }
+
+    @Test
+    void poolKeepsItsWholeLimitOutsideAScope() throws SQLException {
+        try (Connection first = pool.getConnection();
+                Connection second = pool.getConnection();
+                Connection third = pool.getConnection()) {
+            assertThat(write(first, "1") + write(second, "2") + write(third, "3"))
+                    .isEqualTo(3);
+        }
+    }
+
+    @Test
+    void registrationNamesWhatItRejects() {
+        assertThatThrownBy(() -> Synod.register(original)).hasMessageContaining("registered already");
+        assertThatThrownBy(() -> Synod.register(new DelegatingDataSource(original)))
+                .hasMessageContaining("DelegatingDataSource");
+        HikariDataSource single = new HikariDataSource();
+        single.setMaximumPoolSize(1);
+        assertThatThrownBy(() -> Synod.register(single)).hasMessageContaining("allow at least 2");
+    }
+
+    @Test
+    void anotherPoolWorksThroughItsAdapter() throws SQLException {
+        RegisteredPool other = registerUnpooled("");
+        synod.transaction(() -> write(other.enlist(), "other"));
+        assertThat(log()).containsExactly("other");
+    }
+
+    @Test
+    void transactionReplayIsRejected() {
+        Assumptions.assumeTrue(database.equals("mysql"));
+        RegisteredPool replaying = registerUnpooled("?transactionReplay=true");
+        assertRejected("transactionReplay", () -> write(replaying.enlist(), "replayed"));
+    }
+
+    @Test
+    void errorAfterTheFirstResultOfAProcedureAborts() {
+        Assumptions.assumeTrue(database.equals("mysql"));
+        jdbc.execute(
+                "CREATE PROCEDURE half() BEGIN INSERT INTO log VALUES ('half'); SELECT 1; SIGNAL SQLSTATE '45000'; END");
+        assertThatThrownBy(() ->
+                        synod.transaction(() -> pool.enlist().createStatement().execute("CALL half()")))
+                .isInstanceOf(SQLException.class);
+        assertThat(log()).isEmpty();
+    }
+
+    /** Asserts that a misuse aborts the transaction, although the work swallows its error. */
+    private void assertRejected(String message, Executable misuse) {
+        Work<?, SQLException> work = () -> {
+            write(pool.enlist(), "enlisted");
+            return catchThrowable(misuse::execute);
+        };
+        assertThatThrownBy(() -> synod.transaction(work))
+                .isInstanceOf(UsageException.class)
+                .hasMessageContaining(message);
+        assertThat(log()).isEmpty();
+    }
+
+    private RegisteredPool registerUnpooled(String options) {
+        var source = new DriverManagerDataSource(
+                original.getJdbcUrl() + options, original.getUsername(), original.getPassword());
+        return Synod.register(ConnectionPool.of(source, Integer.MAX_VALUE), database);
+    }
+
+    private List<String> log() {
+        return jdbc.queryForList("SELECT name FROM log", String.class);
+    }
+
+    private static int write(Connection connection, String name) throws SQLException {
+        try (Statement statement = connection.createStatement()) {
+            return statement.executeUpdate("INSERT INTO log VALUES ('" + name + "')");
+        }
+    }
+}
