@@ -11,7 +11,9 @@ import (
 	"crypto/tls"
 	"encoding/hex"
 	"encoding/json"
+	"errors"
 	"fmt"
+	mathrand "math/rand/v2"
 	"net"
 	"net/url"
 	"strings"
@@ -25,6 +27,9 @@ const (
 	agentTimeout = 5 * time.Second
 	// After the deadline, the agent may still wait 15 s for an outcome.
 	endGrace = 20 * time.Second
+	// The range of the backoff between requests to an agent that is unavailable.
+	minBackoff = 20 * time.Millisecond
+	maxBackoff = time.Second
 )
 
 type request map[string]any
@@ -35,16 +40,19 @@ type reply struct {
 	Status                                       int
 	Nonce, Proof, GTID, Call, ID, Token, Outcome string
 	Key                                          string
-	TimeoutMS                                    int64 `json:"timeout_ms"`
-	RanStep                                      bool  `json:"ran_step"`
-	Scripts
-	Headers  map[string]string
-	Output   *string
-	Delivery *delivery `json:"-"`
-	Step     *stepJob
+	TimeoutMS                                    int64  `json:"timeout_ms"`
+	RanStep                                      bool   `json:"ran_step"`
+	DelayMS                                      *int64 `json:"delay_ms"`
+	Visible                                      bool
+	Engine                                       Engine
+	Begin, End                                   []string
+	Headers                                      map[string]string
+	Output                                       *string
+	Delivery                                     *delivery `json:"-"`
+	Step                                         *stepJob
 }
 
-// UnmarshalJSON tells an error's message from a message to consume, which have the same name.
+// UnmarshalJSON decodes the field `message`, which is a string in an error and an object in a delivery.
 func (r *reply) UnmarshalJSON(data []byte) error {
 	type plain reply
 	both := struct {
@@ -132,6 +140,23 @@ func (c *Client) open(ctx context.Context, req request, wait time.Duration) (*ch
 	}
 }
 
+// openWithBackoff repeats [Client.open] until giveUpAt, while the agent is unreachable or reports a temporary failure.
+func (c *Client) openWithBackoff(
+	ctx context.Context, newRequest func() request, wait time.Duration, giveUpAt time.Time,
+) (*channel, reply, error) {
+	for backoff := minBackoff; ; backoff = min(2*backoff, maxBackoff) {
+		ch, r, err := c.open(ctx, newRequest(), wait)
+		isTemporary := hasKind(err, ErrRetryable) || hasKind(err, ErrInDoubt)
+		delay := mathrand.N(backoff)
+		if !isTemporary || time.Until(giveUpAt) < delay {
+			return ch, r, err
+		}
+		if !sleep(ctx, delay) {
+			return nil, r, errors.Join(err, context.Cause(ctx))
+		}
+	}
+}
+
 func (c *Client) release(ch *channel) {
 	select {
 	case c.idle <- ch:
@@ -183,7 +208,11 @@ func (c *Client) dial(ctx context.Context, address string) (*channel, error) {
 }
 
 func (ch *channel) handshake(ctx context.Context, token string) error {
-	nonce := rand.Text()
+	var random [16]byte
+	if _, err := rand.Read(random[:]); err != nil {
+		return err
+	}
+	nonce := hex.EncodeToString(random[:])
 	hello, err := ch.request(ctx, request{"op": "hello", "version": protocolVersion, "nonce": nonce}, agentTimeout)
 	if err != nil || token == "" {
 		return err

@@ -13,9 +13,10 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
-	"synod"
-	"synod/synodtest"
+	"synod.example/synod"
+	"synod.example/synod/synodtest"
 )
 
 func TestAgentMustProveThatItKnowsTheToken(t *testing.T) {
@@ -72,7 +73,8 @@ func expectFailure(t *testing.T, config synod.Config, message string) {
 	t.Helper()
 	client := synod.New(config)
 	defer client.Close()
-	err := client.TransactWith(t.Context(), synod.Options{MaxAttempts: 1}, func(context.Context) error { return nil })
+	options := synod.Options{Timeout: 100 * time.Millisecond}
+	_, err := client.TransactWith(context.Background(), options, func(context.Context) error { return nil })
 	if err == nil || !strings.Contains(err.Error(), message) {
 		t.Errorf("got %v; want an error with %q", err, message)
 	}

@@ -7,15 +7,15 @@ import (
 	"fmt"
 	"net"
 	"net/http"
-	"reflect"
 	"strings"
 )
 
 // These classify an [Error], for [errors.Is]. An expired deadline also matches [context.DeadlineExceeded].
 var (
-	// ErrAborted means that the transaction, call or request has no effect.
+	// ErrAborted means that nothing which was part of the transaction, call or request takes effect.
 	ErrAborted = errors.New("synod: aborted")
 	// ErrRetryable means that it has no effect because of a conflict or an outage, so a new transaction may succeed.
+	// The application or an integration can wrap it, to mark an error of its own as temporary.
 	ErrRetryable = fmt.Errorf("%w by a conflict or an outage", ErrAborted)
 	// ErrUsage means that the application did something that could break atomicity.
 	ErrUsage = fmt.Errorf("%w by a misuse", ErrAborted)
@@ -56,7 +56,12 @@ func (e *Error) Is(target error) bool {
 
 // HTTPStatus returns the status for a failed request: 503 if it may be repeated, and 500 for an unknown error.
 func HTTPStatus(err error) int {
-	if own, ok := errors.AsType[*Error](err); ok {
+	if errors.Is(err, ErrInDoubt) {
+		// It may be joined with a retryable error, but must not be repeated.
+		return http.StatusInternalServerError
+	}
+	var own *Error
+	if errors.As(err, &own) {
 		return own.Status
 	}
 	return http.StatusInternalServerError
@@ -76,6 +81,12 @@ func lost(cause any) *Error {
 	return err
 }
 
+// hasKind reports whether err itself, and not an error that it wraps, is an [Error] of this kind.
+func hasKind(err, kind error) bool {
+	own, ok := err.(*Error)
+	return ok && own.Kind == kind
+}
+
 func isLost(err error) bool {
 	own, ok := err.(*Error)
 	return ok && own.isLost
@@ -84,64 +95,62 @@ func isLost(err error) bool {
 var (
 	errDeadline = &Error{Kind: ErrAborted, Status: http.StatusGatewayTimeout, Reason: "deadline",
 		Message: "the deadline expired before the work finished"}
-	errEnded = misuse("the transaction has ended; wait for its goroutines, or start independent work with Detach")
-	errPanic = errors.New("the work panicked")
+	errEnded = misuse("a context or an enlisted handle was used after its scope had ended; " +
+		"wait for the scope's goroutines, or give independent work context.WithoutCancel(synod.Outside(ctx))")
+	errStillRunning = misuse("the work returned while a nested Transact or a statement was still running; " +
+		"wait for the goroutines that it starts")
+	errNoScope = misuse("the context has no transaction; use that of Transact, a route that joins, a consumer or a barrier")
+	errPanic   = errors.New("the work panicked")
 )
 
 // appError is an error as the agent takes it. The agent classifies a database's codes.
 type appError struct {
 	Message   string `json:"message"`
-	Code      string `json:"code,omitzero"`
-	Retryable bool   `json:"retryable,omitzero"`
-	Permanent bool   `json:"permanent,omitzero"`
+	Code      string `json:"code,omitempty"`
+	Retryable bool   `json:"retryable,omitempty"`
+	Permanent bool   `json:"permanent,omitempty"`
 }
 
-func describe(err error) *appError {
+const maxSummaryBytes = 500
+
+// describe classifies an error by the types in its tree, which includes the parts of an [errors.Join].
+func (s *scope) describe(err error) *appError {
 	if err == nil {
 		return nil
 	}
 	// The other lines may hold SQL parameters, which operators must not see.
 	summary, _, _ := strings.Cut(err.Error(), "\n")
-	described := &appError{Message: summary[:min(len(summary), 500)], Permanent: errors.Is(err, ErrPermanent)}
-	var postgres interface{ SQLState() string }
-	if own, ok := errors.AsType[*Error](err); ok {
-		described.Retryable = own.Kind == ErrRetryable
-	} else if errors.As(err, &postgres) {
-		described.Code = postgres.SQLState()
-	} else if mysql := find(err, isMySQLError); mysql != nil {
-		described.Code = fmt.Sprint(reflect.ValueOf(mysql).Elem().FieldByName("Number"))
-	} else if !errors.Is(err, context.Canceled) && !errors.Is(err, context.DeadlineExceeded) {
-		network, ok := errors.AsType[*net.OpError](err)
-		described.Retryable = ok && !network.Timeout() || find(err, isBrokenConnection) != nil
+	described := &appError{
+		Message:   summary[:min(len(summary), maxSummaryBytes)],
+		Permanent: errors.Is(err, ErrPermanent),
 	}
+	// These rule out a retry, whichever errors accompany them.
+	if described.Permanent || errors.Is(err, ErrUsage) || errors.Is(err, ErrInDoubt) {
+		return described
+	}
+	class := s.classify(err)
+	isInterrupted := errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded)
+	isOutage := class.IsConnectionLost && class.Code == "" && !isInterrupted
+	described.Code = class.Code
+	described.Retryable = isOutage || errors.Is(err, ErrRetryable)
 	return described
 }
 
-// The errors of go-sql-driver/mysql have no method that returns their number. Their text could also be a callee's.
-func isMySQLError(err error) bool { return fmt.Sprintf("%T", err) == "*mysql.MySQLError" }
-
-// outage marks an error as that of a broken connection.
-type outage struct{ error }
-
-func (e outage) Unwrap() error { return e.error }
-
-// The last two are of go-sql-driver/mysql and pgx.
-func isBrokenConnection(err error) bool {
-	_, isOutage := err.(outage)
-	return isOutage || err == driver.ErrBadConn || err.Error() == "invalid connection" || err.Error() == "conn closed"
-}
-
-// find returns the first error in the tree of err that matches, or nil.
-func find(err error, matches func(error) bool) error {
-	if err == nil || matches(err) {
-		return err
-	}
-	if joined, ok := err.(interface{ Unwrap() []error }); ok {
-		for _, part := range joined.Unwrap() {
-			if found := find(part, matches); found != nil {
-				return found
-			}
+// classify asks the pools that the scope has used, and then checks the types that need no driver's package.
+func (s *scope) classify(err error) ErrorClass {
+	for _, pool := range s.usedPools() {
+		if pool.Classify == nil {
+			continue
+		}
+		if class := pool.Classify(err); class != (ErrorClass{}) {
+			return class
 		}
 	}
-	return find(errors.Unwrap(err), matches)
+	var postgres interface{ SQLState() string }
+	if errors.As(err, &postgres) {
+		return ErrorClass{Code: postgres.SQLState()}
+	}
+	var network *net.OpError
+	isNetworkFailure := errors.As(err, &network) && !network.Timeout()
+	return ErrorClass{IsConnectionLost: isNetworkFailure || errors.Is(err, driver.ErrBadConn)}
 }

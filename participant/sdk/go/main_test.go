@@ -5,7 +5,7 @@ import (
 	"os"
 	"testing"
 
-	"synod/synodtest"
+	"synod.example/synod/synodtest"
 )
 
 func TestMain(m *testing.M) {
@@ -15,6 +15,5 @@ func TestMain(m *testing.M) {
 	}
 	defer dev.Stop()
 	os.Setenv("SYNOD_AGENT", dev.Agent)
-	os.Setenv("DATABASE_URL", dev.DatabaseURL)
 	m.Run()
 }

@@ -136,12 +136,16 @@ func (c *Client) StartWorkers(ctx context.Context) (stop func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.hasWorkers = true
-	ctx, cancel := context.WithCancel(Detach(ctx))
+	ctx, cancel := context.WithCancel(withoutScope(ctx))
 	var starting, running sync.WaitGroup
 	for _, sub := range c.subscriptions {
 		for number := range max(cmp.Or(sub.concurrency, 4), 1) {
 			starting.Add(1)
-			running.Go(func() { c.work(ctx, sub, number == 0, sync.OnceFunc(starting.Done)) })
+			running.Add(1)
+			go func() {
+				defer running.Done()
+				c.work(ctx, sub, number == 0, sync.OnceFunc(starting.Done))
+			}()
 		}
 	}
 	starting.Wait()
@@ -159,7 +163,8 @@ func (c *Client) work(ctx context.Context, sub subscription, reportsOutages bool
 		if reportsOutages && !isReported && ctx.Err() == nil {
 			c.config.Logger.WarnContext(ctx, "a worker is disconnected", sub.kind, sub.name, "error", err)
 		}
-		if isReported = true; !sleep(ctx, reconnectDelay) {
+		isReported = true
+		if !sleep(ctx, reconnectDelay) {
 			return
 		}
 	}
@@ -174,9 +179,13 @@ func (c *Client) handleJobs(ctx context.Context, ch *channel, sub subscription) 
 		} else if job.Delivery == nil && job.Step == nil {
 			continue
 		}
-		s := c.newScope(context.WithoutCancel(ctx), ch, job)
-		s.isWorker, s.needsBranch = true, job.Delivery != nil
-		failure := s.finishBranches(protect(func() error { return sub.handle(s.ctx, job) }))
+		kind := consumerScope
+		if job.Step != nil {
+			kind = stepScope
+		}
+		s := c.newScope(context.WithoutCancel(ctx), kind, ch, job)
+		handle := func(ctx context.Context) error { return sub.handle(ctx, job) }
+		failure := s.finishBranches(protect(func() error { return s.perform(handle) }))
 		if failure != nil {
 			c.config.Logger.WarnContext(ctx, "a handler failed", sub.kind, sub.name, "error", failure)
 		}

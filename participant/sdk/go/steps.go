@@ -32,7 +32,7 @@ type StepInfo struct {
 
 // Step is an operation that cannot be prepared. Exactly one of Confirm and Cancel follows a Try, at least once, in a
 // process that has called [Client.StartWorkers]. Both must be idempotent, and are retried without limit. The input and
-// output are stored as JSON, so Try too gets only the exported fields.
+// output are stored as JSON, so Try too gets only the exported fields. All three run [Outside] the transaction.
 type Step[Input, Output any] struct {
 	Name string
 	Try  func(ctx context.Context, step StepInfo, input Input) (Output, error)
@@ -76,21 +76,19 @@ func (step Step[Input, Output]) try(ctx context.Context, c *Client, input Input)
 	if err != nil {
 		return output, err
 	}
-	if ctx, err = (Guard{s}).Admit(ctx); err != nil {
-		return output, err
-	}
+	ctx = cancelWith(ctx, s.ctx)
+	s.ranStep.Store(true)
 	intent, err := s.request(ctx, withDatabase(step.Database, request{"op": "try", "step": step.Name, "input": encoded}))
 	if err != nil {
 		return output, err
 	}
-	s.ranStep.Store(true)
 	tried := request{"op": "tried", "id": intent.ID}
-	output, err = step.Try(Detach(ctx), StepInfo{intent.ID, intent.Key, c.traceHeaders(ctx)}, input)
+	output, err = step.Try(Outside(ctx), StepInfo{intent.ID, intent.Key, c.traceHeaders(ctx)}, input)
 	if err == nil && step.Confirm != nil {
 		tried["output"], err = encode(&output)
 	}
 	if err != nil {
-		s.request(s.ctx, request{"op": "tried", "id": intent.ID, "error": describe(err)})
+		s.request(s.ctx, request{"op": "tried", "id": intent.ID, "error": s.describe(err)})
 		return output, err
 	}
 	_, err = s.request(s.ctx, tried)
@@ -101,7 +99,8 @@ func (step Step[Input, Output]) finish(ctx context.Context, r reply) error {
 	var input Input
 	var output Output
 	job := r.Step
-	ctx, info := Detach(ctx), StepInfo{job.ID, job.Key, job.Headers}
+	ctx = Outside(withoutScope(ctx))
+	info := StepInfo{job.ID, job.Key, job.Headers}
 	if err := json.Unmarshal([]byte(job.Input), &input); err != nil {
 		return err
 	} else if job.Phase == Cancel {
@@ -133,7 +132,10 @@ func Barrier[Output any](
 	ctx context.Context, c *Client, req BarrierRequest, handle func(ctx context.Context) (Output, error),
 ) (output Output, err error) {
 	if scopeOf(ctx) != nil {
-		return output, misuse("a barrier commits on its own, so it cannot run in a transaction")
+		return output, Reject(ctx, "a barrier commits on its own, so it cannot run in a scope; use a step's try or synod.Outside")
+	}
+	if err := checkCarrier(ctx); err != nil {
+		return output, err
 	}
 	input, err := json.Marshal(req.Input)
 	if err != nil {
@@ -146,8 +148,7 @@ func Barrier[Output any](
 	} else if r.Output != nil {
 		c.release(ch)
 	} else {
-		s := c.newScope(ctx, ch, r)
-		s.needsBranch = true
+		s := c.newScope(ctx, barrierScope, ch, r)
 		r, err = s.run(func(ctx context.Context) error {
 			result, err := handle(ctx)
 			if err != nil || req.Phase != Try {
@@ -170,7 +171,7 @@ func setOutput[Output any](s *scope, output Output) error {
 		return err
 	}
 	r, err := s.request(s.ctx, request{"op": "output", "output": encoded})
-	s.branches[0].end = r.End
+	s.branches[0].endScript = r.End
 	return err
 }
 

@@ -42,15 +42,18 @@ async fn grpc_calls_work_with_tonic() {
 
 #[tokio::test]
 async fn lints_and_own_tests_pass() {
+    let directory = Path::new(ROOT).join("tests/sdk/go");
+    succeed(shell(&directory, "./lint")).await;
+
     let (postgres, mariadb) = (
         PrivateServer::postgres().unwrap(),
         PrivateServer::mariadb().unwrap(),
     );
+    // The second command uses the oldest supported version of pgx.
     let mut checks = shell(
-        &Path::new(ROOT).join("tests/sdk/go"),
-        r#"test -z "$(gofmt -l . ../../../participant/sdk/go ../../../examples/shop | tee /dev/stderr)"
-           test "$(go list -deps -f '{{if not .Standard}}{{.ImportPath}}{{end}}' synod)" = synod
-           go vet synod/... ./...; go tool staticcheck synod/... ./...; go test -race -count=1 -p=1 synod/... ./..."#,
+        &directory,
+        "go test -race -count=1 -p=1 synod.example/... ./...
+         go -C ../../../participant/sdk/go/synodpgx test -count=1",
     );
     checks
         .env("POSTGRES_URL", postgres.create_database("drivers").unwrap())
@@ -66,7 +69,7 @@ async fn tutorial_works_in_an_empty_project() {
         package: &Path::new(ROOT).join("participant/sdk/go"),
         prepare: "",
         activate: "",
-        port: "8080",
+        test_summary: "--- PASS: TestAnOrderIsBilledOnce",
     };
     tutorial.follow().await;
 }

@@ -7,7 +7,8 @@ require (
 	go.opentelemetry.io/otel v1.48.0
 	go.opentelemetry.io/otel/exporters/otlp/otlptrace/otlptracegrpc v1.48.0
 	go.opentelemetry.io/otel/sdk v1.48.0
-	synod v0.0.0
+	synod.example/synod v0.0.0
+	synod.example/synod/synodmysql v0.0.0
 )
 
 require (
@@ -33,4 +34,7 @@ require (
 	google.golang.org/protobuf v1.36.12 // indirect
 )
 
-replace synod => ../../../../participant/sdk/go
+replace (
+	synod.example/synod => ../../../../participant/sdk/go
+	synod.example/synod/synodmysql => ../../../../participant/sdk/go/synodmysql
+)

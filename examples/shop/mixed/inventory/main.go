@@ -19,8 +19,10 @@ import (
 
 	"github.com/go-sql-driver/mysql"
 
-	"synod"
-	"synod/synodsql"
+	"synod.example/synod"
+	"synod.example/synod/synodhttp"
+	"synod.example/synod/synodmysql"
+	"synod.example/synod/synodsql"
 )
 
 // One statement, so that only the instance that creates the table fills it.
@@ -29,7 +31,7 @@ const schema = `CREATE TABLE IF NOT EXISTS stock (sku VARCHAR(64) COLLATE utf8mb
 
 type inventory struct{ db *sql.DB }
 
-// On success, Join prepares the branch, and the row stays locked until the transaction's outcome arrives.
+// A 2xx status prepares the branch, and the row stays locked until the transaction's outcome arrives.
 func (inv inventory) reserve(w http.ResponseWriter, r *http.Request) {
 	var item struct {
 		SKU      string
@@ -38,19 +40,21 @@ func (inv inventory) reserve(w http.ResponseWriter, r *http.Request) {
 	if err := json.NewDecoder(r.Body).Decode(&item); err != nil {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 	} else if isReserved, err := inv.take(r.Context(), item.SKU, item.Quantity); err != nil {
-		synod.Fail(r.Context(), err) // After a deadlock, this makes the caller retry.
+		synod.Fail(r.Context(), err) // After a deadlock, this lets the caller retry.
 	} else if !isReserved {
 		http.Error(w, "out of stock", http.StatusUnprocessableEntity)
+	} else {
+		w.WriteHeader(http.StatusOK)
 	}
 }
 
 func (inv inventory) take(ctx context.Context, sku string, quantity uint32) (bool, error) {
-	tx, err := synodsql.Enlist(ctx, inv.db)
+	db, err := synodsql.Enlist(ctx, inv.db)
 	if err != nil {
 		return false, err
 	}
 	update := "UPDATE stock SET available = available - ? WHERE sku = ? AND available >= ?"
-	result, err := tx.ExecContext(ctx, update, quantity, sku, quantity)
+	result, err := db.ExecContext(ctx, update, quantity, sku, quantity)
 	if err != nil {
 		return false, err
 	}
@@ -78,7 +82,7 @@ func open(address string) (*sql.DB, error) {
 	config.Net, config.Addr, config.DBName = "tcp", target.Host, strings.TrimPrefix(target.Path, "/")
 	config.User = target.User.Username()
 	config.Passwd, _ = target.User.Password()
-	return sql.Open("mysql", config.FormatDSN())
+	return synodmysql.Register(config.FormatDSN())
 }
 
 func main() {
@@ -90,11 +94,13 @@ func main() {
 		log.Fatal(err)
 	}
 	defer exportTraces()()
-	inv, client := inventory{db}, synod.New(synod.Config{InjectTrace: injectTrace})
-	http.Handle("POST /reservations", traced(client.Join(http.HandlerFunc(inv.reserve))))
+	inv := inventory{db}
+	http.HandleFunc("POST /reservations", inv.reserve)
 	http.HandleFunc("GET /stock/{sku}", inv.show)
 
-	server := &http.Server{Addr: os.Getenv("LISTEN")}
+	client := synod.New(synod.Config{InjectTrace: injectTrace})
+	middleware := synodhttp.Middleware(client, "POST /reservations")
+	server := &http.Server{Addr: os.Getenv("LISTEN"), Handler: traced(middleware(http.DefaultServeMux))}
 	go func() {
 		if err := server.ListenAndServe(); err != http.ErrServerClosed {
 			log.Fatal(err)

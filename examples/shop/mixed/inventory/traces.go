@@ -33,7 +33,8 @@ func injectTrace(ctx context.Context, headers map[string]string) {
 func traced(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		ctx := propagation.TraceContext{}.Extract(r.Context(), propagation.HeaderCarrier(r.Header))
-		ctx, span := otel.Tracer("shop").Start(ctx, r.Pattern)
+		_, pattern := http.DefaultServeMux.Handler(r)
+		ctx, span := otel.Tracer("shop").Start(ctx, pattern)
 		defer span.End()
 		next.ServeHTTP(w, r.WithContext(ctx))
 	})

@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/base64"
 	"errors"
+	"fmt"
 	"net/http"
 	"slices"
 	"strings"
@@ -14,35 +15,54 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
-	"synod"
+	"synod.example/synod"
 )
 
 // DialOptions returns the interceptors for a connection to methods that join. If a call's context has a transaction, they
-// pass it on, and reject a stream. A failed call prevents the commit, unless the id of its [synod.CallError] is discarded.
+// pass it on, and reject a stream. A failed call prevents the commit; see [synod.Discardable].
 func DialOptions() []grpc.DialOption {
 	return []grpc.DialOption{grpc.WithChainUnaryInterceptor(call), grpc.WithChainStreamInterceptor(rejectStream)}
 }
 
-// ServerOptions returns the interceptors that make these methods, given as "/package.Service/Method", part of their
-// caller's transaction. An error rolls the method back. A call without a transaction, or a stream, fails with
-// FailedPrecondition. Do not expose the methods to the public: the transaction context is not authenticated.
+// ServerOptions returns the interceptors for a whole server. They make these methods, given as "/package.Service/Method",
+// part of their caller's transaction. An error rolls the method back. Do not expose the methods to the public: the
+// transaction context is not authenticated.
+//
+// A call fails with FailedPrecondition, before its handler runs, if it carries a transaction to any other method. So does a
+// call to a listed method that is a stream, or has no transaction. ServerOptions panics if a name is malformed.
 func ServerOptions(client *synod.Client, methods ...string) []grpc.ServerOption {
-	unary := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-		if !slices.Contains(methods, info.FullMethod) {
-			return handler(ctx, req)
+	for _, method := range methods {
+		if !strings.HasPrefix(method, "/") || strings.Count(method, "/") != 2 {
+			panic(fmt.Sprintf("synodgrpc: the method %q does not have the form /package.Service/Method", method))
 		}
-		return serve(ctx, client, req, handler)
+	}
+	unary := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+		if slices.Contains(methods, info.FullMethod) {
+			return serve(ctx, client, req, handler)
+		}
+		if carriesTransaction(ctx) {
+			return nil, toStatus(synod.NotJoined(info.FullMethod, "add the method to synodgrpc.ServerOptions"))
+		}
+		return handler(ctx, req)
 	}
 	stream := func(server any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
 		if slices.Contains(methods, info.FullMethod) {
 			return errStream
+		}
+		if carriesTransaction(stream.Context()) {
+			return toStatus(synod.NotJoined(info.FullMethod, "use a unary method"))
 		}
 		return handler(server, stream)
 	}
 	return []grpc.ServerOption{grpc.ChainUnaryInterceptor(unary), grpc.ChainStreamInterceptor(stream)}
 }
 
-var errStream = status.Error(codes.FailedPrecondition, "a streaming call cannot take part in a global transaction")
+var errStream = status.Error(codes.FailedPrecondition,
+	"a streaming call cannot take part in a global transaction; use a unary method, or call it with synod.Outside")
+
+func carriesTransaction(ctx context.Context) bool {
+	return len(metadata.ValueFromIncomingContext(ctx, synod.ContextHeader)) > 0
+}
 
 func rejectStream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, streamer grpc.Streamer,
@@ -62,7 +82,7 @@ func call(
 		return invoke(ctx, method, req, reply, conn, options...)
 	}
 	var failure error
-	id, err := synod.Call(ctx, http.MethodPost, method, func(ctx context.Context, headers map[string]string) (synod.Response, error) {
+	err := synod.Call(ctx, http.MethodPost, method, func(ctx context.Context, headers map[string]string) (synod.Response, error) {
 		outgoing, _ := metadata.FromOutgoingContext(ctx)
 		outgoing = metadata.Join(outgoing)
 		for name, value := range headers {
@@ -74,24 +94,24 @@ func call(
 		// A response that has only trailers carries the votes there.
 		response := synod.Response{Status: http.StatusOK, Votes: toHeader(metadata.Join(header, trailer), synod.VotesHeader)}
 		if code := status.Code(failure); code == codes.Aborted || code == codes.Unavailable {
-			return response, &synod.Error{Kind: synod.ErrRetryable, Message: failure.Error()}
+			return response, fmt.Errorf("%w (%w)", failure, synod.ErrRetryable)
 		}
 		return response, failure
 	})
 	if failure != nil {
-		err = failure
+		return failure
 	}
 	if err != nil {
-		return callStatus{&synod.CallError{ID: id, Err: err}}
+		return statusError{err}
 	}
 	return nil
 }
 
-// callStatus keeps the status's message, which status.FromError would replace for a wrapped error.
-type callStatus struct{ *synod.CallError }
+// statusError gives one of Synod's errors a gRPC status.
+type statusError struct{ error }
 
-func (e callStatus) Unwrap() error              { return e.CallError }
-func (e callStatus) GRPCStatus() *status.Status { return status.Convert(toStatus(e.Err)) }
+func (e statusError) Unwrap() error              { return e.error }
+func (e statusError) GRPCStatus() *status.Status { return status.Convert(toStatus(e.error)) }
 
 func serve(ctx context.Context, client *synod.Client, req any, handler grpc.UnaryHandler) (reply any, err error) {
 	incoming, _ := metadata.FromIncomingContext(ctx)
@@ -110,9 +130,9 @@ func serve(ctx context.Context, client *synod.Client, req any, handler grpc.Unar
 }
 
 func toStatus(err error) error {
-	own, ok := errors.AsType[*synod.Error](err)
+	var own *synod.Error
 	switch {
-	case !ok:
+	case !errors.As(err, &own):
 		return err
 	case own.Kind == synod.ErrRetryable:
 		return status.Error(codes.Aborted, own.Message)

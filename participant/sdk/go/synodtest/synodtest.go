@@ -3,6 +3,7 @@ package synodtest
 
 import (
 	"bufio"
+	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
@@ -13,7 +14,7 @@ import (
 	"syscall"
 	"testing"
 
-	"synod"
+	"synod.example/synod"
 )
 
 // Start runs an agent for these databases with [Run] until the test ends, and returns a client for it.
@@ -31,7 +32,13 @@ func StartPostgres(t testing.TB) (client *synod.Client, databaseURL string) {
 
 func start(t testing.TB, databases []string) (*synod.Client, string) {
 	t.Helper()
-	dev, err := Run(t.Output(), databases...)
+	var log bytes.Buffer
+	t.Cleanup(func() {
+		if t.Failed() {
+			t.Logf("the log of `synod dev`:\n%s", &log)
+		}
+	})
+	dev, err := Run(&log, databases...)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -62,6 +69,7 @@ func Run(log io.Writer, databases ...string) (*Dev, error) {
 		process.Args = append(process.Args, "--postgres")
 	}
 	process.Stderr = log
+	stopWithParent(process)
 	output, err := process.StdoutPipe()
 	if err == nil {
 		err = process.Start()

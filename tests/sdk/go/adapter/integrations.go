@@ -2,90 +2,150 @@ package main
 
 import (
 	"context"
+	"database/sql"
 	"os"
 	"strings"
 
-	"github.com/jackc/pgx/v5/pgxpool"
-	"gorm.io/driver/mysql"
-	"gorm.io/driver/postgres"
+	"github.com/jackc/pgx/v5"
 	"gorm.io/gorm"
-	"gorm.io/gorm/logger"
 
-	"synod"
 	"synod-tests/internal"
 	"synod-tests/sqlc/withpgx"
 	"synod-tests/sqlc/withsql"
-	"synod/synodpgx"
-	"synod/synodsql"
+	"synod.example/synod"
+	"synod.example/synod/synodgorm"
+	"synod.example/synod/synodpgx"
+	"synod.example/synod/synodsql"
 )
 
-type handle struct {
-	execute, save    func(ctx context.Context, text string) error
-	commit, rollback func() error
-	publish          func(ctx context.Context, event synod.Event) error
+// handle is a library's pool, enlisted handle or local transaction.
+type handle interface {
+	execute(ctx context.Context, query string) error
+	save(ctx context.Context, id string) error
+	publish(ctx context.Context, event synod.Event) error
+	begin(ctx context.Context) (handle, error)
+	// The action is "commit" or "rollback".
+	end(ctx context.Context, action string) error
 }
 
 type database struct {
+	pool   handle
 	enlist func(ctx context.Context) (handle, error)
-	local  func(ctx context.Context, sql string) error
 }
-
-func errorOf[T any](_ T, err error) error { return err }
 
 // The integrations are pgx (with sqlc), pq (with sqlc), mysql, and gorm (with pgx or mysql).
 func open(integration, name string) database {
 	url := os.Getenv("DATABASE_" + strings.ToUpper(name))
-	if integration == "pgx" {
-		return withPgx(name, internal.Must(pgxpool.New(context.Background(), url+"?pool_max_conns=2")))
+	engine := internal.EngineOf(url)
+	switch integration {
+	case "pgx":
+		pool := internal.Must(synodpgx.Register(context.Background(), url+"?pool_max_conns=3", name))
+		return database{pgxHandle{pool}, func(ctx context.Context) (handle, error) {
+			tx, err := synodpgx.Enlist(ctx, pool)
+			return pgxHandle{tx}, err
+		}}
+	case "gorm":
+		root := internal.OpenGORM(internal.Register("pgx", url, name, 3), engine, gorm.Config{})
+		return database{gormHandle{root}, func(ctx context.Context) (handle, error) {
+			session, err := synodgorm.Enlist(ctx, root)
+			return gormHandle{session}, err
+		}}
 	}
-	db := internal.Open(map[string]string{"pq": "postgres", "gorm": "pgx"}[integration], url, 2)
-	engine, dialect := synod.Postgres, postgres.New(postgres.Config{Conn: db})
-	if strings.HasPrefix(url, "mysql") {
-		engine, dialect = synod.MySQL, mysql.New(mysql.Config{Conn: db, SkipInitializeWithVersion: true})
-	}
-	root := internal.Must(gorm.Open(dialect, &gorm.Config{Logger: logger.Discard, DisableAutomaticPing: true}))
-	enlist := func(ctx context.Context) (handle, error) {
-		tx, err := synodsql.Enlist(ctx, db, name)
-		h := handle{
-			execute: func(ctx context.Context, sql string) error { return errorOf(tx.ExecContext(ctx, sql)) },
-			save:    func(ctx context.Context, id string) error { return errorOf(withsql.New(tx).Save(ctx, id)) },
-			commit:  tx.Commit, rollback: tx.Rollback,
-			publish: func(ctx context.Context, event synod.Event) error { return synodsql.Publish(ctx, tx, engine, event) },
-		}
-		session := func(ctx context.Context) *gorm.DB {
-			session := root.WithContext(ctx)
-			session.Statement.ConnPool = tx
-			return session
-		}
-		switch integration {
-		case "mysql":
-			h.save = func(ctx context.Context, id string) error {
-				return errorOf(tx.ExecContext(ctx, "INSERT INTO ledger VALUES (?)", id))
-			}
-		case "gorm":
-			type ledger struct{ ID string }
-			h.execute = func(ctx context.Context, sql string) error { return session(ctx).Exec(sql).Error }
-			h.save = func(ctx context.Context, id string) error {
-				return session(ctx).Transaction(func(tx *gorm.DB) error { return tx.Table("ledger").Create(&ledger{id}).Error })
-			}
-			h.commit = func() error { return session(ctx).Commit().Error }
-			h.rollback = func() error { return session(ctx).Rollback().Error }
-		}
-		return h, err
-	}
-	return database{enlist, func(ctx context.Context, sql string) error { return errorOf(db.ExecContext(ctx, sql)) }}
+	pool := internal.Register("postgres", url, name, 3)
+	return database{sqlHandle{pool, engine}, func(ctx context.Context) (handle, error) {
+		db, err := synodsql.Enlist(ctx, pool)
+		return sqlHandle{db, engine}, err
+	}}
 }
 
-func withPgx(name string, pool *pgxpool.Pool) database {
-	enlist := func(ctx context.Context) (handle, error) {
-		tx, err := synodpgx.Enlist(ctx, pool, name)
-		return handle{
-			execute:  func(ctx context.Context, sql string) error { return errorOf(tx.Exec(ctx, sql)) },
-			save:     func(ctx context.Context, id string) error { return errorOf(withpgx.New(tx).Save(ctx, id)) },
-			commit:   func() error { return tx.Commit(ctx) },
-			rollback: func() error { return tx.Rollback(ctx) },
-			publish:  func(ctx context.Context, event synod.Event) error { return synodpgx.Publish(ctx, tx, event) },
-		}, err
+func errorOf[T any](_ T, err error) error { return err }
+
+type pgxHandle struct{ db withpgx.DBTX }
+
+func (h pgxHandle) execute(ctx context.Context, query string) error {
+	return errorOf(h.db.Exec(ctx, query))
+}
+
+func (h pgxHandle) save(ctx context.Context, id string) error {
+	return errorOf(withpgx.New(h.db).Save(ctx, id))
+}
+
+func (h pgxHandle) publish(ctx context.Context, event synod.Event) error {
+	return synodpgx.Publish(ctx, h.db, event)
+}
+
+func (h pgxHandle) begin(ctx context.Context) (handle, error) {
+	tx, err := h.db.(pgx.Tx).Begin(ctx)
+	return pgxHandle{tx}, err
+}
+
+func (h pgxHandle) end(ctx context.Context, action string) error {
+	if action == "commit" {
+		return h.db.(pgx.Tx).Commit(ctx)
 	}
-	return database{enlist, func(ctx context.Context, sql string) error { return errorOf(pool.Exec(ctx, sql)) }}
+	return h.db.(pgx.Tx).Rollback(ctx)
+}
+
+type sqlHandle struct {
+	db     withsql.DBTX
+	engine synod.Engine
+}
+
+func (h sqlHandle) execute(ctx context.Context, query string) error {
+	return errorOf(h.db.ExecContext(ctx, query))
+}
+
+func (h sqlHandle) save(ctx context.Context, id string) error {
+	if h.engine == synod.MySQL {
+		return errorOf(h.db.ExecContext(ctx, "INSERT INTO ledger VALUES (?)", id))
+	}
+	return errorOf(withsql.New(h.db).Save(ctx, id))
+}
+
+func (h sqlHandle) publish(ctx context.Context, event synod.Event) error {
+	return synodsql.Publish(ctx, h.db, h.engine, event)
+}
+
+func (h sqlHandle) begin(ctx context.Context) (handle, error) {
+	tx, err := h.db.(*sql.DB).BeginTx(ctx, nil)
+	return sqlHandle{tx, h.engine}, err
+}
+
+func (h sqlHandle) end(ctx context.Context, action string) error {
+	switch tx, isLocal := h.db.(*sql.Tx); {
+	case !isLocal:
+		// A *sql.DB has no such methods.
+		return h.execute(ctx, action)
+	case action == "commit":
+		return tx.Commit()
+	default:
+		return tx.Rollback()
+	}
+}
+
+type gormHandle struct{ db *gorm.DB }
+
+func (h gormHandle) execute(ctx context.Context, query string) error {
+	return h.db.WithContext(ctx).Exec(query).Error
+}
+
+func (h gormHandle) save(_ context.Context, id string) error {
+	type ledger struct{ ID string }
+	return h.db.Transaction(func(tx *gorm.DB) error { return tx.Table("ledger").Create(&ledger{id}).Error })
+}
+
+func (h gormHandle) publish(ctx context.Context, event synod.Event) error {
+	return synodgorm.Publish(ctx, h.db, event)
+}
+
+func (h gormHandle) begin(context.Context) (handle, error) {
+	tx := h.db.Begin()
+	return gormHandle{tx}, tx.Error
+}
+
+func (h gormHandle) end(_ context.Context, action string) error {
+	if action == "commit" {
+		return h.db.Commit().Error
+	}
+	return h.db.Rollback().Error
 }

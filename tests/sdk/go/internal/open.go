@@ -5,10 +5,18 @@ import (
 	"database/sql"
 	"fmt"
 	"net/url"
+	"strings"
 
-	_ "github.com/go-sql-driver/mysql"
 	_ "github.com/jackc/pgx/v5/stdlib"
 	_ "github.com/lib/pq"
+	"gorm.io/driver/mysql"
+	"gorm.io/driver/postgres"
+	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
+
+	"synod.example/synod"
+	"synod.example/synod/synodmysql"
+	"synod.example/synod/synodsql"
 )
 
 // Must panics on an error.
@@ -19,15 +27,42 @@ func Must[T any](value T, err error) T {
 	return value
 }
 
-// Open returns a pool for the agent's kind of URL. driver is only for PostgreSQL.
-func Open(driver, address string, size int) *sql.DB {
-	if target := Must(url.Parse(address)); target.Scheme == "mysql" {
-		driver, address = "mysql", fmt.Sprintf("%s@tcp(%s)%s?interpolateParams=true", target.User, target.Host, target.Path)
-	} else {
-		address += "?sslmode=disable"
+// EngineOf returns the engine of the agent's kind of URL.
+func EngineOf(address string) synod.Engine {
+	if strings.HasPrefix(address, "mysql") {
+		return synod.MySQL
 	}
-	db := Must(sql.Open(driver, address))
+	return synod.Postgres
+}
+
+// DSN converts the agent's kind of URL for its driver.
+func DSN(address string) string {
+	if EngineOf(address) == synod.Postgres {
+		return address + "?sslmode=disable"
+	}
+	target := Must(url.Parse(address))
+	return fmt.Sprintf("%s@tcp(%s)%s?%s", target.User, target.Host, target.Path, target.RawQuery)
+}
+
+// Register returns a registered pool for the agent's kind of URL. driver is only for PostgreSQL.
+func Register(driver, address, database string, size int) (db *sql.DB) {
+	if EngineOf(address) == synod.MySQL {
+		db = Must(synodmysql.Register(DSN(address), database))
+	} else {
+		db = Must(synodsql.Register(driver, DSN(address), database))
+	}
 	db.SetMaxOpenConns(size)
 	db.SetMaxIdleConns(size)
 	return db
+}
+
+// OpenGORM opens GORM on a pool, without connecting.
+func OpenGORM(pool gorm.ConnPool, engine synod.Engine, config gorm.Config) *gorm.DB {
+	dialector := postgres.New(postgres.Config{Conn: pool})
+	if engine == synod.MySQL {
+		dialector = mysql.New(mysql.Config{Conn: pool, SkipInitializeWithVersion: true})
+	}
+	config.Logger = logger.Discard
+	config.DisableAutomaticPing = true
+	return Must(gorm.Open(dialector, &config))
 }

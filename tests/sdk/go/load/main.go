@@ -11,12 +11,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/jackc/pgx/v5/pgxpool"
-
-	"synod"
 	"synod-tests/internal"
-	"synod/synodpgx"
-	"synod/synodsql"
+	"synod.example/synod"
+	"synod.example/synod/synodpgx"
+	"synod.example/synod/synodsql"
 )
 
 type execute func(sql string, args ...any)
@@ -37,27 +35,28 @@ var (
 	purchaseCount atomic.Int64
 )
 
+// Each pool has a connection per customer, and the one that branches do not take.
 func open(name string, statements ...string) database {
 	url := os.Getenv("SYNOD_DATABASES__" + strings.ToUpper(name) + "__URL")
 	if isPostgres {
-		pool := internal.Must(pgxpool.New(context.Background(), url+"?pool_max_conns=16"))
+		pool := internal.Must(synodpgx.Register(context.Background(), url+"?pool_max_conns=17", name))
 		return database{statements, func(ctx context.Context) (execute, func()) {
 			conn := internal.Must(pool.Acquire(ctx))
 			return func(sql string, args ...any) { internal.Must(conn.Exec(ctx, sql, args...)) }, conn.Release
 		}, func(ctx context.Context) execute {
-			tx := internal.Must(synodpgx.Enlist(ctx, pool, name))
+			tx := internal.Must(synodpgx.Enlist(ctx, pool))
 			return func(sql string, args ...any) { internal.Must(tx.Exec(ctx, sql, args...)) }
 		}}
 	}
 	for index, sql := range statements {
 		statements[index] = strings.ReplaceAll(sql, "$1", "?")
 	}
-	db := internal.Open("", url, 16)
+	db := internal.Register("", url+"?interpolateParams=true", name, 17)
 	return database{statements, func(ctx context.Context) (execute, func()) {
 		conn := internal.Must(db.Conn(ctx))
 		return func(sql string, args ...any) { internal.Must(conn.ExecContext(ctx, sql, args...)) }, func() { conn.Close() }
 	}, func(ctx context.Context) execute {
-		tx := internal.Must(synodsql.Enlist(ctx, db, name))
+		tx := internal.Must(synodsql.Enlist(ctx, db))
 		return func(sql string, args ...any) { internal.Must(tx.ExecContext(ctx, sql, args...)) }
 	}}
 }
@@ -98,7 +97,7 @@ func bare(customer int) {
 }
 
 func throughSynod(customer int) {
-	internal.Must(0, client.Transact(context.Background(), func(ctx context.Context) error {
+	internal.Must(client.TransactWith(context.Background(), synod.Options{MaxAttempts: 20}, func(ctx context.Context) error {
 		for _, db := range databases {
 			db.buy(db.enlist(ctx), customer)
 		}

@@ -1,0 +1,164 @@
+package synod
+
+import (
+	"context"
+	"net/http"
+	"reflect"
+	"sync/atomic"
+)
+
+// InScope reports whether ctx belongs to a transaction, a consumer or a barrier, even one that has ended. Code that runs
+// both in and out of scopes can use it to decide whether to enlist.
+func InScope(ctx context.Context) bool { return scopeOf(ctx) != nil }
+
+// GTID returns the id of the context's global transaction, which is the same in all services, or "" without one.
+func GTID(ctx context.Context) string {
+	if s := scopeOf(ctx); s != nil {
+		return s.gtid
+	}
+	return ""
+}
+
+// Outside returns a context for work that is meant to commit on its own, whatever the outcome of the scope. Its statements
+// run on a registered pool itself, and do not see the scope's writes. One that waits for a row which the scope has locked
+// fails by the scope's deadline. Work that several requests share, as with singleflight or a cache, must use Outside.
+//
+// The result is cancelled with ctx. Wrap it in [context.WithoutCancel] for work that outlives the scope.
+func Outside(ctx context.Context) context.Context {
+	if bindingOf(ctx).isOutside {
+		return ctx
+	}
+	return withBinding(ctx, binding{isOutside: true, suspended: scopeOf(ctx)})
+}
+
+// Fail aborts the context's scope, unless err is nil. An HTTP handler that joins calls it with a database's error, so that
+// the initiator learns whether a retry may succeed.
+func Fail(ctx context.Context, err error) {
+	if s := scopeOf(ctx); s != nil {
+		s.fail(err)
+	}
+}
+
+// Reject aborts the context's scope, if it has one, and returns an [ErrUsage]. An integration calls it with a description
+// of what the program did, and what to do instead.
+func Reject(ctx context.Context, problem string) error {
+	err := misuse(problem)
+	Fail(ctx, err)
+	return err
+}
+
+// WithCarrier returns a context that carries each scope which is opened from it, while that scope's work runs. It is for
+// a server framework whose handlers pass on one object as their context, and so cannot use the one that the work is given.
+func WithCarrier(ctx context.Context) context.Context {
+	if InScope(ctx) {
+		return ctx
+	}
+	return withBinding(ctx, binding{carrier: new(atomic.Pointer[scope])})
+}
+
+// RequestContextKey is for a framework whose context hides the values of its request's context, but has string keys of its
+// own. Its integration stores the request's [context.Context] under this key, and Synod then looks for the scope there.
+const RequestContextKey = "synod.example/synod.RequestContext"
+
+// binding is a context's relation to a scope. The zero value means that it has none.
+type binding struct {
+	// Set in the context of a scope's work.
+	scope *scope
+	// Set by [WithCarrier].
+	carrier *atomic.Pointer[scope]
+	// Set by [Outside]. suspended is the scope that it has left, if any.
+	isOutside bool
+	suspended *scope
+}
+
+type bindingKey struct{}
+
+func withBinding(ctx context.Context, b binding) context.Context {
+	return context.WithValue(ctx, bindingKey{}, b)
+}
+
+func withoutScope(ctx context.Context) context.Context { return withBinding(ctx, binding{}) }
+
+func bindingOf(ctx context.Context) binding {
+	if b, found := ctx.Value(bindingKey{}).(binding); found {
+		return b
+	}
+	for _, hidden := range []any{ginRequestContext(ctx), ctx.Value(RequestContextKey)} {
+		if hidden, ok := hidden.(context.Context); ok {
+			if b, found := hidden.Value(bindingKey{}).(binding); found {
+				return b
+			}
+		}
+	}
+	return binding{}
+}
+
+func scopeOf(ctx context.Context) *scope {
+	b := bindingOf(ctx)
+	if b.carrier != nil {
+		return b.carrier.Load()
+	}
+	return b.scope
+}
+
+func transactionOf(ctx context.Context) (*scope, error) {
+	switch s := scopeOf(ctx); {
+	case s == nil:
+		return nil, errNoScope
+	case s.gtid == "":
+		return nil, Reject(ctx, "a consumer or barrier is not part of a global transaction; publish a message instead")
+	default:
+		return s, s.checkOpen()
+	}
+}
+
+// The value of gin.ContextKey, under which a *gin.Context returns itself.
+const ginContextKey = "_gin-gonic/gin/contextkey"
+
+// ginRequestContext returns the request's context if ctx derives from a *gin.Context, which hides its values by default.
+// This is not left to synodgin, because an application that lacks that middleware must not escape the guard.
+func ginRequestContext(ctx context.Context) context.Context {
+	ginContext := reflect.Indirect(reflect.ValueOf(ctx.Value(ginContextKey)))
+	if ginContext.Kind() != reflect.Struct {
+		return nil
+	}
+	request, _ := ginContext.FieldByName("Request").Interface().(*http.Request)
+	if request == nil {
+		return nil
+	}
+	return request.Context()
+}
+
+// A second transaction on a carrier could be nested in the first, or run concurrently with it.
+var errCarrierInUse = misuse("a transaction began on a request's context while another was open on it; " +
+	"pass the open one's context to become part of it, or use synod.Outside for an independent transaction")
+
+// checkCarrier returns an error if ctx would have to carry a new scope, and cannot.
+func checkCarrier(ctx context.Context) error {
+	b := bindingOf(ctx)
+	if b == (binding{}) && ginRequestContext(ctx) != nil {
+		return misuse("this *gin.Context cannot carry a transaction; call synodgin.Install before adding routes")
+	}
+	if b.carrier != nil && b.carrier.Load() != nil {
+		Fail(ctx, errCarrierInUse)
+		return errCarrierInUse
+	}
+	return nil
+}
+
+// cancelWith returns a context like ctx that is also cancelled with other.
+func cancelWith(ctx, other context.Context) context.Context {
+	if ctx.Done() == other.Done() {
+		return ctx
+	}
+	if ctx.Done() == nil {
+		// A cancellation calls the parent's methods. It runs in the background, when gin may have reused its context.
+		ctx = context.WithoutCancel(ctx)
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	if other.Err() != nil {
+		cancel(context.Cause(other))
+	}
+	context.AfterFunc(other, func() { cancel(context.Cause(other)) })
+	return ctx
+}

@@ -1,0 +1,121 @@
+package synod
+
+import (
+	"context"
+	"fmt"
+)
+
+// enlistment is a [Branch] with the state that Synod keeps about it.
+type enlistment struct {
+	scope     *scope
+	pool      *Pool
+	branch    Branch
+	holdsSlot bool
+	endScript []string
+
+	// A lock on the connection and the fields below. It is a channel, so that waiting for it can be cancelled.
+	busy chan struct{}
+	// The local transactions whose savepoints exist, oldest first. The last one is always open.
+	savepoints []*Guard
+	// The result of the application's latest statement.
+	lastError error
+	isClosed  bool
+}
+
+func (e *enlistment) lock()   { e.busy <- struct{}{} }
+func (e *enlistment) unlock() { <-e.busy }
+
+// use runs action with exclusive use of the connection, if the scope is open and ctx does not belong elsewhere.
+func (e *enlistment) use(ctx context.Context, action func(context.Context) error) error {
+	s := e.scope
+	if err := s.enter(); err != nil {
+		Fail(ctx, err)
+		return err
+	}
+	defer s.leave()
+	if bindingOf(ctx).isOutside {
+		return s.fail(misuse("an enlisted handle was used in a step or with synod.Outside; use the pool itself there"))
+	}
+	if other := scopeOf(ctx); other != nil && other != s {
+		return s.fail(Reject(ctx, "an enlisted handle was used in another scope; call Enlist in each scope"))
+	}
+
+	ctx = cancelWith(ctx, s.ctx)
+	select {
+	case e.busy <- struct{}{}:
+		defer e.unlock()
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+	// The scope may have failed or ended during the wait.
+	if err := s.checkOpen(); err != nil {
+		return err
+	}
+	return action(ctx)
+}
+
+// execSavepoint runs a statement on a savepoint. If that fails, the state of the branch is unknown, so the scope aborts.
+func (e *enlistment) execSavepoint(ctx context.Context, statement string) error {
+	err := e.branch.Exec(ctx, statement)
+	if err != nil && e.lastError != nil {
+		// The previous error is the cause. On MySQL, for example, a deadlock removes all savepoints.
+		err = fmt.Errorf("%w; then %s failed: %v", e.lastError, statement, err)
+	}
+	e.lastError = nil
+	return e.scope.fail(err)
+}
+
+// finish runs the end script, and closes the branch.
+func (e *enlistment) finish() error {
+	if err := e.runEndScript(); err != nil {
+		return rollBack(err, e)
+	}
+	e.close(e.scope.ctx, nil)
+	return nil
+}
+
+func (e *enlistment) runEndScript() error {
+	e.lock()
+	defer e.unlock()
+	if len(e.savepoints) > 0 {
+		return misuse("the work left a local transaction open on an enlisted handle; commit it or roll it back")
+	}
+	return e.branch.End(e.scope.ctx, e.endScript)
+}
+
+func (e *enlistment) close(ctx context.Context, failure error) (wasLost bool) {
+	defer e.releaseSlot()
+	e.lock()
+	defer e.unlock()
+	e.isClosed = true
+	return e.branch.Close(ctx, failure)
+}
+
+func (e *enlistment) releaseSlot() {
+	if e.holdsSlot {
+		e.pool.updateSlots(func() { e.pool.branchCount-- })
+	}
+}
+
+// rollBack closes the branches because of a failure. It returns that, marked as retryable if a lost connection caused it.
+func rollBack(failure error, branches ...*enlistment) error {
+	// Not the scope's context: a driver sends no rollback with a cancelled one.
+	ctx, cancel := context.WithTimeout(context.Background(), rollbackWait)
+	defer cancel()
+	results := make(chan bool, len(branches))
+	for _, branch := range branches {
+		go func() { results <- branch.close(ctx, failure) }()
+	}
+	isOutage := false
+	for range branches {
+		select {
+		case wasLost := <-results:
+			isOutage = isOutage || wasLost
+		case <-ctx.Done():
+		}
+	}
+	if isOutage {
+		return fmt.Errorf("%w (%w)", failure, ErrRetryable)
+	}
+	return failure
+}

@@ -1,0 +1,198 @@
+package synod
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+)
+
+// Engine names a kind of database server.
+type Engine string
+
+// The engines that the agent supports.
+const (
+	Postgres Engine = "postgres"
+	MySQL    Engine = "mysql" // Also MariaDB.
+)
+
+// Pool is a registered connection pool. Only the integration of a database library needs it. The integration creates one
+// for each of the application's pools, and calls [Pool.Admit] before each statement that is not enlisted. The fields must
+// not change after the first use.
+type Pool struct {
+	Engine Engine
+	// Database is the name of the database at the agent, if it has several.
+	Database string
+	// MaxConns returns the pool's current limit, or 0 if it has none.
+	MaxConns func() int
+	// Connect takes a connection from the pool. The branch must run each of the application's statements through guard.
+	Connect func(ctx context.Context, guard *Guard) (Branch, error)
+	// Classify recognizes the driver's errors with [errors.As] or [errors.Is], and returns the zero value for others. It is
+	// optional: Synod itself knows network errors, driver.ErrBadConn, and errors with a method `SQLState() string`.
+	Classify func(err error) ErrorClass
+
+	mu          sync.Mutex
+	branchCount int
+	// The scopes that wait for a slot, in order of arrival. Closing a channel grants one.
+	waiters []chan struct{}
+}
+
+// ErrorClass is what the agent needs to decide whether a database's error is temporary.
+type ErrorClass struct {
+	// Code is PostgreSQL's SQLSTATE, or MySQL's error number.
+	Code             string
+	IsConnectionLost bool
+}
+
+// Branch is a local transaction on a connection from the application's pool. Synod never calls its methods concurrently
+// with each other, or with a function that was passed to its [Guard]. participant/sdk/protocol.md specifies the scripts.
+type Branch interface {
+	// Begin starts the local transaction and runs the begin script. The end script is given for drivers that need it early.
+	Begin(ctx context.Context, begin, end []string) error
+	// Exec runs a statement that creates, releases or rolls back a savepoint.
+	Exec(ctx context.Context, statement string) error
+	// End runs the end script, which a barrier may have replaced since Begin.
+	End(ctx context.Context, script []string) error
+	// Close returns the connection to its pool without an open transaction, or destroys it. failure is nil after a
+	// successful End. Otherwise, Close reports whether the loss of this connection was the cause.
+	Close(ctx context.Context, failure error) (wasLost bool)
+}
+
+var errNotEnlisted = misuse("a statement ran on a registered pool inside a scope, where it would commit on its own; " +
+	"use the handle that Enlist returns, or the context from synod.Outside if it is meant to commit alone")
+
+// Admit checks a statement that is not enlisted. If ctx belongs to a scope, it aborts that and returns an error. Otherwise
+// it returns the context with which to run the statement.
+func (p *Pool) Admit(ctx context.Context) (context.Context, error) {
+	if s := scopeOf(ctx); s != nil {
+		if s.hasEnded() {
+			return ctx, errEnded
+		}
+		return ctx, s.fail(errNotEnlisted)
+	}
+	if !p.MayWaitForScope(ctx) {
+		return ctx, nil
+	}
+	suspended := bindingOf(ctx).suspended
+	suspended.usePool(p)
+	return cancelWith(ctx, suspended.expiry), nil
+}
+
+// MayWaitForScope reports whether ctx is [Outside] a scope that is still open. A statement may then wait for that scope's
+// locks until it is cancelled. The integration must keep it from committing when the scope's rollback releases them.
+func (p *Pool) MayWaitForScope(ctx context.Context) bool {
+	suspended := bindingOf(ctx).suspended
+	return suspended != nil && !suspended.hasEnded()
+}
+
+// CheckLimit returns an error if the pool is too small. [Pool.Enlist] checks that too, since a limit can change.
+func (p *Pool) CheckLimit() error {
+	if p.MaxConns() == 1 {
+		return misuse("the pool is limited to 1 connection, which is reserved for steps and synod.Outside; allow at least 2")
+	}
+	return nil
+}
+
+// Enlist returns the branch of the context's scope on this pool, and begins it if there is none. An error aborts the scope.
+func (p *Pool) Enlist(ctx context.Context) (Branch, error) {
+	s := scopeOf(ctx)
+	if s == nil {
+		return nil, errNoScope
+	}
+	if err := s.enter(); err != nil {
+		return nil, err
+	}
+	defer s.leave()
+	s.enlisting.Lock()
+	defer s.enlisting.Unlock()
+	for _, known := range s.branches {
+		if known.pool == p {
+			return known.branch, nil
+		}
+	}
+	s.usePool(p)
+	// The pool's own hooks may run statements on a new connection, which Admit must not reject.
+	enlisted, err := p.beginBranch(withoutScope(cancelWith(ctx, s.ctx)), s)
+	if err != nil {
+		return nil, s.fail(err)
+	}
+	s.branches = append(s.branches, enlisted)
+	return enlisted.branch, nil
+}
+
+// BeforeEnd runs hook after the work of the context's scope has succeeded, while its branches still accept statements. An
+// integration can flush or check its library's state there. An error aborts the scope. Without a scope, hook never runs.
+func BeforeEnd(ctx context.Context, hook func() error) {
+	if s := scopeOf(ctx); s != nil {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.beforeEnd = append(s.beforeEnd, hook)
+	}
+}
+
+func (p *Pool) beginBranch(ctx context.Context, s *scope) (*enlistment, error) {
+	if err := p.CheckLimit(); err != nil {
+		return nil, err
+	}
+	e := &enlistment{scope: s, pool: p, busy: make(chan struct{}, 1)}
+	// A barrier in a try is work for which the last connection is reserved: the branches are waiting for it.
+	mayTakeLast := s.kind == barrierScope && s.origin.isOutside
+	if !mayTakeLast {
+		if err := p.acquireSlot(ctx); err != nil {
+			return nil, err
+		}
+		e.holdsSlot = true
+	}
+	var err error
+	if e.branch, err = p.Connect(ctx, &Guard{enlistment: e}); err != nil {
+		e.releaseSlot()
+		return nil, err
+	}
+	scripts, err := s.request(ctx, withDatabase(p.Database, request{"op": "branch"}))
+	if err != nil {
+		return nil, rollBack(err, e)
+	}
+	if scripts.Engine != p.Engine {
+		problem := fmt.Sprintf("the pool is for %s, but the agent's database is %s; "+
+			"check the database name with which the pool is registered", p.Engine, scripts.Engine)
+		return nil, rollBack(misuse(problem), e)
+	}
+	if err := e.branch.Begin(ctx, scripts.Begin, scripts.End); err != nil {
+		return nil, rollBack(err, e)
+	}
+	e.endScript = scripts.End
+	return e, nil
+}
+
+// acquireSlot waits until one more branch would still leave a connection for other work.
+func (p *Pool) acquireSlot(ctx context.Context) error {
+	granted := make(chan struct{})
+	p.updateSlots(func() { p.waiters = append(p.waiters, granted) })
+	select {
+	case <-granted:
+		return nil
+	case <-ctx.Done():
+	}
+	p.updateSlots(func() {
+		if index := slices.Index(p.waiters, granted); index >= 0 {
+			p.waiters = slices.Delete(p.waiters, index, index+1)
+		} else {
+			// The slot was granted in the meantime.
+			p.branchCount--
+		}
+	})
+	return context.Cause(ctx)
+}
+
+// updateSlots applies a change under the lock, and then grants the free slots.
+func (p *Pool) updateSlots(change func()) {
+	limit := p.MaxConns()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	change()
+	for len(p.waiters) > 0 && (limit == 0 || p.branchCount < limit-1) {
+		close(p.waiters[0])
+		p.waiters = p.waiters[1:]
+		p.branchCount++
+	}
+}

@@ -1,0 +1,156 @@
+// Package synodhttp passes a Synod transaction through the clients and servers of net/http.
+package synodhttp
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"net/http"
+
+	"synod.example/synod"
+)
+
+// Middleware returns the middleware for a whole application. joining lists the routes that become part of their caller's
+// transaction, as patterns of [http.ServeMux], whichever router the application uses. It panics if a pattern is invalid.
+//
+// It responds with 400, before the handler runs, to a request that carries a transaction to any other route, and to a
+// request without a transaction to a route that joins. Do not expose those routes to the public: the transaction context
+// is not authenticated.
+//
+// A handler that joins must write a 2xx status or a body. Otherwise its work is rolled back; see also [synod.Fail]. Its
+// response is held until the service has voted, so it cannot be streamed.
+func Middleware(client *synod.Client, joining ...string) func(http.Handler) http.Handler {
+	routes := http.NewServeMux()
+	for _, pattern := range joining {
+		routes.Handle(pattern, joinMarker{})
+	}
+	return func(next http.Handler) http.Handler {
+		handle := func(w http.ResponseWriter, r *http.Request) error {
+			next.ServeHTTP(w, r)
+			return nil
+		}
+		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			match, _ := routes.Handler(r)
+			switch _, joins := match.(joinMarker); {
+			case joins:
+				if err := Serve(client, w, r, handle); err != nil {
+					WriteError(w, err)
+				}
+			case r.Header.Get(synod.ContextHeader) != "":
+				WriteError(w, synod.NotJoined(r.Method+" "+r.URL.Path, "add its pattern to synodhttp.Middleware"))
+			default:
+				next.ServeHTTP(w, r)
+			}
+		})
+	}
+}
+
+// joinMarker distinguishes a match from the ServeMux's own handlers for redirects and errors. It is never called.
+type joinMarker struct{ http.Handler }
+
+// Serve is [synod.Client.Serve] for the integration of a framework that is built on net/http. It holds the response of
+// handle, and sends it with the votes. If that response is missing or does not reflect the result, Serve sets only the
+// header with the votes, and returns an error. The caller must then respond, for example with [WriteError].
+func Serve(
+	client *synod.Client, w http.ResponseWriter, r *http.Request, handle func(http.ResponseWriter, *http.Request) error,
+) error {
+	held := &heldResponse{header: w.Header().Clone()}
+	votes, err := client.Serve(r.Context(), r.Method, r.Header.Get, func(ctx context.Context) error {
+		// A service to which the handler passed this header on would join too, and its vote would be lost.
+		r := r.Clone(ctx)
+		r.Header.Del(synod.ContextHeader)
+		if err := handle(held, r); err != nil {
+			return err
+		}
+		return held.checkSuccess(ctx)
+	})
+
+	isAccurate := held.reflects(err)
+	if isAccurate {
+		clear(w.Header())
+		maps.Copy(w.Header(), held.sentHeader)
+	}
+	w.Header().Del(synod.VotesHeader)
+	if votes != "" {
+		w.Header().Set(synod.VotesHeader, votes)
+	}
+	if !isAccurate || errors.Is(err, synod.ErrUsage) {
+		client.Logger().WarnContext(r.Context(), "a call failed", "path", r.URL.Path, "error", err)
+	}
+	if !isAccurate {
+		return err
+	}
+	w.WriteHeader(held.status)
+	w.Write(held.body.Bytes())
+	return nil
+}
+
+// WriteError responds with a problem detail (RFC 9457). Only a [synod.Error] has its message included.
+func WriteError(w http.ResponseWriter, err error) {
+	detail := "the handler failed"
+	var own *synod.Error
+	if errors.As(err, &own) {
+		detail = own.Message
+	}
+	status := synod.HTTPStatus(err)
+	w.Header().Set("Content-Type", "application/problem+json")
+	w.WriteHeader(status)
+	json.NewEncoder(w).Encode(map[string]any{"title": http.StatusText(status), "status": status, "detail": detail})
+}
+
+// heldResponse collects a response. As usual, the first write fixes its status and headers.
+type heldResponse struct {
+	header     http.Header
+	sentHeader http.Header
+	status     int
+	// The first status other than 2xx, even if it came too late, as when a middleware recovers from a panic.
+	failureStatus int
+	body          bytes.Buffer
+}
+
+func (h *heldResponse) Header() http.Header { return h.header }
+
+func (h *heldResponse) WriteHeader(status int) {
+	if h.status == 0 && status >= 200 {
+		h.status = status
+		h.sentHeader = h.header.Clone()
+	}
+	if status >= 300 {
+		h.failureStatus = cmp.Or(h.failureStatus, status)
+	}
+}
+
+func (h *heldResponse) Write(data []byte) (int, error) {
+	h.WriteHeader(http.StatusOK)
+	return h.body.Write(data)
+}
+
+func (h *heldResponse) checkSuccess(ctx context.Context) error {
+	switch {
+	case h.failureStatus != 0:
+		return fmt.Errorf("status %d", h.failureStatus)
+	case h.status != 0:
+		return nil
+	case ctx.Err() != nil:
+		// The scope has failed already, which explains the missing response.
+		return context.Cause(ctx)
+	}
+	return synod.Reject(ctx, "the handler wrote neither a status nor a body, so its work was rolled back; "+
+		"write a 2xx status to commit")
+}
+
+// reflects reports whether the response can be sent for a scope with this result.
+func (h *heldResponse) reflects(result error) bool {
+	switch {
+	case h.status < 300:
+		return result == nil
+	case h.status < 500:
+		return true
+	}
+	// Synod may know a more specific server error, such as 503 after a deadlock.
+	return synod.HTTPStatus(result) == http.StatusInternalServerError
+}

@@ -1,0 +1,111 @@
+package synodpgx
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/multitracer"
+	"github.com/jackc/pgx/v5/pgxpool"
+
+	"synod.example/synod"
+)
+
+// The agent releases a scope's locks this long after its deadline, so a longer wait for a cancellation is of no use.
+const cancellationWait = time.Second
+
+// poolGuard rejects the statements on a registered pool that belong to a scope and are not enlisted.
+//
+// It is a tracer, because no other hook runs before the wait for a connection, or sees the statements on a connection that
+// was acquired earlier. A tracer cannot return an error, but pgx sends nothing if the context that it returns is done.
+type poolGuard struct {
+	// The application's tracer.
+	*multitracer.Tracer
+	pool         *pgxpool.Pool
+	registration *synod.Pool
+	// Maps each enlisted *pgx.Conn to its *branch.
+	branches sync.Map
+}
+
+func (g *poolGuard) TraceAcquireStart(
+	ctx context.Context, pool *pgxpool.Pool, data pgxpool.TraceAcquireStartData,
+) context.Context {
+	return rejectOnError(g.registration.Admit(g.Tracer.TraceAcquireStart(ctx, pool, data)))
+}
+
+func (g *poolGuard) TraceQueryStart(ctx context.Context, conn *pgx.Conn, data pgx.TraceQueryStartData) context.Context {
+	return g.admit(g.Tracer.TraceQueryStart(ctx, conn, data), conn, data.SQL)
+}
+
+func (g *poolGuard) TraceBatchStart(ctx context.Context, conn *pgx.Conn, data pgx.TraceBatchStartData) context.Context {
+	return g.admit(g.Tracer.TraceBatchStart(ctx, conn, data), conn, "")
+}
+
+func (g *poolGuard) TraceCopyFromStart(ctx context.Context, conn *pgx.Conn, data pgx.TraceCopyFromStartData) context.Context {
+	return g.admit(g.Tracer.TraceCopyFromStart(ctx, conn, data), conn, "")
+}
+
+func (g *poolGuard) TraceQueryEnd(ctx context.Context, conn *pgx.Conn, data pgx.TraceQueryEndData) {
+	g.awaitCancellation(ctx, conn)
+	g.Tracer.TraceQueryEnd(ctx, conn, data)
+}
+
+func (g *poolGuard) TraceBatchEnd(ctx context.Context, conn *pgx.Conn, data pgx.TraceBatchEndData) {
+	g.awaitCancellation(ctx, conn)
+	g.Tracer.TraceBatchEnd(ctx, conn, data)
+}
+
+func (g *poolGuard) TraceCopyFromEnd(ctx context.Context, conn *pgx.Conn, data pgx.TraceCopyFromEndData) {
+	g.awaitCancellation(ctx, conn)
+	g.Tracer.TraceCopyFromEnd(ctx, conn, data)
+}
+
+func (g *poolGuard) admit(ctx context.Context, conn *pgx.Conn, sql string) context.Context {
+	if ctx.Value(admittedKey{}) == conn {
+		return ctx
+	}
+	enlisted, ok := g.branches.Load(conn)
+	if !ok {
+		return rejectOnError(g.registration.Admit(ctx))
+	}
+	// The statement comes from the Conn or the LargeObjects of an enlisted transaction.
+	b := enlisted.(*branch)
+	err := b.run(ctx, b.guard, sql, func(admitted context.Context) error {
+		ctx = admitted
+		return nil
+	})
+	return rejectOnError(ctx, err)
+}
+
+// awaitCancellation waits until the server has cancelled an interrupted statement, which pgx requests in the background.
+// Otherwise a statement that waits for its own scope's locks would commit after the scope's rollback.
+func (g *poolGuard) awaitCancellation(ctx context.Context, conn *pgx.Conn) {
+	if !g.registration.MayWaitForScope(ctx) || !conn.IsClosed() {
+		return
+	}
+	select {
+	case <-conn.PgConn().CleanupDone():
+	case <-time.After(cancellationWait):
+	}
+}
+
+// admittedKey marks the context of a statement that a branch sends. The value is the branch's connection.
+type admittedKey struct{}
+
+// rejectOnError returns ctx, or a context that makes pgx return err.
+func rejectOnError(ctx context.Context, err error) context.Context {
+	if err == nil {
+		return ctx
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	cancel(err)
+	return rejectedContext{ctx, err}
+}
+
+type rejectedContext struct {
+	context.Context
+	err error
+}
+
+func (c rejectedContext) Err() error { return c.err }

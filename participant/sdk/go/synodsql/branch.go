@@ -1,0 +1,154 @@
+package synodsql
+
+import (
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"errors"
+	"io"
+	"regexp"
+	"strings"
+	"sync"
+
+	"synod.example/synod"
+)
+
+// branch implements [synod.Branch] on a connection that it has borrowed from a registered pool.
+type branch struct {
+	pool  *pool
+	guard *synod.Guard
+	// borrowed keeps database/sql from using conn, which the branch uses directly.
+	borrowed *sql.Conn
+	conn     *pooledConn
+	// What Enlist returns. Its connections are [enlistedConn]s.
+	handle  *sql.DB
+	addHook sync.Once
+	// The prepared statements that are open. The guard protects them.
+	statements map[*statement]struct{}
+
+	mu       sync.Mutex
+	localTxs []*localTx
+}
+
+func (p *pool) connectBranch(ctx context.Context, guard *synod.Guard) (synod.Branch, error) {
+	borrowed, err := p.db.Conn(ctx)
+	if err != nil {
+		return nil, err
+	}
+	b := &branch{pool: p, guard: guard, borrowed: borrowed, statements: map[*statement]struct{}{}}
+	err = borrowed.Raw(func(conn any) error {
+		b.conn = conn.(*pooledConn)
+		return nil
+	})
+	if err != nil {
+		borrowed.Close()
+		return nil, err
+	}
+	b.handle = sql.OpenDB(enlistedConnector{b})
+	return b, nil
+}
+
+func (b *branch) Begin(ctx context.Context, begin, _ []string) error {
+	if b.isPostgres() {
+		return b.Exec(ctx, "BEGIN;"+strings.Join(begin, ";"))
+	}
+	return b.execAll(ctx, begin)
+}
+
+func (b *branch) Exec(ctx context.Context, statement string) error {
+	_, err := b.conn.baseConn.ExecContext(ctx, statement, nil)
+	return err
+}
+
+func (b *branch) End(ctx context.Context, script []string) error {
+	if err := b.closeStatements(); err != nil {
+		return err
+	}
+	return b.execAll(ctx, script)
+}
+
+func (b *branch) Close(ctx context.Context, failure error) (wasLost bool) {
+	defer b.pool.retire(b.handle)
+	defer b.borrowed.Close()
+	if failure == nil {
+		return false
+	}
+	if !b.isPostgres() {
+		// The begin script has changed the session, and an XA transaction rejects ROLLBACK.
+		b.conn.isBroken = true
+		return false
+	}
+	b.conn.isBroken = b.Exec(ctx, "ROLLBACK") != nil || b.closeStatements() != nil
+	// pgx reports a lost connection with this error, but so does a decoder for truncated input.
+	return b.conn.isBroken && errors.Is(failure, io.ErrUnexpectedEOF)
+}
+
+const controlWords = "abort|commit|end|prepare|rollback"
+
+var (
+	controlStatement = startsWith(controlWords)
+	controlWord      = regexp.MustCompile(`(?i)\b(` + controlWords + `)\b`)
+)
+
+// checkResult takes the result of the application's statement, and aborts the scope if the branch is no longer intact.
+func (b *branch) checkResult(ctx context.Context, query string, result error) error {
+	if result == driver.ErrSkip {
+		return result
+	}
+	// After ErrBadConn, database/sql repeats the statement, which the failed scope then rejects.
+	if errors.Is(result, driver.ErrBadConn) {
+		return b.guard.Fail(result)
+	}
+	isControl := controlStatement.MatchString(query)
+	// A word counts wherever a further statement or a nested comment could precede it.
+	hasParts := strings.Contains(query, ";") || strings.Contains(query, "/*")
+	mayHaveEnded := isControl || hasParts && controlWord.MatchString(query)
+	if b.isPostgres() && mayHaveEnded {
+		if err := b.checkInTransaction(ctx); err != nil {
+			return err
+		}
+	}
+	if isControl {
+		return b.guard.Fail(result)
+	}
+	return result
+}
+
+// checkInTransaction asks PostgreSQL whether the transaction is still open, since database/sql does not show that.
+// Otherwise later statements would commit on their own.
+func (b *branch) checkInTransaction(ctx context.Context) error {
+	const (
+		noActiveTransaction = "25P01"
+		inFailedTransaction = "25P02"
+	)
+	err := b.Exec(ctx, "SAVEPOINT synod; RELEASE synod")
+	var server interface{ SQLState() string }
+	if errors.As(err, &server) {
+		switch server.SQLState() {
+		case inFailedTransaction:
+			return nil
+		case noActiveTransaction:
+			return b.guard.Reject("the work ended its branch with COMMIT or ROLLBACK; use Begin for a local transaction")
+		}
+	}
+	return b.guard.Fail(err)
+}
+
+func (b *branch) isPostgres() bool { return b.pool.registration.Engine == synod.Postgres }
+
+func (b *branch) execAll(ctx context.Context, script []string) error {
+	for _, statement := range script {
+		if err := b.Exec(ctx, statement); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (b *branch) closeStatements() (err error) {
+	for s := range b.statements {
+		err = errors.Join(err, s.Stmt.Close())
+	}
+	clear(b.statements)
+	return err
+}

@@ -1,0 +1,199 @@
+package synod
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"net/http"
+	"strconv"
+	"time"
+)
+
+const (
+	// How long `begin` and `retry` are repeated while no agent can serve them.
+	beginTimeout   = 10 * time.Second
+	resolveTimeout = 30 * time.Second
+)
+
+// Options configures a transaction. All fields are optional.
+type Options struct {
+	// Labels let an operator find the transaction, with `synod txn list --label order=17`.
+	Labels map[string]string
+	// Deadline limits each attempt. The agent's default is 30 s.
+	Deadline time.Duration
+	// Timeout limits all attempts together, as does the context's deadline. The agent's default is 60 s, or Deadline if
+	// that is longer.
+	Timeout time.Duration
+	// MaxAttempts is how often the work may run after conflicts and outages. It defaults to 1.
+	//
+	// An abort restores the database, but not the program's memory. Allow more attempts only if the work loads everything
+	// that it changes, and consumes nothing from outside, such as a request's body or a channel.
+	MaxAttempts int
+}
+
+// Result describes a transaction that has committed.
+type Result struct {
+	GTID string
+	// Visible is false if some of the transaction's writes may not be readable yet. They are durable in either case.
+	Visible bool
+}
+
+// Transact runs work once in a global transaction, and commits if work returns nil.
+//
+// Cancelling ctx aborts the transaction. If the commit has begun by then, Transact still waits for the outcome. Any error
+// but [ErrInDoubt] means that the transaction has aborted. The error of work is returned as it is, or wrapped in an
+// [Error] if Synod knows more.
+//
+// If ctx has a transaction already, work becomes part of it, and its result is not yet committed or visible. The outer
+// transaction aborts if work fails, or is still running when the outer work returns. Use [Outside] for an independent one.
+func (c *Client) Transact(ctx context.Context, work func(ctx context.Context) error) (Result, error) {
+	return c.TransactWith(ctx, Options{}, work)
+}
+
+// TransactWith is [Client.Transact] with options. Inside another transaction, that one's options apply instead.
+func (c *Client) TransactWith(ctx context.Context, options Options, work func(ctx context.Context) error) (Result, error) {
+	if err := checkCarrier(ctx); err != nil {
+		return Result{}, err
+	}
+	if bindingOf(ctx).scope != nil {
+		return Result{GTID: GTID(ctx)}, joinOuter(ctx, work)
+	}
+	if deadline, ok := ctx.Deadline(); ok {
+		if remaining := time.Until(deadline); options.Timeout == 0 || remaining < options.Timeout {
+			options.Timeout = remaining
+		}
+	}
+	txn := &initiator{client: c, options: options, startedAt: time.Now()}
+	for {
+		s, err := txn.begin(ctx)
+		if err != nil {
+			return Result{}, err
+		}
+		ending, err := s.run(work)
+		if err == nil {
+			return Result{GTID: s.gtid, Visible: ending.Visible}, nil
+		}
+		txn.attempts++
+		txn.previous = s.gtid
+		txn.ranStep = txn.ranStep || ending.RanStep || s.ranStep.Load()
+
+		delay, mayRetry := txn.askForRetry(ctx, err)
+		if !mayRetry {
+			return Result{}, err
+		}
+		c.config.Logger.DebugContext(ctx, "retrying a transaction", "gtid", s.gtid, "error", err)
+		if !sleep(ctx, delay) {
+			return Result{}, errors.Join(err, context.Cause(ctx))
+		}
+	}
+}
+
+// Resolve returns whether a transaction that was in doubt has committed. If it is undecided, it aborts. Resolve tries for
+// up to 30 s, and then returns [ErrInDoubt].
+func (c *Client) Resolve(ctx context.Context, gtid string) (committed bool, err error) {
+	newRequest := func() request { return request{"op": "resolve", "gtid": gtid} }
+	ch, r, err := c.openWithBackoff(ctx, newRequest, endGrace, time.Now().Add(resolveTimeout))
+	if err != nil {
+		// The cause is not wrapped, because it would match ErrAborted.
+		message := fmt.Sprintf("%s may have committed: %v", gtid, err)
+		return false, &Error{Kind: ErrInDoubt, Status: http.StatusInternalServerError, GTID: gtid, Message: message}
+	}
+	c.release(ch)
+	return r.Outcome == "committed", nil
+}
+
+// Lock waits for a lock, and returns its fencing token. The transaction commits only while it holds the lock. Only the
+// initiator can take one.
+func Lock(ctx context.Context, name string) (token uint64, err error) {
+	s, err := transactionOf(ctx)
+	if err != nil {
+		return 0, err
+	}
+	r, err := s.request(cancelWith(ctx, s.ctx), request{"op": "lock", "name": name})
+	if err != nil {
+		return 0, err
+	}
+	return strconv.ParseUint(r.Token, 10, 64)
+}
+
+// initiator holds what the agent needs to know about a transaction's previous attempts.
+type initiator struct {
+	client    *Client
+	options   Options
+	startedAt time.Time
+	attempts  int
+	// The gtid of the latest attempt.
+	previous string
+	ranStep  bool
+}
+
+func (txn *initiator) begin(ctx context.Context) (*scope, error) {
+	req := request{"op": "begin", "headers": txn.client.traceHeaders(ctx)}
+	if txn.options.Labels != nil {
+		req["labels"] = txn.options.Labels
+	}
+	if txn.options.Deadline != 0 {
+		req["deadline_ms"] = max(txn.options.Deadline.Milliseconds(), 1)
+	}
+	if txn.attempts > 0 {
+		req["retries"] = txn.attempts
+		req["previous"] = txn.previous
+	}
+	ch, opening, err := txn.send(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	return txn.client.newScope(ctx, initiatorScope, ch, opening), nil
+}
+
+// askForRetry returns the agent's decision on whether the work runs again after this failure.
+func (txn *initiator) askForRetry(ctx context.Context, failure error) (delay time.Duration, mayRetry bool) {
+	if txn.options.MaxAttempts <= 1 || !hasKind(failure, ErrRetryable) {
+		return 0, false
+	}
+	ch, r, err := txn.send(ctx, request{
+		"op":           "retry",
+		"attempts":     txn.attempts,
+		"max_attempts": min(txn.options.MaxAttempts, math.MaxInt32),
+		"ran_step":     txn.ranStep,
+	})
+	if err != nil {
+		return 0, false
+	}
+	txn.client.release(ch)
+	if r.DelayMS == nil {
+		return 0, false
+	}
+	return time.Duration(*r.DelayMS) * time.Millisecond, true
+}
+
+// send adds the timeout and the elapsed time to a request, and repeats it while no agent can serve it.
+func (txn *initiator) send(ctx context.Context, req request) (*channel, reply, error) {
+	limit := beginTimeout
+	if timeout := txn.options.Timeout; timeout != 0 {
+		req["timeout_ms"] = max(timeout.Milliseconds(), 1)
+		limit = min(limit, timeout-time.Since(txn.startedAt))
+	}
+	newRequest := func() request {
+		req["elapsed_ms"] = time.Since(txn.startedAt).Milliseconds()
+		return req
+	}
+	return txn.client.openWithBackoff(ctx, newRequest, agentTimeout, time.Now().Add(limit))
+}
+
+// joinOuter runs work in the context's transaction. Its part cannot be undone alone, so its failure aborts everything.
+func joinOuter(ctx context.Context, work func(context.Context) error) error {
+	s, err := transactionOf(ctx)
+	if err != nil {
+		return err
+	}
+	if err := s.enter(); err != nil {
+		return err
+	}
+	defer s.leave()
+	err = errPanic
+	defer func() { s.fail(err) }()
+	err = work(cancelWith(ctx, s.ctx))
+	return err
+}

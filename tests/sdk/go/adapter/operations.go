@@ -1,0 +1,163 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"io"
+	"net/http"
+	"os"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/protobuf/types/known/emptypb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"synod-tests/internal"
+	"synod.example/synod"
+	"synod.example/synod/synodgrpc"
+)
+
+type operation struct {
+	Database, On                       string
+	SQL, ORM, Native, Local, End, Keep string
+	Hook, Key, Call, GRPC              string
+	Step, Lock, Note, Fail             string
+	Publish, Ops                       json.RawMessage
+	Spawn, Foreign                     []operation
+	Sleep                              int
+	Status                             *int
+	Ignore, Discard                    bool
+}
+
+func work(ctx context.Context, ops []operation, attempt int) error {
+	for _, op := range ops {
+		if err := perform(ctx, op, attempt); err != nil && !op.Ignore {
+			return err
+		}
+	}
+	return nil
+}
+
+func perform(ctx context.Context, op operation, attempt int) error {
+	switch {
+	case op.Database != "" || op.Keep != "" || op.Local != "":
+		return useDatabase(ctx, op)
+	case op.Discard:
+		callCtx, discard := synod.Discardable(ctx)
+		op.Discard = false
+		perform(callCtx, op, attempt)
+		return discard()
+	case op.Call != "":
+		return call(ctx, op)
+	case op.GRPC != "":
+		options := append(synodgrpc.DialOptions(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+		conn := internal.Must(grpc.NewClient(op.GRPC, options...))
+		defer conn.Close()
+		return conn.Invoke(ctx, grpcMethod, wrapperspb.String(string(op.Ops)), new(emptypb.Empty))
+	case op.Spawn != nil:
+		return spawn(ctx, op.Spawn)
+	case op.Foreign != nil:
+		// A goroutine inherits nothing, so it makes no difference which one runs this.
+		return transact(context.Background(), func(ctx context.Context) error { return work(ctx, op.Foreign, 0) })
+	case op.Step != "":
+		return errorOf(payment(ctx, op.Step))
+	case op.Lock != "":
+		return errorOf(synod.Lock(ctx, op.Lock))
+	case op.Note != "":
+		return note(op.Note, "")
+	case op.Sleep != 0:
+		time.Sleep(time.Duration(op.Sleep) * time.Millisecond)
+	case op.Fail == "permanent" || op.Fail != "" && attempt == 1:
+		return errors.New("the work failed")
+	}
+	return nil
+}
+
+func useDatabase(ctx context.Context, op operation) (err error) {
+	db := databases[cmp.Or(op.Database, op.Keep, "a")]
+	h := db.pool
+	switch op.On {
+	case "outside":
+		ctx = synod.Outside(ctx)
+	case "":
+		if h, err = db.enlist(ctx); err != nil {
+			return err
+		}
+	}
+	switch {
+	case op.Keep != "":
+		// With the cancellation, the library would reject a late statement before Synod sees it.
+		kept.Store(&keptScope{h, context.WithoutCancel(ctx)})
+	case op.Native != "":
+		return h.end(ctx, op.Native)
+	case op.SQL != "":
+		return h.execute(ctx, op.SQL)
+	case op.ORM != "":
+		return h.save(ctx, op.ORM)
+	case op.Publish != nil:
+		return h.publish(ctx, synod.Event{Topic: "events", Key: op.Key, Body: op.Publish})
+	case op.Local != "":
+		local, err := h.begin(ctx)
+		if err != nil {
+			return err
+		}
+		if err := local.execute(ctx, op.Local); err != nil || op.End == "open" {
+			return err
+		}
+		return local.end(ctx, op.End)
+	}
+	return nil
+}
+
+func spawn(ctx context.Context, ops []operation) error {
+	results := make(chan error, 2)
+	go func() {
+		results <- transact(ctx, func(ctx context.Context) error {
+			results <- work(ctx, ops[:1], 0)
+			return work(ctx, ops[1:], 0)
+		})
+	}()
+	return <-results
+}
+
+func transact(ctx context.Context, work func(context.Context) error) error {
+	return errorOf(current.Load().Transact(ctx, work))
+}
+
+func call(ctx context.Context, op operation) error {
+	content := strings.NewReader(`{"ops":` + string(op.Ops) + "}")
+	request := internal.Must(http.NewRequestWithContext(ctx, "POST", op.Call+"/join", content))
+	request.Header.Set("Content-Type", "application/json")
+	response, err := caller.Do(request)
+	if err == nil && response.StatusCode >= 300 {
+		return errors.New(string(internal.Must(io.ReadAll(response.Body))))
+	}
+	return err
+}
+
+// writeIfAsked inserts the input of a try or hook into the ledger, if its prefix says so.
+func writeIfAsked(ctx context.Context, stepID, input string) error {
+	insert := "INSERT INTO ledger VALUES ('" + input + "')"
+	switch {
+	case strings.HasPrefix(input, "write:"):
+		return databases["a"].pool.execute(ctx, insert)
+	case strings.HasPrefix(input, "barrier:"):
+		request := synod.BarrierRequest{ID: stepID, Phase: synod.Try, Input: input, Database: "a"}
+		return errorOf(synod.Barrier(ctx, current.Load(), request, func(ctx context.Context) (any, error) {
+			return nil, useDatabase(ctx, operation{SQL: insert})
+		}))
+	}
+	return nil
+}
+
+func note(event, text string) error {
+	response, err := http.Post(os.Getenv("PEER")+"/note/"+event, "text/plain", strings.NewReader(text))
+	if err != nil {
+		return err
+	}
+	return response.Body.Close()
+}
