@@ -20,7 +20,7 @@
 //! fn internal_routes(participant: &Participant, stock: Attached<RedbDatabase>) -> Router {
 //!     Router::new()
 //!         .route("/stock/{sku}", post(restock))
-//!         .route_layer(participant.axum_layer())
+//!         .layer(participant.axum_layer().joining(&["POST /stock/{sku}"]))
 //!         .with_state(stock)
 //! }
 //! ```
@@ -30,9 +30,9 @@
 //! transaction. If the response is a short `text/plain` message, operators see it as the cause of the abort.
 //! A route that also serves requests outside a transaction extracts `Option<IncomingCall>`.
 //!
-//! **Do not expose routes under the layer to the public.** The context is not authenticated, so any client
+//! **Do not expose routes that join to the public.** The context is not authenticated, so any client
 //! that reaches them can prepare branches and keep their rows locked until the deadline. Routes outside the
-//! layer ignore the header.
+//! layer ignore the header, so put it around all of them, and list those that [join](TransactionLayer::joining).
 //!
 //! # Rejections
 //! The layer, the extractor and [`Error`] respond with `application/problem+json` (RFC 9457), and with the status that
@@ -52,7 +52,7 @@ use http_body::Body as _;
 use synod_proto::limits::MAX_TEXT_BYTES;
 use tower::{Layer, Service};
 
-use crate::call::{CONTEXT_HEADER, IncomingCall, VOTES_HEADER};
+use crate::call::{CONTEXT_HEADER, IncomingCall, JoiningRoutes, VOTES_HEADER};
 use crate::error::http_status;
 use crate::error::text::error_message;
 use crate::session::Participant;
@@ -76,8 +76,10 @@ impl Participant {
     /// ```
     #[must_use]
     pub fn axum_layer(&self) -> TransactionLayer {
-        let participant = self.clone();
-        TransactionLayer { participant }
+        TransactionLayer {
+            participant: self.clone(),
+            routes: JoiningRoutes::default(),
+        }
     }
 }
 
@@ -86,14 +88,34 @@ impl Participant {
 #[derive(Clone, Debug)]
 pub struct TransactionLayer {
     participant: Participant,
+    routes: JoiningRoutes,
+}
+
+impl TransactionLayer {
+    /// Lists the routes that join, for a layer around the whole application. A request that carries a transaction to any
+    /// other route gets the status 400 before its handler, which would commit on its own.
+    ///
+    /// ```
+    /// fn protect(application: axum::Router, participant: &synod::Participant) -> axum::Router {
+    ///     application.layer(participant.axum_layer().joining(&["POST /stock/{sku}"]))
+    /// }
+    /// ```
+    #[must_use]
+    pub fn joining(mut self, routes: &[&str]) -> Self {
+        self.routes = JoiningRoutes::new(routes);
+        self
+    }
 }
 
 impl<S> Layer<S> for TransactionLayer {
     type Service = TransactionService<S>;
 
     fn layer(&self, inner: S) -> TransactionService<S> {
-        let participant = self.participant.clone();
-        TransactionService { inner, participant }
+        TransactionService {
+            inner,
+            participant: self.participant.clone(),
+            routes: self.routes.clone(),
+        }
     }
 }
 
@@ -102,6 +124,7 @@ impl<S> Layer<S> for TransactionLayer {
 pub struct TransactionService<S> {
     inner: S,
     participant: Participant,
+    routes: JoiningRoutes,
 }
 
 impl<S> Service<Request> for TransactionService<S>
@@ -118,6 +141,10 @@ where
     }
 
     fn call(&mut self, mut request: Request) -> Self::Future {
+        let route = format_args!("{} {}", request.method(), request.uri().path());
+        if let Err(rejected) = self.routes.check(route, request.headers()) {
+            return Box::pin(std::future::ready(Ok(rejected.into_response())));
+        }
         // A nested router has the layer too. The outer one votes for the call.
         if request.extensions_mut().insert(UnderLayer).is_some() {
             return Box::pin(self.inner.call(request).map_ok(IntoResponse::into_response));

@@ -8,7 +8,7 @@ use crate::support::coordinator::{TestCoordinator, now};
 use crate::support::shop::{Item, ShopClient, handler, item};
 use crate::support::{
     TestService, adding, call, code_and_message, commit, eventually, numbers, rollback_only, serve_bare,
-    transactional,
+    serve_under, transactional,
 };
 use prost::Message as _;
 use synod::{AbortKind, ClusterId, Error, Gtid, TransactionOptions, UnixMillis};
@@ -54,6 +54,30 @@ async fn response_without_votes_prevents_commit() {
     let status = call(&txn, &plain, "bolt", 1).await.expect_err("no vote");
     assert_eq!(status.code(), Code::FailedPrecondition);
     transcript.add("a plain method", rollback_only(txn).await);
+}
+
+#[tokio::test]
+async fn transaction_is_rejected_before_a_method_that_is_not_listed() {
+    let coordinator = TestCoordinator::start().await;
+    let service = TestService::start(&coordinator).await;
+    let serve = |method| {
+        serve_under(
+            service.participant.grpc_layer().joining(&[method]),
+            adding(&service),
+        )
+    };
+
+    let unlisted = serve("/test.Shop/Other").await;
+    let status = call(&service.participant.begin(), &unlisted, "bolt", 1)
+        .await
+        .unwrap_err();
+    assert!(status.message().contains("does not join"), "{status}");
+    service.assert_untouched();
+
+    let listed = serve("/test.Shop/Call").await;
+    call(&service.participant.begin(), &listed, "bolt", 1)
+        .await
+        .unwrap();
 }
 
 /// T14, T11, A20: the server rejects each kind of invalid context with a distinct error before the method

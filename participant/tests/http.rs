@@ -767,3 +767,39 @@ async fn messages_omit_the_credentials_and_query_of_urls() {
         }
     }
 }
+
+#[tokio::test]
+async fn transaction_is_rejected_before_a_route_that_is_not_listed() {
+    let fixture = Fixture::start().await;
+    let layer = fixture
+        .callee
+        .participant
+        .axum_layer()
+        .joining(&["POST /stock/{sku}"]);
+    let routes = Router::new()
+        .nest(
+            "/stock",
+            Router::new().route("/{sku}", post(write_handler).put(async || "handled")),
+        )
+        .fallback(async || "handled")
+        .layer(layer);
+    let address = serve(routes.with_state(fixture.callee.database.clone())).await;
+    for (method, path) in [
+        (Method::PUT, "/stock/bolt"),
+        (Method::POST, "/stock/bolt/audit"),
+        (Method::POST, "/stock"),
+    ] {
+        let request = || fixture.client.request(method.clone(), format!("{address}{path}"));
+        let rejected = fixture.caller.participant.begin().send(request()).await.unwrap();
+        assert_eq!(rejected.status(), StatusCode::BAD_REQUEST);
+        assert!(rejected.text().await.unwrap().contains("does not join"));
+        assert_eq!(request().send().await.unwrap().text().await.unwrap(), "handled");
+    }
+    let txn = fixture.begin().await;
+    let gtid = txn.gtid();
+    txn.send(fixture.post(&address, "/stock/bolt?count=1"))
+        .await
+        .unwrap();
+    txn.commit().await.unwrap();
+    fixture.callee.assert_committed(&[gtid]).await;
+}

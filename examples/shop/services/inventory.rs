@@ -41,9 +41,10 @@ pub(crate) async fn main() -> Result<(), BoxError> {
     registry.register_collector(participant.metrics());
 
     let routes = Router::new()
-        .route("/reservations", post(reserve).route_layer(participant.axum_layer()))
+        .route("/reservations", post(reserve))
         .route("/stock/{sku}", get(show))
-        .route("/metrics", get(metrics).with_state(Arc::new(registry)));
+        .route("/metrics", get(metrics).with_state(Arc::new(registry)))
+        .layer(participant.axum_layer().joining(&["POST /reservations"]));
     let mut sigterm = signal(SignalKind::terminate())?;
     let listener = tokio::net::TcpListener::bind(env("LISTEN")?).await?;
     let server = axum::serve(listener, routes.with_state(db));

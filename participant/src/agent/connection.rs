@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use hmac::{Hmac, Mac as _};
-use serde_json::{Value, json};
 use sha2::Sha256;
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
 use synod_proto::net::Io;
@@ -11,6 +10,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::time::timeout;
 
 use super::protocol::{Failure, Request, VERSION};
+use super::reply::{self, Reply, ScopeReport};
 use crate::random::random_id;
 
 /// Leaves space for the largest value of a step, as a string with escapes.
@@ -21,8 +21,6 @@ const MAX_HANDSHAKE_LINE_BYTES: usize = 1024;
 
 /// A client that does not read its reply for this long is disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-
-pub(super) type Reply = Result<Value, Failure>;
 
 /// The connection is of no further use. Its scope, if it has one, fails.
 #[derive(Clone, Copy, Debug)]
@@ -68,14 +66,19 @@ impl Client {
             return Err(self.reject(&text).await);
         }
         let Some(token) = token else {
-            return self.send(Ok(json!({ "version": VERSION }))).await;
+            return self.send(Ok(Reply::Hello { version, nonce: None })).await;
         };
         let own = format!("{:032x}", u128::from_be_bytes(random_id()));
-        self.send(Ok(json!({ "version": VERSION, "nonce": own }))).await?;
+        let challenge = Reply::Hello {
+            version,
+            nonce: Some(own.clone()),
+        };
+        self.send(Ok(challenge)).await?;
         let expected = |side| proof(token, side, &nonce, &own);
         match self.receive().await? {
             Request::Authenticate { proof } if is_equal(&proof, &expected("sdk")) => {
-                self.send(Ok(json!({ "proof": expected("agent") }))).await
+                let proof = expected("agent");
+                self.send(Ok(Reply::Authenticated { proof })).await
             }
             _ => Err(self.reject("wrong token; check SYNOD_AGENT").await),
         }
@@ -109,20 +112,22 @@ impl Client {
             .await)
     }
 
-    pub(super) async fn send(&mut self, reply: Reply) -> Result<(), ConnectionClosed> {
-        self.send_with(reply, json!({})).await
+    pub(super) async fn send(&mut self, result: Result<Reply, Failure>) -> Result<(), ConnectionClosed> {
+        self.write(&reply::encode(&result, None)).await
     }
 
-    /// Sends a reply that has the fields of `common` even if it is an error.
-    pub(super) async fn send_with(&mut self, reply: Reply, common: Value) -> Result<(), ConnectionClosed> {
-        let mut reply = reply.unwrap_or_else(|failure| json!(failure));
-        if let (Some(reply), Value::Object(common)) = (reply.as_object_mut(), common) {
-            reply.extend(common);
-        }
-        let mut line = serde_json::to_vec(&reply).expect("a value can be encoded");
-        line.push(b'\n');
+    /// Sends the reply to a transaction's `end`.
+    pub(super) async fn send_end(
+        &mut self,
+        result: Result<Reply, Failure>,
+        report: ScopeReport,
+    ) -> Result<(), ConnectionClosed> {
+        self.write(&reply::encode(&result, Some(&report))).await
+    }
+
+    async fn write(&mut self, line: &[u8]) -> Result<(), ConnectionClosed> {
         let writing = async {
-            self.io.write_all(&line).await?;
+            self.io.write_all(line).await?;
             self.io.flush().await
         };
         timeout(WRITE_TIMEOUT, writing)

@@ -22,7 +22,8 @@ use crate::resource::{BranchContext, PrepareResult, ResourceError};
 use crate::session::{Participant, WorkGuard};
 use crate::steps::external::{BarrierPlan, FinishTry, TryRequest};
 use crate::steps::{Barrier, BarrierError, BarrierStore, Phase, StepId, StepStore, Steps};
-use crate::stores::sql::scripts::{Enlistment, ScriptStore, Scripts};
+use crate::stores::sql::Enlistment;
+use crate::stores::sql::scripts::{ScriptStore, Scripts};
 use crate::transaction::{Attached, Error, IdleBranch, TransactionHandle};
 
 /// After a restart or failover of the server, the application's transactions fail for at most this long.

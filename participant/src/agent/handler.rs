@@ -4,19 +4,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::connection::{Client, ConnectionClosed, Reply};
+use super::connection::{Client, ConnectionClosed};
 use super::database::{Database, TERMINATION_GRACE};
 use super::protocol::{AppError, BarrierRequest, Failure, Request};
 use super::queue::Worker;
+use super::reply::{JobDescription, Reply, millis};
 use super::service::Service;
 use crate::inbox::DEFAULT_HANDLER_TIMEOUT;
 use crate::steps::Phase;
 use crate::steps::external::BarrierPlan;
-use crate::stores::sql::scripts::{Enlistment, Record};
+use crate::stores::sql::Enlistment;
+use crate::stores::sql::scripts::Record;
 
 /// After this long without a job, `next` returns none, which lets the SDK tell an idle agent from a dead one.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,7 +35,7 @@ pub(super) async fn run_job(
         }
     };
     let Some(job) = client.attend(next).await? else {
-        return client.send(Ok(json!({}))).await;
+        return client.send(Ok(Reply::Empty {})).await;
     };
     let record = job
         .record
@@ -44,12 +45,12 @@ pub(super) async fn run_job(
     let mut report = |error| drop(done.take().map(|done| done.send(error)));
     let handler = Handler::new(service, &worker.0.database, record);
     let error = handler
-        .run(client, job.description, || {
+        .run(client, Some(job.description), || {
             report(Some(AppError::new(timed_out())));
         })
         .await?;
     report(error);
-    client.send(Ok(json!({}))).await
+    client.send(Ok(Reply::Empty {})).await
 }
 
 /// Serves `barrier`.
@@ -80,7 +81,9 @@ pub(super) async fn guard(
         let output = str::from_utf8(output)
             .ok()
             .filter(|output| phase == Phase::Try && !output.is_empty());
-        json!({ "output": output.unwrap_or("null") })
+        Reply::BarrierDone {
+            output: output.unwrap_or("null").to_owned(),
+        }
     };
     let (barrier, row) = match client.attend(plan()).await? {
         Ok(BarrierPlan::Run(barrier, row)) => (barrier, row),
@@ -88,8 +91,9 @@ pub(super) async fn guard(
         Err(failure) => return client.send(Err(failure)).await,
     };
     let handler = Handler::new(service, database, Some(Record::Barrier(&barrier, id, &row)));
-    let error = handler.run(client, json!({}), || {}).await?;
-    // The row decides, whoever has written it: a concurrent duplicate makes this handler fail, and its result counts.
+    let error = handler.run(client, None, || {}).await?;
+    // The reply follows from the barrier's row, not from the handler's result. If a concurrent duplicate has written the
+    // row, this handler has failed, but the request has succeeded.
     let reply = client.attend(plan()).await?.and_then(|plan| match (plan, error) {
         (BarrierPlan::Done(output), _) => Ok(done(&output)),
         (BarrierPlan::Run(..), Some(error)) => Err(error.into()),
@@ -129,14 +133,12 @@ impl<'a> Handler<'a> {
     async fn run(
         mut self,
         client: &mut Client,
-        opening: Value,
+        job: Option<JobDescription>,
         mut on_timeout: impl FnMut(),
     ) -> Result<Option<AppError>, ConnectionClosed> {
         let _open = self.service.open_scope();
-        let timeout_ms = u64::try_from(DEFAULT_HANDLER_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
-        client
-            .send_with(Ok(opening), json!({ "timeout_ms": timeout_ms }))
-            .await?;
+        let timeout_ms = millis(DEFAULT_HANDLER_TIMEOUT);
+        client.send(Ok(Reply::Handler { job, timeout_ms })).await?;
         let mut has_expired = false;
         loop {
             let request = tokio::select! {
@@ -165,7 +167,7 @@ impl<'a> Handler<'a> {
         }
     }
 
-    async fn begin(&mut self, name: Option<&str>) -> Reply {
+    async fn begin(&mut self, name: Option<&str>) -> Result<Reply, Failure> {
         let record = self
             .record
             .ok_or_else(|| Failure::invalid("a confirm or cancel has no transaction to enlist in"))?;
@@ -181,11 +183,15 @@ impl<'a> Handler<'a> {
             .await?;
         let store = self.database.scripts();
         let scripts = store.handler_scripts(*self.enlistment.insert(enlistment), record);
-        Ok(json!({ "engine": store.engine(), "begin": scripts.begin, "end": scripts.end }))
+        Ok(Reply::Branch {
+            engine: store.engine(),
+            begin: scripts.begin,
+            end: scripts.end,
+        })
     }
 
     /// Returns an `end` script that also stores the result of a try.
-    fn set_output(&self, output: String) -> Reply {
+    fn set_output(&self, output: String) -> Result<Reply, Failure> {
         let (Some(Record::Barrier(barrier, id, row)), Some(enlistment)) = (self.record, self.enlistment)
         else {
             return Err(Failure::invalid(
@@ -203,7 +209,7 @@ impl<'a> Handler<'a> {
             .database
             .scripts()
             .handler_scripts(enlistment, Record::Barrier(barrier, id, &row));
-        Ok(json!({ "end": scripts.end }))
+        Ok(Reply::EndScript { end: scripts.end })
     }
 
     /// Frees the locks of an application that is paused, or has lost its agent.

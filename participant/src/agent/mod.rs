@@ -7,6 +7,8 @@
 //! | file | contents |
 //! |---|---|
 //! | `protocol.rs` | requests and errors |
+//! | `reply.rs` | replies |
+//! | `retry.rs` | whether, and when, an SDK runs its work again |
 //! | `connection.rs` | framing and the handshake |
 //! | `database.rs` | a database, and the vote for a branch that the application has prepared |
 //! | `queue.rs` | messages, confirms and cancels that wait for a worker |
@@ -19,6 +21,8 @@ mod database;
 mod handler;
 mod protocol;
 mod queue;
+mod reply;
+mod retry;
 mod service;
 mod transaction;
 
@@ -26,7 +30,6 @@ use std::sync::Arc;
 
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::BoxError;
@@ -41,6 +44,7 @@ use connection::ConnectionClosed;
 use database::{Database, SqlDatabase};
 use protocol::{Failure, Request};
 use queue::Worker;
+use reply::{Reply, ResolvedOutcome};
 use service::{GaugeGuard, Service};
 
 pub use connection::Client;
@@ -223,17 +227,21 @@ impl Agent {
             (Request::Resolve { gtid }, _) => {
                 let resolving = async { Ok::<_, Failure>(service.participant()?.resolve(gtid).await?) };
                 let resolved = client.attend(resolving).await?;
-                let outcome = |is_committed| if is_committed { "committed" } else { "aborted" };
+                let outcome = resolved.map(|is_committed| match is_committed {
+                    true => ResolvedOutcome::Committed,
+                    false => ResolvedOutcome::Aborted,
+                });
                 client
-                    .send(resolved.map(|is_committed| json!({ "outcome": outcome(is_committed) })))
+                    .send(outcome.map(|outcome| Reply::Resolved { outcome }))
                     .await
             }
+            (Request::Retry(request), _) => client.send(Ok(retry::decide(&request))).await,
             (Request::Subscribe { database, subject }, _) => {
                 let queue = client
                     .attend(service.subscribe(database.as_deref(), subject))
                     .await?;
                 let subscribed = queue.map(|queue| *worker = Some(Worker::new(queue)));
-                client.send(subscribed.map(|()| json!({}))).await
+                client.send(subscribed.map(|()| Reply::Empty {})).await
             }
             _ => Err(client
                 .reject("this request is not valid outside a scope, or without `subscribe`")

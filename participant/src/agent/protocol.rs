@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt::Display;
+use std::num::NonZeroU32;
 
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,7 @@ pub(super) enum Request {
     Resolve {
         gtid: Gtid,
     },
+    Retry(RetryRequest),
     Subscribe {
         database: Option<String>,
         #[serde(flatten)]
@@ -88,13 +90,29 @@ pub(super) enum Request {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Begin {
+    /// The time for this attempt.
     pub(super) deadline_ms: Option<u64>,
+    /// The time for all attempts.
+    pub(super) timeout_ms: Option<u64>,
     pub(super) labels: BTreeMap<String, String>,
     pub(super) headers: Headers,
-    /// The number of earlier attempts, the last of them, and the time since the first.
+    /// The number of earlier attempts.
     pub(super) retries: u32,
+    /// The last of the earlier attempts.
     pub(super) previous: Option<Gtid>,
+    /// The time since the application asked for the transaction.
     pub(super) elapsed_ms: u64,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct RetryRequest {
+    /// The number of times that the work has run.
+    pub(super) attempts: NonZeroU32,
+    pub(super) max_attempts: u32,
+    pub(super) timeout_ms: Option<u64>,
+    pub(super) elapsed_ms: u64,
+    /// Whether any of the attempts has run a step.
+    pub(super) ran_step: bool,
 }
 
 #[derive(Debug, Deserialize)]

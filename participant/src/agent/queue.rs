@@ -8,13 +8,13 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
 use synod_participant_core::inbox::{FREE_TRANSIENT_ATTEMPTS, admit};
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::database::{Database, Running};
 use super::protocol::AppError;
+use super::reply::JobDescription;
 use crate::error::BoxError;
 use crate::inbox::store::digest;
 use crate::inbox::{DEFAULT_HANDLER_TIMEOUT, Delivery, variant};
@@ -30,8 +30,7 @@ const LINGER: Duration = Duration::from_secs(1);
 const OPEN_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(super) struct Job {
-    /// The reply to `next`.
-    pub(super) description: Value,
+    pub(super) description: JobDescription,
     /// For a message, the identity under which it is recorded.
     pub(super) record: Option<Delivery>,
     pub(super) done: oneshot::Sender<Option<AppError>>,
@@ -126,7 +125,11 @@ impl JobQueue {
     }
 
     /// Returns the error that the worker reported, if any.
-    async fn run(&self, description: Value, record: Option<Delivery>) -> Result<Option<AppError>, SendError> {
+    async fn run(
+        &self,
+        description: JobDescription,
+        record: Option<Delivery>,
+    ) -> Result<Option<AppError>, SendError> {
         let (done, result) = oneshot::channel();
         let job = Job {
             description,
@@ -178,19 +181,17 @@ impl JobQueue {
             return Ok(true);
         }
         admit(&delivery, horizon, is_conflict)?;
-        let message = json!({
-            "source": delivery.source,
-            "id": delivery.id,
-            "topic": delivery.topic,
-            "key": BASE64.encode(&delivery.key),
-            "body": BASE64.encode(&delivery.body),
-            "headers": delivery.headers,
-            "time_ms": delivery.time.map(|time| time.0),
-            "attempt": delivery.attempt,
-        });
-        let result = self
-            .run(json!({ "message": message }), Some(record.clone()))
-            .await;
+        let message = JobDescription::Message {
+            source: delivery.source,
+            id: delivery.id,
+            topic: delivery.topic,
+            key: BASE64.encode(&delivery.key),
+            body: BASE64.encode(&delivery.body),
+            headers: delivery.headers,
+            time_ms: delivery.time.map(|time| time.0),
+            attempt: delivery.attempt,
+        };
+        let result = self.run(message, Some(record.clone())).await;
         if find(&record).await?.0 == Some(digest(&record)) {
             return Ok(false);
         }
@@ -216,15 +217,15 @@ impl JobQueue {
             output,
         } =
             body.map_err(|error| SendError::rejected(format!("cannot decode the step's message: {error}")))?;
-        let step = json!({
-            "id": id,
-            "phase": phase,
-            "key": id.idempotency_key(phase),
-            "input": input.get(),
-            "output": output.map_or("null", RawValue::get),
-            "headers": delivery.headers,
-        });
-        match self.run(json!({ "step": step }), None).await? {
+        let step = JobDescription::Step {
+            id,
+            phase,
+            key: id.idempotency_key(phase),
+            input: input.get().to_owned(),
+            output: output.map_or("null", RawValue::get).to_owned(),
+            headers: delivery.headers,
+        };
+        match self.run(step, None).await? {
             None => Ok(()),
             Some(error) if error.permanent => Err(SendError::permanent(error)),
             Some(error) => Err(SendError::unavailable(error)),

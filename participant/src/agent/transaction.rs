@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
 use synod_proto::ids::CallId;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use super::connection::{Client, ConnectionClosed, Reply};
+use super::connection::{Client, ConnectionClosed};
 use super::database::{Database, ExternalBranch, TERMINATION_GRACE};
 use super::protocol::{AppError, Begin, Failure, FailureKind, Headers, Request};
+use super::reply::{Reply, ScopeReport, millis};
+use super::retry;
 use super::service::Service;
 use crate::call::{CONTEXT_HEADER, OutgoingCall, VOTES_HEADER};
 use crate::locks::{Lock, LockError};
@@ -60,8 +61,10 @@ pub(super) async fn initiate(
         Ok(participant) => participant,
         Err(failure) => return client.send(Err(failure)).await,
     };
-    let options = begin.deadline_ms.into_iter().map(Duration::from_millis);
-    let options = options.fold(TransactionOptions::default(), TransactionOptions::deadline);
+    let options = match retry::attempt_deadline(&begin) {
+        Ok(deadline) => TransactionOptions::default().deadline(deadline),
+        Err(failure) => return client.send(Err(failure)).await,
+    };
     let earlier = (
         begin.retries,
         begin.previous,
@@ -82,7 +85,9 @@ pub(super) async fn initiate(
             .commit()
             .instrument(span)
             .await
-            .map(|done| json!({ "visible": done.is_visible() }))
+            .map(|done| Reply::Committed {
+                visible: done.is_visible(),
+            })
             .map_err(Failure::from),
         Ok(Some(error)) => {
             _ = timeout(ROLLBACK_WAIT, txn.abort(&error.to_string())).await;
@@ -97,9 +102,8 @@ pub(super) async fn initiate(
         _ = timeout(ROLLBACK_WAIT, roll_back(branches, ended.is_ok())).await;
     }
     ended?;
-    client
-        .send_with(reply, json!({ "ran_step": handle.scope().has_run_step() }))
-        .await
+    let ran_step = handle.scope().has_run_step();
+    client.send_end(reply, ScopeReport::Initiator { ran_step }).await
 }
 
 const DISCONNECTED: &str = "the application disconnected from its agent";
@@ -134,7 +138,7 @@ pub(super) async fn join(
     let (served, headers) = accepted.serve(work.run(client), failure).await;
     let (branches, _) = work.close();
     let reply = match served {
-        Ok(Ok(None)) => Ok(Ok(json!({}))),
+        Ok(Ok(None)) => Ok(Ok(Reply::Empty {})),
         Ok(Ok(Some(error))) => Ok(Err(explain(&call, &branches, &error).await)),
         Ok(Err(ConnectionClosed)) | Err(Error::Panicked(_)) => Err(ConnectionClosed),
         Err(error) => Ok(Err(error.into())),
@@ -142,9 +146,8 @@ pub(super) async fn join(
     if !matches!(reply, Ok(Ok(_))) {
         _ = timeout(ROLLBACK_WAIT, roll_back(branches, reply.is_ok())).await;
     }
-    client
-        .send_with(reply?, json!({ "headers": header_strings(&headers) }))
-        .await
+    let headers = header_strings(&headers);
+    client.send_end(reply?, ScopeReport::Callee { headers }).await
 }
 
 type Branches = Vec<(Arc<dyn Database>, Arc<ExternalBranch>)>;
@@ -215,11 +218,11 @@ impl<'a> Work<'a> {
     /// Replies to `begin` or `join`, and serves requests until `end`, whose error it returns.
     async fn run(&mut self, client: &mut Client) -> Result<Option<AppError>, ConnectionClosed> {
         let _open = self.service.open_scope();
-        client
-            .send(Ok(
-                json!({ "gtid": self.txn.gtid(), "timeout_ms": self.remaining_ms() }),
-            ))
-            .await?;
+        let opening = Reply::Transaction {
+            gtid: self.txn.gtid(),
+            timeout_ms: self.remaining_ms(),
+        };
+        client.send(Ok(opening)).await?;
         let mut has_expired = false;
         loop {
             let expiry = async {
@@ -255,11 +258,11 @@ impl<'a> Work<'a> {
     }
 
     fn remaining_ms(&self) -> u64 {
-        u64::try_from(self.txn.scope().remaining().as_millis()).unwrap_or(u64::MAX)
+        millis(self.txn.scope().remaining())
     }
 
     /// Returns `None` for a request that does not belong in this scope.
-    async fn handle(&mut self, request: Request) -> Result<Option<Value>, Failure> {
+    async fn handle(&mut self, request: Request) -> Result<Option<Reply>, Failure> {
         Ok(Some(match request {
             Request::Branch { database } => self.begin_branch(database.as_deref()).await?,
             Request::Call { method, target } => self.begin_call(&method, &target)?,
@@ -272,7 +275,7 @@ impl<'a> Work<'a> {
             Request::Discard { call } => {
                 let call = call_id(&call)?;
                 self.calls.remove(&call);
-                self.txn.discard(call).map(|()| json!({}))?
+                self.txn.discard(call).map(|()| Reply::Empty {})?
             }
             Request::Try {
                 database,
@@ -295,14 +298,14 @@ impl<'a> Work<'a> {
                     Some(error) => finish(Err(error))?,
                     None => finish(Ok(output.map(RawValue::from_string).transpose()?))?,
                 }
-                json!({})
+                Reply::Empty {}
             }
             Request::Lock { name } => self.lock(name).await?,
             _ => return Ok(None),
         }))
     }
 
-    async fn begin_branch(&mut self, name: Option<&str>) -> Reply {
+    async fn begin_branch(&mut self, name: Option<&str>) -> Result<Reply, Failure> {
         let (name, database) = self.service.database(name)?;
         if self
             .branches
@@ -316,10 +319,14 @@ impl<'a> Work<'a> {
         }
         let (branch, scripts) = database.begin_branch(self.txn, self.released.clone()).await?;
         self.branches.push((database.clone(), branch));
-        Ok(json!({ "engine": database.scripts().engine(), "begin": scripts.begin, "end": scripts.end }))
+        Ok(Reply::Branch {
+            engine: database.scripts().engine(),
+            begin: scripts.begin,
+            end: scripts.end,
+        })
     }
 
-    fn begin_call(&mut self, method: &str, target: &str) -> Reply {
+    fn begin_call(&mut self, method: &str, target: &str) -> Result<Reply, Failure> {
         let method = Method::from_bytes(method.as_bytes()).map_err(Failure::invalid)?;
         let call = self.txn.start_call(&method, target)?;
         let mut headers = header_strings(&call.headers());
@@ -327,8 +334,11 @@ impl<'a> Work<'a> {
         if !headers.contains_key(TRACEPARENT) {
             headers.extend(self.trace.clone());
         }
-        let reply =
-            json!({ "call": call.id().0.to_string(), "headers": headers, "timeout_ms": self.remaining_ms() });
+        let reply = Reply::Call {
+            call: call.id().0.to_string(),
+            headers,
+            timeout_ms: self.remaining_ms(),
+        };
         self.calls.insert(call.id(), call);
         Ok(reply)
     }
@@ -339,7 +349,7 @@ impl<'a> Work<'a> {
         status: Option<u16>,
         votes: Option<String>,
         error: Option<AppError>,
-    ) -> Reply {
+    ) -> Result<Reply, Failure> {
         let call = self
             .calls
             .remove(&call_id(id)?)
@@ -363,18 +373,19 @@ impl<'a> Work<'a> {
                     .into());
             }
         }
-        Ok(json!({}))
+        Ok(Reply::Empty {})
     }
 
-    async fn begin_try(&mut self, database: Option<&str>, request: TryRequest) -> Reply {
+    async fn begin_try(&mut self, database: Option<&str>, request: TryRequest) -> Result<Reply, Failure> {
         let (name, database) = self.service.database(database)?;
         self.service.subscribe_step(name, &request.step).await?;
         let (id, finish) = database.begin_try(self.txn, request).await?;
         self.tries.insert(id, finish);
-        Ok(json!({ "id": id, "key": id.idempotency_key(Phase::Try) }))
+        let key = id.idempotency_key(Phase::Try);
+        Ok(Reply::Try { id, key })
     }
 
-    async fn lock(&mut self, name: String) -> Reply {
+    async fn lock(&mut self, name: String) -> Result<Reply, Failure> {
         let txn = self
             .initiator
             .ok_or_else(|| Failure::invalid("only the initiator of a transaction can take a lock"))?;
@@ -395,7 +406,8 @@ impl<'a> Work<'a> {
                 .map_err(lock_failure)?;
             self.locks.insert(name.clone(), lock);
         }
-        Ok(json!({ "token": self.locks[&name].token().0.to_string() }))
+        let token = self.locks[&name].token().0.to_string();
+        Ok(Reply::Lock { token })
     }
 }
 

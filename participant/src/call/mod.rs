@@ -47,9 +47,13 @@ pub mod fuzz;
 mod headers;
 mod incoming;
 mod outgoing;
+#[cfg(any(feature = "axum", feature = "grpc"))]
+mod routes;
 
 #[cfg(feature = "grpc")]
 pub(crate) use headers::MAX_VOTES_BYTES;
 pub use headers::{CONTEXT_HEADER, VOTES_HEADER};
 pub use incoming::{AcceptedCall, IncomingCall};
 pub use outgoing::OutgoingCall;
+#[cfg(any(feature = "axum", feature = "grpc"))]
+pub(crate) use routes::JoiningRoutes;

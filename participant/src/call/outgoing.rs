@@ -13,8 +13,8 @@ use crate::error::is_retryable_http_status;
 use crate::trace::{self, PendingSpan, spans};
 use crate::transaction::{Error, PendingCall, TransactionHandle};
 
-const NO_VOTE: &str = "the response carries no vote: the handler is not transactional, its server lacks the \
-     transaction layer, or a proxy removed the header";
+const NO_VOTE: &str = "the response carries no vote, so the callee may have committed on its own: its route \
+     does not join the transaction, its server lacks Synod's middleware, or a proxy removed the header";
 
 impl TransactionHandle {
     /// Starts a call to another service over a transport that has no adapter; see [`call`](crate::call).

@@ -12,7 +12,7 @@ use tower::{Layer, Service};
 
 use super::client::MessageCounter;
 use super::header_limits::truncate_to_limit;
-use crate::call::{CONTEXT_HEADER, IncomingCall, VOTES_HEADER};
+use crate::call::{CONTEXT_HEADER, IncomingCall, JoiningRoutes, VOTES_HEADER};
 use crate::error::text::error_message;
 use crate::session::Participant;
 
@@ -25,8 +25,10 @@ impl Participant {
     /// such, because the client would otherwise see a broken stream.
     #[must_use]
     pub fn grpc_layer(&self) -> TransactionLayer {
-        let participant = self.clone();
-        TransactionLayer { participant }
+        TransactionLayer {
+            participant: self.clone(),
+            routes: JoiningRoutes::default(),
+        }
     }
 }
 
@@ -56,6 +58,17 @@ impl IncomingCall {
 #[derive(Clone, Debug)]
 pub struct TransactionLayer {
     participant: Participant,
+    routes: JoiningRoutes,
+}
+
+impl TransactionLayer {
+    /// Lists the methods that join, such as `/shop.v1.Inventory/Reserve`. A call that carries a transaction to any other
+    /// method is rejected before that runs, because it would commit on its own.
+    #[must_use]
+    pub fn joining(mut self, methods: &[&str]) -> Self {
+        self.routes = JoiningRoutes::new(methods);
+        self
+    }
 }
 
 impl<S> Layer<S> for TransactionLayer {
@@ -65,6 +78,7 @@ impl<S> Layer<S> for TransactionLayer {
         TransactionService {
             inner,
             participant: self.participant.clone(),
+            routes: self.routes.clone(),
         }
     }
 }
@@ -74,6 +88,7 @@ impl<S> Layer<S> for TransactionLayer {
 pub struct TransactionService<S> {
     inner: S,
     participant: Participant,
+    routes: JoiningRoutes,
 }
 
 // Limited to tonic's request type, so that the layer does not compile on an HTTP router, where its rejections
@@ -94,6 +109,9 @@ where
     }
 
     fn call(&mut self, mut request: http::Request<tonic::body::Body>) -> Self::Future {
+        if let Err(rejected) = self.routes.check(request.uri().path(), request.headers()) {
+            return Box::pin(async move { Ok(Status::from(rejected).into_http()) });
+        }
         let call = match self.participant.accept_call(request.method(), request.headers()) {
             Ok(Some(call)) => call.with_name(request.uri().path()),
             Ok(None) => {

@@ -19,6 +19,10 @@ pub struct HandlerTransaction<S: InboxStore> {
 pub(crate) const KEPT_TRANSACTION: &str = "the handler kept its transaction; drop it before returning";
 
 impl<S: InboxStore> HandlerTransaction<S> {
+    pub(crate) fn local_mut(&mut self) -> &mut S::Local {
+        self.tx.as_mut().expect("held until drop")
+    }
+
     /// Runs a handler. Returns its output, and the transaction unless the handler has kept it.
     pub(crate) async fn lend<Fut: Future>(
         tx: S::Local,
@@ -51,7 +55,7 @@ impl<S: InboxStore> Deref for HandlerTransaction<S> {
 
 impl<S: InboxStore> DerefMut for HandlerTransaction<S> {
     fn deref_mut(&mut self) -> &mut Connection<S> {
-        self.tx.as_deref_mut().expect("held until drop")
+        self.local_mut()
     }
 }
 

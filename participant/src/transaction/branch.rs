@@ -28,7 +28,7 @@ use crate::trace::{PendingSpan, spans};
 /// unknown after such a rollback is closed instead of being reused.
 #[must_use = "dropping the local transaction without `end` is a vote to abort"]
 pub struct BranchTransaction<R: ResourceManager> {
-    tx: R::Transaction,
+    pub(crate) tx: R::Transaction,
     owner: TransactionOwner<R>,
     pending: PendingBranch,
     span: PendingSpan,
@@ -53,7 +53,7 @@ pub(crate) struct IdleTransaction<R: ResourceManager> {
 }
 
 impl<R: ResourceManager> BranchTransaction<R> {
-    pub(super) async fn begin(
+    pub(super) async fn open(
         scope: &Arc<Scope>,
         resource: &Attached<R>,
         mode: BranchMode,

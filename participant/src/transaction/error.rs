@@ -69,8 +69,8 @@ pub enum Error {
     },
     /// A handler or a resource manager panicked. Its branches were rolled back.
     Panicked(String),
-    /// A request's transaction context is missing, malformed, or requires a newer version of this library.
-    /// No work was started.
+    /// A request's transaction context is missing, unexpected, malformed, or requires a newer version of this
+    /// library. No work was started.
     InvalidContext(String),
     /// A bug or a faulty deployment, such as a second `begin` while the first guard is alive, more than 64
     /// branches, a different coordinator, a wrong clock, or a certificate that lacks the service role or does not

@@ -61,7 +61,7 @@ impl TransactionHandle {
         &self,
         database: &Attached<R>,
     ) -> Result<BranchTransaction<R>, Error> {
-        BranchTransaction::begin(&self.scope, database, BranchMode::Dedicated).await
+        BranchTransaction::open(&self.scope, database, BranchMode::Dedicated).await
     }
 
     /// Like [`begin`](Self::begin), but for a branch that is shared by all calls of this global transaction
@@ -88,7 +88,7 @@ impl TransactionHandle {
         &self,
         database: &Attached<R>,
     ) -> Result<BranchTransaction<R>, Error> {
-        BranchTransaction::begin(&self.scope, database, BranchMode::Shared).await
+        BranchTransaction::open(&self.scope, database, BranchMode::Shared).await
     }
 
     /// Begins a branch whose local transaction another process runs. `start` returns what stands for it in the scope.

@@ -20,7 +20,7 @@ mod handle;
 mod initiator;
 mod progress;
 mod report;
-mod retry;
+pub(crate) mod retry;
 mod scope;
 mod shared_branch;
 mod step;

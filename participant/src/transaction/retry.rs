@@ -20,12 +20,13 @@ use crate::trace::RetrySpan;
 /// normally free when the error is returned.
 const MIN_ABORT_WAIT: Duration = Duration::from_secs(1);
 
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 const DEFAULT_MAX_ATTEMPTS: u32 = 20;
 const DEFAULT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
 /// The defaults once an attempt has run a step. Each attempt repeats the try, such as the authorization of a card, and
 /// the previous one's cancel needs time.
-const MAX_ATTEMPTS_AFTER_STEP: u32 = 3;
+pub(crate) const MAX_ATTEMPTS_AFTER_STEP: u32 = 3;
 const MIN_DELAY_AFTER_STEP: Duration = Duration::from_secs(1);
 
 /// Retry limits and backoff for [`Participant::transaction_with`].
@@ -44,7 +45,7 @@ impl Default for RetryOptions {
     fn default() -> Self {
         Self {
             max_attempts: None,
-            timeout: Duration::from_secs(60),
+            timeout: DEFAULT_TIMEOUT,
             backoff: None,
             resolve_timeout: Duration::from_secs(30),
             retry_if: |_, is_retryable| is_retryable,
@@ -271,7 +272,7 @@ async fn commit_and_resolve(txn: &Transaction, resolve_timeout: Duration) -> Res
 }
 
 /// Returns the delay before the next attempt, or `None` if this was the last.
-fn next_delay(options: RetryOptions, attempt_count: u32, has_run_step: bool) -> Option<Duration> {
+pub(crate) fn next_delay(options: RetryOptions, attempt_count: u32, has_run_step: bool) -> Option<Duration> {
     let (max_attempts, min_delay) = match has_run_step {
         true => (MAX_ATTEMPTS_AFTER_STEP, MIN_DELAY_AFTER_STEP),
         false => (DEFAULT_MAX_ATTEMPTS, Duration::ZERO),

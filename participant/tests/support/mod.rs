@@ -100,8 +100,12 @@ impl TestService {
 }
 
 pub async fn serve(participant: &Participant, handler: Handler) -> Channel {
+    serve_under(participant.grpc_layer(), handler).await
+}
+
+pub async fn serve_under(layer: synod::grpc::TransactionLayer, handler: Handler) -> Channel {
     let (incoming, channel) = port().await;
-    let mut server = Server::builder().layer(participant.grpc_layer());
+    let mut server = Server::builder().layer(layer);
     let router = server.add_service(ShopServer::new(handler));
     tokio::spawn(router.serve_with_incoming(incoming));
     channel

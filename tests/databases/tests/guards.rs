@@ -202,6 +202,27 @@ async fn drop_nested_commit(connection: &mut Connection) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn t23_dropped_nested_commit_undoes_no_write_of_its_own_guard() {
+    let mut shop = AttachedShop::new(1).await;
+    for is_first_bare in [false, true] {
+        let txn = shop.begin(LONG_TIMEOUT);
+        let mut tx = txn.begin(&shop.database).await.unwrap();
+        match is_first_bare {
+            true => drop(Connection::begin(&mut tx).await.unwrap()),
+            false => tx.begin().await.unwrap().rollback().await.unwrap(),
+        }
+        run(&mut tx, SELL).await.unwrap();
+        while poll_at_most(1, tx.begin().await.unwrap().commit())
+            .await
+            .is_some()
+        {}
+        tx.end();
+        txn.commit().await.expect_err("the sale may have been undone");
+    }
+    shop.check_next_sale(&mut 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn t23_guard_cannot_undo_the_work_of_an_earlier_one() {
     let mut shop = AttachedShop::new(1).await;
     for (is_shared, is_named) in [(false, false), (false, true), (true, false), (true, true)] {

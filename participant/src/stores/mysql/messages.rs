@@ -8,7 +8,8 @@ use sqlx::MySqlConnection;
 use synod_proto::ids::{FencingToken, MessageId, UnixMillis};
 
 use super::message_sql::{MySqlMessageSql, Variables};
-use super::transaction::{END_HANDLER, HANDLER_DEPTH};
+use super::transaction::HANDLER_DEPTH;
+use super::transaction_sql::script;
 use super::{MySqlDatabase, MySqlTransaction, row_locks, termination};
 use crate::inbox::Delivery;
 use crate::inbox::store::{DedupState, InboxStore, Retention, digest};
@@ -17,9 +18,9 @@ use crate::outbox::store::{OutboxStore, OutboxTables, Side, lock_name, source_of
 use crate::outbox::{Message, PublishError};
 use crate::resource::{FencingStore, ResourceError};
 use crate::stores::sql::{
-    DEDUP_TIME_COLUMNS, Dialect, MESSAGE_COLUMNS, SAVEPOINT, SqlConnection as _, SqlOutboxTables, SqlValue,
-    Statement, dedup_times_sql, horizon_sql, in_lock_order, is_on_side, prune, published_values, statement,
-    time_value, with_timeout,
+    ConnectionOwner, DEDUP_TIME_COLUMNS, Dialect, MESSAGE_COLUMNS, SqlConnection as _, SqlOutboxTables,
+    SqlValue, Statement, dedup_times_sql, horizon_sql, in_lock_order, is_on_side, prune, published_values,
+    statement, time_value, with_timeout,
 };
 
 pub(super) static DIALECT: Dialect = Dialect {
@@ -169,12 +170,8 @@ impl InboxStore for MySqlDatabase {
 
     async fn begin_local_within(&self, timeout: Duration) -> Result<MySqlTransaction, ResourceError> {
         let left_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        // A deadlock rolls the transaction back, and sqlx may begin and commit one of its own. Neither that nor the handler's
-        // later statements can write.
-        let text = format!(
-            "{}; SET autocommit = 0; SET SESSION TRANSACTION READ ONLY; START TRANSACTION READ WRITE; {SAVEPOINT}",
-            self.reset_settings_sql(left_ms, None)
-        );
+        let owner = ConnectionOwner::Library(self.isolation);
+        let text = script(&self.inner.transaction_sql.begin_handler(owner, left_ms));
         let connections = &self.inner.sql_store.connections;
         let (mut connection, _) = with_timeout(connections.begin(self.quota, |_| text.clone())).await?;
         with_timeout(connection.raise_base_depth(HANDLER_DEPTH, &text)).await?;
@@ -240,10 +237,8 @@ impl InboxStore for MySqlDatabase {
     }
 
     async fn commit_local(mut tx: MySqlTransaction) -> Result<(), ResourceError> {
-        let commit = format!(
-            "COMMIT; {END_HANDLER}; {}",
-            termination::withdraw_sql(tx.store.flavor)
-        );
+        let owner = ConnectionOwner::Library(tx.isolation);
+        let commit = script(&tx.store.transaction_sql.commit(owner));
         tx.end_work().await?;
         let mut connection = tx.into_connection();
         let committed = with_timeout(connection.run_script(commit)).await;

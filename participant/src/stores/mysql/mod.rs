@@ -197,6 +197,7 @@ mod server;
 mod steps;
 mod termination;
 mod transaction;
+mod transaction_sql;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -244,8 +245,7 @@ struct MySqlInner {
     name: String,
     /// The schema name, quoted for use in statements.
     schema: String,
-    /// Lock timeout in seconds, the server's unit.
-    lock_timeout: u64,
+    transaction_sql: transaction_sql::TransactionSql,
     sql_store: Arc<SqlStore<MySqlConnection>>,
     /// Branches that this process is running, preparing or finishing.
     branches: Mutex<BTreeMap<BranchId, XaBranchPhase>>,
@@ -278,10 +278,6 @@ fn error_number(error: &sqlx::Error) -> Option<u16> {
     let error = error.as_database_error()?;
     Some(error.try_downcast_ref::<MySqlDatabaseError>()?.number())
 }
-
-/// Restores autocommit, which the user's code may have disabled. Otherwise the next query would begin a
-/// transaction that is never ended.
-const AUTOCOMMIT: &str = "SET autocommit = 1";
 
 impl MySqlInner {
     fn branches(&self) -> MutexGuard<'_, BTreeMap<BranchId, XaBranchPhase>> {

@@ -9,6 +9,7 @@ use sqlx::{MySqlConnection, MySqlPool};
 
 use super::preflight::{self, MIGRATIONS};
 use super::server::{self, Usage};
+use super::transaction_sql::{TransactionSql, restore_sql};
 use super::{
     Isolation, MySqlDatabase, MySqlInner, message_sql, messages, process_list, quoted, termination,
     transaction,
@@ -129,7 +130,7 @@ impl MySqlOptions {
             let session_sql = sql::SessionSql {
                 init: format!(
                     "{OVERRIDDEN_DEFAULTS} ROLLBACK; {settings} {}",
-                    termination::connection_id_sql()
+                    termination::connection_id_sql(&restore_sql())
                 ),
                 base_depth,
                 are_running: process_list::are_running,
@@ -158,7 +159,11 @@ impl MySqlOptions {
                 foreign: sql::ForeignBranches::default(),
                 schema: quoted(&schema),
                 name: self.name.unwrap_or(schema),
-                lock_timeout: self.lock_timeout.as_secs().max(1),
+                transaction_sql: TransactionSql {
+                    flavor,
+                    tables: tables.clone(),
+                    lock_timeout: self.lock_timeout.as_secs().max(1),
+                },
                 sql_store: SqlStore::new(
                     connections,
                     messaging_connections,

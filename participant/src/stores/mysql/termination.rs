@@ -12,7 +12,6 @@ use synod_proto::ids::{BranchId, FencingToken};
 use super::flavor::Flavor;
 use super::messages::DIALECT;
 use super::row_locks::END_TURN;
-use super::transaction::restore_sql;
 use super::{MySqlInner, lock_waits, process_list};
 use crate::random::random_u64;
 use crate::stores::sql::{
@@ -22,12 +21,11 @@ use crate::stores::sql::{
 /// Takes the lock that identifies this connection.
 const HOLD_ID: &str = "GET_LOCK(CONCAT('synod.connection.', @synod.id), 0)";
 
-/// Returns the SQL that assigns an id to a new connection, and returns it with the [`restore_sql`]. The low 32 bits are
-/// the server's connection id. The high bits are random, because a restarted server reuses its ids.
-pub(super) fn connection_id_sql() -> String {
+/// Returns the SQL that assigns an id to a new connection, and returns it with the expression `restore_sql`. The low 32
+/// bits are the server's connection id. The high bits are random, because a restarted server reuses its ids.
+pub(super) fn connection_id_sql(restore_sql: &str) -> String {
     format!(
-        "SET @synod.id = CRC32(UUID()) >> 1 << 32 | CONNECTION_ID(); DO {HOLD_ID}; SELECT CAST(@synod.id AS SIGNED), {}",
-        restore_sql()
+        "SET @synod.id = CRC32(UUID()) >> 1 << 32 | CONNECTION_ID(); DO {HOLD_ID}; SELECT CAST(@synod.id AS SIGNED), {restore_sql}"
     )
 }
 

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use sqlx::MySqlConnection;
 use synod_participant_core::step::StepId;
 
-use super::flavor::Flavor;
-use super::{AUTOCOMMIT, Isolation, MySqlInner, termination, xid};
+use super::transaction_sql::{record_handler, script};
+use super::{Isolation, MySqlInner};
 use crate::outbox::Message;
 use crate::resource::{BranchContext, ResourceError};
-use crate::stores::sql::{BranchName, PooledConnection, SAVEPOINT, release_sql, work_error};
+use crate::stores::sql::{BranchName, PooledConnection, SAVEPOINT, work_error};
 
 /// See [`base_depth`](crate::stores::sql::SessionSql::base_depth). In a branch, the server rejects `BEGIN`, `COMMIT` and
 /// `ROLLBACK`.
@@ -20,58 +20,6 @@ pub(super) const BRANCH_DEPTH: usize = 1;
 /// The base depth of a connection from its first handler on. Nothing stops a handler's `COMMIT`, which sqlx sends for
 /// a nested `commit` at depth 1.
 pub(super) const HANDLER_DEPTH: usize = 32;
-
-/// Restores the session after a transaction that is not a branch.
-pub(super) const END_HANDLER: &str = "SET autocommit = 1; SET SESSION TRANSACTION READ WRITE";
-
-/// Fails with error 1242 if both constraint checks are off. MariaDB then loads an empty table without undo records, and a
-/// duplicate key silently undoes all earlier writes, even with `INSERT IGNORE`.
-const REQUIRE_CHECKS: &str =
-    "SET @synod.unused = IF(@@unique_checks OR @@foreign_key_checks, 0, (SELECT 1 UNION SELECT 2));";
-
-/// Fails with error 1242 unless the previous statement matched a row. MariaDB would ignore the error in a `DO`.
-const REQUIRE_ROW: &str = "SET @synod.unused = IF(ROW_COUNT() > 0, 0, (SELECT 1 UNION SELECT 2));";
-
-/// The session variables that change what a statement does, by the type of their value. The server has no statement that
-/// resets them all.
-const TEXT_VARIABLES: [&str; 7] = [
-    "sql_mode",
-    "time_zone",
-    "character_set_client",
-    "character_set_results",
-    "collation_connection",
-    "lc_time_names",
-    "completion_type",
-];
-const NUMBER_VARIABLES: [&str; 10] = [
-    "sql_safe_updates",
-    "sql_select_limit",
-    "max_join_size",
-    "max_sort_length",
-    "default_week_format",
-    "sql_auto_is_null",
-    "auto_increment_increment",
-    "auto_increment_offset",
-    "div_precision_increment",
-    "group_concat_max_len",
-];
-
-/// Returns an expression for a new connection's [`restore_sql`](PooledConnection::restore_sql), which restores its role
-/// and its variables. MariaDB executes the comments that start with `M!`, and MySQL the others.
-///
-/// It also enables both constraint checks. Without them, InnoDB loads an empty table without undo records.
-pub(super) fn restore_sql() -> String {
-    let texts = TEXT_VARIABLES.map(|name| format!("', {name} = ', QUOTE(@@{name}), "));
-    let numbers = NUMBER_VARIABLES.map(|name| format!("', {name} = ', @@{name}, "));
-    format!(
-        "CONCAT('SET timestamp = DEFAULT, foreign_key_checks = 1, unique_checks = 1', {}{} \
-         /*M! ', check_constraint_checks = ', @@check_constraint_checks, ', max_statement_time = ', @@max_statement_time, \
-         '; SET ROLE ', COALESCE(CONCAT('`', REPLACE(CURRENT_ROLE(), '`', '``'), '`'), 'NONE'), */ \
-         /*!80400 ', max_execution_time = ', @@max_execution_time, '; SET ROLE ', CURRENT_ROLE(), */ ';')",
-        texts.concat(),
-        numbers.concat()
-    )
-}
 
 /// A local MySQL or MariaDB transaction. Dereferences to the sqlx connection, and rolls back when dropped.
 pub struct MySqlTransaction {
@@ -87,9 +35,7 @@ pub struct MySqlTransaction {
     pub(super) steps: Vec<(StepId, Option<Message>)>,
     /// The time that the transaction was given when it began.
     left_ms: u64,
-    /// Whether the current work began with a [`SAVEPOINT`]. Outside a branch it always does, because the server does not
-    /// reject statements that commit. In an XA transaction it would, but a crash during a one-phase commit can leave
-    /// that prepared, and its locks would be held forever.
+    /// Whether the current work began with a [`SAVEPOINT`]. Outside a branch it always does.
     has_savepoint: bool,
 }
 
@@ -128,7 +74,7 @@ impl MySqlTransaction {
             true => format!(
                 "{} {}; {SAVEPOINT}",
                 self.end_work_sql(),
-                self.store.settings_sql(self.left_ms)
+                self.store.transaction_sql.reset_settings(self.left_ms)
             ),
             false => format!("{} {SAVEPOINT}", self.check_sql()),
         };
@@ -145,18 +91,16 @@ impl MySqlTransaction {
 
     /// Returns the SQL that fails if the transaction has ended, and otherwise records the handler as applied.
     fn end_work_sql(&mut self) -> String {
-        // The row was written before the work, so it shows that the earlier writes still exist.
-        let applied = self.applied.pop_front().map(|update| update + REQUIRE_ROW);
-        let (check, applied) = (self.check_sql(), applied.unwrap_or_default());
+        let check = self.check_sql();
+        let applied = self
+            .applied
+            .pop_front()
+            .map_or_else(String::new, |update| script(&record_handler(update)));
         format!("{check} {} {applied}", self.pooled().restore_sql)
     }
 
     fn check_sql(&self) -> String {
-        let release = release_sql(self.has_savepoint);
-        match self.store.flavor {
-            Flavor::MariaDb => format!("{release} {REQUIRE_CHECKS}"),
-            Flavor::MySql => release.to_owned(),
-        }
+        script(&self.store.transaction_sql.check_work(self.has_savepoint))
     }
 
     /// Returns the connection for the library's own statements, which are probed.
@@ -194,20 +138,16 @@ impl DerefMut for MySqlTransaction {
 
 impl Drop for MySqlTransaction {
     fn drop(&mut self) {
-        let rollback = match &self.branch {
-            Some((context, name)) => {
-                self.store.remove_working(&context.branch);
-                // `XA END` fails after a deadlock. The connection is then closed, which rolls back too.
-                format!("XA END {0}; XA ROLLBACK {0}; {AUTOCOMMIT}", xid(name))
-            }
-            None => format!("ROLLBACK; {END_HANDLER}"),
-        };
+        if let Some((context, _)) = &self.branch {
+            self.store.remove_working(&context.branch);
+        }
         // Without a runtime, the connection is closed and the server rolls back.
         if let Some(connection) = self.connection.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            let withdraw = termination::withdraw_sql(self.store.flavor);
-            let text = format!("{} {rollback}; {withdraw};", connection.restore_sql);
+            let name = self.branch.as_ref().map(|(_, name)| name);
+            let rollback = self.store.transaction_sql.rollback(name);
+            let text = format!("{} {rollback}", connection.restore_sql);
             runtime.spawn(connection.roll_back(text));
         }
     }

@@ -102,7 +102,7 @@ impl OutboxStore for PostgresDatabase {
             false => statement!(
                 format!(
                     "WITH held AS MATERIALIZED (SELECT synod_lock_key(?, ?, '{}') AS is_held) ?, held WHERE is_held",
-                    self.inner.lock_timeout_ms
+                    self.inner.transaction_sql.lock_timeout_ms
                 ),
                 &*message.topic,
                 &message.key[..],

@@ -128,6 +128,7 @@
 //! - Do not issue `COMMIT`, `ROLLBACK` or `CLOSE ALL`. Use a nested `begin`.
 //! - Do not continue after a statement fails outside a nested `begin`, or after a nested `begin` itself fails or is
 //!   dropped.
+//! - Do not continue after dropping the `commit` of a nested `tx.begin()`, for example with a timeout.
 //! - Do not continue after dropping a `COPY`, for example with a timeout. sqlx misreads all later responses.
 //! - Use a savepoint only in the guard or handler that defined it.
 //! - Do not make the transaction read-only. Its snapshot is taken when it begins, so set its level with
@@ -136,9 +137,10 @@
 //!   cannot prepare them, and every branch is prepared, even if it only reads.
 //!
 //! These cannot be checked:
-//! - **Do not continue after dropping the future of a nested `commit`**, for example with a timeout. As in a plain
-//!   transaction, sqlx then rolls back to an earlier nested transaction of the same guard or handler, if one was rolled
-//!   back, and silently undoes the writes since.
+//! - **Put a timeout around a nested `commit` only if the guard's own [`begin`](PostgresTransaction::begin) began it.**
+//!   The library cannot see sqlx's `begin` or `transaction` on a bare `PgConnection`, or within another nested
+//!   transaction. If such a `commit` is dropped, sqlx returns to an earlier nested transaction that was rolled back,
+//!   and silently undoes the writes since, as in a plain transaction.
 //! - Do not get around the checks with `CLOSE ALL` or `ROLLBACK AND CHAIN`, followed by `COMMIT`. What that commits
 //!   persists, and in an inbox the former can record the batch's later messages as applied.
 //! - Do not continue after a `ROLLBACK`, a rejected `COMMIT`, or the third nested `begin` that fails or is dropped, at which
@@ -176,6 +178,7 @@ mod barrier;
 mod lock_waits;
 mod message_sql;
 mod messages;
+mod nested;
 mod options;
 mod phase_one;
 mod phase_two;
@@ -185,6 +188,7 @@ mod scripts;
 mod steps;
 mod termination;
 mod transaction;
+mod transaction_sql;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
@@ -227,8 +231,7 @@ struct PostgresInner {
     options: PostgresOptions,
     pool: PgPool,
     name: String,
-    deadline_settings: termination::DeadlineSettings,
-    lock_timeout_ms: u64,
+    transaction_sql: transaction_sql::TransactionSql,
     foreign: sql::ForeignBranches,
     sql_store: Arc<SqlStore<PgConnection>>,
     /// This process's branches, plus other processes' prepared branches as listed by the database.
@@ -414,7 +417,8 @@ impl ResourceManager for PostgresDatabase {
     ) -> Result<(), ResourceError> {
         self.isolation.check_continuation(begun_with.isolation)?;
         let context = tx.context.clone().expect("the transaction is a branch");
-        let cleanup = (continuation == Continuation::OtherCall).then_some(transaction::RESTORE_CONSTRAINTS);
+        let cleanup =
+            (continuation == Continuation::OtherCall).then_some(transaction_sql::RESTORE_CONSTRAINTS);
         sql::before_deadline(&context, tx.begin_next_work(cleanup)).await
     }
 

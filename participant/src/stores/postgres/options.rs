@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{PgConnection, PgPool};
 
+use super::transaction_sql::{self, TransactionSql};
 use super::{
     Isolation, PostgresDatabase, PostgresInner, message_sql, messages, preflight, termination, transaction,
 };
@@ -156,7 +157,10 @@ impl PostgresOptions {
         });
         let lock_timeout_ms = u64::try_from(self.lock_timeout.as_millis()).unwrap_or(u64::MAX);
         let session_sql_with = |text: &str, base_depth| sql::SessionSql {
-            init: format!("{text} {}", termination::connection_id_sql()),
+            init: format!(
+                "{text} {}",
+                termination::connection_id_sql(transaction_sql::RESTORE_SQL)
+            ),
             base_depth,
             are_running: termination::are_running,
             other_connections: termination::other_connections,
@@ -169,7 +173,7 @@ impl PostgresOptions {
         let connections = ConnectionPool::new(
             connector(),
             session_sql_with(
-                &format!("ROLLBACK; {}", transaction::DEFINE_ROLE_CHECK),
+                &format!("ROLLBACK; {}", transaction_sql::DEFINE_ROLE_CHECK),
                 transaction::BASE_DEPTH,
             ),
             self.max_connections as usize,
@@ -189,8 +193,12 @@ impl PostgresOptions {
             inner: Arc::new(PostgresInner {
                 pool: pool.clone(),
                 name,
-                deadline_settings,
-                lock_timeout_ms,
+                transaction_sql: TransactionSql {
+                    tables: tables.clone(),
+                    deadline_settings,
+                    lock_timeout_ms,
+                    has_custom_settings: self.after_connect.is_set(),
+                },
                 sql_store: SqlStore::new(
                     connections,
                     messaging_connections,

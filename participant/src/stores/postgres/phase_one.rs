@@ -9,7 +9,7 @@ use std::time::Duration;
 use sqlx::PgConnection;
 use synod_proto::ids::BranchId;
 
-use super::transaction::RESET_ROLE;
+use super::transaction_sql::{CHECK_ROLE, UNDO_ROLE_CHECK, gid};
 use super::{PgBranchPhase, PostgresInner, PostgresTransaction, termination};
 use crate::resource::{BranchContext, PrepareResult, ResourceError, RetryAdvice};
 use crate::stores::sql::{self, BranchName, PooledConnection, error_code};
@@ -18,10 +18,6 @@ use crate::stores::sql::{self, BranchName, PooledConnection, error_code};
 const NO_STATEMENT: &str = "26000";
 const DIVISION_BY_ZERO: &str = "22012";
 const NO_TRANSACTION: &str = "25P01";
-
-/// See [`DEFINE_ROLE_CHECK`](super::transaction::DEFINE_ROLE_CHECK). The savepoint lets the branch continue after it fails.
-const CHECK_ROLE: &str = "SAVEPOINT synod$role; EXECUTE synod_same_role; RELEASE synod$role;";
-const UNDO_ROLE_CHECK: &str = "ROLLBACK TO synod$role; RELEASE synod$role;";
 
 /// Interval at which a terminated connection is checked until it has ended.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -44,22 +40,21 @@ impl PostgresInner {
             Some(stage @ PgBranchPhase::Working) => *stage = PgBranchPhase::Preparing,
             _ => return Err(ResourceError::Aborted { branch }),
         }
-        let BranchName { global, branch: rest } =
-            BranchName::new(self.sql_store.identity().resource, context);
-        let name = format!("{global}_{rest}");
-        let (end_work, confirm) = (tx.end_work_sql(), std::mem::take(&mut tx.confirm_sql));
+        let name = BranchName::new(self.sql_store.identity().resource, context);
+        let sql = &self.transaction_sql;
+        let owner = tx.owner();
+        let end_work = tx.end_work_sql();
+        let confirm = std::mem::take(&mut tx.confirm_sql);
         let mut connection = tx.into_connection();
         let prepare = |connection: &PooledConnection<_>, nonce| {
-            let insert = self.insert_marker_sql(branch, connection.has_marker_statement, nonce);
-            let reset = self.reset_sql();
-            format!(
-                "{confirm} RESET synchronous_commit; {insert} PREPARE TRANSACTION '{name}'; {RESET_ROLE} {reset}"
-            )
+            let marker = sql.insert_marker(branch, connection.has_marker_statement, nonce);
+            format!("{confirm} {marker} {}", sql.prepare(owner, &name))
         };
         let Err(error) = self.run_as_login_role(&mut connection, &end_work, prepare).await else {
             connection.has_marker_statement = true;
             connection.recycle();
-            self.branches().insert(branch, PgBranchPhase::Prepared(name));
+            self.branches()
+                .insert(branch, PgBranchPhase::Prepared(gid(&name)));
             return Ok(PrepareResult::Durable);
         };
         self.branches().remove(&branch);
@@ -67,7 +62,7 @@ impl PostgresInner {
         // User code ran `DEALLOCATE` on this connection.
         let is_deallocated = code.as_deref() == Some(NO_STATEMENT);
         // Only on a connection that is in sync is the error the script's own.
-        let is_rolled_back = code.is_some() && connection.run_after_work(&self.rollback_sql()).await.is_ok();
+        let is_rolled_back = code.is_some() && connection.run_after_work(&sql.rollback()).await.is_ok();
         // A first script may or may not have defined the statement, which a rollback does not undo.
         if is_rolled_back && connection.has_marker_statement && !is_deallocated {
             connection.recycle();
@@ -131,26 +126,5 @@ impl PostgresInner {
             tokio::time::sleep(EXIT_POLL_INTERVAL).await;
         }
         self.abort(branch).await.map(drop)
-    }
-
-    /// Returns the SQL that inserts the marker and returns the nonce. The insert is a prepared statement, because parsing
-    /// and planning it takes longer than running it.
-    ///
-    /// A connection's first branch defines the statement, which locks the table. Doing so on connect would
-    /// make phase 2 wait for a `VACUUM FULL` that itself waits for a prepared branch.
-    fn insert_marker_sql(&self, branch: BranchId, has_marker_statement: bool, nonce: u64) -> String {
-        let definition = match has_marker_statement {
-            true => String::new(),
-            false => {
-                let table = self.sql_store.tables.sql("synod_branch");
-                format!(
-                    "PREPARE synod_marker AS INSERT INTO {table} VALUES ($1, $2, $3) RETURNING $4::bigint; "
-                )
-            }
-        };
-        let gtid = u128::from_be_bytes(branch.gtid.to_bytes());
-        let (call, execution) = (branch.call.0.cast_signed(), branch.execution.0.cast_signed());
-        // An `E` string means the same whatever the branch has set `standard_conforming_strings` to.
-        format!("{definition}EXECUTE synod_marker (E'\\\\x{gtid:032x}', {call}, {execution}, {nonce});")
     }
 }

@@ -1,14 +1,15 @@
 //! The [agent's scripts](crate::stores::sql::scripts) on PostgreSQL. Each is one string. Nothing outlives the transaction,
 //! so they also work behind a pooler in transaction mode.
 
-use synod_proto::ids::{Gtid, UnixMillis};
+use synod_proto::ids::{BranchId, UnixMillis};
 
-use super::transaction::FORBID_COMMIT;
+use super::messages::DIALECT;
+use super::transaction_sql::TransactionSql;
 use super::{PostgresDatabase, termination};
 use crate::inbox::Delivery;
 use crate::resource::{BranchContext, ResourceError};
-use crate::stores::sql::scripts::{Enlistment, Record, RecordSql, ScriptStore, Scripts};
-use crate::stores::sql::{BranchName, SqlValue, escape_nul};
+use crate::stores::sql::scripts::{Record, RecordSql, ScriptStore, Scripts};
+use crate::stores::sql::{BranchName, ConnectionOwner, Enlistment, SqlValue, escape_nul};
 
 /// The expressions that `synod_end_work` evaluates.
 const FINGERPRINT: &str = "SELECT hashtextextended(concat_ws('/', current_database(), session_user, current_user), 0), \
@@ -18,29 +19,49 @@ fn name(text: &str) -> SqlValue {
     SqlValue::Text(escape_nul(text.to_owned()))
 }
 
-impl PostgresDatabase {
-    /// An SDK makes its driver's transactions read-only, so that nothing can be written after a stray `ROLLBACK`. The
-    /// cursor's name ties the end to this transaction.
-    fn begin_sql(&self, Enlistment { tag, left_ms, .. }: Enlistment, gtid: Option<Gtid>) -> String {
-        format!(
-            "SET TRANSACTION READ WRITE; SET LOCAL lock_timeout = {}; {}; {}",
-            left_ms.min(self.inner.lock_timeout_ms),
-            self.inner
-                .deadline_settings
-                .sql_with_name(left_ms, gtid, &format!("{tag:x}")),
-            FORBID_COMMIT
-                .replace("synod_open", &format!("synod_{tag:x}"))
-                .replace("a nested `begin`", "a savepoint")
-        )
+impl TransactionSql {
+    pub(super) fn branch_scripts(
+        &self,
+        enlistment: Enlistment,
+        branch: BranchId,
+        name: &BranchName,
+    ) -> Scripts {
+        let application = ConnectionOwner::Application(enlistment);
+        let end_work = self.end_work(application, false, Some(branch));
+        Scripts {
+            begin: vec![self.begin(application, enlistment.left_ms, Some(branch.gtid))],
+            end: vec![format!("{end_work} {}", self.prepare(application, name))],
+        }
     }
 
-    /// The deferred triggers fire under the work's role. `marker` continues the procedure's arguments.
-    fn end_sql(&self, Enlistment { tag, fingerprint, .. }: Enlistment, marker: &str) -> String {
-        let ([login, server], schema) = (fingerprint, self.inner.sql_store.tables.quoted_schema());
-        format!(
-            "CLOSE synod_{tag:x}; SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL role = DEFAULT; \
-             CALL {schema}.synod_end_work({login}, {server}{marker});"
-        )
+    pub(super) fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts {
+        let RecordSql {
+            mut insert,
+            condition,
+            owner,
+            update,
+            ..
+        } = RecordSql::new(&DIALECT, record, name);
+        // A duplicate message violates the primary key.
+        if update.is_some() {
+            insert.push_str(" ON CONFLICT (barrier, id) DO UPDATE SET id = excluded.id");
+        }
+        // See `read_horizon` for the second insert.
+        let lock = self.tables.sql(&format!(
+            "{insert}; INSERT INTO synod_inbox_horizon SELECT {owner}, 'epoch' \
+             WHERE current_setting('transaction_isolation') <> 'read committed' ON CONFLICT DO NOTHING; \
+             SELECT current_setting('synod: this message or step needs no handler any more') WHERE NOT ({condition})"
+        ));
+        let update = self
+            .tables
+            .sql(&update.map_or_else(String::new, |update| update + ";"));
+        let application = ConnectionOwner::Application(enlistment);
+        let begin = self.begin(application, enlistment.left_ms, None);
+        let end_work = self.end_work(application, false, None);
+        Scripts {
+            begin: vec![format!("{begin} {lock}")],
+            end: vec![format!("{end_work} {update} {}", self.commit(application))],
+        }
     }
 }
 
@@ -64,47 +85,15 @@ impl ScriptStore for PostgresDatabase {
     ) -> Result<Scripts, ResourceError> {
         let store = &self.inner.sql_store;
         store.admit(context)?;
-        let BranchName { global, branch } = BranchName::new(store.identity().resource, context);
-        let id = context.branch;
-        let gtid = u128::from_be_bytes(id.gtid.to_bytes());
-        let marker = format!(
-            ", E'\\\\x{gtid:032x}', {}, {}",
-            id.call.0.cast_signed(),
-            id.execution.0.cast_signed()
-        );
-        let end = self.end_sql(enlistment, &marker);
-        Ok(Scripts {
-            begin: vec![self.begin_sql(enlistment, Some(id.gtid))],
-            end: vec![format!("{end} PREPARE TRANSACTION '{global}_{branch}'")],
-        })
+        let name = BranchName::new(store.identity().resource, context);
+        Ok(self
+            .inner
+            .transaction_sql
+            .branch_scripts(enlistment, context.branch, &name))
     }
 
     fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts {
-        let store = &self.inner.sql_store;
-        let RecordSql {
-            mut insert,
-            condition,
-            owner,
-            update,
-            ..
-        } = store.record_sql(record, name);
-        // A duplicate message violates the primary key.
-        if update.is_some() {
-            insert.push_str(" ON CONFLICT (barrier, id) DO UPDATE SET id = excluded.id");
-        }
-        // See `read_horizon` for the second insert.
-        let lock = store.tables.sql(&format!(
-            "{insert}; INSERT INTO synod_inbox_horizon SELECT {owner}, 'epoch' \
-             WHERE current_setting('transaction_isolation') <> 'read committed' ON CONFLICT DO NOTHING; \
-             SELECT current_setting('synod: this message or step needs no handler any more') WHERE NOT ({condition})"
-        ));
-        let update = store
-            .tables
-            .sql(&update.map_or_else(String::new, |update| update + ";"));
-        Scripts {
-            begin: vec![format!("{} {lock}", self.begin_sql(enlistment, None))],
-            end: vec![format!("{} {update} COMMIT", self.end_sql(enlistment, ""))],
-        }
+        self.inner.transaction_sql.handler_scripts(enlistment, record)
     }
 
     async fn find_applied(
@@ -113,7 +102,7 @@ impl ScriptStore for PostgresDatabase {
         delivery: &Delivery,
     ) -> Result<(Option<u64>, UnixMillis), ResourceError> {
         let store = &self.inner.sql_store;
-        let mut record = store.record_sql(Record::Message(inbox, delivery), name);
+        let mut record = RecordSql::new(&DIALECT, Record::Message(inbox, delivery), name);
         // Otherwise the planner may read all rows of the inbox.
         record.is_row = record.is_row.replacen("consumer", "consumer || ''", 1);
         store.find_applied(record, "TRUE").await

@@ -10,7 +10,6 @@ use synod_proto::ids::{FencingToken, Gtid};
 
 use super::PostgresInner;
 use super::messages::DIALECT;
-use super::transaction::RESTORE_SQL;
 use crate::stores::sql::{QueryFuture, QueryResult, SqlConnection, gtid_hex, termination_delay_ms};
 
 /// A connection's id, computed from its row in `pg_stat_activity`. The low 32 bits are the process id. The high
@@ -18,11 +17,11 @@ use crate::stores::sql::{QueryFuture, QueryResult, SqlConnection, gtid_hex, term
 const CONNECTION_ID: &str =
     "((extract(epoch FROM backend_start) * 1000000)::bigint % 2147483648 << 32 | pid)";
 
-/// Returns the query for the id of the current connection, and for its [`RESTORE_SQL`]. The id is hidden
+/// Returns the query for the id of the current connection, and for the expression `restore_sql`. The id is hidden
 /// from some roles, which the startup checks reject.
-pub(super) fn connection_id_sql() -> String {
+pub(super) fn connection_id_sql(restore_sql: &str) -> String {
     format!(
-        "SELECT coalesce({CONNECTION_ID}, 0), {RESTORE_SQL} FROM pg_stat_activity WHERE pid = pg_backend_pid()"
+        "SELECT coalesce({CONNECTION_ID}, 0), {restore_sql} FROM pg_stat_activity WHERE pid = pg_backend_pid()"
     )
 }
 
@@ -77,9 +76,9 @@ pub(super) fn terminate_sql(condition: &str) -> String {
 /// The settings that limit the duration of a transaction.
 pub(super) struct DeadlineSettings {
     /// The timeouts that this server version has, with their configured values in milliseconds. 0 is unlimited.
-    timeouts: BTreeMap<String, u64>,
+    pub(super) timeouts: BTreeMap<String, u64>,
     /// The configured `application_name`, without characters that need escaping.
-    application_name: String,
+    pub(super) application_name: String,
 }
 
 impl DeadlineSettings {

@@ -19,6 +19,8 @@ mod pool;
 mod probe;
 mod read_bound;
 mod rebind;
+#[cfg(all(test, feature = "agent"))]
+pub(super) mod script_samples;
 #[cfg(feature = "agent")]
 pub(crate) mod scripts;
 mod server_check;
@@ -62,9 +64,11 @@ pub(super) use steps::{insert_intent, list_intents, take_intent};
 pub(crate) use tables::SystemTables;
 pub(super) use tables::{ddl, record_restore_count};
 pub(super) use termination::termination_delay_ms;
+#[cfg(feature = "agent")]
+pub(crate) use work::Enlistment;
 #[cfg(feature = "postgres")]
 pub(super) use work::error_code;
-pub(super) use work::{SAVEPOINT, release_sql, work_error};
+pub(super) use work::{ConnectionOwner, SAVEPOINT, release_sql, work_error};
 
 use std::str::FromStr;
 

@@ -355,6 +355,17 @@ where
         Ok(())
     }
 
+    /// Raises the base depth by one inside a transaction. sqlx names a savepoint after its depth, so the next nested
+    /// transaction gets a name that no earlier savepoint has.
+    #[cfg(feature = "postgres")]
+    pub(in crate::stores) async fn skip_savepoint_name(&mut self) -> Result<(), sqlx::Error> {
+        let release = format!("RELEASE SAVEPOINT _sqlx_savepoint_{}", depth(&**self));
+        std::mem::forget(C::begin(self).await?);
+        self.base_depth += 1;
+        // Each open savepoint would hold a lock until the end of the transaction.
+        C::run_script(self, release).await.map(drop)
+    }
+
     pub(super) fn is_needed_as_reserve(&self) -> bool {
         self.access == ServerAccess::ReadWrite && self.connections.state().is_reserve_short()
     }

@@ -9,8 +9,8 @@ use synod_participant_core::step::barrier::StepState;
 use synod_proto::ids::UnixMillis;
 
 use super::{
-    DEDUP_TIME_COLUMNS, SqlConnection, SqlStore, SqlValue, Statement, SystemDatabase as _, dedup_times_sql,
-    horizon_sql, state_name, statement, time_value,
+    DEDUP_TIME_COLUMNS, Dialect, Enlistment, SqlConnection, SqlStore, SqlValue, Statement,
+    SystemDatabase as _, dedup_times_sql, horizon_sql, state_name, statement, time_value,
 };
 use crate::inbox::Delivery;
 use crate::inbox::store::digest;
@@ -22,16 +22,6 @@ use crate::steps::barrier_store::BarrierRow;
 pub(crate) struct Scripts {
     pub(crate) begin: Vec<String>,
     pub(crate) end: Vec<String>,
-}
-
-/// A local transaction on a connection of the application.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Enlistment {
-    /// A random number below 2^63, by which the agent can terminate the connection while the transaction is open.
-    pub(crate) tag: u64,
-    /// See [`ScriptStore::fingerprint`].
-    pub(crate) fingerprint: [i64; 2],
-    pub(crate) left_ms: u64,
 }
 
 /// The row that commits with the work of a handler.
@@ -88,20 +78,17 @@ pub(in crate::stores) struct RecordSql {
     pub(in crate::stores) update: Option<String>,
 }
 
-impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
-where
-    C::Options: Sync,
-{
+impl RecordSql {
     /// `name` converts text for the columns that identify a row.
-    pub(in crate::stores) fn record_sql(&self, record: Record<'_>, name: fn(&str) -> SqlValue) -> RecordSql {
-        let sql = self.dialect().messages;
-        let fill = |statement: Statement| self.dialect().fill(&statement.sql, &statement.values);
+    pub(in crate::stores) fn new(dialect: &Dialect, record: Record<'_>, name: fn(&str) -> SqlValue) -> Self {
+        let sql = dialect.messages;
+        let fill = |statement: Statement| dialect.fill(&statement.sql, &statement.values);
         match record {
             Record::Message(inbox, delivery) => {
                 let key =
                     [inbox, &delivery.topic, &delivery.source, &delivery.id].map(|text| name(text).into());
                 let time = delivery.time.filter(|_| !delivery.is_forced);
-                RecordSql {
+                Self {
                     insert: fill(statement!(
                         format!(
                             "INSERT INTO synod_inbox (consumer, topic, source, id, digest, {DEDUP_TIME_COLUMNS}) VALUES (?, ?, ?)"
@@ -136,7 +123,7 @@ where
                     }
                     StepState::Confirmed | StepState::Cancelled => statement!("? = 'tried'", state),
                 };
-                RecordSql {
+                Self {
                     insert: fill(statement!(
                         "INSERT INTO synod_barrier (barrier, id, state, output) VALUES (?, ?, '', '')",
                         owner.clone(),
@@ -157,7 +144,12 @@ where
             }
         }
     }
+}
 
+impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
+where
+    C::Options: Sync,
+{
     /// See [`ScriptStore::find_applied`]. `is_applied` is the condition that a row counts.
     pub(in crate::stores) async fn find_applied(
         &self,

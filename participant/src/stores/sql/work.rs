@@ -12,9 +12,37 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use futures::FutureExt as _;
 use sqlx::Connection;
 
-use super::{PooledConnection, QueryResult, SqlConnection, SqlValue, Statement, SystemTables, with_timeout};
+use super::{
+    Isolation, PooledConnection, QueryResult, SqlConnection, SqlValue, Statement, SystemTables, with_timeout,
+};
 use crate::random::random_u64;
 use crate::resource::ResourceError;
+
+/// The owner of the connection on which the work runs. Every difference between the library's SQL around the work and the
+/// agent's is a `match` on this option, in a database's `transaction_sql` module.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::stores) enum ConnectionOwner {
+    /// The library may change the session at will, and reads the results of its statements.
+    Library(Isolation),
+    /// An SDK runs the agent's scripts and ignores their results. The connection then returns to the application's pool,
+    /// whose settings and isolation level the scripts must preserve.
+    #[cfg_attr(
+        not(feature = "agent"),
+        expect(dead_code, reason = "only the agent writes scripts")
+    )]
+    Application(Enlistment),
+}
+
+/// A local transaction on a connection of the application.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Enlistment {
+    /// A random number below 2^63, by which the agent can terminate the connection while the transaction is open.
+    pub(crate) tag: u64,
+    /// Numbers for the agent's login and its server, which the application's connection must share (T11).
+    pub(crate) fingerprint: [i64; 2],
+    #[cfg(feature = "agent")]
+    pub(crate) left_ms: u64,
+}
 
 /// Precedes a handler or guard that shares its transaction with earlier work. Rolling back to an older savepoint
 /// destroys this one, and so does the end of the transaction. Releasing it therefore proves that neither happened, and
@@ -114,7 +142,8 @@ pub(in crate::stores) fn work_error(error: sqlx::Error) -> ResourceError {
             "the work used a savepoint that is not its own, as sqlx does when a nested `commit` is dropped, or it ended \
              its local transaction; on MySQL, a statement such as `TRUNCATE` or an ignored deadlock ends it too"
         }
-        (_, Some("1242")) => {
+        // A guard that `require` has built, in `mysql/transaction_sql.rs`.
+        (_, Some("1231")) => {
             "the work turned off both `unique_checks` and `foreign_key_checks`, with which MariaDB can silently undo \
              earlier writes, or it deleted a row of Synod's; leave one of the checks on"
         }

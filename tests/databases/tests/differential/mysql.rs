@@ -1,10 +1,13 @@
 //! The programs' SQL on MySQL and MariaDB.
 
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "agent.rs"]
+mod agent;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "runs.rs"]
 mod runs;
 
-use sqlx::{Executor as _, MySqlConnection as Connection};
+use sqlx::{Connection as _, Executor as _, MySqlConnection as Connection};
 use synod::stores::mysql::MySqlDatabase as Store;
 
 use super::Statements;
@@ -45,6 +48,14 @@ fn schema(_variant: u64) -> String {
        INSERT INTO entries (run, n, note) VALUES (r, i, 'routine'); SAVEPOINT routine; \
        INSERT INTO entries (run, n) VALUES (r, 500 + i); INSERT INTO entries (run, n) VALUES (r, i); END"
         .to_owned()
+}
+
+/// Returns a connection that is ready for a `begin` script. sqlx believes it to be in a transaction, and so uses savepoints.
+async fn connect_as_sdk(url: &str) -> sqlx::Result<Connection> {
+    let mut connection = Connection::connect(url).await?;
+    std::mem::forget(connection.begin().await?);
+    connection.execute("COMMIT").await?;
+    Ok(connection)
 }
 
 async fn copy(connection: &mut Connection, _run: u64, _n: u32) -> sqlx::Result<()> {

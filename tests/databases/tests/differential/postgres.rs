@@ -1,11 +1,15 @@
 //! The programs' SQL on PostgreSQL.
 
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "agent.rs"]
+mod agent;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "runs.rs"]
 mod runs;
 
 use futures::TryStreamExt as _;
-use sqlx::PgConnection as Connection;
+use sqlx::postgres::PgConnectOptions;
+use sqlx::{Connection as _, PgConnection as Connection};
 use synod::stores::postgres::PostgresDatabase as Store;
 use synod_conformance::PrivateServer;
 
@@ -70,6 +74,16 @@ fn schema(variant: u64) -> String {
          CREATE PROCEDURE write_and_commit(BIGINT, INT) LANGUAGE plpgsql AS $$ BEGIN \
            INSERT INTO entries (run, n) VALUES ($1, $2); COMMIT; END $$"
     )
+}
+
+/// Returns a connection that is ready for a `begin` script: it is in a transaction, and cannot write after that has ended.
+async fn connect_as_sdk(url: &str) -> sqlx::Result<Connection> {
+    let options = url
+        .parse::<PgConnectOptions>()?
+        .options([("default_transaction_read_only", "on")]);
+    let mut connection = Connection::connect_with(&options).await?;
+    std::mem::forget(connection.begin().await?);
+    Ok(connection)
 }
 
 async fn copy(connection: &mut Connection, run: u64, n: u32) -> sqlx::Result<()> {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use axum::http::{Method, StatusCode};
 use futures::future::{BoxFuture, FutureExt as _, join_all};
+use futures::stream::{self, StreamExt as _};
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _};
 use synod::inbox::{Delivery, Inbox};
 use synod::outbox::{SendError, SendErrorKind, Sink as _};
@@ -18,6 +19,7 @@ use synod::{Attached, BoxError, Participant, Transaction, TransactionOptions};
 use synod_processes::{STEP_TIMEOUT, eventually};
 use tokio::time::timeout;
 
+use super::agent::AgentSubject;
 use super::{Connection, HANDLER_CAN_COMMIT, PARAMETER, STATEMENTS, Store, copy, schema, start_server};
 use crate::differential::{Action, GROUP_LEN, GroupKind, NestedEnd, Program, Step};
 use crate::{branch, poll_at_most};
@@ -70,7 +72,7 @@ async fn check_seeds(mut seeds: Range<u64>) {
 type Rows = Vec<(i32, String)>;
 
 #[derive(Clone, Debug)]
-enum Report {
+pub(super) enum Report {
     Success,
     Failure(#[expect(dead_code, reason = "only printed")] String),
     /// The result contradicts what the database has recorded.
@@ -87,8 +89,8 @@ enum Mode {
 
 /// One execution of a program. It writes only rows with its own `id`.
 #[derive(Clone)]
-struct Run {
-    id: u64,
+pub(super) struct Run {
+    pub(super) id: u64,
     program: Program,
     has_abandoned: bool,
     has_missed_savepoint: bool,
@@ -115,7 +117,7 @@ impl Run {
         Ok(())
     }
 
-    async fn execute_all(mut self, connection: &mut Connection) -> Result<(), BoxError> {
+    pub(super) async fn execute_all(mut self, connection: &mut Connection) -> Result<(), BoxError> {
         self.execute(connection, 0..usize::MAX).await
     }
 
@@ -206,6 +208,7 @@ struct Subject {
     database: Attached<Store>,
     inbox: Inbox,
     barrier: Barrier<Store>,
+    agent: AgentSubject,
     /// What the inbox's handler runs, by message id. It fails for a message that is not listed.
     handlers: Arc<Mutex<BTreeMap<String, Option<Run>>>>,
     /// The rows that each run had when it was checked.
@@ -234,6 +237,7 @@ impl Subject {
             inbox: inbox.open().await.unwrap(),
             barrier: Barrier::builder(&store, "programs").open().await.unwrap(),
             database: participant.attach(store).await.unwrap(),
+            agent: AgentSubject::new(coordinator.participant().await.unwrap(), &url).await,
             participant,
             url,
             admin,
@@ -305,15 +309,62 @@ impl Subject {
                 self.checked.insert(run.id, rows);
             }
         }
+        plain.retain(|(_, run)| run.program.poll_count.is_none());
+        for mode in [Mode::Branch, Mode::Inbox, Mode::Barrier] {
+            if !plain.is_empty() {
+                self.check_agent(seed, mode, &plain).await;
+            }
+        }
     }
 
-    /// Checks that no branch stays prepared, and that later work has not changed the rows of any run.
-    async fn finish(mut self) -> Vec<String> {
+    /// Runs the programs through the agent, and compares them with their plain runs.
+    async fn check_agent(&mut self, seed: u64, mode: Mode, plain: &[(Option<Rows>, Run)]) {
+        let programs = Vec::from_iter(plain.iter().map(|(_, run)| run.program.clone()));
+        let runs = self.new_runs(&programs).await;
+        let agent = &self.agent;
+        let reports = match mode {
+            Mode::Branch => join_all(runs.iter().map(|run| agent.run_branch(run))).await,
+            Mode::SharedBranch => unreachable!("the agent has no shared branches"),
+            // One at a time, because any worker could get any message.
+            Mode::Inbox => {
+                stream::iter(&runs)
+                    .then(|run| agent.run_handler(run))
+                    .collect()
+                    .await
+            }
+            Mode::Barrier => join_all(runs.iter().map(|run| agent.run_barrier(run))).await,
+        };
+        self.wait_for_branches().await;
+        for ((run, report), (expected, plain_run)) in runs.iter().zip(reports).zip(plain) {
+            let program = &run.program;
+            let rows = self.rows(run.id).await;
+            let may_fail =
+                expected.is_none() || program.has_forbidden_construct() || plain_run.has_failed_begin;
+            let is_valid = match report {
+                Report::Success => expected.as_ref() == Some(&rows),
+                Report::Failure(_) => may_fail && rows.is_empty(),
+                Report::Contradiction => false,
+            };
+            if !is_valid {
+                self.violations.push(format!(
+                    "seed {seed}, as the agent's {mode:?}: {report:?} with {rows:?}, but plain {expected:?}\n{program:?}"
+                ));
+            }
+            self.checked.insert(run.id, rows);
+        }
+    }
+
+    async fn wait_for_branches(&self) {
         let store = &*self.database;
         eventually("no branch is in doubt", async || {
             store.in_doubt().await.ok()?.is_empty().then_some(())
         })
         .await;
+    }
+
+    /// Checks that no branch stays prepared, and that later work has not changed the rows of any run.
+    async fn finish(mut self) -> Vec<String> {
+        self.wait_for_branches().await;
         for (id, checked) in std::mem::take(&mut self.checked) {
             assert_eq!(self.rows(id).await, checked, "run {id}");
         }
@@ -474,12 +525,16 @@ fn is_unavailable(result: &Result<(), SendError>) -> bool {
     matches!(result, Err(error) if error.kind == SendErrorKind::Unavailable)
 }
 
-fn report(result: Result<(), BoxError>) -> Report {
+pub(super) fn report(result: Result<(), BoxError>) -> Report {
     result.map_or_else(|error| Report::Failure(error.to_string()), |()| Report::Success)
 }
 
 /// Whether the request is recorded as applied must agree with its result, and resolves one that is unknown.
-fn report_with_record(result: Result<(), BoxError>, is_unknown: bool, is_recorded: bool) -> Report {
+pub(super) fn report_with_record(
+    result: Result<(), BoxError>,
+    is_unknown: bool,
+    is_recorded: bool,
+) -> Report {
     match (result.is_ok(), is_recorded) {
         (false, true) if is_unknown => Report::Success,
         (true, false) | (false, true) => Report::Contradiction,

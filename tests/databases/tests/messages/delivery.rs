@@ -292,6 +292,28 @@ async fn t23_a_dropped_nested_commit_undoes_no_other_message() {
     assert_eq!(billing.count("effects").await, 100);
 }
 
+#[tokio::test]
+async fn t23_a_dropped_nested_commit_undoes_no_write_of_its_own_handler() {
+    let billing = Database::new().await;
+    let inbox = Inbox::builder(&billing.store, BILLING).handle(TOPIC, async |delivery, mut tx| {
+        tx.begin().await?.rollback().await?;
+        let appended = append(&delivery, &mut tx).await;
+        if delivery.id.ends_with('9') && delivery.attempt == 1 {
+            while poll_at_most(1, tx.begin().await?.commit()).await.is_some() {}
+        }
+        appended
+    });
+    let inbox = inbox.open().await.unwrap();
+    let send = async |attempt| {
+        let runs = numbered_deliveries(30).map(|delivery| inbox.send(vec![delivery.with_attempt(attempt)]));
+        join_all(runs).await.into_iter().filter(Result::is_ok).count()
+    };
+    assert_eq!(send(1).await, 27);
+    assert_eq!(billing.count("effects").await, 27);
+    assert_eq!(send(2).await, 30);
+    assert_eq!(billing.count("effects").await, 30);
+}
+
 /// After enough failures, sqlx sends a real `BEGIN` and `COMMIT`.
 #[tokio::test]
 async fn t23_a_handler_commits_nothing_after_many_failed_nested_begins() {

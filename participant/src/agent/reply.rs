@@ -1,0 +1,139 @@
+//! The replies of the protocol, which `participant/sdk/protocol.md` specifies.
+
+use serde::Serialize;
+use synod_proto::ids::Gtid;
+
+use super::protocol::{Failure, Headers};
+use crate::steps::{Phase, StepId};
+
+/// The reply to a request that has succeeded. On the wire it has only its fields, because the client knows what it asked.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+pub(super) enum Reply {
+    /// With braces, because a variant without them would be encoded as `null`.
+    Empty {},
+    Hello {
+        version: u32,
+        /// Set if the client must authenticate.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        nonce: Option<String>,
+    },
+    Authenticated {
+        proof: String,
+    },
+    /// Opens the scope of an initiator or a callee.
+    Transaction {
+        gtid: Gtid,
+        timeout_ms: u64,
+    },
+    /// Opens the scope of a handler. A barrier's has no job.
+    Handler {
+        #[serde(flatten)]
+        job: Option<JobDescription>,
+        timeout_ms: u64,
+    },
+    Branch {
+        engine: &'static str,
+        begin: Vec<String>,
+        end: Vec<String>,
+    },
+    /// Replaces the `end` script of a barrier's handler.
+    EndScript {
+        end: Vec<String>,
+    },
+    Call {
+        call: String,
+        headers: Headers,
+        timeout_ms: u64,
+    },
+    Try {
+        id: StepId,
+        key: String,
+    },
+    Lock {
+        token: String,
+    },
+    Committed {
+        visible: bool,
+    },
+    Resolved {
+        outcome: ResolvedOutcome,
+    },
+    /// The work may run again after this delay.
+    Retry {
+        delay_ms: u64,
+    },
+    /// A barrier's request has been handled, now or earlier.
+    BarrierDone {
+        output: String,
+    },
+}
+
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum ResolvedOutcome {
+    Committed,
+    Aborted,
+}
+
+/// The message, confirm or cancel that a worker is to handle.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum JobDescription {
+    Message {
+        source: String,
+        id: String,
+        topic: String,
+        /// In base64.
+        key: String,
+        /// In base64.
+        body: String,
+        headers: Headers,
+        time_ms: Option<u64>,
+        attempt: u32,
+    },
+    Step {
+        id: StepId,
+        phase: Phase,
+        /// The idempotency key of this phase.
+        key: String,
+        input: String,
+        output: String,
+        headers: Headers,
+    },
+}
+
+/// The fields that the reply to a transaction's `end` has, whether it reports a success or an error.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+pub(super) enum ScopeReport {
+    Initiator { ran_step: bool },
+    Callee { headers: Headers },
+}
+
+/// Returns a reply as one line of JSON.
+pub(super) fn encode(result: &Result<Reply, Failure>, report: Option<&ScopeReport>) -> Vec<u8> {
+    #[derive(Serialize)]
+    struct Line<'a> {
+        #[serde(flatten)]
+        reply: Option<&'a Reply>,
+        #[serde(flatten)]
+        failure: Option<&'a Failure>,
+        #[serde(flatten)]
+        report: Option<&'a ScopeReport>,
+    }
+
+    let line = Line {
+        reply: result.as_ref().ok(),
+        failure: result.as_ref().err(),
+        report,
+    };
+    let mut encoded = serde_json::to_vec(&line).expect("every reply is an object with strings as keys");
+    encoded.push(b'\n');
+    encoded
+}
+
+/// Converts a duration for a field that ends in `_ms`.
+pub(super) fn millis(duration: std::time::Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,43 @@
+//! The retry policy of all SDKs, which is that of [`RetryOptions`]. The SDK carries the state from one attempt to the
+//! next, because they may use different agents.
+
+use std::time::Duration;
+
+use http::StatusCode;
+use synod_proto::limits::DEFAULT_DEADLINE_MS;
+
+use super::protocol::{Begin, Failure, RetryRequest};
+use super::reply::{Reply, millis};
+use crate::transaction::RetryOptions;
+use crate::transaction::retry::{DEFAULT_TIMEOUT, MAX_ATTEMPTS_AFTER_STEP, next_delay};
+
+/// Returns the deadline of an attempt, which ends no later than the time for all attempts.
+pub(super) fn attempt_deadline(begin: &Begin) -> Result<Duration, Failure> {
+    let deadline_ms = begin.deadline_ms.unwrap_or(DEFAULT_DEADLINE_MS);
+    let timeout_ms = begin
+        .timeout_ms
+        .unwrap_or(millis(DEFAULT_TIMEOUT).max(deadline_ms));
+    let remaining_ms = timeout_ms.saturating_sub(begin.elapsed_ms);
+    if remaining_ms == 0 {
+        let message =
+            format!("the transaction's timeout of {timeout_ms} ms expired before this attempt began");
+        return Err(Failure::new(StatusCode::GATEWAY_TIMEOUT, message).because("deadline"));
+    }
+    Ok(Duration::from_millis(deadline_ms.min(remaining_ms)))
+}
+
+/// Serves `retry`.
+pub(super) fn decide(request: &RetryRequest) -> Reply {
+    // An SDK retries only if `max_attempts` is set, so unlike in Rust, setting it does not lift the limit for steps.
+    let max_attempts = match request.ran_step {
+        true => request.max_attempts.min(MAX_ATTEMPTS_AFTER_STEP),
+        false => request.max_attempts,
+    };
+    let options = RetryOptions::default().max_attempts(max_attempts);
+    let timeout_ms = request.timeout_ms.unwrap_or(millis(DEFAULT_TIMEOUT));
+    let remaining_ms = timeout_ms.saturating_sub(request.elapsed_ms);
+    match next_delay(options, request.attempts.get(), request.ran_step).map(millis) {
+        Some(delay_ms) if delay_ms < remaining_ms => Reply::Retry { delay_ms },
+        _ => Reply::Empty {},
+    }
+}

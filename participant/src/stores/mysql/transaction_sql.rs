@@ -1,0 +1,370 @@
+//! The SQL that begins and ends a local transaction around the application's work, for the library (T23) and for the
+//! agent (T24). The folder `snapshots` has the resulting scripts.
+//!
+//! An SDK sends the statements one at a time, because drivers reject several by default. The library joins them with
+//! [`script`].
+
+use synod_proto::ids::BranchId;
+
+use super::flavor::Flavor;
+use super::messages::DIALECT;
+use super::{termination, xid};
+use crate::stores::sql::ConnectionOwner::{self, Application, Library};
+use crate::stores::sql::{BranchName, SAVEPOINT, SystemTables, insert_marker_sql, release_sql};
+
+/// Restores autocommit, which the user's code may have disabled. Otherwise the next query would begin a
+/// transaction that is never ended.
+const AUTOCOMMIT: &str = "SET autocommit = 1";
+
+/// Begins a handler's transaction in a session that is otherwise read-only. A deadlock rolls the transaction back, and
+/// sqlx may begin and commit one of its own. Neither that nor the handler's later statements can then write.
+const FORBID_OTHER_WRITES: &str =
+    "SET autocommit = 0; SET SESSION TRANSACTION READ ONLY; START TRANSACTION READ WRITE";
+
+/// Undoes [`FORBID_OTHER_WRITES`].
+const ALLOW_OTHER_WRITES: &str = "SET autocommit = 1; SET SESSION TRANSACTION READ WRITE";
+
+/// The session variables that change what a statement does, by the type of their value. The server has no statement that
+/// resets them all.
+const TEXT_VARIABLES: [&str; 7] = [
+    "sql_mode",
+    "time_zone",
+    "character_set_client",
+    "character_set_results",
+    "collation_connection",
+    "lc_time_names",
+    "completion_type",
+];
+const NUMBER_VARIABLES: [&str; 10] = [
+    "sql_safe_updates",
+    "sql_select_limit",
+    "max_join_size",
+    "max_sort_length",
+    "default_week_format",
+    "sql_auto_is_null",
+    "auto_increment_increment",
+    "auto_increment_offset",
+    "div_precision_increment",
+    "group_concat_max_len",
+];
+
+/// The settings of a database from which its scripts are built.
+pub(super) struct TransactionSql {
+    pub(super) flavor: Flavor,
+    pub(super) tables: SystemTables,
+    /// In seconds, the server's unit.
+    pub(super) lock_timeout: u64,
+}
+
+impl TransactionSql {
+    /// Begins an XA transaction, in which the server rejects `COMMIT`, `ROLLBACK`, DDL, and every statement after a
+    /// deadlock.
+    pub(super) fn begin_branch(
+        &self,
+        owner: ConnectionOwner,
+        left_ms: u64,
+        branch: BranchId,
+        name: &BranchName,
+    ) -> Vec<String> {
+        let mut statements = self.set_up_session(owner, left_ms, Some(branch));
+        statements.push(format!("XA START {}", xid(name)));
+        statements
+    }
+
+    /// Begins the transaction of a message's or a barrier's handler.
+    pub(super) fn begin_handler(&self, owner: ConnectionOwner, left_ms: u64) -> Vec<String> {
+        let mut statements = self.set_up_session(owner, left_ms, None);
+        match owner {
+            // The server does not reject statements that commit, but the savepoint reveals them. A crash during the
+            // one-phase commit of an XA transaction can leave that prepared, with its locks.
+            Library(_) => statements.extend([FORBID_OTHER_WRITES.to_owned(), SAVEPOINT.to_owned()]),
+            // Drivers and ORMs send `COMMIT` on their own, so the server must reject it.
+            Application(enlistment) => statements.push(format!("XA START {}", handler_xid(enlistment.tag))),
+        }
+        statements
+    }
+
+    /// Sets the timeouts, and publishes the deadline.
+    fn set_up_session(&self, owner: ConnectionOwner, left_ms: u64, branch: Option<BranchId>) -> Vec<String> {
+        let deadline = termination::publish_deadline_sql(self.flavor, left_ms, branch);
+        match owner {
+            // The pool has checked the connection's server and settings, and has given it an id.
+            Library(isolation) => vec![
+                format!("{}, {deadline}", self.reset_settings(left_ms)),
+                format!(
+                    "SET SESSION TRANSACTION ISOLATION LEVEL {}, READ WRITE",
+                    isolation.sql()
+                ),
+            ],
+            Application(enlistment) => {
+                let mut assignments = vec![require_same_server(enlistment.fingerprint[1])];
+                match self.flavor {
+                    Flavor::MariaDb => assignments.push(require_undo_records()),
+                    Flavor::MySql if branch.is_some() => assignments.push(require_durable_branch()),
+                    Flavor::MySql => {}
+                }
+                assignments.push(format!("@synod.id = {}", enlistment.tag));
+                assignments.push("@synod.lock_timeout = @@innodb_lock_wait_timeout".to_owned());
+                vec![
+                    format!("SET {}", assignments.join(", ")),
+                    format!(
+                        "SET SESSION innodb_lock_wait_timeout = {}, {deadline}",
+                        self.lock_timeout_within(left_ms)
+                    ),
+                ]
+            }
+        }
+    }
+
+    /// Sets the default database, the lock timeouts and the constraint checks on a connection of the library, where earlier
+    /// work may have changed them. Further assignments may follow.
+    pub(super) fn reset_settings(&self, left_ms: u64) -> String {
+        let lock_timeout = self.lock_timeout_within(left_ms);
+        // On MySQL, assigning `DEFAULT` would turn a check off.
+        format!(
+            "USE {}; SET SESSION innodb_lock_wait_timeout = {lock_timeout}, lock_wait_timeout = {lock_timeout}, \
+             foreign_key_checks = @@GLOBAL.foreign_key_checks, unique_checks = 1",
+            self.tables.quoted_schema()
+        )
+    }
+
+    fn lock_timeout_within(&self, left_ms: u64) -> u64 {
+        self.lock_timeout.min(left_ms.div_ceil(1000))
+    }
+
+    /// Fails if the work's savepoint is gone, or if the server may have undone some of its writes.
+    pub(super) fn check_work(&self, has_savepoint: bool) -> Vec<String> {
+        let mut statements = Vec::new();
+        if has_savepoint {
+            statements.push(release_sql(true).to_owned());
+        }
+        if self.flavor == Flavor::MariaDb {
+            statements.push(format!("SET {}", require_undo_records()));
+        }
+        statements
+    }
+
+    /// Inserts the commit marker and prepares a branch, after [`check_work`](Self::check_work).
+    pub(super) fn prepare(&self, owner: ConnectionOwner, branch: BranchId, name: &BranchName) -> Vec<String> {
+        let marker = self.tables.sql(&insert_marker_sql(&DIALECT, branch));
+        let end = format!("XA END {}", xid(name));
+        let prepare = format!("XA PREPARE {}", xid(name));
+        let withdraw = self.withdraw_deadline(owner);
+        match (owner, self.flavor) {
+            // The deadline is withdrawn after the marker, because the branch stays open if its insertion fails.
+            //
+            // A warning means that the branch has modified an Aria table, which cannot be rolled back. Neither server
+            // warns about other non-transactional engines, so those are checked when the database is opened.
+            (Library(_), flavor) => {
+                let mut statements = vec![marker, withdraw, end, prepare, "SHOW WARNINGS".to_owned()];
+                // On MariaDB, the library keeps the connection for phase 2.
+                statements.extend(flavor.detaches_on_prepare().then(|| AUTOCOMMIT.to_owned()));
+                statements
+            }
+            (Application(_), Flavor::MySql) => vec![marker, end, prepare, withdraw],
+            // MariaDB detaches the branch only in the mode for replaying a binary log. Closing the connection instead can
+            // lose the branch, because its commit would race with that. `ROLLBACK` fails if it is still attached.
+            (Application(_), Flavor::MariaDb) => vec![
+                marker,
+                end,
+                format!("SET STATEMENT pseudo_slave_mode = 1 FOR {prepare}"),
+                "ROLLBACK AND NO CHAIN NO RELEASE".to_owned(),
+                withdraw,
+            ],
+        }
+    }
+
+    /// Commits a handler's transaction, after [`check_work`](Self::check_work) and [`record_handler`].
+    pub(super) fn commit(&self, owner: ConnectionOwner) -> Vec<String> {
+        let withdraw = self.withdraw_deadline(owner);
+        match owner {
+            Library(_) => vec!["COMMIT".to_owned(), ALLOW_OTHER_WRITES.to_owned(), withdraw],
+            Application(enlistment) => {
+                let xid = handler_xid(enlistment.tag);
+                vec![
+                    format!("XA END {xid}"),
+                    format!("XA COMMIT {xid} ONE PHASE"),
+                    withdraw,
+                ]
+            }
+        }
+    }
+
+    /// Rolls back a branch or a handler on a connection of the library. An SDK closes its connection instead.
+    pub(super) fn rollback(&self, branch: Option<&BranchName>) -> String {
+        let rollback = match branch {
+            // `XA END` fails after a deadlock. The connection is then closed, which rolls back too.
+            Some(name) => format!("XA END {}; {}", xid(name), rollback_ended_branch(name)),
+            None => format!("ROLLBACK; {ALLOW_OTHER_WRITES};"),
+        };
+        format!("{rollback} {};", termination::withdraw_sql(self.flavor))
+    }
+
+    /// After this statement, the connection is no longer terminated for its transaction.
+    fn withdraw_deadline(&self, owner: ConnectionOwner) -> String {
+        match owner {
+            Library(_) => termination::withdraw_sql(self.flavor),
+            Application(_) => format!(
+                "SET SESSION innodb_lock_wait_timeout = @synod.lock_timeout, {}, net_write_timeout = DEFAULT, \
+                 @synod.gtid = _binary '', @synod.unused = RELEASE_ALL_LOCKS()",
+                self.flavor.clear_idle_timeout_sql()
+            ),
+        }
+    }
+}
+
+/// Rolls back a branch after `XA END` or `XA PREPARE`.
+pub(super) fn rollback_ended_branch(name: &BranchName) -> String {
+    format!("XA ROLLBACK {}; {AUTOCOMMIT};", xid(name))
+}
+
+/// Runs the update that records a handler as applied, and fails unless it finds its row. That row was written before the
+/// work, so it shows that the earlier writes still exist.
+pub(super) fn record_handler(update: String) -> [String; 2] {
+    let has_row = require(
+        "ROW_COUNT() > 0",
+        "the earlier writes of this handler were undone; keep unique_checks on and delete no row of Synod",
+    );
+    [update, format!("SET {has_row}")]
+}
+
+/// Joins statements for one round trip. The result is empty or ends with a semicolon.
+pub(super) fn script(statements: &[String]) -> String {
+    let terminate = |statement: &String| format!("{};", statement.trim_end_matches(';'));
+    Vec::from_iter(statements.iter().map(terminate)).join(" ")
+}
+
+/// Returns an expression for a new connection's [`restore_sql`](crate::stores::sql::PooledConnection::restore_sql), which restores its role
+/// and its variables. MariaDB executes the comments that start with `M!`, and MySQL the others.
+///
+/// It also enables both constraint checks. Without them, InnoDB loads an empty table without undo records.
+pub(super) fn restore_sql() -> String {
+    let texts = TEXT_VARIABLES.map(|name| format!("', {name} = ', QUOTE(@@{name}), "));
+    let numbers = NUMBER_VARIABLES.map(|name| format!("', {name} = ', @@{name}, "));
+    format!(
+        "CONCAT('SET timestamp = DEFAULT, foreign_key_checks = 1, unique_checks = 1', {}{} \
+         /*M! ', check_constraint_checks = ', @@check_constraint_checks, ', max_statement_time = ', @@max_statement_time, \
+         '; SET ROLE ', COALESCE(CONCAT('`', REPLACE(CURRENT_ROLE(), '`', '``'), '`'), 'NONE'), */ \
+         /*!80400 ', max_execution_time = ', @@max_execution_time, '; SET ROLE ', CURRENT_ROLE(), */ ';')",
+        texts.concat(),
+        numbers.concat()
+    )
+}
+
+/// Returns an expression for the number that identifies the server.
+pub(super) fn server_fingerprint() -> String {
+    format!(
+        "CAST(CONV(LEFT(SHA2({}, 256), 15), 16, 10) AS SIGNED)",
+        DIALECT.server
+    )
+}
+
+fn handler_xid(tag: u64) -> String {
+    format!("'synod_{tag:x}'")
+}
+
+/// No agent would look for a branch that is prepared in a copy of the database (T11).
+fn require_same_server(fingerprint: i64) -> String {
+    require(
+        &format!("{} = {fingerprint}", server_fingerprint()),
+        "the application and its agent are connected to different servers; give both the same",
+    )
+}
+
+/// Without these settings, MySQL could lose a prepared branch.
+fn require_durable_branch() -> String {
+    require(
+        "@@xa_detach_on_prepare AND (@@sql_log_bin OR NOT @@log_bin)",
+        "this session could lose a prepared branch; turn on xa_detach_on_prepare and sql_log_bin",
+    )
+}
+
+/// With both constraint checks off, MariaDB loads an empty table without undo records. A duplicate key then silently undoes
+/// all earlier writes, even with `INSERT IGNORE`.
+fn require_undo_records() -> String {
+    require(
+        "@@unique_checks OR @@foreign_key_checks",
+        "MariaDB can silently undo writes while both unique_checks and foreign_key_checks are off; turn one on",
+    )
+}
+
+/// Returns an assignment that has no effect if the condition holds. Otherwise it fails with error 1231, and the server
+/// quotes `problem`, which must not have a comma.
+fn require(condition: &str, problem: &str) -> String {
+    format!("sql_mode = IF({condition}, @@sql_mode, 'synod: {problem}')")
+}
+
+#[cfg(all(test, feature = "agent"))]
+mod tests {
+    use synod_snapshots::assert_snapshot;
+
+    use super::*;
+    use crate::stores::sql::Isolation;
+    use crate::stores::sql::script_samples::{ENLISTMENT, LEFT_MS, branch, branch_name, list, list_scripts};
+
+    #[test]
+    fn agent_scripts_on_mysql() {
+        assert_snapshot!(agent_scripts(Flavor::MySql));
+    }
+
+    #[test]
+    fn agent_scripts_on_mariadb() {
+        assert_snapshot!(agent_scripts(Flavor::MariaDb));
+    }
+
+    #[test]
+    fn library_scripts_on_mysql() {
+        assert_snapshot!(library_scripts(Flavor::MySql));
+    }
+
+    #[test]
+    fn library_scripts_on_mariadb() {
+        assert_snapshot!(library_scripts(Flavor::MariaDb));
+    }
+
+    fn sample(flavor: Flavor) -> TransactionSql {
+        TransactionSql {
+            flavor,
+            tables: SystemTables::new(&DIALECT, "shop", "`shop`"),
+            lock_timeout: 5,
+        }
+    }
+
+    fn agent_scripts(flavor: Flavor) -> String {
+        let sql = sample(flavor);
+        let branch = sql.branch_scripts(ENLISTMENT, branch(), &branch_name());
+        list_scripts(branch, |record| sql.handler_scripts(ENLISTMENT, record))
+    }
+
+    fn library_scripts(flavor: Flavor) -> String {
+        let sql = sample(flavor);
+        let owner = Library(Isolation::ReadCommitted);
+        let name = branch_name();
+        let restore = "/* Restores the role and the variables that the new connection had */;";
+        let check = |has_savepoint| script(&sql.check_work(has_savepoint)) + restore;
+        let record = script(&record_handler(
+            "/* Updates the row in synod_inbox or synod_barrier */".to_owned(),
+        ));
+        let listing = [
+            list(
+                "A branch: before the work",
+                &[script(&sql.begin_branch(owner, LEFT_MS, branch(), &name))],
+            ),
+            list(
+                "A branch: after the work",
+                &[check(false), script(&sql.prepare(owner, branch(), &name))],
+            ),
+            list("A branch: after a failure", &[sql.rollback(Some(&name))]),
+            list(
+                "A handler: before its record and its work",
+                &[script(&sql.begin_handler(owner, LEFT_MS))],
+            ),
+            list(
+                "A handler: after the work",
+                &[check(true) + &record, script(&sql.commit(owner))],
+            ),
+            list("A handler: after a failure", &[sql.rollback(None)]),
+        ];
+        listing.concat()
+    }
+}

@@ -1,0 +1,289 @@
+//! The SQL that begins and ends a local transaction around the application's work, for the library (T23) and for the
+//! agent (T24). The folder `snapshots` has the resulting scripts.
+//!
+//! Every piece is empty or ends with a semicolon.
+
+use synod_proto::ids::{BranchId, Gtid};
+
+use super::termination::DeadlineSettings;
+use crate::stores::sql::ConnectionOwner::{self, Application, Library};
+use crate::stores::sql::{BranchName, SAVEPOINT, SystemTables, release_sql};
+
+/// Makes the connection read-only outside the transaction, so that if the work rolls it back, further writes fail. The
+/// setting needs a commit, after which the transaction begins again with the same modes. Returns whether the server itself
+/// is read-only.
+const FORBID_OTHER_WRITES: &str =
+    "SHOW default_transaction_read_only; SET default_transaction_read_only = on; COMMIT AND CHAIN;";
+
+/// Restores the login role, which `RESET ALL` does not do.
+const RESET_ROLE: &str = "RESET SESSION AUTHORIZATION; RESET ROLE;";
+
+/// The work may have turned off the wait for the disk or for a standby. Only the strongest level is kept.
+const RESET_DURABILITY: &str = "SELECT set_config('synchronous_commit', NULL, true) \
+                                WHERE current_setting('synchronous_commit') <> 'remote_apply';";
+
+/// An expression for a new connection's [`restore_sql`](crate::stores::sql::PooledConnection::restore_sql). That restores the login role,
+/// which may write the library's tables and must own a prepared branch, but first fires the deferred triggers under the
+/// work's role. If the role is unchanged they are left to the commit, where a trigger's own writes stay deferred too.
+pub(super) const RESTORE_SQL: &str = "format('DO %L; RESET SESSION AUTHORIZATION; RESET ROLE;', \
+     format('BEGIN IF current_user <> %L THEN SET CONSTRAINTS ALL IMMEDIATE; END IF; END', current_user))";
+
+/// Gives each constraint its initial mode again, for which there is no statement. A name stands for all constraints of a
+/// schema that have it, so this fails if their modes differ.
+pub(super) const RESTORE_CONSTRAINTS: &str = "SET CONSTRAINTS ALL DEFERRED; DO $$ DECLARE one record; BEGIN \
+     FOR one IN SELECT format('%s.%I', connamespace::regnamespace, conname) AS name, bool_or(condeferred) AS is_mixed \
+     FROM pg_constraint WHERE condeferrable AND NOT pg_is_other_temp_schema(connamespace) \
+     GROUP BY connamespace, conname HAVING NOT bool_and(condeferred) LOOP \
+     IF one.is_mixed THEN RAISE 'a shared branch cannot continue, because only some deferrable constraints named % are \
+     initially deferred; rename the others', one.name; END IF; \
+     EXECUTE format('SET CONSTRAINTS %s IMMEDIATE', one.name); END LOOP; END $$;";
+
+/// Defines a statement on a new connection, which divides by zero if the role has changed. It takes a fraction of the time
+/// of [`RESTORE_SQL`], which the server compiles each time.
+///
+/// Each rollback executes it too. After `DEALLOCATE ALL` that fails, and the connection is closed. Otherwise the statements
+/// in the driver's cache would keep failing.
+pub(super) const DEFINE_ROLE_CHECK: &str = "DO $$ BEGIN EXECUTE format('PREPARE synod_same_role AS \
+     SELECT 1 / (current_user = %L AND session_user = %L)::int', current_user, session_user); END $$;";
+
+/// See [`DEFINE_ROLE_CHECK`]. The savepoint lets the branch continue after it fails.
+pub(super) const CHECK_ROLE: &str = "SAVEPOINT synod$role; EXECUTE synod_same_role; RELEASE synod$role;";
+pub(super) const UNDO_ROLE_CHECK: &str = "ROLLBACK TO synod$role; RELEASE synod$role;";
+
+/// Runs the deferred constraints and triggers, so that they see the work's role and settings.
+const RUN_DEFERRED_CHECKS: &str = "SET CONSTRAINTS ALL IMMEDIATE;";
+
+/// The settings of a database from which its scripts are built.
+pub(super) struct TransactionSql {
+    pub(super) tables: SystemTables,
+    pub(super) deadline_settings: DeadlineSettings,
+    pub(super) lock_timeout_ms: u64,
+    /// Whether the library's connections have settings from an `after_connect` callback.
+    pub(super) has_custom_settings: bool,
+}
+
+impl TransactionSql {
+    /// Begins a transaction that the work can neither commit, nor continue after a rollback.
+    pub(super) fn begin(&self, owner: ConnectionOwner, left_ms: u64, gtid: Option<Gtid>) -> String {
+        let start = match owner {
+            Library(isolation) => format!("BEGIN ISOLATION LEVEL {}; {FORBID_OTHER_WRITES}", isolation.sql()),
+            // The driver has sent `BEGIN`. A session's setting would not work behind a pooler in transaction mode, so
+            // the SDK forbids other writes, for example by making the driver's transactions read-only.
+            Application(_) => "SET TRANSACTION READ WRITE;".to_owned(),
+        };
+        format!(
+            "{start} {} {}",
+            self.limit_time(owner, left_ms, gtid),
+            forbid_commit(owner)
+        )
+    }
+
+    /// Sets the server's timeouts, and publishes the deadline.
+    pub(super) fn limit_time(&self, owner: ConnectionOwner, left_ms: u64, gtid: Option<Gtid>) -> String {
+        let deadline = match owner {
+            Library(_) => self.deadline_settings.sql(left_ms, gtid),
+            // The agent does not know the connection's id, and finds it by the tag.
+            Application(enlistment) => {
+                let name = format!("{:x}", enlistment.tag);
+                self.deadline_settings.sql_with_name(left_ms, gtid, &name)
+            }
+        };
+        format!(
+            "SET LOCAL lock_timeout = {}; {deadline};",
+            left_ms.min(self.lock_timeout_ms)
+        )
+    }
+
+    /// Checks the last work, and permits the commit. It fails if a statement has failed or the transaction has ended, in
+    /// which cases `COMMIT` and `PREPARE TRANSACTION` would report success.
+    pub(super) fn end_work(
+        &self,
+        owner: ConnectionOwner,
+        has_savepoint: bool,
+        branch: Option<BranchId>,
+    ) -> String {
+        let check = format!("{} CLOSE {};", release_sql(has_savepoint), cursor_name(owner));
+        match owner {
+            // The pool has checked the connection's login and server. The role is restored only if it has changed, and
+            // the commit marker is a prepared statement of the session.
+            Library(_) => check,
+            // A script cannot react to `CHECK_ROLE`, so it always restores the role. The procedure checks the login and
+            // the server, restores `synchronous_commit`, and inserts a branch's commit marker.
+            Application(enlistment) => {
+                let [login, server] = enlistment.fingerprint;
+                let schema = self.tables.quoted_schema();
+                let marker = branch.map_or_else(String::new, |branch| format!(", {}", marker_values(branch)));
+                format!(
+                    "{check} {RUN_DEFERRED_CHECKS} SET LOCAL role = DEFAULT; \
+                     CALL {schema}.synod_end_work({login}, {server}{marker});"
+                )
+            }
+        }
+    }
+
+    /// Inserts the commit marker on a connection of the library, and returns the nonce. The insert is a prepared
+    /// statement, because parsing and planning it takes longer than running it.
+    ///
+    /// A connection's first branch defines the statement, which locks the table. Doing so on connect would
+    /// make phase 2 wait for a `VACUUM FULL` that itself waits for a prepared branch.
+    pub(super) fn insert_marker(&self, branch: BranchId, has_marker_statement: bool, nonce: u64) -> String {
+        let definition = match has_marker_statement {
+            true => String::new(),
+            false => {
+                let table = self.tables.sql("synod_branch");
+                format!(
+                    "PREPARE synod_marker AS INSERT INTO {table} VALUES ($1, $2, $3) RETURNING $4::bigint; "
+                )
+            }
+        };
+        format!(
+            "{definition}EXECUTE synod_marker ({}, {nonce});",
+            marker_values(branch)
+        )
+    }
+
+    /// Prepares a branch, after [`end_work`](Self::end_work) and its commit marker.
+    pub(super) fn prepare(&self, owner: ConnectionOwner, name: &BranchName) -> String {
+        let prepare = format!("PREPARE TRANSACTION '{}';", gid(name));
+        match owner {
+            Library(_) => format!("RESET synchronous_commit; {prepare} {}", self.reset_session()),
+            Application(_) => prepare,
+        }
+    }
+
+    /// Commits a handler's transaction, after [`end_work`](Self::end_work).
+    pub(super) fn commit(&self, owner: ConnectionOwner) -> String {
+        match owner {
+            Library(_) => format!("{RESET_DURABILITY} COMMIT; {}", self.reset_session()),
+            Application(_) => "COMMIT;".to_owned(),
+        }
+    }
+
+    /// Rolls back on a connection of the library. A rollback alone would not undo what the work set after its own
+    /// `ROLLBACK`.
+    pub(super) fn rollback(&self) -> String {
+        format!("ROLLBACK; {} EXECUTE synod_same_role;", self.reset_session())
+    }
+
+    /// Resets a connection of the library after a transaction. A `SET` outlives even a branch that is rolled back after its
+    /// vote.
+    fn reset_session(&self) -> String {
+        // `RESET ALL` would undo the callback's settings.
+        let settings = match self.has_custom_settings {
+            true => "RESET default_transaction_read_only; RESET synchronous_commit;",
+            false => "RESET ALL;",
+        };
+        format!("{RESET_ROLE} {settings}")
+    }
+}
+
+/// Checks the work so far, and protects it from the next guard or handler. With `setup`, that is another handler: the
+/// deferred checks run, the role and the settings are reset, and then `setup` runs.
+pub(super) fn next_work(has_savepoint: bool, setup: Option<&str>) -> String {
+    let reset = setup.map_or_else(String::new, |setup| {
+        format!("{RUN_DEFERRED_CHECKS} {RESET_ROLE} RESET ALL; {setup}")
+    });
+    format!("{} {reset} {SAVEPOINT}", release_sql(has_savepoint))
+}
+
+/// Returns the name under which the server lists a prepared branch.
+pub(super) fn gid(name: &BranchName) -> String {
+    format!("{}_{}", name.global, name.branch)
+}
+
+/// Declares a cursor whose query fails. `COMMIT` runs that query, so the work cannot commit while the cursor is open.
+fn forbid_commit(owner: ConnectionOwner) -> String {
+    let remedy = match owner {
+        Library(_) => "a nested `begin`",
+        Application(_) => "a savepoint",
+    };
+    format!(
+        "DECLARE {} CURSOR WITH HOLD FOR \
+         SELECT current_setting('synod: the work may not end its local transaction, use {remedy}');",
+        cursor_name(owner)
+    )
+}
+
+fn cursor_name(owner: ConnectionOwner) -> String {
+    match owner {
+        Library(_) => "synod_open".to_owned(),
+        // With the tag, an `end` script fails on the connection of another scope.
+        Application(enlistment) => format!("synod_{:x}", enlistment.tag),
+    }
+}
+
+fn marker_values(branch: BranchId) -> String {
+    let gtid = u128::from_be_bytes(branch.gtid.to_bytes());
+    let call = branch.call.0.cast_signed();
+    let execution = branch.execution.0.cast_signed();
+    // An `E` string means the same whatever the branch has set `standard_conforming_strings` to.
+    format!("E'\\\\x{gtid:032x}', {call}, {execution}")
+}
+
+#[cfg(all(test, feature = "agent"))]
+mod tests {
+    use synod_snapshots::assert_snapshot;
+
+    use super::super::messages::DIALECT;
+    use super::*;
+    use crate::stores::sql::Isolation;
+    use crate::stores::sql::script_samples::{ENLISTMENT, LEFT_MS, branch, branch_name, list, list_scripts};
+
+    fn sample() -> TransactionSql {
+        let timeouts = [
+            "idle_in_transaction_session_timeout",
+            "tcp_user_timeout",
+            "transaction_timeout",
+        ];
+        TransactionSql {
+            tables: SystemTables::new(&DIALECT, "synod", "synod"),
+            deadline_settings: DeadlineSettings {
+                timeouts: timeouts.map(|name| (name.to_owned(), 0)).into(),
+                application_name: "shop".to_owned(),
+            },
+            lock_timeout_ms: 5000,
+            has_custom_settings: false,
+        }
+    }
+
+    #[test]
+    fn agent_scripts_on_postgres() {
+        let sql = sample();
+        let branch = sql.branch_scripts(ENLISTMENT, branch(), &branch_name());
+        assert_snapshot!(list_scripts(branch, |record| sql.handler_scripts(ENLISTMENT, record)));
+    }
+
+    #[test]
+    fn library_scripts_on_postgres() {
+        let sql = sample();
+        let owner = Library(Isolation::ReadCommitted);
+        let prepare = [
+            sql.end_work(owner, false, Some(branch())),
+            CHECK_ROLE.to_owned(),
+            sql.insert_marker(branch(), false, 3333),
+            sql.prepare(owner, &branch_name()),
+        ];
+        let timeouts = sql.limit_time(owner, LEFT_MS, None);
+        let listing = [
+            list(
+                "A branch: before the work",
+                &[sql.begin(owner, LEFT_MS, Some(branch().gtid))],
+            ),
+            list("A branch: after the work", &[prepare.concat()]),
+            list(
+                "A handler: before its record and its work",
+                &[sql.begin(owner, LEFT_MS, None)],
+            ),
+            list(
+                "Between two handlers of a batch",
+                &[next_work(true, Some(&timeouts))],
+            ),
+            list(
+                "A handler: after the work",
+                &[sql.end_work(owner, false, None), sql.commit(owner)],
+            ),
+            list("After a failure", &[sql.rollback()]),
+        ];
+        assert_snapshot!(listing.concat());
+    }
+}

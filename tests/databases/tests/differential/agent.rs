@@ -1,0 +1,136 @@
+//! Runs the programs between the agent's scripts, as an SDK does. This file is a submodule of both `postgres` and `mysql`.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use sqlx::{AssertSqlSafe, Executor as _};
+use synod::agent::{Agent, Client, DatabaseSettings, Running};
+use synod::inbox::{Delivery, Inbox};
+use synod::outbox::Sink as _;
+use synod::steps::StepId;
+use synod::{BoxError, Participant};
+use synod_processes::STEP_TIMEOUT;
+use synod_sdk_tests::wire::Wire;
+use tokio::net::UnixStream;
+use tokio_util::sync::CancellationToken;
+
+use super::runs::{Report, Run, report, report_with_record};
+use super::{Connection, connect_as_sdk};
+use crate::branch;
+
+const TOPIC: &str = "agent-programs";
+
+/// An agent, and an application that uses it.
+pub(super) struct AgentSubject {
+    url: String,
+    agent: Arc<Agent>,
+    inbox: Inbox,
+}
+
+impl AgentSubject {
+    pub(super) async fn new(participant: Participant, url: &str) -> Self {
+        let mut agent = Agent::new("agent", Some(participant), CancellationToken::new());
+        let settings = DatabaseSettings {
+            name: None,
+            url: url.to_owned(),
+            schema: None,
+            max_connections: synod::agent::MIN_CONNECTIONS,
+            consumers: Vec::new(),
+        };
+        agent.add_database(&settings).await.unwrap();
+        // The test is the source, so there is nothing to open.
+        let source = agent.add_source(
+            None,
+            TOPIC,
+            Box::new(|_| Box::pin(async { Ok(Box::new(()) as Running) })),
+        );
+        Self {
+            inbox: source.await.unwrap(),
+            url: url.to_owned(),
+            agent: Arc::new(agent),
+        }
+    }
+
+    pub(super) async fn run_branch(&self, run: &Run) -> Report {
+        let mut wire = self.connect().await;
+        request(&mut wire, &json!({ "op": "begin" })).await.unwrap();
+        let worked = self.work(&mut wire, run).await;
+        report(end(&mut wire, worked).await)
+    }
+
+    pub(super) async fn run_handler(&self, run: &Run) -> Report {
+        let mut wire = self.connect().await;
+        request(&mut wire, &json!({ "op": "subscribe", "topic": TOPIC }))
+            .await
+            .unwrap();
+        let delivery = Delivery::new("test".to_owned(), run.id.to_string(), TOPIC.to_owned());
+        let handling = async {
+            while request(&mut wire, &json!({ "op": "next" })).await.unwrap()["message"].is_null() {}
+            let worked = self.work(&mut wire, run).await;
+            let result = worked.as_ref().copied().map_err(|error| error.to_string().into());
+            end(&mut wire, worked).await.unwrap();
+            result
+        };
+        // The agent acknowledges a message only if it finds its deduplication row.
+        let (acknowledged, result) = tokio::join!(self.inbox.send(vec![delivery]), handling);
+        report_with_record(result, false, acknowledged.is_ok())
+    }
+
+    pub(super) async fn run_barrier(&self, run: &Run) -> Report {
+        let branch = branch(STEP_TIMEOUT).branch;
+        let id = StepId { branch, number: 1 };
+        let barrier = json!({ "op": "barrier", "id": id, "phase": "try", "input": "null" });
+        let mut wire = self.connect().await;
+        request(&mut wire, &barrier).await.unwrap();
+        let worked = self.work(&mut wire, run).await;
+        let result = end(&mut wire, worked).await;
+        let duplicate = request(&mut wire, &barrier).await.unwrap();
+        report_with_record(result, false, duplicate["output"].is_string())
+    }
+
+    async fn connect(&self) -> Wire {
+        let (near, far) = UnixStream::pair().unwrap();
+        let agent = self.agent.clone();
+        tokio::spawn(async move {
+            agent
+                .serve(Client::accept(Box::new(far), None).await.unwrap())
+                .await
+        });
+        let mut wire = Wire::new(near);
+        request(&mut wire, &json!({ "op": "hello", "version": 1 }))
+            .await
+            .unwrap();
+        wire
+    }
+
+    /// Each run has a new connection, because a program's settings stay on the connections of an application.
+    async fn work(&self, wire: &mut Wire, run: &Run) -> Result<(), BoxError> {
+        let scripts = request(wire, &json!({ "op": "branch" })).await?;
+        let mut connection = connect_as_sdk(&self.url).await?;
+        run_script(&mut connection, &scripts["begin"]).await?;
+        run.clone().execute_all(&mut connection).await?;
+        run_script(&mut connection, &scripts["end"]).await
+    }
+}
+
+async fn run_script(connection: &mut Connection, script: &Value) -> Result<(), BoxError> {
+    for text in script.as_array().unwrap() {
+        connection.execute(AssertSqlSafe(text.as_str().unwrap())).await?;
+    }
+    Ok(())
+}
+
+async fn end(wire: &mut Wire, worked: Result<(), BoxError>) -> Result<(), BoxError> {
+    let error = worked.err().map(|error| json!({ "message": error.to_string() }));
+    request(wire, &json!({ "op": "end", "error": error }))
+        .await
+        .map(drop)
+}
+
+async fn request(wire: &mut Wire, request: &Value) -> Result<Value, BoxError> {
+    let reply = wire.request(request).await.unwrap();
+    match reply["error"].is_null() {
+        true => Ok(reply),
+        false => Err(reply.to_string().into()),
+    }
+}
