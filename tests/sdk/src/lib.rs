@@ -6,6 +6,7 @@ pub mod grpc;
 mod peer;
 pub mod relay;
 pub mod rules;
+mod safety;
 pub mod sql;
 mod tap;
 pub mod tutorial;

@@ -73,6 +73,13 @@ impl Peer {
         self.notes.lock().unwrap().clear();
     }
 
+    pub(crate) fn count_notes(&self, prefix: &str) -> usize {
+        self.notes()
+            .iter()
+            .filter(|note| note.starts_with(prefix))
+            .count()
+    }
+
     pub(crate) fn notes(&self) -> Vec<String> {
         self.notes.lock().unwrap().clone()
     }

@@ -8,9 +8,9 @@ use synod_processes::eventually;
 use synod_processes::process::Signal;
 
 use crate::tap::Point;
-use crate::{Adapter, Engine, World};
+use crate::{Adapter, Engine, World, safety};
 
-pub const RULE_COUNT: u32 = 10;
+pub const RULE_COUNT: u32 = 16;
 
 pub(crate) fn insert(database: &str, id: &str) -> Value {
     json!({ "sql": format!("INSERT INTO ledger VALUES ('{id}')"), "database": database })
@@ -42,14 +42,7 @@ pub async fn check_rule(world: &World, rule: u32) {
     let (a, b, peer) = (insert("a", id), insert("b", id), &world.peer.url);
     let expect_rows =
         async |counts: [usize; 2]| assert_eq!(world.ledgers(id).await.map(|ids| ids.len()), counts);
-    let note_count = |event: &str| {
-        world
-            .peer
-            .notes()
-            .iter()
-            .filter(|note| note.starts_with(event))
-            .count()
-    };
+    let note_count = |event: &str| world.peer.count_notes(event);
     match rule {
         1 => {
             let late = |database| json!({ "orm": id, "database": database });
@@ -154,7 +147,7 @@ pub async fn check_rule(world: &World, rule: u32) {
             }
             expect_rows([4, 0]).await;
         }
-        _ => {
+        10 => {
             let before = note_count("try");
             world.taps[0].cut_at(Point::Request("try"));
             world.expect("retry", json!([{ "step": id }])).await;
@@ -166,6 +159,7 @@ pub async fn check_rule(world: &World, rule: u32) {
             world.expect("committed", json!([hook])).await;
             assert_eq!(note_count(id), 1);
         }
+        _ => safety::check_rule(world, rule).await,
     }
 }
 
@@ -272,6 +266,10 @@ async fn misuse_fails_loudly(world: &World) {
             expected,
             "{misuse}: {response}"
         );
+        // A handle's `commit` may only flush, so that existing helpers work. Rule 11 checks that it commits nothing.
+        if misuse["native"] == "commit" {
+            continue;
+        }
         let mut loud = misuse.clone();
         loud["ignore"] = false.into();
         let response = world
@@ -288,7 +286,7 @@ async fn conflicts_are_retried_or_explained(world: &World) {
     let crossing = |app, first, second| {
         world.initiate(
             app,
-            &json!({ "ops": [count(first), { "sleep": 300 }, count(second)] }),
+            &json!({ "ops": [count(first), { "sleep": 300 }, count(second)], "max_attempts": 20 }),
         )
     };
     for response in join_all([crossing(0, 0, 1), crossing(1, 1, 0)]).await {
@@ -299,7 +297,7 @@ async fn conflicts_are_retried_or_explained(world: &World) {
         let mut second = count(second);
         second["ignore"] = true.into();
         let ops = json!([count(first), { "sleep": 300 }, second, insert("a", &format!("careless-{app}"))]);
-        world.initiate(app, &json!({ "ops": ops }))
+        world.initiate(app, &json!({ "ops": ops, "max_attempts": 20 }))
     };
     let responses = join_all([careless(0, 0, 1), careless(1, 1, 0)]).await;
     let committed = responses
@@ -310,7 +308,7 @@ async fn conflicts_are_retried_or_explained(world: &World) {
     let is_postgres = world.adapter.engine == Engine::Postgres;
     assert!(committed == 2 || is_postgres && committed == 1, "{responses:?}");
     assert_eq!(world.ledgers("careless").await[0].len(), committed);
-    let siblings = json!({ "ops": [world.call([count(2)]), world.call([count(2)])] });
+    let siblings = json!({ "ops": [world.call([count(2)]), world.call([count(2)])], "max_attempts": 20 });
     let response = world.initiate(0, &siblings).await;
     assert!(
         response["message"]
@@ -399,7 +397,7 @@ async fn barrier_orders_the_phases(world: &World) {
         assert_eq!(world.post(0, "barrier", &body).await["outcome"], "aborted");
     }
     assert_eq!(
-        world.ledgers("barrier").await[0],
+        world.ledgers("barrier-").await[0],
         ["barrier-1-confirm", "barrier-1-try"]
     );
 }
@@ -425,8 +423,13 @@ async fn small_pool_meets_every_deadline(world: &World) {
         "{committed_count}"
     );
     assert_eq!(world.ledgers("pool").await[0].len(), committed_count);
-    for response in
-        join_all([0, 1].map(|id| world.initiate(0, &json!({ "ops": [count(id), { "sleep": 100 }] })))).await
+    for response in join_all([0, 1].map(|id| {
+        world.initiate(
+            0,
+            &json!({ "ops": [count(id), { "sleep": 100 }], "max_attempts": 20 }),
+        )
+    }))
+    .await
     {
         assert_eq!(response["outcome"], "committed", "{response}");
     }

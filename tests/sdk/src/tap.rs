@@ -1,9 +1,10 @@
-//! A proxy between an adapter and its agent, which can stop at a point of the protocol.
+//! A proxy between an adapter and its agent, which can stop at a point of the protocol, or replace a reply.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use serde_json::Value;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::oneshot;
 
@@ -22,7 +23,10 @@ pub(crate) type Held = oneshot::Sender<()>;
 type Breakpoint = (Point, oneshot::Sender<Held>);
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Tap(Arc<Mutex<Option<Breakpoint>>>);
+pub(crate) struct Tap {
+    breakpoint: Arc<Mutex<Option<Breakpoint>>>,
+    replacements: Arc<Mutex<Vec<(Point, Value)>>>,
+}
 
 impl Tap {
     pub(crate) fn start(path: &Path, agent: PathBuf) -> Self {
@@ -39,7 +43,7 @@ impl Tap {
     /// Holds the next line at this point.
     pub(crate) fn stop_at(&self, point: Point) -> oneshot::Receiver<Held> {
         let (sender, reached) = oneshot::channel();
-        *self.0.lock().unwrap() = Some((point, sender));
+        *self.breakpoint.lock().unwrap() = Some((point, sender));
         reached
     }
 
@@ -48,8 +52,14 @@ impl Tap {
         drop(self.stop_at(point));
     }
 
+    /// Sends `reply` to the next connection that reaches this point. At a request, the agent does not receive it.
+    pub(crate) fn reply_at(&self, point: Point, reply: Value) {
+        self.replacements.lock().unwrap().push((point, reply));
+    }
+
     pub(crate) fn disarm(&self) {
-        self.0.lock().unwrap().take();
+        self.replacements.lock().unwrap().clear();
+        self.breakpoint.lock().unwrap().take();
     }
 
     async fn forward(self, mut app: Wire, agent: PathBuf) -> io::Result<()> {
@@ -62,21 +72,37 @@ impl Tap {
                 () = agent.interrupted() => return Ok(()),
             };
             is_worker |= request["op"] == "subscribe";
-            self.pass(|point| !is_worker && matches!(point, Point::Request(op) if request["op"] == op))
-                .await?;
+            let is_request = |point| !is_worker && matches!(point, Point::Request(op) if request["op"] == op);
+            let is_reply = |point| !is_worker && matches!(point, Point::Reply(op) if request["op"] == op);
+            self.pass(is_request).await?;
+            if let Some(reply) = self.take_replacement(is_request) {
+                app.write(&reply.to_string()).await?;
+                continue;
+            }
             let reply = tokio::select! {
                 biased;
                 reply = agent.request(&request) => reply?,
                 () = app.interrupted() => return Ok(()),
             };
-            self.pass(|point| !is_worker && matches!(point, Point::Reply(op) if request["op"] == op))
-                .await?;
+            self.pass(is_reply).await?;
+            let reply = self.take_replacement(is_reply).unwrap_or(reply);
             app.write(&reply.to_string()).await?;
         }
     }
 
+    fn take_replacement(&self, is_here: impl Fn(Point) -> bool) -> Option<Value> {
+        let mut replacements = self.replacements.lock().unwrap();
+        let index = replacements.iter().position(|(point, _)| is_here(*point))?;
+        Some(replacements.remove(index).1)
+    }
+
     async fn pass(&self, is_here: impl Fn(Point) -> bool) -> io::Result<()> {
-        let Some((_, reached)) = self.0.lock().unwrap().take_if(|(point, _)| is_here(*point)) else {
+        let Some((_, reached)) = self
+            .breakpoint
+            .lock()
+            .unwrap()
+            .take_if(|(point, _)| is_here(*point))
+        else {
             return Ok(());
         };
         let (held, released) = oneshot::channel();

@@ -29,12 +29,30 @@ pub fn code(readme: &str, language: &str) -> String {
 pub fn files(readme: &str) -> BTreeMap<&str, String> {
     let mut files = BTreeMap::<_, String>::new();
     for (_, block) in blocks(readme) {
-        let first_line = Vec::from_iter(block.lines().next().unwrap().split(' '));
-        if let ["//" | "#", path] | ["<!--", path, "-->"] = first_line[..] {
+        if let Some(path) = path_of(block) {
             files.entry(path).or_default().push_str(block);
         }
     }
     files
+}
+
+/// Returns the path that the block's first line names in a comment.
+fn path_of(block: &str) -> Option<&str> {
+    match Vec::from_iter(block.lines().next()?.split(' '))[..] {
+        ["//" | "#", path] | ["<!--", path, "-->"] => Some(path),
+        _ => None,
+    }
+}
+
+/// Returns each command of a transcript, and what it prints.
+fn exchanges(transcript: &str) -> Vec<(&str, &str)> {
+    let commands = transcript
+        .trim_start_matches("$ ")
+        .split("\n$ ")
+        .map(str::trim_end);
+    commands
+        .map(|text| text.split_once('\n').unwrap_or((text, "")))
+        .collect()
 }
 
 /// Returns a command that runs a script in this directory.
@@ -44,14 +62,15 @@ pub fn shell(directory: &Path, script: &str) -> Command {
     shell
 }
 
-/// Runs a script that may take minutes, and asserts that it succeeds.
-pub async fn succeed(mut script: Command) {
+/// Runs a script that may take minutes, and asserts that it succeeds. Returns its output.
+pub async fn succeed(mut script: Command) -> String {
     script.stderr(std::process::Stdio::piped());
     let output = ChildProcess::spawn("script", script)
         .output(Duration::from_secs(600))
         .await;
     let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     assert!(output.status.success(), "{stdout}\n{stderr}");
+    format!("{stdout}\n{stderr}")
 }
 
 /// Converts the URL of a [`synod_conformance::PrivateServer`]'s PostgreSQL database.
@@ -112,62 +131,157 @@ pub struct Tutorial<'a> {
     pub readme: &'a str,
     /// The built package.
     pub package: &'a Path,
-    /// Shell commands that precede the installation.
+    /// Shell commands that precede each `sh` block.
     pub prepare: &'a str,
-    /// Shell commands that precede the start of the service.
+    /// Shell commands that precede everything after the first `sh` block, which installs the package.
     pub activate: &'a str,
-    /// The README's port, which is replaced.
-    pub port: &'a str,
+    /// What the guide's own test prints once it has passed.
+    pub test_summary: &'a str,
 }
 
 impl Tutorial<'_> {
-    /// Runs it in an empty project.
+    /// Follows the blocks in order, in an empty project. The first service that a guide starts listens on port 8001, and
+    /// later ones on port 8000. The last transcript is that of the whole shop.
     pub async fn follow(&self) {
-        let (project, port) = (tempfile::tempdir().unwrap(), ReservedPort::take());
-        let (project, address) = (project.path(), port.address());
-        let port = address.rsplit_once(':').unwrap().1;
-        for (path, source) in files(self.readme) {
-            let path = project.join(path);
-            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::write(path, source).unwrap();
-        }
-        let dev = DevCluster::start(project).await;
-        let (exports, url) = (&dev.exports, &dev.database_url);
-        let script = [exports, self.prepare, &code(self.readme, "sh")].join("\n");
-        let mut install_and_test = shell(project, &script);
-        install_and_test
-            .env("SYNOD_SDK", self.package)
-            .env("SYNOD_BINARY", binary("synod"));
-        succeed(install_and_test).await;
-        let invoices = query(&dev.url_of("test"), "SELECT order_id FROM invoices").await;
-        assert_eq!(invoices, "T1", "the guide's own test has not run");
+        let project = tempfile::tempdir().unwrap();
+        let ports = [(); 2].map(|()| ReservedPort::take());
+        let addresses = ports.each_ref().map(ReservedPort::address);
+        let [inventory_port, shop_port] = addresses
+            .each_ref()
+            .map(|address| address.rsplit_once(':').unwrap().1);
+        // In one pass, because a free port may contain the other number.
+        let parts = self
+            .readme
+            .split("8001")
+            .map(|part| part.replace("8000", shop_port));
+        let readme = Vec::from_iter(parts).join(inventory_port);
 
-        let session = code(self.readme, "console").replace(self.port, port);
-        let (start, transcript) = session.split_once('\n').unwrap();
-        let start = start.trim_matches(['$', '&']);
-        let mut service = shell(
-            project,
-            &format!("{}\n{exports}\nexec env {start}", self.activate),
+        let mut terminal = Terminal {
+            directory: project.path(),
+            dev: DevCluster::start(project.path()).await,
+            activate: "",
+            addresses: &addresses,
+            services: Vec::new(),
+        };
+        let mut transcripts_left = blocks(&readme).filter(|block| block.0 == "console").count();
+        assert!(
+            transcripts_left >= 2,
+            "the guide must run its first services before it builds the shop"
         );
-        service
-            .env("SERVER_PORT", port)
-            .env("PORT", port)
-            .env("UVICORN_PORT", port);
-        let mut service = ChildProcess::start("service", service, project);
-        wait_for_listener(&mut service, &address).await;
-        let curl = async |line: &str| {
-            let url = format!("http://{address}/{}", line.split_once('/').unwrap().1);
-            let response = reqwest::Client::new().post(url).send().await.unwrap();
-            response.text().await.unwrap()
-        };
-        let shop = RunningShop {
-            service,
-            address: &address,
-            database_url: url,
-            coordinators: &dev.coordinators,
-        };
-        shop.check(transcript, curl).await;
+        let mut printed = String::new();
+        for (language, block) in blocks(&readme) {
+            if let Some(path) = path_of(block) {
+                append(&project.path().join(path), block);
+            } else if language == "sh" {
+                let mut script = terminal.command(&format!("{}\n{block}", self.prepare));
+                script.env("SYNOD_SDK", self.package);
+                printed += &succeed(script).await;
+                terminal.activate = self.activate;
+            } else if language == "console" {
+                transcripts_left -= 1;
+                match transcripts_left {
+                    0 => terminal.run_shop(block).await,
+                    _ => terminal.replay(block).await,
+                }
+            }
+        }
+        assert!(
+            printed.contains(self.test_summary),
+            "the guide's own test has not run: {printed}"
+        );
     }
+}
+
+fn append(path: &Path, text: &str) {
+    std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+    let earlier = std::fs::read_to_string(path).unwrap_or_default();
+    std::fs::write(path, earlier + text).unwrap();
+}
+
+/// The shell in which the reader has pasted the `export` lines.
+struct Terminal<'a> {
+    directory: &'a Path,
+    activate: &'a str,
+    /// Of the first service, and of later ones.
+    addresses: &'a [String; 2],
+    /// The background jobs, in the order of their start.
+    services: Vec<Option<ChildProcess>>,
+    dev: DevCluster,
+}
+
+impl Terminal<'_> {
+    fn command(&self, script: &str) -> Command {
+        let mut command = shell(
+            self.directory,
+            &[self.activate, &self.dev.exports, script].join("\n"),
+        );
+        command.env("SYNOD_BINARY", binary("synod"));
+        command
+    }
+
+    async fn replay(&mut self, transcript: &str) {
+        for (line, expected) in exchanges(transcript) {
+            if let Some(start) = line.strip_suffix('&') {
+                let count = self.services.len();
+                let command = self.command(&format!("exec env {start} >&2"));
+                let mut service = ChildProcess::start(&format!("service-{count}"), command, self.directory);
+                wait_for_listener(&mut service, &self.addresses[count.min(1)]).await;
+                self.services.push(Some(service));
+            } else if let Some(job) = line.strip_prefix("kill %") {
+                let service = self.services[job.parse::<usize>().unwrap() - 1].take();
+                service.unwrap().terminate().await;
+            } else if line.starts_with("psql ") {
+                wait_for_rows(&self.dev.database_url, line, expected).await;
+            } else if line.starts_with("curl ") {
+                assert_eq!(post(line).await, expected, "{line}: {}", self.logs());
+            } else {
+                let output = run(self.command(line)).await;
+                let [stdout, stderr] =
+                    [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+                assert_eq!(stdout.trim_end(), expected, "{line}: {stderr}\n{}", self.logs());
+            }
+        }
+    }
+
+    async fn run_shop(&mut self, transcript: &str) {
+        let (start, requests) = transcript.split_at(transcript.rfind("&\n").unwrap() + 2);
+        self.replay(start).await;
+        let shop = RunningShop {
+            service: self.services.pop().flatten().unwrap(),
+            address: &self.addresses[1],
+            database_url: &self.dev.database_url,
+            coordinators: &self.dev.coordinators,
+        };
+        shop.check(requests, post).await;
+    }
+
+    fn logs(&self) -> String {
+        self.services
+            .iter()
+            .flatten()
+            .map(ChildProcess::log_output)
+            .collect()
+    }
+}
+
+/// Returns what `curl -X POST ADDRESS/PATH` prints.
+async fn post(line: &str) -> String {
+    let target = line.rsplit(' ').next().unwrap().trim_start_matches("http://");
+    let response = reqwest::Client::new()
+        .post(format!("http://{target}"))
+        .send()
+        .await
+        .unwrap();
+    response.text().await.unwrap().trim_end().to_owned()
+}
+
+/// Repeats the query of a `psql` command, because messages, confirms and cancels follow in the background.
+async fn wait_for_rows(database_url: &str, line: &str, expected: &str) {
+    let select = line.split('"').nth(1).unwrap();
+    eventually(&format!("`{select}` returns `{expected}`"), async || {
+        (query(database_url, select).await == expected).then_some(())
+    })
+    .await;
 }
 
 /// The service of a guide that takes the orders.
@@ -183,16 +297,10 @@ impl RunningShop<'_> {
     /// Replays the transcript, and checks what it cannot show: the label, the lock and the shutdown. `curl` returns what
     /// such a command prints.
     pub async fn check(mut self, transcript: &str, curl: impl AsyncFn(&str) -> String) {
-        let exchanges = transcript.split("$ ").skip(1);
-        let exchanges = Vec::from_iter(exchanges.map(|text| text.trim_end().split_once('\n').unwrap()));
+        let exchanges = exchanges(transcript);
         for &(line, expected) in &exchanges {
             if line.starts_with("psql ") {
-                // Messages, confirms and cancels follow in the background.
-                let select = line.split('"').nth(1).unwrap();
-                eventually(&format!("`{select}` returns `{expected}`"), async || {
-                    (query(self.database_url, select).await == expected).then_some(())
-                })
-                .await;
+                wait_for_rows(self.database_url, line, expected).await;
             } else {
                 assert_eq!(curl(line).await, expected, "{}", self.service.log_output());
             }

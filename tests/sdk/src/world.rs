@@ -153,6 +153,7 @@ impl World {
     }
 
     pub async fn stop_apps(&mut self) {
+        self.taps.iter().for_each(Tap::disarm);
         for app in self.apps.iter_mut().filter_map(Option::take) {
             app.kill().await;
         }

@@ -12,6 +12,36 @@ use synod_processes::process::command;
 use synod_sdk_tests::faults::{self, Party};
 use synod_sdk_tests::{Adapter, Engine, World, rules};
 
+/// The ways in which `sdk_adapter` can be broken, each with the rule that it violates.
+const DEFECTS: [(u32, &str); 26] = [
+    (1, "flushes-elsewhere"),
+    (2, "prepares-after-error"),
+    (3, "keeps-handle"),
+    (4, "retries-any-error"),
+    (5, "follows-redirects"),
+    (6, "ignores-status"),
+    (7, "skips-resolve"),
+    (8, "has-no-timeouts"),
+    (9, "leaks-transaction"),
+    (10, "tries-early"),
+    (11, "has-no-guard"),
+    (11, "drops-guard-after-scope"),
+    (11, "commits-open-savepoint"),
+    (11, "tries-in-branch"),
+    (11, "takes-last-connection"),
+    (12, "retries-by-default"),
+    (12, "has-own-retry-policy"),
+    (12, "never-repeats-begin"),
+    (13, "assumes-status"),
+    (13, "ignores-running-work"),
+    (14, "joins-ambient-scope"),
+    (15, "has-no-middleware"),
+    (16, "reports-interruption"),
+    (16, "hides-doubt"),
+    (16, "drops-visible"),
+    (16, "needs-response-to-discard"),
+];
+
 fn adapter(engine: Engine) -> Adapter {
     Adapter {
         engine,
@@ -73,14 +103,18 @@ async fn t24_every_party_can_fail_at_each_point() {
 #[tokio::test]
 #[ignore = "harness"]
 async fn c17_harness_rejects_an_adapter_that_breaks_any_rule() {
+    assert!((1..=rules::RULE_COUNT).all(|rule| DEFECTS.iter().any(|defect| defect.0 == rule)));
     let mut world = World::without_apps(adapter(Engine::Postgres)).await;
-    for rule in 1..=rules::RULE_COUNT {
-        world.adapter.integration = format!("breaks-{rule}").leak();
+    for (rule, defect) in DEFECTS {
+        world.adapter.integration = defect;
         world.start_apps().await;
         let checked = AssertUnwindSafe(rules::check_rule(&world, rule))
             .catch_unwind()
             .await;
-        assert!(checked.is_err(), "breaking rule {rule} went unnoticed");
+        assert!(
+            checked.is_err(),
+            "`{defect}` breaks rule {rule}, but went unnoticed"
+        );
         world.stop_apps().await;
     }
 }

@@ -14,9 +14,11 @@ use crate::adapter;
 /// In `expected`, the string `*` stands for any value.
 fn matches(expected: &Value, actual: &Value) -> bool {
     match expected.as_object() {
-        Some(fields) => fields
-            .iter()
-            .all(|(name, value)| actual.get(name).is_some_and(|other| matches(value, other))),
+        Some(fields) => fields.iter().all(|(name, value)| {
+            actual
+                .get(name)
+                .map_or(value.is_null(), |other| matches(value, other))
+        }),
         None => expected == "*" || expected == actual,
     }
 }

@@ -1,5 +1,5 @@
-//! An adapter that speaks the agent's protocol directly, so that the agent is tested without another language. With
-//! `INTEGRATION=breaks-N` it violates rule N, which shows that the harness notices.
+//! An adapter that speaks the agent's protocol directly, so that the agent is tested without another language. If
+//! `INTEGRATION` names a defect, it violates a rule, which shows that the harness notices.
 
 use std::collections::BTreeMap;
 use std::env::var;
@@ -17,18 +17,20 @@ use futures::future::BoxFuture;
 use serde_json::{Value, json};
 use synod_sdk_tests::sql::Sql;
 use synod_sdk_tests::wire::Wire;
-use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
-use tokio::time::{sleep, timeout};
+use tokio::sync::{Mutex, Notify, Semaphore, SemaphorePermit};
+use tokio::time::{Instant, sleep, timeout};
 
 /// An error in the format of the protocol: either a reply, or what `end` takes.
 type Result<T> = std::result::Result<T, Value>;
 
 static FIRST_AGENT: AtomicUsize = AtomicUsize::new(0);
+/// The connections of each pool that branches may take. One more is reserved for other work.
 static POOLS: [Semaphore; 2] = [const { Semaphore::const_new(2) }; 2];
+static INTERRUPT: Notify = Notify::const_new();
 /// A connection that has outlived its scope, which only a broken adapter keeps.
 static LEAKED: Mutex<Option<Sql>> = Mutex::const_new(None);
 static HTTP: LazyLock<reqwest::Client> = LazyLock::new(|| {
-    let redirects = if breaks(5) {
+    let redirects = if has_defect("follows-redirects") {
         reqwest::redirect::Policy::default()
     } else {
         reqwest::redirect::Policy::none()
@@ -40,8 +42,8 @@ static HTTP: LazyLock<reqwest::Client> = LazyLock::new(|| {
         .unwrap()
 });
 
-fn breaks(rule: u32) -> bool {
-    var("INTEGRATION").unwrap() == format!("breaks-{rule}")
+fn has_defect(name: &str) -> bool {
+    var("INTEGRATION").unwrap() == name
 }
 
 fn text(value: &Value) -> &str {
@@ -76,12 +78,30 @@ async fn connect(database: &str) -> Result<Sql> {
         .map_err(sql_error)
 }
 
+/// Runs a statement on another connection of the pool, where it commits at once.
+async fn run_on_pool(database: &str, statement: &str) -> Result<()> {
+    if has_defect("takes-last-connection") {
+        let permit = timeout(Duration::from_secs(1), POOLS[0].acquire()).await;
+        drop(permit.map_err(|_| failure("the pool is exhausted"))?);
+    }
+    let mut sql = connect(database).await?;
+    sql.run(statement).await.map(drop).map_err(sql_error)
+}
+
+fn failure(message: &str) -> Value {
+    json!({ "message": message })
+}
+
+fn insert_sql(id: &str) -> String {
+    format!("INSERT INTO ledger VALUES ('{id}')")
+}
+
 struct Branch {
     sql: Sql,
     end: Value,
     /// What an ORM would write at its last flush.
     unflushed: Vec<String>,
-    _permit: SemaphorePermit<'static>,
+    _permit: Option<SemaphorePermit<'static>>,
 }
 
 struct Scope {
@@ -90,11 +110,14 @@ struct Scope {
     branches: BTreeMap<String, Branch>,
     hooks: Vec<String>,
     status: u16,
+    /// Set if the scope must fail even if its work succeeds.
+    misuse: Option<Value>,
+    ran_step: bool,
 }
 
 async fn exchange(wire: &mut Wire, request: &Value) -> Result<Value> {
     let seconds = match text(&request["op"]) {
-        _ if breaks(8) => 3600,
+        _ if has_defect("has-no-timeouts") => 3600,
         "begin" | "join" => 5,
         _ => 30,
     };
@@ -112,7 +135,7 @@ impl Scope {
             .nth(index % 2)
             .unwrap()
             .trim_start_matches("unix://");
-        let limit = Duration::from_secs(if breaks(8) { 3600 } else { 5 });
+        let limit = Duration::from_secs(if has_defect("has-no-timeouts") { 3600 } else { 5 });
         let connected = timeout(limit, Wire::connect(Path::new(path)))
             .await
             .map_err(lost)
@@ -124,13 +147,29 @@ impl Scope {
             branches: BTreeMap::new(),
             hooks: Vec::new(),
             status: 200,
+            misuse: None,
+            ran_step: false,
         };
         scope.opening = scope.request(request).await?;
         Ok(scope)
     }
 
+    /// Repeats a request outside a scope, until an agent serves it or rejects it for good.
+    async fn open_within(limit: Duration, request: &Value) -> Result<Self> {
+        let deadline = Instant::now() + limit;
+        loop {
+            match Self::open(request).await {
+                Err(error) if error["error"] != "failed" && Instant::now() < deadline => {
+                    sleep(Duration::from_millis(100)).await;
+                }
+                opened => return opened,
+            }
+        }
+    }
+
     async fn request(&mut self, request: &Value) -> Result<Value> {
         let mut reply = exchange(&mut self.wire, request).await?;
+        self.ran_step |= request["op"] == "try" || reply["ran_step"] == true;
         reply["retryable"] = (reply["error"] == "retry").into();
         if reply["error"].is_null() {
             Ok(reply)
@@ -141,7 +180,11 @@ impl Scope {
 
     async fn enlist(&mut self, database: &str) -> Result<&mut Branch> {
         if !self.branches.contains_key(database) {
-            let permit = POOLS[usize::from(database == "b")].acquire().await.unwrap();
+            let permit = match self.opening["gtid"].is_null() {
+                // A barrier may run inside a try, whose transaction holds a connection already.
+                true => None,
+                false => Some(POOLS[usize::from(database == "b")].acquire().await.unwrap()),
+            };
             let scripts = self
                 .request(&json!({ "op": "branch", "database": database }))
                 .await?;
@@ -183,43 +226,37 @@ impl Scope {
         let database = op["database"].as_str().unwrap_or("a");
         let is = |name| op.get(name);
         if let Some(statement) = is("sql").or(is("native")) {
-            self.enlist(database)
-                .await?
-                .sql
-                .run(text(statement))
-                .await
-                .map_err(sql_error)?;
+            self.execute(database, text(&op["on"]), text(statement)).await?;
         } else if let Some(id) = is("orm") {
-            self.enlist(database)
-                .await?
-                .unflushed
-                .push(format!("INSERT INTO ledger VALUES ('{}')", text(id)));
+            self.enlist(database).await?.unflushed.push(insert_sql(text(id)));
         } else if let Some(ops) = is("publish") {
-            let sql = &mut self.enlist(database).await?.sql;
-            let routine = if matches!(sql, Sql::Postgres(_)) {
-                "SELECT synod.publish"
-            } else {
-                "CALL synod_publish"
+            let routine = match var("DATABASE_A").unwrap().starts_with("postgres") {
+                true => "SELECT synod.publish",
+                false => "CALL synod_publish",
             };
             let body = ops.to_string().replace('\'', "''");
-            sql.run(&format!(
+            let statement = format!(
                 "{routine}('events', '{body}', '{}', NULL, NULL)",
                 text(&op["key"])
-            ))
-            .await
-            .map_err(sql_error)?;
+            );
+            self.execute(database, text(&op["on"]), &statement).await?;
+        } else if let Some(statement) = is("local") {
+            self.run_in_savepoint(text(statement), text(&op["end"])).await?;
+        } else if let Some(ops) = is("spawn") {
+            // The harness lets the rest outlast the scope, so it need not run.
+            self.work(&json!([ops[0]]), attempt).await?;
+            if !has_defect("ignores-running-work") {
+                self.misuse = Some(failure("nested work is still running"));
+            }
+        } else if let Some(ops) = is("foreign") {
+            match has_defect("joins-ambient-scope") {
+                true => self.work(ops, attempt).await?,
+                false => drop(transact(&json!({ "ops": ops })).await?),
+            }
         } else if is("call").is_some() {
             self.call(op).await?;
         } else if let Some(input) = is("step") {
-            if breaks(10) {
-                note("try", input).await?;
-            }
-            let request =
-                json!({ "op": "try", "database": "a", "step": "payment", "input": input.to_string() });
-            let step = self.request(&request).await?;
-            note("try", input).await?;
-            self.request(&json!({ "op": "tried", "id": step["id"], "output": "null" }))
-                .await?;
+            self.run_step(input).await?;
         } else if let Some(name) = is("lock") {
             self.request(&json!({ "op": "lock", "name": name })).await?;
         } else if let Some(event) = is("note") {
@@ -230,12 +267,62 @@ impl Scope {
             sleep(Duration::from_millis(ms.as_u64().unwrap())).await;
         } else if let Some(status) = is("status") {
             self.status = u16::try_from(status.as_u64().unwrap()).unwrap();
-        } else if is("keep").is_some() && breaks(3) {
+        } else if is("keep").is_some() && has_defect("keeps-handle") {
             *LEAKED.lock().await = Some(connect(database).await?);
         } else if is("fail").is_some_and(|when| when == "permanent" || attempt == 1) {
             return Err(json!({ "message": "the work failed" }));
         }
         Ok(())
+    }
+
+    async fn execute(&mut self, database: &str, on: &str, statement: &str) -> Result<()> {
+        match on {
+            "pool" if !has_defect("has-no-guard") => {
+                let error =
+                    failure("the statement is not part of the transaction; use `enlist` or `outside`");
+                Err(self.misuse.insert(error).clone())
+            }
+            "pool" | "outside" => run_on_pool(database, statement).await,
+            _ => self.run_in_branch(database, statement).await,
+        }
+    }
+
+    async fn run_in_branch(&mut self, database: &str, statement: &str) -> Result<()> {
+        let branch = self.enlist(database).await?;
+        branch.sql.run(statement).await.map(drop).map_err(sql_error)
+    }
+
+    async fn run_in_savepoint(&mut self, statement: &str, end: &str) -> Result<()> {
+        self.run_in_branch("a", "SAVEPOINT nested").await?;
+        self.run_in_branch("a", statement).await?;
+        match end {
+            "commit" => self.run_in_branch("a", "RELEASE SAVEPOINT nested").await?,
+            "rollback" => self.run_in_branch("a", "ROLLBACK TO SAVEPOINT nested").await?,
+            _ if has_defect("commits-open-savepoint") => {}
+            _ => self.misuse = Some(failure("a local transaction is still open")),
+        }
+        Ok(())
+    }
+
+    async fn run_step(&mut self, input: &Value) -> Result<()> {
+        if has_defect("tries-early") {
+            note("try", input).await?;
+        }
+        let request = json!({ "op": "try", "database": "a", "step": "payment", "input": input.to_string() });
+        let step = self.request(&request).await?;
+        note("try", input).await?;
+        let insert = insert_sql(text(input));
+        match text(input).split_once(':') {
+            Some(("write", _)) if has_defect("tries-in-branch") => self.run_in_branch("a", &insert).await?,
+            Some(("write", _)) => run_on_pool("a", &insert).await?,
+            Some(("barrier", _)) => {
+                let ops = json!([{ "sql": insert }]);
+                barrier(&json!({ "id": step["id"], "phase": "try", "input": input, "ops": ops })).await?;
+            }
+            _ => {}
+        }
+        let tried = json!({ "op": "tried", "id": step["id"], "output": "null" });
+        self.request(&tried).await.map(drop)
     }
 
     async fn call(&mut self, op: &Value) -> Result<()> {
@@ -254,13 +341,16 @@ impl Scope {
                 .map(|votes| votes.to_str().unwrap().to_owned());
             Ok::<_, reqwest::Error>((response.status(), votes, response.text().await?))
         };
+        let discard = json!({ "op": "discard", "call": call["call"] });
         let (status, votes, body) = match sending.await {
             Ok(response) => response,
             Err(error) => {
-                return self
-                    .request(&json!({ "op": "result", "call": call["call"], "error": lost(error) }))
-                    .await
-                    .map(drop);
+                let result = json!({ "op": "result", "call": call["call"], "error": lost(error) });
+                let reported = self.request(&result).await;
+                return match op["discard"] == true && !has_defect("needs-response-to-discard") {
+                    true => self.request(&discard).await.map(drop),
+                    false => reported.map(drop),
+                };
             }
         };
         self.request(
@@ -268,19 +358,19 @@ impl Scope {
         )
         .await?;
         match (op["discard"] == true, status.is_success()) {
-            (true, _) => self
-                .request(&json!({ "op": "discard", "call": call["call"] }))
-                .await
-                .map(drop),
+            (true, _) => self.request(&discard).await.map(drop),
             (_, true) => Ok(()),
             (_, false) => Err(json!({ "message": body })),
         }
     }
 
     async fn prepare(&mut self) -> Result<()> {
+        if let Some(misuse) = self.misuse.take() {
+            return Err(misuse);
+        }
         for (database, branch) in &mut self.branches {
             for statement in branch.unflushed.drain(..) {
-                match breaks(1) {
+                match has_defect("flushes-elsewhere") {
                     true => connect(database)
                         .await?
                         .run(&statement)
@@ -298,11 +388,11 @@ impl Scope {
 
     /// Prepares if the work has succeeded, closes the connections, and returns the reply to `end`.
     async fn end(&mut self, mut result: Result<()>) -> Result<Value> {
-        if result.is_ok() || breaks(2) {
+        if result.is_ok() || has_defect("prepares-after-error") {
             result = self.prepare().await;
         }
         for (_, branch) in std::mem::take(&mut self.branches) {
-            if breaks(9) && result.is_err() {
+            if has_defect("leaks-transaction") && result.is_err() {
                 *LEAKED.lock().await = Some(branch.sql);
             }
         }
@@ -318,48 +408,123 @@ fn outcome(result: Result<Value>) -> Json<Value> {
                 .as_str()
                 .filter(|kind| *kind != "failed")
                 .unwrap_or("aborted");
-            json!({ "outcome": error["reason"].as_str().unwrap_or(kind), "message": error["message"] })
+            let outcome = error["reason"].as_str().unwrap_or(kind);
+            json!({ "outcome": outcome, "message": error["message"], "gtid": error["gtid"] })
         }
     })
 }
 
-async fn attempt(body: &Value) -> Result<Value> {
-    let mut scope = Scope::open(&json!({ "op": "begin", "deadline_ms": body["deadline_ms"] })).await?;
+fn in_doubt(gtid: &Value) -> Value {
+    json!({ "error": "in_doubt", "gtid": gtid })
+}
+
+/// Returns whether the transaction has committed.
+async fn resolve(gtid: &Value) -> Result<bool> {
+    let request = json!({ "op": "resolve", "gtid": gtid });
+    match Scope::open_within(Duration::from_secs(30), &request).await {
+        Ok(resolved) => Ok(resolved.opening["outcome"] == "committed"),
+        Err(error) if has_defect("hides-doubt") => Err(error),
+        Err(_) => Err(in_doubt(gtid)),
+    }
+}
+
+/// Runs the work once and commits it. Returns whether its writes are visible.
+async fn attempt(scope: &mut Scope, body: &Value) -> Result<bool> {
+    let gtid = scope.opening["gtid"].clone();
     let limit = Duration::from_millis(body["cancel_after_ms"].as_u64().unwrap_or(u64::MAX));
     let worked = timeout(limit, scope.work(&body["ops"], 0))
         .await
-        .unwrap_or_else(|_| Err(json!({ "message": "cancelled" })));
-    let has_worked = worked.is_ok();
-    match scope.end(worked).await {
-        Err(error)
-            if has_worked && !breaks(7) && (error["is_lost"] == true || error["error"] == "in_doubt") =>
-        {
-            loop {
-                match Scope::open(&json!({ "op": "resolve", "gtid": scope.opening["gtid"] })).await {
-                    Ok(resolved) if resolved.opening["outcome"] == "committed" => break,
-                    Ok(_) => return Err(lost("aborted")),
-                    Err(_) => sleep(Duration::from_millis(100)).await,
-                }
+        .unwrap_or_else(|_| Err(failure("cancelled")));
+    let may_commit = worked.is_ok() && !has_defect("skips-resolve");
+    let ended = tokio::select! {
+        biased;
+        () = INTERRUPT.notified() => return Err(match has_defect("reports-interruption") {
+            true => failure("interrupted"),
+            false => in_doubt(&gtid),
+        }),
+        ended = scope.end(worked) => ended,
+    };
+    let is_visible = match ended {
+        Err(error) if may_commit && (error["is_lost"] == true || error["error"] == "in_doubt") => {
+            if !resolve(&gtid).await? {
+                return Err(lost("aborted"));
             }
+            false
         }
-        ended => drop(ended?),
-    }
-    for event in scope.hooks {
+        ended => ended?["visible"] == true,
+    };
+    for event in std::mem::take(&mut scope.hooks) {
+        if event.starts_with("write:") {
+            run_on_pool("a", &insert_sql(&event)).await?;
+        }
         note(&event, &Value::Null).await?;
     }
-    Ok(Value::Null)
+    Ok(is_visible || has_defect("drops-visible"))
+}
+
+/// Makes as many attempts as the agent allows. Returns whether the writes are visible.
+async fn transact(body: &Value) -> Result<bool> {
+    let default_attempts = if has_defect("retries-by-default") { 3 } else { 1 };
+    let max_attempts = body["max_attempts"].as_u64().unwrap_or(default_attempts);
+    let patience = Duration::from_secs(if has_defect("never-repeats-begin") { 0 } else { 10 });
+    let began_at = Instant::now();
+    let mut ran_step = false;
+    let mut attempts = 0;
+    loop {
+        let begin = json!({ "op": "begin", "deadline_ms": body["deadline_ms"] });
+        let mut scope = Scope::open_within(patience, &begin).await?;
+        let error = match attempt(&mut scope, body).await {
+            Err(error)
+                if max_attempts > 1 && (error["error"] == "retry" || has_defect("retries-any-error")) =>
+            {
+                error
+            }
+            result => return result,
+        };
+        attempts += 1;
+        ran_step |= scope.ran_step;
+        if has_defect("has-own-retry-policy") && attempts < max_attempts {
+            continue;
+        }
+        let retry = json!({
+            "op": "retry",
+            "attempts": attempts,
+            "max_attempts": max_attempts,
+            "elapsed_ms": began_at.elapsed().as_millis(),
+            "ran_step": ran_step,
+        });
+        match Scope::open_within(patience, &retry).await?.opening["delay_ms"].as_u64() {
+            Some(delay_ms) => sleep(Duration::from_millis(delay_ms)).await,
+            None => return Err(error),
+        }
+    }
 }
 
 async fn initiate(Json(body): Json<Value>) -> Json<Value> {
-    for _ in 1..body["max_attempts"].as_u64().unwrap_or(20) {
-        match attempt(&body).await {
-            Err(error) if error["error"] == "retry" || breaks(4) => {
-                sleep(Duration::from_millis(fastrand::u64(..200))).await;
-            }
-            result => return outcome(result),
-        }
+    match transact(&body).await {
+        Ok(is_visible) => Json(json!({ "outcome": "committed", "visible": is_visible })),
+        Err(error) => outcome(Err(error)),
     }
-    outcome(attempt(&body).await)
+}
+
+async fn report_outcome(Json(body): Json<Value>) -> Json<Value> {
+    outcome(match resolve(&body["gtid"]).await {
+        Ok(true) => Ok(Value::Null),
+        Ok(false) => Err(failure("aborted")),
+        Err(error) => Err(error),
+    })
+}
+
+async fn unmarked(headers: HeaderMap, Json(body): Json<Value>) -> (StatusCode, Json<Value>) {
+    if headers.contains_key("synod-context-bin") && !has_defect("has-no-middleware") {
+        return (StatusCode::BAD_REQUEST, Json(failure("this route does not join")));
+    }
+    (StatusCode::OK, outcome(run_outside(&body["ops"][0], false).await))
+}
+
+async fn late(Json(body): Json<Value>) -> Json<Value> {
+    let is_unguarded = body["on"] == "pool" && has_defect("drops-guard-after-scope");
+    outcome(run_outside(&body, !is_unguarded).await)
 }
 
 async fn join(headers: HeaderMap, Json(body): Json<Value>) -> (StatusCode, HeaderMap, String) {
@@ -371,7 +536,10 @@ async fn join(headers: HeaderMap, Json(body): Json<Value>) -> (StatusCode, Heade
         Err(rejection) => (200, rejection),
         Ok(mut scope) => {
             let mut worked = scope.work(&body["ops"], 0).await;
-            if scope.status != 200 && !breaks(6) {
+            if scope.status == 0 {
+                scope.status = if has_defect("assumes-status") { 200 } else { 500 };
+            }
+            if scope.status != 200 && !has_defect("ignores-status") {
                 worked = Err(json!({ "message": "rejected" }));
             }
             let (Ok(ended) | Err(ended)) = scope.end(worked).await;
@@ -463,17 +631,21 @@ async fn main() {
         FIRST_AGENT.store(0, Ordering::Relaxed);
         outcome(Ok(Value::Null))
     };
+    let interrupt = async || {
+        INTERRUPT.notify_waiters();
+        outcome(Ok(Value::Null))
+    };
     let routes = Router::new()
         .route("/initiate", post(initiate))
+        .route("/interrupt", post(interrupt))
+        .route("/resolve", post(report_outcome))
         .route("/join", post(join))
+        .route("/unmarked/join", post(unmarked))
         .route(
             "/barrier",
             post(async |Json(body): Json<Value>| outcome(barrier(&body).await)),
         )
-        .route(
-            "/late",
-            post(async |Json(body): Json<Value>| outcome(run_outside(&body, true).await)),
-        )
+        .route("/late", post(late))
         .route(
             "/local",
             post(async |Json(body): Json<Value>| outcome(run_outside(&body, false).await)),
