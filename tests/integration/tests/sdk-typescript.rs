@@ -49,13 +49,20 @@ async fn express_with_prisma_commits_together_with_fastapi_and_sqlalchemy() {
 #[tokio::test]
 async fn lints_and_own_tests_pass() {
     let server = synod_conformance::PrivateServer::postgres().unwrap();
-    std::fs::write(installed("adapter/tutorial.ts"), &files(README)["shop.mts"]).unwrap();
+    let mariadb = synod_conformance::PrivateServer::mariadb().unwrap();
+    // Node.js runs the guide's files without checking their types.
+    std::fs::create_dir_all(installed("adapter/tutorial")).unwrap();
+    for (path, source) in files(README) {
+        std::fs::write(installed("adapter/tutorial").join(path), source).unwrap();
+    }
     let mut checks = shell(
         &installed("sdk"),
-        "npm run lint; env -u DATABASE_URL npm test; cd ../adapter; ../sdk/node_modules/.bin/tsc; node --test",
+        "npm run lint; env -u DATABASE_URL npm test; cd ../adapter; ../sdk/node_modules/.bin/tsc; node --test *.test.ts",
     );
     checks
         .env("DATABASE_URL", server.create_database("own").unwrap())
+        .env("POSTGRES_URL", server.create_database("mistakes").unwrap())
+        .env("MYSQL_URL", mariadb.create_database("mistakes").unwrap())
         .env("SYNOD_BINARY", binary("synod"));
     succeed(checks).await;
 }
@@ -66,11 +73,11 @@ async fn tutorial_works_in_an_empty_project() {
         readme: README,
         package: &installed(concat!("sdk/synod-sdk-", env!("CARGO_PKG_VERSION"), ".tgz")),
         prepare: &format!(
-            "echo '{{}}' > package.json; cp {:?} .",
+            "[ -e package.json ] || {{ echo '{{}}' > package.json; cp {:?} .; }}",
             installed("adapter/package-lock.json")
         ),
         activate: "",
-        port: "3000",
+        test_summary: "pass 1",
     };
     tutorial.follow().await;
 }

@@ -1,9 +1,21 @@
 /** The adapter: Express with pg, Drizzle or Prisma, and `node:http` with mysql2. `../README.md` specifies it. */
 
+import { AsyncLocalStorage } from 'node:async_hooks';
 import { createServer, type IncomingMessage, type ServerResponse } from 'node:http';
 import { json } from 'node:stream/consumers';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { BarrierError, DeadlineExceededError, InDoubtError, type Phase, RetryableError, Synod } from 'synod-sdk';
+import {
+  BarrierError,
+  DeadlineExceededError,
+  InDoubtError,
+  type Phase,
+  outside,
+  RetryableError,
+  type Scope,
+  Synod,
+  type Transaction,
+} from 'synod-sdk';
+import { join, middleware } from 'synod-sdk/http';
 
 interface Op {
   [name: string]: unknown;
@@ -14,6 +26,8 @@ interface Op {
 interface Body {
   ops: Op[];
   sql: string;
+  on?: string;
+  gtid: string;
   deadline_ms?: number;
   max_attempts?: number;
   cancel_after_ms?: number;
@@ -31,157 +45,259 @@ interface Handle {
 }
 
 type Name = 'a' | 'b';
-type Integration = { enlist(database: Name): Promise<Handle>; local(sql: string): PromiseLike<unknown> };
+
+interface Database {
+  /** The pool or the root client. */
+  root: Handle;
+  enlist(scope: Scope): Promise<Handle>;
+  /** Runs a local transaction. */
+  local(scope: Scope, work: (handle: Handle) => Promise<void>): Promise<void>;
+}
 
 const { INTEGRATION, PEER, LISTEN = '', DATABASE_A = '', DATABASE_B = '' } = process.env;
-const both = <T>(open: (url: string) => T) => ({ a: open(DATABASE_A), b: open(DATABASE_B) });
 
-async function withPg(): Promise<Integration> {
-  const [{ Pool }, { enlist, publish }] = await Promise.all([import('pg'), import('synod-sdk/pg')]);
-  const pools = both((connectionString) => new Pool({ connectionString, max: 2 }).on('error', () => {}));
+async function openPgPool(connectionString: string, database: Name) {
+  const { Pool } = await import('pg');
+  const { register } = await import('synod-sdk/pg');
+  return register(
+    new Pool({ connectionString, max: 3 }).on('error', () => {}),
+    { database },
+  );
+}
+
+async function withPg(url: string, database: Name): Promise<Database> {
+  const { publish } = await import('synod-sdk/pg');
+  const pool = await openPgPool(url, database);
   const orm = INTEGRATION === 'drizzle' && {
     ...(await import('drizzle-orm/node-postgres')),
     ...(await import('drizzle-orm/pg-core')),
   };
+  const toHandle = (client: import('pg').Pool | import('pg').PoolClient): Handle => {
+    const handle: Handle = {
+      execute: (sql) => client.query(sql),
+      save: (id) => client.query('INSERT INTO ledger VALUES ($1)', [id]),
+      publish: (body, key) => publish(client, 'events', body, { key }),
+    };
+    if (!orm) return handle;
+    const db = orm.drizzle(client);
+    return {
+      ...handle,
+      execute: (sql) => db.execute(sql),
+      save: (id) => db.insert(orm.pgTable('ledger', { id: orm.text() })).values({ id }),
+      native: (action) => db.transaction(async (tx) => void (action === 'rollback' && tx.rollback())),
+    };
+  };
   return {
-    local: (sql) => pools.a.query(sql),
-    async enlist(database) {
-      const client = await enlist(pools[database], { database });
-      const handle: Handle = {
-        execute: (sql) => client.query(sql),
-        save: (id) => client.query('INSERT INTO ledger VALUES ($1)', [id]),
-        publish: (body, key) => publish(client, 'events', body, { key }),
-      };
-      if (!orm) return handle;
-      const [db, ledger] = [orm.drizzle(client), orm.pgTable('ledger', { id: orm.text() })];
-      return {
-        ...handle,
-        execute: (sql) => db.execute(sql),
-        save: (id) => db.insert(ledger).values({ id }),
-        native: (action) => db.transaction(async (tx) => void (action === 'rollback' && tx.rollback())),
-      };
-    },
+    root: toHandle(pool),
+    enlist: async (scope) => toHandle(await scope.enlist(pool)),
+    local: (scope, work) => scope.savepoint(pool, (client) => work(toHandle(client))),
   };
 }
 
-async function withPrisma(): Promise<Integration> {
-  const [{ PrismaClient }, { PrismaPg }, { enlist, publish }] = await Promise.all([
-    import('./generated/client.ts'),
-    import('@prisma/adapter-pg'),
-    import('synod-sdk/prisma'),
-  ]);
-  const clients = both((connectionString) => new PrismaClient({ adapter: new PrismaPg({ connectionString, max: 2 }) }));
+async function withPrisma(url: string, database: Name): Promise<Database> {
+  const { PrismaClient } = await import('./generated/client.ts');
+  const { PrismaPg } = await import('@prisma/adapter-pg');
+  const { publish, register } = await import('synod-sdk/prisma');
+  const pool = await openPgPool(url, database);
+  const prisma = await register(new PrismaClient({ adapter: new PrismaPg(pool) }), pool);
+  const toHandle = (tx: Pick<typeof prisma, '$executeRawUnsafe' | 'ledger'>): Handle => ({
+    execute: (sql) => tx.$executeRawUnsafe(sql),
+    save: (id) => tx.ledger.create({ data: { id } }),
+    publish: (body, key) => publish(tx, 'events', body, { key }),
+  });
   return {
-    local: (sql) => clients.a.$executeRawUnsafe(sql),
-    async enlist(database) {
-      const tx = await enlist(clients[database], { database });
-      return {
-        execute: (sql) => tx.$executeRawUnsafe(sql),
-        save: (id) => tx.ledger.create({ data: { id } }),
-        publish: (body, key) => publish(tx, 'events', body, { key }),
-      };
-    },
+    root: toHandle(prisma),
+    enlist: async (scope) => toHandle(await scope.enlist(prisma)),
+    local: async (scope, work) => (await scope.enlist(prisma)).$transaction((tx) => work(toHandle(tx))),
   };
 }
 
-async function withMysql2(): Promise<Integration> {
-  const [{ createPool }, { enlist, publish }] = await Promise.all([import('mysql2/promise'), import('synod-sdk/mysql2')]);
-  const pools = both((uri) => createPool({ uri, connectionLimit: 2 }));
+async function withMysql2(uri: string, database: Name): Promise<Database> {
+  const { createPool } = await import('mysql2/promise');
+  const { publish, register } = await import('synod-sdk/mysql2');
+  const pool = register(createPool({ uri, connectionLimit: 3 }), { database });
+  const toHandle = (connection: import('mysql2/promise').Connection): Handle => ({
+    execute: (sql) => connection.query(sql),
+    save: (id) => connection.execute('INSERT INTO ledger VALUES (?)', [id]),
+    native: (action) => (action === 'commit' ? connection.commit() : connection.rollback()),
+    publish: (body, key) => publish(connection, 'events', body, { key }),
+  });
   return {
-    local: (sql) => pools.a.query(sql),
-    async enlist(database) {
-      const connection = await enlist(pools[database], { database });
-      return {
-        execute: (sql) => connection.query(sql),
-        save: (id) => connection.execute('INSERT INTO ledger VALUES (?)', [id]),
-        publish: (body, key) => publish(connection, 'events', body, { key }),
-      };
-    },
+    root: toHandle(pool),
+    enlist: async (scope) => toHandle(await scope.enlist(pool)),
+    local: (scope, work) => scope.savepoint(pool, (connection) => work(toHandle(connection))),
   };
 }
 
-const integration = await (INTEGRATION === 'prisma' ? withPrisma : INTEGRATION === 'mysql2' ? withMysql2 : withPg)();
-const note = async (event: unknown, body = '') => void (await fetch(`${PEER}/note/${event}`, { method: 'POST', body }));
+const open = INTEGRATION === 'prisma' ? withPrisma : INTEGRATION === 'mysql2' ? withMysql2 : withPg;
+const databases = { a: await open(DATABASE_A, 'a'), b: await open(DATABASE_B, 'b') };
+const note = async (event: unknown, body = '') =>
+  void (await fetch(`${PEER}/note/${event}`, { method: 'POST', body }));
 const synod = new Synod();
 /** Replaced to return to the first agent. */
 let initiator = synod;
-let kept: Handle | undefined;
+let latestRequest = new AbortController();
+let kept: { handle: Handle; inContext: <T>(work: () => T) => T } | undefined;
 
 const payment = synod.step('payment', {
   database: 'a',
-  try: (input: string) => note('try', input),
+  async try(input: string, { id }) {
+    await note('try', input);
+    if (input.startsWith('write:')) await databases.a.root.save(input);
+    if (input.startsWith('barrier:')) {
+      await synod.barrier({ id, phase: 'try', input, database: 'a' }, (tx) =>
+        work(tx, [{ orm: input, database: 'a' }]),
+      );
+    }
+  },
   confirm: (input) => note('confirm', input),
   cancel: (input) => note('cancel', input),
 });
-synod.consume('events', (message) => work(message.json() as Op[], message.attempt), { database: 'a' });
+synod.consume('events', (message, tx) => work(tx, message.json() as Op[], message.attempt), {
+  database: 'a',
+});
 
-async function work(ops: Op[], attempt = 0): Promise<void> {
+async function work(scope: Scope, ops: Op[], attempt = 0): Promise<void> {
   for (const op of ops) {
-    await perform(op, attempt).catch((error) => (op.ignore ? undefined : Promise.reject(error)));
+    await perform(scope, op, attempt).catch((error) => (op.ignore ? undefined : Promise.reject(error)));
   }
 }
 
-async function perform(op: Op, attempt: number): Promise<unknown> {
-  const database = op.database ?? op.keep;
-  if (database) {
-    const handle = await integration.enlist(database);
-    if (op.keep) kept = handle;
-    if (op.native && handle.native) return handle.native(String(op.native));
-    if (op.sql ?? op.native) return handle.execute(String(op.sql ?? op.native));
-    if (op.orm) return handle.save(String(op.orm));
-    if (op.publish) return handle.publish(op.publish, String(op.key));
-  }
-  if (op.call) {
-    const init = { method: 'POST', headers: { 'content-type': 'application/json' }, body: JSON.stringify({ ops: op.ops }) };
-    const response = await synod.current.fetch(`${op.call}/join`, init);
-    if (op.discard) return synod.current.discard(response);
-    if (!response.ok) throw new Error(await response.text());
-  }
-  if (op.step) return payment(String(op.step));
-  if (op.lock) return synod.current.lock(String(op.lock));
+async function perform(scope: Scope, op: Op, attempt: number): Promise<unknown> {
+  // The harness gives a handler only the operations that a scope has.
+  const txn = scope as Transaction;
+  const name = op.database ?? op.keep;
+  if (op.local) return runLocal(scope, String(op.local), op.end);
+  if (name && op.on === 'outside') return outside(() => use(databases[name].root, op));
+  if (name) return use(op.on === 'pool' ? databases[name].root : await databases[name].enlist(scope), op);
+  if (op.spawn) return spawn(scope, op.spawn as Op[]);
+  if (op.foreign) return sleep(0).then(() => initiator.transaction((own) => work(own, op.foreign as Op[])));
+  if (op.call) return call(txn, op);
+  if (op.step) return payment(txn, String(op.step));
+  if (op.lock) return txn.lock(String(op.lock));
   if (op.note) return note(op.note);
   if (op.sleep) return sleep(Number(op.sleep));
   if (op.fail === 'permanent' || (op.fail && attempt === 1)) throw new Error('the work failed');
 }
 
-const routes: Record<string, (body: Body) => unknown> = {
+async function use(handle: Handle, op: Op): Promise<unknown> {
+  if (op.keep) kept = { handle, inContext: AsyncLocalStorage.snapshot() };
+  if (op.native && handle.native) return handle.native(String(op.native));
+  if (op.sql ?? op.native) return handle.execute(String(op.sql ?? op.native));
+  if (op.orm) return handle.save(String(op.orm));
+  if (op.publish) return handle.publish(op.publish, String(op.key));
+}
+
+function runLocal(scope: Scope, sql: string, end: unknown): Promise<void> {
+  const rollback = new Error('rolling back');
+  const leftOpen = Promise.withResolvers<void>();
+  const local = databases.a.local(scope, async (handle) => {
+    await handle.execute(sql);
+    if (end === 'rollback') throw rollback;
+    if (end === 'open') await new Promise(() => leftOpen.resolve());
+  });
+  return Promise.race([
+    leftOpen.promise,
+    local.catch((error) => (error === rollback ? undefined : Promise.reject(error))),
+  ]);
+}
+
+function spawn(scope: Scope, ops: Op[]): Promise<void> {
+  const begun = Promise.withResolvers<void>();
+  const nested = scope.run(async () => {
+    await work(scope, ops.slice(0, 1));
+    begun.resolve();
+    await work(scope, ops.slice(1));
+  });
+  return Promise.race([begun.promise, nested]);
+}
+
+async function call(txn: Transaction, op: Op): Promise<void> {
+  const init = {
+    method: 'POST',
+    headers: { 'content-type': 'application/json' },
+    body: JSON.stringify({ ops: op.ops }),
+  };
+  const responding = txn.fetch(`${op.call}/join`, init);
+  if (op.discard) return txn.discard(await responding.catch((error) => error));
+  const response = await responding;
+  if (!response.ok) throw new Error(await response.text());
+}
+
+/** Each returns the fields that it adds to the response. */
+const routes: Record<string, (body: Body) => Promise<object | undefined>> = {
   async '/initiate'({ ops, deadline_ms, max_attempts, cancel_after_ms }) {
-    const signal = cancel_after_ms ? AbortSignal.timeout(cancel_after_ms) : undefined;
-    await initiator.transaction(() => work(ops), { deadlineMs: deadline_ms, maxAttempts: max_attempts, signal });
+    latestRequest = new AbortController();
+    const signal = cancel_after_ms ? AbortSignal.timeout(cancel_after_ms) : latestRequest.signal;
+    const options = { deadlineMs: deadline_ms, maxAttempts: max_attempts, signal };
+    const { visible } = await initiator.transaction((txn) => work(txn, ops), options);
     // None of these libraries has after-commit hooks.
-    for (const { hook } of ops) if (hook) await note(hook);
+    for (const { hook } of ops) {
+      if (String(hook).startsWith('write:')) await databases.a.root.save(String(hook));
+      if (hook) await note(hook);
+    }
+    return { visible };
   },
-  '/barrier': ({ id, phase, input, ops, output }) =>
-    synod.barrier({ id, phase, input, database: 'a' }, () => work(ops).then(() => output)),
-  '/late': async ({ sql }) => void (await kept?.execute(sql)),
-  '/local': async ({ sql }) => void (await integration.local(sql)),
-  '/reset'() {
+  async '/interrupt'() {
+    latestRequest.abort();
+  },
+  async '/resolve'({ gtid }) {
+    return { outcome: (await synod.resolve(gtid)) ? 'committed' : 'aborted' };
+  },
+  async '/barrier'({ id, phase, input, ops, output }) {
+    return {
+      output: await synod.barrier({ id, phase, input, database: 'a' }, (tx) =>
+        work(tx, ops).then(() => output),
+      ),
+    };
+  },
+  async '/late'({ sql, on }) {
+    await (on ? kept?.inContext(async () => await databases.a.root.execute(sql)) : kept?.handle.execute(sql));
+  },
+  async '/local'({ sql }) {
+    await databases.a.root.execute(sql);
+  },
+  async '/unmarked/join'({ ops }) {
+    await databases.a.root.execute(String(ops[0]?.sql));
+  },
+  async '/reset'() {
     initiator = new Synod();
   },
 };
 
 async function respond(request: IncomingMessage, response: ServerResponse): Promise<void> {
   try {
-    const output = await routes[request.url ?? '']?.((await json(request)) as Body);
-    response.end(JSON.stringify({ outcome: 'committed', output }));
+    const fields = await routes[request.url ?? '']?.((await json(request)) as Body);
+    response.end(JSON.stringify({ outcome: 'committed', ...fields }));
   } catch (error) {
-    const kinds = Object.entries({ in_doubt: InDoubtError, retry: RetryableError, deadline: DeadlineExceededError });
-    const outcome = error instanceof BarrierError ? error.reason : kinds.find(([, kind]) => error instanceof kind)?.[0];
-    response.end(JSON.stringify({ outcome: outcome ?? 'aborted', message: String(error) }));
+    const kinds = Object.entries({
+      in_doubt: InDoubtError,
+      retry: RetryableError,
+      deadline: DeadlineExceededError,
+    });
+    const outcome =
+      error instanceof BarrierError ? error.reason : kinds.find(([, kind]) => error instanceof kind)?.[0];
+    const gtid = error instanceof InDoubtError ? error.gtid : undefined;
+    response.end(JSON.stringify({ outcome: outcome ?? 'aborted', message: String(error), gtid }));
   }
 }
 
-function join(request: IncomingMessage, response: ServerResponse, next?: (error?: unknown) => void): void {
-  initiator.join(async () => {
+function callee(request: IncomingMessage, response: ServerResponse, next?: (error?: unknown) => void): void {
+  join(initiator, async (_request, _response, txn) => {
     if (request.headers['synod-context-bin']) throw new Error('the handler sees the context');
     const { ops } = (await json(request)) as Body;
-    await work(ops);
-    response.writeHead(Number(ops.find((op) => op.status)?.status ?? 200)).end();
+    await work(txn, ops);
+    const status = Number(ops.find((op) => 'status' in op)?.status ?? 200);
+    if (status !== 0) response.writeHead(status).end();
   })(request, response, next);
 }
 
+const admit = middleware({ joins: ['POST /join'] });
 const plain = (request: IncomingMessage, response: ServerResponse) =>
-  (request.url === '/join' ? join : respond)(request, response);
-const app = INTEGRATION === 'mysql2' ? plain : (await import('express')).default().post('/join', join).use(respond);
+  admit(request, response, () => (request.url === '/join' ? callee : respond)(request, response));
+const app =
+  INTEGRATION === 'mysql2'
+    ? plain
+    : (await import('express')).default().use(admit).post('/join', callee).use(respond);
 await synod.startWorkers();
 createServer(app).listen(Number(LISTEN.split(':')[1]), '127.0.0.1');

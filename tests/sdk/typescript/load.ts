@@ -3,17 +3,21 @@
 import { createInterface } from 'node:readline';
 import { Pool } from 'pg';
 import { Synod } from 'synod-sdk';
-import { enlist } from 'synod-sdk/pg';
+import { register } from 'synod-sdk/pg';
 
 const databases = Object.entries({
-  sales: ['INSERT INTO orders (customer, item) VALUES ($1, $1)', 'UPDATE customers SET spent = spent + 5 WHERE id = $1'],
+  sales: [
+    'INSERT INTO orders (customer, item) VALUES ($1, $1)',
+    'UPDATE customers SET spent = spent + 5 WHERE id = $1',
+  ],
   warehouse: [
     'INSERT INTO movements (customer, item) VALUES ($1, $1)',
     'UPDATE stock SET quantity = quantity - 1 WHERE item = $1',
   ],
 }).map(([database, statements]) => {
   const connectionString = process.env[`SYNOD_DATABASES__${database.toUpperCase()}__URL`];
-  return { database, statements, pool: new Pool({ connectionString, max: 16 }) };
+  // One connection for each of the 16 clients, and the one that branches leave free.
+  return { statements, pool: register(new Pool({ connectionString, max: 17 }), { database }) };
 });
 const synod = new Synod();
 let purchaseCount = 0;
@@ -33,9 +37,9 @@ async function bare(customer: number): Promise<void> {
 }
 
 const throughSynod = (customer: number) =>
-  synod.transaction(async () => {
-    for (const { database, pool, statements } of databases) {
-      const client = await enlist(pool, { database });
+  synod.transaction(async (txn) => {
+    for (const { pool, statements } of databases) {
+      const client = await txn.enlist(pool);
       for (const sql of statements) await client.query(sql, [customer]);
     }
   });

@@ -7,8 +7,10 @@ import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { test } from 'node:test';
 import { PrismaPg } from '@prisma/adapter-pg';
-import { Synod, UsageError } from 'synod-sdk';
-import { enlist } from 'synod-sdk/prisma';
+import { Pool } from 'pg';
+import { Synod, type Transaction, UsageError } from 'synod-sdk';
+import { register as registerPool } from 'synod-sdk/pg';
+import { register } from 'synod-sdk/prisma';
 import { startDevAgent } from 'synod-sdk/testing';
 import { PrismaClient } from './generated/client.ts';
 
@@ -22,7 +24,9 @@ test("Prisma migrates before and after the agent's first start", async (t) => {
   // It fails if it finds a table that no migration has created.
   const migrate = (name: string) => {
     appendFileSync(join(cwd, 'schema.prisma'), `model ${name} {\n  id Int @id\n}\n`);
-    execFileSync(join(import.meta.dirname, 'node_modules/.bin/prisma'), ['migrate', 'dev', '--name', name], { cwd });
+    execFileSync(join(import.meta.dirname, 'node_modules/.bin/prisma'), ['migrate', 'dev', '--name', name], {
+      cwd,
+    });
     const directory = readdirSync(join(cwd, 'migrations')).find((entry) => entry.endsWith(name)) ?? '';
     const sql = readFileSync(join(cwd, 'migrations', directory, 'migration.sql'), 'utf8');
     assert.deepEqual(sql.match(/^(CREATE|ALTER|DROP) .*/gm), [`CREATE TABLE "${name}" (`]);
@@ -32,34 +36,60 @@ test("Prisma migrates before and after the agent's first start", async (t) => {
   migrate('after');
 });
 
+test('a client that does not use the registered pool is rejected', async (t) => {
+  const pool = registerPool(new Pool({ connectionString: url }));
+  const separate = new PrismaClient({ adapter: new PrismaPg({ connectionString: url }) });
+  t.after(() => separate.$disconnect());
+  await assert.rejects(register(separate, pool), /does not use the registered pool/);
+  const transactionOptions = { isolationLevel: 'Serializable' } as const;
+  await assert.rejects(
+    register(new PrismaClient({ adapter: new PrismaPg(pool), transactionOptions }), pool),
+    /isolationLevel/,
+  );
+});
+
 test('nothing that Prisma does in a transaction survives its abort', async (t) => {
   t.after((await startDevAgent(url)).stop);
-  const [synod, prisma] = [new Synod(), new PrismaClient({ adapter: new PrismaPg({ connectionString: url }) })];
-  t.after(() => prisma.$disconnect());
+  const synod = new Synod();
+  const pool = registerPool(new Pool({ connectionString: url }));
+  t.after(() => pool.end());
+  const prisma = await register(new PrismaClient({ adapter: new PrismaPg(pool) }), pool);
   await prisma.$executeRaw`CREATE TABLE ledger (id TEXT)`;
   const row = { data: { id: 'a' } };
   // Prisma's recipe for row-level security.
-  const batching = prisma.$extends({
-    query: { ledger: { create: async ({ args, query }) => (await prisma.$transaction([prisma.$executeRaw`SELECT 1`, query(args)]))[1] } },
+  const extended = prisma.$extends({
+    query: {
+      ledger: {
+        create: async ({ args, query }) =>
+          (await prisma.$transaction([prisma.$executeRaw`SELECT 1`, query(args)]))[1],
+      },
+    },
   });
-  for (const work of [
-    async () => (await enlist(batching)).ledger.create(row),
-    () => enlist(prisma).then((tx) => tx.$transaction((nested) => nested.$executeRaw`/* a */ COMMIT`)),
-  ]) {
-    await assert.rejects(synod.transaction<unknown>(work), UsageError);
-  }
+  const batching = await register(extended, pool);
+  const mistakes: ((txn: Transaction) => Promise<unknown>)[] = [
+    () => prisma.ledger.create(row),
+    () => prisma.$transaction((tx) => tx.ledger.create(row)),
+    async (txn) => (await txn.enlist(batching)).ledger.create(row),
+    async (txn) => (await txn.enlist(prisma)).$transaction([prisma.ledger.create(row)]),
+    async (txn) => (await txn.enlist(prisma)).$transaction((nested) => nested.$executeRaw`/* a */ COMMIT`),
+    async (txn) => void (await txn.enlist(prisma)).ledger.create(row).catch(() => {}),
+  ];
+  for (const work of mistakes) await assert.rejects(synod.transaction(work), UsageError, String(work));
   for (const isRoot of [false, true]) {
-    const batch = async () => {
-      const tx = await enlist(prisma);
+    const batch = async (txn: Transaction) => {
+      const tx = await txn.enlist(prisma);
       await (isRoot ? prisma : tx).$transaction([tx.ledger.create(row), tx.ledger.create(row)]);
       throw new Error('failed');
     };
     await assert.rejects(synod.transaction(batch), /failed/);
   }
-  await synod.transaction(async () => {
-    const tx = await enlist(prisma);
+  await synod.transaction(async (txn) => {
+    const tx = await txn.enlist(prisma);
     await tx.$executeRaw`DO $$ BEGIN PERFORM 1; END; $$`;
     await tx.$transaction((nested) => nested.$executeRaw`INSERT INTO ledger VALUES ('; commit')`);
+    await assert.rejects(tx.$transaction([tx.ledger.create(row), tx.$executeRaw`SELECT 1 / 0`]), /division/);
+    // The pool's own handle is the same branch.
+    assert.equal((await (await txn.enlist(pool)).query('SELECT FROM ledger')).rowCount, 1);
   });
   assert.deepEqual(await prisma.ledger.findMany(), [{ id: '; commit' }]);
 });

@@ -11,10 +11,11 @@
 import express, { type NextFunction, type Request, type Response } from 'express';
 import { Pool } from 'pg';
 import { Synod, SynodError } from 'synod-sdk';
-import { enlist } from 'synod-sdk/pg';
+import { middleware } from 'synod-sdk/http';
+import { register } from 'synod-sdk/pg';
 import { stopTraces, traced } from './traces.ts';
 
-const pool = new Pool({ connectionString: process.env.DATABASE_URL }).on('error', console.error);
+const pool = register(new Pool({ connectionString: process.env.DATABASE_URL }).on('error', console.error));
 await pool.query(`
   SELECT pg_advisory_xact_lock(1); -- Another instance may be starting too.
   CREATE TABLE IF NOT EXISTS ledger (
@@ -23,16 +24,16 @@ await pool.query(`
   CREATE INDEX IF NOT EXISTS ledger_reference ON ledger (reference)`);
 
 const synod = new Synod();
-const app = express().use(traced, express.json());
+const app = express().use(traced, middleware(), express.json());
 
 class Declined extends Error {}
 
 app.post('/authorize', async ({ body: { id, charge } }, response) => {
   const { reference, card, cents } = charge;
-  await synod.barrier({ id, phase: 'try', input: { reference, card, cents } }, async () => {
+  await synod.barrier({ id, phase: 'try', input: { reference, card, cents } }, async (tx) => {
     if (card.endsWith('declined')) throw new Declined('card declined');
     const sql = "INSERT INTO ledger (payment_id, reference, operation, cents) VALUES ($1, $2, 'authorize', $3)";
-    await (await enlist(pool)).query(sql, [id, reference, cents]);
+    await (await tx.enlist(pool)).query(sql, [id, reference, cents]);
   });
   response.end();
 });
@@ -40,10 +41,10 @@ app.post('/authorize', async ({ body: { id, charge } }, response) => {
 for (const [operation, phase] of [['capture', 'confirm'], ['void', 'cancel']] as const) {
   app.post(`/${operation}`, async ({ body: { id } }, response) => {
     // The barrier guarantees that the authorization is the payment's only entry.
-    await synod.barrier({ id, phase, input: null }, async () => {
+    await synod.barrier({ id, phase, input: null }, async (tx) => {
       const sql = `INSERT INTO ledger (payment_id, reference, operation, cents)
                    SELECT payment_id, reference, $2, cents FROM ledger WHERE payment_id = $1`;
-      await (await enlist(pool)).query(sql, [id, operation]);
+      await (await tx.enlist(pool)).query(sql, [id, operation]);
     });
     response.end();
   });

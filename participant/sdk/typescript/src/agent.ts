@@ -65,7 +65,8 @@ export class Channel {
     return new Promise((resolve, reject) => {
       this.#settle = (result) => {
         clearTimeout(timer);
-        [this.#received, this.#settle] = ['', undefined];
+        this.#received = '';
+        this.#settle = undefined;
         typeof result === 'string' ? resolve(result) : reject(result);
       };
       this.#socket.write(line);
@@ -127,7 +128,8 @@ export class Agent {
 
   async #connect(): Promise<Channel> {
     const urls = (this.#options.address ?? process.env.SYNOD_AGENT ?? defaultAddress).split(',');
-    const [first, problems] = [this.#failureCount, [] as string[]];
+    const first = this.#failureCount;
+    const problems: string[] = [];
     for (let number = first; number < first + urls.length; number++) {
       const url = URL.parse(urls[number % urls.length]?.trim() ?? '');
       const channel = new Channel(this.#dial(url));

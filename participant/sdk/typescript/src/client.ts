@@ -1,17 +1,12 @@
-import type { IncomingMessage, ServerResponse } from 'node:http';
 import { Agent, type AgentOptions } from './agent.ts';
-import { chooseError, describe, type Failure, fromReply, SynodError, UsageError } from './errors.ts';
-import { join, sendProblem } from './join.ts';
-import {
-  currentScope,
-  type EnlistOptions,
-  type Json,
-  type Opening,
-  Scope,
-  storage,
-  toJson,
-} from './scope.ts';
-import { resolve, Transaction, type TransactionOptions, transact } from './transaction.ts';
+import { ambient, findMisuse, outside } from './ambient.ts';
+import type { DatabaseOptions } from './database.ts';
+import { chooseError, describe, type Failure, fromReply, UsageError } from './errors.ts';
+import { type Committed, resolve, type TransactionOptions, transact, type Work } from './initiator.ts';
+import { type Json, toJson } from './json.ts';
+import { type Opening, Scope, ScopeState, stateOf } from './scope.ts';
+import { type CallHandler, type CallResult, type IncomingCall, serve } from './server.ts';
+import type { Transaction } from './transaction.ts';
 import {
   decodeMessage,
   type Message,
@@ -27,7 +22,7 @@ const barrierTimeoutMs = 20_000;
 export type SynodOptions = AgentOptions;
 export type Phase = 'try' | 'confirm' | 'cancel';
 
-export interface ConsumerOptions extends EnlistOptions {
+export interface ConsumerOptions extends DatabaseOptions {
   /** The number of handlers that run at once in this process. Defaults to 4. */
   concurrency?: number;
 }
@@ -41,10 +36,10 @@ export interface StepDefinition<Input, Output> extends ConsumerOptions {
   cancel(input: Input, step: StepContext): unknown;
 }
 
-/** Runs the try in the current transaction. If it fails, the transaction cannot commit. */
-export type Step<Input, Output> = (input: Input) => Promise<Output>;
+/** Runs the try for a transaction, but `outside` its branches. If it fails, the transaction cannot commit. */
+export type Step<Input, Output> = (txn: Transaction, input: Input) => Promise<Output>;
 
-export interface BarrierOptions extends EnlistOptions {
+export interface BarrierOptions extends DatabaseOptions {
   /** The step's id, from its caller. */
   id: string;
   phase: Phase;
@@ -61,46 +56,24 @@ export class Synod {
     this.#agent = new Agent(options);
   }
 
-  /** The transaction that the calling code is part of. */
-  get current(): Transaction {
-    return new Transaction(currentScope());
-  }
-
   /**
-   * Runs `work` in a global transaction, and commits it. After a conflict or an outage, `work` runs again. Inside
-   * another transaction, it becomes part of that one.
+   * Runs `work` once in a global transaction, and commits it. Any error but `InDoubtError` means that the transaction has
+   * aborted.
    *
-   * Any error but `InDoubtError` means that the transaction has no effect.
+   * Inside another transaction or a handler, it throws `UsageError`: use `txn.run` to be part of that, or `outside`.
    */
-  transaction<T>(
-    work: (txn: Transaction) => T | PromiseLike<T>,
-    options: TransactionOptions = {},
-  ): Promise<T> {
+  transaction<T>(work: Work<T>, options: TransactionOptions = {}): Promise<Committed<T>> {
     return transact(this.#agent, work, options);
   }
 
-  /** Runs `work` outside the current transaction. A timer or task that outlives it must start this way. */
-  detach<T>(work: () => T): T {
-    return storage.run(undefined, work);
+  /** For a server framework's integration: runs `handler` as part of its caller's transaction, and votes. */
+  serve(call: IncomingCall, handler: CallHandler): Promise<CallResult> {
+    return serve(this.#agent, call, handler);
   }
 
-  /**
-   * Returns a handler for Express or `node:http` that is part of its caller's transaction. Any status but 2xx rolls
-   * it back. The response is held until the handler has returned and voted, so the handler must not wait for it to be
-   * sent.
-   *
-   * It rejects other requests with 400. Do not expose it to the public.
-   */
-  join<Req extends IncomingMessage, Res extends ServerResponse>(
-    handler: (request: Req, response: Res, txn: Transaction) => unknown,
-  ): (request: Req, response: Res, next?: (error?: unknown) => void) => void {
-    return (request, response, next) => {
-      join(this.#agent, request, response, (txn) => handler(request, response, txn)).catch((error) => {
-        if (next) return next(error || new SynodError('the handler failed'));
-        this.#agent.onError(error);
-        sendProblem(response, new SynodError('the handler failed'));
-      });
-    };
+  /** For a server framework's integration: reports an error that no caller gets, to the option of this name. */
+  onError(error: unknown): void {
+    this.#agent.onError(error);
   }
 
   /**
@@ -108,12 +81,12 @@ export class Synod {
    * it writes there takes effect exactly once, in order per key. If it throws, the message is retried, and in the end
    * becomes a dead letter.
    */
-  consume(topic: string, handler: (message: Message) => unknown, options: ConsumerOptions = {}): void {
-    this.#subscribe(
-      { topic },
-      options,
-      ({ message }, signal) => message && handler(decodeMessage(message, signal)),
-    );
+  consume(
+    topic: string,
+    handler: (message: Message, tx: Scope) => unknown,
+    options: ConsumerOptions = {},
+  ): void {
+    this.#subscribe({ topic }, options, ({ message }, tx) => message && handler(decodeMessage(message), tx));
   }
 
   /**
@@ -121,42 +94,34 @@ export class Synod {
    * a process that has called `startWorkers`.
    */
   step<Input, Output>(name: string, definition: StepDefinition<Input, Output>): Step<Input, Output> {
-    this.#subscribe({ step: name }, definition, ({ step }, signal) => {
+    this.#subscribe({ step: name }, definition, ({ step }, { signal }) => {
       if (!step) return;
-      const [input, context] = [JSON.parse(step.input), { id: step.id, idempotencyKey: step.key, signal }];
-      return storage.run(undefined, () => {
+      const input = JSON.parse(step.input);
+      const context = { id: step.id, idempotencyKey: step.key, signal };
+      return outside(() => {
         if (step.phase === 'cancel') return definition.cancel(input, context);
         if (!definition.confirm) throw new UsageError(`this version of the step '${name}' has no confirm`);
         return definition.confirm(input, JSON.parse(step.output), context);
       });
     });
-    return async (input) => {
-      const scope = currentScope();
-      const request = { op: 'try', database: definition.database, step: name, input: toJson(input) };
-      const { id, key } = await scope.request<{ id: string; key: string }>(request);
-      scope.ranStep = true;
-      let [output, stored] = [undefined as Output, undefined as string | undefined];
-      try {
-        const context = { id, idempotencyKey: key, signal: scope.signal };
-        output = await storage.run(undefined, async () => await definition.try(input, context));
-        stored = definition.confirm && toJson(output);
-      } catch (error) {
-        await scope.request({ op: 'tried', id, error: describe(error) }).catch(() => {});
-        throw error;
-      }
-      await scope.request({ op: 'tried', id, output: stored });
-      return output;
+    return async (txn, input) => {
+      const scope = stateOf(txn);
+      return scope.track(() => runTry(scope, name, definition, input));
     };
   }
 
   /**
    * Handles a step's request as its provider: at most once, and only in a legal order. The handler must enlist its
    * database. A duplicate of a try gets the first result, and the other phases return `null`. A cancel without a try
-   * succeeds without the handler. Throws `BarrierError` for a late try.
+   * succeeds without the handler. Throws `BarrierError` for a late try. After a `RetryableError`, the handler may
+   * have committed, and a repeated request gets its result.
    */
-  async barrier<T>({ input, ...step }: BarrierOptions, handler: () => T | PromiseLike<T>): Promise<T | null> {
-    if (storage.getStore())
-      throw new UsageError('a barrier commits on its own, so it cannot run in a transaction');
+  async barrier<T>(
+    { input, ...step }: BarrierOptions,
+    handler: (tx: Scope) => T | PromiseLike<T>,
+  ): Promise<T | null> {
+    const misuse = findMisuse('`synod.barrier` was called', "move it into a step's try");
+    if (misuse) throw misuse;
     const request = { op: 'barrier', ...step, input: toJson(input) };
     const [channel, opening] = await this.#agent.open<Opening & { output?: string }>(
       request,
@@ -166,9 +131,9 @@ export class Synod {
       this.#agent.release(channel);
       return JSON.parse(opening.output);
     }
-    const scope = new Scope(this.#agent, channel, 'barrier', opening);
+    const scope = new ScopeState(this.#agent, channel, 'barrier', opening);
     const work = async () => {
-      const output = await handler();
+      const output = await handler(new Scope(scope));
       if (step.phase === 'try') await scope.setOutput(toJson(output));
       return undefined;
     };
@@ -201,4 +166,27 @@ export class Synod {
     }
     this.#subscriptions.push({ subject, handle, concurrency: options.concurrency ?? 4 });
   }
+}
+
+async function runTry<Input, Output>(
+  scope: ScopeState,
+  name: string,
+  definition: StepDefinition<Input, Output>,
+  input: Input,
+): Promise<Output> {
+  const request = { op: 'try', database: definition.database, step: name, input: toJson(input) };
+  scope.ranStep = true;
+  const { id, key } = await scope.request<{ id: string; key: string }>(request);
+  let output: Output;
+  let stored: string | undefined;
+  try {
+    const context = { id, idempotencyKey: key, signal: scope.signal };
+    output = await ambient.run({ kind: 'outside', scope }, async () => await definition.try(input, context));
+    stored = definition.confirm && toJson(output);
+  } catch (error) {
+    await scope.request({ op: 'tried', id, error: describe(error) }).catch(() => {});
+    throw error;
+  }
+  await scope.request({ op: 'tried', id, output: stored });
+  return output;
 }

@@ -58,18 +58,31 @@ export interface Failure {
   reason?: string;
 }
 
+/**
+ * Converts an error reply. An initiator handles `in_doubt` in the reply to its `end` itself. For every other request, it
+ * means that the request can be repeated.
+ */
 export function fromReply({ error, status, message, reason }: Failure, cause?: unknown): AbortedError {
   const rejection = barrierReasons.find((known) => known === reason);
-  const Type =
-    error === 'retry' ? RetryableError : reason === 'deadline' ? DeadlineExceededError : AbortedError;
   const options = cause === undefined ? {} : { cause };
-  return Object.assign(rejection ? new BarrierError(message, rejection) : new Type(message, options), {
-    status,
-  });
+  let converted: AbortedError;
+  if (rejection) converted = new BarrierError(message, rejection);
+  else if (error !== 'failed') converted = new RetryableError(message, options);
+  else if (reason === 'deadline') converted = new DeadlineExceededError(message, options);
+  else converted = new AbortedError(message, options);
+  converted.status = status;
+  return converted;
+}
+
+/** Returns the name of a value's class, for an error message. */
+export function nameOf(value: unknown): string {
+  return value === null || value === undefined ? String(value) : (value.constructor?.name ?? 'object');
 }
 
 /** Keeps the application's own error, unless the agent knows more about it. */
 export function chooseError(failure: Partial<Failure>, error: unknown): unknown {
+  // No retry helps against a mistake in the program, and none may hide another transaction that is in doubt.
+  if (error instanceof UsageError || error instanceof InDoubtError) return error;
   return failure.error === 'retry' || failure.reason ? fromReply(failure as Failure, error) : error;
 }
 
@@ -91,6 +104,12 @@ interface DriverError {
   meta?: { driverAdapterError?: DriverError };
 }
 
+/** Returns mysql2's error number, or the SQLSTATE as pg or Prisma reports it. */
+function databaseCode(error: DriverError): unknown {
+  if (error.sqlState) return error.errno;
+  return error.severity ? (error.code ?? error.originalCode) : error.originalCode;
+}
+
 /** Returns an error as the agent takes it. The agent classifies a database's codes. */
 export function describe(error: unknown) {
   // The other lines hold SQL parameters or source code, which operators must not see.
@@ -104,11 +123,7 @@ export function describe(error: unknown) {
   let cause = error as DriverError | undefined;
   for (let depth = 0; cause && depth < 16; depth++, cause = cause.meta?.driverAdapterError ?? cause.cause) {
     if (cause instanceof SynodError) return { ...described, retryable: cause instanceof RetryableError };
-    const code = cause.sqlState
-      ? cause.errno
-      : cause.severity
-        ? (cause.code ?? cause.originalCode)
-        : cause.originalCode;
+    const code = databaseCode(cause);
     if (code) return { ...described, retryable, code: String(code) };
     retryable ||= outageCodes.test(String(cause.code)) || outageMessages.test(String(cause.message));
   }

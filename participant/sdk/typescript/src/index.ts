@@ -1,5 +1,9 @@
+// For applications.
+
+export { outside } from './ambient.ts';
 export type { BarrierOptions, ConsumerOptions, Phase, Step, StepDefinition, SynodOptions } from './client.ts';
 export { Synod } from './client.ts';
+export type { DatabaseOptions, Enlistable } from './database.ts';
 export {
   AbortedError,
   BarrierError,
@@ -10,7 +14,26 @@ export {
   SynodError,
   UsageError,
 } from './errors.ts';
+export type { Committed, TransactionOptions } from './initiator.ts';
+export type { Json } from './json.ts';
 export type { PublishOptions } from './publish.ts';
-export type { Json } from './scope.ts';
-export type { Call, CallResponse, Transaction, TransactionOptions } from './transaction.ts';
+export type { Scope } from './scope.ts';
+export type { Transaction } from './transaction.ts';
 export type { Message, StepContext, Workers } from './workers.ts';
+
+// For the integration of a database library.
+
+export { withoutScope } from './ambient.ts';
+export type { Branch, BranchConnection, Driver, Engine, Guard } from './database.ts';
+export { registerLibrary, registerPool } from './database.ts';
+export { nameOf } from './errors.ts';
+export { publishStatement } from './publish.ts';
+
+// For the integration of a server framework, with `Synod.serve`.
+
+export type { CallHandler, CallResult, IncomingCall } from './server.ts';
+export { contextHeader, expectJoin, unjoinedError } from './server.ts';
+
+// For the integration of an HTTP or RPC client, with `Transaction.call`.
+
+export type { Call, CallResponse } from './transaction.ts';

@@ -1,48 +1,127 @@
 /** The integration for mysql2's promise API, on MySQL and MariaDB. */
 
+import { AsyncResource } from 'node:async_hooks';
+import type { PoolConnection as CoreConnection, Pool as CorePool } from 'mysql2';
 import type { Pool, PoolConnection } from 'mysql2/promise';
-import { UsageError } from './errors.ts';
-import { type PublishOptions, publishStatement } from './publish.ts';
-import { type Branch, currentScope, type EnlistOptions, type Scope } from './scope.ts';
+import {
+  type Branch,
+  type BranchConnection,
+  type DatabaseOptions,
+  type Driver,
+  type Enlistable,
+  type Guard,
+  nameOf,
+  type PublishOptions,
+  publishStatement,
+  registerPool,
+  UsageError,
+  withoutScope,
+} from './index.ts';
 
-export type EnlistedConnection = Pick<PoolConnection, 'query' | 'execute'>;
+export type RegisteredPool = Pool & Enlistable<PoolConnection>;
 
-/** Returns the current scope's connection from this pool. It accepts statements until the scope ends. */
-export async function enlist(pool: Pool, options: EnlistOptions = {}): Promise<EnlistedConnection> {
-  const scope = currentScope();
-  if (!('getConnection' in pool) || 'promise' in pool) {
-    throw new UsageError("`enlist` needs a pool of 'mysql2/promise', outside any (test) transaction");
+/**
+ * Registers a pool, once at startup, and returns it. Inside a scope, it then rejects all statements, also those of its
+ * callback API. The connection that `txn.enlist(pool)` returns offers `query` and `execute`; its `release` does nothing.
+ */
+export function register(pool: Pool, options: DatabaseOptions = {}): RegisteredPool {
+  const limit = Object(pool).pool?.config?.connectionLimit;
+  if (typeof limit !== 'number' || typeof pool.getConnection !== 'function') {
+    throw new UsageError(
+      `'synod-sdk/mysql2' cannot register this ${nameOf(pool)}; register a pool of 'mysql2/promise', or \`pool.promise()\``,
+    );
   }
-  return scope.enlist(pool, options, async () => open(scope, await pool.getConnection()));
+  const driver: Driver<PoolConnection> = {
+    engine: 'mysql',
+    maxConnections: limit || Infinity,
+    install: (guard) => guardPool(pool.pool, guard),
+    connect: async (branch) => openBranch(branch, await pool.getConnection()),
+  };
+  return registerPool(pool, driver, options);
 }
 
-/** Publishes a message if the connection's transaction commits. A body other than bytes or a string is sent as JSON. */
+/**
+ * Publishes a message if the connection's transaction commits. Inside a scope, the connection must be the enlisted one. A
+ * body other than bytes or a string is sent as JSON.
+ */
 export async function publish(
   connection: Pick<PoolConnection, 'query'>,
   topic: string,
   body: unknown,
   options: PublishOptions = {},
 ): Promise<void> {
-  const { sql, values } = publishStatement('mysql', topic, body, options);
+  const { sql, values } = publishStatement('mysql', connection, topic, body, options);
   await connection.query(sql, values);
 }
 
-function open(scope: Scope, connection: PoolConnection): Branch<EnlistedConnection> {
-  const guarded =
-    (method: CallableFunction) =>
-    async (...args: unknown[]) => {
-      scope.checkOpen();
-      return Reflect.apply(method, connection, args);
-    };
-  const run = async (script: string[]) => {
-    for (const sql of script) await connection.query(sql);
+type ConnectCallback = Parameters<CorePool['getConnection']>[0];
+
+/** The pool's `query` and `execute` call `getConnection` too. */
+function guardPool(pool: CorePool, guard: Guard): void {
+  const { getConnection, releaseConnection } = pool;
+  const guardedConnections = new WeakSet<CoreConnection>();
+
+  pool.getConnection = (callback) => {
+    try {
+      guard();
+    } catch (error) {
+      return process.nextTick(callback, error);
+    }
+    // The pool would call this in the context of whichever request has released a connection.
+    const onAcquired: ConnectCallback = AsyncResource.bind((error, connection) => {
+      if (connection && !guardedConnections.has(connection)) {
+        guardedConnections.add(connection);
+        guardConnection(connection, guard);
+      }
+      callback(error, connection);
+    });
+    withoutScope(() => getConnection.call(pool, onAcquired));
   };
+
+  // After a connection is destroyed, this calls `getConnection` for a request that is waiting.
+  pool.releaseConnection = (connection) => withoutScope(() => releaseConnection.call(pool, connection));
+}
+
+/** A connection that was taken before a scope began can still be used inside it. */
+function guardConnection(connection: CoreConnection, guard: Guard): void {
+  for (const name of ['query', 'execute'] as const) {
+    const unguarded = connection[name];
+    const guarded = (...args: unknown[]) => {
+      guard(connection.threadId);
+      return Reflect.apply(unguarded, connection, args);
+    };
+    Object.assign(connection, { [name]: guarded });
+  }
+}
+
+/** Drizzle tells a connection from its options by the name of the constructor. */
+class EnlistedConnection {
+  release(): void {}
+}
+
+function openBranch(branch: Branch, connection: PoolConnection): BranchConnection<PoolConnection> {
+  const send = (name: 'query' | 'execute', args: unknown[]) => {
+    const sql = String(Object(args[0]).sql ?? args[0]);
+    return branch.statement(sql, () => Reflect.apply(connection[name], connection, args));
+  };
+  const handle = Object.assign(new EnlistedConnection(), {
+    query: (...args: unknown[]) => send('query', args),
+    execute: (...args: unknown[]) => send('execute', args),
+    // The branch rejects these three, and names the remedies.
+    beginTransaction: () => send('query', ['START TRANSACTION']),
+    commit: () => send('query', ['COMMIT']),
+    rollback: () => send('query', ['ROLLBACK']),
+    escape: connection.escape.bind(connection),
+    escapeId: connection.escapeId.bind(connection),
+    format: connection.format.bind(connection),
+  });
   return {
-    engine: 'mysql',
-    handle: { query: guarded(connection.query), execute: guarded(connection.execute) } as EnlistedConnection,
-    begin: run,
-    end: run,
+    handle: handle as unknown as PoolConnection,
+    async begin(script) {
+      for (const sql of script) await connection.query(sql);
+    },
+    execute: (sql) => connection.query(sql),
     // The scripts have changed the session, and an XA transaction rejects ROLLBACK.
-    close: async (failed) => (failed ? connection.destroy() : connection.release()),
+    close: async (hasFailed) => (hasFailed ? connection.destroy() : connection.release()),
   };
 }

@@ -1,43 +1,136 @@
-/** The integration for node-postgres, and so for Drizzle: `drizzle(await enlist(pool))`. */
+/** The integration for node-postgres, and so for Drizzle: `drizzle(await txn.enlist(pool))`. */
 
+import { AsyncLocalStorage, AsyncResource } from 'node:async_hooks';
 import type { Pool, PoolClient } from 'pg';
-import { UsageError } from './errors.ts';
-import { type PublishOptions, publishStatement } from './publish.ts';
-import { type Branch, currentScope, type EnlistOptions, type Scope } from './scope.ts';
+import {
+  type Branch,
+  type BranchConnection,
+  type DatabaseOptions,
+  type Driver,
+  type Enlistable,
+  type Guard,
+  nameOf,
+  type PublishOptions,
+  publishStatement,
+  registerPool,
+  UsageError,
+  withoutScope,
+} from './index.ts';
+
+export type RegisteredPool = Pool & Enlistable<PoolClient>;
 
 /**
- * Returns the current scope's client from this pool. It offers `query`, with promises, until the scope ends. Use
- * savepoints instead of `BEGIN`, and so instead of Drizzle's `transaction`.
+ * Registers a pool, once at startup, and returns it. Inside a scope, it then rejects all statements, also those of an ORM
+ * on top of it. The client that `txn.enlist(pool)` returns offers `query`, with promises; its `release` does nothing.
  */
-export async function enlist(pool: Pool, options: EnlistOptions = {}): Promise<PoolClient> {
-  const scope = currentScope();
-  if (!('totalCount' in pool)) {
+export function register(pool: Pool, options: DatabaseOptions = {}): RegisteredPool {
+  // The pool's class of clients is not a documented property, so its absence is an error too.
+  const clientPrototype = Object(pool).Client?.prototype;
+  if (!clientPrototype || typeof pool.totalCount !== 'number') {
     throw new UsageError(
-      '`enlist` needs a Pool: a branch cannot be prepared inside an outer (test) transaction',
+      `'synod-sdk/pg' cannot register this ${nameOf(pool)}; register each Pool of pg behind it`,
     );
   }
-  return scope.enlist(pool, options, async () => open(scope, await pool.connect()));
+  if (!('getTransactionStatus' in clientPrototype)) {
+    throw new UsageError('this version of pg lacks `Client.getTransactionStatus`; use pg 8.23 or later');
+  }
+  const driver: Driver<PoolClient> = {
+    engine: 'postgres',
+    maxConnections: pool.options.max,
+    install: (guard) => guardPool(pool, guard),
+    connect: async (branch) => openBranch(branch, await pool.connect()),
+  };
+  return registerPool(pool, driver, options);
 }
 
-/** Publishes a message if the client's transaction commits. A body other than bytes or a string is sent as JSON. */
+/**
+ * Publishes a message if the client's transaction commits. Inside a scope, the client must be the enlisted one. A body
+ * other than bytes or a string is sent as JSON.
+ */
 export async function publish(
   client: Pick<PoolClient, 'query'>,
   topic: string,
   body: unknown,
   options: PublishOptions = {},
 ): Promise<void> {
-  const { sql, values } = publishStatement('postgres', topic, body, options);
+  const { sql, values } = publishStatement('postgres', client, topic, body, options);
   await client.query(sql, values);
+}
+
+const substitutes = new AsyncLocalStorage<Map<Pool, PoolClient>>();
+
+/**
+ * For `registerLibrary`, with a library that accepts only a pool: the first `pool.connect()` that `open` causes returns
+ * `client` instead of a connection of the pool.
+ */
+export function withClient<T>(pool: RegisteredPool, client: PoolClient, open: () => T): T {
+  return substitutes.run(new Map([[pool, client]]), open);
+}
+
+type ConnectCallback = (error: unknown, client?: PoolClient, release?: PoolClient['release']) => void;
+
+/** The pool's `query` calls `connect` too. */
+function guardPool(pool: Pool, guard: Guard): void {
+  const connect = pool.connect;
+  const guardedClients = new WeakSet<PoolClient>();
+
+  const acquire = (callback: ConnectCallback): void => {
+    const substitute = substitutes.getStore()?.get(pool);
+    if (substitute) {
+      substitutes.getStore()?.delete(pool);
+      callback(undefined, substitute, substitute.release);
+      return;
+    }
+    try {
+      guard();
+    } catch (error) {
+      process.nextTick(callback, error, undefined, () => {});
+      return;
+    }
+    // The pool would call this in the context of whichever request has released a connection.
+    const onAcquired: ConnectCallback = AsyncResource.bind((error, client, release) => {
+      if (!client) return callback(error, client, release);
+      if (!guardedClients.has(client)) guardClient(client, guard);
+      guardedClients.add(client);
+      client.release = (reason) => withoutScope(() => release?.(reason));
+      callback(error, client, client.release);
+    });
+    withoutScope(() => Reflect.apply(connect, pool, [onAcquired]));
+  };
+
+  const acquireWithPromise = () =>
+    new Promise((resolve, reject) => acquire((error, client) => (error ? reject(error) : resolve(client))));
+  Object.assign(pool, {
+    connect: (callback?: ConnectCallback) => (callback ? acquire(callback) : acquireWithPromise()),
+  });
+}
+
+/** A client that was taken before a scope began can still be used inside it. */
+function guardClient(client: PoolClient, guard: Guard): void {
+  const unguarded = client.query;
+  const query = (...args: unknown[]) => {
+    try {
+      guard(Reflect.get(client, 'processID') ?? undefined);
+    } catch (error) {
+      if (returnsPromise(args)) return Promise.reject(error);
+      throw error;
+    }
+    return Reflect.apply(unguarded, client, args);
+  };
+  Object.assign(client, { query });
+}
+
+/** Given a callback, a cursor or a stream, `query` returns no promise. */
+function returnsPromise(args: unknown[]): boolean {
+  return !args.some((one) => typeof one === 'function' || Object(one).submit || Object(one).callback);
 }
 
 /** Drizzle tells a client from its options by the name of the constructor. */
 class EnlistedClient {
-  release(): never {
-    throw new UsageError('the scope releases this client');
-  }
+  release(): void {}
 }
 
-function open(scope: Scope, client: PoolClient): Branch<PoolClient> {
+function openBranch(branch: Branch, client: PoolClient): BranchConnection<PoolClient> {
   // Without a listener, a lost connection would be an uncaught exception.
   const ignore = () => {};
   client.on('error', ignore);
@@ -46,43 +139,43 @@ function open(scope: Scope, client: PoolClient): Branch<PoolClient> {
   /** Outside the transaction a statement would commit on its own, so each waits for the state after the last. */
   const inTurn = <T>(statement: () => Promise<T>): Promise<T> => {
     const result = previous.then(() => {
-      scope.signal.throwIfAborted();
       if (client.getTransactionStatus() !== 'I') return statement();
-      throw new UsageError('the work ended its local transaction with COMMIT or ROLLBACK; use a savepoint');
+      return branch.reject(
+        'the work ended its local transaction with COMMIT or ROLLBACK; use `txn.savepoint`',
+      );
     });
-    // An error is reported before the server's next state.
-    previous = result.catch(() => (scope.signal.aborted ? undefined : client.query('').catch(ignore)));
+    // pg reports an error before the server's next state. An empty query waits for that.
+    previous = result.catch(() => (branch.signal.aborted ? undefined : client.query('').catch(ignore)));
     return result;
   };
 
-  const query = async (...args: unknown[]) => {
-    scope.checkOpen();
-    if (args.some((one) => typeof one === 'function' || Object(one).submit || Object(one).callback)) {
-      throw new UsageError('callbacks, pg-cursor and streams are not supported in a transaction');
+  const query = (...args: unknown[]) => {
+    if (!returnsPromise(args)) {
+      branch.reject('an enlisted client was given a callback, a cursor or a stream; await `query` instead');
     }
-    if (/^\s*begin\b/i.test(Object(args[0]).text ?? args[0])) {
-      throw new UsageError("use a savepoint instead of BEGIN or Drizzle's `transaction`");
-    }
-    return inTurn(() => Reflect.apply(client.query, client, args));
+    const send = () => {
+      branch.signal.throwIfAborted();
+      return Reflect.apply(client.query, client, args);
+    };
+    return branch.statement(String(Object(args[0]).text ?? args[0]), () => inTurn(send));
   };
 
   const { escapeIdentifier, escapeLiteral } = client;
+  const handle = Object.assign(new EnlistedClient(), { query, escapeIdentifier, escapeLiteral });
   return {
-    engine: 'postgres',
-    handle: Object.assign(new EnlistedClient(), {
-      query,
-      escapeIdentifier,
-      escapeLiteral,
-    }) as unknown as PoolClient,
+    handle: handle as unknown as PoolClient,
     async begin(script) {
       await client.query(['BEGIN', ...script].join(';'));
     },
-    async end(script) {
-      await inTurn(() => client.query(script.join(';')));
-    },
-    async close(failed) {
-      if (failed) await previous.then(() => client.query('ROLLBACK')).catch(ignore);
-      const isClean = client.getTransactionStatus() === 'I';
+    execute: (sql) => inTurn(() => client.query(sql)),
+    async close(hasFailed) {
+      let isClean = true;
+      try {
+        if (hasFailed) await previous.then(() => client.query('ROLLBACK'));
+      } catch {
+        isClean = false;
+      }
+      isClean &&= client.getTransactionStatus() === 'I';
       client.release(!isClean);
       if (isClean) client.off('error', ignore);
     },

@@ -1,8 +1,17 @@
-/** The integration for Prisma, on PostgreSQL. */
+/** The integration for Prisma, on a registered pool of pg. */
 
-import { UsageError } from './errors.ts';
-import { type PublishOptions, publishStatement } from './publish.ts';
-import { type Branch, currentScope, type EnlistOptions, type Scope } from './scope.ts';
+import { EventEmitter } from 'node:events';
+import type { PoolClient, QueryConfig } from 'pg';
+import {
+  type Branch,
+  type Enlistable,
+  nameOf,
+  type PublishOptions,
+  publishStatement,
+  registerLibrary,
+  UsageError,
+} from './index.ts';
+import { type RegisteredPool, withClient } from './pg.ts';
 
 interface RawClient {
   $executeRawUnsafe(sql: string, ...values: unknown[]): PromiseLike<unknown>;
@@ -16,97 +25,107 @@ export interface PrismaClient<Tx> {
   ): Promise<unknown>;
 }
 
-/** What a query extension gets. Only the internal field shows where an operation will run. */
+/** What a query extension gets. */
 interface Operation {
-  operation: string;
   args: unknown;
   query(args: unknown): Promise<unknown>;
-  __internalParams?: { transaction?: { kind: string } };
 }
 
-const quotedOrComment = /'[^']*'|"[^"]*"|(\$[a-z_]*\$)[\s\S]*?\1|--.*|\/\*[\s\S]*?\*\//gi;
-const endsTransaction = /(^|;)\s*(commit|abort|end|prepare\s+transaction|rollback(?!(\s+\w+)?\s+to\b))\b/i;
+/** Twice the longest deadline of a transaction. The agent enforces that, and Prisma's own timeouts must not come first. */
+const limits = { maxWait: 600_000, timeout: 600_000 };
 
-/** Returns the current scope's transaction of this client. Queries on the client itself are not part of it. */
-export async function enlist<Tx extends RawClient>(
-  prisma: PrismaClient<Tx>,
-  options: EnlistOptions = {},
-): Promise<Tx> {
-  const scope = currentScope();
-  if (!('$extends' in prisma)) {
+/**
+ * Registers a client, with all its extensions, once at startup, and returns it. It must have been created with
+ * `new PrismaPg(pool)`, which is checked. `txn.enlist(prisma)` returns an interactive transaction, whose own
+ * `$transaction` is a savepoint.
+ */
+export async function register<Client extends object, Tx extends RawClient>(
+  prisma: Client & PrismaClient<Tx>,
+  pool: RegisteredPool,
+): Promise<Client & Enlistable<Tx>> {
+  if (typeof Object(prisma).$extends !== 'function') {
     throw new UsageError(
-      '`enlist` needs the root client: a branch cannot be prepared inside an outer (test) transaction',
+      `'synod-sdk/prisma' cannot register this ${nameOf(prisma)}; register the root PrismaClient`,
     );
   }
-  return scope.enlist(prisma, options, () => open(scope, prisma));
+  await beginOn(prisma, pool, undefined, Promise.resolve());
+  return registerLibrary(prisma, pool, async (client, branch) => {
+    // A nested write has several statements, and the scope must not commit between them.
+    const $allOperations = ({ args, query }: Operation) => branch.track(() => query(args));
+    const tracked: PrismaClient<Tx> = Object(prisma).$extends({ query: { $allOperations } });
+    return withSavepoints(await beginOn(tracked, pool, client, branch.closed), branch);
+  });
 }
 
-/** Publishes a message if the transaction commits. A body other than bytes or a string is sent as JSON. */
+/**
+ * Publishes a message if the transaction commits. Inside a scope, it must be the enlisted one. A body other than bytes
+ * or a string is sent as JSON.
+ */
 export async function publish(
   tx: RawClient,
   topic: string,
   body: unknown,
   options: PublishOptions = {},
 ): Promise<void> {
-  const { sql, values } = publishStatement('postgres', topic, body, options);
+  const { sql, values } = publishStatement('postgres', tx, topic, body, options);
   await tx.$executeRawUnsafe(sql, ...values);
 }
 
-async function open<Tx extends RawClient>(scope: Scope, prisma: PrismaClient<Tx>): Promise<Branch<Tx>> {
-  const [opened, done] = [Promise.withResolvers<Tx>(), Promise.withResolvers<void>()];
-  const keepOpen = (tx: Tx) => {
+/**
+ * Returns an interactive transaction that sends its statements to `client`, and lasts until `closed`. Prisma's own
+ * `BEGIN` and `COMMIT` are not sent. Without a client, this only checks that Prisma uses the pool.
+ */
+async function beginOn<Tx>(
+  prisma: PrismaClient<Tx>,
+  pool: RegisteredPool,
+  client: PoolClient | undefined,
+  closed: Promise<void>,
+): Promise<Tx> {
+  const ownStatements: string[] = [];
+  let isWorking = false;
+  const query = async (config: QueryConfig, values?: unknown[]) => {
+    const isOwn = !isWorking && /^(BEGIN|SET TRANSACTION .*|COMMIT|ROLLBACK)$/.test(config.text);
+    if (!isOwn) return client?.query(config, values);
+    ownStatements.push(config.text);
+    return { rowCount: 0 };
+  };
+  const substitute = Object.assign(new EventEmitter(), { query, release() {} }) as unknown as PoolClient;
+
+  const opened = Promise.withResolvers<Tx>();
+  const keepOpen = async (tx: Tx) => {
+    if (ownStatements.length === 0) {
+      throw new UsageError(
+        'this PrismaClient does not use the registered pool; create it with `adapter: new PrismaPg(pool)`',
+      );
+    }
+    if (ownStatements.length > 1) throw new UsageError(isolationMessage);
+    isWorking = true;
     opened.resolve(tx);
-    return done.promise;
+    await closed;
+    isWorking = false;
   };
-  // The agent enforces the deadline. Prisma's own timeout must not come first.
-  const limits = { maxWait: scope.remainingMs, timeout: 2 * scope.remainingMs + 5_000 };
-  let ownSql: string | undefined;
-  const begun: Promise<unknown>[] = [];
-  const $allOperations = async (operation: Operation) => {
-    if (rawSql(operation) !== ownSql) check(scope, operation);
-    const result = Promise.resolve(operation.query(operation.args));
-    begun.push(result);
-    return result;
-  };
-  const extend = Reflect.get(prisma, '$extends') as (extension: object) => PrismaClient<Tx>;
-  const closed = extend
-    .call(prisma, { query: { $allOperations } })
-    .$transaction(keepOpen, limits)
-    .then(() => {}, opened.reject);
-  const tx = await opened.promise;
-  const run = async (script: string[]) => {
-    ownSql = script.join(';');
-    await tx.$executeRawUnsafe(ownSql);
-  };
-  return {
-    engine: 'postgres',
-    handle: tx,
-    begin: run,
-    async end(script) {
-      // A nested write that was not awaited has several statements. None may commit on its own.
-      await Promise.allSettled(begun);
-      await run([...script, 'BEGIN READ ONLY']);
-    },
-    close() {
-      done.reject(new Error('rolling back'));
-      return closed;
-    },
-  };
+  withClient(pool, substitute, () => prisma.$transaction(keepOpen, limits).catch(opened.reject));
+  return opened.promise;
 }
 
-/** Returns the text of a raw query, and otherwise an empty string. */
-function rawSql({ operation, args }: Operation): string {
-  const [sql] = operation.startsWith('$') ? [args].flat() : [''];
-  return [Object(sql).strings ?? sql].flat().join(' ');
-}
+const isolationMessage =
+  "Prisma's option `isolationLevel` cannot apply to a branch; set `default_transaction_isolation` on the pool instead";
 
-function check(scope: Scope, operation: Operation): void {
-  scope.checkOpen();
-  if (operation.__internalParams?.transaction?.kind !== 'itx') {
-    throw new UsageError('an extension uses `$transaction([...])`, which would commit on its own');
-  }
-  // Prisma does not show the connection's state, so this cannot be detected afterwards.
-  if (endsTransaction.test(rawSql(operation).replace(quotedOrComment, ' '))) {
-    throw new UsageError('the work may not end its local transaction; use a nested `$transaction`');
-  }
+/** Replaces `$transaction`, whose rollback would silently undo the writes of code that runs beside it. */
+function withSavepoints<Tx extends object>(tx: Tx, branch: Branch): Tx {
+  const $transaction = (
+    work: ((tx: Tx) => unknown) | PromiseLike<unknown>[],
+    options?: { isolationLevel?: string },
+  ) =>
+    branch.savepoint(async () => {
+      if (options?.isolationLevel) branch.reject(isolationMessage);
+      if (!Array.isArray(work)) return work(handle);
+      const results = [];
+      for (const operation of work) results.push(await operation);
+      return results;
+    });
+  const handle: Tx = new Proxy(tx, {
+    get: (_, name) => (name === '$transaction' ? $transaction : Reflect.get(tx, name)),
+  });
+  return handle;
 }

@@ -1,6 +1,8 @@
 /** Publishing is one SQL statement, so it needs no agent and works in any local transaction. */
 
-import { storage } from './scope.ts';
+import { checkUnenlisted, surroundingScope } from './ambient.ts';
+import type { Engine } from './database.ts';
+import { enlistedHandles } from './scope.ts';
 
 export interface PublishOptions {
   /** Messages with the same topic and key are delivered in the order of their commits. */
@@ -11,23 +13,25 @@ export interface PublishOptions {
   schema?: string;
 }
 
+/** Returns the statement that publishes on `handle`. Inside a scope, it throws unless that is an enlisted handle. */
 export function publishStatement(
-  engine: 'postgres' | 'mysql',
+  engine: Engine,
+  handle: object,
   topic: string,
   body: unknown,
   options: PublishOptions,
 ) {
+  if (!enlistedHandles.has(handle))
+    checkUnenlisted('a message was published on a connection that is not enlisted');
   const isRaw = typeof body === 'string' || body instanceof Uint8Array;
   const type = isRaw ? {} : { 'content-type': 'application/json' };
   const headers = JSON.stringify({
-    ...storage.getStore()?.agent.traceHeaders(),
+    ...surroundingScope()?.agent.traceHeaders(),
     ...type,
     ...options.headers,
   });
-  const [bytes, due] = [
-    Buffer.from(isRaw ? body : JSON.stringify(body)),
-    options.deliverAt?.toISOString() ?? null,
-  ];
+  const bytes = Buffer.from(isRaw ? body : JSON.stringify(body));
+  const due = options.deliverAt?.toISOString() ?? null;
   const values = [topic, bytes, options.key ?? null, headers];
   if (engine === 'mysql') {
     return { sql: 'CALL synod_publish(?, ?, ?, ?, ?)', values: [...values, due?.slice(0, -1) ?? null] };

@@ -1,8 +1,12 @@
-import { AsyncLocalStorage } from 'node:async_hooks';
+/** The lifetime of a scope: its branches, its running work, and its `end` request. */
+
+import { setMaxListeners } from 'node:events';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { isDeepStrictEqual } from 'node:util';
 import { type Agent, type Channel, type Request, timeoutMs } from './agent.ts';
-import { AgentLostError, chooseError, DeadlineExceededError, describe, UsageError } from './errors.ts';
+import { ambient, surroundingScope, withoutScope } from './ambient.ts';
+import { BranchState } from './branch.ts';
+import { type Enlistable, type RegisteredPool, registrationOf } from './database.ts';
+import { DeadlineExceededError, describe, UsageError } from './errors.ts';
 
 /** After the deadline, the agent may still wait 15 s for an outcome. */
 export const endGraceMs = 20_000;
@@ -10,72 +14,108 @@ export const endGraceMs = 20_000;
 /** A rollback waits for a running statement. After this long, the agent terminates the connection instead. */
 const rollbackWaitMs = 500;
 
-export type Json = null | boolean | number | string | readonly Json[] | { readonly [key: string]: Json };
-
-/** A local transaction on a connection that an integration has taken from the application's pool. */
-export interface Branch<Handle = unknown> {
-  readonly engine: 'postgres' | 'mysql';
-  /** What the application works with. It calls `Scope.checkOpen` before each statement. */
-  readonly handle: Handle;
-  begin(script: string[]): Promise<void>;
-  end(script: string[]): Promise<void>;
-  /** Returns the connection to its pool without an open transaction, or destroys it. */
-  close(failed: boolean): Promise<void>;
-}
-
-export interface EnlistOptions {
-  /** The name of the database at the agent, if it has several. */
-  database?: string;
-}
-
-interface Enlisted {
-  branch: Branch;
-  end: string[];
-}
-
 export interface Opening {
   gtid?: string;
   timeout_ms: number;
 }
 
 interface Ending {
+  visible?: boolean;
   ran_step?: boolean;
   headers?: Record<string, string>;
   output?: string;
 }
 
-export const storage = new AsyncLocalStorage<Scope | undefined>();
+/** Holds what was thrown, which can be any value. */
+export interface Thrown {
+  error: unknown;
+}
 
-export function currentScope(): Scope {
-  const scope = storage.getStore();
-  if (!scope)
-    throw new UsageError('there is no transaction here; use `transaction`, `join`, a consumer or a barrier');
-  return scope;
+interface Enlisted {
+  branch: BranchState;
+  handle: Promise<object>;
+}
+
+const states = new WeakMap<Scope, ScopeState>();
+
+/** Every handle that `enlist` has returned. */
+export const enlistedHandles = new WeakSet<object>();
+
+/** A transaction, or the local transaction of a message's or a barrier's handler. Pass it to the code that is part of it. */
+export class Scope {
+  constructor(state: ScopeState) {
+    states.set(this, state);
+  }
+
+  /** Aborts at the deadline, and when the work fails or its caller goes away. */
+  get signal(): AbortSignal {
+    return stateOf(this).signal;
+  }
+
+  /** Returns this scope's handle for a registered pool or library. It rejects statements once the scope has ended. */
+  enlist<Handle>(target: Enlistable<Handle>): Promise<Handle> {
+    const state = stateOf(this);
+    return state.runNested(() => state.enlist(target).handle as Promise<Handle>);
+  }
+
+  /**
+   * Runs a part of the work that must not commit in half. The scope fails if that part throws, even if the error is
+   * caught, or if it is still running at the end, for example because it has lost a `Promise.race`.
+   */
+  run<T>(work: (scope: this) => T | PromiseLike<T>): Promise<T> {
+    return stateOf(this).runNested(() => work(this));
+  }
+
+  /**
+   * Runs a local transaction on one database. If `work` throws, its writes there are undone, and the scope can continue.
+   * If other code has used the handle in the meantime, the scope fails instead.
+   */
+  savepoint<Handle, T>(target: Enlistable<Handle>, work: (handle: Handle) => T | PromiseLike<T>): Promise<T> {
+    const state = stateOf(this);
+    return state.track(async () => {
+      const handle = await this.enlist(target);
+      return state.enlist(target).branch.savepoint(() => work(handle));
+    });
+  }
+}
+
+export function stateOf(scope: Scope): ScopeState {
+  const state = states.get(scope);
+  if (!state)
+    throw new UsageError('expected the `txn` that `synod.transaction` or `join` passes to its callback');
+  return state;
 }
 
 /** One attempt of a transaction, one incoming call, or one run of a handler. */
-export class Scope {
+export class ScopeState {
   readonly agent: Agent;
   readonly kind: 'initiator' | 'callee' | 'consumer' | 'step' | 'barrier';
   readonly gtid: string;
+  /** The scope whose `outside` work has begun this one, until this one ends. */
+  parent = surroundingScope();
   ranStep = false;
+  /** Whether the work has returned, or has been given up. */
+  hasEnded = false;
   readonly #channel: Channel;
   readonly #deadline: number;
   readonly #controller = new AbortController();
-  /** By pool, and then by the name of the database. */
-  readonly #handles = new Map<object, Map<string | undefined, Promise<unknown>>>();
-  readonly #enlisted: Enlisted[] = [];
-  #isOpen = true;
+  /** With the drivers' handles. */
+  readonly #branches = new Map<RegisteredPool, Enlisted>();
+  /** By the pool or library that the application has enlisted. Several may share a branch. */
+  readonly #targets = new Map<object, Enlisted>();
+  #runningCount = 0;
+  #failure: Thrown | undefined;
 
-  constructor(agent: Agent, channel: Channel, kind: Scope['kind'], opening: Opening) {
+  constructor(agent: Agent, channel: Channel, kind: ScopeState['kind'], opening: Opening) {
     this.agent = agent;
     this.kind = kind;
     this.gtid = opening.gtid ?? '';
     this.#channel = channel;
     this.#deadline = performance.now() + opening.timeout_ms;
+    setMaxListeners(0, this.signal);
   }
 
-  /** Aborts when the scope can no longer succeed. */
+  /** Aborts when the scope is rolled back. */
   get signal(): AbortSignal {
     return this.#controller.signal;
   }
@@ -84,16 +124,45 @@ export class Scope {
     return Math.max(Math.ceil(this.#deadline - performance.now()), 1);
   }
 
-  checkOpen(): void {
-    if (!this.#isOpen)
-      throw new UsageError(
-        'the transaction has ended; await all its promises, or start independent work with `detach`',
-      );
+  hasBranchOn(pool: RegisteredPool): boolean {
+    return !this.hasEnded && this.#branches.has(pool);
   }
 
-  abort(reason: unknown): void {
-    this.#isOpen = false;
-    this.#controller.abort(reason);
+  checkOpen(): void {
+    if (this.hasEnded) {
+      throw new UsageError(
+        'a transaction or its handle was used after its end; await all of its promises, or use the pool in `outside`',
+      );
+    }
+    if (this.#failure) throw this.#failure.error;
+  }
+
+  /** Prevents the commit, and all further statements and requests, even if the work catches this error. */
+  fail(error: unknown): void {
+    this.#failure ??= { error };
+  }
+
+  /** Runs an operation that prevents the commit until it has finished. */
+  async track<T>(operation: () => T | PromiseLike<T>): Promise<T> {
+    this.checkOpen();
+    this.#runningCount++;
+    try {
+      return await operation();
+    } finally {
+      this.#runningCount--;
+    }
+  }
+
+  /** Like `track`, for an operation that must also succeed. It is guarded whichever context it is called from. */
+  runNested<T>(work: () => T | PromiseLike<T>): Promise<T> {
+    return this.track(async () => {
+      try {
+        return await this.#enter(work);
+      } catch (error) {
+        this.fail(error);
+        throw error;
+      }
+    });
   }
 
   async request<T>(request: Request): Promise<T> {
@@ -101,51 +170,36 @@ export class Scope {
     return this.#channel.request<T>(request, this.remainingMs + timeoutMs);
   }
 
-  async enlist<T>(pool: object, { database }: EnlistOptions, connect: () => Promise<Branch<T>>): Promise<T> {
-    this.checkOpen();
-    const handles = this.#handles.get(pool) ?? new Map<string | undefined, Promise<unknown>>();
-    const handle = handles.get(database) ?? this.#begin(database, connect);
-    this.#handles.set(pool, handles.set(database, handle));
-    return handle as Promise<T>;
-  }
-
-  async #begin(database: string | undefined, connect: () => Promise<Branch>): Promise<unknown> {
-    const branch = await connect();
-    try {
-      const scripts = await this.request<{ engine: string; begin: string[]; end: string[] }>({
-        op: 'branch',
-        database,
-      });
-      if (scripts.engine !== branch.engine) {
-        throw new UsageError(
-          `this integration supports only ${branch.engine}, not the agent's ${scripts.engine}`,
-        );
-      }
-      await branch.begin(scripts.begin);
-      this.checkOpen();
-      this.#enlisted.push({ branch, end: scripts.end });
-      return branch.handle;
-    } catch (error) {
-      await branch.close(true).catch(() => {});
-      throw error;
-    }
+  enlist(target: object): Enlisted {
+    const known = this.#targets.get(target);
+    if (known) return known;
+    const { pool, open } = registrationOf(target);
+    const { branch, handle: driverHandle } = this.#branches.get(pool) ?? this.#beginBranch(pool);
+    const handle = withoutScope(async () => {
+      const opened = await open(await driverHandle, branch);
+      enlistedHandles.add(opened);
+      return opened;
+    });
+    this.#targets.set(target, { branch, handle });
+    return { branch, handle };
   }
 
   async setOutput(output: string): Promise<void> {
-    for (const enlisted of this.#enlisted) {
-      enlisted.end = (await this.request<{ end: string[] }>({ op: 'output', output })).end;
+    this.#checkFinished();
+    for (const { branch } of this.#branches.values()) {
+      branch.endScript = (await this.request<{ end: string[] }>({ op: 'output', output })).end;
     }
   }
 
   /**
-   * Runs the application's work, and then each branch's `end` script if `succeeded` accepts its value. Otherwise
-   * rolls all back. It does not wait for work that has been aborted, whose handles then reject statements.
+   * Runs the application's work, and then each branch's `end` script. After an error, it rolls all branches back. At the
+   * deadline or the signal, it does not wait for the work, whose handles then reject statements.
    */
-  async run<T>(work: () => T | PromiseLike<T>, signal?: AbortSignal, succeeded = () => true): Promise<T> {
+  async run<T>(work: () => T | PromiseLike<T>, signal?: AbortSignal): Promise<T> {
     const expire = () =>
-      this.abort(new DeadlineExceededError('the deadline expired before the work finished'));
+      this.#abort(new DeadlineExceededError('the deadline expired before the work finished'));
     const timer = setTimeout(expire, this.remainingMs);
-    const forward = () => this.abort(signal?.reason);
+    const forward = () => this.#abort(signal?.reason);
     signal?.addEventListener('abort', forward);
     const aborted = new Promise<never>((_, reject) => {
       this.signal.addEventListener('abort', () => reject(this.signal.reason));
@@ -153,71 +207,75 @@ export class Scope {
     aborted.catch(() => {});
     try {
       signal?.throwIfAborted();
-      // Some promises, such as Prisma's and Drizzle's, start only when they are awaited.
-      const value = await Promise.race([aborted, storage.run(this, async () => await work())]);
-      this.#isOpen = false;
-      if (succeeded()) await Promise.race([aborted, this.#prepare()]);
+      const value = await Promise.race([aborted, this.#enter(work)]);
+      this.#checkFinished();
+      this.hasEnded = true;
+      await Promise.race([aborted, withoutScope(() => this.#endBranches())]);
       return value;
-    } catch (error) {
-      this.abort(error);
+    } catch (thrown) {
+      // An ORM may have wrapped a guard's error, whose message names the remedy.
+      const error = this.#failure?.error instanceof UsageError ? this.#failure.error : thrown;
+      this.#abort(error);
+      const rollbacks = [...this.#branches.values()].map(({ branch }) =>
+        withoutScope(() => branch.rollBack()),
+      );
+      await Promise.race([Promise.all(rollbacks), sleep(rollbackWaitMs, 0, { ref: false })]);
       throw error;
     } finally {
       clearTimeout(timer);
       signal?.removeEventListener('abort', forward);
-      const closing = this.#enlisted.splice(0).map(({ branch }) => branch.close(true));
-      if (closing.length)
-        await Promise.race([Promise.allSettled(closing), sleep(rollbackWaitMs, 0, { ref: false })]);
+      // A job that schedules its own next run would otherwise keep all earlier scopes in memory.
+      this.parent = undefined;
     }
-  }
-
-  async #prepare(): Promise<void> {
-    if ((this.kind === 'consumer' || this.kind === 'barrier') && !this.#enlisted.length) {
-      throw new UsageError('a handler must enlist its database, which records it, even if it writes nothing');
-    }
-    const ending = this.#enlisted.splice(0).map(async ({ branch, end }) => {
-      try {
-        await branch.end(end);
-      } catch (error) {
-        await branch.close(true).catch(() => {});
-        throw error;
-      }
-      await branch.close(false);
-    });
-    // The agent must not roll back before every prepare has ended.
-    for (const result of await Promise.allSettled(ending))
-      if (result.status === 'rejected') throw result.reason;
   }
 
   /** Reports the result to the agent, and returns its reply, which may be an error. */
-  async end(failure?: { error: unknown }) {
+  async end(failure?: Thrown) {
     const waitMs = failure ? 2 * timeoutMs : this.remainingMs + endGraceMs;
-    const reply = await this.#channel.exchange<Ending>(
-      { op: 'end', error: failure && describe(failure.error) },
-      waitMs,
-    );
+    const request = { op: 'end', error: failure && describe(failure.error) };
+    const reply = await this.#channel.exchange<Ending>(request, waitMs);
     this.ranStep ||= reply.ran_step ?? false;
-    if (this.kind !== 'consumer' && this.kind !== 'step') this.agent.release(this.#channel);
+    const isWorker = this.kind === 'consumer' || this.kind === 'step';
+    if (!isWorker) this.agent.release(this.#channel);
     return reply;
   }
 
-  /** Ends the scope with an error, and returns the one to throw. */
-  async fail(error: unknown): Promise<unknown> {
-    try {
-      return chooseError(await this.end({ error }), error);
-    } catch (lost) {
-      if (lost instanceof AgentLostError) return error;
-      throw lost;
+  #enter<T>(work: () => T | PromiseLike<T>): Promise<T> {
+    // Some promises, such as Prisma's and Drizzle's, start only when they are awaited.
+    return ambient.run({ kind: 'scope', scope: this }, async () => await work());
+  }
+
+  #abort(reason: unknown): void {
+    this.hasEnded = true;
+    this.#controller.abort(reason);
+  }
+
+  #beginBranch(pool: RegisteredPool): Enlisted {
+    const branch = new BranchState(this, pool);
+    const enlisted = { branch, handle: withoutScope(() => branch.begin()) };
+    this.#branches.set(pool, enlisted);
+    return enlisted;
+  }
+
+  /** Throws unless the work, which has just returned, is complete. */
+  #checkFinished(): void {
+    this.checkOpen();
+    if (this.#runningCount > 0) {
+      throw new UsageError(
+        'the work returned while a statement, a step, a local transaction or a `txn.run` was still running, ' +
+          'so only a part of it would commit; await all of its promises',
+      );
+    }
+    const isRecorded = this.kind === 'consumer' || this.kind === 'barrier';
+    if (isRecorded && this.#branches.size === 0) {
+      throw new UsageError('a handler must enlist its database, which records it, even if it writes nothing');
     }
   }
-}
 
-/** Encodes a value that is read back much later, when it would be too late to fail. `undefined` becomes `null`. */
-export function toJson(value: unknown): string {
-  const text = JSON.stringify(value ?? null);
-  if (text === undefined || !isDeepStrictEqual(JSON.parse(text), value ?? null)) {
-    throw new UsageError(
-      'the value would come back changed from JSON; avoid undefined, NaN, Date and classes',
-    );
+  async #endBranches(): Promise<void> {
+    // The agent must not roll back before every prepare has ended.
+    const results = await Promise.allSettled([...this.#branches.values()].map(({ branch }) => branch.end()));
+    const failed = results.find((result) => result.status === 'rejected');
+    if (failed) throw failed.reason;
   }
-  return text;
 }

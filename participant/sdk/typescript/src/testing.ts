@@ -3,7 +3,7 @@
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { createInterface } from 'node:readline';
-import { SynodError, UsageError } from './errors.ts';
+import { SynodError, UsageError } from './index.ts';
 
 export interface DevAgent extends AsyncDisposable {
   readonly address: string;

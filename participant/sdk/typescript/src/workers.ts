@@ -2,7 +2,8 @@
 
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Agent, Channel } from './agent.ts';
-import { type Opening, Scope, storage } from './scope.ts';
+import { withoutScope } from './ambient.ts';
+import { type Opening, Scope, ScopeState } from './scope.ts';
 
 /** The agent replies to `next` after 5 s at the latest. */
 const pollTimeoutMs = 10_000;
@@ -18,8 +19,6 @@ export interface Message {
   readonly headers: Readonly<Record<string, string>>;
   readonly time: Date | undefined;
   readonly attempt: number;
-  /** Aborts when the handler has timed out. */
-  readonly signal: AbortSignal;
   json(): unknown;
 }
 
@@ -49,16 +48,14 @@ export interface Job extends Opening {
 export interface Subscription {
   subject: { topic?: string; step?: string; database?: string };
   concurrency: number;
-  handle(job: Job, signal: AbortSignal): unknown;
+  handle(job: Job, scope: Scope): unknown;
 }
 
-export function decodeMessage(
-  { time_ms, ...message }: NonNullable<Job['message']>,
-  signal: AbortSignal,
-): Message {
-  const [key, body] = [Buffer.from(message.key, 'base64'), Buffer.from(message.body, 'base64')];
+export function decodeMessage({ time_ms, ...message }: NonNullable<Job['message']>): Message {
+  const key = Buffer.from(message.key, 'base64');
+  const body = Buffer.from(message.body, 'base64');
   const time = time_ms === null ? undefined : new Date(time_ms);
-  return { ...message, key, body, time, signal, json: () => JSON.parse(body.toString()) };
+  return { ...message, key, body, time, json: () => JSON.parse(body.toString()) };
 }
 
 /** Returns when each worker has subscribed, or has failed to and keeps trying. */
@@ -85,7 +82,7 @@ class Worker {
   constructor(agent: Agent, subscription: Subscription, reportsOutages: boolean) {
     this.#agent = agent;
     this.#subscription = subscription;
-    this.#running = storage.run(undefined, () => this.#run(reportsOutages));
+    this.#running = withoutScope(() => this.#run(reportsOutages));
   }
 
   stop(): Promise<void> {
@@ -121,8 +118,8 @@ class Worker {
       const job = await channel.request<Job>({ op: 'next' }, pollTimeoutMs);
       this.#waiting = undefined;
       if (!job.message && !job.step) continue;
-      const scope = new Scope(this.#agent, channel, job.step ? 'step' : 'consumer', job);
-      const handling = scope.run(async () => void (await this.#subscription.handle(job, scope.signal)));
+      const scope = new ScopeState(this.#agent, channel, job.step ? 'step' : 'consumer', job);
+      const handling = scope.run(async () => void (await this.#subscription.handle(job, new Scope(scope))));
       const failure = await handling.catch((error: unknown) => ({ error }));
       if (failure) this.#agent.onError(failure.error);
       await scope.end(failure);

@@ -3,25 +3,45 @@
 import assert from 'node:assert/strict';
 import { execFileSync, spawn } from 'node:child_process';
 import { once } from 'node:events';
-import { mkdtempSync, rmSync } from 'node:fs';
-import { createServer } from 'node:http';
+import { mkdtempSync, readFileSync, rmSync } from 'node:fs';
+import { createServer, type RequestListener } from 'node:http';
 import { type AddressInfo, createServer as createTcpServer } from 'node:net';
 import { tmpdir } from 'node:os';
-import { join } from 'node:path';
+import path from 'node:path';
 import { createInterface } from 'node:readline';
 import { after, test } from 'node:test';
 import { Pool } from 'pg';
-import { AbortedError, Synod, UsageError } from '../src/index.ts';
-import { enlist } from '../src/pg.ts';
+import { join, middleware } from '../src/http.ts';
+import { AbortedError, outside, Synod, type Transaction, UsageError } from '../src/index.ts';
+import { register } from '../src/pg.ts';
 import { startDevAgent } from '../src/testing.ts';
 
 const agent = await startDevAgent();
-const [synod, pool] = [new Synod(), new Pool({ connectionString: process.env.DATABASE_URL, max: 2 })];
+const synod = new Synod();
+const pool = register(new Pool({ connectionString: process.env.DATABASE_URL, max: 2 }));
 await pool.query('CREATE TABLE numbers (n INT PRIMARY KEY)');
 after(() => Promise.all([pool.end(), agent.stop()]));
 
 const has = async (n: number) => (await pool.query('SELECT FROM numbers WHERE n = $1', [n])).rowCount === 1;
-const insert = async (n: number) => (await enlist(pool)).query('INSERT INTO numbers VALUES ($1)', [n]);
+const insert = async (txn: Transaction, n: number) =>
+  (await txn.enlist(pool)).query('INSERT INTO numbers VALUES ($1)', [n]);
+
+function serve(handler: RequestListener) {
+  const admit = middleware({ joins: ['GET /'] });
+  return createServer((request, response) => admit(request, response, () => handler(request, response)));
+}
+
+test('the integrations use only public modules', () => {
+  const read = (name: string) => readFileSync(path.join(import.meta.dirname, '..', name), 'utf8');
+  const exported = Object.values<string>(JSON.parse(read('package.json')).exports).map(
+    (file) => path.parse(file).name,
+  );
+  for (const name of [...exported.filter((one) => one !== 'index'), 'fetch']) {
+    for (const [, imported = ''] of read(`src/${name}.ts`).matchAll(/from '\.\/(\w+)\.ts'/g)) {
+      assert.ok(exported.includes(imported), `${name} imports ${imported}`);
+    }
+  }
+});
 
 test('a temporary database does not replace one that is already named', async () => {
   await assert.rejects(startDevAgent(), /DATABASE_URL is set/);
@@ -38,7 +58,7 @@ test('each side must know the token', async (t) => {
 });
 
 test("TLS admits only the agent's own identity", async (t) => {
-  const [binary, cwd] = [process.env.SYNOD_BINARY ?? 'synod', mkdtempSync(join(tmpdir(), 'synod-'))];
+  const [binary, cwd] = [process.env.SYNOD_BINARY ?? 'synod', mkdtempSync(path.join(tmpdir(), 'synod-'))];
   t.after(() => rmSync(cwd, { recursive: true }));
   for (const command of ['init shop', 'issue service orders --host 127.0.0.1', 'issue service other']) {
     execFileSync(binary, ['cert', ...command.split(' ')], { cwd, stdio: 'pipe' });
@@ -50,8 +70,8 @@ test("TLS admits only the agent's own identity", async (t) => {
   t.after(() => secure.kill());
   const [line] = await once(createInterface(secure.stdout), 'line');
   const begin = (identity: string) => {
-    process.env.SYNOD_TLS_DIR = join(cwd, 'certs/service', identity);
-    return new Synod({ address: line.split(' ')[1] }).transaction(Object, { maxAttempts: 1 });
+    process.env.SYNOD_TLS_DIR = path.join(cwd, 'certs/service', identity);
+    return new Synod({ address: line.split(' ')[1] }).transaction(Object, { timeoutMs: 1 });
   };
   await assert.rejects(begin('orders'), /has no coordinator/);
   await assert.rejects(begin('other'), /cannot reach the agent/);
@@ -60,8 +80,8 @@ test("TLS admits only the agent's own identity", async (t) => {
 test('a task that outlives a failed Promise.all writes nothing', async () => {
   const { promise: ended, resolve } = Promise.withResolvers<void>();
   let late: Promise<unknown> = Promise.resolve();
-  const work = async () => {
-    const db = await enlist(pool);
+  const work = async (txn: Transaction) => {
+    const db = await txn.enlist(pool);
     late = ended.then(() => db.query('INSERT INTO numbers VALUES (1)'));
     await Promise.all([late, Promise.reject(new Error('failed'))]);
   };
@@ -72,8 +92,8 @@ test('a task that outlives a failed Promise.all writes nothing', async () => {
 });
 
 test('statements that are queued behind a stray COMMIT do not run', async () => {
-  const work = async () => {
-    const db = await enlist(pool);
+  const work = async (txn: Transaction) => {
+    const db = await txn.enlist(pool);
     await Promise.allSettled([db.query('COMMIT'), db.query('INSERT INTO numbers VALUES (2)')]);
   };
   await assert.rejects(synod.transaction(work), UsageError);
@@ -82,9 +102,9 @@ test('statements that are queued behind a stray COMMIT do not run', async () => 
 
 test('an aborted request rolls its callee back', async (t) => {
   const [written, aborted] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
-  const server = createServer(
-    synod.join(async (_, __, txn) => {
-      await insert(3);
+  const server = serve(
+    join(synod, async (_, __, txn) => {
+      await insert(txn, 3);
       txn.signal.addEventListener('abort', () => aborted.resolve());
       written.resolve();
     }),
@@ -98,13 +118,13 @@ test('an aborted request rolls its callee back', async (t) => {
   controller.abort();
   await assert.rejects(running, { name: 'AbortError' });
   await aborted.promise;
-  await synod.transaction(() => insert(3));
+  await synod.transaction((txn) => insert(txn, 3));
 });
 
 test('the first response of a callee decides', async (t) => {
-  const server = createServer(
-    synod.join(async (_, response) => {
-      await insert(5);
+  const server = serve(
+    join(synod, async (_, response, txn) => {
+      await insert(txn, 5);
       response.statusCode = 409;
       response.end('sold out');
       response.statusCode = 200;
@@ -122,22 +142,22 @@ test('the first response of a callee decides', async (t) => {
   assert.equal(await has(5), false);
 });
 
-test('only detached work can begin a transaction after its own has ended', async () => {
+test('only outside work can begin a transaction after its own has ended', async () => {
   const { promise: ended, resolve } = Promise.withResolvers<void>();
-  const later = (n: number) => ended.then(() => synod.transaction(() => insert(n)));
-  const tasks = await synod.transaction(() => [later(6), synod.detach(() => later(7))]);
+  const later = (n: number) => ended.then(() => synod.transaction((txn) => insert(txn, n)));
+  const { value: tasks } = await synod.transaction(() => [later(6), outside(() => later(7))]);
   resolve();
   await Promise.allSettled(tasks);
   assert.deepEqual([await has(6), await has(7)], [false, true]);
 });
 
-test('an ignored failure of a nested transaction or a step prevents the commit', async () => {
+test('an ignored failure of nested work or a step prevents the commit', async () => {
   const fail = () => Promise.reject(new Error('failed'));
-  const nested = () => insert(4).then(() => synod.transaction(fail).catch(() => {}));
+  const nested = (txn: Transaction) => insert(txn, 4).then(() => txn.run(fail).catch(() => {}));
   await assert.rejects(synod.transaction(nested), /failed/);
   const step = synod.step('failing', { try: fail, cancel() {} });
   await assert.rejects(
-    synod.transaction(() => insert(4).then(() => step(null).catch(() => {}))),
+    synod.transaction((txn) => insert(txn, 4).then(() => step(txn, null).catch(() => {}))),
     AbortedError,
   );
   assert.equal(await has(4), false);

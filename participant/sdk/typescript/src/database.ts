@@ -1,0 +1,176 @@
+/** The interface for database libraries. */
+
+import { checkUnenlisted, surroundingScope } from './ambient.ts';
+import { nameOf, UsageError } from './errors.ts';
+import type { ScopeState } from './scope.ts';
+
+export type Engine = 'postgres' | 'mysql';
+
+export interface DatabaseOptions {
+  /** The name of the database at the agent, if it has several. */
+  database?: string;
+}
+
+declare const handleType: unique symbol;
+
+/** A registered pool or library, for which `enlist` returns a `Handle`. */
+export interface Enlistable<Handle> {
+  readonly [handleType]: Handle;
+}
+
+/** Adapts a pool of connections. Its methods, and those of its connections, are called without a scope. */
+export interface Driver<Handle extends object> {
+  readonly engine: Engine;
+  /** The pool's limit, or `Infinity`. Branches leave one connection for other work. */
+  readonly maxConnections: number;
+  /** Called once. Makes the pool call `guard` before it queues a request for a connection, and before each statement. */
+  install(guard: Guard): void;
+  /** Takes a connection, without a transaction, from the pool. */
+  connect(branch: Branch): Promise<BranchConnection<Handle>>;
+}
+
+/** Throws `UsageError` inside a scope. For a statement, pass the server's id of its connection. */
+export type Guard = (connectionId?: number) => void;
+
+/** The connection of a branch. It runs statements in the order of the calls. */
+export interface BranchConnection<Handle> {
+  /** What the application works with. It passes each statement through `Branch.statement`. */
+  readonly handle: Handle;
+  /** Runs the agent's `begin` script, on PostgreSQL after `BEGIN`. */
+  begin(script: string[]): Promise<void>;
+  /** Runs SQL without parameters. Fails instead if the transaction has ended unexpectedly. */
+  execute(sql: string): Promise<unknown>;
+  /** Returns the connection to its pool without an open transaction, or destroys it. */
+  close(hasFailed: boolean): Promise<void>;
+}
+
+/** A scope's local transaction, as an integration sees it. */
+export interface Branch {
+  /** Aborts when the scope is rolled back. */
+  readonly signal: AbortSignal;
+  /** Resolves when the branch has given up its connection. */
+  readonly closed: Promise<void>;
+  /** Calls `send`, unless the scope has ended or failed, or `sql` controls transactions. */
+  statement<T>(sql: string, send: () => Promise<T>): Promise<T>;
+  /** Runs an operation of several statements. The scope cannot commit while it runs. */
+  track<T>(operation: () => PromiseLike<T>): Promise<T>;
+  /** Runs a local transaction; see `Scope.savepoint`. */
+  savepoint<T>(work: () => T | PromiseLike<T>): Promise<T>;
+  /** Fails the scope, and throws a `UsageError` with this message. */
+  reject(message: string): never;
+}
+
+interface Registration {
+  pool: RegisteredPool;
+  /** Converts the pool's handle to that of the registered object. */
+  open(handle: object, branch: Branch): object | Promise<object>;
+}
+
+const registrations = new WeakMap<object, Registration>();
+
+/** Guards a pool, and lets scopes enlist it. Returns the pool itself. */
+export function registerPool<Pool extends object, Handle extends object>(
+  pool: Pool,
+  driver: Driver<Handle>,
+  options: DatabaseOptions = {},
+): Pool & Enlistable<Handle> {
+  if (driver.maxConnections < 2) {
+    throw new UsageError(
+      `this ${nameOf(pool)} is limited to one connection, but steps and \`outside\` need another; allow at least 2`,
+    );
+  }
+  const registered = new RegisteredPool(driver, options.database);
+  addRegistration(pool, { pool: registered, open: (handle) => handle });
+  driver.install((connectionId) => registered.guard(connectionId));
+  return pool as Pool & Enlistable<Handle>;
+}
+
+/**
+ * Lets scopes enlist a library that runs on a registered pool, and whose own statements that pool therefore guards.
+ * Once per scope, `open` binds the library to the pool's handle. Returns the library itself.
+ */
+export function registerLibrary<Library extends object, PoolHandle, Handle extends object>(
+  library: Library,
+  pool: Enlistable<PoolHandle>,
+  open: (handle: PoolHandle, branch: Branch) => Handle | Promise<Handle>,
+): Library & Enlistable<Handle> {
+  const below = registrationOf(pool);
+  addRegistration(library, {
+    pool: below.pool,
+    open: async (handle, branch) => open((await below.open(handle, branch)) as PoolHandle, branch),
+  });
+  return library as Library & Enlistable<Handle>;
+}
+
+function addRegistration(target: object, registration: Registration): void {
+  if (registrations.has(target)) {
+    throw new UsageError(`this ${nameOf(target)} is registered already; register it once, at startup`);
+  }
+  registrations.set(target, registration);
+}
+
+export function registrationOf(target: object): Registration {
+  const registration = registrations.get(target);
+  if (registration) return registration;
+  throw new UsageError(
+    `this ${nameOf(target)} is not registered; at startup, pass the pool to \`register\` of 'synod-sdk/pg' or ` +
+      "'synod-sdk/mysql2', and enlist that pool",
+  );
+}
+
+/** Limits the number of a pool's branches, and guards its other connections. */
+export class RegisteredPool {
+  readonly driver: Driver<object>;
+  readonly database: string | undefined;
+  #branchCount = 0;
+  readonly #waiting = new Set<() => void>();
+  /** The connections whose latest statement is the `outside` work of a scope with a branch here. */
+  readonly #outsideUsers = new Map<number, ScopeState>();
+
+  constructor(driver: Driver<object>, database: string | undefined) {
+    this.driver = driver;
+    this.database = database;
+  }
+
+  guard(connectionId?: number): void {
+    checkUnenlisted('a registered pool was used');
+    if (connectionId === undefined) return;
+    const scope = surroundingScope();
+    if (scope?.hasBranchOn(this)) this.#outsideUsers.set(connectionId, scope);
+    else this.#outsideUsers.delete(connectionId);
+  }
+
+  /** Returns the connections that the scope's `outside` work was the last to use, and forgets them. */
+  takeOutsideConnections(scope: ScopeState): number[] {
+    const ids = [...this.#outsideUsers].filter(([, user]) => user === scope).map(([id]) => id);
+    for (const id of ids) this.#outsideUsers.delete(id);
+    return ids;
+  }
+
+  /** Waits until the scope may take a connection. Returns the function that gives up this right. */
+  async admit(scope: ScopeState): Promise<() => void> {
+    // Such as a barrier in a step's try. The last connection is reserved for this, and a branch waits for it.
+    if (scope.parent?.hasBranchOn(this)) return () => {};
+    if (this.#branchCount < this.driver.maxConnections - 1) this.#branchCount++;
+    else await this.#waitForTurn(scope.signal);
+    return () => {
+      const [next] = this.#waiting;
+      if (next) next();
+      else this.#branchCount--;
+    };
+  }
+
+  #waitForTurn(signal: AbortSignal): Promise<void> {
+    return new Promise((resolve, reject) => {
+      const proceed = () => {
+        this.#waiting.delete(proceed);
+        resolve();
+      };
+      this.#waiting.add(proceed);
+      signal.addEventListener('abort', () => {
+        this.#waiting.delete(proceed);
+        reject(signal.reason);
+      });
+    });
+  }
+}

@@ -1,0 +1,24 @@
+/** The integration for `fetch`. */
+
+import type { Transaction } from './index.ts';
+
+const votesHeader = 'synod-votes-bin';
+
+export async function fetchIn(
+  txn: Transaction,
+  input: string | URL | Request,
+  init?: RequestInit,
+): Promise<Response> {
+  const request = new Request(input, init);
+  return txn.call(request.method, request.url, async (call) => {
+    for (const [name, value] of Object.entries(call.headers)) request.headers.set(name, value);
+    const signal = AbortSignal.any([request.signal, call.signal]);
+    const received = await fetch(request, { redirect: 'manual', signal });
+    const body = received.body && (await received.arrayBuffer());
+    const { status, statusText, headers } = received;
+    const response = new Response(body, { status, statusText, headers });
+    // A handler that forwards this response must not forward the votes as its own.
+    response.headers.delete(votesHeader);
+    return { response, status, votes: headers.get(votesHeader) };
+  });
+}

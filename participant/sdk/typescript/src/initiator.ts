@@ -1,0 +1,145 @@
+/** Begins a transaction, commits it, and finds its outcome. */
+
+import { setTimeout as sleep } from 'node:timers/promises';
+import { type Agent, timeoutMs } from './agent.ts';
+import { findMisuse } from './ambient.ts';
+import { chooseError, type Failure, fromReply, InDoubtError, RetryableError, UsageError } from './errors.ts';
+import { endGraceMs, type Opening, ScopeState } from './scope.ts';
+import { Transaction } from './transaction.ts';
+
+/** How long `begin` and `retry` are repeated while no agent can serve them. */
+const outageLimitMs = 10_000;
+const resolveLimitMs = 30_000;
+
+export interface TransactionOptions {
+  /** Lets an operator find the transaction, with `synod txn list --label order=17`. */
+  labels?: Record<string, string>;
+  /** For each attempt. Defaults to 30 s. */
+  deadlineMs?: number;
+  /** For all attempts together. Defaults to 60 s. */
+  timeoutMs?: number;
+  /**
+   * How often the work may run if it meets conflicts or outages. Defaults to 1. Once a step has run, the limit is 3.
+   *
+   * A retry restores the databases, but not the program's memory. Set this only if the work loads everything that it
+   * changes, and consumes nothing from outside, such as a stream or an iterator.
+   */
+  maxAttempts?: number;
+  /** Aborts the transaction. Once its commit has begun, the outcome is awaited and reported all the same. */
+  signal?: AbortSignal;
+}
+
+/** A transaction that has committed. */
+export interface Committed<T> {
+  /** What the work has returned. */
+  readonly value: T;
+  readonly gtid: string;
+  /** Whether this service's writes are known to be readable already. If not, they will be shortly. */
+  readonly visible: boolean;
+}
+
+export type Work<T> = (txn: Transaction) => T | PromiseLike<T>;
+
+export async function transact<T>(
+  agent: Agent,
+  work: Work<T>,
+  options: TransactionOptions,
+): Promise<Committed<T>> {
+  const misuse = findMisuse('`synod.transaction` was called', 'pass the `txn` on and use `txn.run`');
+  if (misuse) throw misuse;
+  const { signal, maxAttempts = 1 } = options;
+  if (!Number.isInteger(maxAttempts) || maxAttempts < 1) {
+    throw new UsageError(`\`maxAttempts\` must be a positive integer, not ${maxAttempts}`);
+  }
+  const labels = Object.fromEntries(
+    Object.entries(options.labels ?? {}).map(([key, value]) => [key, String(value)]),
+  );
+  const beganAt = performance.now();
+  const elapsedMs = () => Math.round(performance.now() - beganAt);
+
+  /** Sends a request that no work has followed yet, with the time that the transaction has used. */
+  const open = <Reply>(op: string, fields: object) => {
+    const limitMs = Math.min(outageLimitMs, (options.timeoutMs ?? Infinity) - elapsedMs());
+    const request = { op, ...fields, timeout_ms: wholeMs(options.timeoutMs) };
+    return repeat(
+      () => agent.open<Reply>({ ...request, elapsed_ms: elapsedMs() }, timeoutMs),
+      limitMs,
+      signal,
+    );
+  };
+
+  let previous: string | undefined;
+  let ranStep = false;
+  for (let attempts = 1; ; attempts++) {
+    const [channel, opening] = await open<Opening>('begin', {
+      deadline_ms: wholeMs(options.deadlineMs),
+      labels,
+      headers: agent.traceHeaders(),
+      retries: attempts - 1,
+      previous,
+    });
+    const scope = new ScopeState(agent, channel, 'initiator', opening);
+    try {
+      return await attempt(scope, work, signal);
+    } catch (error) {
+      if (maxAttempts === 1 || !(error instanceof RetryableError)) throw error;
+      previous = scope.gtid;
+      ranStep ||= scope.ranStep;
+      const question = { attempts, max_attempts: maxAttempts, ran_step: ranStep };
+      const [idle, reply] = await open<{ delay_ms?: number }>('retry', question).catch(() =>
+        Promise.reject(error),
+      );
+      agent.release(idle);
+      if (reply.delay_ms === undefined) throw error;
+      await sleep(reply.delay_ms, 0, { signal });
+    }
+  }
+}
+
+async function attempt<T>(scope: ScopeState, work: Work<T>, signal?: AbortSignal): Promise<Committed<T>> {
+  let value: T;
+  try {
+    value = await scope.run(() => work(new Transaction(scope)), signal);
+  } catch (error) {
+    // Without its agent, the transaction aborts too.
+    throw chooseError(await scope.end({ error }).catch(() => ({})), error);
+  }
+  const { gtid } = scope;
+  const reply = await scope.end().catch(() => undefined);
+  if (!reply || reply.error === 'in_doubt') {
+    if (await resolve(scope.agent, gtid)) return { value, gtid, visible: false };
+    throw new RetryableError(`${gtid} aborted, because its commit got no response`);
+  }
+  if (reply.error) throw fromReply(reply as Failure);
+  return { value, gtid, visible: reply.visible === true };
+}
+
+export async function resolve(agent: Agent, gtid: string): Promise<boolean> {
+  try {
+    const send = () => agent.open<{ outcome: string }>({ op: 'resolve', gtid }, endGraceMs);
+    const [channel, { outcome }] = await repeat(send, resolveLimitMs);
+    agent.release(channel);
+    return outcome === 'committed';
+  } catch (error) {
+    throw new InDoubtError(gtid, error);
+  }
+}
+
+/** Repeats a request to the agent, with exponential backoff, while its error is retryable. */
+async function repeat<T>(send: () => Promise<T>, limitMs: number, signal?: AbortSignal): Promise<T> {
+  const endsAt = performance.now() + limitMs;
+  for (let boundMs = 20; ; boundMs = Math.min(2 * boundMs, 1_000)) {
+    signal?.throwIfAborted();
+    try {
+      return await send();
+    } catch (error) {
+      const delayMs = Math.random() * boundMs;
+      if (!(error instanceof RetryableError) || performance.now() + delayMs >= endsAt) throw error;
+      await sleep(delayMs, 0, { signal });
+    }
+  }
+}
+
+function wholeMs(ms: number | undefined): number | undefined {
+  return ms === undefined ? undefined : Math.max(Math.round(ms), 1);
+}
