@@ -194,3 +194,12 @@ def test_misplaced_mark_fails_at_startup(app, client, remedy):
     with pytest.raises(synod.UsageError, match=remedy):
         asyncio.run(app({"type": "lifespan"}, received.get, sent.put))
     assert sent.get_nowait()["type"] == "lifespan.startup.failed"
+
+
+def test_route_class_requires_the_middleware(client, caplog):
+    app = FastAPI()
+    app.router.route_class = SynodRoute
+    app.post("/")(client.transactional(lambda: None))
+    with serve(app) as http:
+        assert http.post("/").status_code == 500
+    assert "add_middleware(SynodMiddleware)" in caplog.text

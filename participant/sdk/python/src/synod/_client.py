@@ -185,6 +185,8 @@ class Client(_BaseClient):
 
         The handler must enlist its database. A duplicate of a try gets the first result, and the other phases
         return `None`. A cancel without a try succeeds without the handler. Raises `BarrierError` for a late try.
+
+        After a `RetryableError` or an interruption, the handler may have committed. Repeating the request is safe.
         """
         return run(guard(self._agent, database, step_id, phase, input, lambda: invoke(handler)))  # type: ignore[no-any-return]
 

@@ -13,7 +13,7 @@ from starlette.routing import BaseRoute, Match
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from . import UsageError, asgi
-from .integration import ViewMark, lend_scope, mark_of, require_version, run_blocking
+from .integration import IncomingRequest, ViewMark, current_owner, lend_scope, mark_of, require_version, run_blocking
 
 __all__ = ["SynodMiddleware", "SynodRoute"]
 
@@ -44,6 +44,11 @@ class SynodRoute(fastapi.routing.APIRoute):
         limiter = anyio.CapacityLimiter(_MAX_BLOCKING_SCOPES)
 
         async def handle_in_scope(request: Request) -> Response:
+            if not isinstance(current_owner(), IncomingRequest):
+                raise UsageError(
+                    "the application has no Synod middleware, so it could handle a call outside the caller's "
+                    "transaction; add `app.add_middleware(SynodMiddleware)`"
+                )
             work = functools.partial(_respond, mark, handler, request)
             try:
                 if mark.is_async:
