@@ -20,14 +20,20 @@ const GUIDES: [(&str, &str); 5] = [
         ".",
         "console sql src/bin/inventory.rs src/bin/orders.rs src/lib.rs toml",
     ),
-    ("sdk/go", "console main.go main_test.go sh"),
+    ("sdk/go", "console first/main.go main.go main_test.go sh"),
     (
         "sdk/java",
-        "console diff pom.xml sh src/main/java/shop/Shop.java src/main/resources/application.properties \
-         src/test/java/shop/ShopTest.java",
+        "console diff pom.xml sh src/main/java/shop/Orders.java src/main/java/shop/Shop.java \
+         src/main/resources/application.properties src/test/java/shop/ShopTest.java",
     ),
-    ("sdk/python", "console sh shop.py test_shop.py"),
-    ("sdk/typescript", "console sh shop.mts shop.test.mts"),
+    (
+        "sdk/python",
+        "console inventory.py order.py sh shop.py test_shop.py",
+    ),
+    (
+        "sdk/typescript",
+        "console sh inventory.mts order.mts shop.mts shop.test.mts",
+    ),
 ];
 
 /// Any other block must be an excerpt from one of these, which tests run.
@@ -50,6 +56,23 @@ fn every_guide_has_code_for_the_same_tasks_in_the_same_order() {
                 "{directory}: no code for `{task}`"
             );
         }
+    }
+}
+
+#[test]
+fn every_sdk_guide_runs_two_services_within_60_lines_of_code() {
+    for (directory, _) in GUIDES.iter().filter(|guide| guide.0.starts_with("sdk/")) {
+        let guide = read(format!("participant/{directory}/README.md"));
+        let (first_part, _) = guide.split_once("```console").unwrap();
+        let mut line_count = 0;
+        for block in first_part.split("```").skip(1).step_by(2) {
+            let (language, code) = block.split_once('\n').unwrap();
+            if ["go", "java", "python", "ts"].contains(&language) {
+                // The first line names the file.
+                line_count += code.lines().skip(1).filter(|line| !line.is_empty()).count();
+            }
+        }
+        assert!((1..=60).contains(&line_count), "{directory}: {line_count} lines");
     }
 }
 
