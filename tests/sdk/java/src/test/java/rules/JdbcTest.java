@@ -214,8 +214,8 @@ class JdbcTest {
     @Test
     void errorAfterTheFirstResultOfAProcedureAborts() {
         Assumptions.assumeTrue(database.equals("mysql"));
-        jdbc.execute(
-                "CREATE PROCEDURE half() BEGIN INSERT INTO log VALUES ('half'); SELECT 1; SIGNAL SQLSTATE '45000'; END");
+        jdbc.execute("CREATE PROCEDURE half() "
+                + "BEGIN INSERT INTO log VALUES ('half'); SELECT 1; SIGNAL SQLSTATE '45000'; END");
         assertThatThrownBy(() ->
                         synod.transaction(() -> pool.enlist().createStatement().execute("CALL half()")))
                 .isInstanceOf(SQLException.class);

@@ -100,9 +100,8 @@ public class Orders {
             throw new Rejection(400, "invalid id, quantity or card");
         }
         // The insert waits for the outcome of another request for this id.
-        int inserted = db.sql(
-                        "INSERT INTO orders SELECT :id, sku, :quantity, :quantity * cents FROM products WHERE sku = :sku"
-                                + " ON CONFLICT DO NOTHING")
+        int inserted = db.sql("INSERT INTO orders SELECT :id, sku, :quantity, :quantity * cents FROM products"
+                        + " WHERE sku = :sku ON CONFLICT DO NOTHING")
                 .paramSource(request)
                 .update();
         Order order = find(request.id, new Rejection(400, "unknown sku"));

@@ -215,9 +215,11 @@ public class SpringAdapter {
 
         @Override
         protected void execute(String database, String sql) {
-            if (database.equals("a") && LIBRARY.equals("mybatis"))
+            if (database.equals("a") && LIBRARY.equals("mybatis")) {
                 beans.getBean(LedgerMapper.class).execute(sql);
-            else new JdbcTemplate(databases.get(database)).execute(sql);
+            } else {
+                executeOnPool(database, sql);
+            }
         }
 
         @Override

@@ -43,8 +43,8 @@ final class Agent {
         for (String url : urls.split(",")) {
             // The message of a parser's error would show the token.
             if (!url.trim().matches("unix:///\\S+|tcp://\\S+@\\S+:\\d+" + (tls == null ? "" : "|tls://\\S+:\\d+"))) {
-                throw new UsageException(
-                        "the agent's address must be unix:///PATH, tcp://TOKEN@HOST:PORT, or tls://HOST:PORT with an SSL context");
+                throw new UsageException("the agent's address must be unix:///PATH, tcp://TOKEN@HOST:PORT, "
+                        + "or tls://HOST:PORT with an SSL context");
             }
             addresses.add(URI.create(url.trim()));
         }

@@ -271,9 +271,12 @@ public final class Synod implements AutoCloseable {
             var context =
                     new Step.Context(job.path("id").asString(), job.path("key").asString());
             I input = json.readValue(job.path("input").asString(), inputType);
-            if (job.path("phase").asString().equals("cancel")) step.onCancel(context, input);
-            else
-                step.onConfirm(context, input, json.readValue(job.path("output").asString(), outputType));
+            if (job.path("phase").asString().equals("cancel")) {
+                step.onCancel(context, input);
+            } else {
+                O output = json.readValue(job.path("output").asString(), outputType);
+                step.onConfirm(context, input, output);
+            }
         }));
         return input -> {
             if (Transaction.current().isEmpty()) {

@@ -126,11 +126,12 @@ final class DataSources {
         String type = source == null
                 ? "missing data source"
                 : ClassUtils.getUserClass(source).getName();
-        return new UsageException("""
+        String message = """
                 Synod cannot enlist the connections of '%s', because its %s is not a registered pool.
                 Declare each pool as a bean that no post-processor depends on.
                 For a wrapper or router, name those beans in synod.pools-behind.BEAN.
                 For a pool other than HikariCP, declare Synod.register(ConnectionPool.of(pool, limit), name).
-                If it never takes part in a transaction, list its bean in synod.local-data-sources.""".formatted(name, type));
+                If it never takes part in a transaction, list its bean in synod.local-data-sources.""";
+        return new UsageException(message.formatted(name, type));
     }
 }
