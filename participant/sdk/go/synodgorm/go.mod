@@ -3,7 +3,7 @@ module synod.example/synod/synodgorm
 go 1.22
 
 require (
-	gorm.io/gorm v1.24.0
+	gorm.io/gorm v1.24.2
 	synod.example/synod v0.0.0
 )
 

@@ -3,8 +3,10 @@ module synod.example/synod/synodmysql
 go 1.22
 
 require (
-	github.com/go-sql-driver/mysql v1.6.0
+	github.com/go-sql-driver/mysql v1.8.1
 	synod.example/synod v0.0.0
 )
+
+require filippo.io/edwards25519 v1.1.0 // indirect
 
 replace synod.example/synod => ../

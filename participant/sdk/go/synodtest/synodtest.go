@@ -10,6 +10,8 @@ import (
 	"io"
 	"os"
 	"os/exec"
+	"path/filepath"
+	"strconv"
 	"strings"
 	"syscall"
 	"testing"
@@ -62,8 +64,17 @@ type Dev struct {
 // a temporary PostgreSQL server. The binary is SYNOD_BINARY, or synod in the path.
 func Run(log io.Writer, databases ...string) (*Dev, error) {
 	process := exec.Command(cmp.Or(os.Getenv("SYNOD_BINARY"), "synod"), "dev", "--ports=0,0,0", "--listen=127.0.0.1:0")
-	for _, database := range databases {
-		process.Args = append(process.Args, "--database="+database)
+	secrets, err := os.MkdirTemp("", "synodtest")
+	if err != nil {
+		return nil, err
+	}
+	defer os.RemoveAll(secrets)
+	for index, database := range databases {
+		argument, err := databaseArgument(database, filepath.Join(secrets, strconv.Itoa(index)))
+		if err != nil {
+			return nil, err
+		}
+		process.Args = append(process.Args, argument)
 	}
 	if len(databases) == 0 {
 		process.Args = append(process.Args, "--postgres")
@@ -96,4 +107,14 @@ func (d *Dev) Stop() {
 	d.process.Process.Signal(syscall.SIGTERM)
 	io.Copy(io.Discard, d.output)
 	d.process.Wait()
+}
+
+// databaseArgument passes a database's URL in a file, because other users can read a password on a command line.
+func databaseArgument(database, path string) (string, error) {
+	prefix := "--database="
+	if name, url, found := strings.Cut(database, "="); found && !strings.Contains(name, "://") {
+		prefix += name + "="
+		database = url
+	}
+	return prefix + "@" + path, os.WriteFile(path, []byte(database), 0o600)
 }
