@@ -211,7 +211,7 @@ install_java() {
 # Debian's Go is too old. The race detector needs cgo.
 install_go() {
     local prefix
-    ! go -C participant/sdk/go list -m >/dev/null 2>&1 || return 0
+    ! go -C tests/sdk/go list -m >/dev/null 2>&1 || return 0
     prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/go-1.26")
     install_from_conda_forge "$prefix" go-nocgo=1.26
     export PATH=$prefix/bin:$PATH CGO_ENABLED=1 CC=cc
@@ -240,7 +240,7 @@ install_sdk-typescript() {
     SDK_TYPESCRIPT=$(realpath -m "${CARGO_TARGET_DIR:-target}/sdk/typescript")
     install_node
     mkdir -p "$SDK_TYPESCRIPT"/{sdk,adapter}
-    rm -rf "$SDK_TYPESCRIPT"/{sdk/{dist,src,test,*.tgz},adapter/*.ts}
+    rm -rf "$SDK_TYPESCRIPT"/{sdk/{dist,src,test,*.tgz},adapter/{*.ts,tutorial}}
     cp -r participant/sdk/typescript/. "$SDK_TYPESCRIPT/sdk"
     cp -r tests/sdk/typescript/. "$SDK_TYPESCRIPT/adapter"
     for name in sdk adapter; do

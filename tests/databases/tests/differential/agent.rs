@@ -92,9 +92,8 @@ impl AgentSubject {
         let (near, far) = UnixStream::pair().unwrap();
         let agent = self.agent.clone();
         tokio::spawn(async move {
-            agent
-                .serve(Client::accept(Box::new(far), None).await.unwrap())
-                .await
+            let client = Client::accept(Box::new(far), None).await.unwrap();
+            agent.serve(client).await;
         });
         let mut wire = Wire::new(near);
         request(&mut wire, &json!({ "op": "hello", "version": 1 }))
