@@ -222,6 +222,7 @@ install_sdk-python() {
     export SDK_PYTHON
     SDK_PYTHON=$(realpath -m "${CARGO_TARGET_DIR:-target}/sdk/python")
     install_python
+    append_mysql_to_path
     if ! cmp -s tests/sdk/python/requirements.txt "$SDK_PYTHON/requirements.txt"; then
         python3 -m venv --clear "$SDK_PYTHON/venv"
         "$SDK_PYTHON/venv/bin/pip" install --quiet --no-deps --requirement tests/sdk/python/requirements.txt

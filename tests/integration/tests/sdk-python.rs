@@ -26,6 +26,7 @@ sdk_tests! {
     django: Postgres "django" [],
     sqlalchemy: Postgres "sqlalchemy-psycopg",
     sqlalchemy_mariadb: MariaDb "sqlalchemy-pymysql" [],
+    sqlalchemy_mysql: MySql "sqlalchemy-pymysql",
     async_sqlalchemy: Postgres "async-sqlalchemy-psycopg" [Database],
     async_sqlalchemy_asyncpg: Postgres "async-sqlalchemy-asyncpg",
     async_sqlalchemy_mariadb: MariaDb "async-sqlalchemy-aiomysql",

@@ -1,4 +1,4 @@
-"""`SERVER_URL` names a PostgreSQL server that can prepare, and `MYSQL_URL` a MariaDB database."""
+"""`SERVER_URL` names a PostgreSQL server that can prepare, and `MYSQL_URL` a MariaDB or MySQL database."""
 
 import contextlib
 import os
@@ -27,6 +27,13 @@ def synod_database_url() -> str:
 @pytest.fixture
 def empty_database_url() -> str:
     return create_database()
+
+
+@pytest.fixture(autouse=True)
+def forget_misplaced_marks():
+    """A misplaced `join` would fail the startup of every later application in this process."""
+    yield
+    synod._marks._unrouted.clear()
 
 
 @pytest.fixture

@@ -10,7 +10,8 @@ from django.conf import settings
 from django.core.asgi import get_asgi_application
 from django.db import connection, models, transaction
 from django.http import HttpResponse
-from django.urls import path
+from django.test import override_settings
+from django.urls import include, path
 from django.utils.decorators import method_decorator
 from django.views import View
 from support import DEBIT, OPEN_ACCOUNT, Abort, call_unavailable_service, serve
@@ -37,6 +38,7 @@ def wallets(synod_database_url):
         DATABASES={"default": database},
         ROOT_URLCONF=__name__,
         ALLOWED_HOSTS=["*"],
+        REST_FRAMEWORK={"DEFAULT_AUTHENTICATION_CLASSES": [], "UNAUTHENTICATED_USER": None},
         SECRET_KEY="none",
         MIDDLEWARE=["synod.django.SynodMiddleware"],
     )
@@ -55,8 +57,9 @@ def wallets(synod_database_url):
 
 
 @pytest.fixture(autouse=True)
-def close_connection():
+def reset():
     yield
+    urlpatterns.clear()
     connection.close()
 
 
@@ -187,4 +190,97 @@ def test_method_of_a_class_based_view_joins_under_asgi(client, balances):
         rejected = http.put("/debit")
         txn.discard(rejected)
         assert (rejected.status_code, http.post("/debit").status_code) == (400, 200)
+    assert balances() == [90]
+
+
+@pytest.mark.parametrize("is_prepared", [False, True])
+def test_abort_undoes_bulk_create_and_delete_in_the_objects(client, wallets, balances, is_prepared):
+    deleted = wallets.get()
+    with pytest.raises((Abort, synod.RetryableError)), client.transaction():
+        deleted.delete()
+        [created] = wallets.bulk_create(wallets.model(balance=balance) for balance in [5])
+        if not is_prepared:
+            raise Abort
+        call_unavailable_service()
+    assert (deleted.pk, created.pk, created._state.adding, created._state.db) == (1, None, True, None)
+
+
+@pytest.mark.parametrize("operation", ["bulk_create", "bulk_update"])
+def test_retry_rejects_an_outside_object_in_a_bulk_operation(client, wallets, balances, operation):
+    failures = [call_unavailable_service]
+
+    @client.transactional(max_attempts=2)
+    def debit(wallet):
+        wallet.balance -= 10
+        if operation == "bulk_create":
+            wallets.bulk_create([wallet])
+        else:
+            wallets.bulk_update([wallet], ["balance"])
+        if failures:
+            failures.pop()()
+
+    with pytest.raises(synod.UsageError, match="cannot be retried"):
+        debit(wallets.model(balance=50) if operation == "bulk_create" else wallets.get())
+    assert balances() == [100]
+
+
+@pytest.mark.parametrize("atomic_requests", [False, True])
+def test_view_commits_unless_it_returns_an_error(client, balances, monkeypatch, atomic_requests):
+    monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", atomic_requests)
+
+    @client.transactional
+    def debit(request, status):
+        execute(DEBIT)
+        return HttpResponse(status=status)
+
+    urlpatterns.append(path("<int:status>", debit))
+    with serve(get_asgi_application()) as http:
+        assert [http.post(f"/{status}").status_code for status in (409, 303)] == [409, 303]
+    assert balances() == [90]
+
+
+def test_join_on_a_service_function_fails_at_startup(client):
+    @client.join
+    def reserve():
+        pass
+
+    urlpatterns.append(path("reserve", lambda request: reserve()))
+    with pytest.raises(synod.UsageError, match="reserve` is marked with `join`"):
+        get_asgi_application()
+    with override_settings(SYNOD_ALLOW_UNROUTED_JOINS=True):
+        get_asgi_application()
+
+
+def test_view_may_join_on_only_one_of_its_routes(client, balances):
+    def debit(request):
+        execute(DEBIT)
+        return HttpResponse()
+
+    urlpatterns.extend([path("public", debit), path("internal/", include([path("debit", client.join(debit))]))])
+    with serve(get_asgi_application()) as http, client.transaction() as txn:
+        rejected = http.post("/public")
+        txn.discard(rejected)
+        assert (rejected.status_code, http.post("/internal/debit").status_code) == (400, 200)
+    assert balances() == [90]
+
+
+def test_action_of_a_rest_framework_viewset_joins(client, balances):
+    # REST framework reads the settings on import.
+    from rest_framework.response import Response
+    from rest_framework.viewsets import ViewSet
+
+    class Debits(ViewSet):
+        def update(self, request):
+            execute(DEBIT)
+            return Response()
+
+        @client.join
+        def create(self, request):
+            return self.update(request)
+
+    urlpatterns.append(path("debits", Debits.as_view({"post": "create", "put": "update"})))
+    with serve(get_asgi_application()) as http, client.transaction() as txn:
+        rejected = http.put("/debits")
+        txn.discard(rejected)
+        assert (rejected.status_code, http.post("/debits").status_code) == (400, 200)
     assert balances() == [90]

@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Annotated
 
 import pytest
-from fastapi import APIRouter, BackgroundTasks, Depends, FastAPI, Response
+from fastapi import APIRouter, BackgroundTasks, Depends, FastAPI, Request, Response
 from pydantic import BaseModel
 from sqlalchemy import text
 from sqlalchemy.orm import Session
@@ -18,6 +18,13 @@ from synod.sqlalchemy import async_enlist, enlist
 class AccountBody(BaseModel):
     balance: int
     version: int
+
+
+def start_and_stop(app):
+    received = asyncio.Queue()
+    received.put_nowait({"type": "lifespan.startup"})
+    received.put_nowait({"type": "lifespan.shutdown"})
+    asyncio.run(app({"type": "lifespan"}, received.get, asyncio.Queue().put))
 
 
 @pytest.fixture
@@ -172,7 +179,9 @@ def test_more_requests_than_threads_all_finish(app, client, get_db, balances):
         assert set(executor.map(lambda _: http.post("/").status_code, range(60))) == {200}
 
 
-def test_join_on_a_service_function_does_not_admit_the_request(app, client):
+def test_join_on_a_service_function_does_not_admit_the_request(client):
+    app = FastAPI()
+    app.add_middleware(SynodMiddleware, allow_unrouted_joins=True)
     service = client.join(lambda: None)
     app.post("/")(lambda: service())
     with serve(app) as http, pytest.raises(synod.AbortedError), client.transaction():
@@ -203,3 +212,48 @@ def test_route_class_requires_the_middleware(client, caplog):
     with serve(app) as http:
         assert http.post("/").status_code == 500
     assert "add_middleware(SynodMiddleware)" in caplog.text
+
+
+def test_join_on_a_service_function_fails_at_startup(app, client):
+    @client.join
+    def reserve():
+        pass
+
+    app.post("/")(lambda: reserve())
+    with pytest.raises(synod.UsageError, match="reserve` is marked with `join`"):
+        start_and_stop(app)
+
+
+def test_view_of_another_application_may_join(app, client):
+    internal = APIRouter(route_class=SynodRoute)
+    internal.post("/")(client.join(lambda: None))
+    start_and_stop(app)
+
+
+def test_starlette_view_that_returns_an_error_aborts(app, client, engine, balances):
+    @client.transactional
+    def debit(request):
+        enlist(engine).execute(text(DEBIT))
+        return Response(status_code=409)
+
+    app.add_route("/", debit, methods=["POST"])
+    with serve(app) as http:
+        assert http.post("/").status_code == 409
+    assert balances() == [100]
+
+
+def test_change_to_an_object_that_a_middleware_loaded_fails(app, client, engine, balances):
+    @app.middleware("http")
+    async def authenticate(request, call_next):
+        with Session(engine) as db, db.begin():
+            request.state.account = db.get(Account, 1)
+            return await call_next(request)
+
+    @app.post("/")
+    @client.transactional
+    def debit(request: Request):
+        request.state.account.balance -= 10
+
+    with serve(app) as http:
+        assert http.post("/").status_code == 500
+    assert balances() == [100]

@@ -8,7 +8,7 @@ import synod
 import synod.integration
 
 ROOT = Path(synod.__file__).parent
-PUBLIC_NAMES = {"synod": [*synod.__all__, "asgi"], "synod.integration": synod.integration.__all__}
+PUBLIC_NAMES = {"synod": [*synod.__all__, "asgi", "wsgi"], "synod.integration": synod.integration.__all__}
 INTEGRATIONS = [path for path in ROOT.glob("[a-z]*.py") if path.stem != "integration"] + [*ROOT.glob("*/*.py")]
 
 
@@ -36,7 +36,7 @@ def test_integration_uses_only_public_interfaces(path):
                 assert {alias.name for alias in node.names} <= set(PUBLIC_NAMES.get(module, ())), module
 
     # Apart from its own, an integration may touch only these private attributes, of SQLAlchemy and Django.
-    known = {"_max_overflow", "_prepare_impl", "_restore_snapshot", "_state"}
+    known = {"_delete_impl", "_max_overflow", "_modified_event", "_prepare_impl", "_restore_snapshot", "_state"}
     own = private_attributes(path, of_self=True) | {"_synod_branch", "_wait"}
     assert private_attributes(path, of_self=False) - own <= known
 

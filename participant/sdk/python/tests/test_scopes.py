@@ -231,3 +231,12 @@ def test_listed_route_without_the_mark_cannot_write(pool, balances):
     with pytest.raises(synod.UsageError, match="does not join"):
         app({"REQUEST_METHOD": "POST", "PATH_INFO": "/debits/1", "HTTP_SYNOD_CONTEXT_BIN": "any"}, print)
     assert balances() == [100]
+
+
+def test_block_is_rejected_as_a_decorator(client):
+    async def work():
+        pass
+
+    for block in (client.transaction(), synod.outside()):
+        with pytest.raises(synod.UsageError, match="not a decorator"):
+            block(work)

@@ -56,6 +56,9 @@ def test_unflushed_change_in_another_session_fails_the_scope(client, engine, bal
         account = other.get(Account, 1)
         with pytest.raises(synod.UsageError, match=UNENLISTED), client.transaction():
             account.balance = 90
+        account.balance = 80
+        with pytest.raises(synod.UsageError, match=UNENLISTED), client.transaction():
+            pass
 
 
 def test_tenant_never_gets_the_session_of_another(client, engine):
@@ -201,10 +204,11 @@ def test_async_session_suits_existing_helpers(synod_database_url, balances, driv
 def test_error_after_a_procedures_first_result_fails_the_scope():
     engine = registered_engine(os.environ["MYSQL_URL"], "mysql+pymysql")
     with engine.begin() as connection:
-        connection.exec_driver_sql("CREATE OR REPLACE TABLE halves (id INT PRIMARY KEY)")
+        connection.exec_driver_sql("DROP TABLE IF EXISTS halves")
+        connection.exec_driver_sql("DROP PROCEDURE IF EXISTS half")
+        connection.exec_driver_sql("CREATE TABLE halves (id INT PRIMARY KEY)")
         connection.exec_driver_sql(
-            "CREATE OR REPLACE PROCEDURE half() "
-            "BEGIN INSERT INTO halves VALUES (1); SELECT 1; INSERT INTO halves VALUES (1); END"
+            "CREATE PROCEDURE half() BEGIN INSERT INTO halves VALUES (1); SELECT 1; INSERT INTO halves VALUES (1); END"
         )
     with dev_agent(os.environ["MYSQL_URL"]):
         for consume in ("all", "scalar", "close", "keys"):
@@ -212,3 +216,23 @@ def test_error_after_a_procedures_first_result_fails_the_scope():
                 getattr(enlist(engine).execute(text("CALL half()")), consume)()
     with engine.connect() as connection:
         assert connection.scalar(text("SELECT count(*) FROM halves")) == 0
+
+
+def test_change_to_an_object_of_another_session_cannot_outlast_an_abort(client, engine, balances):
+    with Session(engine) as other:
+        account = other.get(Account, 1)
+        with contextlib.suppress(Abort, synod.UsageError), client.transaction():
+            account.balance = 90
+            raise Abort
+        other.commit()
+    assert balances() == [100]
+
+
+def test_deletion_in_another_session_cannot_outlast_an_abort(client, engine, balances):
+    with Session(engine) as other:
+        account = other.get(Account, 1)
+        with contextlib.suppress(Abort, synod.UsageError), client.transaction():
+            other.delete(account)
+            raise Abort
+        other.commit()
+    assert balances() == [100]

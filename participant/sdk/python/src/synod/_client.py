@@ -8,12 +8,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from typing import Any, ParamSpec, TypeVar, overload
 
 from ._agent import TIMEOUT, Agent
+from ._blocks import block_only
 from ._context import in_scope
 from ._errors import UsageError
 from ._incoming import join
 from ._initiator import Initiator, resolve
 from ._io import Asyncio, Blocking, Runtime, invoke, invoke_async, run
 from ._marks import ViewMark, Work, decorate
+from ._responses import ErrorResponse, check_result
 from ._steps import AsyncStep, Invoke, Phase, Step, StepContext, guard
 from ._transaction import AsyncTransaction, Transaction
 from ._workers import Message, Subscription, Worker, decode_message
@@ -76,9 +78,19 @@ class _BaseClient:
                 timeout=timeout,
                 arguments=[*args, *kwargs.values()],
             )
-            return await initiator.run(work, max_attempts)
 
-        return decorate(function, ViewMark(joins=False, is_async=self._is_async, run=run_in_transaction))
+            async def checked_work() -> Any:
+                result = await work()
+                check_result(mark, result)
+                return result
+
+            try:
+                return await initiator.run(checked_work, max_attempts)
+            except ErrorResponse as error:
+                return error.response
+
+        mark = ViewMark(joins=False, is_async=self._is_async, run=run_in_transaction)
+        return decorate(function, mark)
 
     def _join(self, view: Callable[..., Any]) -> Callable[..., Any]:
         async def run_as_callee(work: Work, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -133,11 +145,13 @@ class Client(_BaseClient):
         `labels` gets the function's arguments. Called inside a transaction, the function becomes part of that one.
 
         An exception means that the transaction has aborted, unless `InDoubtError.find` returns an error for it.
+        It also aborts if the function returns a server framework's response with a status of 400 or above.
         """
         if work is None:
             return lambda work: self.transactional(work, **options)
         return self._transactional(work, **options)
 
+    @block_only
     @contextlib.contextmanager
     def transaction(
         self, *, labels: Mapping[str, str] | None = None, deadline: float | None = None, timeout: float | None = None
@@ -241,6 +255,7 @@ class AsyncClient(_BaseClient):
             return lambda work: self.transactional(work, **options)
         return self._transactional(work, **options)
 
+    @block_only
     @contextlib.asynccontextmanager
     async def transaction(
         self, *, labels: Mapping[str, str] | None = None, deadline: float | None = None, timeout: float | None = None

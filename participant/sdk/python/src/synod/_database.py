@@ -7,6 +7,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Generic, Literal, NoReturn, TypeVar, cast
 
+from ._blocks import block_only
 from ._context import (
     ambient_scope,
     in_scope,
@@ -194,6 +195,7 @@ def registered_databases() -> list[Database[Any]]:
         return list(_registry)
 
 
+@block_only
 @contextlib.contextmanager
 def outside() -> Iterator[None]:
     """Run a block outside the current scope, in blocking or async code. Its work commits on its own.

@@ -3,13 +3,16 @@
 import contextlib
 import functools
 import weakref
-from collections.abc import Callable, Iterator
-from typing import Any, Unpack
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple, Unpack
 
 import django
+from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
-from django.db.models import Model, signals
+from django.db.models import Model, QuerySet, signals
+from django.db.models.deletion import Collector
 from django.http import HttpRequest, HttpResponse, HttpResponseBase
+from django.urls import URLResolver, get_resolver
 
 from . import UsageError, in_scope
 from .integration import (
@@ -21,7 +24,10 @@ from .integration import (
     IncomingRequest,
     PublishOptions,
     Verdict,
+    ViewMark,
+    add_status_reader,
     check_object_saved,
+    check_views,
     mark_of,
     on_object_created,
     publish_statement,
@@ -77,12 +83,15 @@ def publish(topic: str, body: object, *, using: str = DEFAULT_DB_ALIAS, **option
 class SynodMiddleware:
     """Rejects a request that carries a transaction unless its view joins, and adds the vote to the response.
 
-    List `synod.django.SynodMiddleware` last in `MIDDLEWARE`.
+    List `synod.django.SynodMiddleware` last in `MIDDLEWARE`. At startup it checks the marks against `ROOT_URLCONF`.
+    Set `SYNOD_ALLOW_UNROUTED_JOINS = True` if the process imports views that join, but that only another URLconf has.
     """
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponseBase]) -> None:
         if not _databases:
             raise UsageError("no database would join a transaction; call `synod.django.register` in `AppConfig.ready`")
+        allow_unrouted_joins = getattr(settings, "SYNOD_ALLOW_UNROUTED_JOINS", False)
+        check_views(_views(get_resolver()), allow_unrouted_joins=allow_unrouted_joins)
         self._get_response = get_response
 
     def __call__(self, request: HttpRequest) -> HttpResponseBase:
@@ -105,11 +114,43 @@ class SynodMiddleware:
 
     def process_view(self, request: HttpRequest, view: Any, *_: object) -> HttpResponse | None:
         incoming: IncomingRequest = vars(request)["_synod_request"]
+        if mark_of(view):
+            # The view's scope replaces ATOMIC_REQUESTS. This is the attribute that `non_atomic_requests` sets.
+            vars(view)["_non_atomic_requests"] = {*getattr(view, "_non_atomic_requests", ()), *_databases}
         if not incoming.carries_transaction:
             return None
-        method = getattr(getattr(view, "view_class", None), str(request.method).lower(), None)
-        mark = mark_of(view) or mark_of(method)
+        handler_name = _handler_names(view).get(str(request.method).lower(), "")
+        mark = mark_of(view) or mark_of(getattr(_view_class(view), handler_name, None))
         return None if mark and mark.joins else _problem_response(incoming.rejection())
+
+
+def _views(resolver: URLResolver) -> Iterator[object]:
+    """Yield the views of a URLconf, and the handler methods of its class-based views, including overridden ones."""
+    for pattern in resolver.url_patterns:
+        if isinstance(pattern, URLResolver):
+            yield from _views(pattern)
+            continue
+        yield pattern.callback
+        for base in _view_class(pattern.callback).__mro__:
+            yield from map(vars(base).get, _handler_names(pattern.callback).values())
+
+
+def _view_class(view: object) -> type:
+    # A viewset of Django REST framework has `cls` instead of `view_class`.
+    return getattr(view, "view_class", getattr(view, "cls", object))
+
+
+def _handler_names(view: object) -> dict[str, str]:
+    """Map each HTTP method, in lower case, to the method of the view's class that handles it."""
+    same_names = {method: method for method in getattr(_view_class(view), "http_method_names", ())}
+    return getattr(view, "actions", same_names)
+
+
+def _status_of(mark: ViewMark, result: object) -> int | None:
+    return result.status_code if isinstance(result, HttpResponseBase) else None
+
+
+add_status_reader(_status_of)
 
 
 def _problem_response(verdict: Verdict) -> HttpResponse:
@@ -169,6 +210,15 @@ class _RegisteredAlias(Database["_DjangoBranch"]):
             return execute(sql, params, many, context)
 
 
+class _Identity(NamedTuple):
+    """Which row an object stood for before it was saved or deleted."""
+
+    instance: weakref.ref[Model]
+    primary_key: object
+    is_adding: bool
+    alias: str | None
+
+
 class _DjangoBranch(Branch):
     def __init__(self, connection: Any) -> None:
         super().__init__("postgres")
@@ -193,13 +243,13 @@ class _DjangoBranch(Branch):
         self._driver.read_only = True
         # After the scope, a cursor would write on its own, or in the transaction of the connection's next borrower.
         self._cursors: weakref.WeakSet[Any] = weakref.WeakSet()
-        # Each saved object, with its primary key and `_state.adding` before that.
-        self._identities: list[tuple[weakref.ref[Model], object, bool]] = []
+        self._identities: list[_Identity] = []
         connection.create_cursor = self._create_cursor
         connection._synod_branch = self
 
     def remember_identity(self, instance: Model) -> None:
-        self._identities.append((weakref.ref(instance), instance.pk, instance._state.adding))
+        state = instance._state
+        self._identities.append(_Identity(weakref.ref(instance), instance.pk, state.adding, state.db))
 
     async def run(self, sql: str) -> None:
         # Unlike the driver's cursor, Django's refuses to run after `set_rollback` or an ignored error.
@@ -234,10 +284,11 @@ class _DjangoBranch(Branch):
     def settle(self, *, aborted: bool) -> None:
         if not aborted:
             return
-        for reference, primary_key, was_adding in reversed(self._identities):
-            if (instance := reference()) is not None:
-                instance.pk = primary_key
-                instance._state.adding = was_adding
+        for identity in reversed(self._identities):
+            if (instance := identity.instance()) is not None:
+                instance.pk = identity.primary_key
+                instance._state.adding = identity.is_adding
+                instance._state.db = identity.alias
 
     def _create_cursor(self, name: str | None = None) -> Any:
         cursor = type(self._connection).create_cursor(self._connection, name)
@@ -303,6 +354,41 @@ def _intercept_orm() -> None:
     transaction.get_connection = get_enlisted_connection
     signals.post_init.connect(_after_init)
     signals.pre_save.connect(_before_save)
+    _intercept_bulk_save("bulk_create")
+    _intercept_bulk_save("bulk_update")
+    _intercept_delete()
+
+
+def _intercept_bulk_save(name: str) -> None:
+    """Track the objects of an operation that sends no `pre_save`."""
+    save = getattr(QuerySet, name)
+
+    @functools.wraps(save)
+    def tracked_save(queryset: Any, objs: Iterable[Model], *args: Any, **kwargs: Any) -> Any:
+        if in_scope():
+            objs = list(objs)
+            # This runs no query. It makes `db` ask the routers for the database to write to.
+            using = queryset.select_for_update().db
+            for instance in objs:
+                _before_save(instance, using)
+        return save(queryset, objs, *args, **kwargs)
+
+    setattr(QuerySet, name, tracked_save)
+
+
+def _intercept_delete() -> None:
+    """Track deleted objects. A `pre_delete` receiver would make every deletion in the process load its rows first."""
+    delete = Collector.delete
+
+    @functools.wraps(delete)
+    def tracked_delete(collector: Any) -> Any:
+        if in_scope() and (branch := _branch_of(transaction.get_connection(collector.using))):
+            for instances in collector.data.values():
+                for instance in instances:
+                    branch.remember_identity(instance)
+        return delete(collector)
+
+    Collector.delete = tracked_delete  # type: ignore[method-assign, assignment]
 
 
 def _after_init(instance: Model, **_: object) -> None:

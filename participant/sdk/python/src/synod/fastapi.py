@@ -13,7 +13,16 @@ from starlette.routing import BaseRoute, Match
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from . import UsageError, asgi
-from .integration import IncomingRequest, ViewMark, current_owner, lend_scope, mark_of, require_version, run_blocking
+from .integration import (
+    IncomingRequest,
+    ViewMark,
+    check_views,
+    current_owner,
+    lend_scope,
+    mark_of,
+    require_version,
+    run_blocking,
+)
 
 __all__ = ["SynodMiddleware", "SynodRoute"]
 
@@ -49,24 +58,25 @@ class SynodRoute(fastapi.routing.APIRoute):
                     "the application has no Synod middleware, so it could handle a call outside the caller's "
                     "transaction; add `app.add_middleware(SynodMiddleware)`"
                 )
-            work = functools.partial(_respond, mark, handler, request)
-            try:
-                if mark.is_async:
-                    response = await mark.run(work, (), request.path_params)
-                else:
-                    response = await anyio.to_thread.run_sync(_run_in_thread, mark, work, request, limiter=limiter)
-            except _ErrorResponse as error:
-                return error.response
+            work = functools.partial(_respond, handler, request)
+            if mark.is_async:
+                response = await mark.run(work, (), request.path_params)
+            else:
+                response = await anyio.to_thread.run_sync(_run_in_thread, mark, work, request, limiter=limiter)
             return cast(Response, response)
 
         return handle_in_scope
 
 
 class SynodMiddleware(asgi.SynodMiddleware):
-    """Like the ASGI middleware, but finds the routes that join by their marks, and checks the marks at startup."""
+    """Like the ASGI middleware, but finds the routes that join by their marks, and checks the marks at startup.
 
-    def __init__(self, app: ASGIApp) -> None:
+    Set `allow_unrouted_joins` if the process imports views that join, but that are on no `SynodRoute` at startup.
+    """
+
+    def __init__(self, app: ASGIApp, *, allow_unrouted_joins: bool = False) -> None:
         super().__init__(app, joins=lambda scope: _route_joins(scope["app"].routes, scope))
+        self._allow_unrouted_joins = allow_unrouted_joins
         self._has_checked_routes = False
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -74,6 +84,7 @@ class SynodMiddleware(asgi.SynodMiddleware):
             try:
                 if "app" not in scope:
                     raise UsageError("SynodMiddleware cannot see the routes; install it with `app.add_middleware`")
+                check_views(_views(scope["app"].routes), allow_unrouted_joins=self._allow_unrouted_joins)
                 _check_routes(scope["app"].routes)
             except UsageError as error:
                 # Without this message, a server assumes that the application has no lifespan, and starts anyway.
@@ -85,15 +96,7 @@ class SynodMiddleware(asgi.SynodMiddleware):
         await super().__call__(scope, receive, send)
 
 
-class _ErrorResponse(Exception):
-    """Aborts a scope whose view has returned an error status."""
-
-    def __init__(self, response: Response) -> None:
-        super().__init__(f"status {response.status_code}")
-        self.response = response
-
-
-async def _respond(mark: ViewMark, handler: _Handler, request: Request) -> Response:
+async def _respond(handler: _Handler, request: Request) -> Response:
     """Run FastAPI's handler, and then the exit code of its dependencies, which would otherwise follow the response."""
     response = None
     async with contextlib.AsyncExitStack() as stacks:
@@ -105,9 +108,6 @@ async def _respond(mark: ViewMark, handler: _Handler, request: Request) -> Respo
         response = await handler(request)
     if response is None:
         raise UsageError("a dependency has swallowed the view's exception; raise it again after `yield`")
-    # For a view that joins, the middleware checks the status.
-    if response.status_code >= 400 and not mark.joins:
-        raise _ErrorResponse(response)
     return response
 
 
@@ -153,6 +153,12 @@ def _route_joins(routes: Sequence[BaseRoute], scope: Scope) -> bool:
         mark = mark_of(getattr(route.original_route, "endpoint", None))
         return mark is not None and mark.joins
     return False
+
+
+def _views(routes: Sequence[BaseRoute]) -> Iterator[object]:
+    for context in fastapi.routing.iter_route_contexts(routes):
+        yield getattr(context.original_route, "endpoint", None)
+        yield from _views(getattr(context.original_route, "routes", ()))
 
 
 def _check_routes(routes: Sequence[BaseRoute]) -> None:

@@ -2,7 +2,7 @@
 
 - **A database library** creates a `Database` for each registered pool, and implements `Branch`. See `synod.psycopg`.
 - **A server framework** creates an `IncomingRequest` for each request, and finds out with `mark_of` whether its view
-  joins. See `synod.wsgi`.
+  joins. See `synod.wsgi`, and `synod.flask` for `check_views` and `add_status_reader`.
 - **An HTTP or RPC client** wraps a request in `synod.Transaction.call` if it is `in_transaction`. See `synod.requests`.
 
 Blocking and async libraries share these interfaces. With a `synod.Client` their coroutines never suspend, and
@@ -14,8 +14,9 @@ from ._database import Branch, Database, EngineName, Hook, check_object_saved, o
 from ._errors import require_version
 from ._incoming import CONTEXT_HEADER, REQUEST_HEADERS, IncomingRequest, RouteList, Verdict
 from ._io import run as run_blocking
-from ._marks import ViewMark, mark_of
+from ._marks import ViewMark, check_views, mark_of
 from ._publish import PublishOptions, publish_statement
+from ._responses import add_status_reader
 
 __all__ = [
     "CONTEXT_HEADER",
@@ -29,7 +30,9 @@ __all__ = [
     "RouteList",
     "Verdict",
     "ViewMark",
+    "add_status_reader",
     "check_object_saved",
+    "check_views",
     "current_owner",
     "in_transaction",
     "lend_scope",

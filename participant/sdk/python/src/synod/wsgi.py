@@ -1,4 +1,4 @@
-"""The middleware for Flask and other WSGI applications. Django has its own."""
+"""The middleware for WSGI applications. Django and Flask have their own."""
 
 from collections.abc import Callable, Iterable
 from typing import Any

@@ -8,14 +8,14 @@ from typing import Any, cast
 
 from sqlalchemy import Connection, Engine, NullPool, Pool, QueuePool, event, inspect
 from sqlalchemy.exc import UnboundExecutionError
-from sqlalchemy.orm import Mapper, Session, object_session
+from sqlalchemy.orm import InstanceState, Mapper, Session, object_session
 
 from .. import SynodError, UsageError, in_scope
 from ..integration import Database, current_owner, on_object_created, reject_in_scope
 from ._branch import SessionBranch, branch_of, engine_name, pending_objects
 
-# The sessions that each request, task or thread has used. Changing an object sends no statement that a guard could
-# reject, so the scope inspects these sessions at its end.
+# The sessions that each request, task or thread has used. No guard sees a change that was made to an object before
+# the scope and is still unflushed, so the scope inspects these sessions at its end.
 _sessions: weakref.WeakKeyDictionary[object, weakref.WeakSet[Session]] = weakref.WeakKeyDictionary()
 _sessions_lock = threading.Lock()
 
@@ -93,8 +93,28 @@ def _max_connections(pool: Pool) -> int | None:
 @functools.cache
 def _listen_to_orm() -> None:
     event.listen(Session, "after_transaction_create", _remember_session)
-    event.listen(Session, "before_attach", _check_attach)
+    event.listen(Session, "before_attach", _check_change)
     event.listen(Mapper, "init", lambda instance, *_: on_object_created(instance))
+    _intercept_changes()
+
+
+def _intercept_changes() -> None:
+    """Check assignments and deletions. They send no statement, and their session could commit them after the scope."""
+    mark_modified = InstanceState._modified_event
+    delete = Session._delete_impl
+
+    def checked_mark_modified(state: InstanceState[Any], *args: Any, **kwargs: Any) -> None:
+        if in_scope() and state.session is not None and state.object is not None:
+            _check_change(state.session, state.object)
+        mark_modified(state, *args, **kwargs)
+
+    def checked_delete(session: Session, state: InstanceState[Any], *args: Any, **kwargs: Any) -> None:
+        _check_change(session, state.object)
+        delete(session, state, *args, **kwargs)
+
+    # SQLAlchemy has no event for a deletion before its flush, and none that covers every attribute.
+    InstanceState._modified_event = checked_mark_modified  # type: ignore[method-assign, assignment]
+    Session._delete_impl = checked_delete  # type: ignore[method-assign, assignment]
 
 
 def _remember_session(session: Session, _: object) -> None:
@@ -102,9 +122,9 @@ def _remember_session(session: Session, _: object) -> None:
         _sessions.setdefault(current_owner(), weakref.WeakSet()).add(session)
 
 
-def _check_attach(session: Session, instance: object) -> None:
+def _check_change(session: Session, instance: object) -> None:
     if in_scope() and _unenlisted_database(session, instance):
-        reject_in_scope(f"a session was given a {type(instance).__name__}")
+        reject_in_scope(f"a session was given a change to a {type(instance).__name__}")
 
 
 def _unenlisted_database(session: Session, instance: object) -> RegisteredEngine | None:
