@@ -223,6 +223,23 @@ async fn t23_dropped_nested_commit_undoes_no_write_of_its_own_guard() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn t23_dropped_nested_callback_undoes_no_write_of_its_own_guard() {
+    let mut shop = AttachedShop::new(1).await;
+    let mut sold_count = 0;
+    for poll_count in 1..=6 {
+        let txn = shop.begin(LONG_TIMEOUT);
+        let mut tx = txn.begin(&shop.database).await.unwrap();
+        tx.begin().await.unwrap().rollback().await.unwrap();
+        run(&mut tx, SELL).await.unwrap();
+        let nested = tx.transaction(|_| Box::pin(async { Ok::<_, sqlx::Error>(()) }));
+        poll_at_most(poll_count, nested).await;
+        tx.end();
+        sold_count += i64::from(txn.commit().await.is_ok());
+        shop.check_next_sale(&mut sold_count).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn t23_guard_cannot_undo_the_work_of_an_earlier_one() {
     let mut shop = AttachedShop::new(1).await;
     for (is_shared, is_named) in [(false, false), (false, true), (true, false), (true, true)] {
