@@ -11,6 +11,7 @@ use synod_proto::ids::BranchId;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::BoxError;
 use crate::inbox::{Delivery, Inbox, InboxError};
@@ -28,6 +29,9 @@ use crate::transaction::{Attached, Error, IdleBranch, TransactionHandle};
 
 /// After a restart or failover of the server, the application's transactions fail for at most this long.
 const FINGERPRINT_TTL: Duration = Duration::from_secs(1);
+
+/// How often an idle agent looks for handlers that a crash of the server has left prepared.
+const HANDLER_RECOVERY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long an application that has not sent `end` keeps its connection after a deadline or disconnect. Its SDK rolls
 /// back at that very moment, so an immediate signal could hit the connection when it is back in the pool, and fail an
@@ -107,6 +111,7 @@ pub(super) struct SqlDatabase<S: Store> {
     barrier: Barrier<S>,
     fingerprint: Mutex<Option<(Instant, [i64; 2])>>,
     listing: Arc<BranchListing>,
+    _handler_recovery: AbortOnDropHandle<()>,
 }
 
 /// The latest list of prepared branches, and when its query began. Votes that wait for one query share the next.
@@ -144,6 +149,7 @@ impl<S: Store> SqlDatabase<S> {
         }
         Ok(Self {
             barrier: Barrier::builder(&store, service).open().await?,
+            _handler_recovery: AbortOnDropHandle::new(tokio::spawn(recover_handlers(store.clone()))),
             store,
             service: service.to_owned(),
             attached,
@@ -156,6 +162,15 @@ impl<S: Store> SqlDatabase<S> {
         self.attached
             .as_ref()
             .expect("there are no transactions without a coordinator")
+    }
+}
+
+async fn recover_handlers(store: impl Store) {
+    loop {
+        if let Err(error) = store.recover_handlers().await {
+            tracing::debug!(%error, "cannot look for prepared handlers; retrying");
+        }
+        sleep(HANDLER_RECOVERY_INTERVAL).await;
     }
 }
 
@@ -204,12 +219,14 @@ impl<S: Store> Database for SqlDatabase<S> {
         let began_at = Instant::now();
         let reading = async {
             let mut known = self.fingerprint.lock().await;
-            Ok::<_, ResourceError>(
-                match known.filter(|(read_at, _)| read_at.elapsed() < FINGERPRINT_TTL) {
-                    Some((_, fingerprint)) => fingerprint,
-                    None => known.insert((began_at, self.store.fingerprint().await?)).1,
-                },
-            )
+            if let Some((_, fingerprint)) = known.filter(|(read_at, _)| read_at.elapsed() < FINGERPRINT_TTL) {
+                return Ok(fingerprint);
+            }
+            // If the server has restarted, new work must see the writes of the handlers before it.
+            self.store.recover_handlers().await?;
+            let fingerprint = self.store.fingerprint().await?;
+            *known = Some((began_at, fingerprint));
+            Ok::<_, ResourceError>(fingerprint)
         };
         let fingerprint = tokio::time::timeout(left, reading).await;
         Ok(Enlistment {

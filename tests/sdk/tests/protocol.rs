@@ -164,3 +164,34 @@ async fn t24_agent_believes_no_client() {
         worker.request(&end).await.unwrap();
     }
 }
+
+/// With a binary log, a crash leaves a one-phase commit in this state; see `findings`.
+#[tokio::test]
+#[ignore = "needs PostgreSQL and MariaDB"]
+async fn t24_agent_commits_a_handler_that_mariadb_has_left_prepared() {
+    let world = World::without_apps(adapter(Engine::MariaDb)).await;
+    let id = format!("{}/1/1/1", world.cluster.participant().await.begin().gtid());
+    let barrier = json!({ "op": "barrier", "database": "a", "id": id, "phase": "try", "input": "1" });
+    let mut wire = Wire::connect(&world.socket(0)).await.unwrap();
+    wire.request(&barrier).await.unwrap();
+    let scripts = wire.request(&json!({ "op": "branch" })).await.unwrap();
+    let script = |name: &str| {
+        serde_json::from_value::<Vec<String>>(scripts[name].clone())
+            .unwrap()
+            .join(";")
+    };
+    let whole = format!(
+        "{}; INSERT INTO ledger VALUES ('handled'); {}",
+        script("begin"),
+        script("end")
+    );
+    let (until_commit, _) = whole.split_once(" ONE PHASE").unwrap();
+    let mut sql = Sql::connect(&world.database_url("a")).await.unwrap();
+    sql.run(&until_commit.replace("XA COMMIT", "XA PREPARE"))
+        .await
+        .unwrap();
+
+    world.server.kill().unwrap();
+    world.server.start().unwrap();
+    assert_eq!(world.ledgers("handled").await[0], ["handled"]);
+}

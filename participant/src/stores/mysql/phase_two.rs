@@ -35,7 +35,7 @@ fn kill_lock(id: u64) -> String {
 }
 
 /// Error code for "Unknown XID": the branch is finished, or the connection that prepared it is still open.
-const UNKNOWN_XID: u16 = 1397;
+pub(super) const UNKNOWN_XID: u16 = 1397;
 
 /// Error code for a statement that a read-only server rejects.
 const READ_ONLY: u16 = 1290;

@@ -3,9 +3,11 @@
 
 use synod_proto::ids::{BranchId, UnixMillis};
 
+use super::flavor::Flavor;
 use super::messages::DIALECT;
-use super::transaction_sql::{TransactionSql, record_handler, server_fingerprint};
-use super::{MySqlDatabase, termination};
+use super::phase_two::UNKNOWN_XID;
+use super::transaction_sql::{TransactionSql, handler_xid, record_handler, server_fingerprint};
+use super::{MySqlDatabase, error_number, termination};
 use crate::inbox::Delivery;
 use crate::resource::{BranchContext, ResourceError};
 use crate::stores::sql::scripts::{Record, RecordSql, ScriptStore, Scripts};
@@ -13,6 +15,15 @@ use crate::stores::sql::{BranchName, ConnectionOwner, DEDUP_TIME_COLUMNS, Enlist
 
 fn name(text: &str) -> SqlValue {
     text.as_bytes().into()
+}
+
+/// Returns the tag in a row of `XA RECOVER`, if that lists the transaction of a handler.
+fn handler_tag(row: &[SqlValue]) -> Option<u64> {
+    let name = match row.last()? {
+        SqlValue::Bytes(bytes) => str::from_utf8(bytes).ok()?,
+        value => value.text(),
+    };
+    u64::from_str_radix(name.strip_prefix("synod_")?, 16).ok()
 }
 
 impl TransactionSql {
@@ -96,6 +107,31 @@ impl ScriptStore for MySqlDatabase {
 
     fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts {
         self.inner.transaction_sql.handler_scripts(enlistment, record)
+    }
+
+    /// With a binary log, MariaDB prepares a one-phase commit internally, and leaves it prepared after a crash, even if it
+    /// has reported success. Such a handler has passed all its checks, and its message may have been acknowledged, so the
+    /// only correct outcome is to commit. That holds for the handlers of every service on the server.
+    async fn recover_handlers(&self) -> Result<(), ResourceError> {
+        if self.inner.flavor != Flavor::MariaDb {
+            return Ok(());
+        }
+        let store = &self.inner.sql_store;
+        let listed = store.run_check("XA RECOVER".to_owned()).await?;
+        for row in &listed.rows {
+            let Some(xid) = handler_tag(row).map(handler_xid) else {
+                continue;
+            };
+            match store.run_check(format!("XA COMMIT {xid}")).await {
+                Ok(_) => {
+                    tracing::info!(%xid, "committed a handler that a crash of the server had left prepared")
+                }
+                // Another agent has just committed it.
+                Err(error) if error_number(&error) == Some(UNKNOWN_XID) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
     }
 
     async fn find_applied(

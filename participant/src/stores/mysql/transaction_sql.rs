@@ -75,10 +75,10 @@ impl TransactionSql {
     pub(super) fn begin_handler(&self, owner: ConnectionOwner, left_ms: u64) -> Vec<String> {
         let mut statements = self.set_up_session(owner, left_ms, None);
         match owner {
-            // The server does not reject statements that commit, but the savepoint reveals them. A crash during the
-            // one-phase commit of an XA transaction can leave that prepared, with its locks.
+            // The server does not reject statements that commit, but the savepoint reveals them.
             Library(_) => statements.extend([FORBID_OTHER_WRITES.to_owned(), SAVEPOINT.to_owned()]),
-            // Drivers and ORMs send `COMMIT` on their own, so the server must reject it.
+            // Drivers and ORMs send `COMMIT` on their own, so the server must reject it. On MariaDB, this
+            // needs `recover_handlers`.
             Application(enlistment) => statements.push(format!("XA START {}", handler_xid(enlistment.tag))),
         }
         statements
@@ -259,7 +259,7 @@ pub(super) fn server_fingerprint() -> String {
     )
 }
 
-fn handler_xid(tag: u64) -> String {
+pub(super) fn handler_xid(tag: u64) -> String {
     format!("'synod_{tag:x}'")
 }
 

@@ -53,6 +53,11 @@ pub(crate) trait ScriptStore: Send + Sync {
     /// commits.
     fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts;
 
+    /// Completes the commits of handlers that a crash of the server has interrupted, where the server does not.
+    async fn recover_handlers(&self) -> Result<(), ResourceError> {
+        Ok(())
+    }
+
     /// Returns the digest of the message that was applied under this one's id, and the inbox's horizon.
     async fn find_applied(
         &self,
