@@ -1,7 +1,7 @@
 /** The load generator of `./tests/compare --sdk`; see `tests/benchmarks/src/sdk.rs`. */
 
 import { createInterface } from 'node:readline';
-import { Pool } from 'pg';
+import { Pool, type PoolClient } from 'pg';
 import { Synod } from 'synod-sdk';
 import { register } from 'synod-sdk/pg';
 
@@ -23,7 +23,8 @@ const synod = new Synod();
 let purchaseCount = 0;
 
 async function bare(customer: number): Promise<void> {
-  const [name, clients] = [`node-${purchaseCount++}`, []] as [string, import('pg').PoolClient[]];
+  const name = `node-${purchaseCount++}`;
+  const clients: PoolClient[] = [];
   for (const { pool, statements } of databases) {
     const client = await pool.connect();
     clients.push(client);
@@ -45,7 +46,8 @@ const throughSynod = (customer: number) =>
   });
 
 for await (const variant of createInterface(process.stdin)) {
-  const [beganAt, buy] = [performance.now(), variant === 'bare' ? bare : throughSynod];
+  const beganAt = performance.now();
+  const buy = variant === 'bare' ? bare : throughSynod;
   let count = 0;
   const shop = async (_: unknown, customer: number) => {
     for (; performance.now() < beganAt + 1_000; count++) await buy(customer);

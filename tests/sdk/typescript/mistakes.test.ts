@@ -4,11 +4,20 @@ import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import type { AddressInfo } from 'node:net';
 import { after, beforeEach, describe, test } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
 import express, { type Express, type NextFunction, type Request, type Response } from 'express';
 import fastq from 'fastq';
 import mysql from 'mysql2/promise';
 import pg from 'pg';
-import { DeadlineExceededError, type Enlistable, outside, Synod, type Transaction } from 'synod-sdk';
+import {
+  AbortedError,
+  DeadlineExceededError,
+  type Enlistable,
+  InDoubtError,
+  outside,
+  Synod,
+  type Transaction,
+} from 'synod-sdk';
 import { join, middleware } from 'synod-sdk/http';
 import * as withMysql from 'synod-sdk/mysql2';
 import * as withPg from 'synod-sdk/pg';
@@ -92,11 +101,30 @@ test('an object that cannot be guarded is rejected by name', async () => {
   );
 });
 
+test("another transaction's doubt is not reported as this one's", async () => {
+  const other = new InDoubtError('another', 'no response');
+  await assert.rejects(
+    synod.transaction(() => Promise.reject(other)),
+    (error) => error instanceof AbortedError && error.cause === other,
+  );
+});
+
+test('a statement that mysql2 has prepared earlier is guarded', async (t) => {
+  const connection = await mysqlPool.getConnection();
+  t.after(() => connection.release());
+  const statement = await connection.prepare('DELETE FROM numbers WHERE n = ?');
+  await statement.execute([1]);
+  await assert.rejects(
+    synod.transaction(() => statement.execute([1])),
+    unenlisted,
+  );
+});
+
 for (const [name, { pool, connect, select, publishOnUnregistered }] of Object.entries(subjects)) {
   const write = async (txn: Transaction, n: number) => insert(await txn.enlist(pool), n);
   const assertRows = async (expected: number[]) => {
     const prepared = name === 'pg' ? 'SELECT FROM pg_prepared_xacts' : 'XA RECOVER';
-    while ((await select(prepared)).length > 0) await new Promise((resolve) => setTimeout(resolve, 20));
+    while ((await select(prepared)).length > 0) await sleep(20);
     assert.deepEqual(
       (await select('SELECT n FROM numbers ORDER BY n')).map(({ n }) => n),
       expected,
@@ -115,6 +143,41 @@ for (const [name, { pool, connect, select, publishOnUnregistered }] of Object.en
         );
       for (const connection of all) connection.release();
       await assertRows([]);
+    });
+
+    test('a connection whose rollback was rejected does not pass its transaction on', async () => {
+      const connection = await connect();
+      await connection.query('BEGIN');
+      await insert(connection, 1);
+      await assert.rejects(
+        synod.transaction(() => connection.query('ROLLBACK')),
+        unenlisted,
+      );
+      connection.release();
+      await assertRows([]);
+    });
+
+    test('independent transactions finish when their parents have all the slots', async () => {
+      const request = (n: number) =>
+        synod.transaction(async (txn) => {
+          await txn.enlist(pool);
+          await outside(() => synod.transaction((independent) => write(independent, n)));
+        });
+      await Promise.all([1, 2, 3, 4].map(request));
+      await assertRows([1, 2, 3, 4]);
+    });
+
+    test('independent transactions leave a connection for their own outside work', async () => {
+      const independent = (n: number) =>
+        synod.transaction(async (txn) => {
+          await txn.enlist(pool);
+          await outside(() => insert(pool, n));
+        });
+      await synod.transaction(async (txn) => {
+        await txn.enlist(pool);
+        await outside(() => Promise.all([1, 2, 3, 4].map(independent)));
+      });
+      await assertRows([1, 2, 3, 4]);
     });
 
     test('publishing needs the enlisted handle', () =>
@@ -166,6 +229,20 @@ for (const [name, { pool, connect, select, publishOnUnregistered }] of Object.en
     test('a statement that is not awaited prevents the commit', async () => {
       const work = async (txn: Transaction) => void insert(await txn.enlist(pool), 1).catch(ignore);
       await assert.rejects(synod.transaction(work), /still running/);
+      await assertRows([]);
+    });
+
+    test('the statements of a cancelled transaction settle', { timeout: 60_000 }, async () => {
+      const caller = new AbortController();
+      let statements: Promise<PromiseSettledResult<unknown>[]> | undefined;
+      const work = async (txn: Transaction) => {
+        const db = await txn.enlist(pool);
+        const slow = db.query(name === 'pg' ? 'SELECT pg_sleep(100)' : 'SELECT sleep(100)');
+        statements = Promise.allSettled([slow, insert(db, 1)]);
+        caller.abort(new Error('gave up'));
+      };
+      await assert.rejects(synod.transaction(work, { signal: caller.signal }), /gave up/);
+      assert.equal((await statements)?.[1]?.status, 'rejected');
       await assertRows([]);
     });
 
@@ -234,6 +311,25 @@ for (const [name, { pool, connect, select, publishOnUnregistered }] of Object.en
         await blocked;
       };
       await assert.rejects(synod.transaction(work, { deadlineMs: 4_000 }), DeadlineExceededError);
+      await assert.rejects(async () => blocked, /cancel|interrupted/);
+      await assertRows([]);
+    });
+
+    test('outside work that waits for its own branch does not commit after a cancellation', async () => {
+      const waiting =
+        name === 'pg'
+          ? 'SELECT FROM pg_locks WHERE NOT granted'
+          : "SELECT 1 FROM information_schema.processlist WHERE info LIKE 'INSERT INTO numbers%'";
+      const caller = new AbortController();
+      let blocked: Promise<unknown> | undefined;
+      const work = async (txn: Transaction) => {
+        await write(txn, 1);
+        blocked = outside(() => insert(pool, 1));
+        while ((await outside(() => select(waiting))).length === 0) await sleep(20);
+        caller.abort(new Error('gave up'));
+        await blocked;
+      };
+      await assert.rejects(synod.transaction(work, { signal: caller.signal }), /gave up/);
       await assert.rejects(async () => blocked, /cancel|interrupted/);
       await assertRows([]);
     });

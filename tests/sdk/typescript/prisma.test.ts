@@ -8,7 +8,7 @@ import { join } from 'node:path';
 import { test } from 'node:test';
 import { PrismaPg } from '@prisma/adapter-pg';
 import { Pool } from 'pg';
-import { Synod, type Transaction, UsageError } from 'synod-sdk';
+import { outside, Synod, type Transaction, UsageError } from 'synod-sdk';
 import { register as registerPool } from 'synod-sdk/pg';
 import { register } from 'synod-sdk/prisma';
 import { startDevAgent } from 'synod-sdk/testing';
@@ -65,6 +65,10 @@ test('nothing that Prisma does in a transaction survives its abort', async (t) =
       },
     },
   });
+  await assert.rejects(
+    synod.transaction((txn) => txn.enlist(extended as never)),
+    /this PrismaClient is not registered/,
+  );
   const batching = await register(extended, pool);
   const mistakes: ((txn: Transaction) => Promise<unknown>)[] = [
     () => prisma.ledger.create(row),
@@ -92,4 +96,45 @@ test('nothing that Prisma does in a transaction survives its abort', async (t) =
     assert.equal((await (await txn.enlist(pool)).query('SELECT FROM ledger')).rowCount, 1);
   });
   assert.deepEqual(await prisma.ledger.findMany(), [{ id: '; commit' }]);
+});
+
+test('Prisma sends the requests of one tick each in its own context', async (t) => {
+  t.after((await startDevAgent(url)).stop);
+  const synod = new Synod();
+  const pool = registerPool(new Pool({ connectionString: url }));
+  t.after(() => pool.end());
+  const prisma = await register(new PrismaClient({ adapter: new PrismaPg(pool) }), pool);
+  await pool.query('DROP TABLE IF EXISTS ledger; CREATE TABLE ledger (id TEXT)');
+  const row = { data: { id: 'a' } };
+  const query = { where: { id: 'a' } };
+  const readOutside = () => outside(() => prisma.ledger.findUnique(query));
+
+  await t.test('an enlisted read and an outside one both succeed', async () => {
+    await synod.transaction(async (txn) => {
+      const tx = await txn.enlist(prisma);
+      await Promise.all([tx.ledger.findUnique(query), readOutside()]);
+    });
+  });
+
+  await t.test('an unenlisted write does not pass as outside work', async () => {
+    const work = () => Promise.all([readOutside(), prisma.$transaction([prisma.ledger.create(row)])]);
+    await assert.rejects(synod.transaction(work), UsageError);
+    assert.equal(await prisma.ledger.count(), 0);
+  });
+
+  await t.test("other code's write does not pass as part of a savepoint", async () => {
+    const work = async (txn: Transaction) => {
+      const tx = await txn.enlist(prisma);
+      const begun = Promise.withResolvers<void>();
+      const other = begun.promise.then(() => tx.ledger.create(row));
+      const local = tx.$transaction(async (nested) => {
+        const own = nested.ledger.create(row).then();
+        begun.resolve();
+        await Promise.all([own, other]);
+        throw new Error('declined');
+      });
+      await local.catch(() => {});
+    };
+    await assert.rejects(synod.transaction(work), /would undo/);
+  });
 });

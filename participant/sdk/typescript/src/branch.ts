@@ -3,7 +3,7 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { ambient, withoutScope } from './ambient.ts';
 import type { Branch, BranchConnection, Engine, RegisteredPool } from './database.ts';
-import { DeadlineExceededError, UsageError } from './errors.ts';
+import { UsageError } from './errors.ts';
 import type { ScopeState } from './scope.ts';
 
 interface Scripts {
@@ -22,6 +22,26 @@ interface Savepoint {
 
 /** The savepoints whose work the calling code is part of. */
 const ownSavepoints = new AsyncLocalStorage<readonly Savepoint[]>();
+
+/**
+ * For a library that combines the statements of several callers. It may combine only those of callers with the same key,
+ * and must send them in the asynchronous context of one of those. Otherwise the guards would check the wrong caller.
+ */
+export function batchKey(): string {
+  const context = ambient.getStore();
+  const owner = context?.kind === 'request' ? context : context?.scope;
+  const savepoint = ownSavepoints.getStore()?.at(-1);
+  return [context?.kind, idOf(owner), idOf(savepoint)].join();
+}
+
+const ids = new WeakMap<object, number>();
+let idCount = 0;
+
+function idOf(object: object | undefined): number | undefined {
+  if (!object) return undefined;
+  if (!ids.has(object)) ids.set(object, ++idCount);
+  return ids.get(object);
+}
 
 export class BranchState implements Branch {
   endScript: string[] = [];
@@ -49,8 +69,7 @@ export class BranchState implements Branch {
   /** Takes a connection and runs the `begin` script. Returns the driver's handle. */
   async begin(): Promise<object> {
     const { driver, database } = this.#pool;
-    const leave = await this.#pool.admit(this.#scope);
-    void this.closed.then(leave);
+    await this.#pool.acquireSlot(this.#scope);
     let connection: BranchConnection<object> | undefined;
     try {
       connection = await driver.connect(this);
@@ -84,10 +103,10 @@ export class BranchState implements Branch {
   }
 
   /** Has no effect during `begin` or `end`, which close the connection themselves. */
-  async rollBack(): Promise<void> {
+  async rollBack({ wasInterrupted }: { wasInterrupted: boolean }): Promise<void> {
     const connection = this.#takeConnection();
     if (!connection) return;
-    if (this.signal.reason instanceof DeadlineExceededError) {
+    if (wasInterrupted) {
       // Work in `outside` may be waiting for this branch's locks, and would commit as soon as they are released.
       for (const id of this.#pool.takeOutsideConnections(this.#scope)) {
         await connection.execute(cancelSql(this.#pool.driver.engine, id)).catch(() => {});
@@ -192,6 +211,7 @@ export class BranchState implements Branch {
   async #close(connection: BranchConnection<object> | undefined, hasFailed: boolean): Promise<void> {
     await connection?.close(hasFailed).catch(this.#scope.agent.onError);
     this.#pool.takeOutsideConnections(this.#scope);
+    this.#pool.releaseSlot(this.#scope);
     this.#closed.resolve();
   }
 }

@@ -29,7 +29,10 @@ export interface Driver<Handle extends object> {
   connect(branch: Branch): Promise<BranchConnection<Handle>>;
 }
 
-/** Throws `UsageError` inside a scope. For a statement, pass the server's id of its connection. */
+/**
+ * Throws `UsageError` inside a scope. For a statement, pass the server's id of its connection. If it is rejected, destroy
+ * that connection when it is released: the statement may have been the `ROLLBACK` of a transaction that is still open.
+ */
 export type Guard = (connectionId?: number) => void;
 
 /** The connection of a branch. It runs statements in the order of the calls. */
@@ -113,8 +116,8 @@ export function registrationOf(target: object): Registration {
   const registration = registrations.get(target);
   if (registration) return registration;
   throw new UsageError(
-    `this ${nameOf(target)} is not registered; at startup, pass the pool to \`register\` of 'synod-sdk/pg' or ` +
-      "'synod-sdk/mysql2', and enlist that pool",
+    `this ${nameOf(target)} is not registered; enlist a pool or client that was passed, at startup, to \`register\` ` +
+      "of 'synod-sdk/pg', 'synod-sdk/mysql2' or 'synod-sdk/prisma'",
   );
 }
 
@@ -122,8 +125,10 @@ export function registrationOf(target: object): Registration {
 export class RegisteredPool {
   readonly driver: Driver<object>;
   readonly database: string | undefined;
-  #branchCount = 0;
-  readonly #waiting = new Set<() => void>();
+  /** The scopes that hold a slot, which is the right to one connection. */
+  readonly #holders = new Set<ScopeState>();
+  /** The scopes that wait for a slot, in order of arrival, with the functions that resume them. */
+  readonly #waiting = new Map<ScopeState, () => void>();
   /** The connections whose latest statement is the `outside` work of a scope with a branch here. */
   readonly #outsideUsers = new Map<number, ScopeState>();
 
@@ -147,30 +152,43 @@ export class RegisteredPool {
     return ids;
   }
 
-  /** Waits until the scope may take a connection. Returns the function that gives up this right. */
-  async admit(scope: ScopeState): Promise<() => void> {
-    // Such as a barrier in a step's try. The last connection is reserved for this, and a branch waits for it.
-    if (scope.parent?.hasBranchOn(this)) return () => {};
-    if (this.#branchCount < this.driver.maxConnections - 1) this.#branchCount++;
-    else await this.#waitForTurn(scope.signal);
-    return () => {
-      const [next] = this.#waiting;
-      if (next) next();
-      else this.#branchCount--;
-    };
+  /** Waits until the scope may take a connection. */
+  async acquireSlot(scope: ScopeState): Promise<void> {
+    // A barrier in a step's try is work for which the last connection is reserved.
+    if (scope.kind === 'barrier' && scope.parent?.hasBranchOn(this)) return;
+    await new Promise<void>((resolve, reject) => {
+      this.#waiting.set(scope, resolve);
+      scope.signal.addEventListener('abort', () => {
+        this.#waiting.delete(scope);
+        reject(scope.signal.reason);
+      });
+      this.#grantSlots();
+    });
   }
 
-  #waitForTurn(signal: AbortSignal): Promise<void> {
-    return new Promise((resolve, reject) => {
-      const proceed = () => {
-        this.#waiting.delete(proceed);
-        resolve();
-      };
-      this.#waiting.add(proceed);
-      signal.addEventListener('abort', () => {
-        this.#waiting.delete(proceed);
-        reject(signal.reason);
-      });
-    });
+  releaseSlot(scope: ScopeState): void {
+    this.#holders.delete(scope);
+    this.#grantSlots();
+  }
+
+  #grantSlots(): void {
+    for (let next = this.#nextHolder(); next; next = this.#nextHolder()) {
+      this.#holders.add(next);
+      this.#waiting.get(next)?.();
+      this.#waiting.delete(next);
+    }
+  }
+
+  /**
+   * A holder may be waiting for a transaction that it has begun in `outside`, so such a child goes first. It gets the last
+   * connection only if no other child holds a slot, because none might be released otherwise.
+   */
+  #nextHolder(): ScopeState | undefined {
+    const isChild = ({ parent }: ScopeState) => parent !== undefined && this.#holders.has(parent);
+    const waiting = [...this.#waiting.keys()];
+    const freeCount = this.driver.maxConnections - this.#holders.size;
+    if (freeCount > 1) return waiting.find(isChild) ?? waiting[0];
+    if (freeCount === 1 && ![...this.#holders].some(isChild)) return waiting.find(isChild);
+    return undefined;
   }
 }

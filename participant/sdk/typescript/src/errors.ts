@@ -5,7 +5,7 @@ export class SynodError extends Error {
   status = 500;
 }
 
-/** The transaction, call or request has failed, and has no effect. */
+/** The transaction, call or request has failed, and its enlisted writes are undone. */
 export class AbortedError extends SynodError {}
 
 /** The cause is a conflict or an outage, so a new transaction may succeed. */
@@ -76,13 +76,21 @@ export function fromReply({ error, status, message, reason }: Failure, cause?: u
 
 /** Returns the name of a value's class, for an error message. */
 export function nameOf(value: unknown): string {
-  return value === null || value === undefined ? String(value) : (value.constructor?.name ?? 'object');
+  if (value === null || value === undefined) return String(value);
+  // The name of a class may be minified, as Prisma's is.
+  return Object(value)[Symbol.toStringTag] ?? value.constructor?.name ?? 'object';
 }
 
 /** Keeps the application's own error, unless the agent knows more about it. */
 export function chooseError(failure: Partial<Failure>, error: unknown): unknown {
-  // No retry helps against a mistake in the program, and none may hide another transaction that is in doubt.
-  if (error instanceof UsageError || error instanceof InDoubtError) return error;
+  // No retry helps against a mistake in the program.
+  if (error instanceof UsageError) return error;
+  // The caller would take the other transaction's outcome for this one's, and a retry could repeat that transaction.
+  if (error instanceof InDoubtError) {
+    return new AbortedError(`aborted, because an independent transaction is in doubt: ${error.message}`, {
+      cause: error,
+    });
+  }
   return failure.error === 'retry' || failure.reason ? fromReply(failure as Failure, error) : error;
 }
 

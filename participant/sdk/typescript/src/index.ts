@@ -24,6 +24,7 @@ export type { Message, StepContext, Workers } from './workers.ts';
 // For the integration of a database library.
 
 export { withoutScope } from './ambient.ts';
+export { batchKey } from './branch.ts';
 export type { Branch, BranchConnection, Driver, Engine, Guard } from './database.ts';
 export { registerLibrary, registerPool } from './database.ts';
 export { nameOf } from './errors.ts';

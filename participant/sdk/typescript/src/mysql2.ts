@@ -84,14 +84,28 @@ function guardPool(pool: CorePool, guard: Guard): void {
 
 /** A connection that was taken before a scope began can still be used inside it. */
 function guardConnection(connection: CoreConnection, guard: Guard): void {
-  for (const name of ['query', 'execute'] as const) {
-    const unguarded = connection[name];
-    const guarded = (...args: unknown[]) => {
-      guard(connection.threadId);
-      return Reflect.apply(unguarded, connection, args);
-    };
-    Object.assign(connection, { [name]: guarded });
-  }
+  const guardMethod = (target: object, name: string) => {
+    const unguarded = Reflect.get(target, name);
+    Reflect.set(target, name, (...args: unknown[]) => {
+      try {
+        guard(connection.threadId);
+      } catch (error) {
+        connection.release = () => connection.destroy();
+        throw error;
+      }
+      return Reflect.apply(unguarded, target, args);
+    });
+  };
+  guardMethod(connection, 'query');
+  guardMethod(connection, 'execute');
+
+  const prepare = connection.prepare.bind(connection);
+  connection.prepare = (sql, callback) =>
+    prepare(sql, (error, statement) => {
+      // A statement from the connection's cache has been guarded already.
+      if (statement && !Object.hasOwn(statement, 'execute')) guardMethod(statement, 'execute');
+      callback?.(error, statement);
+    });
 }
 
 /** Drizzle tells a connection from its options by the name of the constructor. */
@@ -100,9 +114,17 @@ class EnlistedConnection {
 }
 
 function openBranch(branch: Branch, connection: PoolConnection): BranchConnection<PoolConnection> {
+  // mysql2 never settles the statements of a connection that is destroyed, so their callers would wait forever.
+  const pending = new Set<(reason: unknown) => void>();
+  const untilClosed = (statement: Promise<unknown>) =>
+    new Promise((resolve, reject) => {
+      pending.add(reject);
+      void statement.then(resolve, reject).then(() => pending.delete(reject));
+    });
+
   const send = (name: 'query' | 'execute', args: unknown[]) => {
     const sql = String(Object(args[0]).sql ?? args[0]);
-    return branch.statement(sql, () => Reflect.apply(connection[name], connection, args));
+    return branch.statement(sql, () => untilClosed(Reflect.apply(connection[name], connection, args)));
   };
   const handle = Object.assign(new EnlistedConnection(), {
     query: (...args: unknown[]) => send('query', args),
@@ -111,6 +133,7 @@ function openBranch(branch: Branch, connection: PoolConnection): BranchConnectio
     beginTransaction: () => send('query', ['START TRANSACTION']),
     commit: () => send('query', ['COMMIT']),
     rollback: () => send('query', ['ROLLBACK']),
+    prepare: async () => branch.reject('an enlisted connection has no `prepare`; use `execute`'),
     escape: connection.escape.bind(connection),
     escapeId: connection.escapeId.bind(connection),
     format: connection.format.bind(connection),
@@ -120,8 +143,12 @@ function openBranch(branch: Branch, connection: PoolConnection): BranchConnectio
     async begin(script) {
       for (const sql of script) await connection.query(sql);
     },
-    execute: (sql) => connection.query(sql),
-    // The scripts have changed the session, and an XA transaction rejects ROLLBACK.
-    close: async (hasFailed) => (hasFailed ? connection.destroy() : connection.release()),
+    execute: (sql) => untilClosed(connection.query(sql)),
+    async close(hasFailed) {
+      if (!hasFailed) return connection.release();
+      // The scripts have changed the session, and an XA transaction rejects ROLLBACK.
+      connection.destroy();
+      for (const reject of pending) reject(branch.signal.reason);
+    },
   };
 }

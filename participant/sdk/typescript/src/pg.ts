@@ -67,6 +67,9 @@ export function withClient<T>(pool: RegisteredPool, client: PoolClient, open: ()
   return substitutes.run(new Map([[pool, client]]), open);
 }
 
+/** The clients on which the guard has rejected a statement. */
+const rejectedClients = new WeakSet<PoolClient>();
+
 type ConnectCallback = (error: unknown, client?: PoolClient, release?: PoolClient['release']) => void;
 
 /** The pool's `query` calls `connect` too. */
@@ -92,7 +95,7 @@ function guardPool(pool: Pool, guard: Guard): void {
       if (!client) return callback(error, client, release);
       if (!guardedClients.has(client)) guardClient(client, guard);
       guardedClients.add(client);
-      client.release = (reason) => withoutScope(() => release?.(reason));
+      client.release = (reason) => withoutScope(() => release?.(reason || rejectedClients.has(client)));
       callback(error, client, client.release);
     });
     withoutScope(() => Reflect.apply(connect, pool, [onAcquired]));
@@ -112,6 +115,7 @@ function guardClient(client: PoolClient, guard: Guard): void {
     try {
       guard(Reflect.get(client, 'processID') ?? undefined);
     } catch (error) {
+      rejectedClients.add(client);
       if (returnsPromise(args)) return Promise.reject(error);
       throw error;
     }

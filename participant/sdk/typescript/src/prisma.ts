@@ -1,9 +1,11 @@
 /** The integration for Prisma, on a registered pool of pg. */
 
+import { AsyncLocalStorage } from 'node:async_hooks';
 import { EventEmitter } from 'node:events';
 import type { PoolClient, QueryConfig } from 'pg';
 import {
   type Branch,
+  batchKey,
   type Enlistable,
   nameOf,
   type PublishOptions,
@@ -31,6 +33,14 @@ interface Operation {
   query(args: unknown): Promise<unknown>;
 }
 
+/** The functions with which Prisma groups the requests of one tick, and then sends them. */
+interface BatchOptions {
+  /** Runs in the caller's context. A request without a key is sent at once. */
+  batchBy(request: object): string | undefined;
+  singleLoader(request: object): unknown;
+  batchLoader(requests: [object, ...object[]]): unknown;
+}
+
 /** Twice the longest deadline of a transaction. The agent enforces that, and Prisma's own timeouts must not come first. */
 const limits = { maxWait: 600_000, timeout: 600_000 };
 
@@ -48,6 +58,7 @@ export async function register<Client extends object, Tx extends RawClient>(
       `'synod-sdk/prisma' cannot register this ${nameOf(prisma)}; register the root PrismaClient`,
     );
   }
+  separateBatches(prisma);
   await beginOn(prisma, pool, undefined, Promise.resolve());
   return registerLibrary(prisma, pool, async (client, branch) => {
     // A nested write has several statements, and the scope must not commit between them.
@@ -69,6 +80,39 @@ export async function publish(
 ): Promise<void> {
   const { sql, values } = publishStatement('postgres', tx, topic, body, options);
   await tx.$executeRawUnsafe(sql, ...values);
+}
+
+/** A client shares its options with its extensions, each of which may be registered. */
+const separated = new WeakSet<BatchOptions>();
+
+/**
+ * Makes Prisma send each request in its caller's asynchronous context. It would send all requests of one tick in the first
+ * caller's, and has no public option for that.
+ */
+function separateBatches(prisma: object): void {
+  const options: BatchOptions = Object(prisma)._requestHandler?.dataloader?.options ?? {};
+  const { batchBy, singleLoader, batchLoader } = options;
+  if (!batchBy || !singleLoader || !batchLoader) {
+    throw new UsageError(
+      `Synod cannot guard the batches of Prisma ${Object(prisma)._clientVersion}; use Prisma 7.10`,
+    );
+  }
+  if (separated.has(options)) return;
+  separated.add(options);
+
+  const callers = new WeakMap<object, (send: () => unknown) => unknown>();
+  const asCallerOf = (request: object, send: () => unknown) => {
+    const runAsCaller = callers.get(request);
+    return runAsCaller ? runAsCaller(send) : send();
+  };
+  options.batchBy = (request) => {
+    const key = batchBy(request);
+    if (!key) return undefined;
+    callers.set(request, AsyncLocalStorage.snapshot());
+    return `${key} ${batchKey()}`;
+  };
+  options.singleLoader = (request) => asCallerOf(request, () => singleLoader(request));
+  options.batchLoader = (requests) => asCallerOf(requests[0], () => batchLoader(requests));
 }
 
 /**

@@ -215,9 +215,10 @@ export class ScopeState {
     } catch (thrown) {
       // An ORM may have wrapped a guard's error, whose message names the remedy.
       const error = this.#failure?.error instanceof UsageError ? this.#failure.error : thrown;
+      const wasInterrupted = this.signal.aborted;
       this.#abort(error);
       const rollbacks = [...this.#branches.values()].map(({ branch }) =>
-        withoutScope(() => branch.rollBack()),
+        withoutScope(() => branch.rollBack({ wasInterrupted })),
       );
       await Promise.race([Promise.all(rollbacks), sleep(rollbackWaitMs, 0, { ref: false })]);
       throw error;

@@ -22,15 +22,15 @@ export interface IncomingCall {
 export type CallHandler = (txn: Transaction) => Promise<number>;
 
 /** How to respond to a call. The response gets these `headers` in every case. */
-export type CallResult = {
-  readonly headers: Readonly<Record<string, string>>;
-} /** Send the response that was held back. */ & (
+export type CallResult = CallAction & { readonly headers: Readonly<Record<string, string>> };
+
+type CallAction =
+  /** Send the response that was held back. */
   | { readonly action: 'respond' }
   /** Report this error in its place, with the error's `status`. */
   | { readonly action: 'reject'; readonly error: SynodError }
   /** Pass the handler's error to the framework. */
-  | { readonly action: 'throw'; readonly error: unknown }
-);
+  | { readonly action: 'throw'; readonly error: unknown };
 
 /** Returns the error with which a middleware rejects a request that has the `contextHeader` if its route does not join. */
 export function unjoinedError(route: string): SynodError {
