@@ -1,6 +1,7 @@
 package synod
 
 import (
+	"cmp"
 	"context"
 	"net/http"
 	"reflect"
@@ -49,11 +50,14 @@ func Reject(ctx context.Context, problem string) error {
 
 // WithCarrier returns a context that carries each scope which is opened from it, while that scope's work runs. It is for
 // a server framework whose handlers pass on one object as their context, and so cannot use the one that the work is given.
-func WithCarrier(ctx context.Context) context.Context {
+//
+// attach is called with the work's context. It stores that in the framework's object under [RequestContextKey], until detach
+// is called. A copy of the object from that time then belongs to the scope even after its end.
+func WithCarrier(ctx context.Context, attach func(work context.Context) (detach func())) context.Context {
 	if InScope(ctx) {
 		return ctx
 	}
-	return withBinding(ctx, binding{carrier: new(atomic.Pointer[scope])})
+	return withBinding(ctx, binding{carrier: &carrier{attach: attach}})
 }
 
 // RequestContextKey is for a framework whose context hides the values of its request's context, but has string keys of its
@@ -65,10 +69,17 @@ type binding struct {
 	// Set in the context of a scope's work.
 	scope *scope
 	// Set by [WithCarrier].
-	carrier *atomic.Pointer[scope]
+	carrier *carrier
 	// Set by [Outside]. suspended is the scope that it has left, if any.
 	isOutside bool
 	suspended *scope
+}
+
+// carrier is shared by all contexts of one request.
+type carrier struct {
+	// The scope whose work is running, if any.
+	open   atomic.Pointer[scope]
+	attach func(work context.Context) (detach func())
 }
 
 type bindingKey struct{}
@@ -96,9 +107,30 @@ func bindingOf(ctx context.Context) binding {
 func scopeOf(ctx context.Context) *scope {
 	b := bindingOf(ctx)
 	if b.carrier != nil {
-		return b.carrier.Load()
+		return cmp.Or(attachedScope(ctx), b.carrier.open.Load())
 	}
 	return b.scope
+}
+
+// attachedScope returns the scope that is stored in the framework's object from which ctx derives, if any.
+func attachedScope(ctx context.Context) *scope {
+	stored, ok := ctx.Value(RequestContextKey).(context.Context)
+	if !ok {
+		return nil
+	}
+	b, _ := stored.Value(bindingKey{}).(binding)
+	return b.scope
+}
+
+// checkOwner returns an error if ctx sees its scope only because another copy of the framework's object has opened that.
+// The two copies usually belong to independent goroutines.
+func checkOwner(ctx context.Context) error {
+	isFrameworkObject := bindingOf(ctx).carrier != nil && ctx.Value(RequestContextKey) != nil
+	if isFrameworkObject && attachedScope(ctx) == nil {
+		return Reject(ctx, "this work would join a transaction that began on another copy of the request's context; "+
+			"pass the transaction's own context to join it, or give independent work synod.Outside")
+	}
+	return nil
 }
 
 func transactionOf(ctx context.Context) (*scope, error) {
@@ -108,7 +140,7 @@ func transactionOf(ctx context.Context) (*scope, error) {
 	case s.gtid == "":
 		return nil, Reject(ctx, "a consumer or barrier is not part of a global transaction; publish a message instead")
 	default:
-		return s, s.checkOpen()
+		return s, cmp.Or(checkOwner(ctx), s.checkOpen())
 	}
 }
 
@@ -139,7 +171,10 @@ func checkCarrier(ctx context.Context) error {
 	if b == (binding{}) && ginRequestContext(ctx) != nil {
 		return misuse("this *gin.Context cannot carry a transaction; call synodgin.Install before adding routes")
 	}
-	if b.carrier != nil && b.carrier.Load() != nil {
+	if s := scopeOf(ctx); b.carrier != nil && s != nil {
+		if s.hasEnded() {
+			return errEnded
+		}
 		Fail(ctx, errCarrierInUse)
 		return errCarrierInUse
 	}

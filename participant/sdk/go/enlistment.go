@@ -10,7 +10,6 @@ type enlistment struct {
 	scope     *scope
 	pool      *Pool
 	branch    Branch
-	holdsSlot bool
 	endScript []string
 
 	// A lock on the connection and the fields below. It is a channel, so that waiting for it can be cancelled.
@@ -84,17 +83,11 @@ func (e *enlistment) runEndScript() error {
 }
 
 func (e *enlistment) close(ctx context.Context, failure error) (wasLost bool) {
-	defer e.releaseSlot()
+	defer e.pool.releaseSlot(e.scope)
 	e.lock()
 	defer e.unlock()
 	e.isClosed = true
 	return e.branch.Close(ctx, failure)
-}
-
-func (e *enlistment) releaseSlot() {
-	if e.holdsSlot {
-		e.pool.updateSlots(func() { e.pool.branchCount-- })
-	}
 }
 
 // rollBack closes the branches because of a failure. It returns that, marked as retryable if a lost connection caused it.

@@ -26,7 +26,12 @@ var (
 		"enlisted handle while it was open; run those in the local transaction, or before or after it")
 	errOwnEnd = misuse("the work called Commit or Rollback on an enlisted handle, which only Synod ends; " +
 		"return nil or an error instead, or use Begin for a local transaction")
+	errOwnBegin = misuse("the work began a transaction with SQL on an enlisted handle, where Synod cannot track it; " +
+		"use Begin for a local transaction")
 
+	// With other words after it, BEGIN starts a compound statement.
+	beginTransaction    = regexp.MustCompile(`(?i)^\s*(begin\s*($|;|work|transaction|isolation|read)|start\s+transaction)`)
+	chainTransaction    = regexp.MustCompile(`(?i)^\s*(rollback|abort)\s+(work\s+|transaction\s+)?and\s+chain`)
 	rollbackToSavepoint = regexp.MustCompile(`(?i)\brollback\s+(work\s+|transaction\s+)?to\b`)
 )
 
@@ -35,6 +40,9 @@ var (
 // statement's SQL, or empty if it has none.
 func (g *Guard) Run(ctx context.Context, query string, execute func(ctx context.Context) error) error {
 	return g.use(ctx, func(ctx context.Context) error {
+		if beginTransaction.MatchString(query) || chainTransaction.MatchString(query) {
+			return g.Fail(errOwnBegin)
+		}
 		isAmongOthers := g.markOthersInterleaved()
 		if (g.isInterleaved || isAmongOthers && g.parent == nil) && rollbackToSavepoint.MatchString(query) {
 			return g.Fail(errInterleaved)

@@ -1,8 +1,10 @@
 package synod
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"slices"
 	"sync"
 )
@@ -31,10 +33,17 @@ type Pool struct {
 	// optional: Synod itself knows network errors, driver.ErrBadConn, and errors with a method `SQLState() string`.
 	Classify func(err error) ErrorClass
 
-	mu          sync.Mutex
-	branchCount int
-	// The scopes that wait for a slot, in order of arrival. Closing a channel grants one.
-	waiters []chan struct{}
+	mu sync.Mutex
+	// The scopes that hold a slot, which is the right to one connection.
+	holders map[*scope]bool
+	// In order of arrival.
+	waiters []slotRequest
+}
+
+// slotRequest is a scope that waits for a slot.
+type slotRequest struct {
+	scope   *scope
+	granted chan struct{}
 }
 
 // ErrorClass is what the agent needs to decide whether a database's error is temporary.
@@ -99,6 +108,9 @@ func (p *Pool) Enlist(ctx context.Context) (Branch, error) {
 	if s == nil {
 		return nil, errNoScope
 	}
+	if err := checkOwner(ctx); err != nil {
+		return nil, err
+	}
 	if err := s.enter(); err != nil {
 		return nil, err
 	}
@@ -130,6 +142,17 @@ func BeforeEnd(ctx context.Context, hook func() error) {
 	}
 }
 
+// AfterAbort runs hook if the context's scope is known to have aborted when it ends. An integration can restore its library's
+// objects there. Hooks run in reverse order, before any retry. They do not run if the outcome is in doubt, or in a callee
+// that has voted to commit.
+func AfterAbort(ctx context.Context, hook func()) {
+	if s := scopeOf(ctx); s != nil {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.afterAbort = append(s.afterAbort, hook)
+	}
+}
+
 func (p *Pool) beginBranch(ctx context.Context, s *scope) (*enlistment, error) {
 	if err := p.CheckLimit(); err != nil {
 		return nil, err
@@ -138,14 +161,13 @@ func (p *Pool) beginBranch(ctx context.Context, s *scope) (*enlistment, error) {
 	// A barrier in a try is work for which the last connection is reserved: the branches are waiting for it.
 	mayTakeLast := s.kind == barrierScope && s.origin.isOutside
 	if !mayTakeLast {
-		if err := p.acquireSlot(ctx); err != nil {
+		if err := p.acquireSlot(ctx, s); err != nil {
 			return nil, err
 		}
-		e.holdsSlot = true
 	}
 	var err error
 	if e.branch, err = p.Connect(ctx, &Guard{enlistment: e}); err != nil {
-		e.releaseSlot()
+		p.releaseSlot(s)
 		return nil, err
 	}
 	scripts, err := s.request(ctx, withDatabase(p.Database, request{"op": "branch"}))
@@ -164,35 +186,61 @@ func (p *Pool) beginBranch(ctx context.Context, s *scope) (*enlistment, error) {
 	return e, nil
 }
 
-// acquireSlot waits until one more branch would still leave a connection for other work.
-func (p *Pool) acquireSlot(ctx context.Context) error {
+// acquireSlot waits until the scope may take a connection.
+func (p *Pool) acquireSlot(ctx context.Context, s *scope) error {
 	granted := make(chan struct{})
-	p.updateSlots(func() { p.waiters = append(p.waiters, granted) })
+	p.updateSlots(func() { p.waiters = append(p.waiters, slotRequest{s, granted}) })
 	select {
 	case <-granted:
 		return nil
 	case <-ctx.Done():
+		p.releaseSlot(s)
+		return context.Cause(ctx)
 	}
+}
+
+// releaseSlot gives up the scope's slot or its place in the queue, if it has either.
+func (p *Pool) releaseSlot(s *scope) {
 	p.updateSlots(func() {
-		if index := slices.Index(p.waiters, granted); index >= 0 {
-			p.waiters = slices.Delete(p.waiters, index, index+1)
-		} else {
-			// The slot was granted in the meantime.
-			p.branchCount--
-		}
+		delete(p.holders, s)
+		p.waiters = slices.DeleteFunc(p.waiters, func(waiter slotRequest) bool { return waiter.scope == s })
 	})
-	return context.Cause(ctx)
 }
 
 // updateSlots applies a change under the lock, and then grants the free slots.
 func (p *Pool) updateSlots(change func()) {
-	limit := p.MaxConns()
+	limit := cmp.Or(p.MaxConns(), math.MaxInt)
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	change()
-	for len(p.waiters) > 0 && (limit == 0 || p.branchCount < limit-1) {
-		close(p.waiters[0])
-		p.waiters = p.waiters[1:]
-		p.branchCount++
+	if p.holders == nil {
+		p.holders = map[*scope]bool{}
 	}
+	change()
+	for next := p.nextWaiter(limit); next >= 0; next = p.nextWaiter(limit) {
+		p.holders[p.waiters[next].scope] = true
+		close(p.waiters[next].granted)
+		p.waiters = slices.Delete(p.waiters, next, next+1)
+	}
+}
+
+// nextWaiter returns the index of the waiter that gets a slot now, or -1. One connection is left for other work.
+//
+// A holder may be waiting for a transaction that it has begun with [Outside], so such a child goes first. It gets the last
+// connection only if no other child holds a slot, because none might be released otherwise.
+func (p *Pool) nextWaiter(limit int) int {
+	freeCount := limit - len(p.holders)
+	if freeCount < 1 || len(p.waiters) == 0 {
+		return -1
+	}
+	isChild := func(s *scope) bool { return p.holders[s.origin.suspended] }
+	firstChild := slices.IndexFunc(p.waiters, func(waiter slotRequest) bool { return isChild(waiter.scope) })
+	if freeCount > 1 {
+		return max(firstChild, 0)
+	}
+	for holder := range p.holders {
+		if isChild(holder) {
+			return -1
+		}
+	}
+	return firstChild
 }

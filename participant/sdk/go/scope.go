@@ -54,6 +54,7 @@ type scope struct {
 	runningCount int
 	pools        []*Pool
 	beforeEnd    []func() error
+	afterAbort   []func()
 
 	requesting sync.Mutex
 	channel    *channel
@@ -91,17 +92,40 @@ func (c *Client) newScope(ctx context.Context, kind scopeKind, ch *channel, open
 // run runs the application's work and ends the scope, also after a panic. It returns the reply to `end`.
 func (s *scope) run(work func(context.Context) error) (ending reply, err error) {
 	err = errPanic
-	defer func() { ending, err = s.end(s.finishBranches(err)) }()
+	defer func() {
+		failure := s.finishBranches(err)
+		ending, err = s.end(failure)
+		// A consumer or barrier without a failure has committed already, whatever the agent replies.
+		agentHasAborted := s.gtid != "" && err != nil && !errors.Is(err, ErrInDoubt)
+		hooks := s.takeAbortHooks()
+		if failure != nil || agentHasAborted {
+			for _, hook := range hooks {
+				hook()
+			}
+		}
+	}()
 	return ending, s.perform(work)
+}
+
+// takeAbortHooks removes the functions of [AfterAbort], and returns them, latest first.
+func (s *scope) takeAbortHooks() []func() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	hooks := s.afterAbort
+	s.afterAbort = nil
+	slices.Reverse(hooks)
+	return hooks
 }
 
 // perform runs the work, and then the functions of [BeforeEnd].
 func (s *scope) perform(work func(context.Context) error) error {
 	if carrier := s.origin.carrier; carrier != nil {
-		if !carrier.CompareAndSwap(nil, s) {
+		if !carrier.open.CompareAndSwap(nil, s) {
 			return errCarrierInUse
 		}
-		defer carrier.Store(nil)
+		defer carrier.open.Store(nil)
+		detach := carrier.attach(s.ctx)
+		defer detach()
 	}
 	if err := work(s.ctx); err != nil {
 		return err

@@ -4,7 +4,9 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"reflect"
 	"testing"
+	"time"
 
 	"gorm.io/gorm"
 	"gorm.io/plugin/dbresolver"
@@ -21,7 +23,7 @@ func (row) TableName() string { return "log" }
 func withGORM(t *testing.T, check func(f fixture, root *gorm.DB)) {
 	withEachDriver(t, func(f fixture) {
 		for _, prepares := range []bool{false, true} {
-			check(f, internal.OpenGORM(f.pool, f.engine, gorm.Config{PrepareStmt: prepares}))
+			check(f, internal.RegisterGORM(f.pool, f.engine, gorm.Config{PrepareStmt: prepares}))
 		}
 	})
 }
@@ -102,7 +104,77 @@ func TestGORMRouterIsNamed(t *testing.T) {
 	for name, root := range map[string]*gorm.DB{
 		"tests.router":           internal.OpenGORM(router{f.pool}, f.engine, gorm.Config{}),
 		"*dbresolver.DBResolver": resolved,
+		"not a registered pool":  internal.OpenGORM(f.unregistered, f.engine, gorm.Config{}),
 	} {
+		f.expectMisuse(synodgorm.Register(root), name)
 		f.expectMisuse(f.run(func(ctx context.Context) error { return errorOf(synodgorm.Enlist(ctx, root)) }), name)
 	}
+}
+
+func TestGORMMustBeRegistered(t *testing.T) {
+	f := newFixture(t, "pgx")
+	root := internal.OpenGORM(f.pool, f.engine, gorm.Config{})
+	enlist := func(ctx context.Context) error { return errorOf(synodgorm.Enlist(ctx, root)) }
+	f.expectMisuse(f.run(enlist), "synodgorm.Register")
+}
+
+type invoice struct {
+	ID        uint
+	CreatedAt int64
+	UpdatedAt *time.Time
+	PayerID   *uint
+	Payer     *payer
+	Lines     []line
+}
+
+type payer struct {
+	ID   uint
+	Name string
+}
+
+type line struct {
+	ID        uint
+	InvoiceID uint
+}
+
+func TestGORMModelsLookUnsavedAfterAnAbort(t *testing.T) {
+	// The application has chosen the second id.
+	newInvoices := func() []*invoice {
+		return []*invoice{{Payer: &payer{Name: "a"}, Lines: []line{{}, {}}}, {ID: 1000}}
+	}
+	withGORM(t, func(f fixture, root *gorm.DB) {
+		internal.Must(f.pool.Exec("DROP TABLE IF EXISTS " + root.Statement.Quote("lines") + ", invoices, payers"))
+		f.expectSuccess(root.Migrator().CreateTable(&payer{}, &invoice{}, &line{}))
+		invoices := newInvoices()
+		save := func(ctx context.Context) error {
+			// The session is enlisted whichever context its statements have.
+			db := internal.Must(synodgorm.Enlist(ctx, root)).WithContext(context.Background())
+			return errors.Join(db.Save(invoices[0]).Error, db.Create(invoices[1:]).Error)
+		}
+		var independent payer
+		f.expectError(f.run(func(ctx context.Context) error {
+			f.expectSuccess(save(ctx))
+			f.expectSuccess(root.WithContext(synod.Outside(ctx)).Create(&independent).Error)
+			return errFailed
+		}), errFailed, "")
+		if !reflect.DeepEqual(invoices, newInvoices()) || independent.ID == 0 {
+			f.Errorf("after the abort: %+v, %+v and %+v", invoices[0], invoices[1], independent)
+		}
+
+		// This work succeeds, and the agent aborts because of its call.
+		f.expectError(f.run(func(ctx context.Context) error {
+			synod.Call(ctx, "POST", "stock", func(context.Context, map[string]string) (synod.Response, error) {
+				return synod.Response{Status: 409}, nil
+			})
+			return save(ctx)
+		}), synod.ErrAborted, "")
+		if !reflect.DeepEqual(invoices, newInvoices()) {
+			f.Errorf("after the failed commit: %+v and %+v", invoices[0], invoices[1])
+		}
+
+		f.expectSuccess(f.run(save))
+		if saved := invoices[0]; saved.ID == 0 || saved.Lines[1].InvoiceID != saved.ID {
+			f.Errorf("after the commit: %+v", saved)
+		}
+	})
 }

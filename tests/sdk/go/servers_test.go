@@ -143,6 +143,51 @@ func TestGinContextCarriesAnInitiatorsTransaction(t *testing.T) {
 	app.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest("GET", "/", nil))
 }
 
+func TestCopyOfAGinContextKeepsItsTransactionAfterTheEnd(t *testing.T) {
+	f := newFixture(t, "pgx")
+	app := gin.New()
+	synodgin.Install(app)
+	app.GET("/", func(c *gin.Context) {
+		for _, parent := range []context.Context{c, c.Request.Context()} {
+			var late *gin.Context
+			f.client.Transact(parent, func(context.Context) error {
+				late = c.Copy()
+				f.insertEnlisted(late, "enlisted")
+				return errFailed
+			})
+			f.expectMisuse(insert(late, f.pool, "late"), "had ended")
+			f.expectMisuse(errorOf(f.client.Transact(late, func(context.Context) error { return nil })), "had ended")
+			f.expectSuccess(errorOf(f.client.Transact(parent, func(context.Context) error {
+				f.expectMisuse(errorOf(synodsql.Enlist(late, f.pool)), "had ended")
+				return nil
+			})))
+			f.expectSuccess(insert(synod.Outside(late), f.pool, "outside"))
+			f.expectRows("outside")
+		}
+	})
+	for _, app.ContextWithFallback = range []bool{false, true} {
+		app.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest("GET", "/", nil))
+	}
+}
+
+func TestGinHandlerAndItsBackgroundWorkDoNotJoinEachOther(t *testing.T) {
+	f := newFixture(t, "pgx")
+	app := gin.New()
+	synodgin.Install(app)
+	app.GET("/", func(c *gin.Context) {
+		background := c.Copy()
+		for initiator, bystander := range map[*gin.Context]*gin.Context{c: background, background: c} {
+			_, err := f.client.Transact(initiator, func(context.Context) error {
+				f.insertEnlisted(initiator, "own")
+				return errorOf(synodsql.Enlist(bystander, f.pool))
+			})
+			f.expectMisuse(err, "another copy")
+			f.expectRows()
+		}
+	})
+	app.ServeHTTP(httptest.NewRecorder(), httptest.NewRequest("GET", "/", nil))
+}
+
 func TestGinWithoutItsMiddlewareFailsLoudly(t *testing.T) {
 	f := newFixture(t, "pgx")
 	app := gin.New()

@@ -147,6 +147,18 @@ func TestStrayRollbackAborts(t *testing.T) {
 	})
 }
 
+func TestSQLCannotBeginATransaction(t *testing.T) {
+	withEachDriver(t, func(f fixture) {
+		for _, statement := range []string{"BEGIN", " start transaction;", "ROLLBACK AND CHAIN"} {
+			f.expectMisuse(f.transact(func(ctx context.Context, db *sql.DB) error {
+				db.Exec(statement)
+				return insert(ctx, db, "half")
+			}), "use Begin")
+			f.expectRows()
+		}
+	})
+}
+
 func TestHandleServesCodeThatWasWrittenForAPool(t *testing.T) {
 	withEachDriver(t, func(f fixture) {
 		const query = "SELECT 'a' UNION SELECT 'b'"

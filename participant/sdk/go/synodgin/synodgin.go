@@ -1,15 +1,18 @@
 // Package synodgin makes the routes of a gin application take part in Synod transactions.
 //
 // A *gin.Context carries the transaction in a route that joins, and during a Transact that was given the *gin.Context or
-// its request's context. A goroutine that is independent of that transaction needs synod.Outside(c.Copy()).
+// its request's context. A copy from that time keeps it after its end, so that a late statement fails. A goroutine that is
+// independent of the transaction needs synod.Outside(c.Copy()).
 package synodgin
 
 import (
+	"context"
 	"errors"
 	"net/http"
 	"reflect"
 	"runtime"
 	"slices"
+	"sync"
 
 	"github.com/gin-gonic/gin"
 
@@ -30,8 +33,45 @@ func Install(engine *gin.Engine) {
 			abort(c, synod.NotJoined(route, "add synodgin.Join before its handler"))
 			return
 		}
-		setRequest(c, c.Request.WithContext(synod.WithCarrier(c.Request.Context())))
+		active := &activeRequest{original: c}
+		defer active.end()
+		setRequest(c, c.Request.WithContext(synod.WithCarrier(c.Request.Context(), active.attach)))
+		c.Next()
 	})
+}
+
+// activeRequest limits changes of a *gin.Context to the duration of its request, after which gin reuses it.
+type activeRequest struct {
+	original *gin.Context
+	mu       sync.Mutex
+	hasEnded bool
+}
+
+// attach stores the work's context in the *gin.Context from which it derives, or else in the request's original one.
+func (r *activeRequest) attach(work context.Context) (detach func()) {
+	target, ok := work.Value(gin.ContextKey).(*gin.Context)
+	if !ok {
+		target = r.original
+	}
+	previous := r.swap(target, work)
+	return func() { r.swap(target, previous) }
+}
+
+func (r *activeRequest) swap(target *gin.Context, value any) (previous any) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.hasEnded && target == r.original {
+		return nil
+	}
+	previous, _ = target.Get(synod.RequestContextKey)
+	target.Set(synod.RequestContextKey, value)
+	return previous
+}
+
+func (r *activeRequest) end() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.hasEnded = true
 }
 
 // Join returns a middleware that makes the handlers after it part of their caller's transaction. They must set a 2xx status

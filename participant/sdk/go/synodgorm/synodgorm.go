@@ -1,5 +1,5 @@
 // Package synodgorm enlists GORM in a Synod transaction. Open GORM on a pool that synodsql or synodmysql has registered, by
-// setting the Conn of the dialector's Config.
+// setting the Conn of the dialector's Config, and then call [Register].
 package synodgorm
 
 import (
@@ -15,13 +15,27 @@ import (
 	"synod.example/synod/synodsql"
 )
 
+// Register lets scopes enlist db. Call it once at startup, after adding other plugins. It returns an error unless all of
+// db's statements go to one registered pool.
+func Register(db *gorm.DB) error {
+	if _, err := poolOf(context.Background(), db); err != nil {
+		return err
+	}
+	return db.Use(restorer{})
+}
+
 // Enlist returns a session of db whose statements are part of the context's scope. Use it wherever db was used. Its
 // Transaction and Begin create savepoints, as [synodsql.Enlist] describes. It bypasses the cache of prepared statements,
 // which belong to the pool.
+//
+// If the scope aborts, the keys and timestamps that the session has set in models get their previous values back.
 func Enlist(ctx context.Context, db *gorm.DB) (*gorm.DB, error) {
 	pool, err := poolOf(ctx, db)
 	if err != nil {
 		return nil, err
+	}
+	if _, ok := db.Plugins[pluginName]; !ok {
+		return nil, synod.Reject(ctx, "cannot enlist a *gorm.DB that is not registered; call synodgorm.Register at startup")
 	}
 	handle, err := synodsql.Enlist(ctx, pool)
 	if err != nil {
@@ -29,7 +43,7 @@ func Enlist(ctx context.Context, db *gorm.DB) (*gorm.DB, error) {
 	}
 	// A session has its own copies of the configuration and the statement. GORM takes connections from both.
 	session := db.WithContext(ctx)
-	session.ConnPool = &enlistedPool{DB: handle, registered: pool}
+	session.ConnPool = &enlistedPool{DB: handle, registered: pool, scope: ctx}
 	session.Statement.ConnPool = session.ConnPool
 
 	// Programs rarely check the result of Rollback, and GORM reports it nowhere else.
@@ -50,8 +64,8 @@ func Publish(ctx context.Context, db *gorm.DB, event synod.Event) error {
 
 func poolOf(ctx context.Context, db *gorm.DB) (*sql.DB, error) {
 	if plugin, ok := db.Plugins["gorm:db_resolver"]; ok {
-		return nil, synod.Reject(ctx, fmt.Sprintf("cannot enlist GORM with the plugin %T, which sends statements to other "+
-			"pools; register each of those, and enlist a *gorm.DB without the plugin", plugin))
+		return nil, synod.Reject(ctx, fmt.Sprintf("cannot guard GORM with the plugin %T, which sends statements to other "+
+			"pools; register each of those, with a *gorm.DB of its own", plugin))
 	}
 	connPool := db.Statement.ConnPool
 	if prepared, ok := connPool.(*gorm.PreparedStmtDB); ok {
@@ -59,11 +73,15 @@ func poolOf(ctx context.Context, db *gorm.DB) (*sql.DB, error) {
 	}
 	switch pool := connPool.(type) {
 	case *sql.DB:
+		if !synodsql.IsRegistered(pool) {
+			return nil, synod.Reject(ctx, "GORM runs on a *sql.DB that is not a registered pool; open one with "+
+				"synodsql.Register or synodmysql.Register, and pass it as the Conn of the dialector's Config")
+		}
 		return pool, nil
 	case *enlistedPool:
 		return pool.registered, nil
 	}
-	return nil, synod.Reject(ctx, fmt.Sprintf("cannot enlist a *gorm.DB that runs on a %T; "+
+	return nil, synod.Reject(ctx, fmt.Sprintf("cannot guard a *gorm.DB that runs on a %T; "+
 		"pass one that was opened on a registered *sql.DB, and is not in a local transaction", connPool))
 }
 
@@ -71,6 +89,8 @@ func poolOf(ctx context.Context, db *gorm.DB) (*sql.DB, error) {
 type enlistedPool struct {
 	*sql.DB
 	registered *sql.DB
+	// The context that was passed to Enlist. A statement may have another.
+	scope context.Context
 }
 
 func (p *enlistedPool) GetDBConn() (*sql.DB, error) { return p.DB, nil }

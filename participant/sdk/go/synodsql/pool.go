@@ -176,6 +176,8 @@ func (c *pooledConn) needsTransaction(ctx context.Context, query string) bool {
 func (c *pooledConn) run(ctx context.Context, inTransaction bool, send func(context.Context) error) error {
 	ctx, err := c.registration.Admit(ctx)
 	if err != nil {
+		// The statement may have been the ROLLBACK of a transaction that the borrower has begun with SQL.
+		c.isBroken = c.isBroken || c.isUsed
 		return err
 	}
 	if inTransaction {

@@ -68,6 +68,12 @@ func RegisterConnector(connector driver.Connector, dialect Dialect, database ...
 	return p.db, nil
 }
 
+// IsRegistered reports whether db is a registered pool. The integration of a library on top of it checks that at startup.
+func IsRegistered(db *sql.DB) bool {
+	_, ok := pools.Load(db)
+	return ok
+}
+
 // Enlist returns a handle whose statements are part of the context's scope, whether or not they have a context. Use it
 // wherever the registered pool db was used. It rejects statements after the scope, and need not be closed.
 //

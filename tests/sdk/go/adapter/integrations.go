@@ -45,7 +45,7 @@ func open(integration, name string) database {
 			return pgxHandle{tx}, err
 		}}
 	case "gorm":
-		root := internal.OpenGORM(internal.Register("pgx", url, name, 3), engine, gorm.Config{})
+		root := internal.RegisterGORM(internal.Register("pgx", url, name, 3), engine, gorm.Config{})
 		return database{gormHandle{root}, func(ctx context.Context) (handle, error) {
 			session, err := synodgorm.Enlist(ctx, root)
 			return gormHandle{session}, err

@@ -15,6 +15,7 @@ import (
 	"gorm.io/gorm/logger"
 
 	"synod.example/synod"
+	"synod.example/synod/synodgorm"
 	"synod.example/synod/synodmysql"
 	"synod.example/synod/synodsql"
 )
@@ -65,4 +66,10 @@ func OpenGORM(pool gorm.ConnPool, engine synod.Engine, config gorm.Config) *gorm
 	config.Logger = logger.Discard
 	config.DisableAutomaticPing = true
 	return Must(gorm.Open(dialector, &config))
+}
+
+// RegisterGORM is [OpenGORM] for a database that can be enlisted.
+func RegisterGORM(pool *sql.DB, engine synod.Engine, config gorm.Config) *gorm.DB {
+	db := OpenGORM(pool, engine, config)
+	return Must(db, synodgorm.Register(db))
 }
