@@ -187,7 +187,7 @@ async fn run_takeovers(data: &Path, log_dir: &Path) -> Result<SingleRunnerSummar
         database: database.clone(),
     };
     let server = Server::builder()
-        .layer(participant.grpc_layer())
+        .layer(participant.grpc_layer().joining(&["/journal.v1.Journal/Append"]))
         .add_service(JournalServer::new(service))
         .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
     let server = tokio::spawn(server);

@@ -63,7 +63,7 @@ impl Participant {
     ///
     /// ```
     /// fn transactional(routes: axum::Router, participant: &synod::Participant) -> axum::Router {
-    ///     routes.route_layer(participant.axum_layer())
+    ///     routes.layer(participant.axum_layer().joining(&["POST /reservations"]))
     /// }
     /// ```
     ///
@@ -95,13 +95,25 @@ impl TransactionLayer {
     /// Lists the routes that join, for a layer around the whole application. A request that carries a transaction to any
     /// other route gets the status 400 before its handler, which would commit on its own.
     ///
+    /// Each route is a method and a whole path, in which `{name}` matches any one segment and `{*name}` the rest. The layer
+    /// does not know the router, so `POST /stock/{sku}` also admits a separate route `/stock/reset`.
+    ///
     /// ```
     /// fn protect(application: axum::Router, participant: &synod::Participant) -> axum::Router {
     ///     application.layer(participant.axum_layer().joining(&["POST /stock/{sku}"]))
     /// }
     /// ```
+    ///
+    /// # Panics
+    /// Panics if a route lacks its method.
     #[must_use]
     pub fn joining(mut self, routes: &[&str]) -> Self {
+        for route in routes {
+            assert!(
+                route.contains(" /"),
+                "`{route}` is not a route like `POST /stock/{{sku}}`"
+            );
+        }
         self.routes = JoiningRoutes::new(routes);
         self
     }

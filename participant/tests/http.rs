@@ -788,6 +788,7 @@ async fn transaction_is_rejected_before_a_route_that_is_not_listed() {
         (Method::PUT, "/stock/bolt"),
         (Method::POST, "/stock/bolt/audit"),
         (Method::POST, "/stock"),
+        (Method::POST, "/stock/"),
     ] {
         let request = || fixture.client.request(method.clone(), format!("{address}{path}"));
         let rejected = fixture.caller.participant.begin().send(request()).await.unwrap();

@@ -108,7 +108,11 @@ pub(crate) async fn run(args: OrdersArgs, shutdown: CancellationToken) -> Result
     let listener = TcpListener::from_std(process::bind(args.participant.service.listen)?)?;
     process::announce(listener.local_addr()?)?;
     Server::builder()
-        .layer(participant.grpc_layer())
+        .layer(
+            participant
+                .grpc_layer()
+                .joining(&["/shop.orders.v1.Orders/Place"]),
+        )
         .add_service(OrdersServer::new(OrdersService { database, outbox }))
         .serve_with_incoming_shutdown(
             TcpIncoming::from(listener).with_nodelay(Some(true)),

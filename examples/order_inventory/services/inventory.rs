@@ -64,8 +64,9 @@ pub(crate) async fn run(args: ParticipantArgs, shutdown: CancellationToken) -> R
     let database = participant.attach(database).await?;
     let listener = TcpListener::from_std(process::bind(args.service.listen)?)?;
     process::announce(listener.local_addr()?)?;
+    let joining = ["/shop.inventory.v1.Inventory/Reserve"];
     Server::builder()
-        .layer(participant.grpc_layer())
+        .layer(participant.grpc_layer().joining(&joining))
         .add_service(InventoryServer::new(InventoryService { database }))
         .serve_with_incoming_shutdown(
             TcpIncoming::from(listener).with_nodelay(Some(true)),

@@ -97,7 +97,11 @@ pub(crate) async fn run(args: OrdersArgs, shutdown: CancellationToken) -> Result
     let listener = TcpListener::from_std(process::bind(args.participant.service.listen)?)?;
     process::announce(listener.local_addr()?)?;
     Server::builder()
-        .layer(participant.grpc_layer())
+        .layer(
+            participant
+                .grpc_layer()
+                .joining(&["/shop.orders.v1.Orders/Place"]),
+        )
         // Admin API for inspecting the backlog and dead letters.
         .add_service(database.admin_server(AdminAccess::Insecure))
         .add_service(OrdersServer::new(OrdersService { database, outbox }))

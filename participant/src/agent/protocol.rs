@@ -108,7 +108,7 @@ pub(super) struct Begin {
 pub(super) struct RetryRequest {
     /// The number of times that the work has run.
     pub(super) attempts: NonZeroU32,
-    pub(super) max_attempts: u32,
+    pub(super) max_attempts: u64,
     pub(super) timeout_ms: Option<u64>,
     pub(super) elapsed_ms: u64,
     /// Whether any of the attempts has run a step.

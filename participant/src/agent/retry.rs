@@ -28,10 +28,11 @@ pub(super) fn attempt_deadline(begin: &Begin) -> Result<Duration, Failure> {
 
 /// Serves `retry`.
 pub(super) fn decide(request: &RetryRequest) -> Reply {
+    let requested = u32::try_from(request.max_attempts).unwrap_or(u32::MAX);
     // An SDK retries only if `max_attempts` is set, so unlike in Rust, setting it does not lift the limit for steps.
     let max_attempts = match request.ran_step {
-        true => request.max_attempts.min(MAX_ATTEMPTS_AFTER_STEP),
-        false => request.max_attempts,
+        true => requested.min(MAX_ATTEMPTS_AFTER_STEP),
+        false => requested,
     };
     let options = RetryOptions::default().max_attempts(max_attempts);
     let timeout_ms = request.timeout_ms.unwrap_or(millis(DEFAULT_TIMEOUT));

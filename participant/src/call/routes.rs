@@ -8,7 +8,7 @@ use http::HeaderMap;
 use super::CONTEXT_HEADER;
 use crate::transaction::Error;
 
-/// Patterns in which `{name}` matches one segment of a path. The default accepts every route.
+/// Patterns in which `{name}` matches one segment of a path, and `{*name}` the rest. The default accepts every route.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct JoiningRoutes(Option<Arc<[String]>>);
 
@@ -35,10 +35,17 @@ impl JoiningRoutes {
 
 fn matches(pattern: &str, route: &str) -> bool {
     let mut segments = route.split('/');
-    let is_prefix = pattern.split('/').all(|expected| {
-        segments
-            .next()
-            .is_some_and(|actual| actual == expected || expected.starts_with('{'))
-    });
-    is_prefix && segments.next().is_none()
+    for expected in pattern.split('/') {
+        let Some(actual) = segments.next() else {
+            return false;
+        };
+        if expected.starts_with("{*") {
+            return !actual.is_empty();
+        }
+        let is_parameter = expected.starts_with('{') && !actual.is_empty();
+        if actual != expected && !is_parameter {
+            return false;
+        }
+    }
+    segments.next().is_none()
 }

@@ -116,5 +116,7 @@ async fn c17_harness_rejects_an_adapter_that_breaks_any_rule() {
             "`{defect}` breaks rule {rule}, but went unnoticed"
         );
         world.stop_apps().await;
+        // A branch that is left over could make the next case fail for the wrong reason.
+        world.settle().await;
     }
 }

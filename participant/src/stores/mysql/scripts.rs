@@ -124,7 +124,7 @@ impl ScriptStore for MySqlDatabase {
             };
             match store.run_check(format!("XA COMMIT {xid}")).await {
                 Ok(_) => {
-                    tracing::info!(%xid, "committed a handler that a crash of the server had left prepared")
+                    tracing::warn!(%xid, "committed a handler that a crash of the server had left prepared; check the replicas");
                 }
                 // Another agent has just committed it.
                 Err(error) if error_number(&error) == Some(UNKNOWN_XID) => {}
