@@ -1,10 +1,12 @@
 package rules;
 
 import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatNoException;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.assertj.core.api.Assertions.catchThrowable;
 import static org.awaitility.Awaitility.await;
 
+import adapter.Operations;
 import com.zaxxer.hikari.HikariDataSource;
 import example.synod.Event;
 import example.synod.RegisteredPool;
@@ -39,10 +41,12 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.api.function.Executable;
 import org.junit.jupiter.params.ParameterizedClass;
+import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
+import org.springframework.jdbc.support.JdbcUtils;
 
 /** The guards of the core, without Spring's transactions. */
 @ParameterizedClass
@@ -100,6 +104,54 @@ class JdbcTest {
             new Thread(task).start();
             task.get();
         });
+    }
+
+    @Test
+    void schemaBelongsToTheConnectionThatSelectedIt() throws SQLException {
+        jdbc.execute("CREATE SCHEMA IF NOT EXISTS tenant");
+        jdbc.execute("DROP TABLE IF EXISTS tenant.log");
+        jdbc.execute("CREATE TABLE tenant.log (name VARCHAR(50) PRIMARY KEY)");
+        synod.transaction(() -> {
+            Connection tenant = pool.enlist();
+            if (database.equals("postgres")) tenant.setSchema("tenant");
+            else tenant.setCatalog("tenant");
+            write(tenant, "first");
+            write(pool.enlist(), "shared");
+            Savepoint savepoint = tenant.setSavepoint();
+            write(tenant, "undone");
+            tenant.rollback(savepoint);
+            return write(tenant, "second");
+        });
+        assertThat(jdbc.queryForList("SELECT name FROM tenant.log ORDER BY name", String.class))
+                .containsExactly("first", "second");
+        assertThat(log()).containsExactly("shared");
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"nothing", "statement", "rows"})
+    void unreadErrorOfAStreamingProcedureAborts(String closed) throws IOException {
+        Assumptions.assumeTrue(database.equals("mysql"));
+        jdbc.execute("""
+                CREATE PROCEDURE IF NOT EXISTS write_twice(second VARCHAR(50))
+                BEGIN INSERT INTO log VALUES ('a'); SELECT 1; INSERT INTO log VALUES (second); END""");
+        try (RegisteredPool mysql = Synod.register(Operations.pool("mysql", URLS.get(database), 2), database)) {
+            assertThatThrownBy(() -> synod.transaction(() -> stream(mysql, "CALL write_twice('a')", closed)))
+                    .hasMessageContaining("Duplicate entry");
+            assertThat(log()).isEmpty();
+            assertThatNoException()
+                    .isThrownBy(() -> synod.transaction(() -> stream(mysql, "CALL write_twice('b')", "statement")));
+            assertThat(log()).containsExactly("a", "b");
+        }
+    }
+
+    private static Void stream(RegisteredPool pool, String sql, String closed) throws SQLException {
+        PreparedStatement statement = pool.enlist().prepareStatement(sql);
+        statement.setFetchSize(Integer.MIN_VALUE);
+        statement.execute();
+        // As in JdbcTemplate, these ignore errors.
+        if (closed.equals("statement")) JdbcUtils.closeStatement(statement);
+        if (closed.equals("rows")) JdbcUtils.closeResultSet(statement.getResultSet());
+        return null;
     }
 
     @Test

@@ -52,6 +52,7 @@ import org.springframework.web.bind.annotation.ExceptionHandler;
 import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RestController;
 import org.springframework.web.client.RestClient;
+import org.springframework.web.servlet.ModelAndView;
 
 /** A request that carries a transaction is handled inside it or not at all, and commits only after a response. */
 @SpringBootTest(
@@ -121,6 +122,19 @@ class ServerTest {
             throw new TimeoutException();
         }
 
+        @SynodJoin
+        @PostMapping("/error-page")
+        void throwsExceptionWithAPage() {
+            write(jdbc);
+            throw new ArithmeticException();
+        }
+
+        @ExceptionHandler
+        ModelAndView renderWith200(ArithmeticException error) {
+            return new ModelAndView(
+                    (model, request, response) -> response.getWriter().write("failed"));
+        }
+
         @ExceptionHandler
         String respondWith200(TimeoutException error) {
             return "failed";
@@ -149,6 +163,13 @@ class ServerTest {
         assertThat(rowCount()).isZero();
         synod.transaction(() -> post("/void"));
         await().atMost(Duration.ofSeconds(30)).until(() -> rowCount() == 1);
+    }
+
+    @Test
+    void exceptionThatIsRenderedAsAPageRollsBack() {
+        assertThatThrownBy(() -> synod.transaction(() -> post("/error-page")))
+                .hasMessageContaining("set no error status");
+        assertThat(rowCount()).isZero();
     }
 
     @Test

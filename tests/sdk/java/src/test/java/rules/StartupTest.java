@@ -4,11 +4,10 @@ import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.assertj.core.api.Assertions.catchThrowable;
 import static org.awaitility.Awaitility.await;
+import static rules.Callees.joinAndCommit;
 
 import com.zaxxer.hikari.HikariDataSource;
 import example.synod.Committed;
-import example.synod.IncomingCall;
-import example.synod.OutgoingCall;
 import example.synod.Synod;
 import example.synod.Transaction;
 import example.synod.junit.SynodExtension;
@@ -20,12 +19,15 @@ import jakarta.persistence.EntityManagerFactory;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.sql.Connection;
+import java.sql.SQLException;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Flow;
 import java.util.function.IntSupplier;
 import javax.sql.DataSource;
+import org.aopalliance.intercept.MethodInterceptor;
 import org.apache.ibatis.annotations.CacheNamespace;
 import org.apache.ibatis.session.Configuration;
 import org.apache.ibatis.session.SqlSessionFactory;
@@ -37,6 +39,7 @@ import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.api.function.Executable;
 import org.junit.jupiter.api.io.TempDir;
 import org.springframework.aop.framework.ProxyFactory;
+import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.config.BeanPostProcessor;
 import org.springframework.boot.autoconfigure.AutoConfigurationPackage;
 import org.springframework.boot.autoconfigure.AutoConfigurations;
@@ -50,6 +53,7 @@ import org.springframework.context.annotation.Bean;
 import org.springframework.context.support.GenericApplicationContext;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.core.simple.SimpleJdbcInsert;
+import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy;
 import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
 import org.springframework.jdbc.support.JdbcTransactionManager;
@@ -217,6 +221,57 @@ class StartupTest {
                 });
     }
 
+    /** Selects a tenant when it lends a connection, and resets that when the connection is closed. */
+    static class TenantDataSource extends DelegatingDataSource {
+        @Override
+        public Connection getConnection() throws SQLException {
+            Connection connection = super.getConnection();
+            connection.createStatement().execute("SET app.tenant = 'acme'");
+            MethodInterceptor resetOnClose = call -> {
+                if (call.getMethod().getName().equals("close")) {
+                    connection.createStatement().execute("RESET app.tenant");
+                }
+                return call.proceed();
+            };
+            ProxyFactory proxy = new ProxyFactory(connection);
+            proxy.addAdvice(resetOnClose);
+            return (Connection) proxy.getProxy();
+        }
+    }
+
+    static class Tenants {
+        @Bean(defaultCandidate = false)
+        DataSource tenants(DataSource dataSource) {
+            var tenants = new TenantDataSource();
+            tenants.setTargetDataSource(dataSource);
+            return tenants;
+        }
+
+        @Bean(defaultCandidate = false)
+        DataSource second() {
+            return Databases.pool(LATE);
+        }
+
+        static String selectedInATransaction(BeanFactory beans) {
+            var jdbc = new JdbcTemplate(beans.getBean("tenants", DataSource.class));
+            return beans.getBean(Synod.class)
+                    .transaction(() -> jdbc.queryForObject("SHOW app.tenant", String.class))
+                    .value();
+        }
+    }
+
+    @Test
+    void statementNeverLosesTheTenantThatAWrapperHasSet() {
+        ApplicationContextRunner runner =
+                on(LATE).withPropertyValues("synod.databases.dataSource=late").withUserConfiguration(Tenants.class);
+        runner.withPropertyValues("synod.pools-behind.tenants=dataSource")
+                .run(context ->
+                        assertThat(Tenants.selectedInATransaction(context)).isEqualTo("acme"));
+        runner.withPropertyValues("synod.pools-behind.tenants=dataSource,second")
+                .run(context -> assertThatThrownBy(() -> Tenants.selectedInATransaction(context))
+                        .hasMessageContaining("runs SQL when a connection is closed"));
+    }
+
     @AutoConfigurationPackage
     static class Entities {}
 
@@ -251,24 +306,6 @@ class StartupTest {
         assertRejected(runner, "synod.pools-behind");
         runner.withPropertyValues("synod.pools-behind.dataSource=dataSource")
                 .run(context -> assertThat(context).hasNotFailed());
-    }
-
-    /** Runs work as the callee of a transaction, on another thread, and commits. Returns the callee's error. */
-    static Throwable joinAndCommit(Synod synod, Runnable work) {
-        return synod.transaction(() -> {
-                    Transaction txn = Transaction.current().orElseThrow();
-                    OutgoingCall call = txn.beginCall("POST", "a test");
-                    return CompletableFuture.supplyAsync(() -> {
-                                IncomingCall incoming = synod.join("POST", "/", call.headers()::get);
-                                Throwable error = incoming.end(200, catchThrowable(work::run))
-                                        .orElse(null);
-                                call.complete(error == null ? 200 : 500, incoming.votes());
-                                if (error != null) txn.discard(call.id());
-                                return error;
-                            })
-                            .join();
-                })
-                .value();
     }
 
     static class LateWork {

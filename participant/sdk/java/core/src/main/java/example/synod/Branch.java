@@ -2,7 +2,9 @@ package example.synod;
 
 import java.lang.System.Logger.Level;
 import java.sql.Connection;
+import java.sql.ResultSet;
 import java.sql.SQLException;
+import java.sql.Savepoint;
 import java.sql.Statement;
 import java.util.ArrayList;
 import java.util.List;
@@ -34,6 +36,7 @@ final class Branch {
 
     private boolean holdsSlot;
     private Connection connection;
+    private SchemaSelector schemas;
     private State state = State.IDLE;
     private boolean isPostgres;
     private JsonNode endScript;
@@ -66,6 +69,7 @@ final class Branch {
         try {
             if (!mayUseLastConnection()) acquireSlot();
             connection = pool.original.getConnection();
+            schemas = new SchemaSelector(connection);
             autoCommit = connection.getAutoCommit();
             networkTimeoutMs = connection.getNetworkTimeout();
             pool.checkDriver(connection);
@@ -140,9 +144,35 @@ final class Branch {
     boolean endReadOnly() throws SQLException {
         if (state == State.READ_ONLY && connection != null) {
             connection.rollback();
+            schemas.onRollback();
             state = State.IDLE;
         }
         return state != State.ENLISTED;
+    }
+
+    void select(SchemaSelector.Selection selection) throws SQLException {
+        schemas.select(selection);
+    }
+
+    void rollbackTo(Savepoint savepoint) throws SQLException {
+        borrow().rollback(savepoint);
+        schemas.onRollback();
+    }
+
+    /**
+     * Reads the remaining results of a streaming statement. MySQL's driver would discard them, including the error of a
+     * procedure that has done half its work.
+     */
+    static void drain(Statement statement) throws SQLException {
+        boolean isStreaming = !statement.isClosed() && statement.getFetchSize() == Integer.MIN_VALUE;
+        boolean hasMore = isStreaming;
+        while (hasMore) {
+            try (ResultSet rows = statement.getResultSet()) {
+                boolean hasRows = rows != null && !rows.isClosed();
+                while (hasRows) hasRows = rows.next();
+                hasMore = statement.getMoreResults() || statement.getUpdateCount() != -1;
+            }
+        }
     }
 
     void track(Statement statement) throws SQLException {
@@ -158,7 +188,10 @@ final class Branch {
     }
 
     void end() throws SQLException {
-        for (Statement statement : statements) statement.close();
+        for (Statement statement : statements) {
+            drain(statement);
+            statement.close();
+        }
         if (state == State.ENLISTED) {
             borrow();
             run(endScript);
@@ -189,6 +222,7 @@ final class Branch {
             if (rollsBack && !connection.getAutoCommit()) connection.rollback();
             if (state == State.ENLISTED && isPostgres) connection.setReadOnly(readOnly);
             if (connection.getAutoCommit() != autoCommit) connection.setAutoCommit(autoCommit);
+            schemas.restore();
             if (isolation != poolIsolation) connection.setTransactionIsolation(poolIsolation);
             connection.setNetworkTimeout(Runnable::run, networkTimeoutMs);
             return true;

@@ -1,5 +1,6 @@
 package example.synod;
 
+import example.synod.SchemaSelector.Selection;
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Method;
 import java.sql.Connection;
@@ -39,6 +40,9 @@ final class ConnectionHandle implements InvocationHandler {
     /** Serves lazy loading in a framework's after-commit callbacks, when the branch has ended. */
     private Connection afterCommitConnection;
 
+    private SchemaSelector afterCommitSchemas;
+
+    private Selection selection = Selection.DEFAULT;
     private long statementCount;
     private boolean isClosed;
     private boolean autoCommit = true;
@@ -74,6 +78,8 @@ final class ConnectionHandle implements InvocationHandler {
             case "setAutoCommit" -> autoCommit = (boolean) arguments[0];
             case "setReadOnly" -> readOnly = (boolean) arguments[0];
             case "setTransactionIsolation" -> isolation = (int) arguments[0];
+            case "setCatalog" -> selection = new Selection((String) arguments[0], selection.schema());
+            case "setSchema" -> selection = new Selection(selection.catalog(), (String) arguments[0]);
             case "close" -> close();
             case "commit" -> commit();
             case "abort" -> scope.reject("the work aborted an enlisted connection; throw an exception instead");
@@ -89,9 +95,12 @@ final class ConnectionHandle implements InvocationHandler {
     }
 
     private void close() throws SQLException {
-        if (!isClosed) scope.handleCounts.merge(pool, -1, Integer::sum);
+        if (isClosed) return;
+        scope.handleCounts.merge(pool, -1, Integer::sum);
         isClosed = true;
-        if (afterCommitConnection != null) afterCommitConnection.close();
+        try (Connection borrowed = afterCommitConnection) {
+            if (borrowed != null) afterCommitSchemas.restore();
+        }
     }
 
     private void commit() throws SQLException {
@@ -122,7 +131,7 @@ final class ConnectionHandle implements InvocationHandler {
             throw scope.reject("a rollback to a savepoint would undo the statements of another enlisted connection; "
                     + "use one connection from the savepoint until its rollback");
         }
-        branch.borrow().rollback(savepoint);
+        branch.rollbackTo(savepoint);
     }
 
     private long statementsOfOthers(Branch branch) {
@@ -138,13 +147,16 @@ final class ConnectionHandle implements InvocationHandler {
         if (scope.isInCommitCallbacks()) {
             if (afterCommitConnection == null) {
                 afterCommitConnection = LocalConnection.guard(pool, pool.original.getConnection());
+                afterCommitSchemas = new SchemaSelector(afterCommitConnection);
             }
+            afterCommitSchemas.select(selection);
             return JdbcProxies.call(afterCommitConnection, method, arguments);
         }
 
         Branch branch = scope.branchOf(pool);
         if (INQUIRIES.contains(name)) return JdbcProxies.call(branch.borrow(), method, arguments);
         Connection connection = readOnly ? branch.read(isolation) : branch.enlist(isolation);
+        branch.select(selection);
         Object result = JdbcProxies.call(connection, method, arguments);
         if (result instanceof Statement statement) branch.track(statement);
         if (result instanceof Savepoint savepoint) savepoints.put(savepoint, statementsOfOthers(branch));
@@ -152,6 +164,11 @@ final class ConnectionHandle implements InvocationHandler {
     }
 
     private Object execute(Object target, Method method, Object[] arguments) throws Throwable {
+        if (method.getName().equals("close")) {
+            closeResults((AutoCloseable) target);
+            return null;
+        }
+
         // A read-only handle may share an enlisted branch, in which the server would accept the write.
         boolean isWrite =
                 method.getName().endsWith("Update") || method.getName().endsWith("Batch");
@@ -160,11 +177,24 @@ final class ConnectionHandle implements InvocationHandler {
         for (Work<?, ?> check : checks) check.run();
         // This renews the network timeout.
         branch.borrow();
+        if (target instanceof Statement statement) Branch.drain(statement);
+        branch.select(selection);
         if (!readOnly) {
             statementCount++;
             branch.statementCount++;
             if (!autoCommit) scope.uncommittedHandles.add(this);
         }
         return JdbcProxies.call(target, method, arguments);
+    }
+
+    /** Closing a statement or a result set may reveal the statement's error, which libraries then ignore. */
+    private void closeResults(AutoCloseable target) throws Exception {
+        try (target) {
+            if (target instanceof Statement statement && scope.isOpen()) Branch.drain(statement);
+        } catch (SQLException error) {
+            scope.fail(new AbortedException(
+                    "a statement failed when it was closed: " + error.getMessage(), 500, null, error));
+            throw error;
+        }
     }
 }

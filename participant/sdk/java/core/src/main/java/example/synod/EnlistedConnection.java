@@ -5,7 +5,7 @@ import java.sql.SQLException;
 
 /**
  * A connection whose statements are part of a transaction or handler. All those of one pool and scope share one
- * session.
+ * session. Each keeps its own {@code setSchema} and {@code setCatalog}, but a setting made in SQL affects them all.
  *
  * <p>Synod ends the local transaction, so {@code commit} and {@code rollback} fail the scope. So do statements that are
  * left uncommitted after {@code setAutoCommit(false)}. Savepoints work. Statements are rejected after the scope, on

@@ -36,6 +36,7 @@ final class LocalConnection implements InvocationHandler {
     }
 
     private Object execute(Object target, Method method, Object[] arguments) throws Throwable {
+        if (method.getName().equals("close")) return JdbcProxies.call(target, method, arguments);
         rejectInScope();
         OptionalLong remainingMs = ThreadState.get()
                 .suspendedHolders(pool)

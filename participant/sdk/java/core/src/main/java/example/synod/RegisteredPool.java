@@ -44,7 +44,7 @@ public final class RegisteredPool implements DataSource, Closeable {
         int limit = adapter.maxConnections();
         if (limit < 2) {
             throw new UsageException(this + " is limited to " + limit
-                    + " connection, but Synod keeps one free for work " + "outside the transaction; allow at least 2");
+                    + " connection, but Synod keeps one free for work outside the transaction; allow at least 2");
         }
         if (original instanceof RegisteredPool || !ORIGINALS.add(original)) {
             throw new UsageException(this + " is registered already; register it once, and share the result");

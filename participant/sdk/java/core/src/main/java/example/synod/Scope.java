@@ -78,6 +78,7 @@ public final class Scope {
     private final ReentrantLock requesting = new ReentrantLock();
 
     private Channel channel;
+    private Throwable expectedAfterCommit;
     private long deadlineNs;
     private volatile boolean hasEnded;
     private volatile Throwable failure;
@@ -172,6 +173,14 @@ public final class Scope {
         end(null);
         if (failure != null) throw Scope.<RuntimeException>rethrow(failure);
         ThreadState.get().current = null;
+    }
+
+    /**
+     * Lets an exception that the application has exempted from rollback reach the caller after {@link #commit}. Any
+     * other becomes an {@link AfterCommitException}.
+     */
+    public void expectAfterCommit(Throwable error) {
+        expectedAfterCommit = error;
     }
 
     /** Sends the opening request. */
@@ -304,13 +313,23 @@ public final class Scope {
             ThreadState.get().current = null;
         }
 
-        Throwable thrown = failure;
-        if (failure == null && hasEndedEarly) {
-            // A framework commits despite an exception that the application has named. It must not look like an abort.
-            thrown = error instanceof AbortedException ? new AfterCommitException(gtid, error) : error;
-        }
-        thrown = runHooks(thrown);
+        boolean hasFailedAfterCommit = hasEndedEarly && failure == null && error != null;
+        Throwable thrown = runHooks(hasFailedAfterCommit ? asCommitted(error) : failure);
         if (thrown != null) throw Scope.<RuntimeException>rethrow(thrown);
+    }
+
+    /** Keeps an error that followed the commit from looking like an abort. */
+    private Throwable asCommitted(Throwable error) {
+        boolean isExpected = error == expectedAfterCommit && !(error instanceof SynodException);
+        return isExpected || error instanceof AfterCommitException ? error : new AfterCommitException(gtid, error);
+    }
+
+    /** Keeps the outcome of another transaction, which the work has run, from looking like this one's. */
+    private Throwable asAborted(Throwable error) {
+        boolean suggestsCommit = error instanceof InDoubtException || error instanceof AfterCommitException;
+        if (kind != Kind.INITIATOR || !suggestsCommit) return error;
+        String message = gtid + " aborted after an error of another transaction: " + error.getMessage();
+        return new AbortedException(message, 500, null, error);
     }
 
     /**
@@ -347,7 +366,10 @@ public final class Scope {
         } catch (Throwable other) {
             failure = other;
         }
-        if (failure != null) fail(failure);
+        if (failure != null) {
+            failure = asAborted(failure);
+            fail(failure);
+        }
         requesting.lock();
         try {
             hasEnded = true;

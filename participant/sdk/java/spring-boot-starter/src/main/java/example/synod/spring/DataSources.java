@@ -73,7 +73,7 @@ final class DataSources {
     private static DataSource guardRouter(DataSource router, String name, List<DataSource> pools) {
         // With a local data source behind it, a connection that is not enlisted is no mistake.
         boolean alwaysEnlists = pools.stream().allMatch(RegisteredPool.class::isInstance);
-        return alwaysEnlists ? RouterGuard.wrap(router, name) : router;
+        return alwaysEnlists ? RouterGuard.wrap(router, name, pools.size()) : router;
     }
 
     /** Returns the registered pools and the local data sources to which a data source leads. */

@@ -5,19 +5,24 @@ import java.util.List;
 import java.util.function.BooleanSupplier;
 import javax.sql.DataSource;
 import org.springframework.aop.framework.ProxyFactory;
+import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.config.BeanPostProcessor;
+import org.springframework.cache.interceptor.CacheInterceptor;
 import org.springframework.core.Ordered;
 import org.springframework.jdbc.datasource.DataSourceTransactionManager;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.interceptor.TransactionAspectSupport;
 
-/** Registers the data sources, and adapts Spring's transaction managers and rollback rules. */
+/** Registers the data sources, and adapts Spring's transaction managers, rollback rules and cache annotations. */
 final class EnlistingPostProcessor implements BeanPostProcessor, Ordered {
     final DataSources dataSources;
     /** Whether an enlisted Hibernate has a second-level or query cache. */
     volatile boolean hasCache;
 
-    EnlistingPostProcessor(DataSources dataSources) {
+    private final BeanFactory beans;
+
+    EnlistingPostProcessor(BeanFactory beans, DataSources dataSources) {
+        this.beans = beans;
         this.dataSources = dataSources;
     }
 
@@ -30,6 +35,9 @@ final class EnlistingPostProcessor implements BeanPostProcessor, Ordered {
     @Override
     public Object postProcessAfterInitialization(Object bean, String name) {
         if (bean instanceof DataSource source) return dataSources.register(source, name);
+        if (bean.getClass() == CacheInterceptor.class) {
+            return new ScopedCacheInterceptor((CacheInterceptor) bean, beans);
+        }
         if (bean instanceof TransactionAspectSupport aspect) RollbackRules.install(aspect);
         if (bean instanceof DataSourceTransactionManager manager) {
             return intercept(manager, dataSources.registeredPools(manager.getDataSource(), name), () -> false);

@@ -66,11 +66,15 @@ final class JoinFilter extends OncePerRequestFilter implements HandlerIntercepto
         }
     }
 
-    /** A void method without access to the response can fail only by throwing, so its return is an explicit success. */
+    /**
+     * Runs only if the handler has returned. A void method without access to the response can fail only by throwing, so
+     * its return is an explicit success.
+     */
     @Override
     public void postHandle(
             HttpServletRequest request, HttpServletResponse response, Object handler, ModelAndView view) {
         if (request.getAttribute(RESPONSE) instanceof HeldResponse held && handler instanceof HandlerMethod method) {
+            held.hasReturned = true;
             boolean writesResponse =
                     Stream.of(method.getMethod().getParameterTypes()).anyMatch(JoinFilter::isResponse);
             held.hasStatus |= method.isVoid() && !writesResponse;
@@ -102,14 +106,16 @@ final class JoinFilter extends OncePerRequestFilter implements HandlerIntercepto
         } finally {
             request.removeAttribute(RESPONSE);
         }
-        if (held.call != null) {
-
-            // An exception that a handler has turned into a response.
-            Throwable failure = (Throwable) request.getAttribute(DispatcherServlet.EXCEPTION_ATTRIBUTE);
-            if (vote(held, response, failure, held.explicitStatus())) return;
-        }
+        if (held.call != null && vote(held, response, handledFailure(request, held), held.explicitStatus())) return;
         if (held.errorStatus == 0) held.copyBodyToResponse();
         else response.sendError(held.errorStatus, held.errorMessage);
+    }
+
+    /** Returns the failure that Spring has turned into a response, or null. */
+    private static Throwable handledFailure(HttpServletRequest request, HeldResponse held) {
+        if (request.getAttribute(DispatcherServlet.EXCEPTION_ATTRIBUTE) instanceof Throwable handled) return handled;
+        // Spring does not set that attribute if the exception handler renders a view.
+        return held.hasReturned ? null : new ServletException("the route's method did not return normally");
     }
 
     /** Ends the call, and returns whether an error has replaced the response. */
@@ -169,6 +175,7 @@ final class JoinFilter extends OncePerRequestFilter implements HandlerIntercepto
     /** After {@code sendError} or {@code sendRedirect}, the container would ignore the header with the votes. */
     private static final class HeldResponse extends ContentCachingResponseWrapper {
         IncomingCall call;
+        boolean hasReturned;
         boolean hasStatus;
         int errorStatus;
         String errorMessage;

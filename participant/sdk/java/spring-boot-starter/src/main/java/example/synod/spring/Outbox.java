@@ -27,7 +27,7 @@ public final class Outbox {
     public void publish(Event event) {
         if (Scope.current() == null && !TransactionSynchronizationManager.hasResource(jdbc.getDataSource())) {
             throw new UsageException(
-                    "publishing needs a transaction on the outbox's data source; " + "make the method @Transactional");
+                    "publishing needs a transaction on the outbox's data source; make the method @Transactional");
         }
         jdbc.execute((ConnectionCallback<Void>) connection -> {
             synod.publish(connection, event);

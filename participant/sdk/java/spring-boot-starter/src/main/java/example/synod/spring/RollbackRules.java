@@ -72,7 +72,9 @@ record RollbackRules(TransactionAttributeSource declared) implements Transaction
             // The most specific rule wins, so the added one applies only if no other matches.
             List<RollbackRuleAttribute> rules = new ArrayList<>(ruleBased.getRollbackRules());
             rules.add(new RollbackRuleAttribute(Throwable.class));
-            return new RuleBasedTransactionAttribute(getPropagationBehavior(), rules).rollbackOn(error);
+            boolean rollsBack = new RuleBasedTransactionAttribute(getPropagationBehavior(), rules).rollbackOn(error);
+            if (!rollsBack && Scope.current() != null) Scope.current().expectAfterCommit(error);
+            return rollsBack;
         }
     }
 }

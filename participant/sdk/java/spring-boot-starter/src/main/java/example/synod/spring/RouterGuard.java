@@ -15,12 +15,12 @@ import org.springframework.aop.framework.ProxyFactory;
  * Checks in a scope that a router's connections are enlisted, and that each statement goes to the pool that the router
  * selects.
  */
-record RouterGuard(DataSource router, String name) implements MethodInterceptor {
-    static DataSource wrap(DataSource router, String name) {
+record RouterGuard(DataSource router, String name, int poolCount) implements MethodInterceptor {
+    static DataSource wrap(DataSource router, String name, int poolCount) {
         ProxyFactory proxy = new ProxyFactory(router);
         // Applications and libraries cast a router to its class.
         proxy.setProxyTargetClass(!Modifier.isFinal(router.getClass().getModifiers()));
-        proxy.addAdvice(new RouterGuard(router, name));
+        proxy.addAdvice(new RouterGuard(router, name, poolCount));
         return (DataSource) proxy.getProxy(router.getClass().getClassLoader());
     }
 
@@ -34,7 +34,7 @@ record RouterGuard(DataSource router, String name) implements MethodInterceptor 
         try {
             EnlistedConnection enlisted = requireEnlisted(connection, scope);
             enlisted.beforeEachStatement(() -> {
-                if (Scope.current() == scope) requireSelected(enlisted.pool(), scope);
+                if (poolCount > 1 && Scope.current() == scope) requireSelected(enlisted, scope);
                 return null;
             });
             return connection;
@@ -52,13 +52,21 @@ record RouterGuard(DataSource router, String name) implements MethodInterceptor 
     }
 
     /** A local transaction keeps its first connection, even if the routing key changes. */
-    private void requireSelected(RegisteredPool used, Scope scope) throws SQLException {
+    private void requireSelected(EnlistedConnection used, Scope scope) throws SQLException {
         // An enlisted connection borrows nothing until its first statement.
         try (Connection probe = router.getConnection()) {
-            RegisteredPool selected = requireEnlisted(probe, scope).pool();
-            if (selected == used) return;
+            EnlistedConnection enlisted = requireEnlisted(probe, scope);
+            // A router with a transaction of its own lends the same connection again.
+            if (enlisted == used) return;
+            // The probe shares its session with the statement, whose settings a cleanup would reset.
+            enlisted.beforeEachStatement(() -> {
+                throw scope.reject("'" + name + "' has several pools and runs SQL when a connection is closed; "
+                        + "set up the session only when it is borrowed");
+            });
+            RegisteredPool selected = enlisted.pool();
+            if (selected == used.pool()) return;
             throw scope.reject("'" + name + "' selects " + selected
-                    + ", but the open local transaction would run the statement on " + used
+                    + ", but the open local transaction would run the statement on " + used.pool()
                     + "; keep @SynodTransactional, and move @Transactional to the methods that use one database");
         }
     }

@@ -19,7 +19,6 @@ import java.util.function.Supplier;
 record SpringScopeListener(Supplier<ObservationRegistry> registry) implements ScopeListener {
     @Override
     public BiConsumer<String, Throwable> beforeScope(Scope.Kind kind, String name, Map<String, String> traceHeaders) {
-
         String title = kind.name().toLowerCase(Locale.ROOT);
         Observation observation = Observation.createNotStarted(
                         "synod.scope", () -> context(kind, traceHeaders), registry.get())

@@ -52,7 +52,7 @@ import tools.jackson.databind.json.JsonMapper;
 public final class SynodAutoConfiguration {
     @Bean
     static EnlistingPostProcessor synodPostProcessor(ConfigurableListableBeanFactory beans, Environment environment) {
-        return new EnlistingPostProcessor(new DataSources(beans, bind(environment)));
+        return new EnlistingPostProcessor(beans, new DataSources(beans, bind(environment)));
     }
 
     /** Without it, the annotation would be ignored silently. */
@@ -73,6 +73,11 @@ public final class SynodAutoConfiguration {
         var advisor = new DefaultPointcutAdvisor(pointcut, new GlobalTransactionInterceptor(beans, deadline));
         advisor.setOrder(Ordered.LOWEST_PRECEDENCE - 1);
         return advisor;
+    }
+
+    @Bean
+    static GuardedListenerFactory synodListenerFactory() {
+        return new GuardedListenerFactory();
     }
 
     /** Confirms and cancels must run even if no request comes. */
