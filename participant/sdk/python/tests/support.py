@@ -16,6 +16,7 @@ UNENLISTED = "enlist.*outside"
 
 DEBIT = "UPDATE accounts SET balance = balance - 10 WHERE id = 1"
 OPEN_ACCOUNT = "INSERT INTO accounts (balance) VALUES (5)"
+RAW_TRANSACTIONS = [["BEGIN", DEBIT], ["ROLLBACK AND CHAIN", DEBIT, "COMMIT"]]
 
 
 class Base(DeclarativeBase):

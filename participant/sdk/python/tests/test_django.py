@@ -14,7 +14,7 @@ from django.test import override_settings
 from django.urls import include, path
 from django.utils.decorators import method_decorator
 from django.views import View
-from support import DEBIT, OPEN_ACCOUNT, Abort, call_unavailable_service, serve
+from support import DEBIT, OPEN_ACCOUNT, RAW_TRANSACTIONS, Abort, call_unavailable_service, serve
 
 import synod.django
 
@@ -284,3 +284,24 @@ def test_action_of_a_rest_framework_viewset_joins(client, balances):
         txn.discard(rejected)
         assert (rejected.status_code, http.post("/debits").status_code) == (400, 200)
     assert balances() == [90]
+
+
+@pytest.mark.parametrize("statements", RAW_TRANSACTIONS)
+def test_raw_transaction_fails_the_scope(client, balances, statements):
+    with pytest.raises(synod.UsageError, match="with SQL"), client.transaction(), connection.cursor() as cursor:
+        for sql in statements:
+            cursor.execute(sql)
+    assert balances() == [100]
+
+
+@pytest.mark.parametrize("debug", [False, True])
+def test_earlier_cursor_enlists_for_copy_and_stream(client, balances, debug):
+    with override_settings(DEBUG=debug), connection.cursor() as cursor:
+        with pytest.raises(Abort), client.transaction():
+            with cursor.copy("COPY accounts (balance) FROM STDIN") as copy:
+                copy.write_row([5])
+            raise Abort
+        with pytest.raises(Abort), client.transaction():
+            list(cursor.stream(f"{DEBIT} RETURNING id"))
+            raise Abort
+    assert balances() == [100]

@@ -13,7 +13,7 @@ import httpx
 import psycopg
 import pytest
 from psycopg_pool import AsyncConnectionPool
-from support import DEBIT, OPEN_ACCOUNT, UNENLISTED, Abort
+from support import DEBIT, OPEN_ACCOUNT, RAW_TRANSACTIONS, UNENLISTED, Abort
 
 import synod.httpx
 from synod.psycopg import async_enlist, enlist, register
@@ -240,3 +240,13 @@ def test_block_is_rejected_as_a_decorator(client):
     for block in (client.transaction(), synod.outside()):
         with pytest.raises(synod.UsageError, match="not a decorator"):
             block(work)
+
+
+@pytest.mark.parametrize("uses_cursor", [False, True])
+@pytest.mark.parametrize("statements", RAW_TRANSACTIONS)
+def test_raw_transaction_fails_the_scope(client, pool, balances, statements, uses_cursor):
+    with pytest.raises(synod.UsageError, match="with SQL"), client.transaction():
+        target = enlist(pool).cursor() if uses_cursor else enlist(pool)
+        for sql in statements:
+            target.execute(sql)
+    assert balances() == [100]

@@ -8,7 +8,16 @@ from sqlalchemy import StaticPool, create_engine, inspect, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
-from support import DEBIT, OPEN_ACCOUNT, UNENLISTED, Abort, Account, call_unavailable_service, registered_engine
+from support import (
+    DEBIT,
+    OPEN_ACCOUNT,
+    RAW_TRANSACTIONS,
+    UNENLISTED,
+    Abort,
+    Account,
+    call_unavailable_service,
+    registered_engine,
+)
 
 import synod
 from synod.sqlalchemy import async_enlist, enlist, publish, register
@@ -235,4 +244,20 @@ def test_deletion_in_another_session_cannot_outlast_an_abort(client, engine, bal
             other.delete(account)
             raise Abort
         other.commit()
+    assert balances() == [100]
+
+
+@pytest.mark.parametrize("statements", RAW_TRANSACTIONS)
+def test_raw_transaction_fails_the_scope(client, engine, balances, statements):
+    with pytest.raises(synod.UsageError, match="with SQL"), client.transaction():
+        for sql in statements:
+            enlist(engine).execute(text(sql))
+    assert balances() == [100]
+
+
+def test_connection_whose_rollback_was_rejected_returns_clean(client, engine, balances):
+    earlier = engine.connect()
+    earlier.execute(text(DEBIT))
+    with pytest.raises(synod.UsageError, match=UNENLISTED), client.transaction(), earlier:
+        earlier.execute(text("ROLLBACK"))
     assert balances() == [100]

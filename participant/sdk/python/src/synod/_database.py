@@ -2,6 +2,7 @@
 
 import abc
 import contextlib
+import re
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -20,10 +21,17 @@ from ._context import (
     waiting_scope,
 )
 from ._errors import DeadlineExceededError, UsageError
-from ._io import AsyncioSlots, BlockingSlots, Slots
+from ._slots import Slots
 
 Hook = Callable[[], Awaitable[object]]
 EngineName = Literal["postgres", "mysql"]
+
+# With other words after it, BEGIN starts a compound statement.
+_BEGINS_TRANSACTION = re.compile(
+    r"\s*(BEGIN\s*($|;|WORK|TRANSACTION|ISOLATION|READ)|START\s+TRANSACTION"
+    r"|(ROLLBACK|ABORT)\s+(WORK\s+|TRANSACTION\s+)?AND\s+CHAIN)",
+    re.IGNORECASE,
+)
 
 
 class Branch(abc.ABC):
@@ -62,6 +70,14 @@ class Branch(abc.ABC):
         """Call this before each statement. It raises if the scope has ended, or the caller is not part of it."""
         if not is_managing_branch.get():
             self.__scope.check_caller()
+
+    def check_sql(self, sql: object) -> None:
+        """Call this with each statement's SQL. It raises for a string that begins a transaction."""
+        if isinstance(sql, str) and not is_managing_branch.get() and _BEGINS_TRANSACTION.match(sql):
+            self.reject(
+                "the work began a transaction with SQL on an enlisted connection, where Synod cannot track it; "
+                "use the library's own local transactions"
+            )
 
     def prevent_commit(self, error: BaseException) -> None:
         """Make the scope fail at its end."""
@@ -117,9 +133,7 @@ class Database(Generic[B]):
             )
         self.name = name
         self.is_async = is_async
-        self.__slots: Slots | None = None
-        if max_connections is not None:
-            self.__slots = (AsyncioSlots if is_async else BlockingSlots)(max_connections - 1)
+        self.__slots = None if max_connections is None else Slots(max_connections)
         with _registry_lock:
             _registry.add(self)
 
@@ -131,7 +145,7 @@ class Database(Generic[B]):
         scope = require(is_async=self.is_async)
         # The last connection is reserved for work that another branch is waiting for, such as a barrier in a try.
         outer = waiting_scope()
-        blocks_a_branch = outer is not None and outer.has_branches
+        blocks_a_branch = scope.kind == "barrier" and outer is not None and outer.has_branches
         slots = None if has_connection or blocks_a_branch else self.__slots
         return cast(B, await scope.enlist(self, slots, connect))
 
@@ -157,7 +171,10 @@ class Database(Generic[B]):
 
     @contextlib.contextmanager
     def outside_deadline(self, cancel: Callable[[], object]) -> Iterator[None]:
-        """Apply `check_outside_deadline` around a blocking statement, and `cancel` it from a thread at the deadline."""
+        """Apply `check_outside_deadline` around a blocking statement, and `cancel` it from a thread at the deadline.
+
+        `cancel` is also called after an exception, and should do nothing if the statement has ended.
+        """
         scope = waiting_scope()
         if scope is None or not scope.has_branch_in(self):
             yield
@@ -167,8 +184,12 @@ class Database(Generic[B]):
         timer.start()
         try:
             yield
-        except Exception:
-            self.check_outside_deadline()
+        except BaseException as error:
+            # After a signal handler's exception, the statement still waits, and would commit after the rollback.
+            with contextlib.suppress(Exception):
+                cancel()
+            if isinstance(error, Exception):
+                self.check_outside_deadline()
             raise
         finally:
             # A late cancellation would hit the connection's next statement.

@@ -51,9 +51,11 @@ class InDoubtError(SynodError):
         """Return the in-doubt error among an exception and its causes.
 
         A cancellation, `KeyboardInterrupt` or `SystemExit` that interrupts a commit keeps its type, and has this
-        error as its cause. So does, indirectly, the `TimeoutError` of `asyncio.timeout`.
+        error as its cause. So does, indirectly, the `TimeoutError` of `asyncio.timeout`. The search ends at an
+        `AbortedError`, whose causes can only concern another transaction.
         """
-        return next((cause for cause in causes(error) if isinstance(cause, InDoubtError)), None)
+        outcome = next((cause for cause in causes(error) if isinstance(cause, InDoubtError | AbortedError)), None)
+        return outcome if isinstance(outcome, InDoubtError) else None
 
 
 class UsageError(SynodError):

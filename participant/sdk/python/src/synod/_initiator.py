@@ -75,7 +75,7 @@ class Initiator:
                 yield scope
             await scope.prepare()
         except BaseException as error:
-            raise await scope.fail(error)  # noqa: B904
+            raise await scope.fail(_as_aborted(error))  # noqa: B904
         await _commit(scope)
 
     async def _begin(self) -> Scope:
@@ -124,6 +124,23 @@ class Initiator:
         if self._timeout is not None:
             ends_at = min(ends_at, self._began_at + self._timeout)
         return await _repeat(self._agent, send, ends_at)
+
+
+def _as_aborted(error: BaseException) -> BaseException:
+    """Keep the in-doubt error of an independent transaction from looking like the outcome of the one around it."""
+    in_doubt = InDoubtError.find(error)
+    if in_doubt is None:
+        return error
+    aborted = AbortedError(f"aborted, because an independent transaction is in doubt: {in_doubt}")
+    if isinstance(error, InDoubtError | ExceptionGroup):
+        aborted.__cause__ = error
+        return aborted
+    # A cancellation, an exit and the application's own error keep their types.
+    aborted.__cause__ = error.__cause__
+    error.__cause__ = aborted
+    if not isinstance(error, Exception):
+        vars(error).pop("gtid", None)
+    return error
 
 
 async def _commit(scope: Scope) -> None:

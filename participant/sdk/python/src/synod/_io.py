@@ -14,6 +14,7 @@ import threading
 import time
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
@@ -52,6 +53,9 @@ class Runtime(Protocol):
 
     async def sleep(self, seconds: float) -> None: ...
 
+    async def wait(self, future: Future[None], timeout: float) -> None:
+        """Wait for a future, or raise `TimeoutError`."""
+
     def new_lock(self) -> AbstractAsyncContextManager[Any]: ...
 
     def limit(self, seconds: float) -> AbstractAsyncContextManager[Any]:
@@ -62,14 +66,6 @@ class Runtime(Protocol):
 
     def stops_worker(self, error: BaseException) -> bool:
         """Return whether an error is meant for a worker, and is not just a failure of its handler."""
-
-
-class Slots(Protocol):
-    """Limits how many of a pool's connections are in branches."""
-
-    async def acquire(self, timeout: float) -> bool: ...
-
-    def release(self) -> None: ...
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -114,6 +110,9 @@ class Blocking:
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251
 
+    async def wait(self, future: Future[None], timeout: float) -> None:
+        future.result(timeout)
+
     def new_lock(self) -> AbstractAsyncContextManager[Any]:
         return _ThreadLock()
 
@@ -145,6 +144,10 @@ class Asyncio:
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
+    async def wait(self, future: Future[None], timeout: float) -> None:
+        async with asyncio.timeout(timeout):
+            await asyncio.wrap_future(future)
+
     def new_lock(self) -> AbstractAsyncContextManager[Any]:
         return asyncio.Lock()
 
@@ -164,38 +167,6 @@ class Asyncio:
         if isinstance(error, asyncio.CancelledError) and (task := asyncio.current_task()):
             return task.cancelling() > 0
         return not isinstance(error, Exception)
-
-
-class BlockingSlots:
-    def __init__(self, count: int) -> None:
-        self._semaphore = threading.Semaphore(count)
-
-    async def acquire(self, timeout: float) -> bool:
-        return self._semaphore.acquire(timeout=timeout)
-
-    def release(self) -> None:
-        self._semaphore.release()
-
-
-class AsyncioSlots:
-    def __init__(self, count: int) -> None:
-        self._count = count
-        self._semaphore = asyncio.Semaphore(count)
-        self._loop: asyncio.AbstractEventLoop | None = None
-
-    async def acquire(self, timeout: float) -> bool:
-        # A semaphore belongs to one event loop, and an application's tests may start a new loop each.
-        if self._loop is not asyncio.get_running_loop():
-            self._loop = asyncio.get_running_loop()
-            self._semaphore = asyncio.Semaphore(self._count)
-        try:
-            async with asyncio.timeout(timeout):
-                return await self._semaphore.acquire()
-        except TimeoutError:
-            return False
-
-    def release(self) -> None:
-        self._semaphore.release()
 
 
 def _connect_unix(path: str, timeout: float) -> socket.socket:

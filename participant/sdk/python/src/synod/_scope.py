@@ -4,15 +4,17 @@ import contextlib
 import logging
 import threading
 import time
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NoReturn
 
 from ._agent import TIMEOUT, Agent, AgentLostError, Channel, Reply
-from ._context import Membership, is_managing_branch, membership, setting
+from ._context import Membership, is_managing_branch, membership, setting, suspended
 from ._database import Branch, Database, Hook, outside, registered_databases
 from ._errors import DeadlineExceededError, UsageError, describe, from_reply
-from ._io import Asyncio, Slots
+from ._io import Asyncio
+from ._slots import Slot, Slots
 
 logger = logging.getLogger("synod")
 
@@ -26,7 +28,7 @@ Connect = Callable[[float], Awaitable[Branch]]
 @dataclass
 class _Enlistment:
     branch: Branch
-    slots: Slots | None
+    slot: Slot | None
     end_script: list[str] = field(default_factory=list)
 
     async def run(self, script: list[str]) -> None:
@@ -39,8 +41,8 @@ class _Enlistment:
             with setting(is_managing_branch, True):
                 await self.branch.close(failed=failed)
         finally:
-            if self.slots:
-                self.slots.release()
+            if self.slot:
+                self.slot.release()
 
 
 class Scope:
@@ -64,6 +66,10 @@ class Scope:
         # A ticket for each piece of work that was passed to `share` and has not finished.
         self.shared_work: set[object] = set()
         self.share_count = 0
+        # The scopes in whose `outside` this one has begun, possibly in another task.
+        self._ancestors: weakref.WeakSet[Scope] = weakref.WeakSet()
+        if parent := suspended.get():
+            self._ancestors.update([parent.scope, *parent.scope._ancestors])
         self._handler_database = handler_database
         self._deadline: float = time.monotonic() + opening["timeout_ms"] / 1000
         # The first error that prevents the commit even if the work returns normally.
@@ -143,14 +149,18 @@ class Scope:
             return self._enlisted[database].branch
 
     async def _connect(self, slots: Slots | None, connect: Connect) -> _Enlistment:
-        if slots and not await slots.acquire(self.remaining):
-            raise DeadlineExceededError("the deadline expired while other branches held the pool's connections")
+        depth = sum(ancestor.has_branches for ancestor in self._ancestors)
+        try:
+            slot = await slots.acquire(self.agent.runtime, depth, self.remaining) if slots else None
+        except TimeoutError:
+            message = "the deadline expired while other branches held the pool's connections"
+            raise DeadlineExceededError(message) from None
         try:
             with setting(is_managing_branch, True):
-                return _Enlistment(await connect(self.remaining), slots)
+                return _Enlistment(await connect(self.remaining), slot)
         except BaseException:
-            if slots:
-                slots.release()
+            if slot:
+                slot.release()
             raise
 
     async def _begin(self, database: Database[Any], enlistment: _Enlistment) -> None:

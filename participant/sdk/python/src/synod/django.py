@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, Unpack
 import django
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.db.backends.utils import CursorWrapper
 from django.db.models import Model, QuerySet, signals
 from django.db.models.deletion import Collector
 from django.http import HttpRequest, HttpResponse, HttpResponseBase
@@ -68,6 +69,7 @@ def register(using: str = DEFAULT_DB_ALIAS, *, database: str | None = None) -> N
         raise UsageError(f"the database {using!r} is registered already; call `register` once, at startup")
     _databases[using] = _RegisteredAlias(using, database)
     _intercept_orm()
+    _intercept_cursors()
     _intercept_backend(connection.__class__)
 
 
@@ -178,7 +180,8 @@ class _RegisteredAlias(Database["_DjangoBranch"]):
         async def connect(timeout: float) -> _DjangoBranch:
             return _DjangoBranch(connection)
 
-        branch = run_blocking(self.enlist(connect, has_connection=connection.connection is not None))
+        needs_pool = connection.connection is None and connection.settings_dict["OPTIONS"].get("pool")
+        branch = run_blocking(self.enlist(connect, has_connection=not needs_pool))
         if branch is not _branch_of(connection):
             branch.reject(_OTHER_THREAD)
 
@@ -206,7 +209,13 @@ class _RegisteredAlias(Database["_DjangoBranch"]):
         return substitute
 
     def _execute_outside(self, execute: Callable[..., Any], sql: str, params: Any, many: bool, context: Any) -> Any:
-        with self.outside_deadline(context["connection"].connection.cancel_safe):
+        driver = context["connection"].connection
+
+        def cancel() -> None:
+            if driver.info.transaction_status.name == "ACTIVE":
+                driver.cancel_safe()
+
+        with self.outside_deadline(cancel):
             return execute(sql, params, many, context)
 
 
@@ -338,6 +347,38 @@ def _intercept_backend(backend: type) -> None:
 
     for name in ("ensure_connection", "validate_no_broken_transaction", "on_commit"):
         setattr(backend, name, intercept(getattr(backend, name)))
+
+
+@functools.cache
+def _intercept_cursors() -> None:
+    """Check a branch's SQL. Also enlist before `copy` and `stream`, which Django passes directly to the driver."""
+    from django.db.backends.postgresql.base import CursorDebugWrapper
+
+    execute = CursorWrapper.execute
+    get_attribute = CursorWrapper.__getattr__
+    debug_copy = vars(CursorDebugWrapper)["copy"]
+
+    def checked_execute(cursor: Any, sql: Any, params: Any = None) -> Any:
+        _before_use(cursor.db)
+        if branch := _branch_of(cursor.db):
+            branch.check_sql(sql)
+        return execute(cursor, sql, params)
+
+    def get_enlisted_attribute(cursor: Any, name: str) -> Any:
+        if name in ("copy", "stream"):
+            _before_use(cursor.db)
+        return get_attribute(cursor, name)
+
+    def enlisted_debug_copy(cursor: Any, *args: Any, **kwargs: Any) -> Any:
+        _before_use(cursor.db)
+        return debug_copy(cursor, *args, **kwargs)
+
+    for wrapper, name, method in [
+        (CursorWrapper, "execute", checked_execute),
+        (CursorWrapper, "__getattr__", get_enlisted_attribute),
+        (CursorDebugWrapper, "copy", enlisted_debug_copy),
+    ]:
+        setattr(wrapper, name, method)
 
 
 @functools.cache

@@ -115,13 +115,18 @@ class _RegisteredPool(Database["_PsycopgBranch"]):
 
     def _put(self, conn: Any) -> Any:
         vars(conn).pop("wait", None)
+        vars(conn).pop("_synod_branch", None)
         return self._putconn(conn)
 
     def _guard(self, conn: Any) -> Any:
+        def cancel() -> None:
+            if conn.info.transaction_status == TransactionStatus.ACTIVE:
+                conn.cancel_safe()
+
         def wait(*args: Any, **kwargs: Any) -> Any:
             self.check_unenlisted()
             # An async statement is cancelled with its task at the deadline.
-            with contextlib.nullcontext() if self.is_async else self.outside_deadline(conn.cancel_safe):
+            with contextlib.nullcontext() if self.is_async else self.outside_deadline(cancel):
                 return type(conn).wait(conn, *args, **kwargs)
 
         conn.wait = wait
@@ -142,6 +147,7 @@ class _PsycopgBranch(Branch):
         branch = cls(pool)
         conn = branch.conn = await _maybe_await(pool.getconn(min(timeout, pool.timeout)))
         conn.wait = branch._wait
+        conn._synod_branch = branch
         branch._original_modes = (conn.autocommit, conn.read_only)
         try:
             # The agent's script makes its own transaction writable. One that follows a stray ROLLBACK stays read-only.
@@ -204,6 +210,18 @@ class _PsycopgBranch(Branch):
         await _maybe_await(self.conn.set_read_only(read_only))
 
 
+@functools.cache
+def _with_sql_check(cursor_class: Any) -> type:
+    """Return a subclass that checks its SQL. psycopg's cursors have slots, so one cannot be given another method."""
+
+    def execute(cursor: Any, query: object, *args: Any, **kwargs: Any) -> Any:
+        if branch := getattr(cursor.connection, "_synod_branch", None):
+            branch.check_sql(query)
+        return cursor_class.execute(cursor, query, *args, **kwargs)
+
+    return type(cursor_class.__name__, (cursor_class,), {"__slots__": (), "execute": execute})
+
+
 class _Handle:
     """Stands in for the connection. It cannot end the transaction, or be used after the scope."""
 
@@ -240,6 +258,7 @@ class _Handle:
 
     def cursor(self, *args: Any, **kwargs: Any) -> Any:
         cursor = self.connection.cursor(*args, **kwargs)
+        cursor.__class__ = _with_sql_check(cursor.__class__)
         self._branch.cursors.add(cursor)
         return cursor
 

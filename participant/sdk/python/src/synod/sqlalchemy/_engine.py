@@ -56,9 +56,10 @@ class RegisteredEngine(Database[SessionBranch]):
 
         vars(engine.pool).update(connect=guarded_connect, _synod_database=self)
 
-    def _before_statement(self, connection: Connection, *_: object) -> None:
+    def _before_statement(self, connection: Connection, cursor: object, sql: str, *_: object) -> None:
         if branch := branch_of(connection):
             branch.check_statement()
+            branch.check_sql(sql)
         else:
             self.check_unenlisted()
 
