@@ -8,7 +8,9 @@ import static org.awaitility.Awaitility.await;
 
 import adapter.Operations;
 import com.zaxxer.hikari.HikariDataSource;
+import example.synod.AbortedException;
 import example.synod.Event;
+import example.synod.InDoubtException;
 import example.synod.RegisteredPool;
 import example.synod.Step;
 import example.synod.Synod;
@@ -31,6 +33,7 @@ import java.util.Map;
 import java.util.UUID;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CyclicBarrier;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
@@ -43,6 +46,7 @@ import org.junit.jupiter.api.function.Executable;
 import org.junit.jupiter.params.ParameterizedClass;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.beans.BeanUtils;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
@@ -152,6 +156,73 @@ class JdbcTest {
         if (closed.equals("statement")) JdbcUtils.closeStatement(statement);
         if (closed.equals("rows")) JdbcUtils.closeResultSet(statement.getResultSet());
         return null;
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"BEGIN", "start transaction", "ROLLBACK AND CHAIN"})
+    void rawTransactionFailsTheScope(String sql) {
+        assertRejected("with SQL", () -> pool.enlist().createStatement().execute(sql));
+        assertRejected("with SQL", () -> pool.enlist().createStatement().addBatch(sql));
+        assertRejected("with SQL", () -> pool.enlist().prepareStatement(sql).execute());
+    }
+
+    @Test
+    void connectionWhoseRollbackWasRejectedIsNotLentAgain() throws SQLException {
+        try (Connection earlier = pool.getConnection();
+                Statement statement = earlier.createStatement()) {
+            statement.execute("BEGIN");
+            write(earlier, "undone");
+            assertRejected("borrowed outside it", () -> statement.execute("ROLLBACK"));
+        }
+        assertThat(log()).isEmpty();
+    }
+
+    @Test
+    void innerTransactionInDoubtIsNotTheOuterOutcome() throws NoSuchMethodException {
+        var constructor = InDoubtException.class.getDeclaredConstructor(String.class, Object.class);
+        InDoubtException inner = BeanUtils.instantiateClass(constructor, "inner", new IOException());
+        Work<?, RuntimeException> independent = () -> {
+            throw inner;
+        };
+        assertThatThrownBy(() -> synod.transaction(() -> synod.outside(independent)))
+                .isInstanceOf(AbortedException.class)
+                .hasCause(inner);
+    }
+
+    @Test
+    void branchesThatHoldEverySlotEachRunAnotherTransaction() throws Exception {
+        TransactionOptions options = TransactionOptions.DEFAULTS.withDeadline(Duration.ofSeconds(60));
+        Work<Integer, SQLException> insert =
+                () -> write(pool.enlist(), UUID.randomUUID().toString());
+        CyclicBarrier allEnlisted = new CyclicBarrier(2);
+        Callable<Object> request = () -> synod.transaction(options, () -> {
+            insert.run();
+            allEnlisted.await();
+            return synod.outside(() -> synod.transaction(options, insert));
+        });
+        var other = new FutureTask<>(request);
+        new Thread(other).start();
+        request.call();
+        other.get();
+        await().atMost(Duration.ofSeconds(30)).until(() -> log().size() == 4);
+    }
+
+    @Test
+    void blockedOutsideWorkDoesNotCommitAfterAnInterrupt() {
+        Work<?, SQLException> work = () -> {
+            write(pool.enlist(), "contended");
+            return synod.outside(() -> {
+                try (Connection connection = pool.getConnection()) {
+                    Thread.currentThread().interrupt();
+                    return write(connection, "contended");
+                } finally {
+                    Thread.interrupted();
+                }
+            });
+        };
+        TransactionOptions options = TransactionOptions.DEFAULTS.withDeadline(Duration.ofSeconds(5));
+        assertThatThrownBy(() -> synod.transaction(options, work)).hasStackTraceContaining("the deadline is near");
+        assertThat(log()).isEmpty();
     }
 
     @Test

@@ -13,6 +13,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
+import java.util.regex.Pattern;
 
 /**
  * Implements {@link EnlistedConnection} on a {@link Branch}. Settings and {@code close} affect only the handle, so a
@@ -25,6 +26,12 @@ final class ConnectionHandle implements InvocationHandler {
      */
     private static final Set<String> INQUIRIES =
             Set.of("getTransactionIsolation", "getHoldability", "getNetworkTimeout", "isValid", "isWrapperFor");
+
+    /** With other words after it, BEGIN starts a compound statement. */
+    private static final Pattern BEGINS_TRANSACTION = Pattern.compile(
+            "\\s*(BEGIN\\s*($|;|WORK|TRANSACTION|ISOLATION|READ)|START\\s+TRANSACTION"
+                    + "|(ROLLBACK|ABORT)\\s+(WORK\\s+|TRANSACTION\\s+)?AND\\s+CHAIN)",
+            Pattern.CASE_INSENSITIVE);
 
     final EnlistedConnection proxy = JdbcProxies.create(EnlistedConnection.class, this);
     private final Scope scope;
@@ -154,6 +161,7 @@ final class ConnectionHandle implements InvocationHandler {
         }
 
         Branch branch = scope.branchOf(pool);
+        if (name.startsWith("prepare")) rejectRawTransaction(arguments[0]);
         if (INQUIRIES.contains(name)) return JdbcProxies.call(branch.borrow(), method, arguments);
         Connection connection = readOnly ? branch.read(isolation) : branch.enlist(isolation);
         branch.select(selection);
@@ -174,6 +182,7 @@ final class ConnectionHandle implements InvocationHandler {
                 method.getName().endsWith("Update") || method.getName().endsWith("Batch");
         if (readOnly && isWrite) throw new SQLException("the connection is read-only", "25006");
         Branch branch = scope.branchOf(pool);
+        if (arguments != null) rejectRawTransaction(arguments[0]);
         for (Work<?, ?> check : checks) check.run();
         // This renews the network timeout.
         branch.borrow();
@@ -185,6 +194,13 @@ final class ConnectionHandle implements InvocationHandler {
             if (!autoCommit) scope.uncommittedHandles.add(this);
         }
         return JdbcProxies.call(target, method, arguments);
+    }
+
+    private void rejectRawTransaction(Object sql) {
+        if (sql instanceof String text && BEGINS_TRANSACTION.matcher(text).lookingAt()) {
+            throw scope.reject("the work began a transaction with SQL on an enlisted connection, "
+                    + "where Synod cannot track it; use a savepoint to undo only a part of the work");
+        }
     }
 
     /** Closing a statement or a result set may reveal the statement's error, which libraries then ignore. */

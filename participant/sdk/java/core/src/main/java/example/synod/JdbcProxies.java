@@ -30,8 +30,8 @@ final class JdbcProxies {
      * Wraps a method's result if it is a statement, a result set or metadata.
      *
      * @param parent the proxy on which the method was called
-     * @param executor receives each call that runs SQL and each {@code close}, with the driver's object as the first
-     *     argument
+     * @param executor receives each call that runs or queues SQL and each {@code close}, with the driver's object as
+     *     the first argument
      */
     static Object wrapResult(
             Object result, Method creator, Object parent, Connection connection, InvocationHandler executor) {
@@ -43,7 +43,8 @@ final class JdbcProxies {
             if (name.equals("getStatement") && parent instanceof Statement) return parent;
             if (unwrapsTo(self, method, arguments)) return self;
             boolean runsSql = name.startsWith("execute") || ROW_WRITES.contains(name);
-            Object value = runsSql || name.equals("close")
+            boolean queuesSql = name.equals("addBatch") && arguments != null;
+            Object value = runsSql || queuesSql || name.equals("close")
                     ? executor.invoke(result, method, arguments)
                     : call(result, method, arguments);
             return wrapResult(value, method, self, connection, executor);

@@ -1,5 +1,6 @@
 package example.synod;
 
+import java.lang.System.Logger.Level;
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Method;
 import java.sql.Connection;
@@ -15,6 +16,7 @@ final class LocalConnection implements InvocationHandler {
 
     private final RegisteredPool pool;
     private final Connection connection;
+    private boolean hasRejectedStatement;
 
     private LocalConnection(RegisteredPool pool, Connection connection) {
         this.pool = pool;
@@ -29,6 +31,10 @@ final class LocalConnection implements InvocationHandler {
     public Object invoke(Object self, Method method, Object[] arguments) throws Throwable {
         if (method.getName().equals("equals")) return self == arguments[0];
         if (JdbcProxies.unwrapsTo(self, method, arguments)) return self;
+        if (method.getName().equals("close") && hasRejectedStatement && !connection.isClosed()) {
+            destroy();
+            return null;
+        }
         // The driver's own interfaces can write too, as with COPY.
         if (method.getName().equals("unwrap")) rejectInScope();
         Object result = JdbcProxies.call(connection, method, arguments);
@@ -63,9 +69,19 @@ final class LocalConnection implements InvocationHandler {
         }
     }
 
+    /** A rejected statement may have been the ROLLBACK of a transaction that the pool does not know about. */
+    private void destroy() {
+        try (connection) {
+            pool.adapter.destroy(connection);
+        } catch (SQLException | RuntimeException error) {
+            Synod.LOG.log(Level.DEBUG, "cannot close a connection", error);
+        }
+    }
+
     private void rejectInScope() {
         Scope scope = Scope.current();
         if (scope != null) {
+            hasRejectedStatement = true;
             throw scope.reject(
                     "a transaction or handler used a connection of " + pool + " that was borrowed outside it; "
                             + "enlist the pool in the work, or use Synod.outside for work that must commit alone");
