@@ -234,8 +234,8 @@ pub(super) fn script(statements: &[String]) -> String {
     Vec::from_iter(statements.iter().map(terminate)).join(" ")
 }
 
-/// Returns an expression for a new connection's [`restore_sql`](crate::stores::sql::PooledConnection::restore_sql), which restores its role
-/// and its variables. MariaDB executes the comments that start with `M!`, and MySQL the others.
+/// Returns an expression for a new connection's [`restore_sql`](crate::stores::sql::PooledConnection::restore_sql),
+/// which restores its role and its variables. MariaDB executes the comments that start with `M!`, and MySQL the others.
 ///
 /// It also enables both constraint checks. Without them, InnoDB loads an empty table without undo records.
 pub(super) fn restore_sql() -> String {

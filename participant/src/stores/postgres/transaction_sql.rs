@@ -22,9 +22,10 @@ const RESET_ROLE: &str = "RESET SESSION AUTHORIZATION; RESET ROLE;";
 const RESET_DURABILITY: &str = "SELECT set_config('synchronous_commit', NULL, true) \
                                 WHERE current_setting('synchronous_commit') <> 'remote_apply';";
 
-/// An expression for a new connection's [`restore_sql`](crate::stores::sql::PooledConnection::restore_sql). That restores the login role,
-/// which may write the library's tables and must own a prepared branch, but first fires the deferred triggers under the
-/// work's role. If the role is unchanged they are left to the commit, where a trigger's own writes stay deferred too.
+/// An expression for a new connection's [`restore_sql`](crate::stores::sql::PooledConnection::restore_sql). That
+/// restores the login role, which may write the library's tables and must own a prepared branch, but first fires the
+/// deferred triggers under the work's role. If the role is unchanged they are left to the commit, where a trigger's own
+/// writes stay deferred too.
 pub(super) const RESTORE_SQL: &str = "format('DO %L; RESET SESSION AUTHORIZATION; RESET ROLE;', \
      format('BEGIN IF current_user <> %L THEN SET CONSTRAINTS ALL IMMEDIATE; END IF; END', current_user))";
 
