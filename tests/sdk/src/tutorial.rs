@@ -66,7 +66,7 @@ pub fn shell(directory: &Path, script: &str) -> Command {
 pub async fn succeed(mut script: Command) -> String {
     script.stderr(std::process::Stdio::piped());
     let output = ChildProcess::spawn("script", script)
-        .output(Duration::from_secs(600))
+        .output(Duration::from_mins(20))
         .await;
     let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     assert!(output.status.success(), "{stdout}\n{stderr}");
