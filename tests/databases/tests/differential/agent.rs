@@ -73,7 +73,11 @@ impl AgentSubject {
         };
         // The agent acknowledges a message only if it finds its deduplication row.
         let (acknowledged, result) = tokio::join!(self.inbox.send(vec![delivery]), handling);
-        report_with_record(result, false, acknowledged.is_ok())
+        match acknowledged {
+            Ok(()) => report_with_record(result, false, true),
+            // The agent's result counts (T24). After a failed `COPY`, sqlx can miss the error of the `end` script.
+            Err(error) => report(Err(error.into())),
+        }
     }
 
     pub(super) async fn run_barrier(&self, run: &Run) -> Report {
