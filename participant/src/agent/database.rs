@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::reply::millis;
 use crate::error::BoxError;
 use crate::inbox::{Delivery, Inbox, InboxError};
 use crate::metrics::MessageMetrics;
@@ -234,9 +235,7 @@ impl<S: Store> Database for SqlDatabase<S> {
             tag: random_u64() >> 4,
             fingerprint: fingerprint.map_err(|_| ResourceError::DeadlineExceeded)??,
             // A server takes 0 for no limit.
-            left_ms: u64::try_from(left.saturating_sub(began_at.elapsed()).as_millis())
-                .unwrap_or(u64::MAX)
-                .max(1),
+            left_ms: millis(left.saturating_sub(began_at.elapsed())).max(1),
         })
     }
 

@@ -243,8 +243,6 @@ struct MySqlInner {
     foreign: sql::ForeignBranches,
     pool: MySqlPool,
     name: String,
-    /// The schema name, quoted for use in statements.
-    schema: String,
     transaction_sql: transaction_sql::TransactionSql,
     sql_store: Arc<SqlStore<MySqlConnection>>,
     /// Branches that this process is running, preparing or finishing.

@@ -11,8 +11,7 @@ use super::preflight::{self, MIGRATIONS};
 use super::server::{self, Usage};
 use super::transaction_sql::{TransactionSql, restore_sql};
 use super::{
-    Isolation, MySqlDatabase, MySqlInner, message_sql, messages, process_list, quoted, termination,
-    transaction,
+    Isolation, MySqlDatabase, MySqlInner, message_sql, messages, process_list, termination, transaction,
 };
 use crate::resource::ResourceError;
 use crate::stores::sql::{self, ConnectionPool, SqlStore};
@@ -157,7 +156,6 @@ impl MySqlOptions {
             inner: Arc::new(MySqlInner {
                 pool: pool.clone(),
                 foreign: sql::ForeignBranches::default(),
-                schema: quoted(&schema),
                 name: self.name.unwrap_or(schema),
                 transaction_sql: TransactionSql {
                     flavor,

@@ -106,7 +106,8 @@ pub(super) async fn check_two_phase(inner: &MySqlInner) -> Result<(), ResourceEr
     if inner.usage == Usage::Branches {
         report.log();
         // A handler may have changed the connection's default database.
-        with_timeout(connection.run_script(format!("USE {}", inner.schema))).await?;
+        let schema = inner.sql_store.tables.quoted_schema();
+        with_timeout(connection.run_script(format!("USE {schema}"))).await?;
         with_timeout(check_tables(&mut connection, inner.flavor)).await?;
     }
     connection.recycle();

@@ -80,7 +80,7 @@ pub(super) async fn terminate_overdue(inner: Arc<MySqlInner>) -> Result<QueryRes
         let rows: Vec<_> = numbers.map(|number| format!("SELECT {number} AS n")).collect();
         rows.join(" UNION ALL ")
     };
-    let schema = inner.schema.clone();
+    let schema = inner.sql_store.tables.quoted_schema().to_owned();
     let connections = inner.sql_store.check(|connection| {
         Box::pin(async move {
             connection.run_script(format!("USE {schema}")).await?;
