@@ -1,4 +1,4 @@
-//! Keeps the passwords in database and broker URLs out of messages and process listings.
+//! Reads secrets from files, and keeps the passwords in URLs out of messages and process listings.
 
 use std::ffi::OsString;
 use std::{env, fs};
@@ -26,18 +26,38 @@ pub fn check_url(url: &str) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Returns the URL that an option's value stands for: the contents of the file if the value is `@FILE`,
-/// otherwise the value itself.
+/// Returns whether a setting has the form `@FILE`.
+#[must_use]
+pub fn is_file(setting: &str) -> bool {
+    setting.starts_with('@')
+}
+
+/// Returns the secret that a setting stands for: the contents of the file without surrounding whitespace if the setting
+/// is `@FILE`, otherwise the setting itself. Call it for each use, because the secret may have been rotated.
 ///
 /// # Errors
-/// Fails if the file cannot be read, or the URL does not pass [`check_url`].
-pub fn read_url(value: &str) -> Result<String, String> {
-    let url = match value.strip_prefix('@') {
-        Some(path) => fs::read_to_string(path)
-            .map(|contents| contents.trim().to_owned())
-            .map_err(|error| format!("cannot read the URL from {}: {error}", redact(path)))?,
-        None => value.to_owned(),
+/// Fails if the file cannot be read or is empty. `what` names the secret in the message.
+pub fn read(what: &str, setting: &str) -> Result<String, String> {
+    let Some(path) = setting.strip_prefix('@') else {
+        return Ok(setting.to_owned());
     };
+    let problem = match fs::read_to_string(path) {
+        Ok(contents) if contents.trim().is_empty() => "the file is empty".to_owned(),
+        Ok(contents) => return Ok(contents.trim().to_owned()),
+        Err(error) => error.to_string(),
+    };
+    // Anything else could be a password that starts with `@`.
+    let is_path = ["/", "./", "../"].iter().any(|start| path.starts_with(start));
+    let file = if is_path { path } else { "the file named after `@`" };
+    Err(format!("cannot read {what} from {file}: {problem}"))
+}
+
+/// [Reads](read) a URL.
+///
+/// # Errors
+/// Also fails if the URL does not pass [`check_url`].
+pub fn read_url(setting: &str) -> Result<String, String> {
+    let url = read("the URL", setting)?;
     check_url(&url)?;
     Ok(url)
 }

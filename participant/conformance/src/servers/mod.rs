@@ -1,6 +1,7 @@
 //! PostgreSQL, MySQL and MariaDB test servers, started from locally installed binaries.
 
 mod environment;
+mod replication;
 #[cfg(test)]
 mod tests;
 
@@ -297,6 +298,12 @@ impl PrivateServer {
         &self.url
     }
 
+    /// Returns the address on which the server listens.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
     /// Creates an empty database and returns its URL. The name must consist of lowercase letters, digits and
     /// `_`.
     ///
@@ -306,6 +313,18 @@ impl PrivateServer {
     pub fn create_database(&self, name: &str) -> io::Result<String> {
         self.sql(&format!("CREATE DATABASE {name}"), None)?;
         Ok(format!("{}/{name}", self.url))
+    }
+
+    /// Restarts a [PostgreSQL server](Self::postgres) so that it checks the password of every role except `postgres`.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the server fails to start.
+    pub fn require_passwords(&self) -> io::Result<()> {
+        let rules = "host all,replication postgres all trust\nhost all all all scram-sha-256\n";
+        self.environment.write_file("data/pg_hba.conf", rules)?;
+        self.stop()?;
+        self.start()
     }
 
     /// Kills all of the server's processes with SIGKILL.

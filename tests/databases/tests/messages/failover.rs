@@ -1,8 +1,5 @@
 //! Failover to a PostgreSQL standby that lags behind its primary, while the service runs.
 
-use std::fs;
-use std::process::Command;
-
 use synod::inbox::Inbox;
 use synod::outbox::Message;
 use synod_conformance::PrivateServer;
@@ -19,7 +16,7 @@ use crate::messages::{BILLING, TOPIC, eventually_eq, serve, wait_until_empty};
 async fn t13_h18_no_committed_message_is_lost_after_failover_to_a_lagging_standby() {
     let primary = PrivateServer::postgres().unwrap();
     let databases = [Database::on(&primary).await, Database::on(&primary).await];
-    let standby = start_standby(&primary).await;
+    let standby = primary.start_standby().unwrap();
 
     let billing = Database::new().await;
     let (is_held, is_released) = (watch::Sender::new(false), watch::Sender::new(false));
@@ -75,45 +72,6 @@ async fn t13_h18_no_committed_message_is_lost_after_failover_to_a_lagging_standb
     let effects = billing.list("effects", "busy").await;
     assert_eq!(effects.replace(" lost", ""), "1 2 3 4 5 9 10 11 12 13 14");
     assert!(effects.matches("lost").count() <= 3, "{effects}");
-}
-
-/// Starts a streaming standby from a copy of the primary's files.
-async fn start_standby(primary: &PrivateServer) -> PrivateServer {
-    let standby = PrivateServer::postgres().unwrap();
-    let mut directories = Vec::new();
-    for server in [primary, &standby] {
-        directories.extend(texts(&mut connect(server.url()).await, "SHOW data_directory").await);
-        server.stop().unwrap();
-    }
-    fs::remove_dir_all(&directories[1]).unwrap();
-    assert!(
-        Command::new("cp")
-            .arg("-a")
-            .args(&directories)
-            .status()
-            .unwrap()
-            .success()
-    );
-    let write = |file: &str, text: String| fs::write(format!("{}/{file}", directories[1]), text).unwrap();
-    write(
-        "postgresql.auto.conf",
-        format!("primary_conninfo = '{}'", primary.url()),
-    );
-    // The server opens this file for writing, so it must have the same owner as the others.
-    let (version, signal) = (
-        format!("{}/PG_VERSION", directories[1]),
-        format!("{}/standby.signal", directories[1]),
-    );
-    assert!(
-        Command::new("cp")
-            .args(["-a", &version, &signal])
-            .status()
-            .unwrap()
-            .success()
-    );
-    primary.start().unwrap();
-    standby.start().unwrap();
-    standby
 }
 
 /// Lets the standby catch up, and then disconnects it.
