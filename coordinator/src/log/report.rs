@@ -67,8 +67,18 @@ impl RecoveryReport {
             batches = self.batch_count,
             "log opened"
         );
-        if let Some(torn) = self.torn {
-            tracing::info!(?torn, "truncated a torn write left by the previous run");
+        if let Some(TornTail {
+            segment,
+            offset,
+            bytes,
+        }) = self.torn
+        {
+            tracing::info!(
+                segment,
+                offset,
+                bytes,
+                "truncated a torn write left by the previous run"
+            );
         }
         for problem in &self.checkpoint_problems {
             tracing::warn!(problem, "a checkpoint is corrupt");

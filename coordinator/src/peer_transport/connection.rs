@@ -326,7 +326,7 @@ impl PeerTransport {
         let received_data = frames.received_data.clone();
         let end = tokio::select! {
             biased;
-            error = self.revoked(&handshake, &client) => CloseReason::Malformed(error.to_string()),
+            error = self.revoked(&handshake, client) => CloseReason::Malformed(error.to_string()),
             // Read before writing: a peer that rejects the connection sends its reason and then stops reading.
             end = self.read(peer, &mut frames) => end,
             error = sender.send_rest() => CloseReason::Peer(error.to_string()),
@@ -345,17 +345,20 @@ impl PeerTransport {
     }
 
     /// Returns once the membership no longer authorizes the peer, which may have claimed an id before the log admitted
-    /// another replica under it.
-    async fn revoked(&self, handshake: &HandshakeInfo, client: &Client) -> HandshakeError {
+    /// another replica under it. A renewed certificate must also still cover its host.
+    async fn revoked(&self, handshake: &HandshakeInfo, mut client: Client) -> HandshakeError {
         let (replica, mut members) = (handshake.peer.replica, self.peers.members.subscribe());
         loop {
             if let Err(error) = self
                 .identity
-                .authorize(replica, &handshake.address, client, &self.peers)
+                .authorize(replica, &handshake.address, &client, &self.peers)
             {
                 return error;
             }
-            members.changed().await.expect("the registry holds the sender");
+            tokio::select! {
+                changed = members.changed() => changed.expect("the registry holds the sender"),
+                () = client.renewed() => {}
+            }
         }
     }
 

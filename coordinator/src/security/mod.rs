@@ -30,7 +30,7 @@ pub(crate) struct Client {
     pub(crate) principal: Principal,
     pub(crate) address: Option<SocketAddr>,
     #[cfg(feature = "tls")]
-    certificate: Option<synod_tls::Certificate>,
+    certificate: Option<tokio::sync::watch::Receiver<synod_tls::Certificate>>,
 }
 
 /// A connection whose other side is authenticated, if the replica uses TLS.
@@ -150,7 +150,11 @@ impl Client {
         }
         let address = address.ok_or("no address of this member is known")?;
         #[cfg(feature = "tls")]
-        if self.certificate.as_ref().is_some_and(|one| one.covers(address)) {
+        if self
+            .certificate
+            .as_ref()
+            .is_some_and(|one| one.borrow().covers(address))
+        {
             return Ok(());
         }
         let address = address.escape_debug();
@@ -158,6 +162,17 @@ impl Client {
             "the certificate of {identity} is not valid for the host of the peer address {address}; add the host \
              to its subject alternative names (`--host` of `synod cert issue`)"
         ))
+    }
+
+    /// Resolves when the connection has been replaced, possibly with another certificate.
+    pub(crate) async fn renewed(&mut self) {
+        #[cfg(feature = "tls")]
+        if let Some(certificate) = &mut self.certificate
+            && certificate.changed().await.is_ok()
+        {
+            return;
+        }
+        std::future::pending().await
     }
 
     /// Logs that this client was denied `action`.

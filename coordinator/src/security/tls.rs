@@ -5,6 +5,7 @@ use std::io;
 use synod_proto::auth::{Identity, Principal, Role, Subject};
 use synod_proto::net::DenialLog;
 use synod_tls::{Certificate, Roles, TlsStream, reject_requests};
+use tokio::sync::watch;
 use tonic::Status;
 
 pub(super) async fn accept(stream: TlsStream, roles: &Roles, denials: &DenialLog) -> Option<Connection> {
@@ -38,7 +39,7 @@ pub(super) fn own_client(certificate: &Certificate, roles: &Roles) -> Result<Cli
     Ok(Client {
         principal: Principal::Authenticated(subject.map_err(|error| error.to_string())?),
         address: None,
-        certificate: Some(certificate.clone()),
+        certificate: Some(watch::channel(certificate.clone()).1),
     })
 }
 
@@ -66,13 +67,14 @@ fn with_role(mut stream: TlsStream, subject: Subject, roles: &Roles) -> Connecti
         revoked.await;
         tracing::info!(%identity, "closing a connection because its role has changed");
     });
+    let certificate = stream.remote_certificate();
     Connection {
         is_http2: stream.is_http2(),
         io: Box::new(stream),
         client: Client {
             principal: Principal::Authenticated(subject),
             address: remote.address,
-            certificate: Some(remote.certificate),
+            certificate: Some(certificate),
         },
     }
 }

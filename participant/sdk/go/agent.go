@@ -9,6 +9,7 @@ import (
 	"crypto/rand"
 	"crypto/sha256"
 	"crypto/tls"
+	"crypto/x509"
 	"encoding/hex"
 	"encoding/json"
 	"errors"
@@ -16,6 +17,8 @@ import (
 	mathrand "math/rand/v2"
 	"net"
 	"net/url"
+	"os"
+	"path/filepath"
 	"strings"
 	"time"
 )
@@ -191,10 +194,10 @@ func (c *Client) dial(ctx context.Context, address string) (*channel, error) {
 		conn, err = dialer.DialContext(ctx, "unix", target.Path)
 	case err == nil && target.Scheme == "tcp" && target.User.Username() != "":
 		conn, err = dialer.DialContext(ctx, "tcp", target.Host)
-	case err == nil && target.Scheme == "tls" && c.config.TLS != nil:
-		conn, err = (&tls.Dialer{NetDialer: dialer, Config: c.config.TLS}).DialContext(ctx, "tcp", target.Host)
+	case err == nil && target.Scheme == "tls" && (c.config.TLS != nil || os.Getenv("SYNOD_TLS_DIR") != ""):
+		conn, err = c.dialTLS(ctx, dialer, target.Host)
 	default:
-		return nil, misuse("the agent's address must be unix:///PATH, tcp://TOKEN@HOST:PORT, or tls://HOST:PORT with Config.TLS")
+		return nil, misuse("the agent's address must be unix:///PATH, tcp://TOKEN@HOST:PORT, or tls://HOST:PORT with SYNOD_TLS_DIR or Config.TLS")
 	}
 	if err != nil {
 		return nil, lost(err)
@@ -205,6 +208,24 @@ func (c *Client) dial(ctx context.Context, address string) (*channel, error) {
 		return nil, err
 	}
 	return ch, nil
+}
+
+func (c *Client) dialTLS(ctx context.Context, dialer *net.Dialer, address string) (net.Conn, error) {
+	config := c.config.TLS
+	if config == nil {
+		directory := os.Getenv("SYNOD_TLS_DIR")
+		certificate, err := tls.LoadX509KeyPair(filepath.Join(directory, "tls.crt"), filepath.Join(directory, "tls.key"))
+		if err != nil {
+			return nil, err
+		}
+		bundle, err := os.ReadFile(filepath.Join(directory, "ca.crt"))
+		if err != nil {
+			return nil, err
+		}
+		config = &tls.Config{Certificates: []tls.Certificate{certificate}, RootCAs: x509.NewCertPool()}
+		config.RootCAs.AppendCertsFromPEM(bundle)
+	}
+	return (&tls.Dialer{NetDialer: dialer, Config: config}).DialContext(ctx, "tcp", address)
 }
 
 func (ch *channel) handshake(ctx context.Context, token string) error {

@@ -66,6 +66,8 @@ func TestTLSAdmitsOnlyTheAgentsOwnIdentity(t *testing.T) {
 		settings := &tls.Config{Certificates: []tls.Certificate{certificate}, RootCAs: x509.NewCertPool()}
 		settings.RootCAs.AppendCertsFromPEM(ca)
 		expectFailure(t, synod.Config{Agent: address, TLS: settings}, message)
+		t.Setenv("SYNOD_TLS_DIR", files)
+		expectFailure(t, synod.Config{Agent: address}, message)
 	}
 }
 

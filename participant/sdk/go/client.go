@@ -28,7 +28,8 @@ type Config struct {
 	// Agent is a comma-separated list of unix:///PATH, tcp://TOKEN@HOST:PORT or tls://HOST:PORT. It defaults to the
 	// variable SYNOD_AGENT, and then to unix:///run/synod/agent.sock.
 	Agent string
-	// TLS holds the client certificate and the CA for a tls:// address.
+	// TLS holds the client certificate and the CA for a tls:// address. It defaults to the files in SYNOD_TLS_DIR,
+	// which are read for each connection, and may therefore be renewed.
 	TLS *tls.Config
 	// Logger gets retries, and the errors of workers. It defaults to [slog.Default].
 	Logger *slog.Logger

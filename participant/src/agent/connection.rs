@@ -7,7 +7,7 @@ use sha2::Sha256;
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
 use synod_proto::net::Io;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::protocol::{Failure, Request, VERSION};
 use super::reply::{self, Reply, ScopeReport};
@@ -31,6 +31,7 @@ pub struct Client {
     io: BufReader<Box<dyn Io>>,
     line: Vec<u8>,
     max_line_bytes: usize,
+    retire_at: Option<Instant>,
 }
 
 impl std::fmt::Debug for Client {
@@ -47,10 +48,19 @@ impl Client {
             io: BufReader::new(io),
             line: Vec::new(),
             max_line_bytes: MAX_HANDSHAKE_LINE_BYTES,
+            retire_at: None,
         };
         client.handshake(token).await.ok()?;
         client.max_line_bytes = MAX_LINE_BYTES;
         Some(client)
+    }
+
+    /// Closes the connection after this time, as soon as it is outside a scope. The SDK then opens another with the current
+    /// certificates, so that the expiry of the previous ones interrupts no scope.
+    #[must_use]
+    pub fn retire_after(mut self, max_age: Duration) -> Self {
+        self.retire_at = Instant::now().checked_add(max_age);
+        self
     }
 
     async fn handshake(&mut self, token: Option<&str>) -> Result<(), ConnectionClosed> {
@@ -98,6 +108,17 @@ impl Client {
             _ => return Err(ConnectionClosed),
         };
         Err(self.reject(&problem).await)
+    }
+
+    /// Like [`receive`](Self::receive), outside a scope. An SDK repeats such a request if the connection closes.
+    pub(super) async fn receive_unless_retired(&mut self) -> Result<Request, ConnectionClosed> {
+        match self.retire_at {
+            None => self.receive().await,
+            Some(at) if at <= Instant::now() => Err(ConnectionClosed),
+            Some(at) => timeout_at(at, self.receive())
+                .await
+                .map_err(|_| ConnectionClosed)?,
+        }
     }
 
     /// Awaits the work of a request, unless the client disconnects or sends another one.

@@ -215,7 +215,7 @@ impl Agent {
         let request = tokio::select! {
             biased;
             () = service.shutdown.cancelled() => return Err(ConnectionClosed),
-            request = client.receive() => request?,
+            request = client.receive_unless_retired() => request?,
         };
         match (request, &worker) {
             (Request::Begin(begin), _) => Box::pin(transaction::initiate(service, client, begin)).await,

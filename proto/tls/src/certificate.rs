@@ -68,6 +68,18 @@ impl Certificate {
         }
     }
 
+    /// Returns whether both are the same certificate, with chains that expire at the same time.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        self.der == other.der && self.expires_at() == other.expires_at()
+    }
+
+    pub(crate) fn has_identities_of(&self, other: &Self) -> bool {
+        other
+            .identities
+            .iter()
+            .all(|identity| self.identities.contains(identity))
+    }
+
     /// Returns the certificate's DNS names and IP addresses.
     pub(crate) fn hosts(&self) -> Vec<String> {
         let parsed = parse(&self.der).expect("it was parsed before");
@@ -142,13 +154,13 @@ pub(crate) fn server_name(address: &str) -> Option<ServerName<'static>> {
 pub(crate) fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, String> {
     let parsed = x509_parser::parse_x509_certificate(der);
     Ok(parsed
-        .map_err(|error| format!("malformed certificate: {error}"))?
+        .map_err(|_| "malformed certificate; expected X.509 version 3")?
         .1)
 }
 
 pub(crate) fn identities(certificate: &X509Certificate<'_>) -> Result<Vec<Identity>, String> {
     let extension = certificate.subject_alternative_name();
-    let extension = extension.map_err(|error| format!("malformed subject alternative name: {error}"))?;
+    let extension = extension.map_err(|_| "malformed or repeated subject alternative names")?;
     let (mut spiffe_ids, mut dns_names) = (Vec::new(), Vec::new());
     for name in extension.iter().flat_map(|one| &one.value.general_names) {
         match *name {

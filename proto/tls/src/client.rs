@@ -1,7 +1,8 @@
 //! The client side of a handshake.
 
 use crate::certificate::server_name;
-use crate::credentials::{Credentials, Tls};
+use crate::connection::TlsConnection;
+use crate::credentials::Tls;
 use crate::error::explain;
 use crate::stream::TlsStream;
 use rustls::ClientConfig;
@@ -23,6 +24,7 @@ impl Tls {
     pub fn connector(&self) -> Connector {
         let tls = self.clone();
         Connector::tls(move |uri| {
+            let tls = tls.clone();
             let credentials = tls.credentials.get();
             let address = uri.authority().map(ToString::to_string).unwrap_or_default();
             async move {
@@ -33,7 +35,8 @@ impl Tls {
                 if let Ok(Err(error)) = timeout(FIRST_FRAME_TIMEOUT, stream.fill_buf()).await {
                     return Err(explain_handshake(error));
                 }
-                TlsStream::new(stream.into(), &credentials.certificate, None)
+                let connection = TlsConnection::new(stream.into(), &credentials.certificate)?;
+                TlsStream::client(&tls, connection, &address)
             }
         })
     }
@@ -45,17 +48,14 @@ impl Tls {
     /// Fails if the connection or the verification fails. If the other side rejects this side's certificate,
     /// the first read fails.
     pub async fn connect_peer(&self, io: Box<dyn Io>, address: &str) -> io::Result<TlsStream> {
-        let Credentials {
-            peer_client,
-            certificate,
-            ..
-        } = &*self.credentials.get();
-        let stream = handshake(peer_client, io, address).await?;
-        TlsStream::new(stream.into(), certificate, None)
+        let credentials = self.credentials.get();
+        let stream = handshake(&credentials.peer_client, io, address).await?;
+        let connection = TlsConnection::new(stream.into(), &credentials.certificate)?;
+        TlsStream::client(self, connection, address)
     }
 }
 
-async fn handshake(
+pub(crate) async fn handshake(
     config: &Arc<ClientConfig>,
     io: Box<dyn Io>,
     address: &str,

@@ -1,8 +1,9 @@
 //! A process's certificate, key and CA bundle, and the rustls configurations that are built from them.
 
 use crate::certificate::{Certificate, Validity};
-use crate::error::TlsError;
+use crate::error::{TlsError, describe};
 use crate::reload::{FromFiles, WatchedFiles};
+use crate::renewal::{ALPN_RENEWAL, Renewals};
 use crate::verify::Usage;
 use rustls::client::Resumption;
 use rustls::pki_types::pem::PemObject as _;
@@ -82,14 +83,17 @@ impl TlsFiles {
 
 /// A process's credentials for mutual TLS 1.3, as a client and as a server. Cheap to clone.
 ///
-/// The files are reloaded within about a second of a change. New connections then use the new contents, and
-/// open ones are unaffected. If the files become invalid, or if the other side would reject the new certificate, the
-/// previous contents stay in use. A connection ends when the certificate that either side presented on it expires.
-/// There are no revocation lists.
+/// The files are reloaded within about a second of a change. If they become invalid, or if the other side would reject
+/// the new certificate, the previous contents stay in use.
+///
+/// A connection ends when the certificate that either side presented on it expires. If both sides use this type and the
+/// certificate was renewed with the same identities, the connection is replaced before that, without interrupting its
+/// requests. There are no revocation lists.
 #[derive(Clone)]
 pub struct Tls {
     pub(crate) credentials: WatchedFiles<Credentials>,
     pub(crate) denials: DenialLog,
+    pub(crate) renewals: Arc<Renewals>,
 }
 
 impl Tls {
@@ -106,6 +110,7 @@ impl Tls {
         Ok(Self {
             credentials,
             denials: DenialLog::default(),
+            renewals: Arc::default(),
         })
     }
 
@@ -175,6 +180,7 @@ pub(crate) struct Credentials {
     pub(crate) server: Arc<ServerConfig>,
     pub(crate) grpc_client: Arc<ClientConfig>,
     pub(crate) peer_client: Arc<ClientConfig>,
+    pub(crate) renewal_client: Arc<ClientConfig>,
 }
 
 impl Credentials {
@@ -204,7 +210,10 @@ impl FromFiles<3> for Credentials {
             let cert_file = cert_file.display();
             TlsError::in_file(
                 key_file,
-                format_args!("not a usable key for the certificate {cert_file}: {error}"),
+                format_args!(
+                    "not a usable key for the certificate {cert_file}: {}",
+                    describe(&error)
+                ),
             )
         })?;
         let (roots, ca_validity) = roots(ca).map_err(|problem| TlsError::in_file(ca_file, problem))?;
@@ -217,7 +226,7 @@ impl FromFiles<3> for Credentials {
             .expect("ring supports TLS 1.3")
             .with_client_cert_verifier(client_verifier.clone())
             .with_cert_resolver(resolver.clone());
-        server.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
+        server.alpn_protocols = vec![ALPN_HTTP2.to_vec(), ALPN_RENEWAL.to_vec()];
         let mut peer_client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("ring supports TLS 1.3")
@@ -227,7 +236,9 @@ impl FromFiles<3> for Credentials {
         server.send_tls13_tickets = 0;
         peer_client.resumption = Resumption::disabled();
         let mut grpc_client = peer_client.clone();
-        grpc_client.alpn_protocols = server.alpn_protocols.clone();
+        grpc_client.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
+        let mut renewal_client = peer_client.clone();
+        renewal_client.alpn_protocols = vec![ALPN_RENEWAL.to_vec()];
         Ok(Self {
             files: files.clone(),
             certificate,
@@ -238,7 +249,17 @@ impl FromFiles<3> for Credentials {
             server: server.into(),
             grpc_client: grpc_client.into(),
             peer_client: peer_client.into(),
+            renewal_client: renewal_client.into(),
         })
+    }
+
+    fn reload_warning(&self, previous: &Self) -> Option<String> {
+        (previous.trusts(previous) && !self.trusts(previous)).then(|| {
+format!(
+                "the new CA bundle {} no longer trusts this process's previous certificate, so processes that still have \
+                 one from that CA cannot connect; keep both CAs in every bundle until all certificates are renewed",
+self.files[2].display())
+})
     }
 
     fn warnings(&self) -> Vec<String> {
@@ -265,7 +286,7 @@ fn roots(pem: &[u8]) -> Result<(Arc<RootCertStore>, Validity), String> {
         validities.push(Validity::of(&ca)?);
         roots
             .add(ca)
-            .map_err(|error| format!("not a usable CA certificate: {error}"))?;
+            .map_err(|error| format!("not a usable CA certificate: {}", describe(&error)))?;
     }
     let last = validities.into_iter().max_by_key(|validity| validity.not_after);
     Ok((roots.into(), last.expect("the bundle is not empty")))

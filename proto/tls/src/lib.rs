@@ -9,11 +9,13 @@
 
 mod certificate;
 mod client;
+mod connection;
 mod credentials;
 mod error;
 #[cfg(feature = "issue")]
 pub mod issue;
 mod reload;
+mod renewal;
 mod roles;
 mod server;
 mod stream;

@@ -21,6 +21,11 @@ pub(crate) trait FromFiles<const N: usize>: Sized + Send + Sync + 'static {
 
     fn parse(files: &[PathBuf; N], contents: &[Vec<u8>; N]) -> Result<Self, TlsError>;
 
+    /// Returns a problem with replacing `previous` by this value, which is logged once.
+    fn reload_warning(&self, _previous: &Self) -> Option<String> {
+        None
+    }
+
     /// Returns the problems of a valid value that need an operator.
     fn warnings(&self) -> Vec<String> {
         Vec::new()
@@ -149,6 +154,9 @@ fn poll<T: FromFiles<N>, const N: usize>(
 fn update<T: FromFiles<N>, const N: usize>(snapshot: &mut Snapshot<T>, parsed: Result<T, TlsError>) {
     match parsed {
         Ok(value) => {
+            if let Some(warning) = value.reload_warning(&snapshot.value) {
+                tracing::warn!("{warning}");
+            }
             tracing::info!("reloaded the {}", T::NAME);
             (snapshot.value, snapshot.failure) = (Arc::new(value), None);
         }

@@ -1,7 +1,9 @@
 //! The server side of a handshake, and the responses to clients that cannot be served.
 
+use crate::connection::TlsConnection;
 use crate::credentials::Tls;
 use crate::error::{TlsError, explain, tls_cause};
+use crate::renewal::ALPN_RENEWAL;
 use crate::stream::TlsStream;
 use crate::verify::Usage;
 use bytes::Bytes;
@@ -87,7 +89,8 @@ impl Tls {
     /// Performs the handshake with a client at `address`, which must present a certificate of a trusted CA.
     ///
     /// Returns `None` if it fails, after logging the denial and notifying the client. A gRPC client without TLS
-    /// receives `UNAUTHENTICATED`. The caller must apply a timeout.
+    /// receives `UNAUTHENTICATED`. Also returns `None` for a connection that continues an open stream after a
+    /// renewal. The caller must apply a timeout.
     pub fn accept(
         &self,
         io: Box<dyn Io>,
@@ -126,8 +129,14 @@ impl Tls {
         let accepting = TlsAcceptor::from(credentials.server.clone()).accept(Box::new(io) as Box<dyn Io>);
         match accepting.into_fallible().await {
             Ok(stream) => {
-                let stream = TlsStream::new(stream.into(), &credentials.certificate, address);
-                stream.inspect_err(|error| deny(error)).ok()
+                let connection = TlsConnection::new(stream.into(), &credentials.certificate);
+                let connection = connection.inspect_err(|error| deny(error)).ok()?;
+                if connection.protocol() == Some(ALPN_RENEWAL) {
+                    // The client reports a failure.
+                    let _ = self.renewals.accept(connection).await;
+                    return None;
+                }
+                TlsStream::server(&self, connection, address).ok()
             }
             Err((error, mut io)) => {
                 if tls_cause(&error).is_some() {

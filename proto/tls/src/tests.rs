@@ -1,8 +1,10 @@
 //! Tests over real sockets and files. `tests/processes` covers whole clusters.
 
 use crate::issue::{Authority, KeyedCertificate};
+use crate::reload::FromFiles as _;
 use crate::{Roles, Tls, TlsFiles};
 use futures::StreamExt as _;
+use futures::future::join_all;
 use std::fs;
 use std::io;
 use std::path::Path;
@@ -120,7 +122,7 @@ fn identity_is_the_spiffe_id_or_else_the_dns_names() {
 }
 
 #[tokio::test]
-async fn reload_affects_only_new_connections_and_survives_invalid_files() {
+async fn reload_keeps_open_connections_and_survives_invalid_files() {
     let ca = authority();
     let ((server, _dir), (client, dir)) = (valid(&ca, "server"), valid(&ca, "old"));
     let address = serve(&server).await;
@@ -219,6 +221,84 @@ async fn server_ends_an_idle_connection_when_either_certificate_expires() {
         assert!(SystemTime::now() >= soon - Duration::from_secs(1));
     };
     tokio::join!(check(soon, soon + YEAR), check(soon + YEAR, soon));
+}
+
+/// Echoes numbered bytes until `until`. It reads slowly, so that all buffers are full when a connection is replaced.
+async fn echo_until(io: Box<dyn Io>, until: SystemTime) -> io::Result<()> {
+    let (mut reader, mut writer) = tokio::io::split(io);
+    let block = |number: u64| number.to_be_bytes().repeat(4096);
+    let writing = tokio::spawn(async move {
+        let mut count = 0;
+        while SystemTime::now() < until {
+            writer.write_all(&block(count)).await?;
+            count += 1;
+        }
+        writer.write_all(&block(u64::MAX)).await?;
+        writer.flush().await.map(|()| count)
+    });
+    let (mut received, mut count) = (block(0), 0);
+    loop {
+        reader.read_exact(&mut received).await?;
+        if received == block(u64::MAX) {
+            assert_eq!(writing.await??, count);
+            return Ok(());
+        }
+        assert!(received == block(count), "block {count} differs");
+        count += 1;
+        if SystemTime::now() < until {
+            sleep(Duration::from_millis(5)).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn stream_outlives_a_certificate_only_if_it_is_renewed_with_its_identity() {
+    let ca = authority();
+    let soon = SystemTime::now() + Duration::from_secs(12);
+    let later = soon + YEAR;
+    // Each side has the expiry of its first certificate, and possibly the name in a second one.
+    let survives = async |server: (SystemTime, Option<&str>), client: (SystemTime, Option<&str>)| {
+        let (server_tls, server_dir) = load(&issue(&ca, "server", server.0), &ca);
+        let (client_tls, client_dir) = load(&issue(&ca, "client", client.0), &ca);
+        let (io, _) = connect(&client_tls, &serve(&server_tls).await).await.unwrap();
+        let echoing = tokio::spawn(echo_until(io, soon + Duration::from_secs(1)));
+        for (name, dir) in [(client.1, &client_dir), (server.1, &server_dir)] {
+            if let Some(name) = name {
+                issue(&ca, name, later)
+                    .write_to(dir.path(), &ca.files().cert)
+                    .unwrap();
+                sleep(Duration::from_secs(2)).await;
+            }
+        }
+        timeout(2 * PATIENCE, echoing).await.unwrap().unwrap().is_ok()
+    };
+    let (renewed, not_renewed) = tokio::join!(
+        join_all([
+            survives((soon, Some("server")), (later, None)),
+            survives((later, None), (soon, Some("client"))),
+            survives((soon, Some("server")), (soon, Some("client"))),
+        ]),
+        join_all([
+            survives((soon, Some("server")), (soon, None)),
+            survives((soon, None), (soon, Some("client"))),
+            survives((soon, Some("other")), (later, None)),
+            survives((later, None), (soon, Some("other"))),
+        ]),
+    );
+    assert_eq!((renewed, not_renewed), (vec![true; 3], vec![false; 4]));
+}
+
+#[test]
+fn bundle_that_drops_the_previous_certificates_ca_causes_a_warning() {
+    let ca = authority();
+    let [previous, renewed, foreign] = [&ca, &ca, &authority()].map(|ca| valid(ca, "a").0.credentials.get());
+    assert_eq!(renewed.reload_warning(&previous), None);
+    assert!(
+        foreign
+            .reload_warning(&previous)
+            .unwrap()
+            .contains("no longer trusts")
+    );
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! Verifies a process's own certificate as the other side of a connection would, if it had the same CA bundle.
 
 use crate::credentials::{Credentials, Tls};
+use crate::error::describe;
 use crate::{Certificate, TlsError};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::UnixTime;
@@ -64,10 +65,23 @@ impl Credentials {
         if known.iter().any(is_kept) {
             return Ok(());
         }
+        let known = if known.is_empty() {
+            "none".to_owned()
+        } else {
+            known.join(", ")
+        };
         Err(self.error(format_args!(
-            "a server's certificate must name its host, and a renewal one of the previous hosts {known:?}; add \
+            "a server's certificate must name its host, and a renewal one of the previous hosts ({known}); add \
              the host to its subject alternative names (`--host` of `synod cert issue`)"
         )))
+    }
+
+    /// Returns whether this CA bundle admits a client with the certificate of `other`.
+    pub(crate) fn trusts(&self, other: &Self) -> bool {
+        let (leaf, intermediates) = (&other.chain[0], &other.chain[1..]);
+        self.client_verifier
+            .verify_client_cert(leaf, intermediates, UnixTime::now())
+            .is_ok()
     }
 
     fn verify(&self, usage: Usage) -> Result<(), (Defect, TlsError)> {
@@ -113,7 +127,7 @@ impl Credentials {
                 Defect::Unusable,
                 format!("its extended key usage lacks {purpose}; issue one that has it"),
             ),
-            Err(error) => (Defect::Unusable, format!("{error}; issue another")),
+            Err(error) => (Defect::Unusable, describe(&error)),
         };
         let error = self.error(format_args!(
             "the other side would reject this certificate: {problem}"

@@ -128,13 +128,14 @@ impl Access {
                 .any(|identity| theirs.contains(identity))
             {
                 tracing::warn!(
-                    ?address,
-                    ?theirs,
+                    address = address.map(tracing::field::display),
+                    identities = synod_proto::auth::list(theirs),
                     "rejecting a client whose identity is not the agent's"
                 );
                 return None;
             }
-            Client::accept(Box::new(io), None).await
+            let max_age = io.reconnect_after();
+            Some(Client::accept(Box::new(io), None).await?.retire_after(max_age))
         }
         .boxed()
     }

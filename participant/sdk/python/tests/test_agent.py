@@ -51,9 +51,11 @@ def test_tls_admits_only_the_agents_own_identity(empty_database_url, tmp_path, m
     with subprocess.Popen([binary, "agent", *arguments], cwd=tmp_path, stdout=subprocess.PIPE, text=True) as agent:
         try:
             address = agent.stdout.readline().split()[1]
+            # One client serves both, because it reads the files for each connection.
+            client = synod.Client(address)
             for identity, message in (("orders", "has no coordinator"), ("other", "cannot reach the agent")):
                 monkeypatch.setenv("SYNOD_TLS_DIR", str(tmp_path / "certs/service" / identity))
-                with pytest.raises(synod.AbortedError, match=message), synod.Client(address).transaction(timeout=3):
+                with pytest.raises(synod.AbortedError, match=message), client.transaction(timeout=3):
                     pass
         finally:
             agent.terminate()

@@ -93,6 +93,7 @@ export class Agent {
   readonly #idle: Channel[] = [];
   /** Selects the address to try first. */
   #failureCount = 0;
+  #loadedTls: tls.SecureContext | undefined;
 
   constructor(options: AgentOptions) {
     this.#options = options;
@@ -151,10 +152,20 @@ export class Agent {
     if (url?.protocol === 'unix:') return net.connect(decodeURIComponent(url.pathname));
     if (url?.protocol === 'tcp:' && url.username && url.port) return net.connect(target);
     if (url?.protocol === 'tls:' && url.port)
-      return tls.connect({ ...target, ...(this.#options.tls ?? readTls()) });
+      return tls.connect({ ...target, ...(this.#options.tls ?? this.#reloadTls()) });
     throw new UsageError(
       "the agent's address must be unix:///PATH, tcp://TOKEN@HOST:PORT or tls://HOST:PORT",
     );
+  }
+
+  #reloadTls(): tls.ConnectionOptions {
+    try {
+      this.#loadedTls = tls.createSecureContext(readTls());
+    } catch (error) {
+      // A renewal may have replaced only some of the files so far.
+      if (!this.#loadedTls) throw error;
+    }
+    return { secureContext: this.#loadedTls };
   }
 }
 

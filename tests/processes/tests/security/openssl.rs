@@ -3,6 +3,8 @@
 use synod_processes::certificates::{OPERATOR, write_roles};
 use synod_processes::fixture::{BankFixture, LogDirectory};
 use synod_processes::process::run;
+use synod_snapshots::transcript;
+use synod_tls::Tls;
 use tokio::process::Command;
 
 use super::{assert_contains, cli};
@@ -66,4 +68,29 @@ async fn certificates_from_openssl_work() {
     let mut owners: Vec<_> = status.databases.iter().map(|database| &database.owner).collect();
     owners.sort();
     assert_eq!(owners, ["here.shop.example", "there.shop.example"]);
+}
+
+#[tokio::test]
+#[ignore = "needs openssl"]
+async fn unsupported_certificates_are_explained() {
+    const ISSUE: &str = r#"
+request() { openssl req -x509 -newkey ec -nodes -subj "/CN=$1" -keyout "$1.key" -out "$1.crt" "${@:2}"; }
+request ca -pkeyopt "ec_paramgen_curve:$1"
+request tls -pkeyopt "ec_paramgen_curve:$2" -CA ca.crt -CAkey ca.key "-$3" -addext "basicConstraints=CA:$4"
+"#;
+    let transcript = transcript!();
+    for (case, arguments) in [
+        ("a CA with P-521", ["P-521", "P-256", "sha256", "FALSE"]),
+        ("ECDSA with SHA-512", ["P-256", "P-256", "sha512", "FALSE"]),
+        ("a key with P-521", ["P-256", "P-521", "sha256", "FALSE"]),
+        ("a CA as the certificate", ["P-256", "P-256", "sha256", "TRUE"]),
+    ] {
+        let directory = tempfile::tempdir().unwrap();
+        let mut bash = Command::new("bash");
+        bash.args(["-ec", ISSUE, "bash"])
+            .args(arguments)
+            .current_dir(&directory);
+        assert!(run(bash).await.status.success(), "{case}");
+        transcript.add(case, Tls::from_dir(&directory).unwrap_err());
+    }
 }

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use rustls::AlertDescription;
+use synod::Participant;
 use synod_processes::bank::Verdict;
 use synod_processes::bank_service::BankService;
 use synod_processes::certificates::{Certificates, OPERATOR, authority, replica_host, tls_dir};
@@ -14,6 +15,7 @@ use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS, LogDirectory};
 use synod_processes::ledger::{self, BankLedger};
 use synod_processes::load::{TransferLoad, account_of, assert_none_lost};
 use synod_processes::{Failpoint, eventually};
+use synod_tls::Tls;
 use synod_tls::issue::KeyedCertificate;
 use tokio::time::sleep;
 
@@ -46,12 +48,24 @@ async fn certificates_expire_and_the_ca_rotates_under_load_without_an_abort() {
         &status.unwrap_or_else(|output| output),
         "expires within 2 hours; renew it",
     );
+    let ballot = deployment.stable_ballot().await;
+    let (sessions_lost, peers_lost) = deployment.losses();
+    // Its own certificate is not renewed, so only the replicas' renewal makes it replace its connection.
+    let tls = Tls::from_dir(deployment.certificates.issue("service/holder", &[])).unwrap();
+    let addresses = REPLICAS.map(|id| deployment.fixture.cluster.address(id));
+    let holder = Participant::builder()
+        .coordinators(addresses)
+        .tls(tls)
+        .connect()
+        .await
+        .unwrap();
+    let lease = holder.lease(Duration::from_secs(3)).await.unwrap();
+    let lock = lease.lock("job").await.unwrap();
     deployment.renew_all().await;
     let status = cli(&deployment.fixture.cluster, Some(OPERATOR), &["status"]).await;
     assert!(!status.unwrap().contains("renew it"));
 
-    // The open connections still have the first certificates. One transfer is undecided while they expire.
-    let (sessions_lost, peers_lost) = deployment.losses();
+    // One transfer is undecided while the first certificates expire.
     deployment
         .fixture
         .source
@@ -77,22 +91,15 @@ async fn certificates_expire_and_the_ca_rotates_under_load_without_an_abort() {
             loads[1].wait_for_commits(COMMIT_COUNT)
         )
     };
-    eventually("every connection has ended", async || {
-        let (sessions, peers) = deployment.losses();
-        let mut counts = sessions
-            .iter()
-            .zip(&sessions_lost)
-            .chain(peers.iter().zip(&peers_lost));
-        (SystemTime::now() > expires_at && counts.all(|(now, before)| now > before)).then_some(())
-    })
-    .await;
+    sleep(Duration::from_secs(3)).await;
     wait_for_commits().await;
     deployment.fixture.source.resume().await;
     let spanning = spanning.await.unwrap().unwrap();
     assert_eq!(spanning.verdict(), Verdict::Committed, "{}", spanning.text);
+    assert_eq!(deployment.losses(), (sessions_lost, peers_lost));
+    assert!(lock.is_held());
+    lock.release().await.unwrap();
 
-    let ballot = deployment.stable_ballot().await;
-    let (sessions_lost, peers_lost) = deployment.losses();
     deployment.renew_all().await;
     wait_for_commits().await;
     let old_client = deployment.certificates.sign("service/old", &[]);
@@ -109,10 +116,9 @@ async fn certificates_expire_and_the_ca_rotates_under_load_without_an_abort() {
     wait_for_commits().await;
     let (sessions, peers) = deployment.losses();
     assert_eq!(peers, peers_lost, "no peer connection was dropped");
-    // An overloaded machine can cause an election, which ends the sessions whatever their certificates.
-    if deployment.stable_ballot().await == ballot {
-        assert_eq!(sessions, sessions_lost, "no session was dropped");
-    }
+    assert_eq!(sessions, sessions_lost, "no session was dropped");
+    assert_eq!(deployment.stable_ballot().await, ballot, "there was no election");
+    assert_eq!(deployment.service_log_counts("no longer trusts"), [0; 4]);
 
     // Both clients trust only the new CA, so their handshakes verify the replicas' new certificates.
     let directory = deployment.fixture.path();

@@ -64,6 +64,7 @@ class Agent:
     def __init__(self, runtime: Runtime, address: str | None, tls: ssl.SSLContext | None) -> None:
         self.runtime = runtime
         self._address, self._tls = address, tls
+        self._loaded_tls: ssl.SSLContext | None = None
         self._idle: deque[Channel] = deque()
         # Selects the address to try first.
         self._failure_count = 0
@@ -127,9 +128,17 @@ class Agent:
         if parts.scheme == "tcp" and parts.username and parts.port:
             return Endpoint(host=parts.hostname, port=parts.port, token=unquote(parts.username))
         if parts.scheme == "tls" and parts.port:
-            self._tls = self._tls or _tls_from_environment()
-            return Endpoint(host=parts.hostname, port=parts.port, tls=self._tls)
+            return Endpoint(host=parts.hostname, port=parts.port, tls=self._tls or self._reload_tls())
         raise UsageError("the agent's address must be unix:///PATH, tcp://TOKEN@HOST:PORT or tls://HOST:PORT")
+
+    def _reload_tls(self) -> ssl.SSLContext:
+        try:
+            self._loaded_tls = _tls_from_environment()
+        except OSError:
+            # A renewal may have replaced only some of the files so far.
+            if self._loaded_tls is None:
+                raise
+        return self._loaded_tls
 
 
 async def _handshake(channel: Channel, token: str | None) -> None:

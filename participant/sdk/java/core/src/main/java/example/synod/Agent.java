@@ -16,6 +16,7 @@ import java.util.HexFormat;
 import java.util.List;
 import java.util.UUID;
 import java.util.concurrent.LinkedBlockingDeque;
+import java.util.function.Supplier;
 import javax.crypto.Mac;
 import javax.crypto.spec.SecretKeySpec;
 import javax.net.ssl.SSLContext;
@@ -31,14 +32,14 @@ final class Agent {
     private static final long RESOLVE_DELAY_MS = 100;
 
     private final List<URI> addresses = new ArrayList<>();
-    private final SSLContext tls;
+    private final Supplier<SSLContext> tls;
     private final LinkedBlockingDeque<Channel> idle = new LinkedBlockingDeque<>(MAX_IDLE_CHANNELS);
     /** Selects the address to try first. A lost update only repeats a failover. */
     private volatile int first;
 
     record Opening(Channel channel, JsonNode reply) {}
 
-    Agent(String urls, SSLContext tls) {
+    Agent(String urls, Supplier<SSLContext> tls) {
         this.tls = tls;
         for (String url : urls.split(",")) {
             // The message of a parser's error would show the token.
@@ -122,7 +123,8 @@ final class Agent {
             }
             Channel channel = new Channel(socket, Channels.newInputStream(socket), Channels.newOutputStream(socket));
             if (address.getScheme().equals("tls")) {
-                var secure = (SSLSocket) tls.getSocketFactory()
+                var secure = (SSLSocket) tls.get()
+                        .getSocketFactory()
                         .createSocket(socket.socket(), address.getHost(), address.getPort(), true);
                 SSLParameters parameters = secure.getSSLParameters();
                 parameters.setEndpointIdentificationAlgorithm("HTTPS");

@@ -16,6 +16,7 @@ import java.util.Locale;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.function.Supplier;
 import java.util.function.UnaryOperator;
 import javax.net.ssl.SSLContext;
 import javax.sql.DataSource;
@@ -45,7 +46,7 @@ public final class Synod implements AutoCloseable {
     public static final class Builder {
         private String agent = System.getProperty(
                 "synod.agent", System.getenv().getOrDefault("SYNOD_AGENT", "unix:///run/synod/agent.sock"));
-        private SSLContext tls;
+        private Supplier<SSLContext> tls;
         private String schema = "synod";
         private JsonMapper json = JsonMapper.shared();
         private ScopeListener listener = (kind, name, headers) -> (gtid, error) -> {};
@@ -64,8 +65,8 @@ public final class Synod implements AutoCloseable {
             return this;
         }
 
-        /** Sets the client certificate and the CA for a {@code tls://} address. */
-        public Builder tls(SSLContext tls) {
+        /** Supplies the current client certificate and CA for each connection to a {@code tls://} address. */
+        public Builder tls(Supplier<SSLContext> tls) {
             this.tls = tls;
             return this;
         }

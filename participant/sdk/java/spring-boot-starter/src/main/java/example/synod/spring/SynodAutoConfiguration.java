@@ -10,6 +10,9 @@ import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.time.Duration;
 import java.time.temporal.ChronoUnit;
+import java.util.concurrent.atomic.AtomicReference;
+import java.util.function.Supplier;
+import javax.net.ssl.SSLContext;
 import javax.sql.DataSource;
 import org.springframework.aop.Advisor;
 import org.springframework.aop.config.AopConfigUtils;
@@ -91,6 +94,13 @@ public final class SynodAutoConfiguration {
         return Binder.get(environment).bindOrCreate("synod", SynodProperties.class);
     }
 
+    /** Follows a bundle that Spring reloads. */
+    private static Supplier<SSLContext> tls(SslBundles bundles, String name) {
+        var current = new AtomicReference<>(bundles.getBundle(name).createSslContext());
+        bundles.addBundleUpdateHandler(name, bundle -> current.set(bundle.createSslContext()));
+        return current::get;
+    }
+
     @Bean
     Synod synod(
             SynodProperties properties,
@@ -99,12 +109,7 @@ public final class SynodAutoConfiguration {
             ObjectProvider<ObservationRegistry> registry) {
         return Synod.builder()
                 .agent(properties.agent())
-                .tls(
-                        properties.sslBundle() == null
-                                ? null
-                                : bundles.getObject()
-                                        .getBundle(properties.sslBundle())
-                                        .createSslContext())
+                .tls(properties.sslBundle() == null ? null : tls(bundles.getObject(), properties.sslBundle()))
                 .schema(properties.schema())
                 .json(json.getIfUnique(JsonMapper::shared))
                 .framework(new SpringFramework())
