@@ -60,6 +60,9 @@ pub(super) struct SourceArgs {
     /// The schema of Synod's tables in the PostgreSQL databases [default: synod].
     #[arg(long, value_name = "NAME")]
     schema: Option<String>,
+    /// The database role that the service's logins share, if it has several.
+    #[arg(long, env = "SYNOD_ROLE", value_name = "NAME")]
+    role: Option<String>,
     /// Show those of a service whose store is redb, at HOST:PORT. Can be repeated [env: SYNOD_SERVICE].
     #[arg(long, value_name = "ADDR")]
     service: Vec<String>,
@@ -83,7 +86,9 @@ impl SourceArgs {
         // For `synod database`, the variable may name a redb file.
         urls.retain(|url| !self.database.is_empty() || !Path::new(url).is_file());
         let addresses = or_variable(&self.service, "SYNOD_SERVICE");
-        let databases = urls.iter().map(|url| database(url, self.schema.as_deref()));
+        let databases = urls
+            .iter()
+            .map(|url| database(url, self.schema.as_deref(), self.role.as_deref()));
         databases
             .chain(addresses.iter().map(|address| service(address, endpoints)))
             .collect()
@@ -158,7 +163,11 @@ pub(super) async fn serve(console: Console, listener: io::Result<ConsoleListener
     }
 }
 
-pub(super) fn database(argument: &str, schema: Option<&str>) -> Result<OutboxSource, CliError> {
+pub(super) fn database(
+    argument: &str,
+    schema: Option<&str>,
+    role: Option<&str>,
+) -> Result<OutboxSource, CliError> {
     let usage = |text: String| CliError::new(ExitKind::Usage, text);
     let url = secrets::read_url(argument).map_err(usage)?;
     // An open redb file would keep its service from starting.
@@ -181,7 +190,10 @@ pub(super) fn database(argument: &str, schema: Option<&str>) -> Result<OutboxSou
     flags
         .text
         .extend(schema.map(|schema| format!(" --schema {}", shell_word(schema))));
-    let location = LocationArgs::new(url, schema.map(str::to_owned));
+    flags
+        .text
+        .extend(role.map(|role| format!(" --role {}", shell_word(role))));
+    let location = LocationArgs::new(url, schema.map(str::to_owned), role.map(str::to_owned));
     location.check()?;
     let shared = Arc::new((location, OnceCell::new()));
     Ok(OutboxSource::database(name, flags, move || {

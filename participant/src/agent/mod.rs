@@ -80,6 +80,8 @@ pub struct DatabaseSettings {
     pub url: String,
     /// The PostgreSQL schema of Synod's tables.
     pub schema: Option<String>,
+    /// The role that the logins of the agents and applications share.
+    pub role: Option<String>,
     /// The agent's own connections, at least [`MIN_CONNECTIONS`].
     pub max_connections: u32,
     /// The destinations of the database's outbox.
@@ -126,6 +128,7 @@ impl Agent {
                 .iter()
                 .fold(PostgresOptions::default(), PostgresOptions::name);
             let options = settings.schema.iter().fold(options, PostgresOptions::schema);
+            let options = settings.role.iter().fold(options, PostgresOptions::role);
             let store = options.for_agent(limits).open(&settings.url).await?;
             (
                 store.name(),
@@ -136,6 +139,7 @@ impl Agent {
                 .name
                 .iter()
                 .fold(MySqlOptions::default(), MySqlOptions::name);
+            let options = settings.role.iter().fold(options, MySqlOptions::role);
             let store = options.for_agent(limits).open(&settings.url).await?;
             (
                 store.name(),

@@ -43,6 +43,7 @@
 //! GRANT SELECT ON synod.synod_resource, synod.synod_outbox_subscription TO app;
 //! GRANT INSERT ON synod.synod_outbox TO app;
 //! GRANT USAGE ON synod.synod_outbox_sequence_seq TO app;
+//! GRANT EXECUTE ON FUNCTION synod.synod_lock_key TO app;
 //! -- MySQL and MariaDB
 //! GRANT EXECUTE ON PROCEDURE synod_publish TO app;
 //! GRANT SELECT ON synod_resource TO app;

@@ -25,7 +25,7 @@ async fn publish_works_in_transaction_mode_while_the_store_uses_the_direct_url()
     server.start_with(&[("max_prepared_transactions", "0")]).unwrap();
     let direct_url = server.create_database("shop").unwrap();
     let (port, directory) = (ReservedPort::take(), tempfile::tempdir().unwrap());
-    let (_pgbouncer, pooler) = start_pgbouncer(&server, &port, directory.path()).await;
+    let (_pgbouncer, pooler) = start_pgbouncer(&server, "postgres", &port, directory.path()).await;
     // Before 1.21, PgBouncer does not support named prepared statements in transaction mode.
     let pooled_url = format!("{pooler}/shop?statement-cache-capacity=0");
 
@@ -91,7 +91,13 @@ async fn sdk_works_in_transaction_mode_while_the_agent_uses_the_direct_url() {
         ReservedPort::take(),
         tempfile::tempdir().unwrap(),
     );
-    let (_pgbouncer, pooler) = start_pgbouncer(&world.server, &port, directory.path()).await;
+    let (_pgbouncer, pooler) = start_pgbouncer(
+        &world.server,
+        synod_sdk_tests::logins::ROLE,
+        &port,
+        directory.path(),
+    )
+    .await;
     world.pooler = Some(pooler);
     world.start_apps().await;
     for rule in [1, 2, 9] {
@@ -103,6 +109,7 @@ async fn sdk_works_in_transaction_mode_while_the_agent_uses_the_direct_url() {
 /// Returns the process, and its URL without a database.
 async fn start_pgbouncer(
     server: &PrivateServer,
+    login: &str,
     port: &ReservedPort,
     directory: &Path,
 ) -> (ChildProcess, String) {
@@ -110,7 +117,7 @@ async fn start_pgbouncer(
     let (listen_host, listen_port) = listen.split_once(':').unwrap();
     let (host, port) = server.url().rsplit_once('@').unwrap().1.split_once(':').unwrap();
     let config = format!(
-        "[databases]\n* = host={host} port={port} user=postgres\n\
+        "[databases]\n* = host={host} port={port} user={login}\n\
          [pgbouncer]\nlisten_addr = {listen_host}\nlisten_port = {listen_port}\nunix_socket_dir =\nauth_type = any\n\
          pool_mode = transaction\ndefault_pool_size = 2\nignore_startup_parameters = extra_float_digits\n"
     );

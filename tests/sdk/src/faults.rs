@@ -170,7 +170,8 @@ impl World {
         self.peer.clear_notes();
         let script = match self.adapter.engine {
             Engine::Postgres => {
-                "CREATE TABLE applied (position SERIAL, id TEXT); CREATE RULE log AS ON INSERT TO ledger \
+                "CREATE TABLE applied (position SERIAL, id TEXT); GRANT USAGE ON applied_position_seq TO shop; \
+                 CREATE RULE log AS ON INSERT TO ledger \
                  WHERE NEW.id LIKE 'applied-%' DO ALSO INSERT INTO applied (id) VALUES (NEW.id)"
             }
             _ => {

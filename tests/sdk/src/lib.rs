@@ -3,6 +3,7 @@
 
 pub mod faults;
 pub mod grpc;
+pub mod logins;
 mod peer;
 pub mod relay;
 pub mod rules;

@@ -11,6 +11,7 @@ use synod_processes::{eventually, wait_for_listener};
 use tempfile::TempDir;
 use tokio::process::Command;
 
+use crate::logins::{Logins, with_login};
 use crate::peer::Peer;
 use crate::sql::Sql;
 use crate::tap::Tap;
@@ -49,6 +50,7 @@ pub struct World {
     pub server: PrivateServer,
     /// The URL of a connection pooler, through which the adapter reaches the server.
     pub pooler: Option<String>,
+    logins: Logins,
     _peer_server: Option<PrivateServer>,
     /// For HTTP, and then for gRPC.
     ports: [ReservedPort; 4],
@@ -68,6 +70,10 @@ impl World {
 
     /// Like [`without_apps`](Self::without_apps), with other settings for the cluster.
     pub async fn with_cluster(adapter: Adapter, configure: fn(Cluster) -> Cluster) -> Self {
+        Self::with_logins(adapter, configure, Logins::One).await
+    }
+
+    pub async fn with_logins(adapter: Adapter, configure: fn(Cluster) -> Cluster, logins: Logins) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let server = match adapter.engine {
             Engine::Postgres => PrivateServer::postgres(),
@@ -85,6 +91,7 @@ impl World {
             url = server.create_database(name).unwrap();
             Sql::connect(&url).await.unwrap().run(TABLES).await.unwrap();
         }
+        logins.create(&server, adapter.engine).await;
         let mut cluster = configure(Cluster::new("sdk", directory.path()));
         cluster.start_all().await;
         let ports = [(); 4].map(|()| ReservedPort::take());
@@ -108,6 +115,7 @@ impl World {
             cluster,
             server,
             pooler: None,
+            logins,
             _peer_server: peer_server,
             ports,
             directory,
@@ -122,6 +130,12 @@ impl World {
         self.directory.path().join(format!("agent-{agent}"))
     }
 
+    /// Returns the URL with which an agent connects.
+    pub fn login_url(&self, agent: usize, name: &str) -> String {
+        with_login(&self.database_url(name), self.logins.names()[agent])
+    }
+
+    /// Returns the superuser's URL.
     pub fn database_url(&self, name: &str) -> String {
         format!("{}/{name}", self.server.url())
     }
@@ -140,8 +154,9 @@ impl World {
             .args(["agent", "--endpoints", &self.cluster.addresses(), "--listen"])
             .arg(self.socket(index));
         agent
-            .env("SYNOD_DATABASES__A__URL", self.database_url("a"))
-            .env("SYNOD_DATABASES__B__URL", self.database_url("b"));
+            .env("SYNOD_DATABASES__A__URL", self.login_url(index, "a"))
+            .env("SYNOD_DATABASES__B__URL", self.login_url(index, "b"))
+            .envs(self.logins.variable());
         let agent = ChildProcess::start(&format!("agent-{index}"), agent, self.directory.path());
         self.agents[index].insert(agent).line("listening").await;
     }
@@ -182,6 +197,7 @@ impl World {
             .pooler
             .clone()
             .unwrap_or_else(|| self.server.url().to_owned());
+        let server = with_login(&server, self.logins.names()[1 - index]);
         app.env("DATABASE_A", format!("{server}/a"))
             .env("DATABASE_B", format!("{server}/b"));
         app.env("INTEGRATION", self.adapter.integration)

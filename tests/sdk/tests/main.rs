@@ -1,5 +1,6 @@
 //! Tests of `synod agent`, with clients that are written in Rust.
 
+mod credentials;
 mod dev;
 mod history;
 mod operation;

@@ -103,7 +103,7 @@ async fn check_application_has_time_to_roll_back(world: &World) {
         ),
     ];
     let check = async |(name, opening, deadline): (&str, Value, Option<Instant>)| {
-        let (wire, mut sql, _) = enlist_in(world, opening, &world.database_url("a"), name).await;
+        let (wire, mut sql, _) = enlist_in(world, opening, &world.login_url(0, "a"), name).await;
         let ended_at = deadline.unwrap_or_else(Instant::now);
         // Without a deadline of its own, the case disconnects.
         let _wire = deadline.map(move |_| wire);
@@ -117,7 +117,7 @@ async fn check_application_has_time_to_roll_back(world: &World) {
 #[ignore = "needs PostgreSQL"]
 async fn t24_agent_believes_no_client() {
     let world = World::without_apps(adapter(Engine::Postgres)).await;
-    let (url, end) = (world.database_url("a"), json!({ "op": "end" }));
+    let (url, end) = (world.login_url(0, "a"), json!({ "op": "end" }));
     check_vectors(&world).await;
     check_application_has_time_to_roll_back(&world).await;
 
@@ -141,7 +141,7 @@ async fn t24_agent_believes_no_client() {
     // No agent would look for a branch in another database, or could finish one of another role (T11).
     world.query("a", "CREATE ROLE other SUPERUSER LOGIN").await;
     let other_role = format!("postgres://other@{}", url.split_once('@').unwrap().1);
-    for url in [world.database_url("b"), other_role] {
+    for url in [world.login_url(0, "b"), other_role] {
         let (_wire, mut sql, script) = enlist(&world, &url, "elsewhere").await;
         let error = sql.run(&script).await.unwrap_err().to_string();
         assert!(error.contains("give both the same"), "{error}");
@@ -186,7 +186,7 @@ async fn t24_agent_commits_a_handler_that_mariadb_has_left_prepared() {
         script("end")
     );
     let (until_commit, _) = whole.split_once(" ONE PHASE").unwrap();
-    let mut sql = Sql::connect(&world.database_url("a")).await.unwrap();
+    let mut sql = Sql::connect(&world.login_url(0, "a")).await.unwrap();
     sql.run(&until_commit.replace("XA COMMIT", "XA PREPARE"))
         .await
         .unwrap();

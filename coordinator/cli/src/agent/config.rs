@@ -14,7 +14,7 @@ use toml::{Table, Value};
 
 /// The keys without a table. The TLS flags and `--log-format` read their own variables, and other `SYNOD_` variables belong
 /// to other programs.
-const SIMPLE_KEYS: [&str; 8] = [
+const SIMPLE_KEYS: [&str; 9] = [
     "database_url",
     "endpoints",
     "listen",
@@ -22,6 +22,7 @@ const SIMPLE_KEYS: [&str; 8] = [
     "max_clients",
     "metrics_listen",
     "name",
+    "role",
     "token",
 ];
 const TABLE_KEYS: [&str; 3] = ["consumers", "databases", "sources"];
@@ -43,6 +44,7 @@ pub(crate) struct AgentConfig {
     pub(crate) log: Option<String>,
     pub(crate) log_format: Option<LogFormat>,
     pub(crate) database_url: Option<String>,
+    pub(crate) role: Option<String>,
     pub(crate) databases: BTreeMap<String, DatabaseConfig>,
     pub(crate) consumers: BTreeMap<String, Endpoint>,
     pub(crate) sources: BTreeMap<String, Endpoint>,
@@ -53,6 +55,7 @@ pub(crate) struct AgentConfig {
 pub(crate) struct DatabaseConfig {
     pub(crate) url: String,
     pub(crate) schema: Option<String>,
+    pub(crate) role: Option<String>,
     pub(crate) max_connections: Option<u32>,
 }
 
@@ -144,6 +147,7 @@ impl AgentConfig {
                     name: name.cloned(),
                     url,
                     schema: database.schema.clone(),
+                    role: database.role.clone().or_else(|| self.role.clone()),
                     max_connections,
                     consumers: Vec::new(),
                 }),

@@ -1,6 +1,7 @@
 //! The database argument: a URL or a redb file. It may contain a password, so no message repeats it.
 
 use crate::exit::{CliError, ExitKind};
+use percent_encoding::percent_decode_str;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use synod::grpc::{AdminAccess, AdminService};
@@ -13,7 +14,7 @@ use synod_proto::secrets;
 /// Options that locate a service's database.
 #[derive(clap::Args)]
 pub(crate) struct LocationArgs {
-    /// The service's database, with the service's role: a `postgres://` or `mysql://` URL, or the redb file of
+    /// The service's database, with the service's login: a `postgres://` or `mysql://` URL, or the redb file of
     /// a stopped service. For TLS, add `?sslmode=verify-full` (PostgreSQL) or `?ssl-mode=verify_identity`
     /// (MySQL, MariaDB), and `&ssl-ca=FILE` for a private certificate authority. `@FILE` reads the URL from a
     /// file. Other local users can see a password on the command line.
@@ -22,6 +23,9 @@ pub(crate) struct LocationArgs {
     /// The PostgreSQL schema of Synod's tables [default: synod].
     #[arg(long, value_name = "NAME")]
     schema: Option<String>,
+    /// The database role that the service's logins share, if it has several.
+    #[arg(long, env = "SYNOD_ROLE", value_name = "NAME")]
+    role: Option<String>,
 }
 
 pub(super) enum Location {
@@ -48,8 +52,12 @@ impl Store {
 }
 
 impl LocationArgs {
-    pub(crate) fn new(database: String, schema: Option<String>) -> Self {
-        Self { database, schema }
+    pub(crate) fn new(database: String, schema: Option<String>, role: Option<String>) -> Self {
+        Self {
+            database,
+            schema,
+            role,
+        }
     }
 
     /// Checks the options without connecting.
@@ -62,6 +70,16 @@ impl LocationArgs {
         Ok(self.parse()?.open().await?)
     }
 
+    /// Returns the shared role, or else the URL's user.
+    pub(super) fn grantee(&self) -> Option<String> {
+        self.role.clone().or_else(|| {
+            let url = secrets::read_url(&self.database).ok()?;
+            let authority = url.split_once("://")?.1.split(['/', '?']).next()?;
+            let user = authority.rsplit_once('@')?.0.split(':').next()?;
+            (!user.is_empty()).then(|| percent_decode_str(user).decode_utf8_lossy().into_owned())
+        })
+    }
+
     pub(super) fn parse(&self) -> Result<Location, CliError> {
         let usage = |text: &str| CliError::new(ExitKind::Usage, text);
         let database = secrets::read_url(&self.database).map_err(|text| usage(&text))?;
@@ -71,11 +89,14 @@ impl LocationArgs {
             (Some("postgres" | "postgresql"), schema) => {
                 let options = PostgresOptions::default().max_connections(1);
                 let options = schema.iter().fold(options, PostgresOptions::schema);
+                let options = self.role.iter().fold(options, PostgresOptions::role);
                 Ok(Location::Postgres(options, database))
             }
             (_, Some(_)) => Err(usage("`--schema` applies only to a `postgres://` URL")),
             (Some("mysql" | "mariadb"), None) => Ok(Location::MySql(
-                MySqlOptions::default().max_connections(1),
+                self.role
+                    .iter()
+                    .fold(MySqlOptions::default().max_connections(1), MySqlOptions::role),
                 database,
             )),
             (None, None) if Path::new(&database).is_file() => Ok(Location::Redb(database.into())),

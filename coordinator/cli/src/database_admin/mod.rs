@@ -37,7 +37,9 @@ pub(super) enum DatabaseSubcommand {
     ///
     /// The previous owner's instances stop receiving its outcomes immediately. Contacts only the coordinator.
     SetOwner(owner::SetOwnerArgs),
-    /// Print the SQL that creates Synod's tables. Does not connect: only the URL's scheme is used.
+    /// Print the SQL that creates Synod's tables and routines, with the grants for --role or the URL's user.
+    ///
+    /// Does not connect. An administrator runs the output in the service's database, with psql, mysql or mariadb.
     Schema(LocationArgs),
 }
 
@@ -154,14 +156,18 @@ async fn identify(args: &IdentifyArgs) -> Result<ExitKind, CliError> {
 }
 
 fn schema(args: &LocationArgs) -> Result<ExitKind, CliError> {
+    let grantee = args.grantee();
     output::print(&match args.parse()? {
-        Location::Postgres(options, _) => options.ddl(),
-        Location::MySql(options, _) => options.ddl(),
+        Location::Postgres(options, _) => options.ddl(grantee.as_deref()),
+        Location::MySql(options, _) => options.ddl(grantee.as_deref()),
         Location::Redb(_) => {
             let text = "a redb file has no DDL; specify a PostgreSQL, MySQL or MariaDB URL";
             return Err(CliError::new(ExitKind::Usage, text));
         }
     })?;
+    if grantee.is_none() {
+        output::print("-- For the grants, name the service's login in the URL, or pass --role.\n")?;
+    }
     Ok(ExitKind::Success)
 }
 

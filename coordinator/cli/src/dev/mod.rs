@@ -394,7 +394,7 @@ async fn announce_leader_and_serve_console(
     // The agent reports an invalid URL.
     let outboxes = databases
         .iter()
-        .filter_map(|one| console::database(split_name(one).1, None).ok());
+        .filter_map(|one| console::database(split_name(one).1, None, None).ok());
     let console = Console::plaintext(addresses, outboxes.collect());
     let error = console::serve(console, ConsoleListener::bind(port).await).await;
     tracing::warn!("continuing without the console: {}", error.message);

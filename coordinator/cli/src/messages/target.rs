@@ -30,6 +30,9 @@ pub(crate) struct TargetArgs {
     /// The PostgreSQL schema of Synod's tables [default: synod].
     #[arg(long, value_name = "NAME")]
     schema: Option<String>,
+    /// The database role that the service's logins share, if it has several.
+    #[arg(long, env = "SYNOD_ROLE", value_name = "NAME")]
+    role: Option<String>,
     /// Address of a service whose store is redb, as HOST:PORT [env: SYNOD_SERVICE].
     #[arg(long, value_name = "ADDR", conflicts_with_all = ["database", "schema"])]
     service: Option<String>,
@@ -91,7 +94,9 @@ impl TargetArgs {
             flags => flags,
         };
         let backend = match location {
-            (Some(database), None) => Backend::open(&LocationArgs::new(database, self.schema)).await?,
+            (Some(database), None) => {
+                Backend::open(&LocationArgs::new(database, self.schema, self.role)).await?
+            }
             (None, Some(address)) => Backend::connect(&self.tls, &address, timeout).await?,
             _ => {
                 let text = "specify `--database URL` for a database server, or `--service ADDR` for redb; or set \

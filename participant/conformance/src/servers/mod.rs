@@ -414,7 +414,11 @@ impl PrivateServer {
     }
 
     /// Runs SQL through the server's command-line client and returns its output.
-    fn sql(&self, sql: &str, database: Option<&str>) -> io::Result<String> {
+    ///
+    /// # Errors
+    ///
+    /// Returns the server's error.
+    pub fn sql(&self, sql: &str, database: Option<&str>) -> io::Result<String> {
         run(self
             .environment
             .command(&self.client[0])

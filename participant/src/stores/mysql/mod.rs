@@ -31,12 +31,10 @@
 //! the prepared branches that it omits. This rules out `binlog-do-db`, `binlog-ignore-db`, `sql_log_bin = 0` and
 //! `log_replica_updates = OFF`.
 //!
-//! The `synod_*` tables are created on first start, which requires the privilege to create tables. After
-//! that, the role needs:
-//! ```sql
-//! GRANT SELECT, INSERT, UPDATE, DELETE ON inventory.* TO shop;
-//! GRANT XA_RECOVER_ADMIN, REPLICATION CLIENT ON *.* TO shop; -- Only on MySQL, for global transactions.
-//! ```
+//! The `synod_*` tables are created on first start, which requires the privilege to create tables. Otherwise an
+//! administrator runs [`MySqlOptions::ddl`], which includes the grants. All processes of a service must use the same
+//! login, or the same shared [role](MySqlOptions::role).
+//!
 //! All services on a server can list and finish each other's branches, so they must trust each other. Passwords work
 //! with and without TLS, also when a restart has emptied MySQL's password cache.
 //!
@@ -189,6 +187,7 @@ mod options;
 mod phase_one;
 mod phase_two;
 mod preflight;
+mod privileges;
 mod process_list;
 mod row_locks;
 #[cfg(feature = "agent")]

@@ -7,12 +7,12 @@ use futures::future::BoxFuture;
 use sqlx::mysql::MySqlConnectOptions;
 use sqlx::{MySqlConnection, MySqlPool};
 
-use super::preflight::{self, MIGRATIONS};
 use super::server::{self, Usage};
 use super::transaction_sql::{TransactionSql, restore_sql};
 use super::{
     Isolation, MySqlDatabase, MySqlInner, message_sql, messages, process_list, termination, transaction,
 };
+use super::{preflight, privileges};
 use crate::resource::ResourceError;
 use crate::stores::sql::{self, ConnectionPool, SqlStore};
 
@@ -27,6 +27,7 @@ pub struct MySqlOptions {
     name: Option<String>,
     /// Set by [`open_existing`](Self::open_existing).
     must_exist: bool,
+    role: Option<String>,
     max_connections: u32,
     agent_limits: Option<sql::AgentLimits>,
     acquire_timeout: Duration,
@@ -39,6 +40,7 @@ impl Default for MySqlOptions {
         Self {
             name: None,
             must_exist: false,
+            role: None,
             max_connections: 32,
             agent_limits: None,
             acquire_timeout: sql::DEFAULT_ACQUIRE_TIMEOUT,
@@ -53,6 +55,16 @@ impl MySqlOptions {
     #[must_use]
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
+        self
+    }
+
+    /// Sets a role that several logins share, so that a service can move from one login to another. It must be a default
+    /// role of each. To kill their overdue transactions, it needs `PROCESS` and `CONNECTION_ADMIN`, which opening checks.
+    ///
+    /// On MySQL, the latter also permits writes despite `read_only`, so demote a primary with `super_read_only`.
+    #[must_use]
+    pub fn role(mut self, role: impl Into<String>) -> Self {
+        self.role = Some(role.into());
         self
     }
 
@@ -152,6 +164,16 @@ impl MySqlOptions {
             ),
             false => (Usage::Branches, preflight::open(&connections, &schema).await?),
         };
+        if !self.must_exist {
+            let mut connection = connections.acquire().await?;
+            if let Some(role) = &self.role {
+                privileges::check_role(&mut connection, flavor, role).await?;
+            }
+            if self.agent_limits.is_some() {
+                privileges::check_procedures(&mut connection, &tables).await?;
+            }
+            connection.recycle();
+        }
         Ok(MySqlDatabase {
             inner: Arc::new(MySqlInner {
                 pool: pool.clone(),
@@ -160,6 +182,7 @@ impl MySqlOptions {
                 transaction_sql: TransactionSql {
                     flavor,
                     tables: tables.clone(),
+                    is_role_shared: self.role.is_some(),
                     lock_timeout: self.lock_timeout.as_secs().max(1),
                 },
                 sql_store: SqlStore::new(
@@ -193,9 +216,10 @@ impl MySqlOptions {
         self.open(url).await
     }
 
-    /// Returns the SQL script that creates the `synod_*` tables, for a service whose role cannot create tables.
+    /// Returns the script with which an administrator creates all of Synod's objects, for the `mysql` or `mariadb` client. It
+    /// grants their use to the shared [role](Self::role), or without one to `login` on any host.
     #[must_use]
-    pub fn ddl(&self) -> String {
-        sql::ddl(&MIGRATIONS)
+    pub fn ddl(&self, login: Option<&str>) -> String {
+        privileges::setup_script(self.role.as_deref(), login)
     }
 }

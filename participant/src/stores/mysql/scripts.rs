@@ -6,7 +6,9 @@ use synod_proto::ids::{BranchId, UnixMillis};
 use super::flavor::Flavor;
 use super::messages::DIALECT;
 use super::phase_two::UNKNOWN_XID;
-use super::transaction_sql::{TransactionSql, handler_xid, record_handler, server_fingerprint};
+use super::transaction_sql::{
+    LOGIN_FINGERPRINT, TransactionSql, handler_xid, record_handler, server_fingerprint,
+};
 use super::{MySqlDatabase, error_number, termination};
 use crate::inbox::Delivery;
 use crate::resource::{BranchContext, ResourceError};
@@ -82,11 +84,11 @@ impl ScriptStore for MySqlDatabase {
         "mysql"
     }
 
-    /// The login does not matter: the scripts name the agent's database, and any role can finish a branch.
+    /// The default database does not matter, because the scripts name the agent's.
     async fn fingerprint(&self) -> Result<[i64; 2], ResourceError> {
         self.inner
             .sql_store
-            .read_fingerprint(format!("SELECT 0, {}", server_fingerprint()))
+            .read_fingerprint(format!("SELECT {LOGIN_FINGERPRINT}, {}", server_fingerprint()))
             .await
     }
 

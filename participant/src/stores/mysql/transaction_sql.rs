@@ -48,10 +48,15 @@ const NUMBER_VARIABLES: [&str; 10] = [
     "group_concat_max_len",
 ];
 
+/// An expression for the number that identifies the login. Like `KILL`, it ignores the client's host.
+pub(super) const LOGIN_FINGERPRINT: &str = "CAST(CRC32(SUBSTRING_INDEX(USER(), '@', 1)) AS SIGNED)";
+
 /// The settings of a database from which its scripts are built.
 pub(super) struct TransactionSql {
     pub(super) flavor: Flavor,
     pub(super) tables: SystemTables,
+    /// Whether this process can kill the connections of other logins.
+    pub(super) is_role_shared: bool,
     /// In seconds, the server's unit.
     pub(super) lock_timeout: u64,
 }
@@ -98,6 +103,9 @@ impl TransactionSql {
             ],
             Application(enlistment) => {
                 let mut assignments = vec![require_same_server(enlistment.fingerprint[1])];
+                if !self.is_role_shared {
+                    assignments.push(require_same_login(enlistment.fingerprint[0]));
+                }
                 match self.flavor {
                     Flavor::MariaDb => assignments.push(require_undo_records()),
                     Flavor::MySql if branch.is_some() => assignments.push(require_durable_branch()),
@@ -271,6 +279,14 @@ fn require_same_server(fingerprint: i64) -> String {
     )
 }
 
+/// The agent could not kill the connection of another login (T24).
+fn require_same_login(fingerprint: i64) -> String {
+    require(
+        &format!("{LOGIN_FINGERPRINT} = {fingerprint}"),
+        "the application and its agent have different logins; give both the same or give the agent a shared role (SYNOD_ROLE)",
+    )
+}
+
 /// Without these settings, MySQL could lose a prepared branch.
 fn require_durable_branch() -> String {
     require(
@@ -326,6 +342,7 @@ mod tests {
         TransactionSql {
             flavor,
             tables: SystemTables::new(&DIALECT, "shop", "`shop`"),
+            is_role_shared: false,
             lock_timeout: 5,
         }
     }

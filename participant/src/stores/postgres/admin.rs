@@ -1,7 +1,8 @@
 //! Entry points for administrative tools such as `synod database`.
 
 use super::messages::DIALECT;
-use super::preflight::{DEFAULT_SCHEMA, MIGRATIONS};
+use super::preflight::{DEFAULT_SCHEMA, MIGRATIONS, grants};
+use super::role::{TERMINATION_ROLES, quoted};
 use super::{PostgresDatabase, PostgresOptions};
 use crate::resource::ResourceError;
 use crate::stores::sql::{self, SystemTables};
@@ -18,13 +19,22 @@ impl PostgresOptions {
         self.open(url).await
     }
 
-    /// Returns the SQL script that creates the [schema](Self::schema) and the `synod_*` tables, for a service whose
-    /// role cannot create them.
+    /// Returns the script with which an administrator creates the [schema](Self::schema) and all of Synod's objects. The
+    /// shared [role](Self::role) owns them. Without one, `login` is granted their use.
     #[must_use]
-    pub fn ddl(&self) -> String {
-        let schema = self.schema.as_deref().unwrap_or(DEFAULT_SCHEMA);
-        let quoted = format!("\"{}\"", schema.replace('"', "\"\""));
-        let tables = SystemTables::new(&DIALECT, schema, &quoted).sql(&sql::ddl(&MIGRATIONS));
-        format!("CREATE SCHEMA IF NOT EXISTS {quoted};\n{tables}")
+    pub fn ddl(&self, login: Option<&str>) -> String {
+        let name = self.schema.as_deref().unwrap_or(DEFAULT_SCHEMA);
+        let schema = quoted(name);
+        let objects = SystemTables::new(&DIALECT, name, &schema).sql(&sql::ddl(&MIGRATIONS));
+        let Some(role) = self.role.as_deref().map(quoted) else {
+            let grants = login.map_or_else(String::new, |login| grants(&schema, &quoted(login)).join("\n"));
+            return format!("CREATE SCHEMA IF NOT EXISTS {schema};\n{objects}\n{grants}\n");
+        };
+        format!(
+            "CREATE SCHEMA IF NOT EXISTS {schema} AUTHORIZATION {role};\n\
+             GRANT USAGE, CREATE ON SCHEMA {schema} TO {role};\n\
+             GRANT {TERMINATION_ROLES} TO {role};\n\
+             SET ROLE {role};\n{objects}RESET ROLE;\n"
+        )
     }
 }

@@ -46,7 +46,8 @@ const FENCE_GRANTS: &str =
     "GRANT USAGE ON SCHEMA <schema> TO <role>; GRANT SELECT, INSERT, UPDATE ON synod_fence TO <role>";
 
 const PUBLISH_GRANTS: &str = "GRANT USAGE ON SCHEMA <schema> TO <role>; GRANT INSERT ON synod_outbox TO <role>; \
-     GRANT SELECT ON synod_outbox_subscription TO <role>; GRANT USAGE ON synod_outbox_sequence_seq TO <role>";
+     GRANT SELECT ON synod_outbox_subscription TO <role>; GRANT USAGE ON synod_outbox_sequence_seq TO <role>; \
+     GRANT EXECUTE ON FUNCTION synod_lock_key TO <role>";
 
 impl FencingStore for PostgresDatabase {
     async fn record_token(
@@ -65,7 +66,7 @@ impl FencingStore for PostgresDatabase {
             )]
         };
         let recording = store.tables.run_in_work(tx, FENCE_GRANTS, record);
-        let terminate_older = || termination::terminate_older_sql(name, token);
+        let terminate_older = || termination::terminate_older_sql(&self.inner.options, name, token);
         let highest = store.await_fence(name, recording, terminate_older).await?;
         Ok(FencingToken(highest.value().map_or(0, SqlValue::integer)))
     }

@@ -27,16 +27,9 @@
 //! reject a server that cannot provide the guarantees, and report what to change. Tested with 15 and 18.
 //!
 //! The `synod_*` tables are created on first start, in the [schema](PostgresOptions::schema) `synod`. That requires the
-//! privilege `CREATE` on the database, or on the schema if it exists. After that, these privileges are sufficient,
-//! with the default ones to use PL/pgSQL and to execute the schema's functions:
-//! ```sql
-//! GRANT USAGE ON SCHEMA synod TO shop;
-//! GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA synod TO shop;
-//! GRANT USAGE ON ALL SEQUENCES IN SCHEMA synod TO shop;
-//! ```
-//! Repeat these grants after a library upgrade that adds tables. PostgreSQL lets only the role that prepared
-//! a branch finish it, so all processes of a service must use the same role, and all branches must finish
-//! before that role is changed.
+//! privilege `CREATE` on the database, or on the schema if it exists. Otherwise an administrator runs
+//! [`PostgresOptions::ddl`], which includes the grants. PostgreSQL lets only the role that prepared a branch finish it,
+//! so all processes of a service must use the same login, or the same shared [role](PostgresOptions::role).
 //!
 //! Each process opens up to [`PostgresOptions::max_connections`] connections for branches and inbox handlers, two
 //! for phase 2, two for steps, six for relays and pruning, and those of the pool: 52 with the defaults. The server's
@@ -47,7 +40,7 @@
 //!
 //! # Connections
 //! The library's connections use the current options of the [pool](PostgresDatabase::pool), so a password changed with
-//! `set_connect_options` applies to them too. The role must stay the same.
+//! `set_connect_options` applies to them too. Another login needs a shared [role](PostgresOptions::role).
 //!
 //! **Switchover.** The server's role, its durability settings and the database's identity are checked on every new
 //! connection, and again before using one that was last checked over 2 s ago. While a check fails or the server is
@@ -183,6 +176,7 @@ mod options;
 mod phase_one;
 mod phase_two;
 mod preflight;
+mod role;
 #[cfg(feature = "agent")]
 mod scripts;
 mod steps;

@@ -10,7 +10,8 @@ use sqlx::{PgConnection, PgPool};
 
 use super::transaction_sql::{self, TransactionSql};
 use super::{
-    Isolation, PostgresDatabase, PostgresInner, message_sql, messages, preflight, termination, transaction,
+    Isolation, PostgresDatabase, PostgresInner, message_sql, messages, preflight, role, termination,
+    transaction,
 };
 use crate::resource::ResourceError;
 use crate::stores::sql::{self, ConnectionPool, SqlConnection as _, SqlStore};
@@ -22,6 +23,7 @@ pub struct PostgresOptions {
     /// Set by [`open_existing`](Self::open_existing).
     pub(super) must_exist: bool,
     pub(super) schema: Option<String>,
+    pub(super) role: Option<String>,
     pub(super) max_connections: u32,
     agent_limits: Option<sql::AgentLimits>,
     acquire_timeout: Duration,
@@ -35,6 +37,7 @@ impl Default for PostgresOptions {
             name: None,
             must_exist: false,
             schema: None,
+            role: None,
             max_connections: 32,
             agent_limits: None,
             acquire_timeout: sql::DEFAULT_ACQUIRE_TIMEOUT,
@@ -57,6 +60,18 @@ impl PostgresOptions {
     #[must_use]
     pub fn schema(mut self, schema: impl Into<String>) -> Self {
         self.schema = Some(schema.into());
+        self
+    }
+
+    /// Sets a role that several logins share, so that a service can move from one login to another. It creates the
+    /// `synod_*` tables, and prepares and finishes branches. The application's statements keep their login's role, but the
+    /// writes of a branch's deferred triggers are checked statement by statement.
+    ///
+    /// Each login must inherit the role, and must not be a superuser. To terminate the logins' overdue transactions, the role
+    /// needs `pg_read_all_stats` and `pg_signal_backend`.
+    #[must_use]
+    pub fn role(mut self, role: impl Into<String>) -> Self {
+        self.role = Some(role.into());
         self
     }
 
@@ -156,10 +171,11 @@ impl PostgresOptions {
                 .to_owned()
         });
         let lock_timeout_ms = u64::try_from(self.lock_timeout.as_millis()).unwrap_or(u64::MAX);
-        let session_sql_with = |text: &str, base_depth| sql::SessionSql {
+        let session_sql_with = |text: &str, base_depth, role| sql::SessionSql {
             init: format!(
-                "{text} {}",
-                termination::connection_id_sql(transaction_sql::RESTORE_SQL)
+                "{text} {}; {}",
+                termination::connection_id_sql(transaction_sql::RESTORE_SQL),
+                role::set_sql(role)
             ),
             base_depth,
             are_running: termination::are_running,
@@ -167,7 +183,12 @@ impl PostgresOptions {
             kill: termination::kill_sql,
         };
         // Run the checks first: a statement cannot be prepared behind a pooler.
-        let probing = ConnectionPool::new(connector(), session_sql_with("", 0), 1, self.acquire_timeout);
+        let probing = ConnectionPool::new(
+            connector(),
+            session_sql_with("", 0, None),
+            1,
+            self.acquire_timeout,
+        );
         let (tables, identity) = preflight::open(&probing, &self).await?;
         let deadline_settings = termination::DeadlineSettings::read(&mut probing.acquire().await?).await?;
         let connections = ConnectionPool::new(
@@ -175,6 +196,7 @@ impl PostgresOptions {
             session_sql_with(
                 &format!("ROLLBACK; {}", transaction_sql::DEFINE_ROLE_CHECK),
                 transaction::BASE_DEPTH,
+                self.role.as_deref(),
             ),
             self.max_connections as usize,
             self.acquire_timeout,
@@ -185,7 +207,7 @@ impl PostgresOptions {
         });
         let messaging_connections = ConnectionPool::new(
             connector(),
-            session_sql_with(message_sql::SESSION_SETTINGS, 0),
+            session_sql_with(message_sql::SESSION_SETTINGS, 0, self.role.as_deref()),
             messaging_count,
             self.acquire_timeout,
         );
@@ -195,6 +217,7 @@ impl PostgresOptions {
                 name,
                 transaction_sql: TransactionSql {
                     tables: tables.clone(),
+                    role: self.role.clone(),
                     deadline_settings,
                     lock_timeout_ms,
                     has_custom_settings: self.after_connect.is_set(),

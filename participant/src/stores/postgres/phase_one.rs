@@ -9,7 +9,7 @@ use std::time::Duration;
 use sqlx::PgConnection;
 use synod_proto::ids::BranchId;
 
-use super::transaction_sql::{CHECK_ROLE, UNDO_ROLE_CHECK, gid};
+use super::transaction_sql::{CHECK_ROLE, RESET_ROLE, RUN_DEFERRED_CHECKS, UNDO_ROLE_CHECK, gid};
 use super::{PgBranchPhase, PostgresInner, PostgresTransaction, termination};
 use crate::resource::{BranchContext, PrepareResult, ResourceError, RetryAdvice};
 use crate::stores::sql::{self, BranchName, PooledConnection, error_code};
@@ -94,6 +94,13 @@ impl PostgresInner {
         let restore_after = |first: &str, connection: &PooledConnection<_>, nonce| {
             format!("{first} {} {}", connection.restore_sql, script(connection, nonce))
         };
+        if self.options.role.is_some() {
+            // The prepare would run the deferred triggers under the shared role.
+            let first = format!("{end_work} {RUN_DEFERRED_CHECKS} {RESET_ROLE}");
+            return connection
+                .run_after_work_with(|connection: &_, nonce| format!("{first} {}", script(connection, nonce)))
+                .await;
+        }
         if self.has_seen_role_change.load(Ordering::Relaxed) {
             let restore = |connection: &_, nonce| restore_after(end_work, connection, nonce);
             return connection.run_after_work_with(restore).await;

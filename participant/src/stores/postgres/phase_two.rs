@@ -6,6 +6,7 @@ use std::time::Duration;
 use sqlx::postgres::PgDatabaseError;
 use synod_proto::ids::{BranchId, UnixMillis};
 
+use super::role::{self, SHARE_A_ROLE};
 use super::{PgBranchPhase, PostgresInner};
 use crate::resource::{FinishResult, InDoubtBranch, ResourceError};
 use crate::stores::sql::{BranchName, SqlConnection as _, has_commit_marker, timeout_error, with_timeout};
@@ -37,15 +38,17 @@ impl PostgresInner {
         let text = format!("{command} PREPARED '{name}'");
         let finishing = async {
             match connection.run_script(text.clone()).await {
-                // A deferred trigger has changed the role during the prepare, and that role owns the branch.
+                // Another role owns the branch: one that a deferred trigger has set during the prepare, or that of a
+                // process with another configuration.
                 Err(sqlx::Error::Database(error)) if error.code().is_some_and(|code| code == "42501") => {
                     let set_role = format!(
                         "SELECT set_config('role', owner, false) FROM pg_prepared_xacts \
-                         WHERE gid = '{name}' AND pg_has_role(owner, 'MEMBER')"
+                         WHERE gid = '{name}' AND pg_has_role(session_user, owner, 'MEMBER')"
                     );
                     connection.run_script(set_role).await?;
                     let finished = connection.run_script(text).await;
-                    connection.run_script("RESET ROLE".to_owned()).await.and(finished)
+                    let restore = format!("RESET ROLE; {}", role::set_sql(self.options.role.as_deref()));
+                    connection.run_script(restore).await.and(finished)
                 }
                 finished => finished,
             }
@@ -67,6 +70,9 @@ impl PostgresInner {
                 self.branches().remove(&branch);
                 Ok(false)
             }
+            Some("42501") => Err(ResourceError::Invalid(format!(
+                "only the role that prepared branch `{name}` can finish it; {SHARE_A_ROLE}"
+            ))),
             // Another process is finishing it.
             Some("55000") => {
                 connection.recycle();

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use sqlx::PgConnection;
 
 use super::messages::DIALECT;
+use super::role::{self, SHARE_A_ROLE};
 use super::{PostgresInner, PostgresOptions};
 use crate::resource::ResourceError::{self, Invalid};
 use crate::resource::ResourceIdentity;
@@ -31,11 +32,24 @@ pub(super) async fn open(
     let mut connection = connections.acquire().await?;
     check_server(&mut connection, None, "0").await?;
     check_pooler(connections, &mut connection).await?;
-    check_session(&mut connection).await?;
+    if let Some(role) = &options.role {
+        role::assume(&mut connection, role).await?;
+        if !options.must_exist {
+            role::check_logins(
+                &mut connection,
+                options.schema.as_deref().unwrap_or(DEFAULT_SCHEMA),
+            )
+            .await?;
+        }
+    }
+    check_session(&mut connection, options.role.is_some()).await?;
     let (schema, tables) = tables(&mut connection, options).await?;
     match options.must_exist {
         true => tables.check_existing(&mut connection, &MIGRATIONS).await?,
-        false => migrate(&mut connection, schema, &tables).await?,
+        false => {
+            migrate(&mut connection, schema.clone(), &tables).await?;
+            check_routines(&mut connection, schema, &tables).await?;
+        }
     }
     let identity = tables.identity(&mut connection).await?;
     connection.recycle();
@@ -78,7 +92,7 @@ async fn check_server(
 ) -> Result<(ServerAccess, u64), ResourceError> {
     let text = "SELECT current_setting('server_version_num')::bigint, current_setting('max_prepared_transactions')::bigint, \
                 (current_setting('fsync') = 'on')::int::bigint, pg_is_in_recovery()::int::bigint, current_setting('server_version'), \
-                current_setting('server_encoding'), (current_setting('synchronous_commit') = 'off')::int::bigint, quote_ident(current_user), \
+                current_setting('server_encoding'), (current_setting('synchronous_commit') = 'off')::int::bigint, quote_ident(session_user), \
                 current_setting('default_transaction_read_only')";
     let result = connection.run_script(format!("{text}, {expression}")).await?;
     let row = result.rows.first().map(Vec::as_slice);
@@ -150,13 +164,16 @@ async fn check_server(
 }
 
 /// Checks what the library's statements need of the role, besides its privileges on the tables.
-async fn check_session(connection: &mut dyn SqlConnection) -> Result<(), ResourceError> {
-    let text = "SELECT CASE WHEN NOT pg_has_role(session_user, 'USAGE') THEN format('connections start as role %I, which \
+async fn check_session(
+    connection: &mut dyn SqlConnection,
+    is_role_shared: bool,
+) -> Result<(), ResourceError> {
+    let text = "SELECT CASE WHEN ? = 0 AND NOT pg_has_role(session_user, 'USAGE') THEN format('connections start as role %I, which \
                 cannot see or terminate them; run `ALTER ROLE %I RESET role`', current_user, session_user) \
                 WHEN NOT has_language_privilege('plpgsql', 'USAGE') THEN format('the role cannot use PL/pgSQL; run \
                 `GRANT USAGE ON LANGUAGE plpgsql TO %I`', current_user) ELSE '' END";
     match connection
-        .run_script(text.to_owned())
+        .run(text.to_owned(), vec![u64::from(is_role_shared).into()])
         .await?
         .value()
         .map(SqlValue::text)
@@ -225,10 +242,64 @@ async fn check_privileges(
     };
     let (table, role) = (table.text(), role.text());
     Err(Invalid(format!(
-        "role {role} lacks privileges on `{table}`; run `GRANT USAGE ON SCHEMA {quoted} TO {role}; \
-         GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {quoted} TO {role}; GRANT USAGE \
-         ON ALL SEQUENCES IN SCHEMA {quoted} TO {role};`"
+        "role {role} lacks privileges on `{table}`; run `{}`",
+        grants(quoted, role).join(" ")
     )))
+}
+
+/// Returns the statements that let a role use objects that it does not own. Both names are quoted.
+pub(super) fn grants(schema: &str, role: &str) -> [String; 4] {
+    [
+        "USAGE ON",
+        "SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN",
+        "USAGE ON ALL SEQUENCES IN",
+        "EXECUTE ON ALL ROUTINES IN",
+    ]
+    .map(|privileges| format!("GRANT {privileges} SCHEMA {schema} TO {role};"))
+}
+
+/// Returns the name of each function and procedure that the migrations create, once per overload.
+fn routine_names() -> impl Iterator<Item = &'static str> {
+    MIGRATIONS
+        .iter()
+        .flat_map(|migration| migration.lines())
+        .filter_map(|line| {
+            let signature = line
+                .strip_prefix("CREATE FUNCTION ")
+                .or_else(|| line.strip_prefix("CREATE PROCEDURE "))?;
+            signature.trim_start_matches("<schema>.").split('(').next()
+        })
+}
+
+/// Checks that the routines which the library and the SDKs call exist, and that the role may execute them.
+async fn check_routines(
+    connection: &mut dyn SqlConnection,
+    schema: SqlValue,
+    tables: &SystemTables,
+) -> Result<(), ResourceError> {
+    let text = "SELECT proname::text, has_function_privilege(p.oid, 'EXECUTE')::int::bigint, quote_ident(current_user) \
+                FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace WHERE nspname = ?";
+    let mut found: Vec<[SqlValue; 3]> = connection
+        .run(text.to_owned(), vec![schema])
+        .await?
+        .into_arrays()
+        .collect();
+    let schema = tables.quoted_schema();
+    for name in routine_names() {
+        let Some(index) = found.iter().position(|[found, ..]| found.text() == name) else {
+            return Err(Invalid(format!(
+                "the routine `{schema}.{name}` is missing; create it as `synod database schema` prints it"
+            )));
+        };
+        let [_, may_execute, role] = found.swap_remove(index);
+        if may_execute.integer() == 0 {
+            let role = role.text();
+            return Err(Invalid(format!(
+                "role {role} cannot execute `{name}`; run `GRANT EXECUTE ON ALL ROUTINES IN SCHEMA {schema} TO {role}`"
+            )));
+        }
+    }
+    Ok(())
 }
 
 async fn migrate(
@@ -277,7 +348,7 @@ async fn check_role(
 ) -> Result<(), ResourceError> {
     let text = format!(
         "SELECT coalesce(owner::text, ''), current_user::text, gid FROM pg_prepared_xacts WHERE database = current_database() AND starts_with(gid, '{}') \
-         AND NOT coalesce(pg_has_role(owner, 'MEMBER'), FALSE) AND NOT (SELECT rolsuper FROM pg_roles WHERE rolname = current_user) LIMIT 1",
+         AND NOT coalesce(pg_has_role(session_user, owner, 'MEMBER'), FALSE) AND NOT (SELECT rolsuper FROM pg_roles WHERE rolname = current_user) LIMIT 1",
         BranchName::prefix(identity.resource)
     );
     let result = connection.run_script(text).await?;
@@ -292,7 +363,7 @@ async fn check_role(
         ),
         owner => format!(
             "role `{role}` cannot finish branch `{name}`, which was prepared by role `{owner}`; \
-             connect as that role until no branch is in doubt"
+             connect as that role until no branch is in doubt; {SHARE_A_ROLE}"
         ),
     }))
 }

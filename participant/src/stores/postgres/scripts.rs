@@ -11,9 +11,14 @@ use crate::resource::{BranchContext, ResourceError};
 use crate::stores::sql::scripts::{Record, RecordSql, ScriptStore, Scripts};
 use crate::stores::sql::{BranchName, ConnectionOwner, Enlistment, SqlValue, escape_nul};
 
-/// The expressions that `synod_end_work` evaluates.
-const FINGERPRINT: &str = "SELECT hashtextextended(concat_ws('/', current_database(), session_user, current_user), 0), \
-                           (date_part('epoch', pg_postmaster_start_time()) * 1000)::bigint";
+/// Returns the query for the expressions that `synod_end_work` evaluates.
+fn fingerprint_sql(is_role_shared: bool) -> String {
+    let login = if is_role_shared { "" } else { "session_user," };
+    format!(
+        "SELECT hashtextextended(concat_ws('/', current_database(), {login} current_user), 0), \
+         (date_part('epoch', pg_postmaster_start_time()) * 1000)::bigint"
+    )
+}
 
 fn name(text: &str) -> SqlValue {
     SqlValue::Text(escape_nul(text.to_owned()))
@@ -74,7 +79,7 @@ impl ScriptStore for PostgresDatabase {
     async fn fingerprint(&self) -> Result<[i64; 2], ResourceError> {
         self.inner
             .sql_store
-            .read_fingerprint(FINGERPRINT.to_owned())
+            .read_fingerprint(fingerprint_sql(self.inner.options.role.is_some()))
             .await
     }
 
@@ -109,7 +114,10 @@ impl ScriptStore for PostgresDatabase {
     }
 
     async fn terminate(&self, tag: u64) -> Result<bool, ResourceError> {
-        let terminate = termination::terminate_sql(&format!("application_name LIKE 'synod:% {tag:x}'"));
+        let terminate = termination::terminate_sql(
+            &self.inner.options,
+            &format!("application_name LIKE 'synod:% {tag:x}'"),
+        );
         Ok(!self.inner.sql_store.run_check(terminate).await?.rows.is_empty())
     }
 }

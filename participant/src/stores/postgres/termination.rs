@@ -8,8 +8,8 @@ use std::sync::Arc;
 use sqlx::PgConnection;
 use synod_proto::ids::{FencingToken, Gtid};
 
-use super::PostgresInner;
 use super::messages::DIALECT;
+use super::{PostgresInner, PostgresOptions};
 use crate::stores::sql::{QueryFuture, QueryResult, SqlConnection, gtid_hex, termination_delay_ms};
 
 /// A connection's id, computed from its row in `pg_stat_activity`. The low 32 bits are the process id. The high
@@ -62,13 +62,21 @@ pub(super) fn other_connections(connection: &mut PgConnection) -> QueryFuture<'_
     })
 }
 
-/// Returns the statement that terminates this role's connections to this database that match `condition`, and
+/// Returns the statement that terminates this service's connections to this database that match `condition`, and
 /// returns their process ids. It spares a transaction that has already committed or prepared locally and waits
 /// for a standby.
-pub(super) fn terminate_sql(condition: &str) -> String {
+pub(super) fn terminate_sql(options: &PostgresOptions, condition: &str) -> String {
+    let is_own = match options.role {
+        None => "usename = session_user",
+        // A login that has been dropped keeps its connections. A superuser's would make the statement fail.
+        Some(_) => {
+            "NOT EXISTS (SELECT FROM pg_roles WHERE oid = usesysid \
+             AND (rolsuper OR NOT pg_has_role(oid, current_user, 'MEMBER')))"
+        }
+    };
     format!(
         "SELECT pid::bigint FROM pg_stat_activity WHERE CASE WHEN datname = current_database() \
-         AND usename = session_user AND wait_event IS DISTINCT FROM 'SyncRep' AND {condition} \
+         AND {is_own} AND wait_event IS DISTINCT FROM 'SyncRep' AND {condition} \
          THEN pg_terminate_backend(pid) END"
     )
 }
@@ -131,7 +139,10 @@ impl DeadlineSettings {
 pub(super) async fn terminate_overdue(inner: Arc<PostgresInner>) -> Result<QueryResult, sqlx::Error> {
     let is_overdue = "xact_start + substring(application_name FROM '^synod:([0-9]{1,10})ms')::bigint \
                       * interval '1 ms' < statement_timestamp()";
-    inner.sql_store.run_check(terminate_sql(is_overdue)).await
+    inner
+        .sql_store
+        .run_check(terminate_sql(&inner.options, is_overdue))
+        .await
 }
 
 /// Records a fencing token, and publishes it first in two advisory locks, which hold 32 bits each. Parameters:
@@ -145,12 +156,15 @@ pub(super) const RECORD_TOKEN: &str = "WITH published AS MATERIALIZED (SELECT na
 
 /// Returns the statement that terminates each transaction with an older token that blocks one with `token`. The
 /// locks of a prepared branch have no process id.
-pub(super) fn terminate_older_sql(name: &str, token: FencingToken) -> String {
+pub(super) fn terminate_older_sql(options: &PostgresOptions, name: &str, token: FencingToken) -> String {
     let is_blocker = "pid IN (WITH fence AS (SELECT hashtext(encode(?, 'hex')) AS hash, ? AS own), \
          holders AS (SELECT pid, max(objid::bigint) FILTER (WHERE classid = hash::oid) << 32 \
          | max(objid::bigint) FILTER (WHERE classid = (~ hash)::oid) AS token FROM pg_locks, fence \
          WHERE locktype = 'advisory' AND objsubid = 2 GROUP BY pid) \
          SELECT older.pid FROM fence, holders AS older, holders AS waiter WHERE older.token < own \
          AND waiter.token = own AND older.pid = ANY (pg_blocking_pids(waiter.pid)))";
-    terminate_sql(&DIALECT.fill(is_blocker, &[name.as_bytes().into(), token.0.into()]))
+    terminate_sql(
+        options,
+        &DIALECT.fill(is_blocker, &[name.as_bytes().into(), token.0.into()]),
+    )
 }

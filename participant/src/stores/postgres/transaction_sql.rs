@@ -5,6 +5,7 @@
 
 use synod_proto::ids::{BranchId, Gtid};
 
+use super::role;
 use super::termination::DeadlineSettings;
 use crate::stores::sql::ConnectionOwner::{self, Application, Library};
 use crate::stores::sql::{BranchName, SAVEPOINT, SystemTables, release_sql};
@@ -16,7 +17,7 @@ const FORBID_OTHER_WRITES: &str =
     "SHOW default_transaction_read_only; SET default_transaction_read_only = on; COMMIT AND CHAIN;";
 
 /// Restores the login role, which `RESET ALL` does not do.
-const RESET_ROLE: &str = "RESET SESSION AUTHORIZATION; RESET ROLE;";
+pub(super) const RESET_ROLE: &str = "RESET SESSION AUTHORIZATION; RESET ROLE;";
 
 /// The work may have turned off the wait for the disk or for a standby. Only the strongest level is kept.
 const RESET_DURABILITY: &str = "SELECT set_config('synchronous_commit', NULL, true) \
@@ -52,11 +53,13 @@ pub(super) const CHECK_ROLE: &str = "SAVEPOINT synod$role; EXECUTE synod_same_ro
 pub(super) const UNDO_ROLE_CHECK: &str = "ROLLBACK TO synod$role; RELEASE synod$role;";
 
 /// Runs the deferred constraints and triggers, so that they see the work's role and settings.
-const RUN_DEFERRED_CHECKS: &str = "SET CONSTRAINTS ALL IMMEDIATE;";
+pub(super) const RUN_DEFERRED_CHECKS: &str = "SET CONSTRAINTS ALL IMMEDIATE;";
 
 /// The settings of a database from which its scripts are built.
 pub(super) struct TransactionSql {
     pub(super) tables: SystemTables,
+    /// The [role] that the logins share.
+    pub(super) role: Option<String>,
     pub(super) deadline_settings: DeadlineSettings,
     pub(super) lock_timeout_ms: u64,
     /// Whether the library's connections have settings from an `after_connect` callback.
@@ -67,7 +70,13 @@ impl TransactionSql {
     /// Begins a transaction that the work can neither commit, nor continue after a rollback.
     pub(super) fn begin(&self, owner: ConnectionOwner, left_ms: u64, gtid: Option<Gtid>) -> String {
         let start = match owner {
-            Library(isolation) => format!("BEGIN ISOLATION LEVEL {}; {FORBID_OTHER_WRITES}", isolation.sql()),
+            Library(isolation) => {
+                let leave_role = if self.role.is_some() { "RESET ROLE;" } else { "" };
+                format!(
+                    "BEGIN ISOLATION LEVEL {}; {leave_role} {FORBID_OTHER_WRITES}",
+                    isolation.sql()
+                )
+            }
             // The driver has sent `BEGIN`. A session's setting would not work behind a pooler in transaction mode, so
             // the SDK forbids other writes, for example by making the driver's transactions read-only.
             Application(_) => "SET TRANSACTION READ WRITE;".to_owned(),
@@ -108,14 +117,18 @@ impl TransactionSql {
             // The pool has checked the connection's login and server. The role is restored only if it has changed, and
             // the commit marker is a prepared statement of the session.
             Library(_) => check,
-            // A script cannot react to `CHECK_ROLE`, so it always restores the role. The procedure checks the login and
+            // A script cannot react to `CHECK_ROLE`, so it always sets the role. The procedure checks the login and
             // the server, restores `synchronous_commit`, and inserts a branch's commit marker.
             Application(enlistment) => {
                 let [login, server] = enlistment.fingerprint;
+                let role = self
+                    .role
+                    .as_deref()
+                    .map_or_else(|| "DEFAULT".to_owned(), role::quoted);
                 let schema = self.tables.quoted_schema();
                 let marker = branch.map_or_else(String::new, |branch| format!(", {}", marker_values(branch)));
                 format!(
-                    "{check} {RUN_DEFERRED_CHECKS} SET LOCAL role = DEFAULT; \
+                    "{check} {RUN_DEFERRED_CHECKS} SET LOCAL role = {role}; \
                      CALL {schema}.synod_end_work({login}, {server}{marker});"
                 )
             }
@@ -147,7 +160,13 @@ impl TransactionSql {
     pub(super) fn prepare(&self, owner: ConnectionOwner, name: &BranchName) -> String {
         let prepare = format!("PREPARE TRANSACTION '{}';", gid(name));
         match owner {
-            Library(_) => format!("RESET synchronous_commit; {prepare} {}", self.reset_session()),
+            Library(_) => {
+                let set_role = self.set_role();
+                format!(
+                    "RESET synchronous_commit; {set_role} {prepare} {} {set_role}",
+                    self.reset_session()
+                )
+            }
             Application(_) => prepare,
         }
     }
@@ -155,7 +174,11 @@ impl TransactionSql {
     /// Commits a handler's transaction, after [`end_work`](Self::end_work).
     pub(super) fn commit(&self, owner: ConnectionOwner) -> String {
         match owner {
-            Library(_) => format!("{RESET_DURABILITY} COMMIT; {}", self.reset_session()),
+            Library(_) => format!(
+                "{RESET_DURABILITY} COMMIT; {} {}",
+                self.reset_session(),
+                self.set_role()
+            ),
             Application(_) => "COMMIT;".to_owned(),
         }
     }
@@ -163,7 +186,15 @@ impl TransactionSql {
     /// Rolls back on a connection of the library. A rollback alone would not undo what the work set after its own
     /// `ROLLBACK`.
     pub(super) fn rollback(&self) -> String {
-        format!("ROLLBACK; {} EXECUTE synod_same_role;", self.reset_session())
+        format!(
+            "ROLLBACK; {} EXECUTE synod_same_role; {}",
+            self.reset_session(),
+            self.set_role()
+        )
+    }
+
+    fn set_role(&self) -> String {
+        role::set_sql(self.role.as_deref())
     }
 
     /// Resets a connection of the library after a transaction. A `SET` outlives even a branch that is rolled back after its
@@ -242,6 +273,7 @@ mod tests {
                 timeouts: timeouts.map(|name| (name.to_owned(), 0)).into(),
                 application_name: "shop".to_owned(),
             },
+            role: None,
             lock_timeout_ms: 5000,
             has_custom_settings: false,
         }

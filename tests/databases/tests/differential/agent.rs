@@ -34,6 +34,7 @@ impl AgentSubject {
             name: None,
             url: url.to_owned(),
             schema: None,
+            role: None,
             max_connections: synod::agent::MIN_CONNECTIONS,
             consumers: Vec::new(),
         };

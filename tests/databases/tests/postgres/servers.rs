@@ -8,7 +8,7 @@ use synod_conformance::PrivateServer;
 use synod_snapshots::{assert_snapshot, transcript};
 
 use super::{PostgresShop, SERVER, connect, open, run, text};
-use crate::branch;
+use crate::{CLUSTER_ID, branch};
 
 /// Lists the schemas that have Synod's tables.
 const SCHEMAS: &str =
@@ -103,6 +103,63 @@ async fn d4_documented_privileges_are_sufficient() {
     .await
     .unwrap();
     transcript.add("another role's branch", open(&other).await.unwrap_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d4_login_finishes_the_branches_of_another_with_their_shared_role() {
+    let transcript = transcript!();
+    let mut shop = PostgresShop::new(&SERVER).await;
+    let (blue, green) = (role(&mut shop, "blue").await, role(&mut shop, "green").await);
+    let options = PostgresOptions::default().schema("shared").role("The Shop");
+    // Each error names the statement that leads to the next.
+    for case in ["no role", "no termination", "no schema"] {
+        let error = options.clone().open(&blue).await.unwrap_err().to_string();
+        let remedy = error.split("run `").nth(1).unwrap().split('`').next().unwrap();
+        run(&mut shop.admin, remedy).await.expect(case);
+    }
+    transcript.add("no member", options.clone().open(&green).await.unwrap_err());
+    transcript.add("a superuser", options.clone().open(&shop.url).await.unwrap_err());
+    let setup = r#"GRANT "The Shop" TO green; GRANT ALL ON items TO blue;
+        CREATE FUNCTION note() RETURNS TRIGGER LANGUAGE plpgsql
+            AS 'BEGIN INSERT INTO items VALUES (current_user, 1); RETURN NULL; END';
+        CREATE CONSTRAINT TRIGGER note AFTER UPDATE ON items INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note()"#;
+    run(&mut shop.admin, setup).await.unwrap();
+
+    // Only the login has privileges on the table, so the work and its deferred trigger must run as the login.
+    shop.store = options.clone().open(&blue).await.unwrap();
+    shop.store.identity(Some(CLUSTER_ID)).await.unwrap();
+    drop(shop.begin().await);
+    let aborted = shop.prepared("INSERT INTO items VALUES ('nut', 1)").await;
+    let committed = shop.prepared("UPDATE items SET count = 2").await;
+    shop.store = options.clone().open(&green).await.unwrap();
+    shop.store.identity(Some(CLUSTER_ID)).await.unwrap();
+    run(&mut shop.admin, "REVOKE ALL ON items FROM blue; DROP ROLE blue")
+        .await
+        .unwrap();
+    assert_eq!(
+        shop.store.commit(&committed).await.unwrap(),
+        FinishResult::Applied
+    );
+    assert_eq!(shop.store.abort(&aborted).await.unwrap(), FinishResult::Applied);
+    assert_eq!(
+        [shop.count_of("blue").await, shop.count_of("nut").await],
+        ["1", ""]
+    );
+
+    run(&mut shop.admin, "ALTER ROLE green SET role = 'The Shop'")
+        .await
+        .unwrap();
+    shop.store = options.clone().open(&green).await.unwrap();
+    let last = shop.prepared("SELECT 1").await;
+    assert_eq!(shop.store.commit(&last).await.unwrap(), FinishResult::Applied);
+
+    run(
+        &mut shop.admin,
+        "ALTER TABLE shared.synod_resource OWNER TO green",
+    )
+    .await
+    .unwrap();
+    transcript.add("a login's tables", options.open(&green).await.unwrap_err());
 }
 
 /// Only a superuser can finish a branch whose role was dropped.

@@ -10,7 +10,7 @@ use synod::Participant;
 use synod_processes::bank::Verdict;
 use synod_processes::bank_service::BankService;
 use synod_processes::certificates::{Certificates, OPERATOR, authority, replica_host, tls_dir};
-use synod_processes::cluster::REPLICAS;
+use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::fixture::{BankFixture, LONG_DEADLINE_MS, LogDirectory};
 use synod_processes::ledger::{self, BankLedger};
 use synod_processes::load::{TransferLoad, account_of, assert_none_lost};
@@ -156,7 +156,9 @@ impl Deployment {
         let later = std::mem::replace(&mut certificates.expires_at, expires_at);
         issue_all(&certificates);
         certificates.expires_at = later;
-        let fixture = BankFixture::start_with_tls("rotation", directory).await;
+        let cluster = Cluster::with_tls("rotation", directory.path(), &REPLICAS).with_stable_leader();
+        let mut fixture = BankFixture::on(cluster, directory).await;
+        fixture.start_services_with_tls().await;
         let mut second = BankService::pair(
             ["here-2", "there-2"],
             &fixture.cluster.addresses(),

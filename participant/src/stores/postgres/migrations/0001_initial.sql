@@ -27,10 +27,18 @@ CREATE PROCEDURE synod_end_work(
     login BIGINT, server BIGINT, gtid BYTEA DEFAULT NULL, call_number BIGINT DEFAULT NULL, execution BIGINT DEFAULT NULL
 ) LANGUAGE plpgsql AS $body$
 BEGIN
-    IF login <> hashtextextended(concat_ws('/', current_database(), session_user, current_user), 0) THEN
+    IF login = hashtextextended(concat_ws('/', current_database(), current_user), 0) THEN
+        -- The agent has a shared role, which the script has just set.
+        IF (SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = session_user) THEN
+            RAISE invalid_authorization_specification USING MESSAGE = format('the application is connected as the '
+                'superuser %s, whose connections its agent cannot terminate; use an ordinary login', session_user);
+        END IF;
+    ELSIF login <> hashtextextended(concat_ws('/', current_database(), session_user, current_user), 0) THEN
         RAISE invalid_authorization_specification USING MESSAGE = format('the application is connected to the database %s '
-            'as %s, but its agent to another one, or with another role; give both the same', current_database(), session_user);
-    ELSIF server <> (date_part('epoch', pg_postmaster_start_time()) * 1000)::bigint THEN
+            'as %s, but its agent to another one, or with another login; give both the same, or give the agent a role '
+            'that the logins share (SYNOD_ROLE)', current_database(), session_user);
+    END IF;
+    IF server <> (date_part('epoch', pg_postmaster_start_time()) * 1000)::bigint THEN
         RAISE cannot_connect_now USING MESSAGE = 'the application and its agent are connected to different servers, or the '
             'server has just restarted';
     ELSIF current_setting('synchronous_commit') NOT IN ('on', 'remote_apply') THEN

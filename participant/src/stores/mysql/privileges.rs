@@ -1,0 +1,107 @@
+//! The setup by an administrator: its script, and the startup checks that name what is missing from it.
+
+use std::fmt::Write as _;
+
+use super::flavor::Flavor;
+use super::preflight::MIGRATIONS;
+use super::{error_number, quoted};
+use crate::resource::ResourceError::{self, Invalid};
+use crate::stores::sql::{self, SqlConnection, SqlValue, SystemTables};
+
+const PROCEDURES: [(&str, &str); 1] = [("synod_publish", include_str!("publish.sql"))];
+
+/// The server's error codes for a `CALL`.
+const NO_PROCEDURE: u16 = 1305;
+const WRONG_ARGUMENT_COUNT: u16 = 1318;
+const EXECUTE_DENIED: u16 = 1370;
+
+/// Returns the global privileges with which one login can see and kill the connections of another.
+fn termination_privileges(flavor: Flavor) -> &'static str {
+    match flavor {
+        Flavor::MySql => "PROCESS, CONNECTION_ADMIN",
+        Flavor::MariaDb => "PROCESS, CONNECTION ADMIN",
+    }
+}
+
+/// See [`MySqlOptions::ddl`](super::MySqlOptions::ddl).
+pub(super) fn setup_script(role: Option<&str>, login: Option<&str>) -> String {
+    let mut script = sql::ddl(&MIGRATIONS);
+    for (_, definition) in PROCEDURES {
+        _ = writeln!(
+            script,
+            "\nDELIMITER //\n{} //\nDELIMITER ;",
+            definition.trim_end()
+        );
+    }
+    let Some(grantee) = role.or(login).map(quoted) else {
+        return script;
+    };
+    script.push_str("\n-- `*` is the current database. Only MySQL runs the comments with a version, and only MariaDB the others.\n");
+    _ = writeln!(script, "GRANT SELECT, INSERT, UPDATE, DELETE ON * TO {grantee};");
+    for (name, _) in PROCEDURES {
+        _ = writeln!(script, "GRANT EXECUTE ON PROCEDURE {name} TO {grantee};");
+    }
+    _ = writeln!(
+        script,
+        "/*!80400 GRANT XA_RECOVER_ADMIN, REPLICATION CLIENT ON *.* TO {grantee} */;"
+    );
+    if role.is_some() {
+        let [mysql, mariadb] = [Flavor::MySql, Flavor::MariaDb].map(termination_privileges);
+        _ = writeln!(
+            script,
+            "GRANT /*!80400 {mysql} */ /*M! {mariadb} */ ON *.* TO {grantee};"
+        );
+    }
+    script
+}
+
+/// Checks that this login can terminate the transactions of the others that share `role`.
+pub(super) async fn check_role(
+    connection: &mut dyn SqlConnection,
+    flavor: Flavor,
+    role: &str,
+) -> Result<(), ResourceError> {
+    // Unlike `information_schema`, this includes the privileges of the active roles.
+    let grants = connection
+        .run_script("SHOW GRANTS".to_owned())
+        .await?
+        .rows
+        .concat();
+    let global: Vec<&str> = grants
+        .iter()
+        .map(SqlValue::text)
+        .filter_map(|grant| grant.strip_prefix("GRANT ")?.split_once(" ON *.* TO "))
+        .flat_map(|(privileges, _)| privileges.split(',').map(str::trim))
+        .collect();
+    let needed = termination_privileges(flavor);
+    if global.contains(&"ALL PRIVILEGES") || needed.split(", ").all(|one| global.contains(&one)) {
+        return Ok(());
+    }
+    Err(Invalid(format!(
+        "the login cannot see and kill the connections of other logins; run `GRANT {needed} ON *.* TO {role}`, grant \
+         that role to the login, and activate it with `SET DEFAULT ROLE`"
+    )))
+}
+
+/// Checks that an SDK can call the procedures. The server checks the privilege before the arguments, so nothing runs.
+pub(super) async fn check_procedures(
+    connection: &mut dyn SqlConnection,
+    tables: &SystemTables,
+) -> Result<(), ResourceError> {
+    for (name, _) in PROCEDURES {
+        let Err(error) = connection.run_script(tables.sql(&format!("CALL {name}()"))).await else {
+            continue;
+        };
+        match error_number(&error) {
+            Some(WRONG_ARGUMENT_COUNT) => {}
+            Some(NO_PROCEDURE | EXECUTE_DENIED) => {
+                return Err(Invalid(format!(
+                    "the procedure `{name}` is missing, or the login lacks EXECUTE on it; run the procedures and grants \
+                     that `synod database schema` prints"
+                )));
+            }
+            _ => return Err(error.into()),
+        }
+    }
+    Ok(())
+}
