@@ -2,6 +2,7 @@
 
 use sqlx::error::DatabaseError;
 
+use super::text::explain_certificate;
 use super::{ResourceError, RetryAdvice};
 
 /// PostgreSQL error codes after which a new transaction may succeed: conflicts, deadlocks, timeouts,
@@ -109,7 +110,9 @@ impl From<sqlx::Error> for ResourceError {
                 retry_advice: retry_advice(&error).unwrap_or(RetryAdvice::Permanent),
                 source: error.into(),
             },
-            error => Self::Unavailable(error.into()),
+            error => Self::Unavailable(
+                explain_certificate(&error.to_string()).map_or_else(|| error.into(), Into::into),
+            ),
         }
     }
 }

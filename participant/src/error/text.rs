@@ -22,7 +22,24 @@ fn own_message(error: &(dyn Error + 'static)) -> String {
             message => truncate_text(message.to_owned()),
         };
     }
-    truncate_text(error.to_string())
+    let text = error.to_string();
+    truncate_text(explain_certificate(&text).unwrap_or(text))
+}
+
+/// Rewrites a message in which rustls has printed a certificate's defect in its `Debug` form. The drivers of databases and
+/// brokers bring their own rustls, so its types are not available here.
+pub(crate) fn explain_certificate(text: &str) -> Option<String> {
+    let (context, defect) = text.split_once("invalid peer certificate: ")?;
+    let explanation = if defect.starts_with("UnsupportedSignatureAlgorithm") {
+        "is signed with an unsupported algorithm; use a CA with a P-256, P-384, Ed25519 or RSA key, and SHA-256 or SHA-384"
+    } else if defect.contains("CaUsedAsEndEntity") {
+        "is that of a CA; issue one with `basicConstraints = CA:FALSE`"
+    } else if defect.contains("UnsupportedCertVersion") {
+        "is not X.509 version 3; issue one with subject alternative names"
+    } else {
+        return None;
+    };
+    Some(format!("{context}the server's certificate {explanation}"))
 }
 
 fn with_causes(mut text: String, error: &(dyn Error + 'static)) -> String {

@@ -80,7 +80,8 @@ impl ConnectOptions {
             _ => "",
         };
         let (host, port) = (&self.uri.authority.host, self.uri.authority.port);
-        format!("RabbitMQ at {host}:{port}: {error}{advice}")
+        let text = format!("RabbitMQ at {host}:{port}: {error}{advice}");
+        crate::error::text::explain_certificate(&text).unwrap_or(text)
     }
 }
 

@@ -365,6 +365,27 @@ async fn only_rebind_changes_the_binding_of_a_postgres_database() {
 }
 
 #[tokio::test]
+async fn unsupported_certificate_of_a_postgres_server_is_explained() {
+    let (server, directory) = (PrivateServer::postgres().unwrap(), tempfile::tempdir().unwrap());
+    let setup = "COPY (SELECT WHERE false) TO PROGRAM 'openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes \
+                 -sha512 -subj /CN=test -addext basicConstraints=CA:FALSE -keyout server.key -out server.crt';
+                 SELECT pg_read_file('server.crt')";
+    let certificate = directory.path().join("server.crt");
+    std::fs::write(&certificate, server.sql(setup, None).unwrap()).unwrap();
+    server.start_with(&[("ssl", "on")]).unwrap();
+    let url = format!(
+        "{}/postgres?sslmode=verify-full&ssl-ca={}",
+        server.url(),
+        certificate.display()
+    );
+    let (_, error) = database(&["in-doubt", &url], 1).await;
+    assert!(
+        error.contains("signed with an unsupported algorithm") && !error.contains('{'),
+        "{error}"
+    );
+}
+
+#[tokio::test]
 async fn only_rebind_changes_the_binding_of_a_mysql_database() {
     let server = crate::start_mysql().unwrap();
     let url = server.create_database("shop").unwrap();
