@@ -2,6 +2,8 @@
 
 #[cfg(any(feature = "grpc", feature = "tls"))]
 use synod_proto::auth::Identity;
+#[cfg(feature = "http")]
+use synod_proto::secrets;
 use tonic::Extensions;
 #[cfg(any(feature = "grpc", feature = "tls"))]
 use tonic::Status;
@@ -89,6 +91,7 @@ impl AdminAccess {
 #[non_exhaustive]
 pub enum HttpAccess {
     /// Clients that send this token in the header `Authorization`. Use it only over TLS or a trusted network.
+    /// `@FILE` reads it from a file for each request, and responds with 503 while that is missing or empty.
     BearerToken(String),
     /// Clients with a certificate that matches one of these patterns. The server must accept its connections with
     /// [`Tls::incoming`](crate::tls::Tls::incoming), for example as tonic's server with `accept_http1` and `add_routes`.
@@ -110,6 +113,7 @@ impl std::fmt::Debug for HttpAccess {
 impl HttpAccess {
     pub(crate) fn check(&self) -> Result<(), String> {
         match self {
+            Self::BearerToken(token) if secrets::is_file(token) => Ok(()),
             Self::BearerToken(token)
                 if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) =>
             {
@@ -127,6 +131,11 @@ impl HttpAccess {
         use sha2::{Digest as _, Sha256};
         match self {
             Self::BearerToken(token) => {
+                let token = secrets::read("the bearer token", token).map_err(|error| {
+                    tracing::warn!(error, "cannot authenticate the sender of a message");
+                    let text = "the receiver cannot read its bearer token; see its log";
+                    (http::StatusCode::SERVICE_UNAVAILABLE, text.into())
+                })?;
                 let header = headers.get(http::header::AUTHORIZATION);
                 let given = header.and_then(|header| header.to_str().ok()?.split_once(' '));
                 let given = given.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));

@@ -136,6 +136,8 @@ mod panic;
 mod pruning;
 mod random;
 mod spawn_on_drop;
+#[cfg(any(feature = "mysql", feature = "postgres", feature = "rabbitmq"))]
+mod url_parameters;
 
 // Spans, and their context in calls and messages.
 mod trace;

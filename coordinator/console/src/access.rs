@@ -10,6 +10,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use subtle::ConstantTimeEq as _;
+use synod_proto::secrets;
 use tokio::net::TcpListener;
 
 /// The console's conventional port, just below those of `synod dev`.
@@ -53,7 +54,7 @@ pub struct ReverseProxy {
 
 impl ReverseProxy {
     /// `public_url` is the address that users open, such as `https://ops.example.com/synod`. The proxy may forward its
-    /// path or remove it, and must send `secret` in the [`SECRET_HEADER`].
+    /// path or remove it, and must send `secret` in the [`SECRET_HEADER`]. If that is `@FILE`, it is read for each request.
     ///
     /// # Errors
     /// Returns a message if the URL is invalid, or the secret is shorter than 16 characters or not printable ASCII.
@@ -74,19 +75,27 @@ impl ReverseProxy {
                     .into(),
             );
         };
-        if secret.len() < MIN_SECRET_BYTES || !secret.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(format!(
-                "the proxy's secret must have at least {MIN_SECRET_BYTES} printable ASCII characters; create one with \
-                 `openssl rand -hex 32`"
-            ));
-        }
+        read_secret(secret)?;
         let secret = secret.to_owned();
         Ok(Self { prefix, secret })
     }
 
-    fn has_sent(&self, headers: &HeaderMap) -> bool {
+    /// Returns the response to a request that is not known to come from the proxy.
+    fn reject(&self, headers: &HeaderMap) -> Option<Response> {
+        let secret = match read_secret(&self.secret) {
+            Ok(secret) => secret,
+            Err(error) => {
+                tracing::warn!(error, "cannot authenticate the proxy");
+                let text = "the console cannot read its secret; see its log\n";
+                return Some((StatusCode::SERVICE_UNAVAILABLE, text).into_response());
+            }
+        };
         let sent = headers.get(SECRET_HEADER);
-        sent.is_some_and(|sent| sent.as_bytes().ct_eq(self.secret.as_bytes()).into())
+        if sent.is_some_and(|sent| sent.as_bytes().ct_eq(secret.as_bytes()).into()) {
+            return None;
+        }
+        let text = "open the console through its reverse proxy, which must send the secret in the header `synod-console-secret`\n";
+        Some((StatusCode::FORBIDDEN, text).into_response())
     }
 
     /// Puts the prefix before the addresses in a response. Quotes in text and in values are escaped, so only attributes
@@ -117,6 +126,17 @@ impl ReverseProxy {
         }
         Response::from_parts(parts, body)
     }
+}
+
+fn read_secret(setting: &str) -> Result<String, String> {
+    let secret = secrets::read("the proxy's secret", setting)?;
+    if secret.len() < MIN_SECRET_BYTES || !secret.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err(format!(
+            "the proxy's secret must have at least {MIN_SECRET_BYTES} printable ASCII characters; create one with \
+             `openssl rand -hex 32`"
+        ));
+    }
+    Ok(secret)
 }
 
 /// Omits the secret.
@@ -177,9 +197,7 @@ pub(crate) async fn check_request(
         (StatusCode::FORBIDDEN, text).into_response()
     });
     let mut response = match &proxy {
-        Some(proxy) if !proxy.has_sent(headers) => forbidden(
-            "open the console through its reverse proxy, which must send the secret in the header `synod-console-secret`\n",
-        ),
+        Some(proxy) if let Some(rejection) = proxy.reject(headers) => rejection,
         None if !headers.get(header::HOST).is_some_and(is_loopback) => {
             forbidden("the console serves only loopback hosts; open it as 127.0.0.1 or localhost\n")
         }

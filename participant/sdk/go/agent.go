@@ -190,6 +190,8 @@ func (c *Client) dial(ctx context.Context, address string) (*channel, error) {
 	dialer := &net.Dialer{Timeout: agentTimeout}
 	target, err := url.Parse(address)
 	switch {
+	case strings.ContainsAny(address, "?#"):
+		return nil, misuse("the agent's address takes no parameters; for TLS, use tls://HOST:PORT")
 	case err == nil && target.Scheme == "unix":
 		conn, err = dialer.DialContext(ctx, "unix", target.Path)
 	case err == nil && target.Scheme == "tcp" && target.User.Username() != "":

@@ -36,6 +36,10 @@ func TestAgentMustProveThatItKnowsTheToken(t *testing.T) {
 	expectFailure(t, synod.Config{Agent: "tcp://token@" + impostor.Addr().String()}, "does not know the token")
 }
 
+func TestAddressWithParametersIsRejected(t *testing.T) {
+	expectFailure(t, synod.Config{Agent: "tcp://token@127.0.0.1:1?tls=true"}, "for TLS, use tls://")
+}
+
 func TestTLSAdmitsOnlyTheAgentsOwnIdentity(t *testing.T) {
 	directory := t.TempDir()
 	command := func(arguments string) *exec.Cmd {

@@ -30,12 +30,13 @@ use std::sync::Arc;
 
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use synod_proto::secrets;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::BoxError;
 use crate::inbox::Inbox;
 use crate::outbox::Consumer;
-use crate::resource::ResourceManager as _;
+use crate::resource::{ResourceError, ResourceManager as _};
 use crate::session::Participant;
 use crate::stores::mysql::MySqlOptions;
 use crate::stores::postgres::PostgresOptions;
@@ -76,7 +77,7 @@ pub async fn fuzz(input: &[u8]) -> Vec<u8> {
 pub struct DatabaseSettings {
     /// Defaults to the name on the server.
     pub name: Option<String>,
-    /// A `postgres://` or `mysql://` URL.
+    /// A `postgres://` or `mysql://` URL, or `@FILE`.
     pub url: String,
     /// The PostgreSQL schema of Synod's tables.
     pub schema: Option<String>,
@@ -122,7 +123,8 @@ impl Agent {
             AgentLimits::for_total(settings.max_connections),
             participant.as_ref(),
         );
-        let (name, database): (_, Arc<dyn Database>) = if settings.url.starts_with("postgres") {
+        let url = secrets::read_url(&settings.url).map_err(|text| ResourceError::Unavailable(text.into()))?;
+        let (name, database): (_, Arc<dyn Database>) = if url.starts_with("postgres") {
             let options = settings
                 .name
                 .iter()
@@ -172,6 +174,18 @@ impl Agent {
             .map_err(|failure| failure.message)?;
         self.inboxes.push(inbox.clone());
         Ok(inbox)
+    }
+
+    /// Opens a new connection to each database. Existing connections keep working after their password has expired.
+    ///
+    /// # Errors
+    /// Names a database whose login fails or does not reach a suitable primary.
+    pub async fn check_logins(&self) -> Result<(), String> {
+        for (name, database) in &self.service.databases {
+            let checked = database.scripts().check_login().await;
+            checked.map_err(|problem| format!("the database `{name}`: {problem}"))?;
+        }
+        Ok(())
     }
 
     /// Returns the metrics of the agent, its participant and its databases.

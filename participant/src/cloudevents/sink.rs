@@ -10,6 +10,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use jiff::fmt::rfc2822::DateTimeParser;
 use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{Client, ClientBuilder, Url, redirect};
+use synod_proto::secrets;
 use tokio::time::Instant;
 
 use super::route::{ATTEMPT_HEADER, FORCED_HEADER, TRANSPORT_HEADERS};
@@ -50,10 +51,12 @@ const ESCAPED_IN_URL: &AsciiSet = &NON_ALPHANUMERIC
 /// After a response of the second kind with `Retry-After`, this process sends nothing to the URL for that long, at most
 /// an hour. After 410, it waits an hour. A message with a header that HTTP cannot carry, or that belongs to the
 /// transport, such as `host` or `authorization`, becomes a dead letter.
+///
+/// The URL and the token can each be `@FILE`, which is read for each request. Messages wait while it is missing or invalid.
 pub struct HttpSink {
     client: Client,
     url_template: String,
-    authorization: Option<HeaderValue>,
+    token: Option<String>,
     /// The end of each URL's pause, and the status that asked for it.
     pauses: Mutex<BTreeMap<String, (Instant, StatusCode)>>,
 }
@@ -74,10 +77,8 @@ impl HttpSink {
     /// [`OutboxError::Invalid`] if the URL or a setting is invalid.
     pub fn with_client(url: impl Into<String>, client: ClientBuilder) -> Result<Self, OutboxError> {
         let url_template = url.into();
-        if !Url::parse(&url_template).is_ok_and(|url| ["http", "https"].contains(&url.scheme())) {
-            return Err(OutboxError::Invalid(
-                "the webhook's URL must have the form `https://host/path`".into(),
-            ));
+        if !secrets::is_file(&url_template) {
+            read_url(&url_template).map_err(OutboxError::Invalid)?;
         }
         // A redirect could turn the POST into a GET, whose success would lose the message.
         let client = client.redirect(redirect::Policy::none()).build();
@@ -90,7 +91,7 @@ impl HttpSink {
         Ok(Self {
             client: client.map_err(invalid)?,
             url_template,
-            authorization: None,
+            token: None,
             pauses: Mutex::default(),
         })
     }
@@ -100,18 +101,22 @@ impl HttpSink {
     /// # Errors
     /// [`OutboxError::Invalid`] if it contains a control character.
     pub fn bearer_token(mut self, token: &str) -> Result<Self, OutboxError> {
-        let invalid = |_| {
-            OutboxError::Invalid("the bearer token contains a control character, such as a newline".into())
-        };
-        let value = HeaderValue::try_from(format!("Bearer {token}")).map_err(invalid)?;
-        self.authorization.insert(value).set_sensitive(true);
+        if !secrets::is_file(token) {
+            read_authorization(token).map_err(OutboxError::Invalid)?;
+        }
+        self.token = Some(token.to_owned());
         Ok(self)
     }
 
     async fn post(&self, message: Delivery) -> Result<(), SendError> {
         let url = self.url(&message.topic).map_err(SendError::unavailable)?;
         let mut headers = headers(&message)?;
-        headers.extend(self.authorization.clone().map(|value| (AUTHORIZATION, value)));
+        if let Some(token) = &self.token {
+            headers.insert(
+                AUTHORIZATION,
+                read_authorization(token).map_err(SendError::unavailable)?,
+            );
+        }
         let sent = self
             .client
             .post(&url)
@@ -150,8 +155,7 @@ impl HttpSink {
 
     /// Returns the URL of a topic, unless it is paused.
     fn url(&self, topic: &str) -> Result<String, String> {
-        let url = self
-            .url_template
+        let url = read_url(&self.url_template)?
             .replace("{topic}", &utf8_percent_encode(topic, ESCAPED_IN_URL).to_string());
         match self.pauses().get(&url) {
             Some((end, status)) if Instant::now() < *end => Err(format!(
@@ -183,6 +187,22 @@ impl fmt::Debug for HttpSink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("HttpSink").finish_non_exhaustive()
     }
+}
+
+fn read_url(setting: &str) -> Result<String, String> {
+    let url = secrets::read("the webhook's URL", setting)?;
+    match Url::parse(&url).is_ok_and(|url| ["http", "https"].contains(&url.scheme())) {
+        true => Ok(url),
+        false => Err("the webhook's URL must have the form `https://host/path`".into()),
+    }
+}
+
+fn read_authorization(setting: &str) -> Result<HeaderValue, String> {
+    let token = secrets::read("the bearer token", setting)?;
+    let mut value = HeaderValue::try_from(format!("Bearer {token}"))
+        .map_err(|_| "the bearer token contains a control character, such as a newline")?;
+    value.set_sensitive(true);
+    Ok(value)
 }
 
 fn headers(message: &Delivery) -> Result<HeaderMap, SendError> {

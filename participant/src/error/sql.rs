@@ -60,7 +60,24 @@ fn is_transient_at_server(error: &dyn DatabaseError) -> bool {
     if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {
         is_transient = TRANSIENT_MYSQL_CODES.contains(&error.number());
     }
-    is_transient
+    is_transient || is_rejected_login(error)
+}
+
+/// Returns whether the server rejected the credentials of a new connection, as it may during their rotation.
+pub(crate) fn is_rejected_login(error: &dyn DatabaseError) -> bool {
+    #[cfg(feature = "postgres")]
+    if let Some(error) = error.try_downcast_ref::<sqlx::postgres::PgDatabaseError>() {
+        // An application's function can raise these codes too, but not with this severity.
+        return error.code().starts_with("28") && error.severity() == sqlx::postgres::PgSeverity::Fatal;
+    }
+    // A wrong password (1045, 1698), an expired one (1862), or a locked account.
+    #[cfg(feature = "mysql")]
+    if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>() {
+        // 4151 is MariaDB's code for the last, and unrelated on MySQL.
+        let is_locked = error.number() == 4151 && error.message().contains("locked");
+        return is_locked || [1045, 1698, 1862, 3118, 3955].contains(&error.number());
+    }
+    false
 }
 
 /// Classifies an error that another process got from a server, by its SQLSTATE (PostgreSQL) or its number (MySQL).
@@ -103,8 +120,8 @@ impl From<sqlx::Error> for ResourceError {
     fn from(error: sqlx::Error) -> Self {
         match error {
             // For example, the URL requires TLS but sqlx was built without it.
-            sqlx::Error::Configuration(_) | sqlx::Error::Tls(_) => {
-                Self::Invalid(format!("cannot connect with the given configuration: {error}"))
+            sqlx::Error::Configuration(cause) | sqlx::Error::Tls(cause) => {
+                Self::Invalid(format!("cannot connect with the given configuration: {cause}"))
             }
             sqlx::Error::Database(_) => Self::Driver {
                 retry_advice: retry_advice(&error).unwrap_or(RetryAdvice::Permanent),

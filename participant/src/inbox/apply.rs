@@ -196,6 +196,12 @@ pub fn classify_handler_error(error: BoxError, attempt: u32) -> SendError {
         return error.clone();
     }
     let reason = error_message(&*error);
+    #[cfg(any(feature = "postgres", feature = "mysql"))]
+    if let Some(sqlx::Error::Database(cause)) = crate::error::caused_by(&*error)
+        && crate::error::sql::is_rejected_login(&**cause)
+    {
+        return SendError::unavailable(format!("the handler cannot log in to a database: {reason}"));
+    }
     match is_transient(&*error) && attempt <= FREE_TRANSIENT_ATTEMPTS {
         true => SendError::unavailable(format!("the handler got a transient database error: {reason}")),
         false => SendError::rejected(reason),

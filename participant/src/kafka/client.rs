@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rdkafka::client::Client;
 use rdkafka::config::FromClientConfigAndContext;
@@ -13,11 +13,16 @@ use rdkafka::{ClientConfig, ClientContext};
 use synod_proto::limits::MAX_TOPIC_BYTES;
 use tokio::runtime::Handle;
 
+use super::credentials::ResolvedConfig;
+
 /// The timeout of a request for a topic's metadata or settings.
 pub(super) const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a shutdown waits for a client. In librdkafka 2.16, closing a consumer with a pending assignment can hang.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Minimum time between two reads of a client's credentials.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The last error from a client's error callback. An operation that fails for that cause, such as a wrong password,
 /// reports only a timeout.
@@ -50,13 +55,44 @@ impl ClientContext for LastError {
 impl ConsumerContext for LastError {}
 
 /// A client that is closed on a thread of its own, because that waits for its threads and for the brokers.
-pub(super) struct KafkaClient<T: Send + 'static>(Option<T>);
+pub(super) struct KafkaClient<T: Send + 'static> {
+    client: Option<T>,
+    /// See [`ResolvedConfig::digest`].
+    digest: [u8; 32],
+    checked_at: Mutex<Instant>,
+}
 
 impl<T: FromClientConfigAndContext<LastError> + Send> KafkaClient<T> {
     /// Creates a client, which connects in the background.
     pub(super) fn new(config: &ClientConfig, last_error: &LastError) -> Result<Arc<Self>, String> {
-        match config.create_with_context(last_error.clone()) {
-            Ok(client) => Ok(Arc::new(Self(Some(client)))),
+        Self::create(&ResolvedConfig::read(config)?, last_error)
+    }
+
+    /// Returns a replacement if the files with the credentials have changed, and are usable.
+    pub(super) fn renew(&self, config: &ClientConfig, last_error: &LastError) -> Option<Arc<Self>> {
+        let mut checked_at = lock(&self.checked_at);
+        if checked_at.elapsed() < RENEWAL_INTERVAL {
+            return None;
+        }
+        *checked_at = Instant::now();
+        let created = match ResolvedConfig::read(config) {
+            Ok(resolved) if resolved.digest == self.digest => return None,
+            read => read.and_then(|resolved| Self::create(&resolved, last_error)),
+        };
+        match &created {
+            Ok(_) => tracing::info!("replacing a Kafka client, because its credentials have changed"),
+            Err(error) => tracing::warn!(error, "keeping a Kafka client's previous credentials"),
+        }
+        created.ok()
+    }
+
+    fn create(resolved: &ResolvedConfig, last_error: &LastError) -> Result<Arc<Self>, String> {
+        match resolved.config.create_with_context(last_error.clone()) {
+            Ok(client) => Ok(Arc::new(Self {
+                client: Some(client),
+                digest: resolved.digest,
+                checked_at: Mutex::new(Instant::now()),
+            })),
             // The error's own message includes the value, which may be a secret.
             Err(KafkaError::ClientConfig(_, cause, name, _)) => {
                 Err(format!("invalid Kafka setting `{name}`: {cause}"))
@@ -70,14 +106,14 @@ impl<T: Send> Deref for KafkaClient<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        self.0.as_ref().expect("held until drop")
+        self.client.as_ref().expect("held until drop")
     }
 }
 
 impl<T: Send> Drop for KafkaClient<T> {
     fn drop(&mut self) {
         let (closed, is_closed) = mpsc::channel();
-        let (client, wait) = (self.0.take(), CloseWait(is_closed));
+        let (client, wait) = (self.client.take(), CloseWait(is_closed));
         let close = move || {
             drop(client);
             drop(closed);

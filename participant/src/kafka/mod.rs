@@ -70,6 +70,9 @@
 //!
 //! `linger.ms` defaults to 0, and `group.id` to the inbox's name. The source appends the topic to a `group.instance.id`.
 //!
+//! A value `@FILE`, as for `sasl.password`, is read from that file. When it or a file in `ssl.*.location` changes, the client
+//! is replaced, which rebalances a source's group.
+//!
 //! A backlog of one key goes in batches through a second producer, with `enable.gapless.guarantee=true` and without limits
 //! on time and retries. It stops at the first rejection, after which the sink sends the rest of its messages singly.
 //!
@@ -86,6 +89,7 @@
 //! [librdkafka's settings]: https://github.com/confluentinc/librdkafka/blob/master/CONFIGURATION.md
 
 mod client;
+mod credentials;
 mod gaps;
 mod settings;
 mod sink;

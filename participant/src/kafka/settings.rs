@@ -102,6 +102,14 @@ fn with_forced(config: &ClientConfig, settings: &[ForcedSetting]) -> Result<Clie
                 .into(),
         );
     }
+    // librdkafka would ignore these settings, and connect without TLS or a login.
+    let protocol = config.get("security.protocol");
+    let asks_for_security = |name: &&str| name.starts_with("ssl.") || name.starts_with("sasl.");
+    if let (None, Some(name)) = (protocol, config.config_map().into_keys().find(asks_for_security)) {
+        return Err(format!(
+            "the Kafka setting `{name}` has no effect without `security.protocol`; set that to `ssl` or `sasl_ssl`"
+        ));
+    }
     let given = config.config_map();
     let mut forced = config.clone();
     for (names, values) in settings {

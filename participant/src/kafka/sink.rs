@@ -136,7 +136,7 @@ impl fmt::Debug for KafkaSink {
 
 type ProducerClient = Arc<KafkaClient<FutureProducer<LastError>>>;
 
-/// A producer that is created on first use, and again after a fatal error.
+/// A producer that is created on first use, and again after a fatal error or a change of its credentials.
 struct Producer {
     config: ClientConfig,
     client: Mutex<Option<ProducerClient>>,
@@ -154,7 +154,10 @@ impl Producer {
 
     fn client(&self) -> Result<ProducerClient, String> {
         let mut current = lock(&self.client);
-        if let Some(client) = &*current {
+        if let Some(client) = &mut *current {
+            if let Some(renewed) = client.renew(&self.config, &self.last_error) {
+                *client = renewed;
+            }
             let Some((_, cause)) = client.client().fatal_error() else {
                 return Ok(client.clone());
             };

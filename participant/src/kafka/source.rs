@@ -133,7 +133,13 @@ impl GroupMember {
 
     async fn run(mut self, intake: Intake) -> Infallible {
         loop {
-            let Err(cause) = self.consume(&intake).await;
+            let cause = match self.consume(&intake).await {
+                Ok(renewed) => {
+                    self.consumer = renewed;
+                    continue;
+                }
+                Err(cause) => cause,
+            };
             tracing::warn!(inbox = self.inbox.name(), %cause, "replacing the Kafka consumer after a fatal error");
             // The failed consumer may have skipped the messages of an unfinished batch, so it is never used again.
             self.consumer = loop {
@@ -146,11 +152,11 @@ impl GroupMember {
         }
     }
 
-    /// Returns the cause of a fatal error.
+    /// Returns the consumer's replacement once its credentials have changed, or the cause of a fatal error.
     ///
     /// A rebalance needs no handling. Every owner of a partition starts at a committed offset and processes the messages
     /// in order, so any offset that it stores is safe, and a former owner that finishes its batch only causes duplicates.
-    async fn consume(&self, intake: &Intake) -> Result<Infallible, String> {
+    async fn consume(&self, intake: &Intake) -> Result<ConsumerClient, String> {
         self.consumer
             .subscribe(&[&self.topic])
             .map_err(|error| error.to_string())?;
@@ -186,6 +192,9 @@ impl GroupMember {
             }
             // Fails for partitions that were revoked.
             self.consumer.store_offsets(&offsets).ok();
+            if let Some(renewed) = self.consumer.renew(&self.config, &self.last_error) {
+                return Ok(renewed);
+            }
         }
     }
 

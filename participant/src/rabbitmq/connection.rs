@@ -8,10 +8,12 @@ use lapin::auth::AuthProvider;
 use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
 use lapin::tcp::OwnedTLSConfig;
 use lapin::types::ShortString;
-use lapin::uri::AMQPUri;
+use lapin::uri::{AMQPScheme, AMQPUri};
 use lapin::{Connection, ConnectionProperties, ErrorKind};
+use synod_proto::secrets;
 
 use crate::error::BoxError;
+use crate::url_parameters::{self, Parameter};
 
 /// The timeout of each exchange with the broker. Well below a consumer's default timeout, so that the relay learns the
 /// cause of a failure.
@@ -20,30 +22,39 @@ const BROKER_TIMEOUT: Duration = Duration::from_secs(15);
 /// A silent connection is closed after two intervals. RabbitMQ's default is 60 s.
 const HEARTBEAT_SECS: u16 = 10;
 
+/// lapin ignores all others, including the TLS parameters of RabbitMQ's own clients.
+const PARAMETERS: &[Parameter] = &[
+    &["auth_mechanism"],
+    &["channel_max"],
+    &["connection_timeout"],
+    &["frame_max"],
+    &["heartbeat"],
+];
+
 /// The address and credentials of a RabbitMQ cluster. Neither errors nor the `Debug` output contain the password.
 #[derive(Clone)]
 pub struct ConnectOptions {
+    /// The URI, or `@FILE`.
+    setting: String,
+    /// The URI as it was first read.
     uri: AMQPUri,
-    tls: OwnedTLSConfig,
+    tls: Option<OwnedTLSConfig>,
     /// Never enables lapin's automatic recovery, because sinks and sources must know when a channel is lost.
     properties: ConnectionProperties,
 }
 
 impl ConnectOptions {
     /// Parses an [AMQP URI](https://www.rabbitmq.com/docs/uri-spec), such as `amqps://user:password@host/vhost`. The
-    /// parameter `heartbeat` defaults to 10 s.
+    /// parameter `heartbeat` defaults to 10 s. `@FILE` reads the URI from a file, now and for each connection, so that its
+    /// credentials can change.
     ///
     /// # Errors
-    /// The URI is invalid.
+    /// The URI cannot be read, is invalid, or has an unknown parameter.
     pub fn new(uri: &str) -> Result<Self, BoxError> {
-        synod_proto::secrets::check_url(uri)?;
-        let mut uri: AMQPUri = uri.parse().map_err(|error| {
-            format!("invalid RabbitMQ URI: {error}; the format is amqp://USER:PASSWORD@HOST:PORT/VHOST")
-        })?;
-        uri.query.heartbeat.get_or_insert(HEARTBEAT_SECS);
         Ok(Self {
-            uri,
-            tls: OwnedTLSConfig::default(),
+            setting: uri.to_owned(),
+            uri: read_uri(uri)?,
+            tls: None,
             properties: ConnectionProperties::default().with_connection_name("synod".into()),
         })
     }
@@ -51,7 +62,7 @@ impl ConnectOptions {
     /// Sets the CA certificates and the client certificate for an `amqps` URI.
     #[must_use]
     pub fn tls(mut self, config: OwnedTLSConfig) -> Self {
-        self.tls = config;
+        self.tls = Some(config);
         self
     }
 
@@ -63,7 +74,16 @@ impl ConnectOptions {
     }
 
     pub(super) async fn connect(&self) -> lapin::Result<Connection> {
-        let (uri, properties, tls) = (self.uri.clone(), self.properties.clone(), self.tls.clone());
+        let uri = read_uri(&self.setting).map_err(io::Error::other)?;
+        // A half-written file can be a valid URI of another virtual host.
+        if uri.vhost != self.uri.vhost {
+            let text = "the URI's file is incomplete, or now has another virtual host; if that is intended, restart the process";
+            return Err(io::Error::other(text).into());
+        } else if self.tls.is_some() && uri.scheme != AMQPScheme::AMQPS {
+            let text = "the TLS settings would be ignored; use `amqps://`";
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, text).into());
+        }
+        let (properties, tls) = (self.properties.clone(), self.tls.clone().unwrap_or_default());
         let runtime = lapin::runtime::default_runtime()?;
         with_timeout(Connection::connect_uri_with_config(uri, properties, tls, runtime)).await
     }
@@ -79,7 +99,8 @@ impl ConnectOptions {
             }
             _ => "",
         };
-        let (host, port) = (&self.uri.authority.host, self.uri.authority.port);
+        let uri = read_uri(&self.setting).unwrap_or_else(|_| self.uri.clone());
+        let (host, port) = (uri.authority.host, uri.authority.port);
         let text = format!("RabbitMQ at {host}:{port}: {error}{advice}");
         crate::error::text::explain_certificate(&text).unwrap_or(text)
     }
@@ -93,6 +114,17 @@ impl fmt::Debug for ConnectOptions {
             .field("vhost", &self.uri.vhost)
             .finish_non_exhaustive()
     }
+}
+
+fn read_uri(setting: &str) -> Result<AMQPUri, String> {
+    let text = secrets::read_url(setting)?;
+    url_parameters::parse(&text, PARAMETERS, "`amqps://`")
+        .map_err(|error| format!("invalid RabbitMQ URI: {error}"))?;
+    let mut uri: AMQPUri = text.parse().map_err(|error| {
+        format!("invalid RabbitMQ URI: {error}; the format is amqp://USER:PASSWORD@HOST:PORT/VHOST")
+    })?;
+    uri.query.heartbeat.get_or_insert(HEARTBEAT_SECS);
+    Ok(uri)
 }
 
 pub(super) async fn with_timeout<T>(operation: impl Future<Output = lapin::Result<T>>) -> lapin::Result<T> {

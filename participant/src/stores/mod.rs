@@ -3,6 +3,16 @@
 //! Each has a feature of the same name. [`redb`] is embedded, and enabled by default. Each of
 //! them also stores an [outbox](crate::outbox), an [inbox](crate::inbox) and fencing tokens.
 //!
+//! # URLs and credentials
+//! `open` takes a URL, or `@FILE` for a file that contains one. That file, PostgreSQL's password file, and TLS certificates
+//! and keys are read again for each login. Once the database is open, a failed login is a retryable error. With several
+//! hosts, as in `postgres://shop@db-1,db-2:5433/orders`, connections go to the writable primary. An unknown parameter is
+//! an error.
+//!
+//! The store's `pool()` follows new credentials within a second, and drops its connections to a read-only server. That does
+//! not apply to a pool given to `open_pool`. If you call `set_connect_options` on either, those options replace the URL,
+//! also for the library's connections.
+//!
 //! # Connection limits
 //! On an SQL database, a branch occupies one of the store's connections (32 by default) from `begin` until it is
 //! prepared: when the handler returns, or when the initiator commits. This includes the time spent on later

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use sqlx::Connection as _;
+use synod::inbox::{Delivery, Inbox};
+use synod::outbox::{SendErrorKind, Sink as _};
 use synod::resource::{
     BranchContext, FinishResult, PrepareResult, ResourceError, ResourceManager, RetryAdvice,
 };
@@ -240,6 +242,34 @@ async fn d13_service_follows_a_switchover_that_closes_no_connection() {
     switch_over(async |_, old| admin::make_read_only(&mut old.admin).await).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn d13_service_and_its_pool_pass_over_silent_and_read_only_hosts() {
+    let server = admin::start_server();
+    let mut old = Database::new(&server).await;
+    let mut new = Database::named(&SERVER, old.name.clone()).await;
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    // Only one host is writable at a time.
+    let gateway = Proxy::to("127.0.0.1:1").await;
+    let hosts = format!(
+        "{},{},{}",
+        silent.local_addr().unwrap(),
+        server.address(),
+        gateway.address
+    );
+    let url = old.url.replace(&server.address().to_string(), &hosts);
+    let (store, only_pool) = (open(&url).await, open(&url).await);
+    let sell_twice = async || {
+        recover(async || Ok(sqlx::raw_sql(SELL).execute(only_pool.pool()).await?)).await;
+        recover(async || sell(&store).await).await;
+    };
+    sell_twice().await;
+
+    admin::make_read_only(&mut old.admin).await;
+    gateway.move_to(&new.url);
+    sell_twice().await;
+    assert_eq!([old.sold().await, new.sold().await], [2, 2]);
+}
+
 async fn switch_over(demote: impl AsyncFnOnce(&PrivateServer, &mut Database)) {
     let server = admin::start_server();
     let mut old = Database::new(&server).await;
@@ -247,6 +277,7 @@ async fn switch_over(demote: impl AsyncFnOnce(&PrivateServer, &mut Database)) {
     let gateway = Proxy::to(&old.url).await;
     let store = open(&gateway.url).await;
     sell(&store).await.unwrap();
+    sqlx::raw_sql(SELL).execute(store.pool()).await.unwrap();
     let context = branch(LONG_TIMEOUT);
     let mut tx = store.begin(&context).await.unwrap();
     run(&mut tx, "INSERT INTO items VALUES ('nut', 1)").await.unwrap();
@@ -261,7 +292,8 @@ async fn switch_over(demote: impl AsyncFnOnce(&PrivateServer, &mut Database)) {
     }
     gateway.move_to(&new.url);
     recover(async || sell(&store).await).await;
-    assert_eq!(new.sold().await, 1);
+    sqlx::raw_sql(SELL).execute(store.pool()).await.unwrap();
+    assert_eq!(new.sold().await, 2);
     // On MariaDB, this branch had kept its connection to the old primary.
     recover(async || store.abort(&context.branch).await).await;
 }
@@ -310,6 +342,51 @@ async fn changed_password_reaches_the_connections_for_outcomes() {
     old_login.expect_err("the password has changed");
     recover(async || store.commit(&context.branch).await).await;
     assert_eq!(database.sold().await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn d15_failed_logins_are_an_outage_until_the_file_has_the_new_password() {
+    let server = admin::start_server();
+    let mut database = Database::new(&server).await;
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("url");
+    std::fs::write(&file, &database.url).unwrap();
+    let store = open(&format!("@{}", file.display())).await;
+    let with_old_password = admin::Pool::connect_lazy(&database.url).unwrap();
+    let inbox = Inbox::builder(&store, "stock").handle("sold", move |_, _| {
+        let acquiring = with_old_password.acquire();
+        async { Ok(acquiring.await.map(drop)?) }
+    });
+    let inbox = inbox.open().await.unwrap();
+    let deliver = async || {
+        let message = Delivery::new("shop", "1", "sold").with_attempt(100);
+        inbox.send(vec![message]).await.unwrap_err()
+    };
+    let context = prepare_sale(&store).await.unwrap();
+
+    admin::change_password(&mut database.admin, &database.name).await;
+    expect_rejection(&store, "cannot log in").await;
+    assert!(synod::is_retryable(&store.pool().acquire().await.unwrap_err()));
+    assert_eq!(deliver().await.kind, SendErrorKind::Unavailable);
+    std::fs::remove_file(&file).unwrap();
+    expect_rejection(&store, "cannot read the database URL from").await;
+    let url = database.url.replace("first", "second");
+    for length in 0..url.len() {
+        std::fs::write(&file, &url[..length]).unwrap();
+        let error = sell(&store).await.unwrap_err();
+        assert!(
+            synod::is_retryable(&error) && !error.to_string().contains("sec"),
+            "{error}"
+        );
+    }
+
+    std::fs::write(&file, url).unwrap();
+    recover(async || Ok(store.pool().acquire().await?)).await;
+    recover(async || store.commit(&context.branch).await).await;
+    assert_eq!(database.sold().await, 1);
+    let error = deliver().await;
+    assert_eq!(error.kind, SendErrorKind::Unavailable);
+    assert!(error.reason.contains("the handler cannot log in"), "{error}");
 }
 
 /// More requests than the role has connections wait for one row, which only an outcome releases.

@@ -28,6 +28,7 @@ mod server_defaults;
 mod shop;
 mod steps;
 mod tutorial;
+mod urls;
 
 use std::fmt::Debug;
 use std::pin::pin;

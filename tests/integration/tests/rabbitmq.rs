@@ -266,6 +266,38 @@ async fn configuration_errors_name_the_cause_but_not_the_password() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn d15_uri_is_read_for_each_connection() {
+    let route = Route::declare("rotated", &[]).await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let expired = RABBITMQ.uri().replace(":guest", ":expired");
+    std::fs::write(&file, &expired).unwrap();
+    let options = ConnectOptions::new(&format!("@{}", file.path().display())).unwrap();
+    let sink = RabbitMqSink::new(&options, "rotated");
+    for contents in [
+        &expired,
+        "",
+        "amqp://guest:gu",
+        RABBITMQ.uri().trim_end_matches("%2f"),
+    ] {
+        std::fs::write(&file, contents).unwrap();
+        let error = sink.send(vec![delivery("1", "")]).await.unwrap_err();
+        assert_eq!(error.kind, SendErrorKind::Unavailable, "{error}");
+    }
+    std::fs::write(&file, RABBITMQ.uri()).unwrap();
+    sink.send(vec![delivery("1", "")]).await.unwrap();
+    assert_eq!(route.take_ids().await, ["1"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_for_tls_is_never_ignored() {
+    let unknown = ConnectOptions::new("amqp://host?verify=verify_peer").unwrap_err();
+    let plain = RabbitMqSink::new(&options().tls(OwnedTLSConfig::default()), "plain");
+    for error in [unknown, plain.ready(TOPIC).await.unwrap_err()] {
+        assert!(error.to_string().contains("use `amqps://`"), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn tls_requires_a_trusted_certificate() {
     let route = Route::declare("tls", &[]).await;
     let untrusted = ConnectOptions::new(&RABBITMQ.tls_uri()).unwrap();

@@ -3,6 +3,7 @@
 mod credentials;
 mod dev;
 mod history;
+mod logins;
 mod operation;
 mod protocol;
 

@@ -60,6 +60,21 @@ async fn unsafe_or_wrong_configuration_is_rejected() {
             &[("SYNOD_CONSUMERS__HOOK__URL", "http://localhost")],
             "the consumer `hook`: `topics` is missing",
         ),
+        (
+            database,
+            &[("SYNOD_CONSUMERS__LOG__URL", "kafka://localhost:1?ssl=secret")],
+            "for TLS `security.protocol = ssl`",
+        ),
+        (
+            "database_url = 'mysql://secret:secret@127.0.0.1:1/a?tls=true'",
+            &[],
+            "unknown parameter `tls`; for TLS, use `ssl-mode=verify_identity`",
+        ),
+        (
+            database,
+            &[("PGSSLMODE", "required")],
+            "unknown TLS mode `required` in PGSSLMODE",
+        ),
     ] {
         std::fs::write(&file, text).unwrap();
         let mut agent = command("synod");

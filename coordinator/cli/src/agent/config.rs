@@ -115,6 +115,35 @@ impl AgentConfig {
         Ok(config)
     }
 
+    /// Checks that each `@FILE` has been written.
+    pub(super) fn check_files(&self) -> Result<(), String> {
+        let endpoints = || self.consumers.values().chain(self.sources.values());
+        let database_urls = self.databases.values().map(|database| &database.url);
+        let urls = database_urls
+            .chain(&self.database_url)
+            .chain(endpoints().map(|endpoint| &endpoint.url));
+        for setting in urls.filter(|setting| secrets::is_file(setting)) {
+            let url = secrets::read("a URL", setting)?;
+            #[cfg(feature = "full")]
+            if url.starts_with("amqp") {
+                synod::rabbitmq::ConnectOptions::new(&url).map_err(|error| error.to_string())?;
+            }
+            if !url.contains("://") {
+                return Err(format!("{} does not contain a URL", &setting[1..]));
+            }
+        }
+        for token in endpoints()
+            .flat_map(|endpoint| &endpoint.token)
+            .chain(&self.token)
+        {
+            secrets::read("a token", token)?;
+        }
+        for (name, value) in endpoints().flat_map(|endpoint| &endpoint.properties) {
+            secrets::read(&format!("the Kafka setting `{name}`"), value)?;
+        }
+        Ok(())
+    }
+
     /// Returns the databases, still without their consumers.
     pub(super) fn databases(&self) -> Result<Vec<DatabaseSettings>, CliError> {
         let unnamed = self.database_url.clone().map(|url| DatabaseConfig {
@@ -145,7 +174,7 @@ impl AgentConfig {
                 ))),
                 ("postgres" | "postgresql", _) | ("mysql" | "mariadb", None) => Ok(DatabaseSettings {
                     name: name.cloned(),
-                    url,
+                    url: database.url.clone(),
                     schema: database.schema.clone(),
                     role: database.role.clone().or_else(|| self.role.clone()),
                     max_connections,

@@ -9,12 +9,14 @@ use synod::BoxError;
 use synod::agent::{Agent, OpenSource, Running};
 use synod::cloudevents::{HttpAccess, HttpSink, InboxRoute};
 use synod::outbox::Consumer;
+use synod_proto::secrets;
 use tokio::net::TcpListener;
 
 impl Endpoint {
     /// Returns the URL's scheme, after checking that the other keys apply to it.
-    fn scheme(&self) -> Result<&str, BoxError> {
-        let scheme = self.url.split_once("://").unwrap_or_default().0;
+    fn scheme(&self) -> Result<String, BoxError> {
+        let url = secrets::read("the URL", &self.url)?;
+        let (scheme, rest) = url.split_once("://").unwrap_or_default();
         let is_unused = match scheme {
             "http" | "https" => self.exchange.is_some() || !self.properties.is_empty(),
             "kafka" => self.exchange.is_some() || self.token.is_some(),
@@ -29,6 +31,12 @@ impl Endpoint {
             return Err(
                 "`token` applies only to HTTP, `exchange` to RabbitMQ, and `properties` to Kafka".into(),
             );
+        } else if scheme == "kafka" && !is_address(rest) {
+            return Err(
+                "the URL must be `kafka://HOST:PORT,…`, without parameters or credentials; put those in \
+                        `properties`, for TLS `security.protocol = ssl` or `sasl_ssl`"
+                    .into(),
+            );
         } else if self.topics.is_empty() {
             return Err("`topics` is missing".into());
         } else if scheme != "http" && !cfg!(feature = "full") {
@@ -37,13 +45,20 @@ impl Endpoint {
             )
             .into());
         }
-        Ok(scheme)
+        Ok(scheme.to_owned())
+    }
+
+    /// Returns the URL without its scheme.
+    fn address(&self) -> Result<String, BoxError> {
+        let url = secrets::read("the URL", &self.url)?;
+        let (_, rest) = url.split_once("://").unwrap_or_default();
+        Ok(rest.trim_end_matches('/').to_owned())
     }
 
     pub(super) fn consumer(&self, name: &str) -> Result<Consumer, BoxError> {
-        let consumer = match self.scheme()? {
+        let consumer = match &*self.scheme()? {
             #[cfg(feature = "full")]
-            "kafka" => Consumer::new(name, synod::kafka::KafkaSink::new(&self.kafka())?),
+            "kafka" => Consumer::new(name, synod::kafka::KafkaSink::new(&self.kafka()?)?),
             #[cfg(feature = "full")]
             "amqp" | "amqps" => {
                 let exchange = self.exchange.as_deref().ok_or("`exchange` is missing")?;
@@ -95,13 +110,14 @@ impl Endpoint {
                 route,
             );
         }
-        let Some(address) = self
-            .url
-            .strip_prefix("http://")
-            .map(|rest| rest.trim_end_matches('/'))
-        else {
+        if scheme != "http" {
             return Ok(None);
-        };
+        }
+        let address = &self.address().map_err(problem)?;
+        if !is_address(address) {
+            return Err(problem("the URL must be `http://HOST:PORT`, without parameters or credentials; use `token`, and for \
+                                TLS a proxy".into()));
+        }
         let listener = TcpListener::bind(address)
             .await
             .map_err(|error| cannot_listen(address, &error))?;
@@ -120,10 +136,10 @@ impl Endpoint {
         expect(unused_variables, reason = "HTTP pushes its messages")
     )]
     fn open_source(&self, topic: &str) -> Result<OpenSource, BoxError> {
-        Ok(match self.scheme()? {
+        Ok(match &*self.scheme()? {
             #[cfg(feature = "full")]
             "kafka" => {
-                let settings = (self.kafka(), topic.to_owned());
+                let settings = (self.kafka()?, topic.to_owned());
                 Box::new(move |inbox| {
                     let (config, topic) = settings.clone();
                     async move {
@@ -164,7 +180,7 @@ impl Endpoint {
         let provider = rustls::crypto::ring::default_provider();
         // Fails only if an earlier consumer has installed it.
         _ = provider.install_default();
-        let client = match self.scheme()? {
+        let client = match &*self.scheme()? {
             "https" => reqwest::Client::builder(),
             // Plain HTTP must also work on a system without CA certificates.
             _ => reqwest::Client::builder().tls_certs_only([]),
@@ -173,14 +189,19 @@ impl Endpoint {
     }
 
     #[cfg(feature = "full")]
-    fn kafka(&self) -> synod::kafka::ClientConfig {
+    fn kafka(&self) -> Result<synod::kafka::ClientConfig, BoxError> {
         let mut config = synod::kafka::ClientConfig::from_iter(self.properties.clone());
-        config.set("bootstrap.servers", self.url.trim_start_matches("kafka://"));
-        config
+        config.set("bootstrap.servers", self.address()?);
+        Ok(config)
     }
 
     #[cfg(feature = "full")]
     fn rabbitmq(&self) -> Result<synod::rabbitmq::ConnectOptions, BoxError> {
         synod::rabbitmq::ConnectOptions::new(&self.url)
     }
+}
+
+/// Returns whether the part of a URL after its scheme has only hosts and ports.
+fn is_address(text: &str) -> bool {
+    !text.trim_end_matches('/').contains(['/', '?', '#', '@', '='])
 }

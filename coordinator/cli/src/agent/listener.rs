@@ -17,6 +17,7 @@ use synod::agent::Client;
 use synod_coordinator::connection_limit::ConnectionLimiter;
 use synod_coordinator::listeners::Listeners;
 use synod_proto::net::handshakes;
+use synod_proto::secrets;
 use synod_tls::Tls;
 use tokio::net::{TcpStream, UnixListener, UnixStream};
 
@@ -40,6 +41,7 @@ pub(crate) struct AgentListener {
 pub(crate) enum Access {
     /// Clients with the agent's own identity.
     Tls(Tls),
+    /// A token, or `@FILE`.
     Token(String),
     /// A token, also beyond loopback.
     Development(String),
@@ -73,12 +75,12 @@ impl AgentListener {
         let listeners = Listeners::bind(address)
             .await
             .map_err(|error| cannot_listen(address, &error))?;
+        if let Some(Access::Token(token)) = &access
+            && !secrets::is_file(token)
+        {
+            read_token(token).map_err(invalid)?;
+        }
         let (scheme, access) = match access {
-            Some(Access::Token(token)) if token.len() < MIN_TOKEN_BYTES => {
-                return Err(invalid(format!(
-                    "the token needs at least {MIN_TOKEN_BYTES} characters"
-                )));
-            }
             Some(access @ Access::Tls(_)) => ("tls", access),
             Some(access @ Access::Development(_)) => ("tcp", access),
             Some(access @ Access::Token(_)) if listeners.is_loopback() => ("tcp", access),
@@ -113,7 +115,12 @@ impl Access {
             .and_then(|()| sockopt::set_tcp_keepcnt(&io, 3));
         async move {
             let tls = match &*self {
-                Self::Token(token) | Self::Development(token) => {
+                Self::Token(setting) => {
+                    let token = read_token(setting)
+                        .inspect_err(|error| tracing::warn!(error, "cannot admit a client"));
+                    return Client::accept(Box::new(io), Some(&token.ok()?)).await;
+                }
+                Self::Development(token) => {
                     return Client::accept(Box::new(io), Some(token)).await;
                 }
                 Self::Tls(tls) => tls,
@@ -138,6 +145,14 @@ impl Access {
             Some(Client::accept(Box::new(io), None).await?.retire_after(max_age))
         }
         .boxed()
+    }
+}
+
+fn read_token(setting: &str) -> Result<String, String> {
+    let token = secrets::read("the token", setting)?;
+    match token.len() < MIN_TOKEN_BYTES {
+        true => Err(format!("the token needs at least {MIN_TOKEN_BYTES} characters")),
+        false => Ok(token),
     }
 }
 

@@ -14,6 +14,7 @@ use crate::tls::TlsArgs;
 use config::invalid;
 use futures::StreamExt as _;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use synod::Participant;
@@ -22,6 +23,7 @@ use synod_tls::Tls;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use config::{AgentConfig, DatabaseConfig};
 pub(crate) use listener::{Access, AgentListener};
@@ -33,6 +35,9 @@ const DEFAULT_SERVICE: &str = "app";
 const DEFAULT_MAX_CLIENTS: usize = 1024;
 
 const OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Time between the logins that `/readyz` reports on. Its requests cause none, because they are not authenticated.
+const LOGIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a shutdown waits for open scopes. With the participant's own wait, it fits Kubernetes' grace period of 30 s.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -105,7 +110,6 @@ pub(crate) async fn serve(
     ready: &str,
     shutdown: CancellationToken,
 ) -> Result<ExitKind, CliError> {
-    let databases = databases_with_consumers(&config)?;
     let participant = (!config.endpoints.is_empty()).then(|| {
         let builder = Participant::builder().coordinators(&config.endpoints);
         tls.into_iter()
@@ -114,20 +118,24 @@ pub(crate) async fn serve(
     });
     let participant = participant.transpose().map_err(invalid)?;
     let registry = Arc::new(OnceLock::new());
+    let can_log_in = Arc::new(AtomicBool::new(true));
     if let Some(address) = &config.metrics_listen {
         announce(format!(
             "metrics {}\n",
-            metrics::serve_agent(address, registry.clone(), shutdown.clone()).await?
+            metrics::serve_agent(address, registry.clone(), can_log_in.clone(), shutdown.clone()).await?
         ));
     }
     let service = config.name.as_deref().unwrap_or(DEFAULT_SERVICE);
     let mut agent = Agent::new(service, participant.clone(), shutdown.clone());
-    let opening = open(&mut agent, &databases, &config, participant.as_ref());
+    let opening = open(&mut agent, &config, participant.as_ref());
     if shutdown.run_until_cancelled(opening).await.transpose()?.is_some() {
         _ = registry.set(agent.metrics());
         announce(format!("{ready}\n"));
         let max_clients = config.max_clients.unwrap_or(DEFAULT_MAX_CLIENTS);
-        serve_clients(Arc::new(agent), listener, max_clients, &shutdown).await;
+        let agent = Arc::new(agent);
+        let start_checks = || AbortOnDropHandle::new(tokio::spawn(check_logins(agent.clone(), can_log_in)));
+        let _checks = config.metrics_listen.is_some().then(start_checks);
+        serve_clients(agent, listener, max_clients, &shutdown).await;
     }
     if let Some(participant) = participant {
         participant.shutdown().await;
@@ -154,14 +162,17 @@ fn databases_with_consumers(config: &AgentConfig) -> Result<Vec<DatabaseSettings
     Ok(databases)
 }
 
-/// Waits for databases that are unavailable, so that everything can start in any order.
+/// Waits for files and databases that are unavailable, so that everything can start in any order.
 async fn open(
     agent: &mut Agent,
-    databases: &[DatabaseSettings],
     config: &AgentConfig,
     participant: Option<&Participant>,
 ) -> Result<(), CliError> {
-    for database in databases {
+    while let Err(error) = config.check_files() {
+        tracing::warn!(error, "cannot read a secret; retrying");
+        sleep(OPEN_RETRY_DELAY).await;
+    }
+    for database in &databases_with_consumers(config)? {
         while let Err(error) = agent.add_database(database).await {
             if !synod::is_retryable(&error) {
                 return Err(invalid(error));
@@ -183,6 +194,18 @@ async fn open(
     };
     _ = timeout(OPEN_RETRY_DELAY, connecting).await;
     Ok(())
+}
+
+async fn check_logins(agent: Arc<Agent>, can_log_in: Arc<AtomicBool>) {
+    loop {
+        sleep(LOGIN_CHECK_INTERVAL).await;
+        let checked = agent.check_logins().await;
+        match (can_log_in.swap(checked.is_ok(), Ordering::Relaxed), checked) {
+            (true, Err(error)) => tracing::warn!(error, "not ready"),
+            (false, Ok(())) => tracing::info!("ready again"),
+            _ => {}
+        }
+    }
 }
 
 async fn serve_clients(

@@ -84,20 +84,25 @@ impl LocationArgs {
         let usage = |text: &str| CliError::new(ExitKind::Usage, text);
         let database = secrets::read_url(&self.database).map_err(|text| usage(&text))?;
         let url = database.split_once("://");
+        // The store reads the file again for each login, but a pipe can be read only once.
+        let setting = match self.database.strip_prefix('@') {
+            Some(path) if Path::new(path).is_file() => self.database.clone(),
+            _ => database.clone(),
+        };
         // A limit of one branch passes the startup checks on every server that the service can use.
         match (url.map(|(scheme, _)| scheme), &self.schema) {
             (Some("postgres" | "postgresql"), schema) => {
                 let options = PostgresOptions::default().max_connections(1);
                 let options = schema.iter().fold(options, PostgresOptions::schema);
                 let options = self.role.iter().fold(options, PostgresOptions::role);
-                Ok(Location::Postgres(options, database))
+                Ok(Location::Postgres(options, setting))
             }
             (_, Some(_)) => Err(usage("`--schema` applies only to a `postgres://` URL")),
             (Some("mysql" | "mariadb"), None) => Ok(Location::MySql(
                 self.role
                     .iter()
                     .fold(MySqlOptions::default().max_connections(1), MySqlOptions::role),
-                database,
+                setting,
             )),
             (None, None) if Path::new(&database).is_file() => Ok(Location::Redb(database.into())),
             (_, None) => Err(usage(

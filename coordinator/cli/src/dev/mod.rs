@@ -255,6 +255,8 @@ async fn run_agent(
         }
     }
     let token = std::env::var("SYNOD_TOKEN").unwrap_or_else(|_| random_secret());
+    let token = synod_proto::secrets::read("the token", &token)
+        .map_err(|text| CliError::new(ExitKind::Configuration, text))?;
     let listener = AgentListener::bind(&settings.listen, Some(Access::Development(token.clone()))).await?;
     if !["unix:", "tcp://127.", "tcp://[::1]"]
         .iter()

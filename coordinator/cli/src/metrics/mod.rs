@@ -22,6 +22,7 @@ use hyper_util::service::TowerToHyperService;
 use prometheus_client::encoding::prometheus_text;
 use prometheus_client::registry::Registry;
 use std::future::ready;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 use std::{io, thread};
@@ -116,6 +117,7 @@ impl MetricsPort {
 pub(super) async fn serve_agent(
     address: &str,
     registry: Arc<OnceLock<Registry>>,
+    can_log_in: Arc<AtomicBool>,
     shutdown: CancellationToken,
 ) -> Result<String, CliError> {
     let cannot_listen = |error| crate::start::cannot_listen(address, &error);
@@ -124,6 +126,9 @@ pub(super) async fn serve_agent(
     let check_ready = move || match (opened.get(), shutdown.is_cancelled()) {
         (_, true) => Err("shutting down"),
         (None, _) => Err("starting: opening the databases"),
+        _ if !can_log_in.load(Ordering::Relaxed) => {
+            Err("cannot log in to the primary of a database; see the log")
+        }
         _ => Ok(()),
     };
     let metrics = move || metrics_response(registry.get().unwrap_or(&Registry::default()));

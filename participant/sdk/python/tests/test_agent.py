@@ -25,6 +25,12 @@ def test_wrong_token_and_version_are_named(synod_agent, monkeypatch):
         synod.Client().transactional(lambda: None)()
 
 
+def test_address_with_parameters_is_rejected():
+    client = synod.Client("tcp://token@127.0.0.1:1?tls=true")
+    with pytest.raises(synod.UsageError, match="for TLS, use tls://"), client.transaction():
+        pass
+
+
 def test_agent_must_prove_that_it_knows_the_token(monkeypatch):
     monkeypatch.setattr("secrets.token_hex", lambda _: VECTOR["sdk_nonce"])
     received = []

@@ -148,6 +148,8 @@ export class Agent {
   }
 
   #dial(url: URL | null): net.Socket {
+    if (url?.search || url?.hash)
+      throw new UsageError("the agent's address takes no parameters; for TLS, use tls://HOST:PORT");
     const target = { host: url?.hostname.replace(/^\[|]$/g, ''), port: Number(url?.port) };
     if (url?.protocol === 'unix:') return net.connect(decodeURIComponent(url.pathname));
     if (url?.protocol === 'tcp:' && url.username && url.port) return net.connect(target);

@@ -47,6 +47,11 @@ test('a temporary database does not replace one that is already named', async ()
   await assert.rejects(startDevAgent(), /DATABASE_URL is set/);
 });
 
+test('an address with parameters is rejected', async () => {
+  const address = 'tcp://token@127.0.0.1:1?tls=true';
+  await assert.rejects(new Synod({ address }).transaction(Object), /for TLS, use tls:/);
+});
+
 test('each side must know the token', async (t) => {
   const wrong = new Synod({ address: agent.address.replace('//', '//x') });
   await assert.rejects(wrong.transaction(Object), /wrong token/);

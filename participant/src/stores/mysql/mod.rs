@@ -74,13 +74,12 @@
 //! use 3.7.1 or later: without GTIDs, 3.6.1 drops a row when it restarts after an XA transaction.
 //!
 //! # Connections
-//! The library's connections use the current options of the [pool](MySqlDatabase::pool), so a password changed with
-//! `set_connect_options` applies to them too.
+//! See [URLs and credentials](crate::stores#urls-and-credentials) for rotation and for several hosts.
 //!
 //! **Switchover.** The server's role, its settings and the database's identity are checked on every new connection,
 //! before prepared branches are listed, and before using a connection that was last checked over 2 s ago. While a check
 //! fails or the server is read-only, new branches fail with a retryable error and no connection is kept, so the
-//! service recovers as soon as the name leads to a suitable primary. Connections of the pool itself are not checked.
+//! service recovers as soon as the name leads to a suitable primary.
 //!
 //! **Silent connections.** While one of the library's statements is pending for over 1 s, it asks the server on a
 //! further connection whether the statement is running. If not, it replaces the connection after about 4 s, and
@@ -179,6 +178,7 @@
 //! rejected only by a process that has attached the original.
 
 mod barrier;
+mod driver;
 mod flavor;
 mod lock_waits;
 mod message_sql;

@@ -4,9 +4,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use sqlx::mysql::MySqlConnectOptions;
 use sqlx::{MySqlConnection, MySqlPool};
 
+use super::driver::DRIVER;
 use super::server::{self, Usage};
 use super::transaction_sql::{TransactionSql, restore_sql};
 use super::{
@@ -113,15 +113,18 @@ impl MySqlOptions {
     }
 
     /// Opens the database at `url` (`mysql://user:password@host:port/database`), and creates or migrates the
-    /// `synod_*` tables.
+    /// `synod_*` tables. The URL can have [several hosts, or be `@FILE`](crate::stores#urls-and-credentials).
     ///
     /// # Errors
     /// - [`ResourceError::Unavailable`] if the server is unavailable.
     /// - [`ResourceError::Invalid`] if the server or role is unsuitable. The message says what to change.
     pub async fn open(self, url: &str) -> Result<MySqlDatabase, ResourceError> {
-        let options: MySqlConnectOptions = sql::parse_url(url, ["mysql", "mariadb"])?;
-        let pool = self.after_connect.pool_options().connect_lazy_with(options);
-        self.open_pool(&pool).await
+        let connector = sql::Connector::from_url(DRIVER, url, &self.after_connect)?;
+        // The agent does not use the sqlx pool.
+        if self.agent_limits.is_none() {
+            tokio::spawn(sql::Connector::maintain_pool(Arc::downgrade(&connector)));
+        }
+        self.open_with(connector).await
     }
 
     /// Opens the database of an existing pool. Branches use separate connections created from the pool's
@@ -131,6 +134,15 @@ impl MySqlOptions {
     /// # Errors
     /// Same as [`open`](Self::open).
     pub async fn open_pool(self, pool: &MySqlPool) -> Result<MySqlDatabase, ResourceError> {
+        let connector = sql::Connector::from_pool(DRIVER, pool, &self.after_connect);
+        self.open_with(Arc::new(connector)).await
+    }
+
+    async fn open_with(
+        self,
+        connector: Arc<sql::Connector<MySqlConnection>>,
+    ) -> Result<MySqlDatabase, ResourceError> {
+        let pool = &connector.pool;
         let options = pool.connect_options();
         let Some(schema) = options.get_database().map(str::to_owned) else {
             return Err(ResourceError::Invalid(
@@ -148,8 +160,12 @@ impl MySqlOptions {
                 other_connections: process_list::other_connections,
                 kill: termination::kill_sql,
             };
-            let connector = sql::Connector::new(pool, &self.after_connect);
-            ConnectionPool::new(connector, session_sql, max_connections, self.acquire_timeout)
+            ConnectionPool::new(
+                connector.clone(),
+                session_sql,
+                max_connections,
+                self.acquire_timeout,
+            )
         };
         let connections = new_pool("", transaction::BRANCH_DEPTH, self.max_connections as usize);
         let messaging_count = self.agent_limits.map_or(sql::MESSAGING_CONNECTIONS, |limits| {

@@ -84,6 +84,10 @@ impl ScriptStore for MySqlDatabase {
         "mysql"
     }
 
+    async fn check_login(&self) -> Result<(), String> {
+        self.inner.sql_store.connections.check_login().await
+    }
+
     /// The default database does not matter, because the scripts name the agent's.
     async fn fingerprint(&self) -> Result<[i64; 2], ResourceError> {
         self.inner

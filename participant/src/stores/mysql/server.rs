@@ -122,6 +122,18 @@ pub(super) async fn check(
     })
 }
 
+/// Fails if the server replicates from another.
+pub(super) async fn reject_replica(connection: &mut MySqlConnection) -> Result<(), ResourceError> {
+    let version = sqlx::raw_sql("SELECT VERSION() AS version LIMIT 1")
+        .fetch_one(&mut *connection)
+        .await?;
+    let _warning = match Flavor::of(text(&version, "version")?)? {
+        Flavor::MySql => check_mysql_replication(connection, Usage::Messages).await?,
+        Flavor::MariaDb => check_mariadb_replication(connection, Usage::Messages).await?,
+    };
+    Ok(())
+}
+
 pub(super) const READ_ONLY_MESSAGE: &str =
     "the server is read-only; if no switchover is in progress, connect to the primary";
 

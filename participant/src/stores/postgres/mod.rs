@@ -39,13 +39,13 @@
 //! TLS, enable one of sqlx's `tls-rustls-…` features.
 //!
 //! # Connections
-//! The library's connections use the current options of the [pool](PostgresDatabase::pool), so a password changed with
-//! `set_connect_options` applies to them too. Another login needs a shared [role](PostgresOptions::role).
+//! See [URLs and credentials](crate::stores#urls-and-credentials) for rotation and for several hosts.
+//! Another login needs a shared [role](PostgresOptions::role).
 //!
 //! **Switchover.** The server's role, its durability settings and the database's identity are checked on every new
 //! connection, and again before using one that was last checked over 2 s ago. While a check fails or the server is
 //! read-only, new branches fail with a retryable error and no connection is kept, so the service recovers as soon
-//! as the name leads to a suitable primary. Connections of the pool itself are not checked.
+//! as the name leads to a suitable primary.
 //!
 //! **Silent connections.** While one of the library's statements is pending for over 1 s, it asks the server on a
 //! further connection whether the statement is running. If not, it replaces the connection after about 4 s, and
@@ -168,6 +168,7 @@
 
 mod admin;
 mod barrier;
+mod driver;
 mod lock_waits;
 mod message_sql;
 mod messages;

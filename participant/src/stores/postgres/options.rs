@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use sqlx::postgres::PgConnectOptions;
 use sqlx::{PgConnection, PgPool};
 
+use super::driver::DRIVER;
 use super::transaction_sql::{self, TransactionSql};
 use super::{
     Isolation, PostgresDatabase, PostgresInner, message_sql, messages, preflight, role, termination,
@@ -143,15 +143,18 @@ impl PostgresOptions {
     }
 
     /// Opens the database at `url` (`postgres://user:password@host:port/database`), and creates or migrates
-    /// the `synod_*` tables.
+    /// the `synod_*` tables. The URL can have [several hosts, or be `@FILE`](crate::stores#urls-and-credentials).
     ///
     /// # Errors
     /// - [`ResourceError::Unavailable`] if the server is unavailable.
     /// - [`ResourceError::Invalid`] if the server or role is unsuitable. The message says what to change.
     pub async fn open(self, url: &str) -> Result<PostgresDatabase, ResourceError> {
-        let options: PgConnectOptions = sql::parse_url(url, ["postgres", "postgresql"])?;
-        let pool = self.after_connect.pool_options().connect_lazy_with(options);
-        self.open_pool(&pool).await
+        let connector = sql::Connector::from_url(DRIVER, url, &self.after_connect)?;
+        // The agent does not use the sqlx pool.
+        if self.agent_limits.is_none() {
+            tokio::spawn(sql::Connector::maintain_pool(Arc::downgrade(&connector)));
+        }
+        self.open_with(connector).await
     }
 
     /// Opens the database of an existing pool. Branches use separate connections created from the pool's
@@ -161,8 +164,17 @@ impl PostgresOptions {
     /// # Errors
     /// Same as [`open`](Self::open).
     pub async fn open_pool(self, pool: &PgPool) -> Result<PostgresDatabase, ResourceError> {
+        let connector = sql::Connector::from_pool(DRIVER, pool, &self.after_connect);
+        self.open_with(Arc::new(connector)).await
+    }
+
+    async fn open_with(
+        self,
+        connector: Arc<sql::Connector<PgConnection>>,
+    ) -> Result<PostgresDatabase, ResourceError> {
+        let pool = &connector.pool;
         let options = pool.connect_options();
-        let connector = || sql::Connector::new(pool, &self.after_connect);
+        let connector = || connector.clone();
         let name = self.name.clone();
         let name = name.unwrap_or_else(|| {
             options

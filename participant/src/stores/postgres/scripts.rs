@@ -76,6 +76,10 @@ impl ScriptStore for PostgresDatabase {
         "postgres"
     }
 
+    async fn check_login(&self) -> Result<(), String> {
+        self.inner.sql_store.connections.check_login().await
+    }
+
     async fn fingerprint(&self) -> Result<[i64; 2], ResourceError> {
         self.inner
             .sql_store

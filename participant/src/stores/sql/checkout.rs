@@ -10,7 +10,8 @@ use tokio::time::Instant;
 
 use super::connector::is_connection_limit;
 use super::pool::{
-    CHECK_INTERVAL, RESERVED_CONNECTIONS, SETUP_STEP_TIMEOUTS, timeout_error, within_connect_timeout,
+    CHECK_INTERVAL, RESERVED_CONNECTIONS, SETUP_STEP_TIMEOUTS, is_timeout, timeout_error,
+    within_connect_timeout,
 };
 use super::{ConnectionPool, PooledConnection, ServerAccess, SqlConnection};
 
@@ -173,7 +174,7 @@ where
     async fn open(self: &Arc<Self>, purpose: Purpose) -> Result<PooledConnection<C>, sqlx::Error> {
         let [first, second] = SETUP_STEP_TIMEOUTS;
         match self.open_within(purpose, first).await {
-            Err(sqlx::Error::Io(error)) if error.kind() == std::io::ErrorKind::TimedOut => {}
+            Err(error) if is_timeout(&error) => {}
             opened => return opened,
         }
         self.open_within(purpose, second).await

@@ -1,10 +1,28 @@
-//! How to open a connection: the application's current connect options and its `after_connect` hook.
+//! How to open a connection: the current credentials and primary, and the application's `after_connect` hook.
 
-use std::sync::Arc;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use sqlx::pool::PoolOptions;
-use sqlx::{Connection, Database, Pool};
+use sqlx::{Connection, Pool};
+use synod_proto::secrets;
+use tokio::time::{Instant, sleep};
+
+use super::SqlConnection;
+use super::pool::{SLOW_STEP_TIMEOUT, within_connect_timeout};
+use super::url::{DatabaseUrl, Driver, Host, TlsLevel};
+use crate::error::sql::is_rejected_login;
+use crate::resource::ResourceError;
+use crate::url_parameters::UrlError;
+
+/// How often the credentials of the sqlx pool are read. sqlx has no hook that runs before it connects.
+const CREDENTIALS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often the primary is looked up for the sqlx pool, if the URL has several hosts.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
 
 type Hook<C> = dyn Fn(&mut C) -> BoxFuture<'_, Result<(), sqlx::Error>> + Send + Sync;
 
@@ -29,12 +47,6 @@ impl<C: Connection + 'static> AfterConnect<C> {
             None => Box::pin(std::future::ready(Ok(()))),
         }
     }
-
-    /// Returns options for an sqlx pool that runs this callback too.
-    pub(in crate::stores) fn pool_options<D: Database<Connection = C>>(&self) -> PoolOptions<D> {
-        let hook = self.clone();
-        PoolOptions::new().after_connect(move |connection, _| hook.run(connection))
-    }
 }
 
 impl<C> Default for AfterConnect<C> {
@@ -55,28 +67,242 @@ impl<C> std::fmt::Debug for AfterConnect<C> {
     }
 }
 
-/// Opens connections to the database of the application's pool.
+/// Opens the connections of one database.
 pub(in crate::stores) struct Connector<C: Connection> {
-    /// Reads the pool's options each time, because the application may change the password or the host.
-    options: Box<dyn Fn() -> Arc<C::Options> + Send + Sync>,
+    driver: Driver<C>,
+    /// The pool for the application's work outside global transactions.
+    pub(in crate::stores) pool: Pool<C::Database>,
+    /// `None` if the application has given the pool. Its current options then apply.
+    source: Option<UrlSource<C>>,
     pub(super) after_connect: AfterConnect<C>,
+    has_logged_in: AtomicBool,
+    /// The failure that was logged last, until a login succeeds.
+    last_failure: Mutex<Option<String>>,
 }
 
-impl<C: Connection + 'static> Connector<C> {
-    pub(in crate::stores) fn new<D: Database<Connection = C>>(
-        pool: &Pool<D>,
+/// A URL that is read again for each login.
+struct UrlSource<C: Connection> {
+    /// The URL, or `@FILE`.
+    setting: String,
+    /// The first URL's path and TLS level. A half-written file can be a valid URL that lacks them.
+    path: String,
+    tls_level: TlsLevel,
+    target: Mutex<PoolTarget<C>>,
+}
+
+/// The host of the last login, and the options that the pool was given for it.
+struct PoolTarget<C: Connection> {
+    address: String,
+    options: Arc<C::Options>,
+}
+
+impl<C: Connection + SqlConnection + 'static> Connector<C> {
+    pub(in crate::stores) fn from_pool(
+        driver: Driver<C>,
+        pool: &Pool<C::Database>,
         after_connect: &AfterConnect<C>,
     ) -> Self {
-        let pool = pool.clone();
         Self {
-            options: Box::new(move || pool.connect_options()),
+            driver,
+            pool: pool.clone(),
+            source: None,
             after_connect: after_connect.clone(),
+            has_logged_in: AtomicBool::new(false),
+            last_failure: Mutex::default(),
         }
     }
 
-    /// Connects and logs in. Does not run the application's callback.
-    pub(super) async fn log_in(&self) -> Result<C, sqlx::Error> {
-        C::connect_with(&(self.options)()).await
+    /// Reads a URL or `@FILE`, and creates a pool for it. Does not connect.
+    pub(in crate::stores) fn from_url(
+        driver: Driver<C>,
+        setting: &str,
+        after_connect: &AfterConnect<C>,
+    ) -> Result<Arc<Self>, ResourceError> {
+        let mut url = DatabaseUrl::read(&driver, setting).map_err(|error| match error {
+            UrlError::Malformed(text) if secrets::is_file(setting) => ResourceError::Unavailable(text.into()),
+            error => ResourceError::Invalid(error.to_string()),
+        })?;
+        let Host { address, options } = url.hosts.remove(0);
+        Ok(Arc::new_cyclic(|connector| {
+            let pool = Self::pool_options(driver, connector, after_connect).connect_lazy_with(options);
+            let options = pool.connect_options();
+            Self {
+                source: Some(UrlSource {
+                    setting: setting.to_owned(),
+                    path: url.path,
+                    tls_level: url.tls_level,
+                    target: Mutex::new(PoolTarget { address, options }),
+                }),
+                ..Self::from_pool(driver, &pool, after_connect)
+            }
+        }))
+    }
+
+    /// Connects and logs in, within `timeout` for each host. Does not run the application's callback.
+    pub(super) async fn log_in(&self, timeout: Duration) -> Result<C, sqlx::Error> {
+        let connection = self
+            .try_log_in(timeout)
+            .await
+            .map_err(|error| self.on_failure(error))?;
+        self.has_logged_in.store(true, Ordering::Relaxed);
+        if lock(&self.last_failure).take().is_some() {
+            tracing::info!("logins to the database succeed again");
+        }
+        Ok(connection)
+    }
+
+    async fn try_log_in(&self, timeout: Duration) -> Result<C, sqlx::Error> {
+        let Some(url) = self.read_url().map_err(io::Error::other)? else {
+            let options = (self.driver.without_tls_cache)(&self.pool.connect_options());
+            return within_connect_timeout(timeout, C::connect_with(&options)).await;
+        };
+        if !url.selects_primary {
+            return within_connect_timeout(timeout, C::connect_with(&url.hosts[0].options)).await;
+        }
+        let (host, connection) = self.driver.find_primary(url.hosts, timeout).await?;
+        if let Some((_, mut target)) = self.source() {
+            if target.address != host.address {
+                tracing::info!(host = host.address, "the database's primary is on another host");
+            }
+            self.retarget_pool(&mut target, &host);
+        }
+        Ok(connection)
+    }
+
+    /// Makes a failed login an outage, unless the configuration is fixed and has never worked.
+    fn on_failure(&self, error: sqlx::Error) -> sqlx::Error {
+        if is_connection_limit(&error) {
+            return error;
+        }
+        let has_logged_in = self.has_logged_in.load(Ordering::Relaxed);
+        let is_file = self
+            .source
+            .as_ref()
+            .is_some_and(|source| secrets::is_file(&source.setting));
+        let cause = describe(&error);
+        if has_logged_in && lock(&self.last_failure).replace(cause.clone()).as_ref() != Some(&cause) {
+            tracing::warn!(error = cause, "cannot log in to the database");
+        }
+        match error {
+            sqlx::Error::Io(_) => error,
+            _ if has_logged_in || is_file => io::Error::other(format!("cannot log in: {cause}")).into(),
+            sqlx::Error::Database(error) if is_rejected_login(&*error) => {
+                sqlx::Error::Configuration(cause.into())
+            }
+            _ => error,
+        }
+    }
+
+    /// Returns the URL's source, unless the application has given the pool, or has since replaced its options.
+    fn source(&self) -> Option<(&UrlSource<C>, MutexGuard<'_, PoolTarget<C>>)> {
+        let source = self.source.as_ref()?;
+        let target = lock(&source.target);
+        Arc::ptr_eq(&target.options, &self.pool.connect_options()).then_some((source, target))
+    }
+
+    /// Reads the URL, and passes its credentials on to the pool. The host of the last login comes first.
+    fn read_url(&self) -> Result<Option<DatabaseUrl<C>>, String> {
+        let Some((source, mut target)) = self.source() else {
+            return Ok(None);
+        };
+        let mut url = DatabaseUrl::read(&self.driver, &source.setting).map_err(|error| error.to_string())?;
+        if url.path != source.path || url.tls_level < source.tls_level {
+            let text = "the URL's file is incomplete, or now has another database or a weaker TLS mode; if that is \
+                        intended, restart the process";
+            return Err(text.to_owned());
+        }
+        url.check_tls_files()?;
+        url.hosts.sort_by_key(|host| host.address != target.address);
+        self.retarget_pool(&mut target, &url.hosts[0]);
+        Ok(Some(url))
+    }
+
+    fn retarget_pool(&self, target: &mut PoolTarget<C>, host: &Host<C>) {
+        // The application may have replaced the options while the files were read.
+        if Arc::ptr_eq(&target.options, &self.pool.connect_options()) {
+            self.pool.set_connect_options(host.options.clone());
+            target.options = self.pool.connect_options();
+            target.address.clone_from(&host.address);
+        }
+    }
+
+    /// Returns the options of a pool that leaves a demoted primary. The check replaces sqlx's ping, so it adds no round trip.
+    fn pool_options(
+        driver: Driver<C>,
+        connector: &Weak<Self>,
+        after_connect: &AfterConnect<C>,
+    ) -> PoolOptions<C::Database> {
+        let (for_idle, for_new) = (connector.clone(), connector.clone());
+        let hook = after_connect.clone();
+        PoolOptions::<C::Database>::new()
+            .test_before_acquire(false)
+            .before_acquire(move |connection, _| {
+                let connector = for_idle.upgrade();
+                Box::pin(async move {
+                    let checked =
+                        within_connect_timeout(SLOW_STEP_TIMEOUT, driver.require_writable(connection)).await;
+                    if checked.is_err()
+                        && let Some(connector) = connector
+                    {
+                        connector.refresh_pool().await;
+                    }
+                    // After an error, unlike after `false`, sqlx does not wait for a silent server to close.
+                    checked.map(|()| true)
+                })
+            })
+            .after_connect(move |connection, _| {
+                let (connector, hook) = (for_new.upgrade(), hook.clone());
+                Box::pin(async move {
+                    if let Some(connector) = connector.filter(|connector| connector.selects_primary())
+                        && driver.require_primary(connection).await.is_err()
+                    {
+                        *connection = connector.log_in(SLOW_STEP_TIMEOUT).await?;
+                    }
+                    hook.run(connection).await
+                })
+            })
+    }
+
+    fn selects_primary(&self) -> bool {
+        matches!(self.read_url(), Ok(Some(url)) if url.selects_primary)
+    }
+
+    /// Gives the pool the current credentials and, among several hosts, the current primary.
+    async fn refresh_pool(&self) {
+        let has_several_hosts = matches!(self.read_url(), Ok(Some(url)) if url.hosts.len() > 1);
+        if has_several_hosts && let Ok(connection) = self.log_in(SLOW_STEP_TIMEOUT).await {
+            let _is_closed = within_connect_timeout(SLOW_STEP_TIMEOUT, connection.close()).await;
+        }
+    }
+
+    /// Keeps the pool's options current until the database is dropped.
+    pub(in crate::stores) async fn maintain_pool(connector: Weak<Self>) {
+        let mut discovered_at = Instant::now();
+        loop {
+            sleep(CREDENTIALS_INTERVAL).await;
+            let Some(connector) = connector.upgrade() else {
+                return;
+            };
+            if let Err(problem) = connector.read_url() {
+                connector.on_failure(io::Error::other(problem).into());
+            } else if discovered_at.elapsed() >= DISCOVERY_INTERVAL {
+                connector.refresh_pool().await;
+                discovered_at = Instant::now();
+            }
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns the cause of a failed login, without sqlx's prefix.
+pub(super) fn describe(error: &sqlx::Error) -> String {
+    match error {
+        sqlx::Error::Io(error) => error.to_string(),
+        sqlx::Error::Database(error) => error.message().to_owned(),
+        error => error.to_string(),
     }
 }
 

@@ -16,6 +16,7 @@ mod lock_waits;
 mod outbox;
 mod outbox_rows;
 mod pool;
+mod primary;
 mod probe;
 mod read_bound;
 mod rebind;
@@ -28,6 +29,7 @@ mod statement;
 mod steps;
 mod tables;
 mod termination;
+mod url;
 mod work;
 
 pub(super) use barrier::{barrier_row, prune_barrier, state_name};
@@ -64,13 +66,12 @@ pub(super) use steps::{insert_intent, list_intents, take_intent};
 pub(crate) use tables::SystemTables;
 pub(super) use tables::{ddl, record_restore_count};
 pub(super) use termination::termination_delay_ms;
+pub(super) use url::{Driver, Parameters, TARGET_SESSION_ATTRS, TlsLevel};
 #[cfg(feature = "agent")]
 pub(crate) use work::Enlistment;
 #[cfg(feature = "postgres")]
 pub(super) use work::error_code;
 pub(super) use work::{ConnectionOwner, SAVEPOINT, release_sql, work_error};
-
-use std::str::FromStr;
 
 use synod_proto::environment::WallClock;
 use synod_proto::ids::{Gtid, UnixMillis};
@@ -137,20 +138,4 @@ pub(super) async fn before_deadline(
     let left = std::time::Duration::from_millis(remaining_ms(context));
     let result = tokio::time::timeout(left, work).await;
     result.unwrap_or(Err(ResourceError::DeadlineExceeded))
-}
-
-/// Parses connect options from a URL with one of the given schemes. sqlx itself accepts any scheme.
-pub(super) fn parse_url<O: FromStr<Err = sqlx::Error>>(
-    url: &str,
-    schemes: [&str; 2],
-) -> Result<O, ResourceError> {
-    let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme);
-    if !schemes.contains(&scheme) {
-        let [scheme, _] = schemes;
-        return Err(ResourceError::Invalid(format!(
-            "expected a URL of the form `{scheme}://user@host/database`"
-        )));
-    }
-    synod_proto::secrets::check_url(url).map_err(|text| ResourceError::Invalid(text.to_owned()))?;
-    O::from_str(url).map_err(|error| ResourceError::Invalid(format!("invalid database URL: {error}")))
 }

@@ -33,7 +33,8 @@ pub(in crate::stores) const DEFAULT_ACQUIRE_TIMEOUT: Duration = Duration::from_s
 /// For each attempt to open a connection, the timeout of each step: the login, the application's callback, a round
 /// trip of the setup, the check of the server. The first attempt soon gives up on a silent connection, and the second
 /// allows for a slow server.
-pub(super) const SETUP_STEP_TIMEOUTS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(5)];
+pub(super) const SETUP_STEP_TIMEOUTS: [Duration; 2] = [Duration::from_secs(2), SLOW_STEP_TIMEOUT];
+pub(super) const SLOW_STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time for which a connection is used without checking its server again. A primary can be demoted without
 /// closing its connections, and the pool does not see the errors of the application's statements.
@@ -80,7 +81,7 @@ pub(in crate::stores) enum Quota {
 }
 
 pub(in crate::stores) struct ConnectionPool<C: Connection> {
-    pub(super) connector: Connector<C>,
+    pub(super) connector: Arc<Connector<C>>,
     pub(super) session_sql: SessionSql<C>,
     /// Set once the startup checks have passed.
     pub(super) server_check: OnceLock<Arc<ServerCheck<C>>>,
@@ -100,6 +101,10 @@ pub(in crate::stores) struct ConnectionPool<C: Connection> {
 /// Builds a timeout error.
 pub(in crate::stores) fn timeout_error(what: &str) -> sqlx::Error {
     std::io::Error::new(std::io::ErrorKind::TimedOut, what).into()
+}
+
+pub(super) fn is_timeout(error: &sqlx::Error) -> bool {
+    matches!(error, sqlx::Error::Io(error) if error.kind() == std::io::ErrorKind::TimedOut)
 }
 
 /// Timeout for the library's own statements. Without it, a wait would never end if the server's machine died.
@@ -129,7 +134,7 @@ where
     C::Options: Sync,
 {
     pub(in crate::stores) fn new(
-        connector: Connector<C>,
+        connector: Arc<Connector<C>>,
         session_sql: SessionSql<C>,
         max_connections: usize,
         acquire_timeout: Duration,
@@ -180,10 +185,7 @@ where
             })?;
             let permit = permit.map_err(|_| sqlx::Error::PoolClosed)?;
             let mut connection = self.checkout(permit, Purpose::Working, since).await?;
-            if connection.access == ServerAccess::ReadOnly {
-                let text = "the server is read-only; if no switchover is in progress, connect to the primary";
-                return Err(ResourceError::Unavailable(text.into()));
-            }
+            connection.access.require_writes()?;
             let (text, was_idle) = (text(connection.id), connection.was_idle);
             match connection.run_script(text).await {
                 Ok(result) => return Ok((connection, result)),
@@ -257,7 +259,7 @@ where
 
     /// Opens and initializes a connection. `timeout` applies to each step.
     pub(super) async fn connect(&self, timeout: Duration) -> Result<(C, u64, String), sqlx::Error> {
-        let mut connection = within_connect_timeout(timeout, self.connector.log_in()).await?;
+        let mut connection = self.connector.log_in(timeout).await?;
         within_connect_timeout(timeout, self.connector.after_connect.run(&mut connection)).await?;
         // Our transactions are begun and ended with raw SQL, which sqlx does not track.
         while depth(&connection) < self.session_sql.base_depth {

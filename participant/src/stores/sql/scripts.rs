@@ -42,6 +42,9 @@ pub(crate) trait ScriptStore: Send + Sync {
     /// could prepare a branch in a copy of the database, where no agent looks (T11).
     async fn fingerprint(&self) -> Result<[i64; 2], ResourceError>;
 
+    /// Opens a new connection, and returns the problem if it does not reach a suitable primary.
+    async fn check_login(&self) -> Result<(), String>;
+
     /// Returns the scripts of a branch. `end` prepares it.
     fn branch_scripts(
         &self,
@@ -161,6 +164,7 @@ where
         record: RecordSql,
         is_applied: &str,
     ) -> Result<(Option<u64>, UnixMillis), ResourceError> {
+        self.require_writes().await?;
         let RecordSql { is_row, owner, .. } = record;
         let horizon = horizon_sql(self.dialect().messages, statement!(owner)).sql;
         let select = format!(
@@ -173,8 +177,17 @@ where
         Ok(((count == 1).then_some(digest), UnixMillis(horizon)))
     }
 
+    /// Fails if the pool's last check found the server read-only, so that the application is given no work for it.
+    async fn require_writes(&self) -> Result<(), ResourceError> {
+        let connection = self.connections.acquire_reserved().await?;
+        let access = connection.access;
+        connection.recycle();
+        access.require_writes()
+    }
+
     /// Runs a query for the two numbers of a [fingerprint](ScriptStore::fingerprint).
     pub(in crate::stores) async fn read_fingerprint(&self, query: String) -> Result<[i64; 2], ResourceError> {
+        self.require_writes().await?;
         let found = self.run_check(query).await?.into_arrays().next();
         Ok(found
             .ok_or(sqlx::Error::RowNotFound)?

@@ -18,6 +18,16 @@ pub(in crate::stores) enum ServerAccess {
     ReadOnly,
 }
 
+impl ServerAccess {
+    pub(super) fn require_writes(self) -> Result<(), ResourceError> {
+        let text = "the server is read-only; if no switchover is in progress, connect to the primary";
+        match self {
+            Self::ReadWrite => Ok(()),
+            Self::ReadOnly => Err(ResourceError::Unavailable(text.into())),
+        }
+    }
+}
+
 /// Checks the server's role and settings, and also those for two-phase commit if the flag is set. The same query
 /// evaluates the given integer expression, whose value is returned.
 pub(in crate::stores) type CheckSettings<C> = Box<

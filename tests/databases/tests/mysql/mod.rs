@@ -447,6 +447,12 @@ async fn mariadb_replica_is_rejected_and_primary_warns() {
         other => Err(other),
     })
     .await;
+    let both = shop
+        .url
+        .replace(address, &format!("{},{address}", replica.address()));
+    open(&both)
+        .await
+        .expect("the replica is passed over, although it is writable");
 
     let text =
         crate::safe_defaults::attach_warnings(async { MySqlDatabase::open(&shop.url).await.unwrap() }).await;

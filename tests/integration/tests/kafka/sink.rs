@@ -226,6 +226,47 @@ async fn tls_with_scram_works_and_a_wrong_password_is_named() {
     await_eq(["a1"], async || fixture.applied().await).await;
 }
 
+/// The sink begins with a wrong password, and the source with a wrong CA, because it would not open with the former.
+#[tokio::test(flavor = "multi_thread")]
+async fn d15_clients_are_replaced_when_their_credentials_change() {
+    let mut fixture = Fixture::start("rotated").await;
+    let (password, ca) = (
+        tempfile::NamedTempFile::new().unwrap(),
+        tempfile::NamedTempFile::new().unwrap(),
+    );
+    std::fs::write(&password, "expired").unwrap();
+    let mut openssl = synod_processes::process::command_in_path("openssl");
+    openssl
+        .args("req -x509 -newkey ed25519 -nodes -subj /CN=other -keyout - -out".split(' '))
+        .arg(ca.path());
+    assert!(synod_processes::process::run(openssl).await.status.success());
+    fixture
+        .config
+        .set("bootstrap.servers", BROKER.sasl_address())
+        .set("ssl.ca.location", BROKER.certificate_path())
+        .set("sasl.mechanism", "SCRAM-SHA-512")
+        .set("sasl.username", USER)
+        .set("sasl.password", format!("@{}", password.path().display()));
+    let error = KafkaSink::new(&fixture.config).unwrap_err().to_string();
+    assert!(
+        error.contains("has no effect without `security.protocol`"),
+        "{error}"
+    );
+    fixture.config.set("security.protocol", "sasl_ssl");
+    fixture
+        .relay(fixture.sink(), [Message::new("rotated", "a1").key("a")])
+        .await;
+    fixture
+        .config
+        .set("sasl.password", PASSWORD)
+        .set("ssl.ca.location", ca.path().to_str().unwrap());
+    let _source = fixture.consume(fixture.inbox()).await;
+
+    std::fs::write(&password, PASSWORD).unwrap();
+    std::fs::copy(BROKER.certificate_path(), &ca).unwrap();
+    await_eq(["a1"], async || fixture.applied().await).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn topic_that_can_lose_messages_causes_one_warning_per_cause() {
     let fixture = Fixture::without_topic("fragile").await;

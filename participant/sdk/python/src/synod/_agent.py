@@ -122,6 +122,8 @@ class Agent:
         raise AgentLostError(f"cannot reach the agent; check SYNOD_AGENT ({'; '.join(problems)})")
 
     def _parse(self, url: str) -> Endpoint:
+        if "?" in url or "#" in url:
+            raise UsageError("the agent's address takes no parameters; for TLS, use tls://HOST:PORT")
         parts = urlsplit(url)
         if parts.scheme == "unix":
             return Endpoint(path=parts.path)

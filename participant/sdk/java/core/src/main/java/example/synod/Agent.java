@@ -42,6 +42,9 @@ final class Agent {
     Agent(String urls, Supplier<SSLContext> tls) {
         this.tls = tls;
         for (String url : urls.split(",")) {
+            if (url.contains("?") || url.contains("#")) {
+                throw new UsageException("the agent's address takes no parameters; for TLS, use tls://HOST:PORT");
+            }
             // The message of a parser's error would show the token.
             if (!url.trim().matches("unix:///\\S+|tcp://\\S+@\\S+:\\d+" + (tls == null ? "" : "|tls://\\S+:\\d+"))) {
                 throw new UsageException("the agent's address must be unix:///PATH, tcp://TOKEN@HOST:PORT, "

@@ -1,0 +1,50 @@
+//! PostgreSQL's URLs, and how to recognize its primary.
+
+use sqlx::PgConnection;
+use sqlx::postgres::{PgConnectOptions, PgSslMode};
+
+use crate::stores::sql::{Driver, Parameters, TARGET_SESSION_ATTRS, TlsLevel};
+
+pub(super) const DRIVER: Driver<PgConnection> = Driver {
+    schemes: ["postgres", "postgresql"],
+    needs_database: false,
+    parameters: &[
+        &["sslmode", "ssl-mode"],
+        &["sslrootcert", "ssl-root-cert", "ssl-ca"],
+        &["sslcert", "ssl-cert"],
+        &["sslkey", "ssl-key"],
+        &[TARGET_SESSION_ATTRS],
+        &["host"],
+        &["hostaddr"],
+        &["port"],
+        &["dbname"],
+        &["user"],
+        &["password"],
+        &["application_name"],
+        &["options"],
+        &["statement-cache-capacity"],
+    ],
+    tls_advice: "`sslmode=verify-full`",
+    configure,
+    tls_level: |options| match options.get_ssl_mode() {
+        PgSslMode::Disable | PgSslMode::Allow | PgSslMode::Prefer => TlsLevel::Optional,
+        PgSslMode::Require => TlsLevel::Required,
+        PgSslMode::VerifyCa | PgSslMode::VerifyFull => TlsLevel::Verified,
+    },
+    without_tls_cache: |options| options.clone().ssl_mode(options.get_ssl_mode()),
+    read_only_sql: "SELECT current_setting('transaction_read_only')::bool",
+    // A standby never accepts writes.
+    reject_replica: |_| Box::pin(async { Ok(()) }),
+};
+
+/// Rejects a misspelled `PGSSLMODE`, which sqlx takes for `prefer`.
+fn configure(options: PgConnectOptions, parameters: &Parameters<'_>) -> Result<PgConnectOptions, String> {
+    let is_overridden = parameters.iter().any(|(name, _)| *name == "sslmode");
+    let mode = std::env::var("PGSSLMODE").unwrap_or_default();
+    match is_overridden || mode.is_empty() || mode.parse::<PgSslMode>().is_ok() {
+        true => Ok(options),
+        false => Err(format!(
+            "unknown TLS mode `{mode}` in PGSSLMODE; use `verify-full`"
+        )),
+    }
+}
