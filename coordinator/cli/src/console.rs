@@ -193,7 +193,11 @@ pub(super) fn database(
     flags
         .text
         .extend(role.map(|role| format!(" --role {}", shell_word(role))));
-    let location = LocationArgs::new(argument.to_owned(), schema.map(str::to_owned), role.map(str::to_owned));
+    let location = LocationArgs::new(
+        argument.to_owned(),
+        schema.map(str::to_owned),
+        role.map(str::to_owned),
+    );
     location.check()?;
     let shared = Arc::new((location, OnceCell::new()));
     Ok(OutboxSource::database(name, flags, move || {

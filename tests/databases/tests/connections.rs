@@ -389,6 +389,32 @@ async fn d15_failed_logins_are_an_outage_until_the_file_has_the_new_password() {
     assert!(error.reason.contains("the handler cannot log in"), "{error}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn d15_connections_of_the_previous_user_are_replaced() {
+    let mut database = Database::new(&SERVER).await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, &database.url).unwrap();
+    let store = open(&format!("@{}", file.path().display())).await;
+    sell(&store).await.unwrap();
+    store.pool().acquire().await.unwrap();
+
+    let next = format!("next_{}", database.name);
+    run(&mut database.admin, &admin::create_role(&next))
+        .await
+        .unwrap();
+    std::fs::write(&file, database.url.replacen(&database.name, &next, 1)).unwrap();
+    let user = || sqlx::query_scalar::<_, String>("SELECT concat(current_user, '')");
+    synod_processes::eventually("branches and the pool have the new user", async || {
+        let mut tx = store.begin(&branch(LONG_TIMEOUT)).await.ok()?;
+        let users = [
+            user().fetch_one(&mut *tx).await.ok()?,
+            user().fetch_one(store.pool()).await.ok()?,
+        ];
+        users.iter().all(|user| user.starts_with(&next)).then_some(())
+    })
+    .await;
+}
+
 /// More requests than the role has connections wait for one row, which only an outcome releases.
 #[tokio::test(flavor = "multi_thread")]
 async fn d14_all_transactions_commit_under_a_connection_limit() {

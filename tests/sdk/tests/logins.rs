@@ -6,14 +6,18 @@ use std::os::unix::fs::PermissionsExt as _;
 use axum::Router;
 use axum::http::HeaderMap;
 use axum::routing::post;
-use serde_json::json;
+use hmac::{Hmac, Mac as _};
+use serde_json::{Value, json};
+use sha2::Sha256;
 use synod_conformance::PrivateServer;
 use synod_processes::metrics::get;
 use synod_processes::process::{self, ChildProcess, command};
+use synod_processes::proxy::Proxy;
 use synod_processes::{STEP_TIMEOUT, eventually};
 use synod_sdk_tests::sql::Sql;
 use tempfile::TempDir;
-use tokio::net::TcpListener;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
 /// An agent that relays to a webhook with one attempt per message, and has all its secrets in files.
@@ -168,15 +172,21 @@ async fn d13_agent_and_cli_follow_switchovers_past_a_silent_host() {
     let first = start_postgres().await;
     let second = first.start_standby().unwrap();
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let network = Proxy::to(first.url()).await;
     let hosts = format!(
         "{},{},{}",
         silent.local_addr().unwrap(),
-        first.address(),
+        network.address,
         second.address()
     );
     let url = format!("postgres://shop:hunter1@{hosts}/orders?target_session_attrs=read-write");
     let mut relay = Relay::start(&url, "").await;
-    for (old, new, body) in [(&first, &second, "forth"), (&second, &first, "back")] {
+    for (old, new, body) in [
+        (&first, &second, "forth"),
+        (&second, &first, "back"),
+        (&first, &second, "cut off"),
+    ] {
+        network.stall(move |_| body == "cut off");
         old.switch_over_to(new).unwrap();
         run(new, &format!("SELECT synod.publish('placed', '{body}')")).await;
         relay.wait_for_request(&format!("Bearer one {body}")).await;
@@ -187,6 +197,57 @@ async fn d13_agent_and_cli_follow_switchovers_past_a_silent_host() {
         let output = process::run(cli).await;
         assert!(output.status.success(), "{output:?}");
     }
+}
+
+#[tokio::test]
+#[ignore = "harness"]
+async fn d15_agent_reads_its_token_for_each_client() {
+    let (server, directory) = (PrivateServer::postgres().unwrap(), tempfile::tempdir().unwrap());
+    let (file, old, new) = (
+        directory.path().join("token"),
+        "0123456789abcdef",
+        "fedcba9876543210",
+    );
+    fs::write(&file, old).unwrap();
+    let mut agent = command("synod");
+    agent.args(["agent", "--listen=127.0.0.1:0", "--database", server.url()]);
+    agent
+        .envs([("SYNOD_NAME", "orders"), ("SYNOD_TOKEN", "@token")])
+        .current_dir(&directory);
+    let mut agent = ChildProcess::start("agent", agent, directory.path());
+    let address = agent.line("listening tcp://").await;
+    for (stored, sent, is_admitted) in [
+        (old, old, true),
+        ("fed", "fed", false),
+        (new, old, false),
+        (new, new, true),
+    ] {
+        fs::write(&file, stored).unwrap();
+        assert_eq!(
+            authenticate(&address, sent).await.is_some(),
+            is_admitted,
+            "{stored} {sent}"
+        );
+    }
+}
+
+/// Returns the agent's proof, if it admits a client with this token.
+async fn authenticate(address: &str, token: &str) -> Option<Value> {
+    let mut stream = BufReader::new(TcpStream::connect(address).await.unwrap());
+    let mut request = async |request: Value| {
+        stream.write_all(format!("{request}\n").as_bytes()).await.ok()?;
+        let mut line = String::new();
+        stream.read_line(&mut line).await.ok()?;
+        serde_json::from_str::<Value>(&line).ok()
+    };
+    let hello = request(json!({ "op": "hello", "version": 1, "nonce": "1" })).await?;
+    let mut mac = Hmac::<Sha256>::new_from_slice(token.as_bytes()).unwrap();
+    mac.update(format!("sdk:1:{}", hello["nonce"].as_str()?).as_bytes());
+    let proof = format!("{:x}", mac.finalize().into_bytes());
+    request(json!({ "op": "authenticate", "proof": proof }))
+        .await?
+        .get("proof")
+        .cloned()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -30,6 +30,7 @@ pub(super) const DRIVER: Driver<MySqlConnection> = Driver {
     ],
     tls_advice: TLS_ADVICE,
     configure,
+    user: MySqlConnectOptions::get_username,
     tls_level,
     without_tls_cache: |options| options.clone().ssl_mode(options.get_ssl_mode()),
     // The limit overrides the connection's `sql_select_limit`.

@@ -26,6 +26,7 @@ pub(super) const DRIVER: Driver<PgConnection> = Driver {
     ],
     tls_advice: "`sslmode=verify-full`",
     configure,
+    user: PgConnectOptions::get_username,
     tls_level: |options| match options.get_ssl_mode() {
         PgSslMode::Disable | PgSslMode::Allow | PgSslMode::Prefer => TlsLevel::Optional,
         PgSslMode::Require => TlsLevel::Required,

@@ -150,10 +150,8 @@ impl PostgresOptions {
     /// - [`ResourceError::Invalid`] if the server or role is unsuitable. The message says what to change.
     pub async fn open(self, url: &str) -> Result<PostgresDatabase, ResourceError> {
         let connector = sql::Connector::from_url(DRIVER, url, &self.after_connect)?;
-        // The agent does not use the sqlx pool.
-        if self.agent_limits.is_none() {
-            tokio::spawn(sql::Connector::maintain_pool(Arc::downgrade(&connector)));
-        }
+        let is_pool_used = self.agent_limits.is_none();
+        tokio::spawn(sql::Connector::maintain(Arc::downgrade(&connector), is_pool_used));
         self.open_with(connector).await
     }
 

@@ -27,6 +27,7 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct IdleConnection<C> {
     pub(super) connection: C,
     pub(super) id: u64,
+    pub(super) opened_at: Instant,
     pub(super) since: Instant,
     pub(super) check_at: Instant,
     pub(super) has_marker_statement: bool,
@@ -185,6 +186,7 @@ where
         purpose: Purpose,
         step_timeout: Duration,
     ) -> Result<PooledConnection<C>, sqlx::Error> {
+        let opened_at = Instant::now();
         let connected = Box::pin(self.connect(step_timeout)).await;
         let now = Instant::now();
         let (connection, id, restore_sql) = connected.inspect_err(|error| {
@@ -196,6 +198,7 @@ where
         let new = IdleConnection {
             connection,
             id,
+            opened_at,
             since: now,
             check_at: now,
             has_marker_statement: false,

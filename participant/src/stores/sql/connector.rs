@@ -18,7 +18,7 @@ use crate::error::sql::is_rejected_login;
 use crate::resource::ResourceError;
 use crate::url_parameters::UrlError;
 
-/// How often the credentials of the sqlx pool are read. sqlx has no hook that runs before it connects.
+/// How often the URL is read without a login. The sqlx pool has no hook that runs before it connects.
 const CREDENTIALS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often the primary is looked up for the sqlx pool, if the URL has several hosts.
@@ -76,8 +76,16 @@ pub(in crate::stores) struct Connector<C: Connection> {
     source: Option<UrlSource<C>>,
     pub(super) after_connect: AfterConnect<C>,
     has_logged_in: AtomicBool,
+    user: Mutex<CurrentUser>,
     /// The failure that was logged last, until a login succeeds.
     last_failure: Mutex<Option<String>>,
+}
+
+/// The URL's latest user that could log in.
+struct CurrentUser {
+    name: String,
+    /// `None` for the first.
+    since: Option<Instant>,
 }
 
 /// A URL that is read again for each login.
@@ -108,6 +116,10 @@ impl<C: Connection + SqlConnection + 'static> Connector<C> {
             source: None,
             after_connect: after_connect.clone(),
             has_logged_in: AtomicBool::new(false),
+            user: Mutex::new(CurrentUser {
+                name: (driver.user)(&pool.connect_options()).to_owned(),
+                since: None,
+            }),
             last_failure: Mutex::default(),
         }
     }
@@ -152,14 +164,37 @@ impl<C: Connection + SqlConnection + 'static> Connector<C> {
     }
 
     async fn try_log_in(&self, timeout: Duration) -> Result<C, sqlx::Error> {
+        let read_at = Instant::now();
         let Some(url) = self.read_url().map_err(io::Error::other)? else {
             let options = (self.driver.without_tls_cache)(&self.pool.connect_options());
             return within_connect_timeout(timeout, C::connect_with(&options)).await;
         };
-        if !url.selects_primary {
-            return within_connect_timeout(timeout, C::connect_with(&url.hosts[0].options)).await;
+        let connection = match url.selects_primary {
+            true => self.log_in_to_primary(url.hosts, timeout).await?,
+            false => within_connect_timeout(timeout, C::connect_with(&url.hosts[0].options)).await?,
+        };
+        let mut user = lock(&self.user);
+        if user.name != url.user && user.since < Some(read_at) {
+            tracing::info!(
+                user = url.user,
+                "replacing the connections of the previous database user"
+            );
+            *user = CurrentUser {
+                name: url.user,
+                since: Some(read_at),
+            };
         }
-        let (host, connection) = self.driver.find_primary(url.hosts, timeout).await?;
+        Ok(connection)
+    }
+
+    /// Returns whether a connection may belong to a previous user. That user is about to lose its privileges, but the
+    /// server will not close its connections.
+    pub(super) fn is_outdated(&self, age: Duration) -> bool {
+        lock(&self.user).since.is_some_and(|since| age > since.elapsed())
+    }
+
+    async fn log_in_to_primary(&self, hosts: Vec<Host<C>>, timeout: Duration) -> Result<C, sqlx::Error> {
+        let (host, connection) = self.driver.find_primary(hosts, timeout).await?;
         if let Some((_, mut target)) = self.source() {
             if target.address != host.address {
                 tracing::info!(host = host.address, "the database's primary is on another host");
@@ -180,8 +215,8 @@ impl<C: Connection + SqlConnection + 'static> Connector<C> {
             .as_ref()
             .is_some_and(|source| secrets::is_file(&source.setting));
         let cause = describe(&error);
-        if has_logged_in && lock(&self.last_failure).replace(cause.clone()).as_ref() != Some(&cause) {
-            tracing::warn!(error = cause, "cannot log in to the database");
+        if has_logged_in {
+            self.log_failure(&cause);
         }
         match error {
             sqlx::Error::Io(_) => error,
@@ -190,6 +225,13 @@ impl<C: Connection + SqlConnection + 'static> Connector<C> {
                 sqlx::Error::Configuration(cause.into())
             }
             _ => error,
+        }
+    }
+
+    fn log_failure(&self, error: &str) {
+        let previous = lock(&self.last_failure).replace(error.to_owned());
+        if previous.as_deref() != Some(error) {
+            tracing::warn!(error, "cannot log in to the database");
         }
     }
 
@@ -236,15 +278,21 @@ impl<C: Connection + SqlConnection + 'static> Connector<C> {
         let hook = after_connect.clone();
         PoolOptions::<C::Database>::new()
             .test_before_acquire(false)
-            .before_acquire(move |connection, _| {
+            .before_acquire(move |connection, metadata| {
                 let connector = for_idle.upgrade();
                 Box::pin(async move {
+                    if connector
+                        .as_ref()
+                        .is_some_and(|connector| connector.is_outdated(metadata.age))
+                    {
+                        return Ok(false);
+                    }
                     let checked =
                         within_connect_timeout(SLOW_STEP_TIMEOUT, driver.require_writable(connection)).await;
                     if checked.is_err()
                         && let Some(connector) = connector
                     {
-                        connector.refresh_pool().await;
+                        connector.refresh(true).await;
                     }
                     // After an error, unlike after `false`, sqlx does not wait for a silent server to close.
                     checked.map(|()| true)
@@ -267,26 +315,28 @@ impl<C: Connection + SqlConnection + 'static> Connector<C> {
         matches!(self.read_url(), Ok(Some(url)) if url.selects_primary)
     }
 
-    /// Gives the pool the current credentials and, among several hosts, the current primary.
-    async fn refresh_pool(&self) {
-        let has_several_hosts = matches!(self.read_url(), Ok(Some(url)) if url.hosts.len() > 1);
-        if has_several_hosts && let Ok(connection) = self.log_in(SLOW_STEP_TIMEOUT).await {
+    /// Reads the URL. Logs in if it has a new user, or if the primary is to be found among several hosts.
+    async fn refresh(&self, finds_primary: bool) {
+        let url = self.read_url().inspect_err(|problem| self.log_failure(problem));
+        let Ok(Some(url)) = url else { return };
+        let has_new_user = url.user != lock(&self.user).name;
+        let needs_login = has_new_user || (finds_primary && url.hosts.len() > 1);
+        if needs_login && let Ok(connection) = self.log_in(SLOW_STEP_TIMEOUT).await {
             let _is_closed = within_connect_timeout(SLOW_STEP_TIMEOUT, connection.close()).await;
         }
     }
 
-    /// Keeps the pool's options current until the database is dropped.
-    pub(in crate::stores) async fn maintain_pool(connector: Weak<Self>) {
+    /// Follows the URL until the database is dropped, also while the library needs no new connection.
+    pub(in crate::stores) async fn maintain(connector: Weak<Self>, is_pool_used: bool) {
         let mut discovered_at = Instant::now();
         loop {
             sleep(CREDENTIALS_INTERVAL).await;
             let Some(connector) = connector.upgrade() else {
                 return;
             };
-            if let Err(problem) = connector.read_url() {
-                connector.on_failure(io::Error::other(problem).into());
-            } else if discovered_at.elapsed() >= DISCOVERY_INTERVAL {
-                connector.refresh_pool().await;
+            let finds_primary = is_pool_used && discovered_at.elapsed() >= DISCOVERY_INTERVAL;
+            connector.refresh(finds_primary).await;
+            if finds_primary {
                 discovered_at = Instant::now();
             }
         }

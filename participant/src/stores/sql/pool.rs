@@ -245,6 +245,7 @@ where
             base_depth: depth(&idle.connection),
             connection: Some(idle.connection),
             id: idle.id,
+            opened_at: idle.opened_at,
             was_idle: true,
             is_silent: false,
             access: ServerAccess::ReadWrite,
@@ -308,6 +309,7 @@ pub(in crate::stores) struct PooledConnection<C: Connection> {
     connection: Option<C>,
     /// The connection id; see [`SessionSql::init`].
     pub(in crate::stores) id: u64,
+    opened_at: Instant,
     pub(super) was_idle: bool,
     /// At least [`SessionSql::base_depth`].
     base_depth: usize,
@@ -377,8 +379,11 @@ where
         self.check_at <= Instant::now()
     }
 
-    /// Returns whether the connection still leads to a suitable primary, which it checks if that is due.
+    /// Returns whether the connection has the current user and leads to a suitable primary, which it checks if that is due.
     pub(super) async fn is_usable(&mut self) -> bool {
+        if self.connections.connector.is_outdated(self.opened_at.elapsed()) {
+            return false;
+        }
         !self.is_check_due()
             || (Box::pin(self.check()).await.is_ok() && self.access == ServerAccess::ReadWrite)
     }
@@ -441,6 +446,7 @@ where
         self.release(Some(IdleConnection {
             connection,
             id: self.id,
+            opened_at: self.opened_at,
             since: Instant::now(),
             check_at: self.check_at,
             has_marker_statement: self.has_marker_statement,

@@ -45,6 +45,7 @@ pub(in crate::stores) struct Driver<C: Connection> {
     pub(in crate::stores) tls_advice: &'static str,
     /// Completes the options that sqlx has parsed.
     pub(in crate::stores) configure: fn(C::Options, &Parameters<'_>) -> Result<C::Options, String>,
+    pub(in crate::stores) user: fn(&C::Options) -> &str,
     pub(in crate::stores) tls_level: fn(&C::Options) -> TlsLevel,
     /// Copies options without the certificates and keys that sqlx has cached in them.
     pub(in crate::stores) without_tls_cache: fn(&C::Options) -> C::Options,
@@ -67,6 +68,7 @@ pub(super) struct DatabaseUrl<C: Connection> {
     pub(super) hosts: Vec<Host<C>>,
     /// Whether a login must pass over a host that is not a writable primary.
     pub(super) selects_primary: bool,
+    pub(super) user: String,
     pub(super) path: String,
     pub(super) tls_level: TlsLevel,
     /// The parameter and the path of each certificate and key.
@@ -127,6 +129,7 @@ impl<C: Connection> DatabaseUrl<C> {
         }
         let tls_level = (driver.tls_level)(&hosts[0].options);
         Ok(Self {
+            user: (driver.user)(&hosts[0].options).to_owned(),
             hosts,
             selects_primary,
             path: path.to_owned(),
