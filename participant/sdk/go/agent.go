@@ -44,7 +44,7 @@ type reply struct {
 	Nonce, Proof, GTID, Call, ID, Token, Outcome string
 	Key                                          string
 	TimeoutMS                                    int64  `json:"timeout_ms"`
-	RanStep                                      bool   `json:"ran_step"`
+	RanStep                                      *bool  `json:"ran_step"`
 	DelayMS                                      *int64 `json:"delay_ms"`
 	Visible                                      bool
 	Engine                                       Engine
@@ -92,10 +92,10 @@ func (ch *channel) request(ctx context.Context, req request, wait time.Duration)
 		}()
 	}
 	ch.SetDeadline(time.Now().Add(wait))
-	if _, err = ch.Write(append(line, '\n')); err == nil {
-		if line, err = ch.lines.ReadBytes('\n'); err == nil {
-			err = r.UnmarshalJSON(line)
-		}
+	// If the write fails, so does the read, unless an agent that has shut down has sent its reply in advance.
+	ch.Write(append(line, '\n'))
+	if line, err = ch.lines.ReadBytes('\n'); err == nil {
+		err = r.UnmarshalJSON(line)
 	}
 	if err != nil {
 		ch.Close()

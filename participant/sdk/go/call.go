@@ -3,8 +3,10 @@ package synod
 import (
 	"cmp"
 	"context"
+	"errors"
 	"maps"
 	"net/http"
+	"strconv"
 	"sync"
 )
 
@@ -42,6 +44,7 @@ func Call(
 	for group := callGroupOf(ctx, s); group != nil; group = group.parent {
 		group.add(call.Call)
 	}
+	s.ranStep.Store(true)
 	response, err := send(cancelWith(ctx, s.ctx), call.Headers)
 	result := request{"op": "result", "call": call.Call, "status": response.Status, "error": s.describe(err)}
 	if response.Votes != "" {
@@ -74,6 +77,9 @@ func Discardable(ctx context.Context) (callCtx context.Context, discard func() e
 //
 // work must hide [ContextHeader] from the handler, and return an error unless the handler has explicitly succeeded. Send
 // no response before Serve returns, and then add the votes as [VotesHeader], also after an error.
+//
+// If the handler's status is 502, 503 or 504, work returns [StatusError]. Send that response only if the [HTTPStatus] of
+// the result is not 500, as it is after a step.
 func (c *Client) Serve(
 	ctx context.Context, method string, header func(name string) string, work func(ctx context.Context) error,
 ) (votes string, err error) {
@@ -91,8 +97,24 @@ func (c *Client) Serve(
 	if err != nil {
 		return "", err
 	}
-	ending, err := c.newScope(ctx, calleeScope, ch, opening).run(work)
+	s := c.newScope(ctx, calleeScope, ch, opening)
+	ending, err := s.run(work)
+	if s.ranStep.Load() {
+		err = afterStep(err)
+	}
 	return ending.Headers[VotesHeader], err
+}
+
+// StatusError returns the error of a handler that has responded with this HTTP status, for [Client.Serve].
+func StatusError(status int) error {
+	message := "status " + strconv.Itoa(status)
+	switch status {
+	case http.StatusBadGateway, http.StatusServiceUnavailable:
+		return retryable(message)
+	case http.StatusGatewayTimeout:
+		return &Error{Kind: ErrAborted, Status: status, Message: message}
+	}
+	return errors.New(message)
 }
 
 // NotJoined returns the error for a request that has [ContextHeader], on a route that does not join. A server's integration

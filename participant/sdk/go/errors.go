@@ -54,7 +54,8 @@ func (e *Error) Is(target error) bool {
 	return errors.Is(e.Kind, target) || e.Reason == "deadline" && target == context.DeadlineExceeded
 }
 
-// HTTPStatus returns the status for a failed request: 503 if it may be repeated, and 500 for an unknown error.
+// HTTPStatus returns the status for a failed request: 503 if it may be repeated, and 500 for an unknown error or once a
+// step may have run.
 func HTTPStatus(err error) int {
 	if errors.Is(err, ErrInDoubt) {
 		// It may be joined with a retryable error, but must not be repeated.
@@ -65,6 +66,16 @@ func HTTPStatus(err error) int {
 		return own.Status
 	}
 	return http.StatusInternalServerError
+}
+
+// afterStep changes the status of an error that follows a step, so that no proxy runs the step again.
+func afterStep(err error) error {
+	var own *Error
+	status := HTTPStatus(err)
+	if status < http.StatusBadGateway || status > http.StatusGatewayTimeout || !errors.As(err, &own) {
+		return err
+	}
+	return &Error{Kind: own.Kind, Message: own.Message, Status: http.StatusInternalServerError, Reason: own.Reason, cause: err}
 }
 
 func misuse(message string) *Error {
@@ -109,6 +120,9 @@ type appError struct {
 	Code      string `json:"code,omitempty"`
 	Retryable bool   `json:"retryable,omitempty"`
 	Permanent bool   `json:"permanent,omitempty"`
+	Unsent    bool   `json:"unsent,omitempty"`
+	// Set if a branch could not begin: the time that it had.
+	EnlistTimeoutMS int64 `json:"enlist_timeout_ms,omitempty"`
 }
 
 const maxSummaryBytes = 500
@@ -132,6 +146,8 @@ func (s *scope) describe(err error) *appError {
 	isInterrupted := errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded)
 	isOutage := class.IsConnectionLost && class.Code == "" && !isInterrupted
 	described.Code = class.Code
+	var network *net.OpError
+	described.Unsent = errors.As(err, &network) && network.Op == "dial"
 	described.Retryable = isOutage || errors.Is(err, ErrRetryable)
 	return described
 }

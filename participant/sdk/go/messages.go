@@ -94,13 +94,16 @@ type Consumer struct {
 	Handle func(ctx context.Context, message Message) error
 	// Database is the name of the database at the agent, if it has several.
 	Database string
-	// Concurrency is the number of handlers that run at once in this process. It defaults to 4.
+	// Concurrency is the number of handlers that run at once in this process. It defaults to 4. Their pool needs one
+	// connection more.
 	Concurrency int
+	// Timeout is how long Handle may run before it fails. It defaults to 20 s.
+	Timeout time.Duration
 }
 
 // Consume registers a consumer for [Client.StartWorkers]. It panics if the topic has one already.
 func (c *Client) Consume(consumer Consumer) {
-	c.subscribe(subscription{"topic", consumer.Topic, consumer.Database, consumer.Concurrency,
+	c.subscribe(subscription{"topic", consumer.Topic, consumer.Database, consumer.Concurrency, consumer.Timeout,
 		func(ctx context.Context, job reply) error {
 			if ms := job.Delivery.TimeMS; ms != nil {
 				job.Delivery.Time = time.UnixMilli(*ms)
@@ -112,6 +115,7 @@ func (c *Client) Consume(consumer Consumer) {
 type subscription struct {
 	kind, name, database string
 	concurrency          int
+	timeout              time.Duration
 	handle               func(ctx context.Context, job reply) error
 }
 
@@ -153,8 +157,9 @@ func (c *Client) StartWorkers(ctx context.Context) (stop func()) {
 }
 
 func (c *Client) work(ctx context.Context, sub subscription, reportsOutages bool, started func()) {
+	subscribe := withTimeout(sub.timeout, withDatabase(sub.database, request{"op": "subscribe", sub.kind: sub.name}))
 	for isReported := false; ; {
-		ch, _, err := c.open(ctx, withDatabase(sub.database, request{"op": "subscribe", sub.kind: sub.name}), pollTimeout)
+		ch, _, err := c.open(ctx, subscribe, pollTimeout)
 		started()
 		if err == nil {
 			isReported = false

@@ -3,10 +3,13 @@ package synod
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math"
+	"net"
 	"slices"
 	"sync"
+	"time"
 )
 
 // Engine names a kind of database server.
@@ -63,7 +66,8 @@ type Branch interface {
 	// End runs the end script, which a barrier may have replaced since Begin.
 	End(ctx context.Context, script []string) error
 	// Close returns the connection to its pool without an open transaction, or destroys it. failure is nil after a
-	// successful End. Otherwise, Close reports whether the loss of this connection was the cause.
+	// successful End. Otherwise, Close reports whether the loss of this connection was the cause. If Begin or End has
+	// failed, the connection may lead to a former primary, and must be destroyed.
 	Close(ctx context.Context, failure error) (wasLost bool)
 }
 
@@ -165,25 +169,42 @@ func (p *Pool) beginBranch(ctx context.Context, s *scope) (*enlistment, error) {
 			return nil, err
 		}
 	}
+	timeout := time.Until(s.deadline)
+	if err := p.connectAndBegin(ctx, e); err != nil {
+		if cause := context.Cause(s.ctx); cause == nil || cause == errDeadline {
+			described := s.describe(err)
+			described.EnlistTimeoutMS = max(timeout.Milliseconds(), 1)
+			// Before the work, even a timeout of the network is an outage.
+			var network *net.OpError
+			described.Retryable = described.Retryable || errors.As(err, &network) && ctx.Err() == nil
+			s.enlistFailure.CompareAndSwap(nil, described)
+		}
+		return nil, err
+	}
+	return e, nil
+}
+
+func (p *Pool) connectAndBegin(ctx context.Context, e *enlistment) error {
+	s := e.scope
 	var err error
 	if e.branch, err = p.Connect(ctx, &Guard{enlistment: e}); err != nil {
 		p.releaseSlot(s)
-		return nil, err
+		return err
 	}
 	scripts, err := s.request(ctx, withDatabase(p.Database, request{"op": "branch"}))
 	if err != nil {
-		return nil, rollBack(err, e)
+		return rollBack(err, e)
 	}
 	if scripts.Engine != p.Engine {
 		problem := fmt.Sprintf("the pool is for %s, but the agent's database is %s; "+
 			"check the database name with which the pool is registered", p.Engine, scripts.Engine)
-		return nil, rollBack(misuse(problem), e)
+		return rollBack(misuse(problem), e)
 	}
 	if err := e.branch.Begin(ctx, scripts.Begin, scripts.End); err != nil {
-		return nil, rollBack(err, e)
+		return rollBack(err, e)
 	}
 	e.endScript = scripts.End
-	return e, nil
+	return nil
 }
 
 // acquireSlot waits until the scope may take a connection.

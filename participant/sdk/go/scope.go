@@ -39,7 +39,10 @@ type scope struct {
 	// The binding of the context from which the scope was opened.
 	origin   binding
 	deadline time.Time
-	ranStep  atomic.Bool
+	// Whether a step may have run. Until the reply to `end` says otherwise, each call counts as one.
+	ranStep atomic.Bool
+	// Why a branch could not begin, if that was the first failure.
+	enlistFailure atomic.Pointer[appError]
 
 	// The work's context. The cause of its cancellation is the scope's first failure.
 	ctx    context.Context
@@ -194,10 +197,14 @@ func (s *scope) end(failure error) (reply, error) {
 	} else if failure != nil {
 		wait = 2 * agentTimeout
 	}
+	described := cmp.Or(s.enlistFailure.Load(), s.describe(failure))
 	// The application's context must not interrupt this request, or the outcome would be unknown.
 	s.requesting.Lock()
-	r, err := s.channel.request(context.Background(), request{"op": "end", "error": s.describe(failure)}, wait)
+	r, err := s.channel.request(context.Background(), request{"op": "end", "error": described}, wait)
 	s.requesting.Unlock()
+	if r.RanStep != nil {
+		s.ranStep.Store(*r.RanStep)
+	}
 	belongsToWorker := s.kind == consumerScope || s.kind == stepScope
 	if !belongsToWorker && !isLost(err) {
 		s.client.release(s.channel)
@@ -308,6 +315,13 @@ func (s *scope) usedPools() []*Pool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.pools
+}
+
+func withTimeout(timeout time.Duration, req request) request {
+	if timeout != 0 {
+		req["timeout_ms"] = max(timeout.Milliseconds(), 1)
+	}
+	return req
 }
 
 func withDatabase(name string, req request) request {

@@ -43,6 +43,8 @@ type Step[Input, Output any] struct {
 	// Database and Concurrency are as for a [Consumer].
 	Database    string
 	Concurrency int
+	// Timeout is how long Confirm or Cancel may run before it is repeated. It defaults to 45 s.
+	Timeout time.Duration
 }
 
 type stepJob struct {
@@ -57,7 +59,7 @@ func RegisterStep[Input, Output any](c *Client, step Step[Input, Output]) func(c
 	if step.Try == nil || step.Cancel == nil {
 		panic(fmt.Sprintf("synod: the step %q needs Try and Cancel", step.Name))
 	}
-	c.subscribe(subscription{"step", step.Name, step.Database, step.Concurrency, step.finish})
+	c.subscribe(subscription{"step", step.Name, step.Database, step.Concurrency, step.Timeout, step.finish})
 	return func(ctx context.Context, input Input) (Output, error) {
 		output, err := step.try(ctx, c, input)
 		if err != nil {
@@ -122,6 +124,8 @@ type BarrierRequest struct {
 	Input any
 	// Database is the name of the database at the agent, if it has several.
 	Database string
+	// Timeout is how long the handler may run. It defaults to 20 s.
+	Timeout time.Duration
 }
 
 // Barrier handles a step's request as its provider: at most once, and only in a legal order. handle must enlist its
@@ -142,7 +146,7 @@ func Barrier[Output any](
 		return output, err
 	}
 	opening := request{"op": "barrier", "id": req.ID, "phase": req.Phase, "input": string(input)}
-	ch, r, err := c.open(ctx, withDatabase(req.Database, opening), barrierTimeout)
+	ch, r, err := c.open(ctx, withTimeout(req.Timeout, withDatabase(req.Database, opening)), barrierTimeout)
 	if err != nil {
 		return output, err
 	} else if r.Output != nil {

@@ -65,28 +65,11 @@ func (c *Client) TransactWith(ctx context.Context, options Options, work func(ct
 		}
 	}
 	txn := &initiator{client: c, options: options, startedAt: time.Now()}
-	for {
-		s, err := txn.begin(ctx)
-		if err != nil {
-			return Result{}, err
-		}
-		ending, err := s.run(work)
-		if err == nil {
-			return Result{GTID: s.gtid, Visible: ending.Visible}, nil
-		}
-		txn.attempts++
-		txn.previous = s.gtid
-		txn.ranStep = txn.ranStep || ending.RanStep || s.ranStep.Load()
-
-		delay, mayRetry := txn.askForRetry(ctx, err)
-		if !mayRetry {
-			return Result{}, err
-		}
-		c.config.Logger.DebugContext(ctx, "retrying a transaction", "gtid", s.gtid, "error", err)
-		if !sleep(ctx, delay) {
-			return Result{}, errors.Join(err, context.Cause(ctx))
-		}
+	result, err := txn.run(ctx, work)
+	if txn.ranStep {
+		err = afterStep(err)
 	}
+	return result, err
 }
 
 // Resolve returns whether a transaction that was in doubt has committed. If it is undecided, it aborts. Resolve tries for
@@ -126,6 +109,31 @@ type initiator struct {
 	// The gtid of the latest attempt.
 	previous string
 	ranStep  bool
+}
+
+func (txn *initiator) run(ctx context.Context, work func(context.Context) error) (Result, error) {
+	for {
+		s, err := txn.begin(ctx)
+		if err != nil {
+			return Result{}, err
+		}
+		ending, err := s.run(work)
+		if err == nil {
+			return Result{GTID: s.gtid, Visible: ending.Visible}, nil
+		}
+		txn.attempts++
+		txn.previous = s.gtid
+		txn.ranStep = txn.ranStep || s.ranStep.Load()
+
+		delay, mayRetry := txn.askForRetry(ctx, err)
+		if !mayRetry {
+			return Result{}, err
+		}
+		txn.client.config.Logger.DebugContext(ctx, "retrying a transaction", "gtid", s.gtid, "error", err)
+		if !sleep(ctx, delay) {
+			return Result{}, errors.Join(err, context.Cause(ctx))
+		}
+	}
 }
 
 func (txn *initiator) begin(ctx context.Context) (*scope, error) {

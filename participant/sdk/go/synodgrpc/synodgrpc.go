@@ -116,15 +116,24 @@ func (e statusError) GRPCStatus() *status.Status { return status.Convert(toStatu
 func serve(ctx context.Context, client *synod.Client, req any, handler grpc.UnaryHandler) (reply any, err error) {
 	incoming, _ := metadata.FromIncomingContext(ctx)
 	header := func(name string) string { return toHeader(incoming, name) }
+	var unavailable error
 	votes, err := client.Serve(ctx, http.MethodPost, header, func(ctx context.Context) (err error) {
 		// A service to which the method passed this on would join too, and its vote would be lost.
 		incoming.Delete(synod.ContextHeader)
 		reply, err = handler(metadata.NewIncomingContext(ctx, incoming), req)
+		if status.Code(err) == codes.Unavailable {
+			unavailable = err
+			return errors.Join(err, synod.StatusError(http.StatusServiceUnavailable))
+		}
 		return err
 	})
 	if votes != "" {
 		// This fails if the method has sent its headers. The caller then misses the votes, and aborts.
 		grpc.SetHeader(ctx, metadata.Pairs(synod.VotesHeader, fromHeader(synod.VotesHeader, votes)))
+	}
+	// After a step it becomes Aborted, which proxies do not repeat.
+	if unavailable != nil && synod.HTTPStatus(err) == http.StatusServiceUnavailable {
+		return nil, unavailable
 	}
 	return reply, toStatus(err)
 }

@@ -7,7 +7,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"maps"
 	"net/http"
 
@@ -64,6 +63,9 @@ func Serve(
 		r := r.Clone(ctx)
 		r.Header.Del(synod.ContextHeader)
 		if err := handle(held, r); err != nil {
+			if held.isRepeatedByProxies() {
+				return errors.Join(err, synod.StatusError(held.status))
+			}
 			return err
 		}
 		return held.checkSuccess(ctx)
@@ -132,7 +134,7 @@ func (h *heldResponse) Write(data []byte) (int, error) {
 func (h *heldResponse) checkSuccess(ctx context.Context) error {
 	switch {
 	case h.failureStatus != 0:
-		return fmt.Errorf("status %d", h.failureStatus)
+		return synod.StatusError(h.failureStatus)
 	case h.status != 0:
 		return nil
 	case ctx.Err() != nil:
@@ -143,6 +145,10 @@ func (h *heldResponse) checkSuccess(ctx context.Context) error {
 		"write a 2xx status to commit")
 }
 
+func (h *heldResponse) isRepeatedByProxies() bool {
+	return h.status >= http.StatusBadGateway && h.status <= http.StatusGatewayTimeout
+}
+
 // reflects reports whether the response can be sent for a scope with this result.
 func (h *heldResponse) reflects(result error) bool {
 	switch {
@@ -150,6 +156,8 @@ func (h *heldResponse) reflects(result error) bool {
 		return result == nil
 	case h.status < 500:
 		return true
+	case h.isRepeatedByProxies():
+		return synod.HTTPStatus(result) != http.StatusInternalServerError
 	}
 	// Synod may know a more specific server error, such as 503 after a deadlock.
 	return synod.HTTPStatus(result) == http.StatusInternalServerError

@@ -3,6 +3,7 @@ package synodpgx
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"strings"
 
@@ -20,11 +21,16 @@ type branch struct {
 	conn  *pgxpool.Conn
 	tx    pgx.Tx
 	// The script that the Commit of tx sends.
-	commitQuery string
+	commitQuery     string
+	hasScriptFailed bool
 }
 
 func (g *poolGuard) connectBranch(ctx context.Context, guard *synod.Guard) (synod.Branch, error) {
 	conn, err := g.pool.Acquire(ctx)
+	// Without a server's own error, no host was reachable or matched target_session_attrs, as during a switchover.
+	if errors.As(err, new(*pgconn.ConnectError)) && !errors.As(err, new(*pgconn.PgError)) {
+		return nil, fmt.Errorf("%w (%w)", err, synod.ErrRetryable)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -37,6 +43,7 @@ func (b *branch) Begin(ctx context.Context, begin, end []string) (err error) {
 	b.commitQuery = strings.Join(end, ";")
 	options := pgx.TxOptions{BeginQuery: "BEGIN;" + strings.Join(begin, ";"), CommitQuery: b.commitQuery}
 	b.tx, err = b.conn.BeginTx(b.admitted(ctx), options)
+	b.hasScriptFailed = err != nil
 	return err
 }
 
@@ -48,17 +55,18 @@ func (b *branch) Exec(ctx context.Context, statement string) error {
 	return err
 }
 
-func (b *branch) End(ctx context.Context, script []string) error {
+func (b *branch) End(ctx context.Context, script []string) (err error) {
 	if err := b.checkReady(); err != nil {
 		return err
 	}
+	defer func() { b.hasScriptFailed = err != nil }()
 	ctx = b.admitted(ctx)
 	query := strings.Join(script, ";")
 	if query == b.commitQuery {
 		return b.tx.Commit(ctx)
 	}
 	// A barrier has replaced the script. A commit with a cancelled context sends nothing, but closes pgx's own Tx.
-	_, err := b.conn.Exec(ctx, query)
+	_, err = b.conn.Exec(ctx, query)
 	ctx, cancel := context.WithCancel(ctx)
 	cancel()
 	b.tx.Commit(ctx)
@@ -75,6 +83,9 @@ func (b *branch) Close(ctx context.Context, failure error) (wasLost bool) {
 	wasLost = b.conn.Conn().IsClosed() && isConnectionError(failure)
 	if b.tx != nil {
 		b.tx.Rollback(b.admitted(ctx))
+	}
+	if b.hasScriptFailed {
+		b.conn.Conn().Close(ctx)
 	}
 	return wasLost
 }

@@ -50,9 +50,9 @@ func (p *pool) connectBranch(ctx context.Context, guard *synod.Guard) (synod.Bra
 
 func (b *branch) Begin(ctx context.Context, begin, _ []string) error {
 	if b.isPostgres() {
-		return b.Exec(ctx, "BEGIN;"+strings.Join(begin, ";"))
+		begin = []string{"BEGIN;" + strings.Join(begin, ";")}
 	}
-	return b.execAll(ctx, begin)
+	return b.runScript(ctx, begin)
 }
 
 func (b *branch) Exec(ctx context.Context, statement string) error {
@@ -64,7 +64,7 @@ func (b *branch) End(ctx context.Context, script []string) error {
 	if err := b.closeStatements(); err != nil {
 		return err
 	}
-	return b.execAll(ctx, script)
+	return b.runScript(ctx, script)
 }
 
 func (b *branch) Close(ctx context.Context, failure error) (wasLost bool) {
@@ -78,7 +78,7 @@ func (b *branch) Close(ctx context.Context, failure error) (wasLost bool) {
 		b.conn.isBroken = true
 		return false
 	}
-	b.conn.isBroken = b.Exec(ctx, "ROLLBACK") != nil || b.closeStatements() != nil
+	b.conn.isBroken = b.conn.isBroken || b.Exec(ctx, "ROLLBACK") != nil || b.closeStatements() != nil
 	// pgx reports a lost connection with this error, but so does a decoder for truncated input.
 	return b.conn.isBroken && errors.Is(failure, io.ErrUnexpectedEOF)
 }
@@ -136,9 +136,10 @@ func (b *branch) checkInTransaction(ctx context.Context) error {
 
 func (b *branch) isPostgres() bool { return b.pool.registration.Engine == synod.Postgres }
 
-func (b *branch) execAll(ctx context.Context, script []string) error {
+func (b *branch) runScript(ctx context.Context, script []string) error {
 	for _, statement := range script {
 		if err := b.Exec(ctx, statement); err != nil {
+			b.conn.isBroken = true
 			return err
 		}
 	}

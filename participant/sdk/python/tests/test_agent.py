@@ -53,8 +53,9 @@ def test_tls_admits_only_the_agents_own_identity(empty_database_url, tmp_path, m
     binary = os.environ["SYNOD_BINARY"]
     for command in ("init shop", "issue service orders --host 127.0.0.1", "issue service other"):
         subprocess.run([binary, "cert", *command.split()], cwd=tmp_path, check=True, capture_output=True)
-    arguments = ["--database", empty_database_url, "--listen=127.0.0.1:0", "--tls-dir=certs/service/orders"]
-    with subprocess.Popen([binary, "agent", *arguments], cwd=tmp_path, stdout=subprocess.PIPE, text=True) as agent:
+    arguments = ["agent", "--name=orders", "--database", empty_database_url]
+    arguments += ["--listen=127.0.0.1:0", "--tls-dir=certs/service/orders"]
+    with subprocess.Popen([binary, *arguments], cwd=tmp_path, stdout=subprocess.PIPE, text=True) as agent:
         try:
             address = agent.stdout.readline().split()[1]
             # One client serves both, because it reads the files for each connection.

@@ -58,6 +58,11 @@ export class Channel {
   }
 
   #send(request: Request, waitMs: number): Promise<string> {
+    // An agent that shuts down sends its last reply in advance.
+    if (this.#received.endsWith('\n')) {
+      this.close('the agent has shut down');
+      return Promise.resolve(this.#received);
+    }
     if (this.#lost) throw this.#lost;
     const line = `${JSON.stringify(request)}\n`;
     // The timer also keeps the process alive. A late reply would be taken for that of the next request.

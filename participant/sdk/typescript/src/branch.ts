@@ -3,7 +3,7 @@
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { ambient, withoutScope } from './ambient.ts';
 import type { Branch, BranchConnection, Engine, RegisteredPool } from './database.ts';
-import { UsageError } from './errors.ts';
+import { DeadlineExceededError, UsageError } from './errors.ts';
 import type { ScopeState } from './scope.ts';
 
 interface Scripts {
@@ -45,6 +45,8 @@ function idOf(object: object | undefined): number | undefined {
 
 export class BranchState implements Branch {
   endScript: string[] = [];
+  /** Why the branch could not begin, and how much time it had. */
+  beginFailure: { error: unknown; timeoutMs: number } | undefined;
   readonly #scope: ScopeState;
   readonly #pool: RegisteredPool;
   readonly #closed = Promise.withResolvers<void>();
@@ -52,6 +54,8 @@ export class BranchState implements Branch {
   /** The savepoints that exist on the server, oldest first. */
   readonly #savepoints: Savepoint[] = [];
   #savepointCount = 0;
+  /** Stays set if a script fails. The connection may then lead to a former primary. */
+  #isInScript = false;
 
   constructor(scope: ScopeState, pool: RegisteredPool) {
     this.#scope = scope;
@@ -71,6 +75,15 @@ export class BranchState implements Branch {
     const { driver, database } = this.#pool;
     await this.#pool.acquireSlot(this.#scope);
     let connection: BranchConnection<object> | undefined;
+    const timeoutMs = this.#scope.remainingMs;
+    const aborted = Promise.withResolvers<never>();
+    aborted.promise.catch(() => {});
+    const onAbort = () => {
+      const error = this.signal.reason;
+      if (error instanceof DeadlineExceededError) this.beginFailure ??= { error, timeoutMs };
+      aborted.reject(error);
+    };
+    this.signal.addEventListener('abort', onAbort);
     try {
       connection = await driver.connect(this);
       const scripts = await this.#scope.request<Scripts>({ op: 'branch', database });
@@ -79,26 +92,32 @@ export class BranchState implements Branch {
           `the pool is for ${driver.engine}, but the agent's database is ${scripts.engine}; check both URLs`,
         );
       }
-      await connection.begin(scripts.begin);
+      this.#isInScript = true;
+      // A server that has gone silent would otherwise keep the connection and its slot.
+      await Promise.race([connection.begin(scripts.begin), aborted.promise]);
+      this.#isInScript = false;
       this.#scope.checkOpen();
       this.endScript = scripts.end;
       this.#connection = connection;
       return connection.handle;
     } catch (error) {
+      if (this.#scope.isOpen) this.beginFailure = { error, timeoutMs };
       await this.#close(connection, true);
       throw error;
+    } finally {
+      this.signal.removeEventListener('abort', onAbort);
     }
   }
 
   /** Runs the `end` script, and gives up the connection. */
   async end(): Promise<void> {
     const connection = this.#takeConnection();
-    let hasFailed = true;
+    this.#isInScript = true;
     try {
       for (const sql of this.endScript) await connection?.execute(sql);
-      hasFailed = false;
+      this.#isInScript = false;
     } finally {
-      await this.#close(connection, hasFailed);
+      await this.#close(connection, false);
     }
   }
 
@@ -209,7 +228,8 @@ export class BranchState implements Branch {
   }
 
   async #close(connection: BranchConnection<object> | undefined, hasFailed: boolean): Promise<void> {
-    await connection?.close(hasFailed).catch(this.#scope.agent.onError);
+    if (this.#isInScript) connection?.destroy();
+    else await connection?.close(hasFailed).catch(this.#scope.agent.onError);
     this.#pool.takeOutsideConnections(this.#scope);
     this.#pool.releaseSlot(this.#scope);
     this.#closed.resolve();

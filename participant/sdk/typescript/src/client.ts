@@ -2,7 +2,14 @@ import { Agent, type AgentOptions } from './agent.ts';
 import { ambient, findMisuse, outside } from './ambient.ts';
 import type { DatabaseOptions } from './database.ts';
 import { chooseError, describe, type Failure, fromReply, UsageError } from './errors.ts';
-import { type Committed, resolve, type TransactionOptions, transact, type Work } from './initiator.ts';
+import {
+  type Committed,
+  resolve,
+  type TransactionOptions,
+  transact,
+  type Work,
+  wholeMs,
+} from './initiator.ts';
 import { type Json, toJson } from './json.ts';
 import { type Opening, Scope, ScopeState, stateOf } from './scope.ts';
 import { type CallHandler, type CallResult, type IncomingCall, serve } from './server.ts';
@@ -23,8 +30,10 @@ export type SynodOptions = AgentOptions;
 export type Phase = 'try' | 'confirm' | 'cancel';
 
 export interface ConsumerOptions extends DatabaseOptions {
-  /** The number of handlers that run at once in this process. Defaults to 4. */
+  /** The number of handlers that run at once in this process. Defaults to 4. A consumer's pool needs one connection more. */
   concurrency?: number;
+  /** How long a handler may run before it fails and is repeated. Defaults to 20 s, or 45 s for a confirm or cancel. */
+  timeoutMs?: number;
 }
 
 /** Its input and output are stored as JSON. Confirm and cancel must be idempotent, and are retried without limit. */
@@ -45,6 +54,8 @@ export interface BarrierOptions extends DatabaseOptions {
   phase: Phase;
   /** Everything else that the handler takes from the request. A duplicate must have the same. */
   input: Json;
+  /** How long the handler may run. Defaults to 20 s. */
+  timeoutMs?: number;
 }
 
 /** A service's connection to its agent. One per process is enough. */
@@ -117,12 +128,12 @@ export class Synod {
    * have committed, and a repeated request gets its result.
    */
   async barrier<T>(
-    { input, ...step }: BarrierOptions,
+    { input, timeoutMs, ...step }: BarrierOptions,
     handler: (tx: Scope) => T | PromiseLike<T>,
   ): Promise<T | null> {
     const misuse = findMisuse('`synod.barrier` was called', "move it into a step's try");
     if (misuse) throw misuse;
-    const request = { op: 'barrier', ...step, input: toJson(input) };
+    const request = { op: 'barrier', ...step, input: toJson(input), timeout_ms: wholeMs(timeoutMs) };
     const [channel, opening] = await this.#agent.open<Opening & { output?: string }>(
       request,
       barrierTimeoutMs,
@@ -164,7 +175,12 @@ export class Synod {
     if (this.#subscriptions.some((known) => JSON.stringify(known.subject) === JSON.stringify(subject))) {
       throw new UsageError(`${JSON.stringify(subject)} has a handler already`);
     }
-    this.#subscriptions.push({ subject, handle, concurrency: options.concurrency ?? 4 });
+    this.#subscriptions.push({
+      subject,
+      handle,
+      concurrency: options.concurrency ?? 4,
+      timeoutMs: wholeMs(options.timeoutMs),
+    });
   }
 }
 

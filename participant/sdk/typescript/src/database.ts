@@ -45,6 +45,8 @@ export interface BranchConnection<Handle> {
   execute(sql: string): Promise<unknown>;
   /** Returns the connection to its pool without an open transaction, or destroys it. */
   close(hasFailed: boolean): Promise<void>;
+  /** Called instead of `close` after a script has failed. Removes the connection from its pool without waiting for the server. */
+  destroy(): void;
 }
 
 /** A scope's local transaction, as an integration sees it. */

@@ -94,9 +94,20 @@ export function chooseError(failure: Partial<Failure>, error: unknown): unknown 
   return failure.error === 'retry' || failure.reason ? fromReply(failure as Failure, error) : error;
 }
 
+/** Whether proxies commonly send a request again after this status. */
+export function isRepeatedByProxies(status: number): boolean {
+  return status >= 502 && status <= 504;
+}
+
+/** Changes the status of an error that follows a step, so that no proxy runs the step again. */
+export function afterStep<T>(error: T): T {
+  if (error instanceof SynodError && isRepeatedByProxies(error.status)) error.status = 500;
+  return error;
+}
+
 /** What Node.js, undici, pg, mysql2 and Prisma report for a broken connection or an exhausted pool. */
 const outageCodes =
-  /^(ECONN(REFUSED|RESET)|EPIPE|E(HOST|NET)UNREACH|UND_ERR_SOCKET|PROTOCOL_CONNECTION_LOST|P10(01|17)|P20(24|34))$/;
+  /^(ECONN(REFUSED|RESET)|EPIPE|ETIMEDOUT|EAI_AGAIN|E(HOST|NET)UNREACH|UND_ERR_SOCKET|PROTOCOL_CONNECTION_LOST|P10(01|17)|P20(24|34))$/;
 const outageMessages =
   /^(Connection terminated|Client has encountered a connection error|Can't add new command|timeout exceeded when trying)/;
 
@@ -128,12 +139,14 @@ export function describe(error: unknown) {
     permanent: error instanceof PermanentError,
   };
   let retryable = false;
+  let unsent = false;
   let cause = error as DriverError | undefined;
   for (let depth = 0; cause && depth < 16; depth++, cause = cause.meta?.driverAdapterError ?? cause.cause) {
     if (cause instanceof SynodError) return { ...described, retryable: cause instanceof RetryableError };
     const code = databaseCode(cause);
     if (code) return { ...described, retryable, code: String(code) };
     retryable ||= outageCodes.test(String(cause.code)) || outageMessages.test(String(cause.message));
+    unsent ||= cause.code === 'ECONNREFUSED';
   }
-  return { ...described, retryable };
+  return { ...described, retryable, unsent };
 }

@@ -3,7 +3,15 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import { type Agent, timeoutMs } from './agent.ts';
 import { findMisuse } from './ambient.ts';
-import { chooseError, type Failure, fromReply, InDoubtError, RetryableError, UsageError } from './errors.ts';
+import {
+  afterStep,
+  chooseError,
+  type Failure,
+  fromReply,
+  InDoubtError,
+  RetryableError,
+  UsageError,
+} from './errors.ts';
 import { endGraceMs, type Opening, ScopeState } from './scope.ts';
 import { Transaction } from './transaction.ts';
 
@@ -70,6 +78,7 @@ export async function transact<T>(
 
   let previous: string | undefined;
   let ranStep = false;
+  const giveUp = (error: unknown) => Promise.reject(ranStep ? afterStep(error) : error);
   for (let attempts = 1; ; attempts++) {
     const [channel, opening] = await open<Opening>('begin', {
       deadline_ms: wholeMs(options.deadlineMs),
@@ -77,20 +86,18 @@ export async function transact<T>(
       headers: agent.traceHeaders(),
       retries: attempts - 1,
       previous,
-    });
+    }).catch(giveUp);
     const scope = new ScopeState(agent, channel, 'initiator', opening);
     try {
       return await attempt(scope, work, signal);
     } catch (error) {
-      if (maxAttempts === 1 || !(error instanceof RetryableError)) throw error;
       previous = scope.gtid;
       ranStep ||= scope.ranStep;
+      if (maxAttempts === 1 || !(error instanceof RetryableError)) return giveUp(error);
       const question = { attempts, max_attempts: maxAttempts, ran_step: ranStep };
-      const [idle, reply] = await open<{ delay_ms?: number }>('retry', question).catch(() =>
-        Promise.reject(error),
-      );
+      const [idle, reply] = await open<{ delay_ms?: number }>('retry', question).catch(() => giveUp(error));
       agent.release(idle);
-      if (reply.delay_ms === undefined) throw error;
+      if (reply.delay_ms === undefined) return giveUp(error);
       await sleep(reply.delay_ms, 0, { signal });
     }
   }
@@ -140,6 +147,6 @@ async function repeat<T>(send: () => Promise<T>, limitMs: number, signal?: Abort
   }
 }
 
-function wholeMs(ms: number | undefined): number | undefined {
+export function wholeMs(ms: number | undefined): number | undefined {
   return ms === undefined ? undefined : Math.max(Math.round(ms), 1);
 }

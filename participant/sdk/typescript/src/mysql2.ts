@@ -138,17 +138,18 @@ function openBranch(branch: Branch, connection: PoolConnection): BranchConnectio
     escapeId: connection.escapeId.bind(connection),
     format: connection.format.bind(connection),
   });
+  const destroy = () => {
+    connection.destroy();
+    for (const reject of pending) reject(branch.signal.reason);
+  };
   return {
     handle: handle as unknown as PoolConnection,
     async begin(script) {
       for (const sql of script) await connection.query(sql);
     },
     execute: (sql) => untilClosed(connection.query(sql)),
-    async close(hasFailed) {
-      if (!hasFailed) return connection.release();
-      // The scripts have changed the session, and an XA transaction rejects ROLLBACK.
-      connection.destroy();
-      for (const reject of pending) reject(branch.signal.reason);
-    },
+    // After a failure, the scripts have changed the session, and an XA transaction rejects ROLLBACK.
+    close: async (hasFailed) => (hasFailed ? destroy() : connection.release()),
+    destroy,
   };
 }

@@ -172,6 +172,7 @@ function openBranch(branch: Branch, client: PoolClient): BranchConnection<PoolCl
       await client.query(['BEGIN', ...script].join(';'));
     },
     execute: (sql) => inTurn(() => client.query(sql)),
+    destroy: () => client.release(true),
     async close(hasFailed) {
       let isClean = true;
       try {

@@ -93,6 +93,7 @@ export class ScopeState {
   readonly gtid: string;
   /** The scope whose `outside` work has begun this one, until this one ends. */
   parent = surroundingScope();
+  /** Whether a step may have run. Until the reply to `end` says otherwise, each call counts as one. */
   ranStep = false;
   /** Whether the work has returned, or has been given up. */
   hasEnded = false;
@@ -122,6 +123,10 @@ export class ScopeState {
 
   get remainingMs(): number {
     return Math.max(Math.ceil(this.#deadline - performance.now()), 1);
+  }
+
+  get isOpen(): boolean {
+    return !this.hasEnded && !this.#failure;
   }
 
   hasBranchOn(pool: RegisteredPool): boolean {
@@ -233,12 +238,21 @@ export class ScopeState {
   /** Reports the result to the agent, and returns its reply, which may be an error. */
   async end(failure?: Thrown) {
     const waitMs = failure ? 2 * timeoutMs : this.remainingMs + endGraceMs;
-    const request = { op: 'end', error: failure && describe(failure.error) };
+    const request = { op: 'end', error: failure && this.#describe(failure.error) };
     const reply = await this.#channel.exchange<Ending>(request, waitMs);
-    this.ranStep ||= reply.ran_step ?? false;
+    this.ranStep = reply.ran_step ?? this.ranStep;
     const isWorker = this.kind === 'consumer' || this.kind === 'step';
     if (!isWorker) this.agent.release(this.#channel);
     return reply;
+  }
+
+  /** Prefers the error of a branch that could not begin, which the work may have wrapped or replaced. */
+  #describe(error: unknown) {
+    for (const { branch } of this.#branches.values()) {
+      if (!branch.beginFailure) continue;
+      return { ...describe(branch.beginFailure.error), enlist_timeout_ms: branch.beginFailure.timeoutMs };
+    }
+    return describe(error);
   }
 
   #enter<T>(work: () => T | PromiseLike<T>): Promise<T> {

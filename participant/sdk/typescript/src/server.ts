@@ -2,7 +2,15 @@
 
 import { type Agent, timeoutMs } from './agent.ts';
 import { ambient } from './ambient.ts';
-import { type Failure, fromReply, SynodError, UsageError } from './errors.ts';
+import {
+  afterStep,
+  type Failure,
+  fromReply,
+  isRepeatedByProxies,
+  RetryableError,
+  SynodError,
+  UsageError,
+} from './errors.ts';
 import { type Opening, ScopeState } from './scope.ts';
 import { Transaction } from './transaction.ts';
 
@@ -47,9 +55,6 @@ export function expectJoin<T>(route: string, next: () => T): T {
   return ambient.run({ kind: 'request', route, hasJoined: false }, next);
 }
 
-/** Ends the scope of a handler that has responded with an error. */
-class ErrorResponse extends SynodError {}
-
 export async function serve(agent: Agent, call: IncomingCall, handler: CallHandler): Promise<CallResult> {
   const context = ambient.getStore();
   if (context?.kind === 'request') context.hasJoined = true;
@@ -72,16 +77,29 @@ async function runAndVote(
   handler: CallHandler,
   signal?: AbortSignal,
 ): Promise<CallResult> {
+  /** The status of the held response, if it reports an error. */
+  let errorStatus: number | undefined;
   const work = async () => {
     const status = await handler(new Transaction(scope));
     if (status >= 200 && status < 300) return undefined;
-    throw new ErrorResponse(`status ${status}`);
+    if (!scope.hasEnded) errorStatus = status;
+    const asksForRetry = status === 502 || status === 503;
+    throw asksForRetry ? new RetryableError(`status ${status}`) : new SynodError(`status ${status}`);
   };
   const failure = await scope.run(work, signal).catch((error: unknown) => ({ error }));
-  const reply = await scope.end(failure);
+  const reply = await scope
+    .end(failure)
+    .catch((lost) => Promise.reject(scope.ranStep ? afterStep(lost) : lost));
   const headers = reply.headers ?? {};
-  if (!reply.error || failure?.error instanceof ErrorResponse) return { action: 'respond', headers };
-  // With another status, the agent has recognized a conflict, an outage or the deadline, which the caller must learn.
-  if (failure && reply.status === 500) return { action: 'throw', error: failure.error, headers };
-  return { action: 'reject', error: fromReply(reply as Failure), headers };
+  if (!reply.error) return { action: 'respond', headers };
+
+  const rejection = { action: 'reject', error: fromReply(reply as Failure), headers } as const;
+  // Frameworks respond with the `status` of an error.
+  const status = errorStatus ?? Number(Object(failure?.error).status);
+  if (scope.ranStep && isRepeatedByProxies(status)) return rejection;
+  if (errorStatus !== undefined && !(failure?.error instanceof UsageError))
+    return { action: 'respond', headers };
+  // The caller must learn of a conflict, an outage or the deadline, which the agent has recognized.
+  const agentKnowsMore = reply.error === 'retry' || reply.reason !== undefined;
+  return failure && !agentKnowsMore ? { action: 'throw', error: failure.error, headers } : rejection;
 }

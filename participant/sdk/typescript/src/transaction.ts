@@ -46,6 +46,7 @@ export class Transaction extends Scope {
     const state = stateOf(this);
     const request = { op: 'call', method, target: `${method} ${url}` };
     const { call, headers } = await state.request<{ call: string; headers: Call['headers'] }>(request);
+    state.ranStep = true;
     let received: CallResponse<Response> | undefined;
     try {
       received = await send({ headers, signal: state.signal });

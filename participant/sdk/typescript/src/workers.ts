@@ -48,6 +48,7 @@ export interface Job extends Opening {
 export interface Subscription {
   subject: { topic?: string; step?: string; database?: string };
   concurrency: number;
+  timeoutMs: number | undefined;
   handle(job: Job, scope: Scope): unknown;
 }
 
@@ -96,7 +97,7 @@ class Worker {
     while (!this.#isStopping) {
       try {
         const [channel] = await this.#agent.open(
-          { op: 'subscribe', ...this.#subscription.subject },
+          { op: 'subscribe', ...this.#subscription.subject, timeout_ms: this.#subscription.timeoutMs },
           pollTimeoutMs,
         );
         isReported = !reportsOutages;

@@ -54,6 +54,10 @@ class Channel:
         return reply
 
 
+def to_milliseconds(seconds: float | None) -> int | None:
+    return None if seconds is None else max(round(seconds * 1000), 1)
+
+
 def _closed() -> bytes:
     raise ConnectionResetError("the agent closed the connection")
 

@@ -36,12 +36,15 @@ class _BaseClient:
         self._subscriptions: list[Subscription] = []
 
     def consumer(
-        self, topic: str, *, database: str | None = None, concurrency: int = 4
+        self, topic: str, *, database: str | None = None, concurrency: int = 4, timeout: float | None = None
     ) -> Callable[[Consumer], Consumer]:
         """Register the handler of a topic, which `workers` runs.
 
         Except with Django, it must enlist its database, also to ignore a message. Its writes there take effect exactly
         once, in order per key. If it raises, the message is retried, and in the end becomes a dead letter.
+
+        Up to `concurrency` handlers run at once, and their pool needs one connection more. A handler fails after
+        `timeout` seconds, by default 20.
         """
 
         def register(handler: Consumer) -> Consumer:
@@ -49,6 +52,7 @@ class _BaseClient:
                 {"topic": topic, "database": database},
                 lambda message: self._invoke(handler, decode_message(message)),
                 concurrency,
+                timeout,
             )
             return handler
 
@@ -98,10 +102,12 @@ class _BaseClient:
 
         return decorate(view, ViewMark(joins=True, is_async=self._is_async, run=run_as_callee))
 
-    def _subscribe(self, fields: dict[str, str | None], handle: Invoke, concurrency: int) -> None:
+    def _subscribe(
+        self, fields: dict[str, str | None], handle: Invoke, concurrency: int, timeout: float | None
+    ) -> None:
         if any(known.fields == fields for known in self._subscriptions):
             raise UsageError(f"{fields} has a handler already")
-        self._subscriptions.append(Subscription(fields, handle, concurrency))
+        self._subscriptions.append(Subscription(fields, handle, concurrency, timeout))
 
     def _new_workers(self) -> list[Worker]:
         return [
@@ -175,13 +181,16 @@ class Client(_BaseClient):
         return self._join(view)
 
     def step(
-        self, name: str, *, database: str | None = None, concurrency: int = 4
+        self, name: str, *, database: str | None = None, concurrency: int = 4, timeout: float | None = None
     ) -> Callable[[Callable[[StepContext, Input], T]], Step[Input, T]]:
-        """Define a step by its try. Its input and output are stored as JSON. `workers` confirms and cancels it."""
+        """Define a step by its try. Its input and output are stored as JSON. `workers` confirms and cancels it.
+
+        A confirm or cancel is repeated if it takes longer than `timeout` seconds, by default 45.
+        """
 
         def define(on_try: Callable[[StepContext, Input], T]) -> Step[Input, T]:
             step = Step[Input, T](name, database, on_try, invoke)
-            self._subscribe({"step": name, "database": database}, step._finish, concurrency)
+            self._subscribe({"step": name, "database": database}, step._finish, concurrency, timeout)
             return step
 
         return define
@@ -194,15 +203,17 @@ class Client(_BaseClient):
         handler: Callable[[], T],
         *,
         database: str | None = None,
+        timeout: float | None = None,
     ) -> T:
         """Handle a step's request as its provider: at most once, and only in a legal order.
 
         The handler must enlist its database. A duplicate of a try gets the first result, and the other phases
         return `None`. A cancel without a try succeeds without the handler. Raises `BarrierError` for a late try.
+        The handler fails after `timeout` seconds, by default 20.
 
         After a `RetryableError` or an interruption, the handler may have committed. Repeating the request is safe.
         """
-        return run(guard(self._agent, database, step_id, phase, input, lambda: invoke(handler)))  # type: ignore[no-any-return]
+        return run(guard(self._agent, database, step_id, phase, input, lambda: invoke(handler), timeout))  # type: ignore[no-any-return]
 
     def resolve(self, gtid: str) -> bool:
         """Return whether a transaction that was in doubt has committed. If it is undecided, it aborts."""
@@ -268,11 +279,11 @@ class AsyncClient(_BaseClient):
         return self._join(view)
 
     def step(
-        self, name: str, *, database: str | None = None, concurrency: int = 4
+        self, name: str, *, database: str | None = None, concurrency: int = 4, timeout: float | None = None
     ) -> Callable[[Callable[[StepContext, Input], Awaitable[T]]], AsyncStep[Input, T]]:
         def define(on_try: Callable[[StepContext, Input], Awaitable[T]]) -> AsyncStep[Input, T]:
             step = AsyncStep[Input, T](name, database, on_try, invoke_async)
-            self._subscribe({"step": name, "database": database}, step._finish, concurrency)
+            self._subscribe({"step": name, "database": database}, step._finish, concurrency, timeout)
             return step
 
         return define
@@ -285,8 +296,9 @@ class AsyncClient(_BaseClient):
         handler: Callable[[], Awaitable[T]],
         *,
         database: str | None = None,
+        timeout: float | None = None,
     ) -> T:
-        return await guard(self._agent, database, step_id, phase, input, lambda: invoke_async(handler))  # type: ignore[no-any-return]
+        return await guard(self._agent, database, step_id, phase, input, lambda: invoke_async(handler), timeout)  # type: ignore[no-any-return]
 
     async def resolve(self, gtid: str) -> bool:
         return await resolve(self._agent, gtid)

@@ -44,6 +44,8 @@ class Branch(abc.ABC):
 
     def __init__(self, engine: EngineName) -> None:
         self.engine = engine
+        self.must_destroy = False
+        """Set after a script has failed. The connection may lead to a former primary, so `close` must destroy it."""
         self.__scope = require()
         # For each open savepoint, the scope's `share_count` when it began, or None if shared work was running.
         self.__savepoints: list[int | None] = []

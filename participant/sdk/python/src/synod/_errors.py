@@ -89,6 +89,20 @@ def from_reply(reply: Mapping[str, Any]) -> AbortedError:
     return error
 
 
+REPEATED_BY_PROXIES = (502, 503, 504)
+
+
+def after_step(error: BaseException) -> None:
+    """Change the status of an error that follows a step, so that no proxy runs the step again."""
+    if isinstance(error, SynodError) and error.status in REPEATED_BY_PROXIES:
+        error.status = 500
+
+
+def is_unsent(error: BaseException) -> bool:
+    """Return whether a request has failed because no connection could be opened."""
+    return any(_type_name(cause) in _FAILED_CONNECTS for cause in causes(error))
+
+
 def describe(error: BaseException) -> dict[str, Any]:
     """Return an error as the agent takes it. The agent classifies a database's codes."""
     # Further lines hold SQL parameters and rows, which operators must not see.
@@ -96,7 +110,7 @@ def describe(error: BaseException) -> dict[str, Any]:
     message = summary if isinstance(error, SynodError) else f"{type(error).__name__}: {summary}"
     described: dict[str, Any] = {"message": message, "permanent": isinstance(error, PermanentError)}
     for cause in causes(error):
-        package = type(cause).__module__.partition(".")[0]
+        package, name = _type_name(cause)
         number = cause.args[0] if package in _MYSQL_DRIVERS and cause.args else None
         if isinstance(cause, SynodError):
             return described | {"retryable": isinstance(cause, RetryableError)}
@@ -105,7 +119,7 @@ def describe(error: BaseException) -> dict[str, Any]:
             return describe(cause.__context__)
         if state := number or getattr(cause, "sqlstate", None):
             return described | {"code": str(state), "retryable": number in _MYSQL_CONNECTION_ERRORS}
-        if (package, type(cause).__name__) in _OUTAGES or getattr(cause, "connection_invalidated", False):
+        if (package, name) in _OUTAGES or getattr(cause, "connection_invalidated", False):
             described["retryable"] = True
     return described
 
@@ -116,12 +130,18 @@ _MYSQL_CONNECTION_ERRORS = (2002, 2003, 2006, 2013)
 
 # By name, because no driver is required.
 _OUTAGES = (
+    ("asyncpg", "TargetServerAttributeNotMatched"),
     ("builtins", "ConnectionRefusedError"),
     ("psycopg", "ConnectionTimeout"),
     ("psycopg", "OperationalError"),
     ("psycopg_pool", "PoolTimeout"),
     ("sqlalchemy", "TimeoutError"),
 )
+_FAILED_CONNECTS = (("builtins", "ConnectionRefusedError"), ("httpx", "ConnectError"))
+
+
+def _type_name(error: BaseException) -> tuple[str, str]:
+    return type(error).__module__.partition(".")[0], type(error).__name__
 
 
 def causes(error: BaseException | None) -> Iterator[BaseException]:

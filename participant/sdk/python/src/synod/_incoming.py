@@ -14,7 +14,7 @@ from typing import TypeVar
 from ._agent import TIMEOUT, Agent, AgentLostError
 from ._context import ambient_scope, incoming, require, setting
 from ._database import outside
-from ._errors import SynodError, UsageError, from_reply
+from ._errors import REPEATED_BY_PROXIES, RetryableError, SynodError, UsageError, after_step, describe, from_reply
 from ._io import Asyncio
 from ._scope import Scope
 from ._tracing import trace_headers
@@ -123,15 +123,21 @@ class IncomingRequest:
         is_success = 200 <= status < 300
         if error is None and not is_success:
             error = SynodError(f"status {status}")
+        if error is not None and status in (502, 503):
+            error = RetryableError(describe(error)["message"])
         try:
             reply = await self._scope.end(error)
         except AgentLostError as lost:
             self._scope.settle(aborted=True)
+            if self._scope.ran_step:
+                after_step(lost)
             return Verdict([], lost)
         failure = from_reply(reply) if "error" in reply else None
         self._scope.settle(aborted=failure is not None)
-        # A 500 is the framework's response to an exception, for which the agent may know a more specific status.
-        is_replaced = is_success or (status == 500 and reply.get("status") != 500)
+        # A 500 is the framework's response to an exception, for which the agent may know the cause.
+        agent_knows_more = status == 500 and (reply.get("error") == "retry" or "reason" in reply)
+        would_repeat_step = self._scope.ran_step and status in REPEATED_BY_PROXIES
+        is_replaced = is_success or agent_knows_more or would_repeat_step
         return Verdict(list(reply.get("headers", {}).items()), failure if is_replaced else None)
 
     def _check_local_statement(self) -> None:

@@ -3,12 +3,12 @@
 import contextlib
 import random
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
-from ._agent import TIMEOUT, Agent, AgentLostError, Channel, Reply
+from ._agent import TIMEOUT, Agent, AgentLostError, Channel, Reply, to_milliseconds
 from ._context import in_scope, in_transaction, incoming, require
-from ._errors import AbortedError, InDoubtError, RetryableError, SynodError, UsageError, from_reply
+from ._errors import AbortedError, InDoubtError, RetryableError, SynodError, UsageError, after_step, from_reply
 from ._io import Asyncio
 from ._scope import END_GRACE, Scope, logger
 from ._tracing import trace_headers
@@ -69,14 +69,25 @@ class Initiator:
             async with outer.nest():
                 yield outer
             return
-        scope = await self._begin()
+        with self._tracking_steps():
+            scope = await self._begin()
+            try:
+                async with scope.activate():
+                    yield scope
+                await scope.prepare()
+            except BaseException as error:
+                raise await scope.fail(_as_aborted(error))  # noqa: B904
+            await _commit(scope)
+
+    @contextlib.contextmanager
+    def _tracking_steps(self) -> Iterator[None]:
         try:
-            async with scope.activate():
-                yield scope
-            await scope.prepare()
-        except BaseException as error:
-            raise await scope.fail(_as_aborted(error))  # noqa: B904
-        await _commit(scope)
+            yield
+        except SynodError as error:
+            self._ran_step |= self._latest is not None and self._latest.ran_step
+            if self._ran_step:
+                after_step(error)
+            raise
 
     async def _begin(self) -> Scope:
         request = incoming.get()
@@ -84,7 +95,7 @@ class Initiator:
             raise UsageError("this request is a call of another transaction, so its view needs `join`")
         channel, opening = await self._request(
             "begin",
-            deadline_ms=_to_milliseconds(self._deadline),
+            deadline_ms=to_milliseconds(self._deadline),
             labels=self._labels,
             headers=trace_headers(),
             retries=self._attempt_count,
@@ -99,8 +110,6 @@ class Initiator:
 
     async def _ask_for_retry(self, max_attempts: int) -> float | None:
         """Return the seconds to wait before the next attempt, or None if there is none."""
-        assert self._latest is not None
-        self._ran_step |= self._latest.ran_step
         try:
             channel, reply = await self._request(
                 "retry", attempts=self._attempt_count, max_attempts=max_attempts, ran_step=self._ran_step
@@ -113,7 +122,7 @@ class Initiator:
         return None if delay_ms is None else delay_ms / 1000
 
     async def _request(self, op: str, /, **fields: Any) -> tuple[Channel, Reply]:
-        fields["timeout_ms"] = _to_milliseconds(self._timeout)
+        fields["timeout_ms"] = to_milliseconds(self._timeout)
         fields = {name: value for name, value in fields.items() if value is not None}
 
         async def send() -> tuple[Channel, Reply]:
@@ -204,7 +213,3 @@ async def _repeat(agent: Agent, send: Callable[[], Awaitable[T]], ends_at: float
                 raise
         await agent.runtime.sleep(delay)
         backoff = min(backoff * 2, MAX_BACKOFF)
-
-
-def _to_milliseconds(seconds: float | None) -> int | None:
-    return None if seconds is None else max(round(seconds * 1000), 1)

@@ -198,7 +198,9 @@ class _SocketStream:
 
     async def exchange(self, line: bytes, timeout: float) -> bytes:
         self._socket.settimeout(timeout)
-        self._socket.sendall(line)
+        # An agent that has shut down may have sent its reply in advance.
+        with contextlib.suppress(ConnectionError, ssl.SSLEOFError):
+            self._socket.sendall(line)
         received = bytearray()
         while not received.endswith(b"\n") and len(received) < MAX_LINE_BYTES:
             if not (chunk := self._socket.recv(1 << 16)):
@@ -222,7 +224,9 @@ class _AsyncioStream:
         self._loop, self._pid = asyncio.get_running_loop(), os.getpid()
 
     async def exchange(self, line: bytes, timeout: float) -> bytes:
-        self._writer.write(line)
+        # uvloop raises an error on a closed transport, although the agent may have sent its reply in advance.
+        if not self._writer.is_closing():
+            self._writer.write(line)
         async with asyncio.timeout(timeout):
             return await self._reader.readline()
 

@@ -5,11 +5,11 @@ import logging
 import threading
 import time
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NoReturn
 
-from ._agent import TIMEOUT, Agent, AgentLostError, Channel, Reply
+from ._agent import TIMEOUT, Agent, AgentLostError, Channel, Reply, to_milliseconds
 from ._context import Membership, is_managing_branch, membership, setting, suspended
 from ._database import Branch, Database, Hook, outside, registered_databases
 from ._errors import DeadlineExceededError, UsageError, describe, from_reply
@@ -33,8 +33,12 @@ class _Enlistment:
 
     async def run(self, script: list[str]) -> None:
         with setting(is_managing_branch, True):
-            for sql in script:
-                await self.branch.run(sql)
+            try:
+                for sql in script:
+                    await self.branch.run(sql)
+            except BaseException:
+                self.branch.must_destroy = True
+                raise
 
     async def close(self, *, failed: bool) -> None:
         try:
@@ -57,6 +61,7 @@ class Scope:
         self.thread = threading.current_thread()
         self.is_open = True
         self.is_visible = False
+        # Whether a step may have run. Until the reply to `end` says otherwise, each call counts as one.
         self.ran_step = False
         # The arguments of the decorated function, if there is one.
         self.arguments: Sequence[object] = ()
@@ -74,6 +79,8 @@ class Scope:
         self._deadline: float = time.monotonic() + opening["timeout_ms"] / 1000
         # The first error that prevents the commit even if the work returns normally.
         self._failure: BaseException | None = None
+        # Describes why a branch could not begin. The work may wrap or replace that error.
+        self._enlist_failure: dict[str, Any] | None = None
         self._enlisted: dict[Database[Any], _Enlistment] = {}
         self._prepared: list[Branch] = []
         self._hooks: list[Hook] = []
@@ -142,19 +149,38 @@ class Scope:
             self.check_open()
             if database not in self._enlisted:
                 try:
-                    await self._begin(database, await self._connect(slots, connect))
+                    slot = await self._acquire_slot(slots)
+                    with self._recording_enlist_failure():
+                        await self._begin(database, await self._connect(slot, connect))
                 except BaseException as error:
                     self.prevent_commit(error)
                     raise
             return self._enlisted[database].branch
 
-    async def _connect(self, slots: Slots | None, connect: Connect) -> _Enlistment:
+    @contextlib.contextmanager
+    def _recording_enlist_failure(self) -> Iterator[None]:
+        timeout_ms = to_milliseconds(self.remaining)
+        try:
+            yield
+        except BaseException as error:
+            # Before the deadline, a cancellation is the consequence of another error.
+            is_cause = isinstance(error, Exception) or self.is_expired
+            if is_cause and self.is_open and self._failure is None:
+                self._enlist_failure = describe(error) | {"enlist_timeout_ms": timeout_ms}
+                # asyncpg passes on the socket's errors.
+                if isinstance(error, OSError):
+                    self._enlist_failure["retryable"] = True
+            raise
+
+    async def _acquire_slot(self, slots: Slots | None) -> Slot | None:
         depth = sum(ancestor.has_branches for ancestor in self._ancestors)
         try:
-            slot = await slots.acquire(self.agent.runtime, depth, self.remaining) if slots else None
+            return await slots.acquire(self.agent.runtime, depth, self.remaining) if slots else None
         except TimeoutError:
             message = "the deadline expired while other branches held the pool's connections"
             raise DeadlineExceededError(message) from None
+
+    async def _connect(self, slot: Slot | None, connect: Connect) -> _Enlistment:
         try:
             with setting(is_managing_branch, True):
                 return _Enlistment(await connect(self.remaining), slot)
@@ -284,13 +310,14 @@ class Scope:
         """Report the result to the agent, and return its reply, which may be an error."""
         self.is_open = False
         timeout = self.remaining + END_GRACE if error is None else TIMEOUT * 2
+        described = None if error is None else self._enlist_failure or describe(error)
         try:
             async with self._request_lock:
-                reply = await self.channel.exchange("end", timeout, error=None if error is None else describe(error))
+                reply = await self.channel.exchange("end", timeout, error=described)
         except BaseException:
             self.channel.stream.close()
             raise
-        self.ran_step |= reply.get("ran_step", False)
+        self.ran_step = reply.get("ran_step", self.ran_step)
         if self.kind not in ("consumer", "step"):
             self.agent.release(self.channel)
         return reply

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Generic, Literal, TypeVar
 
-from ._agent import Agent, AgentLostError, Reply
+from ._agent import Agent, AgentLostError, Reply, to_milliseconds
 from ._context import ambient_scope, require
 from ._database import outside
 from ._errors import AbortedError, UsageError, describe, from_reply
@@ -98,6 +98,7 @@ async def guard(
     phase: Phase,
     input: object,
     work: Callable[[], Awaitable[Any]],
+    timeout: float | None,
 ) -> Any:
     if outer := ambient_scope():
         outer.reject(
@@ -105,7 +106,13 @@ async def guard(
             "run it in a step's try, or in `with synod.outside():`"
         )
     channel, reply = await agent.open(
-        "barrier", BARRIER_TIMEOUT, database=database, id=id, phase=phase, input=to_json(input)
+        "barrier",
+        BARRIER_TIMEOUT,
+        database=database,
+        id=id,
+        phase=phase,
+        input=to_json(input),
+        timeout_ms=to_milliseconds(timeout),
     )
     if "output" in reply:
         agent.release(channel)

@@ -6,7 +6,7 @@ from typing import Any, Protocol
 
 from ._agent import Reply
 from ._context import require
-from ._errors import AbortedError, UsageError, causes, describe
+from ._errors import AbortedError, UsageError, causes, describe, is_unsent
 from ._io import run
 from ._scope import Scope
 
@@ -21,6 +21,7 @@ class _BaseCall:
     def __init__(self, scope: Scope, reply: Reply) -> None:
         self._scope = scope
         self._is_finished = False
+        scope.ran_step = True
         self.id: str = reply["call"]
         self.headers: dict[str, str] = reply["headers"]
         """The headers to add to the request."""
@@ -43,7 +44,8 @@ class _BaseCall:
         # A cancelled task must not wait for the agent. Its call stays open, which also prevents the commit.
         if not self._is_finished and isinstance(error, Exception):
             with contextlib.suppress(AbortedError):
-                await self._report(error=describe(error) | {"retryable": isinstance(error, retry_on)})
+                details = {"retryable": isinstance(error, retry_on), "unsent": is_unsent(error)}
+                await self._report(error=describe(error) | details)
 
 
 class Call(_BaseCall):

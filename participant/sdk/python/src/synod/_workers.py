@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
-from ._agent import Agent, Channel, Reply
+from ._agent import Agent, Channel, Reply, to_milliseconds
 from ._errors import SynodError
 from ._scope import Kind, Scope, logger
 from ._tracing import continue_trace
@@ -48,6 +48,7 @@ class Subscription:
     fields: dict[str, str | None]
     handle: Callable[[Reply], Awaitable[object]]
     concurrency: int
+    timeout: float | None
 
 
 class Worker:
@@ -59,9 +60,10 @@ class Worker:
         self.has_started = False
 
     async def run(self) -> None:
+        fields = {**self._subscription.fields, "timeout_ms": to_milliseconds(self._subscription.timeout)}
         while not self._is_stopping:
             try:
-                channel, _ = await self._agent.open("subscribe", POLL_TIMEOUT, **self._subscription.fields)
+                channel, _ = await self._agent.open("subscribe", POLL_TIMEOUT, **fields)
             except SynodError as error:
                 if self._logs_outages and not self.has_started:
                     logger.warning("cannot subscribe to %s; retrying: %s", self._subscription.fields, error)

@@ -284,6 +284,10 @@ class _DjangoBranch(Branch):
         finally:
             with contextlib.suppress(connection.Database.Error):
                 self._driver.read_only = self._was_read_only
+            if self.must_destroy:
+                # A pool would take back an open connection.
+                self._driver.close()
+                connection.close()
             if failed:
                 self.settle(aborted=True)
             # Django does this at the end of a request. A worker has none, and other branches may be waiting.

@@ -167,6 +167,8 @@ class _PsycopgBranch(Branch):
     async def close(self, *, failed: bool) -> None:
         is_clean = False
         try:
+            if self.must_destroy:
+                return
             await self._close_cursors()
             if failed:
                 await _maybe_await(self.conn.rollback())

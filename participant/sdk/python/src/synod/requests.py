@@ -27,7 +27,13 @@ class Adapter(HTTPAdapter):
             limits = kwargs.get("timeout")
             limits = limits if isinstance(limits, tuple) else (limits, limits)
             kwargs["timeout"] = tuple(min(limit or call.timeout, call.timeout) for limit in limits)
-            response = super().send(copy, *args, **kwargs)
+            try:
+                response = super().send(copy, *args, **kwargs)
+            except requests.ConnectionError as error:
+                # The cause shows whether the connection was refused. With retries, an earlier request may have arrived.
+                if self.max_retries.total == 0:
+                    error.__cause__ = error.__context__
+                raise
             _ = response.content
             call.complete(response.status_code, response.headers)
         return response

@@ -182,7 +182,7 @@ class SessionBranch(Branch):
                 return
             try:
                 # The scripts have changed the settings of a MySQL connection, and an XA transaction rejects ROLLBACK.
-                if self.engine == "mysql":
+                if self.engine == "mysql" or self.must_destroy:
                     self._connection.invalidate()
                 # An inner savepoint must go first, or the objects that were inserted in it would still look saved.
                 while savepoint := self._session.get_nested_transaction():

@@ -39,6 +39,9 @@ final class Branch {
     private SchemaSelector schemas;
     private State state = State.IDLE;
     private boolean isPostgres;
+    /** The connection may then lead to a former primary. */
+    private boolean hasScriptFailed;
+
     private JsonNode endScript;
     private int isolation = DEFAULT_ISOLATION;
     // The connection's original settings, which are restored when it returns to the pool.
@@ -68,13 +71,19 @@ final class Branch {
     private void acquire() throws SQLException {
         try {
             if (!mayUseLastConnection()) acquireSlot();
+        } catch (AbortedException error) {
+            scope.fail(error);
+            throw error;
+        }
+        long timeoutMs = scope.remainingMs();
+        try {
             connection = pool.original.getConnection();
             schemas = new SchemaSelector(connection);
             autoCommit = connection.getAutoCommit();
             networkTimeoutMs = connection.getNetworkTimeout();
             pool.checkDriver(connection);
         } catch (SQLException | RuntimeException error) {
-            scope.fail(error);
+            scope.failToEnlist(error, timeoutMs);
             throw error;
         }
     }
@@ -106,6 +115,7 @@ final class Branch {
     /** Returns the connection, after running the {@code begin} script on it if that has not happened yet. */
     Connection enlist(int level) throws SQLException {
         if (state == State.ENLISTED) return requireIsolation(level);
+        long timeoutMs = scope.remainingMs();
         try {
             endReadOnly();
             setIsolation(level);
@@ -122,7 +132,7 @@ final class Branch {
             run(scripts.path("begin"));
             return connection;
         } catch (SQLException | RuntimeException error) {
-            scope.fail(error);
+            scope.failToEnlist(error, timeoutMs);
             throw error;
         }
     }
@@ -205,7 +215,7 @@ final class Branch {
         boolean abandonsXaTransaction = rollsBack && state == State.ENLISTED && !isPostgres;
         try (Connection released = connection) {
             if (released == null) return;
-            if (abandonsXaTransaction || !restore(rollsBack)) pool.adapter.destroy(released);
+            if (abandonsXaTransaction || hasScriptFailed || !restore(rollsBack)) pool.adapter.destroy(released);
         } catch (SQLException | RuntimeException error) {
             Synod.LOG.log(Level.DEBUG, "cannot close a connection", error);
         } finally {
@@ -254,6 +264,9 @@ final class Branch {
         try (Statement statement = connection.createStatement()) {
             statement.setEscapeProcessing(false);
             for (JsonNode sql : script) statement.execute(sql.asString());
+        } catch (SQLException error) {
+            hasScriptFailed = true;
+            throw error;
         }
     }
 }

@@ -8,6 +8,7 @@ import java.io.IOException;
 import java.io.InputStream;
 import java.io.InputStreamReader;
 import java.io.OutputStream;
+import java.net.ConnectException;
 import java.net.SocketException;
 import java.nio.channels.SocketChannel;
 import java.sql.SQLException;
@@ -15,7 +16,9 @@ import java.sql.SQLRecoverableException;
 import java.sql.SQLTransientConnectionException;
 import java.util.HashMap;
 import java.util.Map;
+import java.util.Objects;
 import java.util.concurrent.TimeUnit;
+import java.util.stream.Stream;
 import tools.jackson.core.JacksonException;
 import tools.jackson.databind.JsonNode;
 import tools.jackson.databind.json.JsonMapper;
@@ -60,7 +63,7 @@ final class Channel {
         // A Unix domain socket has no read timeout.
         var timeout = Timers.schedule(this::close, waitMs);
         try {
-            output.write(line);
+            write(line);
             String reply = input.readLine();
             if (reply == null) throw new EOFException("it closed the connection");
             return JSON.readTree(reply);
@@ -71,6 +74,14 @@ final class Channel {
         } finally {
             timeout.cancel(false);
             if (wasInterrupted) Thread.currentThread().interrupt();
+        }
+    }
+
+    private void write(byte[] line) {
+        try {
+            output.write(line);
+        } catch (IOException ignored) {
+            // The read fails too, unless an agent that has shut down has sent its reply in advance.
         }
     }
 
@@ -135,6 +146,13 @@ final class Channel {
         described.put("permanent", permanent);
         described.put("code", code);
         return described;
+    }
+
+    /** Returns whether a request has failed because no connection could be opened. */
+    static boolean isUnsent(Throwable error) {
+        return Stream.iterate(error, Objects::nonNull, Throwable::getCause)
+                .limit(MAX_CAUSES)
+                .anyMatch(ConnectException.class::isInstance);
     }
 
     private static boolean isConnectionError(SQLException error) {

@@ -46,7 +46,7 @@ public final class IncomingCall {
      *
      * @param status the HTTP status of the held response, or {@link #NO_RESPONSE}
      * @param error the handler's exception, even if the framework has turned it into a response, or null
-     * @return the error to send in place of the handler's response, if Synod knows more than the handler
+     * @return the error to send in place of the handler's response, if Synod knows more than the handler, or if a proxy would repeat a step after that response
      */
     public Optional<SynodException> end(int status, Throwable error) {
         boolean claimsSuccess = status / 100 == 2;
@@ -58,13 +58,22 @@ public final class IncomingCall {
             failure = new IOException("status " + status);
         }
 
+        if (status == 502 || status == 503) {
+            failure = new RetryableException((String) Channel.describe(failure).get("message"), failure);
+        }
+        boolean isRepeatedByProxies = SynodException.isRepeatedByProxies(status);
+
         try {
             scope.leave(failure);
             return Optional.empty();
         } catch (SynodException own) {
+            if (isRepeatedByProxies) return scope.ranStep ? Optional.of(own) : Optional.empty();
             boolean isDeliberateRejection = status >= 300 && status < 500;
             return isDeliberateRejection ? Optional.empty() : Optional.of(own);
         } catch (Throwable other) {
+            if (isRepeatedByProxies && scope.ranStep) {
+                return Optional.of(new AbortedException("status " + status + " after a step", 500, null, other));
+            }
             if (!claimsSuccess && status != NO_RESPONSE) return Optional.empty();
             String message = "the handler failed and has rolled back, but set no error status; respond with 4xx or 5xx";
             return Optional.of(new AbortedException(message, 500, null, other));

@@ -1,6 +1,5 @@
 package example.synod;
 
-import java.time.Duration;
 import java.util.HashMap;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.function.Supplier;
@@ -26,6 +25,16 @@ final class Initiator {
     }
 
     <T, E extends Throwable> Committed<T> run(Work<T, E> work) throws E {
+        try {
+            return runAttempts(work);
+        } catch (SynodException error) {
+            // The step may have run in an earlier attempt than the one that has failed last.
+            if (ranStep) error.afterStep();
+            throw error;
+        }
+    }
+
+    private <T, E extends Throwable> Committed<T> runAttempts(Work<T, E> work) throws E {
         boolean mayRetry = options.maxAttempts() > 1 && synod.framework.allowsRetry();
         while (true) {
             Scope scope = new Scope(synod, Scope.Kind.INITIATOR, null, new HashMap<>());
@@ -74,8 +83,8 @@ final class Initiator {
 
     private Request beginRequest(Scope scope) {
         return new Request("begin")
-                .with("deadline_ms", toMillis(options.deadline()))
-                .with("timeout_ms", toMillis(options.timeout()))
+                .with("deadline_ms", Timers.toMillis(options.deadline()))
+                .with("timeout_ms", Timers.toMillis(options.timeout()))
                 .with("elapsed_ms", Timers.elapsedMs(beganAtNs))
                 .with("labels", options.labels())
                 .with("headers", scope.traceHeaders)
@@ -87,12 +96,8 @@ final class Initiator {
         return new Request("retry")
                 .with("attempts", attempts)
                 .with("max_attempts", options.maxAttempts())
-                .with("timeout_ms", toMillis(options.timeout()))
+                .with("timeout_ms", Timers.toMillis(options.timeout()))
                 .with("elapsed_ms", Timers.elapsedMs(beganAtNs))
                 .with("ran_step", ranStep);
-    }
-
-    private static Long toMillis(Duration limit) {
-        return limit == null ? null : Math.max(limit.toMillis(), 1);
     }
 }

@@ -18,6 +18,7 @@ public final class OutgoingCall {
     OutgoingCall(Scope scope, JsonNode reply) {
         this.scope = scope;
         this.reply = reply;
+        scope.ranStep = true;
     }
 
     /** Returns the id for {@link Transaction#discard(String)}. */
@@ -64,10 +65,12 @@ public final class OutgoingCall {
     public void fail(Throwable error, boolean isRetryable, String votes) {
         scope.failedCalls.put(error, id());
         Throwable reported = isRetryable ? new RetryableException(error.toString(), error) : error;
+        Map<String, Object> described = Channel.describe(reported);
+        described.put("unsent", Channel.isUnsent(error));
         try {
             scope.request(new Request("result")
                     .with("call", id())
-                    .with("error", Channel.describe(reported))
+                    .with("error", described)
                     .with("votes", votes));
         } catch (AbortedException expected) {
             // The agent replies with the same error, and a call without a result prevents the commit too.

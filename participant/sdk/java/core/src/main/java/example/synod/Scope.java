@@ -56,7 +56,8 @@ public final class Scope {
 
     boolean isRetry;
 
-    boolean ranStep;
+    /** Whether a step may have run. Until the reply to {@code end} says otherwise, each call counts as one. */
+    volatile boolean ranStep;
     /** The agent's reply to {@code end}. */
     JsonNode ending = MissingNode.getInstance();
 
@@ -82,6 +83,8 @@ public final class Scope {
     private long deadlineNs;
     private volatile boolean hasEnded;
     private volatile Throwable failure;
+    /** Describes why a branch could not begin. The work may wrap or replace that error. */
+    private Map<String, Object> enlistFailure;
 
     Scope(Synod synod, Kind kind, String name, Map<String, String> traceHeaders) {
         if (current() != null) {
@@ -208,6 +211,15 @@ public final class Scope {
         ending = reply;
         synod.agent.release(channel);
         leave(null);
+    }
+
+    /** Like {@link #fail}, for a branch that has not begun within {@code timeoutMs}, the time that was left. */
+    void failToEnlist(Throwable cause, long timeoutMs) {
+        if (failure == null) {
+            enlistFailure = Channel.describe(cause);
+            enlistFailure.put("enlist_timeout_ms", Math.max(timeoutMs, 1));
+        }
+        fail(cause);
     }
 
     long remainingMs() {
@@ -374,6 +386,7 @@ public final class Scope {
         try {
             hasEnded = true;
             failure = report();
+            if (ranStep && failure instanceof SynodException own) own.afterStep();
         } finally {
             requesting.unlock();
         }
@@ -397,14 +410,15 @@ public final class Scope {
         boolean hasExpired = remainingMs() < 0;
         try {
             long waitMs = failure == null ? Math.max(remainingMs(), 0) + Channel.END_GRACE_MS : 2 * Channel.TIMEOUT_MS;
-            ending = channel.exchange(new Request("end").with("error", Channel.describe(failure)), waitMs);
+            Map<String, Object> described = enlistFailure != null ? enlistFailure : Channel.describe(failure);
+            ending = channel.exchange(new Request("end").with("error", described), waitMs);
         } catch (RuntimeException | Error interruption) {
             channel.close();
             return concludeWithoutReply(interruption);
         }
         boolean belongsToWorker = kind == Kind.CONSUMER || kind == Kind.STEP;
         if (!belongsToWorker) synod.agent.release(channel);
-        ranStep |= ending.path("ran_step").asBoolean(false);
+        ranStep = ending.path("ran_step").asBoolean(ranStep);
         String error = ending.path("error").asString("");
         return failure == null ? concludeSuccess(error) : concludeFailure(error, hasExpired);
     }

@@ -1,5 +1,6 @@
 package example.synod;
 
+import java.time.Duration;
 import javax.sql.DataSource;
 
 /**
@@ -51,6 +52,16 @@ public interface Step<I, O> {
 
     /** Returns the registered pool of the database that records the step, or null if the agent has only one. */
     default DataSource database() {
+        return null;
+    }
+
+    /** Returns how many confirms and cancels run at once in this process. */
+    default int concurrency() {
+        return 4;
+    }
+
+    /** Returns how long a confirm or cancel may run before it is repeated, or null for the default of 45 s. */
+    default Duration timeout() {
         return null;
     }
 }

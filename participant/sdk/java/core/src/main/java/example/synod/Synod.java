@@ -6,6 +6,7 @@ import example.synod.pool.ConnectionPool;
 import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.SQLException;
+import java.time.Duration;
 import java.time.Instant;
 import java.time.LocalDateTime;
 import java.time.ZoneOffset;
@@ -29,7 +30,6 @@ import tools.jackson.databind.json.JsonMapper;
  */
 public final class Synod implements AutoCloseable {
     static final System.Logger LOG = System.getLogger("synod");
-    private static final int STEP_CONCURRENCY = 4;
 
     /** The agent may wait for a concurrent request to the same step. */
     private static final long BARRIER_TIMEOUT_MS = 20_000;
@@ -245,11 +245,17 @@ public final class Synod implements AutoCloseable {
      * Registers the handler of a topic, for {@link #startWorkers}. What it writes to this data source takes effect
      * exactly once, in order per key. It cannot use another one. See also {@link PermanentException}.
      *
-     * @param concurrency the number of handlers that run at once in this process
+     * @param concurrency the number of handlers that run at once in this process; the pool needs one connection more
      */
     public void consume(String topic, DataSource dataSource, int concurrency, Message.Handler handler) {
+        consume(topic, dataSource, concurrency, null, handler);
+    }
+
+    /** Registers a handler that may run for {@code timeout}, or if that is null for the default of 20 s. */
+    public void consume(
+            String topic, DataSource dataSource, int concurrency, Duration timeout, Message.Handler handler) {
         RegisteredPool recorder = RegisteredPool.of(dataSource);
-        subscribe(new Worker.Subscription("topic", topic, recorder.database, recorder, concurrency, job -> {
+        subscribe(new Worker.Subscription("topic", topic, recorder.database, recorder, concurrency, timeout, job -> {
             Instant time = job.hasNonNull("time_ms")
                     ? Instant.ofEpochMilli(job.path("time_ms").asLong())
                     : null;
@@ -268,7 +274,7 @@ public final class Synod implements AutoCloseable {
     /** Registers a step's confirm and cancel for {@link #startWorkers}, and returns what runs its try. */
     public <I, O> Step.Runner<I, O> step(String name, Class<I> inputType, Class<O> outputType, Step<I, O> step) {
         String database = step.database() == null ? null : RegisteredPool.of(step.database()).database;
-        subscribe(new Worker.Subscription("step", name, database, null, STEP_CONCURRENCY, job -> {
+        subscribe(new Worker.Subscription("step", name, database, null, step.concurrency(), step.timeout(), job -> {
             var context =
                     new Step.Context(job.path("id").asString(), job.path("key").asString());
             I input = json.readValue(job.path("input").asString(), inputType);
@@ -319,9 +325,23 @@ public final class Synod implements AutoCloseable {
     public <T, E extends Throwable> T barrier(
             DataSource dataSource, String id, Step.Phase phase, Object input, Class<T> outputType, Work<T, E> handler)
             throws E {
+        return barrier(dataSource, id, phase, input, outputType, null, handler);
+    }
+
+    /** Runs a barrier whose handler may run for {@code timeout}, or if that is null for the default of 20 s. */
+    public <T, E extends Throwable> T barrier(
+            DataSource dataSource,
+            String id,
+            Step.Phase phase,
+            Object input,
+            Class<T> outputType,
+            Duration timeout,
+            Work<T, E> handler)
+            throws E {
         RegisteredPool recorder = RegisteredPool.of(dataSource);
         var request = new Request("barrier")
                 .with("database", recorder.database)
+                .with("timeout_ms", Timers.toMillis(timeout))
                 .with("id", id)
                 .with("phase", phase.name().toLowerCase(Locale.ROOT))
                 .with("input", json.writeValueAsString(input));

@@ -1,5 +1,6 @@
 package example.synod;
 
+import java.time.Duration;
 import java.util.concurrent.ScheduledFuture;
 import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
@@ -21,6 +22,11 @@ final class Timers {
     /** Runs a task after a delay. The task must not block. */
     static ScheduledFuture<?> schedule(Runnable task, long delayMs) {
         return EXECUTOR.schedule(task, delayMs, TimeUnit.MILLISECONDS);
+    }
+
+    /** Converts an optional time limit for a request. */
+    static Long toMillis(Duration limit) {
+        return limit == null ? null : Math.max(limit.toMillis(), 1);
     }
 
     static long elapsedMs(long sinceNs) {

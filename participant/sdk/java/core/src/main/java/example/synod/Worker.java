@@ -1,6 +1,7 @@
 package example.synod;
 
 import java.lang.System.Logger.Level;
+import java.time.Duration;
 import java.util.concurrent.CountDownLatch;
 import tools.jackson.databind.JsonNode;
 
@@ -11,9 +12,15 @@ final class Worker extends Thread {
 
     private static final long RECONNECT_DELAY_MS = 250;
 
-    /** {@code field} is {@code topic} or {@code step}. Only a topic has a {@code recorder}. */
+    /** {@code field} is {@code topic} or {@code step}. Only a topic has a {@code recorder}. {@code timeout} may be null. */
     record Subscription(
-            String field, String name, String database, RegisteredPool recorder, int concurrency, JobHandler handler) {}
+            String field,
+            String name,
+            String database,
+            RegisteredPool recorder,
+            int concurrency,
+            Duration timeout,
+            JobHandler handler) {}
 
     interface JobHandler {
         void handle(JsonNode job) throws Throwable;
@@ -47,7 +54,8 @@ final class Worker extends Thread {
             try {
                 var request = new Request("subscribe")
                         .with(subscription.field, subscription.name)
-                        .with("database", subscription.database);
+                        .with("database", subscription.database)
+                        .with("timeout_ms", Timers.toMillis(subscription.timeout));
                 channel = synod.agent.open(request, POLL_TIMEOUT_MS).channel();
                 started.countDown();
                 isReported = false;

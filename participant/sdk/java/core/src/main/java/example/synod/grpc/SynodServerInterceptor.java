@@ -114,14 +114,18 @@ public final class SynodServerInterceptor implements ServerInterceptor {
             this.trailers = trailers;
         }
 
+        private int httpErrorStatus() {
+            return status.getCode() == Status.Code.UNAVAILABLE ? 503 : 500;
+        }
+
         /** Votes, and then sends the held response or the error. */
         synchronized void finish(IncomingCall incoming, Throwable thrown) {
             Optional<SynodException> replacement;
             if (thrown != null) {
                 status = Headers.toStatus(thrown);
-                replacement = incoming.end(500, thrown);
+                replacement = incoming.end(httpErrorStatus(), thrown);
             } else if (status != null && !status.isOk()) {
-                replacement = incoming.end(500, status.asRuntimeException());
+                replacement = incoming.end(httpErrorStatus(), status.asRuntimeException());
             } else {
                 boolean hasResponded = status != null && response != null;
                 replacement = incoming.end(hasResponded ? 200 : IncomingCall.NO_RESPONSE, null);

@@ -4,12 +4,14 @@ import example.synod.Message;
 import example.synod.Synod;
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
+import java.time.Duration;
 import java.util.Set;
 import javax.sql.DataSource;
 import org.springframework.aop.framework.autoproxy.AutoProxyUtils;
 import org.springframework.aop.support.AopUtils;
 import org.springframework.beans.factory.SmartInitializingSingleton;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
+import org.springframework.boot.convert.DurationStyle;
 import org.springframework.context.SmartLifecycle;
 import org.springframework.core.MethodIntrospector;
 import org.springframework.core.annotation.AnnotatedElementUtils;
@@ -61,17 +63,21 @@ final class SynodLifecycle implements SmartInitializingSingleton, SmartLifecycle
         DataSource source = listener.dataSource().isEmpty()
                 ? beans.getBean(DataSource.class)
                 : beans.getBean(listener.dataSource(), DataSource.class);
-        synod.consume(beans.resolveEmbeddedValue(listener.value()), source, listener.concurrency(), message -> {
-            Object argument = method.getParameterTypes()[0] == Message.class
-                    ? message
-                    : json.readValue(message.body(), json.constructType(method.getGenericParameterTypes()[0]));
-            try {
-                new LocalTransactions.Outermost(ClassUtils.getQualifiedMethodName(method, type))
-                        .run(() -> invocable.invoke(target, argument));
-            } catch (InvocationTargetException error) {
-                throw error.getCause();
-            }
-        });
+        Duration timeout = listener.timeout().isEmpty()
+                ? null
+                : DurationStyle.detectAndParse(beans.resolveEmbeddedValue(listener.timeout()));
+        synod.consume(
+                beans.resolveEmbeddedValue(listener.value()), source, listener.concurrency(), timeout, message -> {
+                    Object argument = method.getParameterTypes()[0] == Message.class
+                            ? message
+                            : json.readValue(message.body(), json.constructType(method.getGenericParameterTypes()[0]));
+                    try {
+                        new LocalTransactions.Outermost(ClassUtils.getQualifiedMethodName(method, type))
+                                .run(() -> invocable.invoke(target, argument));
+                    } catch (InvocationTargetException error) {
+                        throw error.getCause();
+                    }
+                });
     }
 
     @Override

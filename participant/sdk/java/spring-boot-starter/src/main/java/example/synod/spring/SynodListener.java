@@ -24,6 +24,9 @@ public @interface SynodListener {
     /** The name of the data source's bean, unless it is the primary one. */
     String dataSource() default "";
 
-    /** The number of messages that this process handles at once. */
+    /** The number of messages that this process handles at once. The pool needs one connection more. */
     int concurrency() default 4;
+
+    /** How long the method may run before it fails, such as {@code 90s} or a placeholder. The default is 20 s. */
+    String timeout() default "";
 }
