@@ -277,6 +277,11 @@ install_sdk-go() {
     go -C tests/sdk/go build -o "$SDK_GO/" ./load
 }
 
+install_production() {
+    install_sdk-python
+    install_sdk-go
+}
+
 # The shop's own script builds its services. The test names the `synod` binary.
 install_mixed-shop() {
     install_java

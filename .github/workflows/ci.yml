@@ -69,6 +69,7 @@ jobs:
           - nginx
           - opentelemetry
           - pgbouncer
+          - production
           - prometheus
           - rabbitmq
           - sdk-go

@@ -13,6 +13,8 @@ COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /usr/local/bin/synod /usr/local/bin/
 # A new Docker volume inherits the owner of its mount point.
 RUN install --directory --owner 10001 --group 10001 --mode 700 /var/lib/synod
+# For the agent's socket, which an application in the same group may use.
+RUN install --directory --owner 10001 --group 10001 --mode 750 /run/synod
 # Numeric, so that Kubernetes can verify `runAsNonRoot`.
 USER 10001:10001
 EXPOSE 7401 7501

@@ -21,6 +21,7 @@ spec:
           restartPolicy: Always
           args: [agent]
           env:
+            - { name: SYNOD_NAME, value: orders } # Never the pod's name, or anything else that can change.
             - { name: SYNOD_ENDPOINTS, value: "synod-0.synod:7401,synod-1.synod:7401,synod-2.synod:7401" }
             - { name: SYNOD_DATABASE_URL, valueFrom: { secretKeyRef: { name: orders-database, key: url } } }
             - { name: SYNOD_TLS_DIR, value: /etc/synod/tls }
@@ -37,8 +38,8 @@ spec:
           image: orders:1.0
           volumeMounts:
             - { name: socket, mountPath: /run/synod }
-      # The application's own shutdown, and 25 s for the agent's.
-      terminationGracePeriodSeconds: 60
+      # The application's own shutdown, and 65 s for the agent's.
+      terminationGracePeriodSeconds: 100
       volumes:
         - { name: socket, emptyDir: { medium: Memory } }
         - { name: tls, secret: { secretName: orders-tls, defaultMode: 0440 } }

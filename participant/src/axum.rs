@@ -28,6 +28,7 @@
 //! A handler succeeds if it responds with a 2xx status. Any other status rolls back its branches. Report an
 //! error with its [`http_status`], which after a deadlock, for example, asks the caller to retry the whole
 //! transaction. If the response is a short `text/plain` message, operators see it as the cause of the abort.
+//! After a step, the layer [replaces the statuses](crate::TransactionHandle::response_status) that proxies repeat.
 //! A route that also serves requests outside a transaction extracts `Option<IncomingCall>`.
 //!
 //! **Do not expose routes that join to the public.** The context is not authenticated, so any client
@@ -171,9 +172,20 @@ where
         request.headers_mut().remove(CONTEXT_HEADER);
         let handler = self.inner.call(request);
         Box::pin(async move {
-            let handler = handler.map(IntoResponse::into_response).then(with_failure);
+            let txn = call.handle();
+            let with_safe_status = |mut response: Response| {
+                *response.status_mut() = txn.response_status(response.status());
+                response
+            };
+            let handler = handler
+                .map(IntoResponse::into_response)
+                .map(with_safe_status)
+                .then(with_failure);
             let (result, headers) = call.serve(handler, |(_, failure)| failure.clone()).await;
-            let mut response = result.map(|(response, _)| response).into_response();
+            let mut response = match result {
+                Ok((response, _)) => response,
+                Err(error) => with_safe_status(error.into_response()),
+            };
             response.headers_mut().remove(VOTES_HEADER);
             response.headers_mut().extend(headers);
             Ok(response)

@@ -99,7 +99,10 @@ pub fn call_id(response: &Response) -> Option<CallId> {
 
 fn fail(call: OutgoingCall, error: reqwest::Error, headers: Option<&HeaderMap>) -> Error {
     let error = error.without_url();
-    call.fail(&error_message(&error), is_retryable(&error), headers)
+    match error.is_connect() || error.is_builder() {
+        true => call.fail_unsent(&error_message(&error), is_retryable(&error)),
+        false => call.fail(&error_message(&error), is_retryable(&error), headers),
+    }
 }
 
 /// Returns an error response's status, and its message if it is plain text or a problem detail (RFC 9457).

@@ -39,6 +39,9 @@ pub struct Delivery {
     pub attempt: u32,
     /// An operator has accepted that the message may be applied twice (`requeue --force`).
     pub is_forced: bool,
+    /// A repeated id marks a duplicate, whatever its key and body. The receiver sets this; it is neither stored nor sent.
+    #[doc(hidden)]
+    pub is_id_trusted: bool,
 }
 
 impl Delivery {

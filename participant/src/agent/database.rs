@@ -13,23 +13,28 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::protocol::AppError;
 use super::reply::millis;
 use crate::error::BoxError;
-use crate::inbox::{Delivery, Inbox, InboxError};
+use crate::inbox::{ExternalHandler, Inbox, InboxError};
 use crate::metrics::MessageMetrics;
 use crate::outbox::store::{OutboxStore, Queue};
-use crate::outbox::{Consumer, Outbox, SendError};
+use crate::outbox::{Consumer, Outbox};
 use crate::random::random_u64;
 use crate::resource::{BranchContext, PrepareResult, ResourceError};
 use crate::session::{Participant, WorkGuard};
 use crate::steps::external::{BarrierPlan, FinishTry, TryRequest};
 use crate::steps::{Barrier, BarrierError, BarrierStore, Phase, StepId, StepStore, Steps};
+use crate::stores::mysql::OTHER_SERVER;
 use crate::stores::sql::Enlistment;
 use crate::stores::sql::scripts::{ScriptStore, Scripts};
 use crate::transaction::{Attached, Error, IdleBranch, TransactionHandle};
 
 /// After a restart or failover of the server, the application's transactions fail for at most this long.
 const FINGERPRINT_TTL: Duration = Duration::from_secs(1);
+
+/// For this long after the agent has moved to another server, an application on a different one is not misconfigured.
+const SWITCHOVER_PERIOD: Duration = Duration::from_secs(60);
 
 /// How often an idle agent looks for handlers that a crash of the server has left prepared.
 const HANDLER_RECOVERY_INTERVAL: Duration = Duration::from_secs(2);
@@ -46,9 +51,6 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Something that works in the background until it is dropped.
 pub type Running = Box<dyn Send + Sync>;
 
-pub(super) type ApplyMessage =
-    Box<dyn Fn(Delivery) -> BoxFuture<'static, Result<bool, SendError>> + Send + Sync>;
-
 /// A branch that the application runs.
 pub(super) struct ExternalBranch {
     pub(super) id: BranchId,
@@ -63,6 +65,9 @@ pub(super) trait Database: Send + Sync {
 
     /// Draws a tag for a transaction on the application's connection.
     async fn enlist(&self, left: Duration) -> Result<Enlistment, ResourceError>;
+
+    /// Returns whether a `begin` script has found another server than the agent's only because one of them has moved first.
+    async fn is_caused_by_switchover(&self, error: &AppError) -> bool;
 
     /// Adds a branch to a scope. `released` is cancelled when the scope no longer holds it.
     async fn begin_branch(
@@ -95,7 +100,7 @@ pub(super) trait Database: Send + Sync {
 
     async fn relay(&self, consumers: Vec<Consumer>) -> Result<Running, BoxError>;
 
-    async fn inbox(&self, topic: &str, apply: ApplyMessage) -> Result<Inbox, InboxError>;
+    async fn inbox(&self, topic: &str, handler: Arc<dyn ExternalHandler>) -> Result<Inbox, InboxError>;
 
     fn add_metrics(&self, metrics: Option<Box<MessageMetrics>>) -> Box<MessageMetrics>;
 }
@@ -110,9 +115,16 @@ pub(super) struct SqlDatabase<S: Store> {
     /// `None` without a coordinator.
     attached: Option<(Attached<S>, Steps<S>)>,
     barrier: Barrier<S>,
-    fingerprint: Mutex<Option<(Instant, [i64; 2])>>,
+    fingerprint: Mutex<Option<KnownFingerprint>>,
     listing: Arc<BranchListing>,
     _handler_recovery: AbortOnDropHandle<()>,
+}
+
+#[derive(Clone, Copy)]
+struct KnownFingerprint {
+    value: [i64; 2],
+    read_at: Instant,
+    changed_at: Option<Instant>,
 }
 
 /// The latest list of prepared branches, and when its query began. Votes that wait for one query share the next.
@@ -157,6 +169,26 @@ impl<S: Store> SqlDatabase<S> {
             fingerprint: Mutex::default(),
             listing: Arc::default(),
         })
+    }
+
+    async fn fingerprint(&self, max_age: Duration) -> Result<KnownFingerprint, ResourceError> {
+        let mut known = self.fingerprint.lock().await;
+        if let Some(recent) = known.filter(|known| known.read_at.elapsed() < max_age) {
+            return Ok(recent);
+        }
+        let read_at = Instant::now();
+        // If the server has restarted, new work must see the writes of the handlers before it.
+        self.store.recover_handlers().await?;
+        let value = self.store.fingerprint().await?;
+        let changed_at = known.and_then(|previous| match previous.value == value {
+            true => previous.changed_at,
+            false => Some(read_at),
+        });
+        Ok(*known.insert(KnownFingerprint {
+            value,
+            read_at,
+            changed_at,
+        }))
     }
 
     fn attached(&self) -> &(Attached<S>, Steps<S>) {
@@ -218,25 +250,27 @@ impl<S: Store> Database for SqlDatabase<S> {
 
     async fn enlist(&self, left: Duration) -> Result<Enlistment, ResourceError> {
         let began_at = Instant::now();
-        let reading = async {
-            let mut known = self.fingerprint.lock().await;
-            if let Some((_, fingerprint)) = known.filter(|(read_at, _)| read_at.elapsed() < FINGERPRINT_TTL) {
-                return Ok(fingerprint);
-            }
-            // If the server has restarted, new work must see the writes of the handlers before it.
-            self.store.recover_handlers().await?;
-            let fingerprint = self.store.fingerprint().await?;
-            *known = Some((began_at, fingerprint));
-            Ok::<_, ResourceError>(fingerprint)
-        };
-        let fingerprint = tokio::time::timeout(left, reading).await;
+        let fingerprint = tokio::time::timeout(left, self.fingerprint(FINGERPRINT_TTL)).await;
         Ok(Enlistment {
             // 15 hexadecimal digits fit in PostgreSQL's `application_name`, beside the deadline and the gtid.
             tag: random_u64() >> 4,
-            fingerprint: fingerprint.map_err(|_| ResourceError::DeadlineExceeded)??,
+            fingerprint: fingerprint.map_err(|_| ResourceError::DeadlineExceeded)??.value,
             // A server takes 0 for no limit.
             left_ms: millis(left.saturating_sub(began_at.elapsed())).max(1),
         })
+    }
+
+    async fn is_caused_by_switchover(&self, error: &AppError) -> bool {
+        if !error.precedes_work() || !error.message.contains(OTHER_SERVER) {
+            return false;
+        }
+        match tokio::time::timeout(FINGERPRINT_TTL, self.fingerprint(Duration::ZERO)).await {
+            Ok(Ok(known)) => known
+                .changed_at
+                .is_some_and(|at| at.elapsed() < SWITCHOVER_PERIOD),
+            // The agent is still looking for the new primary.
+            _ => true,
+        }
     }
 
     async fn begin_branch(
@@ -315,9 +349,9 @@ impl<S: Store> Database for SqlDatabase<S> {
         Ok(Box::new(outbox.open().await?))
     }
 
-    async fn inbox(&self, topic: &str, apply: ApplyMessage) -> Result<Inbox, InboxError> {
+    async fn inbox(&self, topic: &str, handler: Arc<dyn ExternalHandler>) -> Result<Inbox, InboxError> {
         Inbox::builder(&self.store, &self.service)
-            .handle_externally(topic, apply)
+            .handle_externally(topic, handler)
             .open()
             .await
     }

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::connection::{Client, ConnectionClosed};
 use super::database::{Database, TERMINATION_GRACE};
-use super::protocol::{AppError, BarrierRequest, Failure, Request};
+use super::protocol::{AppError, BarrierRequest, Failure, Request, Subject, TIMER_SLACK};
 use super::queue::Worker;
 use super::reply::{JobDescription, Reply, millis};
 use super::service::Service;
@@ -21,6 +21,24 @@ use crate::stores::sql::scripts::Record;
 
 /// After this long without a job, `next` returns none, which lets the SDK tell an idle agent from a dead one.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Keeps a handler's deadline within the range of the databases' timeouts.
+const MAX_TIMEOUT_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// Serves `subscribe`.
+pub(super) async fn subscribe(
+    service: &Service,
+    database: Option<&str>,
+    subject: Subject,
+    timeout_ms: Option<u64>,
+) -> Result<Worker, Failure> {
+    let default = match subject {
+        Subject::Topic(_) => DEFAULT_HANDLER_TIMEOUT,
+        Subject::Step(_) => crate::outbox::DEFAULT_TIMEOUT,
+    };
+    let timeout = handler_timeout(timeout_ms, default)?;
+    Ok(Worker::new(service.subscribe(database, subject).await?, timeout))
+}
 
 /// Serves `next`.
 pub(super) async fn run_job(
@@ -43,11 +61,9 @@ pub(super) async fn run_job(
         .map(|record| Record::Message(&service.name, record));
     let mut done = Some(job.done);
     let mut report = |error| drop(done.take().map(|done| done.send(error)));
-    let handler = Handler::new(service, &worker.0.database, record);
+    let handler = Handler::new(service, &worker.queue.database, record, worker.handler_timeout);
     let error = handler
-        .run(client, Some(job.description), || {
-            report(Some(AppError::new(timed_out())));
-        })
+        .run(client, Some(job.description), |error| report(Some(error)))
         .await?;
     report(error);
     client.send(Ok(Reply::Empty {})).await
@@ -64,7 +80,12 @@ pub(super) async fn guard(
         id,
         phase,
         input,
+        timeout_ms,
     } = request;
+    let timeout = match handler_timeout(timeout_ms, DEFAULT_HANDLER_TIMEOUT) {
+        Ok(timeout) => timeout,
+        Err(failure) => return client.send(Err(failure)).await,
+    };
     let found = service.database(database.as_deref());
     let (database, input) =
         match found.and_then(|(_, database)| Ok((database, RawValue::from_string(input)?))) {
@@ -90,8 +111,13 @@ pub(super) async fn guard(
         Ok(BarrierPlan::Done(output)) => return client.send(Ok(done(&output))).await,
         Err(failure) => return client.send(Err(failure)).await,
     };
-    let handler = Handler::new(service, database, Some(Record::Barrier(&barrier, id, &row)));
-    let error = handler.run(client, None, || {}).await?;
+    let handler = Handler::new(
+        service,
+        database,
+        Some(Record::Barrier(&barrier, id, &row)),
+        timeout,
+    );
+    let error = handler.run(client, None, drop).await?;
     // The reply follows from the barrier's row, not from the handler's result. If a concurrent duplicate has written the
     // row, this handler has failed, but the request has succeeded.
     let reply = client.attend(plan()).await?.and_then(|plan| match (plan, error) {
@@ -104,8 +130,14 @@ pub(super) async fn guard(
     client.send(reply).await
 }
 
-fn timed_out() -> String {
-    format!("the handler timed out after {DEFAULT_HANDLER_TIMEOUT:?}")
+fn handler_timeout(timeout_ms: Option<u64>, default: Duration) -> Result<Duration, Failure> {
+    match timeout_ms {
+        None => Ok(default),
+        Some(timeout_ms @ 1..=MAX_TIMEOUT_MS) => Ok(Duration::from_millis(timeout_ms)),
+        Some(timeout_ms) => Err(Failure::invalid(format!(
+            "the handler's timeout is {timeout_ms} ms, but must be between 1 ms and 24 hours"
+        ))),
+    }
 }
 
 struct Handler<'a> {
@@ -113,50 +145,65 @@ struct Handler<'a> {
     database: &'a Arc<dyn Database>,
     /// `None` for a confirm or cancel, which has no transaction.
     record: Option<Record<'a>>,
+    timeout: Duration,
     deadline: Instant,
     /// Set while the application's transaction may be open.
     enlistment: Option<Enlistment>,
 }
 
 impl<'a> Handler<'a> {
-    fn new(service: &'a Service, database: &'a Arc<dyn Database>, record: Option<Record<'a>>) -> Self {
+    fn new(
+        service: &'a Service,
+        database: &'a Arc<dyn Database>,
+        record: Option<Record<'a>>,
+        timeout: Duration,
+    ) -> Self {
         Self {
             service,
             database,
             record,
-            deadline: Instant::now() + DEFAULT_HANDLER_TIMEOUT,
+            timeout,
+            deadline: Instant::now() + timeout,
             enlistment: None,
         }
     }
 
-    /// Sends the reply that opens the scope, and serves requests until `end`, whose error it returns.
+    /// Sends the reply that opens the scope, and serves requests until `end`, whose error it returns. Calls `give_up` if the
+    /// job should not wait for that any longer.
     async fn run(
         mut self,
         client: &mut Client,
         job: Option<JobDescription>,
-        mut on_timeout: impl FnMut(),
+        mut give_up: impl FnMut(AppError),
     ) -> Result<Option<AppError>, ConnectionClosed> {
         let _open = self.service.open_scope();
-        let timeout_ms = millis(DEFAULT_HANDLER_TIMEOUT);
+        let timeout_ms = millis(self.timeout);
         client.send(Ok(Reply::Handler { job, timeout_ms })).await?;
-        let mut has_expired = false;
+        let mut has_given_up = false;
         loop {
             let request = tokio::select! {
                 biased;
                 request = client.receive() => request?,
-                () = sleep_until(self.deadline), if !has_expired => {
-                    has_expired = true;
-                    self.terminate();
-                    on_timeout();
+                () = self.service.drained(self.deadline) => {
+                    give_up(self.explain(AppError::shutdown()).await);
+                    _ = timeout(TERMINATION_GRACE, self.terminate_after(Duration::ZERO)).await;
+                    return Err(ConnectionClosed);
+                }
+                // The SDK has this long to stop the handler, and to say whether it was still waiting for its database.
+                () = sleep_until(self.deadline + TERMINATION_GRACE), if !has_given_up => {
+                    has_given_up = true;
+                    tokio::spawn(self.terminate_after(Duration::ZERO));
+                    give_up(self.timed_out());
                     continue;
                 }
             };
             let reply = match request {
-                Request::End { error } => {
-                    self.enlistment.take_if(|_| error.is_none());
-                    return Ok(error);
+                Request::End { error: None } => {
+                    self.enlistment = None;
+                    return Ok(None);
                 }
-                _ if has_expired => Err(Failure::invalid(timed_out())),
+                Request::End { error: Some(error) } => return Ok(Some(self.explain(error).await)),
+                _ if self.has_expired() => Err(Failure::invalid(self.timed_out())),
                 Request::Branch { database } => client.attend(self.begin(database.as_deref())).await?,
                 Request::Output { output } => self.set_output(output),
                 _ => Err(Failure::invalid(
@@ -164,6 +211,29 @@ impl<'a> Handler<'a> {
                 )),
             };
             client.send(reply).await?;
+        }
+    }
+
+    fn has_expired(&self) -> bool {
+        Instant::now() + TIMER_SLACK >= self.deadline
+    }
+
+    fn timed_out(&self) -> AppError {
+        AppError::new(format!(
+            "the handler timed out after {:?}; if it needs longer, raise its timeout",
+            self.timeout
+        ))
+    }
+
+    /// Corrects an error whose cause the agent knows better.
+    async fn explain(&self, mut error: AppError) -> AppError {
+        if !self.has_expired() || error.permanent {
+            error.retryable |= self.database.is_caused_by_switchover(&error).await;
+            error
+        } else if error.has_waited_for_database() {
+            error.as_unreachable()
+        } else {
+            self.timed_out()
         }
     }
 
@@ -213,19 +283,22 @@ impl<'a> Handler<'a> {
     }
 
     /// Frees the locks of an application that is paused, or has lost its agent.
-    fn terminate(&mut self) {
-        if let Some(Enlistment { tag, .. }) = self.enlistment.take() {
-            let database = self.database.clone();
-            tokio::spawn(async move {
-                sleep(TERMINATION_GRACE).await;
-                database.scripts().terminate(tag).await
-            });
+    fn terminate_after(&mut self, grace: Duration) -> impl Future<Output = ()> + use<> {
+        let (enlistment, database) = (self.enlistment.take(), self.database.clone());
+        async move {
+            if let Some(Enlistment { tag, .. }) = enlistment {
+                sleep(grace).await;
+                // After an error, the deadline that the transaction has published ends it.
+                _ = database.scripts().terminate(tag).await;
+            }
         }
     }
 }
 
 impl Drop for Handler<'_> {
     fn drop(&mut self) {
-        self.terminate();
+        if self.enlistment.is_some() {
+            tokio::spawn(self.terminate_after(TERMINATION_GRACE));
+        }
     }
 }

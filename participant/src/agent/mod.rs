@@ -12,6 +12,7 @@
 //! | `connection.rs` | framing and the handshake |
 //! | `database.rs` | a database, and the vote for a branch that the application has prepared |
 //! | `queue.rs` | messages, confirms and cancels that wait for a worker |
+//! | `workers.rs` | how many workers are connected, idle and busy |
 //! | `service.rs` | what all connections share |
 //! | `transaction.rs` | the scope of an initiator or callee |
 //! | `handler.rs` | the scope of a worker or a barrier |
@@ -25,12 +26,15 @@ mod reply;
 mod retry;
 mod service;
 mod transaction;
+mod workers;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use synod_proto::secrets;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::BoxError;
@@ -55,6 +59,9 @@ pub use service::OpenSource;
 
 /// The fewest connections with which an agent can serve a database.
 pub const MIN_CONNECTIONS: u32 = AgentLimits::MIN_TOTAL;
+
+/// How long the end of a drain waits for aborts, and for commits that are under way.
+const LAST_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The entry point of a fuzz target in `tests/fuzz`. Feeds `input` to an agent without a coordinator or a database, and
 /// returns its replies.
@@ -223,6 +230,23 @@ impl Agent {
         while self.serve_request(&mut client, &mut worker).await.is_ok() {}
     }
 
+    /// Completes a shutdown. `clients` ends when all calls of [`serve`](Self::serve) have returned.
+    ///
+    /// Open scopes continue until their deadlines, but at most for `limit`. The remaining ones are then aborted.
+    pub async fn drain(&self, clients: impl Future, limit: Duration) {
+        let mut clients = std::pin::pin!(clients);
+        if timeout(limit, &mut clients).await.is_err() {
+            let count = self.service.scope_count.get();
+            tracing::warn!(
+                count,
+                "aborting the transactions and handlers that have outlasted `drain_timeout_ms`"
+            );
+            self.service.drain_ended.cancel();
+            _ = timeout(LAST_REPLY_TIMEOUT, clients).await;
+        }
+        self.service.close_queues().await;
+    }
+
     /// Serves a request outside a scope, and the whole scope if it opens one.
     async fn serve_request(
         &self,
@@ -254,11 +278,16 @@ impl Agent {
                     .await
             }
             (Request::Retry(request), _) => client.send(Ok(retry::decide(&request))).await,
-            (Request::Subscribe { database, subject }, _) => {
-                let queue = client
-                    .attend(service.subscribe(database.as_deref(), subject))
-                    .await?;
-                let subscribed = queue.map(|queue| *worker = Some(Worker::new(queue)));
+            (
+                Request::Subscribe {
+                    database,
+                    subject,
+                    timeout_ms,
+                },
+                _,
+            ) => {
+                let subscribing = handler::subscribe(service, database.as_deref(), subject, timeout_ms);
+                let subscribed = client.attend(subscribing).await?.map(|new| *worker = Some(new));
                 client.send(subscribed.map(|()| Reply::Empty {})).await
             }
             _ => Err(client

@@ -4,18 +4,28 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt::Display;
 use std::num::NonZeroU32;
+use std::time::Duration;
 
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use synod_proto::ids::Gtid;
 use synod_proto::text::{redact_urls, truncate_text};
 
+use crate::error::sql::{is_outage_before_work, is_transient_code};
 use crate::error::text::error_message;
 use crate::error::{ErrorClass, http_status};
 use crate::steps::{BarrierError, Phase, StepId};
+use crate::stores::mysql::READ_ONLY_SERVER;
+use crate::transaction::TransactionHandle;
 
 /// The version of the protocol. It changes only if an existing SDK would misbehave.
 pub const VERSION: u32 = 1;
+
+/// A database that had less time than this to begin a transaction may only be busy.
+const MIN_ENLIST_TIMEOUT_MS: u64 = 2000;
+
+/// An SDK's timer can fire this much before the agent's, because both round to milliseconds.
+pub(super) const TIMER_SLACK: Duration = Duration::from_millis(5);
 
 pub(super) type Headers = BTreeMap<String, String>;
 
@@ -45,6 +55,7 @@ pub(super) enum Request {
         database: Option<String>,
         #[serde(flatten)]
         subject: Subject,
+        timeout_ms: Option<u64>,
     },
     Next,
     Barrier(BarrierRequest),
@@ -121,6 +132,7 @@ pub(super) struct BarrierRequest {
     pub(super) id: StepId,
     pub(super) phase: Phase,
     pub(super) input: String,
+    pub(super) timeout_ms: Option<u64>,
 }
 
 /// What a worker handles.
@@ -143,6 +155,10 @@ pub(super) struct AppError {
     pub(super) retryable: bool,
     /// The message or step needs an operator.
     pub(super) permanent: bool,
+    /// Set if it occurred while the SDK was getting a connection or running a `begin` script: the time that was left for that.
+    pub(super) enlist_timeout_ms: Option<u64>,
+    /// The request of a call has not left the application.
+    pub(super) unsent: bool,
 }
 
 impl AppError {
@@ -154,15 +170,51 @@ impl AppError {
         }
     }
 
+    /// Returns the error of a scope that the agent ends because it is about to exit.
+    pub(super) fn shutdown() -> Self {
+        Self {
+            retryable: true,
+            ..Self::new(
+                "the agent shut down before the work had finished, and rolled it back; see its `drain_timeout_ms`",
+            )
+        }
+    }
+
+    /// Describes the expiry of a scope that [has waited for its database](Self::has_waited_for_database).
+    pub(super) fn as_unreachable(&self) -> Self {
+        Self {
+            retryable: true,
+            enlist_timeout_ms: self.enlist_timeout_ms,
+            ..Self::new(format!(
+                "the application's database did not begin the transaction in time: {self}"
+            ))
+        }
+    }
+
+    /// Returns whether a new transaction may succeed.
     pub(super) fn is_transient(&self) -> bool {
         // MySQL reports this for each statement after a deadlock that the application has caught.
         let follows_deadlock = self.code.as_deref() == Some("1399") && self.message.contains("ROLLBACK ONLY");
-        self.retryable
-            || follows_deadlock
-            || self
-                .code
-                .as_deref()
-                .is_some_and(crate::error::sql::is_transient_code)
+        let code = self.code.as_deref().unwrap_or_default();
+        let cannot_begin =
+            self.precedes_work() && (is_outage_before_work(code) || self.message.contains(READ_ONLY_SERVER));
+        self.retryable || follows_deadlock || cannot_begin || is_transient_code(code)
+    }
+
+    /// Returns whether the error is transient, and cannot be the fault of the work.
+    pub(super) fn is_outage(&self) -> bool {
+        // PostgreSQL's `end` script reports with this code that the connection leads to another server than the agent's.
+        (self.precedes_work() && self.is_transient()) || self.code.as_deref() == Some("57P03")
+    }
+
+    pub(super) fn precedes_work(&self) -> bool {
+        self.enlist_timeout_ms.is_some()
+    }
+
+    /// In a scope that has expired, returns whether a silent database used up the time, and not the work.
+    pub(super) fn has_waited_for_database(&self) -> bool {
+        self.enlist_timeout_ms
+            .is_some_and(|timeout_ms| timeout_ms >= MIN_ENLIST_TIMEOUT_MS)
     }
 
     pub(super) fn is_lock_timeout(&self) -> bool {
@@ -222,6 +274,13 @@ impl Failure {
 
     pub(super) fn retry(message: impl Display) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+
+    /// See [`TransactionHandle::response_status`].
+    pub(super) fn with_status_for(mut self, txn: &TransactionHandle) -> Self {
+        let status = StatusCode::from_u16(self.status).expect("it was a valid status");
+        self.status = txn.response_status(status).as_u16();
+        self
     }
 
     pub(super) fn because(mut self, reason: &'static str) -> Self {

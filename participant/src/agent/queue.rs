@@ -1,6 +1,7 @@
 //! Hands messages, confirms and cancels to the application's workers, which pull them.
 
-use std::sync::Arc;
+use std::collections::btree_map::{BTreeMap, Entry};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -9,23 +10,29 @@ use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use synod_participant_core::inbox::{FREE_TRANSIENT_ATTEMPTS, admit};
-use tokio::sync::{Mutex, mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 use super::database::{Database, Running};
 use super::protocol::AppError;
 use super::reply::JobDescription;
+use super::workers::{CountGuard, WorkerTracker};
 use crate::error::BoxError;
 use crate::inbox::store::digest;
-use crate::inbox::{DEFAULT_HANDLER_TIMEOUT, Delivery, variant};
-use crate::outbox::{SendError, SendErrorKind};
+use crate::inbox::{Delivery, ExternalHandler, variant};
+use crate::outbox::{SendError, SendErrorKind, Sink, sink_fn};
 use crate::steps::{Phase, StepId};
 
-/// How long a job waits for a worker. With the handler's timeout, it must be below a consumer's.
-const PICKUP_TIMEOUT: Duration = Duration::from_secs(15);
+/// While a worker runs one job, the next is checked for being a duplicate, or the previous one for having committed.
+const JOBS_PER_WORKER: usize = 2;
 
-/// How long a relay or source continues without a worker, which may only be reconnecting.
-const LINGER: Duration = Duration::from_secs(1);
+/// How long a job waits while no worker asks for one, or is within its handler's timeout.
+const PICKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a relay or source continues without a worker, which may only be reconnecting. At a shutdown, it records the last
+/// results in this time.
+pub(super) const LINGER: Duration = Duration::from_secs(1);
 
 const OPEN_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -34,87 +41,78 @@ pub(super) struct Job {
     /// For a message, the identity under which it is recorded.
     pub(super) record: Option<Delivery>,
     pub(super) done: oneshot::Sender<Option<AppError>>,
-    queued_at: Instant,
 }
+
+/// A job belongs to the worker that succeeds in sending on this channel. Closing it withdraws the job.
+type Pickup = oneshot::Sender<()>;
 
 /// The jobs of one topic or step.
 pub(super) struct JobQueue {
     pub(super) database: Arc<dyn Database>,
-    sender: mpsc::Sender<Job>,
-    receiver: Mutex<mpsc::Receiver<Job>>,
-    worker_count: watch::Sender<usize>,
+    sender: mpsc::Sender<(Job, Pickup)>,
+    receiver: Mutex<mpsc::Receiver<(Job, Pickup)>>,
+    workers: WorkerTracker,
+    shutdown: CancellationToken,
 }
 
 /// A connection that has subscribed to a queue.
-pub(super) struct Worker(pub(super) Arc<JobQueue>);
+pub(super) struct Worker {
+    pub(super) queue: Arc<JobQueue>,
+    pub(super) handler_timeout: Duration,
+    _connected: CountGuard,
+}
 
 impl Worker {
-    pub(super) fn new(queue: Arc<JobQueue>) -> Self {
-        queue.worker_count.send_modify(|count| *count += 1);
-        Self(queue)
+    pub(super) fn new(queue: Arc<JobQueue>, handler_timeout: Duration) -> Self {
+        Self {
+            _connected: queue.workers.add(|counts| &mut counts.connected),
+            queue,
+            handler_timeout,
+        }
     }
 
     /// Cancel safe.
     pub(super) async fn next(&self) -> Job {
-        let mut jobs = self.0.receiver.lock().await;
+        let _idle = self.queue.workers.add(|counts| &mut counts.idle);
+        let mut jobs = self.queue.receiver.lock().await;
         loop {
-            let job = jobs.recv().await.expect("the queue has a sender");
-            if job.queued_at.elapsed() > PICKUP_TIMEOUT {
-                _ = job.done.send(Some(AppError {
-                    retryable: true,
-                    ..AppError::new(ALL_BUSY)
-                }));
-            } else if !job.done.is_closed() {
+            let (job, pickup) = jobs.recv().await.expect("the queue has a sender");
+            if pickup.send(()).is_ok() {
                 return job;
             }
         }
     }
 }
 
-const ALL_BUSY: &str = "all workers of the application are busy";
-
-impl Drop for Worker {
-    fn drop(&mut self) {
-        self.0.worker_count.send_modify(|count| *count -= 1);
-    }
-}
-
-/// The stored body of a confirm or cancel.
-#[derive(Deserialize)]
-struct StepBody<'a> {
-    id: StepId,
-    phase: Phase,
-    #[serde(borrow)]
-    input: &'a RawValue,
-    output: Option<&'a RawValue>,
-}
-
 impl JobQueue {
-    pub(super) fn new(database: Arc<dyn Database>) -> Arc<Self> {
+    pub(super) fn new(database: Arc<dyn Database>, shutdown: CancellationToken) -> Arc<Self> {
         let (sender, receiver) = mpsc::channel(1);
         Arc::new(Self {
             database,
             sender,
             receiver: Mutex::new(receiver),
-            worker_count: watch::Sender::new(0),
+            workers: WorkerTracker::default(),
+            shutdown,
         })
     }
 
     /// Keeps a relay or source open while a worker is connected. Otherwise it would hold a lease or partition that another
-    /// agent could serve.
+    /// agent could serve. Returns when it is closed after a shutdown.
     pub(super) async fn feed(
         self: Arc<Self>,
         open: impl Fn() -> BoxFuture<'static, Result<Running, BoxError>>,
     ) {
-        let mut count = self.worker_count.subscribe();
         loop {
-            _ = count.wait_for(|&count| count > 0).await;
+            tokio::select! {
+                biased;
+                () = self.shutdown.cancelled() => return,
+                () = self.workers.until(|counts| counts.connected > 0) => {}
+            }
             match open().await {
                 Ok(_running) => {
-                    while *count.borrow() > 0 {
-                        _ = count.wait_for(|&count| count == 0).await;
-                        sleep(LINGER).await;
-                    }
+                    self.workers
+                        .until_lasting(LINGER, |counts| counts.connected == 0)
+                        .await
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot receive messages; retrying");
@@ -124,51 +122,137 @@ impl JobQueue {
         }
     }
 
-    /// Returns the error that the worker reported, if any.
+    fn capacity(&self) -> usize {
+        JOBS_PER_WORKER * self.workers.counts().connected.max(1)
+    }
+
+    /// Returns the error that the worker reported, if any. Once a worker has the job, only its handler's timeout applies.
     async fn run(
         &self,
         description: JobDescription,
         record: Option<Delivery>,
     ) -> Result<Option<AppError>, SendError> {
         let (done, result) = oneshot::channel();
-        let job = Job {
+        self.hand_over(Job {
             description,
             record,
             done,
-            queued_at: Instant::now(),
-        };
-        let running = async {
-            _ = self.sender.send(job).await;
-            result.await
-        };
-        let mut count = self.worker_count.subscribe();
-        let crashed = || {
+        })
+        .await?;
+        let _busy = self.workers.add(|counts| &mut counts.busy);
+        result.await.map_err(|_| {
             SendError::new(
                 SendErrorKind::Interrupted,
                 "the application disconnected during the handler",
             )
+        })
+    }
+
+    /// Waits until a worker takes the job, for as long as one can be expected to.
+    async fn hand_over(&self, job: Job) -> Result<(), SendError> {
+        let (pickup, mut picked_up) = oneshot::channel();
+        let offering = async {
+            _ = self.sender.send((job, pickup)).await;
+            _ = (&mut picked_up).await;
         };
-        tokio::select! {
+        let unresponsive = self
+            .workers
+            .until_lasting(PICKUP_TIMEOUT, |counts| counts.idle + counts.busy == 0);
+        let reason = tokio::select! {
             biased;
-            result = timeout(PICKUP_TIMEOUT + DEFAULT_HANDLER_TIMEOUT + LINGER, running) => match result {
-                Ok(Ok(Some(error))) if error.message == ALL_BUSY => Err(SendError::unavailable(error)),
-                Ok(result) => result.map_err(|_| crashed()),
-                Err(_) => Err(SendError::unavailable(ALL_BUSY)),
-            },
-            _ = count.wait_for(|&count| count == 0) => Err(SendError::unavailable("no worker is connected to the agent")),
+            () = self.shutdown.cancelled() => "the agent is shutting down",
+            () = offering => return Ok(()),
+            () = self.workers.until(|counts| counts.connected == 0) => "no worker is connected to the agent",
+            () = unresponsive => "the application's workers do not respond",
+        };
+        picked_up.close();
+        picked_up.try_recv().map_err(|_| SendError::unavailable(reason))
+    }
+}
+
+/// The source and the id of a message.
+type MessageIdentity = (String, String);
+
+/// Has workers apply the messages of a topic.
+pub(super) struct TopicHandler {
+    queue: Arc<JobQueue>,
+    inbox: String,
+    /// See [`ExternalHandler::completion`].
+    running: std::sync::Mutex<BTreeMap<MessageIdentity, CancellationToken>>,
+}
+
+/// Lists a message as running until it is dropped.
+struct RunningMessage<'a>(&'a TopicHandler, MessageIdentity);
+
+impl Drop for RunningMessage<'_> {
+    fn drop(&mut self) {
+        if let Some(completion) = self.0.running().remove(&self.1) {
+            completion.cancel();
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl ExternalHandler for TopicHandler {
+    async fn apply(&self, delivery: Delivery) -> Result<bool, SendError> {
+        let _running = self.wait_for_turn(identity(&delivery)).await;
+        self.apply_unless_duplicate(delivery).await
+    }
+
+    fn capacity(&self) -> usize {
+        self.queue.capacity()
+    }
+
+    async fn underused_for(&self, period: Duration) {
+        let workers = &self.queue.workers;
+        workers
+            .until_lasting(period, |counts| counts.idle > 0 || counts.busy == 0)
+            .await;
+    }
+
+    fn completion(&self, delivery: &Delivery) -> Option<CancellationToken> {
+        self.running().get(&identity(delivery)).cloned()
+    }
+}
+
+impl TopicHandler {
+    pub(super) fn new(queue: Arc<JobQueue>, inbox: &str) -> Self {
+        Self {
+            queue,
+            inbox: inbox.to_owned(),
+            running: std::sync::Mutex::default(),
         }
     }
 
-    /// Has a worker apply a message, and returns whether it was a duplicate. Only its deduplication row is proof (T24).
-    pub(super) async fn apply(&self, inbox: &str, delivery: Delivery) -> Result<bool, SendError> {
+    /// Waits for earlier deliveries of the same message, which a sender repeats when its own timeout expires.
+    async fn wait_for_turn(&self, message: MessageIdentity) -> RunningMessage<'_> {
+        loop {
+            let earlier = match self.running().entry(message.clone()) {
+                Entry::Occupied(earlier) => earlier.get().clone(),
+                Entry::Vacant(entry) => {
+                    entry.insert(CancellationToken::new());
+                    return RunningMessage(self, message);
+                }
+            };
+            earlier.cancelled().await;
+        }
+    }
+
+    /// Only the deduplication row proves that a worker has applied the message (T24).
+    async fn apply_unless_duplicate(&self, delivery: Delivery) -> Result<bool, SendError> {
         let find = async |record: &Delivery| {
-            let found = self.database.scripts().find_applied(inbox, record).await;
+            let found = self
+                .queue
+                .database
+                .scripts()
+                .find_applied(&self.inbox, record)
+                .await;
             found.map_err(|error| {
                 SendError::unavailable(format!("the inbox's database is unavailable: {error}"))
             })
         };
         let (mut stored, horizon) = find(&delivery).await?;
-        let is_conflict = stored.is_some_and(|stored| stored != digest(&delivery));
+        let is_conflict = !delivery.is_id_trusted && stored.is_some_and(|stored| stored != digest(&delivery));
         let record = if is_conflict {
             variant(&delivery)
         } else {
@@ -191,14 +275,16 @@ impl JobQueue {
             time_ms: delivery.time.map(|time| time.0),
             attempt: delivery.attempt,
         };
-        let result = self.run(message, Some(record.clone())).await;
-        if find(&record).await?.0 == Some(digest(&record)) {
+        let result = self.queue.run(message, Some(record.clone())).await;
+        let (stored, _) = find(&record).await?;
+        if stored.is_some_and(|stored| record.is_id_trusted || stored == digest(&record)) {
             return Ok(false);
         }
         Err(match result? {
             None => SendError::rejected(
                 "the handler reported success, but committed nothing; it must enlist its database",
             ),
+            Some(error) if error.is_outage() => SendError::unavailable(error),
             Some(error) if error.permanent => SendError::permanent(error),
             Some(error) if error.is_transient() && delivery.attempt <= FREE_TRANSIENT_ATTEMPTS => {
                 SendError::unavailable(error)
@@ -207,8 +293,45 @@ impl JobQueue {
         })
     }
 
-    /// Has a worker confirm or cancel a step. Only the step can tell a final rejection from an outage.
-    pub(super) async fn finish_step(&self, delivery: Delivery) -> Result<(), SendError> {
+    fn running(&self) -> MutexGuard<'_, BTreeMap<MessageIdentity, CancellationToken>> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn identity(delivery: &Delivery) -> MessageIdentity {
+    (delivery.source.clone(), delivery.id.clone())
+}
+
+/// Has workers confirm or cancel a step.
+#[derive(Clone)]
+pub(super) struct StepSink(pub(super) Arc<JobQueue>);
+
+/// The stored body of a confirm or cancel.
+#[derive(Deserialize)]
+struct StepBody<'a> {
+    id: StepId,
+    phase: Phase,
+    #[serde(borrow)]
+    input: &'a RawValue,
+    output: Option<&'a RawValue>,
+}
+
+impl Sink for StepSink {
+    async fn send(&self, run: Vec<Delivery>) -> Result<(), SendError> {
+        let sink = self.clone();
+        sink_fn(move |delivery| sink.clone().finish(delivery))
+            .send(run)
+            .await
+    }
+
+    fn max_concurrent_runs(&self) -> usize {
+        self.0.capacity()
+    }
+}
+
+impl StepSink {
+    /// Only the step can tell a final rejection from an outage.
+    async fn finish(self, delivery: Delivery) -> Result<(), SendError> {
         let body = serde_json::from_slice(&delivery.body);
         let StepBody {
             id,
@@ -225,7 +348,7 @@ impl JobQueue {
             output: output.map_or("null", RawValue::get).to_owned(),
             headers: delivery.headers,
         };
-        match self.run(step, None).await? {
+        match self.0.run(step, None).await? {
             None => Ok(()),
             Some(error) if error.permanent => Err(SendError::permanent(error)),
             Some(error) => Err(SendError::unavailable(error)),

@@ -105,10 +105,12 @@ pub(super) enum JobDescription {
 
 /// The fields that the reply to a transaction's `end` has, whether it reports a success or an error.
 #[derive(Debug, Serialize)]
-#[serde(untagged)]
-pub(super) enum ScopeReport {
-    Initiator { ran_step: bool },
-    Callee { headers: Headers },
+pub(super) struct ScopeReport {
+    /// Whether a step may have run.
+    pub(super) ran_step: bool,
+    /// The headers of a callee's response.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) headers: Option<Headers>,
 }
 
 /// Returns a reply as one line of JSON.

@@ -8,17 +8,18 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::database::{Database, Running};
+use super::database::{Database, Running, TERMINATION_GRACE};
 use super::protocol::{Failure, Subject};
-use super::queue::JobQueue;
+use super::queue::{JobQueue, LINGER, StepSink, TopicHandler};
 use crate::error::BoxError;
 use crate::inbox::Inbox;
 use crate::locks::{Lease, LeaseOptions, LockError};
 use crate::outbox::store::Queue;
-use crate::outbox::{Consumer, check_name, sink_fn};
+use crate::outbox::{Consumer, check_name};
 use crate::session::Participant;
 use crate::steps::external::step_queue;
 
@@ -39,6 +40,8 @@ pub(super) struct Service {
     pub(super) participant: Option<Participant>,
     pub(super) databases: BTreeMap<String, Arc<dyn Database>>,
     pub(super) shutdown: CancellationToken,
+    /// Cancelled when a shutdown waits no longer for open scopes.
+    pub(super) drain_ended: CancellationToken,
     pub(super) scope_count: Gauge,
     queues: Mutex<QueueMap>,
     /// The databases and steps whose subscription is stored.
@@ -69,6 +72,7 @@ impl Service {
             participant,
             databases: BTreeMap::new(),
             shutdown,
+            drain_ended: CancellationToken::new(),
             scope_count: Gauge::default(),
             queues: Mutex::default(),
             steps: Mutex::default(),
@@ -78,6 +82,23 @@ impl Service {
 
     pub(super) fn open_scope(&self) -> GaugeGuard {
         GaugeGuard::new(&self.scope_count)
+    }
+
+    /// Returns when a shutdown gives up on a scope with this deadline.
+    pub(super) async fn drained(&self, deadline: Instant) {
+        self.shutdown.cancelled().await;
+        self.drain_ended
+            .run_until_cancelled(sleep_until(deadline + TERMINATION_GRACE))
+            .await;
+    }
+
+    /// Waits for the relays and sources to close after a shutdown.
+    pub(super) async fn close_queues(&self) {
+        let closing = async {
+            let queues = std::mem::take(&mut *self.queues.lock().await);
+            futures::future::join_all(queues.into_values().map(|(_, feeding)| feeding)).await;
+        };
+        _ = timeout(2 * LINGER, closing).await;
     }
 
     pub(super) fn participant(&self) -> Result<&Participant, Failure> {
@@ -145,7 +166,7 @@ impl Service {
                 "an agent serves at most {MAX_SUBJECTS} topics and steps"
             )));
         }
-        let queue = JobQueue::new(database.clone());
+        let queue = JobQueue::new(database.clone(), self.shutdown.clone());
         let consumer = match &key.1 {
             Subject::Topic(topic) => {
                 let inbox = self.inbox(&queue, topic).await?;
@@ -159,14 +180,12 @@ impl Service {
             }
             Subject::Step(step) => {
                 self.subscribe_step(name, step).await?;
-                let (Queue { consumer, topic }, queue) = (step_queue(&self.name, step), queue.clone());
-                let sink = sink_fn(move |delivery| {
-                    let queue = queue.clone();
-                    async move { queue.finish_step(delivery).await }
-                });
-                Consumer::new(consumer, sink).topic(topic)
+                let Queue { consumer, topic } = step_queue(&self.name, step);
+                Consumer::new(consumer, StepSink(queue.clone())).topic(topic)
             }
         };
+        // Each handler has its own timeout.
+        let consumer = consumer.timeout(Duration::MAX).reserve_runs();
         let database = database.clone();
         let feeding = queue.clone().feed(move || {
             let (database, consumer) = (database.clone(), consumer.clone());
@@ -186,7 +205,7 @@ impl Service {
         open: OpenSource,
     ) -> Result<Inbox, Failure> {
         let (name, database) = self.database(database)?;
-        let queue = JobQueue::new(database.clone());
+        let queue = JobQueue::new(database.clone(), self.shutdown.clone());
         let inbox = self.inbox(&queue, topic).await?;
         let fed = inbox.clone();
         let feeding = AbortOnDropHandle::new(tokio::spawn(queue.clone().feed(move || open(fed.clone()))));
@@ -198,11 +217,7 @@ impl Service {
     }
 
     async fn inbox(&self, queue: &Arc<JobQueue>, topic: &str) -> Result<Inbox, Failure> {
-        let shared = Arc::new((queue.clone(), self.name.clone()));
-        let apply = move |delivery| {
-            let shared = shared.clone();
-            async move { shared.0.apply(&shared.1, delivery).await }.boxed()
-        };
-        Ok(queue.database.inbox(topic, Box::new(apply)).await?)
+        let handler = TopicHandler::new(queue.clone(), &self.name);
+        Ok(queue.database.inbox(topic, Arc::new(handler)).await?)
     }
 }

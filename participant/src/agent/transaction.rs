@@ -7,13 +7,13 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use serde_json::value::RawValue;
 use synod_proto::ids::CallId;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use super::connection::{Client, ConnectionClosed};
 use super::database::{Database, ExternalBranch, TERMINATION_GRACE};
-use super::protocol::{AppError, Begin, Failure, FailureKind, Headers, Request};
+use super::protocol::{AppError, Begin, Failure, FailureKind, Headers, Request, TIMER_SLACK};
 use super::reply::{Reply, ScopeReport, millis};
 use super::retry;
 use super::service::Service;
@@ -102,8 +102,7 @@ pub(super) async fn initiate(
         _ = timeout(ROLLBACK_WAIT, roll_back(branches, ended.is_ok())).await;
     }
     ended?;
-    let ran_step = handle.scope().has_run_step();
-    client.send_end(reply, ScopeReport::Initiator { ran_step }).await
+    send_end(client, &handle, reply, None).await
 }
 
 const DISCONNECTED: &str = "the application disconnected from its agent";
@@ -131,23 +130,44 @@ pub(super) async fn join(
     };
     let call = accepted.join();
     let mut work = Work::new(service, &call, None, headers);
-    let failure = |ended: &Result<Option<AppError>, ConnectionClosed>| match ended {
-        Ok(error) => error.as_ref().map(ToString::to_string),
+    // The error is classified before the votes are taken, which say whether it is retryable.
+    let working = async {
+        let Some(error) = work.run(client).await? else {
+            return Ok(None);
+        };
+        let failure = explain(&call, &work.branches, &error).await;
+        if failure.error == FailureKind::Retry {
+            call.scope().ask_for_retry();
+        }
+        Ok(Some(failure))
+    };
+    let cause = |ended: &Result<Option<Failure>, ConnectionClosed>| match ended {
+        Ok(failure) => failure.as_ref().map(|failure| failure.message.clone()),
         Err(ConnectionClosed) => Some(DISCONNECTED.to_owned()),
     };
-    let (served, headers) = accepted.serve(work.run(client), failure).await;
+    let (served, headers) = accepted.serve(working, cause).await;
     let (branches, _) = work.close();
     let reply = match served {
         Ok(Ok(None)) => Ok(Ok(Reply::Empty {})),
-        Ok(Ok(Some(error))) => Ok(Err(explain(&call, &branches, &error).await)),
+        Ok(Ok(Some(failure))) => Ok(Err(failure)),
         Ok(Err(ConnectionClosed)) | Err(Error::Panicked(_)) => Err(ConnectionClosed),
         Err(error) => Ok(Err(error.into())),
     };
     if !matches!(reply, Ok(Ok(_))) {
         _ = timeout(ROLLBACK_WAIT, roll_back(branches, reply.is_ok())).await;
     }
-    let headers = header_strings(&headers);
-    client.send_end(reply?, ScopeReport::Callee { headers }).await
+    send_end(client, &call, reply?, Some(header_strings(&headers))).await
+}
+
+async fn send_end(
+    client: &mut Client,
+    txn: &TransactionHandle,
+    reply: Result<Reply, Failure>,
+    headers: Option<Headers>,
+) -> Result<(), ConnectionClosed> {
+    let reply = reply.map_err(|failure| failure.with_status_for(txn));
+    let ran_step = txn.scope().may_have_run_step();
+    client.send_end(reply, ScopeReport { ran_step, headers }).await
 }
 
 type Branches = Vec<(Arc<dyn Database>, Arc<ExternalBranch>)>;
@@ -175,6 +195,9 @@ fn roll_back(branches: Branches, has_ended: bool) -> tokio::task::JoinHandle<Vec
 
 /// Classifies the error with which the application has ended a scope.
 async fn explain(txn: &TransactionHandle, branches: &Branches, error: &AppError) -> Failure {
+    if txn.scope().remaining() <= TIMER_SLACK && error.has_waited_for_database() {
+        return Failure::retry(error.as_unreachable());
+    }
     // The agent has terminated the application's connections, which makes their errors look transient.
     if txn.scope().remaining().is_zero() {
         return Error::DeadlineExceeded { gtid: txn.gtid() }.into();
@@ -186,6 +209,11 @@ async fn explain(txn: &TransactionHandle, branches: &Branches, error: &AppError)
                 .any(|other| other.gtid == branch.id.gtid && other.call != branch.id.call)
         {
             return Failure::new(StatusCode::CONFLICT, format!("{error}; {SIBLING_LOCK}")).because("sibling");
+        }
+    }
+    for (database, _) in branches {
+        if database.is_caused_by_switchover(error).await {
+            return Failure::retry(error);
         }
     }
     match error.is_transient() || txn.scope().has_retryable_failure() {
@@ -216,6 +244,9 @@ impl<'a> Work<'a> {
     }
 
     /// Replies to `begin` or `join`, and serves requests until `end`, whose error it returns.
+    ///
+    /// If the agent has to exit first, the scope ends with an error. The application finds the reply to `end` waiting, and so
+    /// knows that nothing has committed, although no agent may be left to ask.
     async fn run(&mut self, client: &mut Client) -> Result<Option<AppError>, ConnectionClosed> {
         let _open = self.service.open_scope();
         let opening = Reply::Transaction {
@@ -223,6 +254,17 @@ impl<'a> Work<'a> {
             timeout_ms: self.remaining_ms(),
         };
         client.send(Ok(opening)).await?;
+        let drained = self
+            .service
+            .drained(Instant::now() + self.txn.scope().remaining());
+        tokio::select! {
+            biased;
+            ended = self.serve_requests(client) => ended,
+            () = drained => Ok(Some(AppError::shutdown())),
+        }
+    }
+
+    async fn serve_requests(&mut self, client: &mut Client) -> Result<Option<AppError>, ConnectionClosed> {
         let mut has_expired = false;
         loop {
             let expiry = async {
@@ -366,6 +408,9 @@ impl<'a> Work<'a> {
                 // The application sees an error status itself.
                 _ => {}
             },
+            (_, Some(error)) if error.unsent => {
+                return Err(call.fail_unsent(&error.message, error.is_transient()).into());
+            }
             (_, error) => {
                 let error = error.unwrap_or_else(|| AppError::new("the response has no valid status"));
                 return Err(call

@@ -138,6 +138,12 @@ impl AcceptedCall {
         extensions.insert(self.extension.clone());
     }
 
+    /// Returns the handle without marking the handler as transactional.
+    #[cfg(any(feature = "axum", feature = "grpc"))]
+    pub(crate) fn handle(&self) -> TransactionHandle {
+        self.extension.handle.clone()
+    }
+
     /// Names the call's span after a gRPC method instead of the HTTP method.
     #[cfg(feature = "grpc")]
     pub(crate) fn with_name(mut self, name: &str) -> Self {
@@ -187,14 +193,16 @@ impl AcceptedCall {
         // A cached vote would be returned to other calls, and a cached body could show aborted changes.
         let mut headers = HeaderMap::from_iter([(CACHE_CONTROL, HeaderValue::from_static("no-store"))]);
         if self.extension.is_joined.load(Ordering::Acquire) {
-            let is_retryable = scope.has_retryable_failure();
+            let is_retryable = scope.has_retryable_failure()
+                || scope.has_asked_for_retry()
+                || result.as_ref().is_err_and(crate::error::is_retryable);
             let timeline = scope.timeline();
             let votes = encode_votes(
                 &self.context,
                 ResponseVotes {
                     votes,
                     is_retryable,
-                    has_run_step: scope.has_run_step(),
+                    has_run_step: scope.may_have_run_step(),
                     timeline,
                 },
             );

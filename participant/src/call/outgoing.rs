@@ -140,11 +140,18 @@ impl OutgoingCall {
 
     /// Records that the call failed, and returns [`Error::CallFailed`]. `is_retryable` says whether the cause
     /// is a conflict or an outage. Pass the response's `headers` if they arrived, so that an abort reaches
-    /// the callee's prepared branches immediately.
+    /// the callee's prepared branches immediately. Without its votes, the callee may have run a step, which limits the retries.
     pub fn fail(mut self, message: &str, is_retryable: bool, headers: Option<&HeaderMap>) -> Error {
         let response = headers.and_then(|headers| self.read_response(headers).ok()?);
         let is_retryable = is_retryable || response.as_ref().is_some_and(|response| response.is_retryable);
         self.record_failure(message, is_retryable, response.map(|response| response.votes))
+    }
+
+    /// Like [`fail`](Self::fail), if the request is known not to have left this process, for example because the connection
+    /// was refused. It then cannot have run a step.
+    pub fn fail_unsent(self, message: &str, is_retryable: bool) -> Error {
+        self.pending.rule_out_step();
+        self.record_failure(message, is_retryable, None)
     }
 
     /// Reads the votes, and keeps the callee's timeline and whether it ran a step.
@@ -152,8 +159,8 @@ impl OutgoingCall {
         let mut response = read_votes(headers, self.pending.context())?;
         if let Some(response) = &mut response {
             self.pending.timeline = std::mem::take(&mut response.timeline);
-            if response.has_run_step {
-                self.pending.scope().record_step();
+            if !response.has_run_step {
+                self.pending.rule_out_step();
             }
         }
         Ok(response)

@@ -10,6 +10,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use http::header::{ALLOW, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderValue, Method, StatusCode};
 use percent_encoding::percent_decode;
+use synod_participant_core::inbox::{FORCE_ADVICE, ID_CONFLICT};
 use synod_proto::limits::MAX_MESSAGE_BODY_BYTES;
 
 use super::wire::{self, BrokerMessage, CONTENT_TYPE};
@@ -55,7 +56,7 @@ const MAX_REQUEST_BYTES: usize = 4 * MAX_MESSAGE_BODY_BYTES;
 /// | 204 | The message's effect has committed, now or earlier. |
 /// | 400, 413, 415 | The request is not a CloudEvent with an id, exceeds 2 MiB, or is a batch or in another format than JSON. |
 /// | 401, 403 | The sender is not authorized. |
-/// | 422 | The message needs an operator, for example because it repeats an id with another body. |
+/// | 422 | The message needs an operator, for example because it repeats an id with another body; see [`trust_id`](Self::trust_id). |
 /// | 500 | The handler has failed. |
 /// | 503, with `Retry-After` | The inbox's database is unavailable, or its queue is full. |
 ///
@@ -68,6 +69,7 @@ pub struct InboxRoute {
     topic: String,
     access: HttpAccess,
     options: SourceOptions,
+    trusts_id: bool,
 }
 
 type Rejection = (StatusCode, String);
@@ -101,7 +103,16 @@ impl InboxRoute {
             topic,
             access,
             options,
+            trusts_id: false,
         })
+    }
+
+    /// Takes every event that repeats a source and id in a topic for a duplicate, whatever its key and body. Use it for a
+    /// sender that encodes an event again for each attempt. **If the sender reuses an id, the later event is dropped.**
+    #[must_use]
+    pub fn trust_id(mut self) -> Self {
+        self.trusts_id = true;
+        self
     }
 
     async fn respond(self, request: Request) -> Response {
@@ -131,6 +142,7 @@ impl InboxRoute {
     }
 
     async fn apply(&self, request: Request) -> Result<(), Rejection> {
+        let is_from_outbox = request.headers().contains_key(ATTEMPT_HEADER);
         let applied = self.inbox.send(vec![self.decode(request).await?]).await;
         applied.map_err(|error| {
             let status = match error.kind {
@@ -138,7 +150,10 @@ impl InboxRoute {
                 SendErrorKind::Rejected => StatusCode::INTERNAL_SERVER_ERROR,
                 SendErrorKind::Permanent => StatusCode::UNPROCESSABLE_ENTITY,
             };
-            (status, error.reason)
+            match is_from_outbox {
+                true => (status, error.reason),
+                false => (status, advise_other_sender(error.reason)),
+            }
         })
     }
 
@@ -181,10 +196,23 @@ impl InboxRoute {
         if let Some(defect) = delivery.headers.remove(DEFECT_HEADER) {
             return Err((StatusCode::BAD_REQUEST, defect));
         }
+        delivery.is_id_trusted = self.trusts_id;
         let attempt = text(ATTEMPT_HEADER).and_then(|attempt| attempt.parse().ok());
         Ok(delivery
             .with_attempt(attempt.unwrap_or(1))
             .with_forced(text(FORCED_HEADER) == Some("true")))
+    }
+}
+
+/// Replaces the advice for a dead letter, which only Synod's outbox has.
+fn advise_other_sender(reason: String) -> String {
+    match reason.strip_suffix(FORCE_ADVICE) {
+        Some(cause) if cause.starts_with(ID_CONFLICT) => format!(
+            "{cause}give each event its own id, or if this is the same event in another encoding, turn on the receiver's \
+             option `trust_id`"
+        ),
+        Some(cause) => format!("{cause}to apply it anyway, send it with the header `{FORCED_HEADER}: true`"),
+        None => reason,
     }
 }
 

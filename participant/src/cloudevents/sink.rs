@@ -17,7 +17,7 @@ use super::route::{ATTEMPT_HEADER, FORCED_HEADER, TRANSPORT_HEADERS};
 use super::wire;
 use crate::error::BoxError;
 use crate::error::text::error_message;
-use crate::outbox::{Delivery, OutboxError, SendError, SendErrorKind, Sink};
+use crate::outbox::{DEFAULT_CONCURRENT_RUNS, Delivery, OutboxError, SendError, SendErrorKind, Sink};
 
 /// The pause after `410 Gone`, and the longest that `Retry-After` can ask for.
 const MAX_PAUSE: Duration = Duration::from_secs(60 * 60);
@@ -57,6 +57,7 @@ pub struct HttpSink {
     client: Client,
     url_template: String,
     token: Option<String>,
+    max_requests: usize,
     /// The end of each URL's pause, and the status that asked for it.
     pauses: Mutex<BTreeMap<String, (Instant, StatusCode)>>,
 }
@@ -92,6 +93,7 @@ impl HttpSink {
             client: client.map_err(invalid)?,
             url_template,
             token: None,
+            max_requests: DEFAULT_CONCURRENT_RUNS,
             pauses: Mutex::default(),
         })
     }
@@ -106,6 +108,13 @@ impl HttpSink {
         }
         self.token = Some(token.to_owned());
         Ok(self)
+    }
+
+    /// Sets how many requests per topic may be open at once, each for another key. Defaults to 16.
+    #[must_use]
+    pub fn max_requests(mut self, count: usize) -> Self {
+        self.max_requests = count;
+        self
     }
 
     async fn post(&self, message: Delivery) -> Result<(), SendError> {
@@ -176,6 +185,10 @@ impl Sink for HttpSink {
             self.post(message).await.map_err(|error| error.after(index))?;
         }
         Ok(())
+    }
+
+    fn max_concurrent_runs(&self) -> usize {
+        self.max_requests
     }
 
     async fn ready(&self, topic: &str) -> Result<(), BoxError> {

@@ -151,7 +151,7 @@ pub(crate) fn decode(mut message: BrokerMessage, options: &SourceOptions) -> Del
             check_identifier("source", source).and_then(|source| Ok((source, check_identifier("id", id)?)))
         }
         None => Err("the message has no id, so a duplicate cannot be detected; its producer must set CloudEvents' `id`, \
-                     or the consumer `SourceOptions::id_header`"
+                     or the source its option `id_header`"
             .to_owned()),
     };
     // A truncated id or source could equal another message's, which would then be dropped as a duplicate.

@@ -6,7 +6,7 @@ use std::ops::Deref;
 
 use http::StatusCode;
 
-use super::{ResourceError, chain};
+use super::{CompletionError, OutcomeError, ResourceError, caused_by, chain};
 
 /// What an error means to the caller of the work.
 ///
@@ -27,6 +27,11 @@ pub(crate) enum ErrorClass {
     #[error("a new transaction would also fail")]
     Permanent,
 }
+
+/// Precedes the class of an error whose request must not be repeated by a proxy.
+#[derive(Debug, thiserror::Error)]
+#[error("a step may have run")]
+pub(crate) struct StepMayHaveRun(#[source] pub(crate) ErrorClass);
 
 /// An error whose source chain can be inspected: any [`std::error::Error`], or a pointer to a `dyn Error` such as
 /// [`BoxError`](crate::BoxError) or `anyhow::Error`. There is no need to implement it.
@@ -101,10 +106,11 @@ pub fn is_retryable<M>(error: &(impl AsError<M> + ?Sized)) -> bool {
 /// | 409 | the transaction is aborted, or cannot accept or commit this work |
 /// | 503 | the error [is retryable](is_retryable); the caller should run the whole transaction again |
 /// | 504 | the transaction's deadline expired |
-/// | 500 | anything else, including a commit whose outcome is unknown |
+/// | 500 | anything else, including a commit whose outcome is unknown, and a failure [after a step](crate::Error::AfterStep) |
 #[must_use]
 pub fn http_status<M>(error: &(impl AsError<M> + ?Sized)) -> StatusCode {
     match ErrorClass::of(error.as_error()) {
+        _ if caused_by::<StepMayHaveRun>(error.as_error()).is_some() => StatusCode::INTERNAL_SERVER_ERROR,
         ErrorClass::InvalidRequest => StatusCode::BAD_REQUEST,
         ErrorClass::Rejected => StatusCode::CONFLICT,
         ErrorClass::Transient => StatusCode::SERVICE_UNAVAILABLE,
@@ -118,9 +124,19 @@ pub(crate) fn is_retryable_http_status(status: StatusCode) -> bool {
     matches!(status, StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE)
 }
 
+/// Gateways and service meshes are commonly configured to send a request again after these statuses.
+pub(crate) fn is_repeated_by_proxies(status: StatusCode) -> bool {
+    is_retryable_http_status(status) || status == StatusCode::GATEWAY_TIMEOUT
+}
+
 impl ErrorClass {
     pub(crate) fn of(error: &(dyn Error + 'static)) -> Self {
-        if chain(error).any(|cause| cause.downcast_ref() == Some(&Self::MayHaveCommitted)) {
+        let may_have_committed = |cause: &(dyn Error + 'static)| {
+            cause.downcast_ref() == Some(&Self::MayHaveCommitted)
+                || cause.is::<OutcomeError>()
+                || cause.is::<CompletionError>()
+        };
+        if chain(error).any(may_have_committed) {
             return Self::MayHaveCommitted;
         }
         let class = chain(error).find_map(|cause| {

@@ -91,6 +91,16 @@ pub(crate) fn is_transient_code(code: &str) -> bool {
             .is_ok_and(|number| TRANSIENT_MYSQL_CODES.contains(&number))
 }
 
+/// Returns whether a code means an outage if it occurs before the work, which therefore cannot have caused it.
+#[cfg(feature = "agent")]
+pub(crate) fn is_outage_before_work(code: &str) -> bool {
+    // A standby rejects `SET TRANSACTION READ WRITE` with 0A000.
+    let read_only_server = ["0A000", "25006", "1836"];
+    // A wrong or expired password, or a locked account, as during a rotation.
+    let failed_login = ["28000", "28P01", "1045", "1820", "1862", "3118", "4151"];
+    read_only_server.contains(&code) || failed_login.contains(&code)
+}
+
 /// Returns whether an inbox handler that gets this error would probably get it in every attempt, although its retry
 /// advice says otherwise: it exceeded a limit of the server or the driver, or wrote after it had ended its transaction.
 pub(crate) fn is_fault_of_handler(error: &sqlx::Error) -> bool {

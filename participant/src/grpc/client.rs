@@ -105,10 +105,10 @@ where
                 Err(error) => {
                     let error = error.into();
                     let status = match unreachable_service(error.as_ref()) {
-                        Some(text) => Status::unavailable(text),
-                        None => Status::from_error(error),
+                        Some(text) => fail_unsent(call, &text),
+                        None => fail(call, Status::from_error(error), None),
                     };
-                    Err(fail(call, status, None).into())
+                    Err(status.into())
                 }
             }
         })
@@ -144,6 +144,14 @@ fn grpc_timeout(remaining: Duration) -> HeaderValue {
 fn fail(call: OutgoingCall, mut status: Status, votes: Option<&HeaderMap>) -> Status {
     write_call(status.metadata_mut(), call.id());
     call.fail(&error_message(&status), is_retryable(&status), votes);
+    status
+}
+
+/// Like [`fail`], for a service that accepted no connection.
+fn fail_unsent(call: OutgoingCall, message: &str) -> Status {
+    let mut status = Status::unavailable(message);
+    write_call(status.metadata_mut(), call.id());
+    call.fail_unsent(message, true);
     status
 }
 

@@ -125,6 +125,7 @@ where
         request.headers_mut().remove(CONTEXT_HEADER);
         let method = self.inner.call(request);
         Box::pin(async move {
+            let txn = call.handle();
             let (result, headers) = call.serve(method, failure).await;
             let mut response = match result {
                 Ok(response) if !headers.contains_key(VOTES_HEADER) => return Ok(without_votes(response?)),
@@ -133,6 +134,9 @@ where
                 }
                 Err(error) => Status::from(error).into_http(),
             };
+            if txn.scope().may_have_run_step() {
+                prevent_transparent_retry(response.headers_mut());
+            }
             response.headers_mut().extend(headers.clone());
             if let Err(too_much) = truncate_to_limit(response.headers_mut()) {
                 response = Status::failed_precondition(too_much.to_string()).into_http();
@@ -140,6 +144,13 @@ where
             }
             Ok(response)
         })
+    }
+}
+
+/// Replaces `UNAVAILABLE`, after which proxies and retry policies repeat a request, with `ABORTED`.
+fn prevent_transparent_retry(headers: &mut HeaderMap) {
+    if Status::from_header_map(headers).is_some_and(|status| status.code() == Code::Unavailable) {
+        headers.insert(Status::GRPC_STATUS, i32::from(Code::Aborted).into());
     }
 }
 

@@ -12,7 +12,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
 use super::store::{InboxStore, digest};
-use super::{Delivery, HandlerTransaction, KEPT_TRANSACTION};
+use super::{Delivery, ExternalHandler, HandlerTransaction, KEPT_TRANSACTION};
 use crate::error::BoxError;
 use crate::error::text::error_message;
 use crate::outbox::SendError;
@@ -32,9 +32,20 @@ pub(super) type Handler<S> =
 /// How the deliveries of a topic are applied.
 pub(super) enum Applier<S: InboxStore> {
     Handler(Handler<S>),
-    /// Has another process deduplicate and apply one delivery. Returns whether it was a duplicate.
-    #[cfg(feature = "agent")]
-    External(Box<dyn Fn(Delivery) -> BoxFuture<'static, Result<bool, SendError>> + Send + Sync>),
+    #[cfg_attr(
+        not(feature = "agent"),
+        expect(dead_code, reason = "only the agent has such handlers")
+    )]
+    External(Arc<dyn ExternalHandler>),
+}
+
+impl<S: InboxStore> Applier<S> {
+    pub(super) fn external(&self) -> Option<&Arc<dyn ExternalHandler>> {
+        match self {
+            Self::Handler(_) => None,
+            Self::External(external) => Some(external),
+        }
+    }
 }
 
 /// Applies deliveries with the application's handler.
@@ -47,9 +58,8 @@ pub(super) async fn apply_with_handler<S: InboxStore>(
 ) -> Result<usize, BatchError> {
     let handler = match applier {
         Applier::Handler(handler) => handler,
-        #[cfg(feature = "agent")]
-        Applier::External(apply) => {
-            let applied = apply(deliveries[0].clone()).await.map(usize::from);
+        Applier::External(external) => {
+            let applied = external.apply(deliveries[0].clone()).await.map(usize::from);
             return applied.map_err(|error| BatchError {
                 index: Some(0),
                 error,
@@ -134,6 +144,9 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), SendError>>>(
             return Err(conflict(indexes[position]));
         };
         drop(tx);
+        if delivery.is_id_trusted {
+            return Ok(1);
+        }
         let begun = store
             .begin_deliveries(inbox, &[&variant(delivery)], timeout)
             .await;

@@ -11,13 +11,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::join_all;
-use synod_participant_core::relay::Failure;
+use synod_participant_core::relay::{Failure, RESERVATION_RENEWAL_INTERVAL, RelayResults, RowId};
 use synod_proto::limits::{MAX_MESSAGE_ID_BYTES, MAX_MESSAGE_KEY_BYTES, MAX_TOPIC_BYTES};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::worker::STALL_TIMEOUT;
 use super::{Delivery, Inbox};
-use crate::outbox::store::{INBOX_PREFIX, Queue};
+use crate::outbox::store::{INBOX_PREFIX, MessageFilter, OutboxTables, Queue, Side};
 use crate::outbox::{Consumer, Relay, SendError, SendErrorKind, Sink as _};
 use crate::resource::ResourceError;
 
@@ -51,6 +52,7 @@ impl Inbox {
             .max_attempts(options.max_attempts)
             .on_dead_letter(options.policy)
             .backoff(options.initial_backoff, options.max_backoff)
+            .reserve_runs()
             // The handlers have their own timeout.
             .timeout(Duration::MAX);
         let consumer = self.inner.topics.keys().fold(consumer, Consumer::topic);
@@ -157,7 +159,28 @@ impl Intake {
                 .flatten(),
         );
         if !parked.is_empty() {
-            self.append(&queue, &parked).await;
+            self.append_and_reserve(&queue, parked).await;
+        }
+    }
+
+    /// Parks messages, and keeps relays from sending those on which an external handler is still working. A handler in this
+    /// process needs no reservation, because it starts only once it has locked the deduplication row.
+    async fn append_and_reserve(&self, queue: &Queue, mut messages: Vec<(Delivery, Option<Failure>)>) {
+        let mut reservations = Vec::new();
+        for (message, failure) in &mut messages {
+            if let Some(completion) = self
+                .inbox
+                .external()
+                .and_then(|external| external.completion(message))
+            {
+                *failure = Some(first_reservation());
+                let tables = self.inbox.inner.tables.clone();
+                reservations.push(keep_reserved(tables, queue.clone(), message.clone(), completion));
+            }
+        }
+        self.append(queue, &messages).await;
+        for reservation in reservations {
+            tokio::spawn(reservation);
         }
     }
 
@@ -236,6 +259,51 @@ impl Intake {
             backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
+}
+
+fn first_reservation() -> Failure {
+    Failure::reservation(1, 0, 0)
+}
+
+/// Renews the reservation of a parked message until its handler ends, and then makes it due. The relay finds out whether
+/// it was applied. After an error the reservation expires, which at worst starts a second handler, of which one commits.
+async fn keep_reserved(
+    tables: Arc<dyn OutboxTables>,
+    queue: Queue,
+    message: Delivery,
+    completion: CancellationToken,
+) -> Result<(), ResourceError> {
+    let filter = MessageFilter::default()
+        .consumer(&queue.consumer)
+        .topic(&queue.topic)
+        .id(message.id);
+    let listed = tables.list(Side::Inbox, &filter).await?;
+    let Some(stored) = listed.into_iter().find(|stored| stored.source == message.source) else {
+        return Ok(());
+    };
+    let row = RowId {
+        sequence: stored.sequence,
+        id: stored.id,
+    };
+    let write = async |failure| {
+        let results = RelayResults {
+            failed: vec![(row.clone(), failure)],
+            ..RelayResults::default()
+        };
+        tables.write_results(&queue, &results).await
+    };
+    while tokio::time::timeout(RESERVATION_RENEWAL_INTERVAL, completion.cancelled())
+        .await
+        .is_err()
+    {
+        // The next renewal may succeed.
+        _ = write(first_reservation()).await;
+    }
+    write(Failure {
+        retry_after: Some(Duration::ZERO),
+        ..first_reservation()
+    })
+    .await
 }
 
 fn by_topic(messages: Vec<Delivery>) -> BTreeMap<String, Vec<Delivery>> {

@@ -68,6 +68,7 @@
     allow(unreachable_pub, reason = "`simulation` exports it")
 )]
 mod apply;
+mod external;
 mod intake;
 #[doc(hidden)]
 pub mod store;
@@ -87,7 +88,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use synod_participant_core::inbox::shared_batch_count;
-use synod_participant_core::relay::RelayOptions;
+use synod_participant_core::relay::{MAX_READ_COUNT, RelayOptions};
 use tokio::sync::{Semaphore, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -109,6 +110,7 @@ pub use transaction::HandlerTransaction;
 
 #[cfg(feature = "agent")]
 pub(crate) use apply::variant;
+pub(crate) use external::ExternalHandler;
 pub(crate) use transaction::KEPT_TRANSACTION;
 
 /// Shorter than a consumer's default timeout.
@@ -200,6 +202,17 @@ impl Inbox {
     pub fn has_handler(&self, topic: &str) -> bool {
         self.inner.topics.contains_key(topic)
     }
+
+    /// Returns the name of the default Kafka consumer group. Inboxes with the same name in two databases must not share
+    /// one, since each would get only some of the messages.
+    #[cfg(feature = "kafka")]
+    pub(crate) async fn group_name(&self) -> Result<String, crate::resource::ResourceError> {
+        Ok(format!("{}-{}", self.name(), self.inner.tables.resource().await?))
+    }
+
+    fn external(&self) -> Option<&dyn ExternalHandler> {
+        self.inner.topics.values().next()?.external.as_deref()
+    }
 }
 
 impl Sink for Inbox {
@@ -222,7 +235,7 @@ impl Sink for Inbox {
     }
 
     fn max_concurrent_runs(&self) -> usize {
-        synod_participant_core::relay::MAX_READ_COUNT
+        self.external().map_or(MAX_READ_COUNT, ExternalHandler::capacity)
     }
 }
 
@@ -259,18 +272,10 @@ impl<S: InboxStore> InboxBuilder<S> {
         self
     }
 
-    /// See [`Applier::External`].
+    /// Has another process handle the inbox's only topic.
     #[cfg(feature = "agent")]
-    pub(crate) fn handle_externally(
-        mut self,
-        topic: &str,
-        apply: impl Fn(Delivery) -> futures::future::BoxFuture<'static, Result<bool, SendError>>
-        + Send
-        + Sync
-        + 'static,
-    ) -> Self {
-        self.handlers
-            .insert(topic.to_owned(), Applier::External(Box::new(apply)));
+    pub(crate) fn handle_externally(mut self, topic: &str, handler: Arc<dyn ExternalHandler>) -> Self {
+        self.handlers = [(topic.to_owned(), Applier::External(handler))].into();
         self.transaction_per_message()
     }
 

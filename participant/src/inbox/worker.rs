@@ -10,9 +10,9 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::Delivery;
 use super::apply::{Applier, apply_with_handler};
 use super::store::InboxStore;
+use super::{Delivery, ExternalHandler};
 use crate::clock::Clock;
 use crate::outbox::SendError;
 
@@ -22,17 +22,27 @@ type Reply = oneshot::Sender<Result<(), SendError>>;
 /// A topic is stalled if it has had work for this long without a commit.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long a broker's batch waits for busy workers. Kafka evicts a consumer that has not polled for five minutes, and a
+/// rebalance waits for the batch.
+const MAX_EXTERNAL_WAIT: Duration = Duration::from_secs(30);
+
 /// The inbox's end of a [`TopicWorker`], which runs until this is dropped.
 pub(super) struct TopicHandle {
     /// The queue is unbounded because its receiver never waits, and the scheduler enforces the limit.
     pub(super) runs: mpsc::UnboundedSender<(Reply, Vec<Delivery>)>,
     /// The time of the last commit or, if later, the end of the last idle period. `None` while idle.
     progress: watch::Receiver<Option<Instant>>,
+    pub(super) external: Option<Arc<dyn ExternalHandler>>,
 }
 
 impl TopicHandle {
     /// Returns when the topic is [stalled](STALL_TIMEOUT).
     pub(super) async fn stalled(&self) {
+        // Slow workers hold up nothing else while they are all busy, and parking would move their messages to one process.
+        if let Some(external) = &self.external {
+            _ = tokio::time::timeout(MAX_EXTERNAL_WAIT, external.underused_for(STALL_TIMEOUT)).await;
+            return;
+        }
         loop {
             let busy_for = self.progress.borrow().map_or(Duration::ZERO, |at| at.elapsed());
             match STALL_TIMEOUT.checked_sub(busy_for).filter(|left| !left.is_zero()) {
@@ -57,8 +67,13 @@ pub(super) struct TopicWorker<S: InboxStore> {
 impl<S: InboxStore> TopicWorker<S> {
     pub(super) fn spawn(self) -> TopicHandle {
         let ((runs, receiver), (sender, progress)) = (mpsc::unbounded_channel(), watch::channel(None));
+        let external = self.handler.external().cloned();
         tokio::spawn(Arc::new(self).run(receiver, sender));
-        TopicHandle { runs, progress }
+        TopicHandle {
+            runs,
+            progress,
+            external,
+        }
     }
 
     async fn run(
@@ -79,6 +94,9 @@ impl<S: InboxStore> TopicWorker<S> {
                 let _ = reply.send(result);
             }
             scheduler.drop_abandoned(Reply::is_closed);
+            if let Some(external) = self.handler.external() {
+                scheduler.set_max_concurrent_batches(external.capacity());
+            }
             while let Some(batch) = scheduler.poll_batch(clock.now()) {
                 let applying = self.clone().apply(batch, reserved.clone());
                 batches.push(AbortOnDropHandle::new(tokio::spawn(applying)));
@@ -107,10 +125,14 @@ impl<S: InboxStore> TopicWorker<S> {
         batch: Batch<Reply>,
         reserved: Arc<Semaphore>,
     ) -> (Batch<Reply>, Result<(), BatchError>) {
-        let _permit = tokio::select! {
-            biased;
-            permit = reserved.acquire() => permit,
-            permit = self.shared_batches.acquire() => permit,
+        // The permits stand for the inbox's connections.
+        let _permit = match self.handler {
+            Applier::External(_) => None,
+            Applier::Handler(_) => Some(tokio::select! {
+                biased;
+                permit = reserved.acquire() => permit,
+                permit = self.shared_batches.acquire() => permit,
+            }),
         };
         let deliveries = batch.deliveries();
         let applying = apply_with_handler(

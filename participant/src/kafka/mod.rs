@@ -68,7 +68,9 @@
 //! | source | `isolation.level=read_committed` | aborted Kafka transactions have no effect |
 //! | both | `allow.auto.create.topics=false` | a misspelled topic is an error |
 //!
-//! `linger.ms` defaults to 0, and `group.id` to the inbox's name. The source appends the topic to a `group.instance.id`.
+//! `linger.ms` defaults to 0, and `group.id` to `INBOX-RESOURCE`: the inbox's name and the id of its database. If you set
+//! it, never give it to inboxes in two databases, since each would get only some of the messages. The source appends
+//! the topic to a `group.instance.id`.
 //!
 //! A value `@FILE`, as for `sasl.password`, is read from that file. When it or a file in `ssl.*.location` changes, the client
 //! is replaced, which rebalances a source's group.

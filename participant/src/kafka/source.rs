@@ -109,7 +109,8 @@ impl GroupMember {
         topic: &str,
         options: &SourceOptions,
     ) -> Result<Self, InboxError> {
-        let config = consumer_config(config, inbox.name(), topic).map_err(InboxError::Invalid)?;
+        let config =
+            consumer_config(config, &inbox.group_name().await?, topic).map_err(InboxError::Invalid)?;
         let last_error = LastError::default();
         let consumer = KafkaClient::new(&config, &last_error).map_err(InboxError::Invalid)?;
         match check_topic(&consumer, topic.to_owned(), &last_error).await {

@@ -12,7 +12,7 @@ use super::sink::DynSink;
 use super::store::{INBOX_PREFIX, Queue};
 
 /// Longer than an inbox's default handler timeout, so that a hung handler is reported as such.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(45);
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Keeps the time of a retry within the range of SQL timestamps.
 const MAX_BACKOFF: Duration = Duration::from_secs(365 * 24 * 60 * 60);
@@ -43,10 +43,7 @@ impl Consumer {
     pub fn new(name: impl Into<String>, sink: impl Sink) -> Self {
         Self {
             name: name.into(),
-            options: RelayOptions {
-                max_concurrent_runs: sink.max_concurrent_runs().max(1),
-                ..RelayOptions::default()
-            },
+            options: RelayOptions::default(),
             sink: Arc::new(sink),
             topics: BTreeSet::new(),
             timeout: DEFAULT_TIMEOUT,
@@ -90,6 +87,12 @@ impl Consumer {
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
+        self
+    }
+
+    /// See [`RelayOptions::reserves_runs`].
+    pub(crate) fn reserve_runs(mut self) -> Self {
+        self.options.reserves_runs = true;
         self
     }
 

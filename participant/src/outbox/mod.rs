@@ -116,10 +116,14 @@ use crate::transaction::AsDatabase;
 pub use crate::error::PublishError;
 pub use admin::{Admin, AdminError};
 pub use consumer::Consumer;
+#[cfg(feature = "agent")]
+pub(crate) use consumer::DEFAULT_TIMEOUT;
 pub use error::OutboxError;
 pub use message::Message;
 pub(crate) use message::{DueTime, check_name};
 pub(crate) use relay::Relay;
+#[cfg(feature = "http")]
+pub(crate) use sink::DEFAULT_CONCURRENT_RUNS;
 pub use sink::{Sink, sink_fn};
 pub use store::{AuditRecord, MessageFilter, MessageState, OutboxStore, Queue, QueueStatus, StoredMessage};
 pub use synod_participant_core::relay::DeadLetterPolicy;

@@ -9,6 +9,9 @@ use super::send_spans::span_of;
 use super::{Delivery, SendError};
 use crate::error::BoxError;
 
+/// Few enough for a small web service.
+pub(crate) const DEFAULT_CONCURRENT_RUNS: usize = 16;
+
 /// A destination for an outbox's messages, such as a broker, an inbox or a webhook. [`sink_fn`] creates one from a
 /// closure.
 ///
@@ -43,9 +46,9 @@ pub trait Sink: Send + Sync + 'static {
     }
 
     /// Returns the maximum number of concurrent runs per topic. Defaults to 16. A sink that combines runs into batches
-    /// should allow 1,024, the most that the relay reads at once.
+    /// should allow 1,024, the most that the relay reads at once. The number may change at any time.
     fn max_concurrent_runs(&self) -> usize {
-        16
+        DEFAULT_CONCURRENT_RUNS
     }
 }
 
@@ -99,6 +102,7 @@ pub(super) async fn catch_panic(
 pub(super) trait DynSink: Send + Sync {
     fn send(self: Arc<Self>, run: Vec<Delivery>) -> BoxFuture<'static, Result<(), SendError>>;
     fn ready<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<(), BoxError>>;
+    fn max_concurrent_runs(&self) -> usize;
 }
 
 impl<S: Sink> DynSink for S {
@@ -108,5 +112,9 @@ impl<S: Sink> DynSink for S {
 
     fn ready<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<(), BoxError>> {
         Box::pin(Sink::ready(self, topic))
+    }
+
+    fn max_concurrent_runs(&self) -> usize {
+        Sink::max_concurrent_runs(self)
     }
 }

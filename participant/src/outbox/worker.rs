@@ -108,6 +108,7 @@ impl QueueWorker {
             let now = clock.now();
             let has_lease = *is_held.borrow_and_update();
             core.on_lease(now, has_lease);
+            core.set_max_concurrent_runs(self.sink.max_concurrent_runs());
             let is_failing = core.is_failing(now);
             lease.is_failing.store(is_failing, Ordering::Relaxed);
             while let Some((id, run)) = core.poll_run(now) {

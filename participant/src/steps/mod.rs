@@ -50,8 +50,8 @@
 //! - **The next attempt of [`transaction`](crate::Participant::transaction) does not wait for the previous one's
 //!   cancel.** A cancel must therefore undo only the try with its own id, never "the reservation of this order". And a
 //!   try can be rejected because the previous attempt still holds the last seat or the card's limit. So after a step,
-//!   `Participant::transaction` makes at most 3 attempts by default, at least 1 s apart. It learns of a callee's step
-//!   from the response, so if that can be lost, set [`max_attempts`](crate::RetryOptions::max_attempts).
+//!   `Participant::transaction` makes at most 3 attempts by default, at least 1 s apart. A call that returns no votes
+//!   counts as a step, because only they say whether the callee ran one.
 //! - A try must end by the transaction's deadline, at most 5 minutes. This is not a workflow engine.
 //! - The guarantees depend on the database that holds the intents. A failover to a lagging replica, or a restore from a
 //!   backup, can lose a step, so that neither confirm nor cancel runs. It can also bring back an intent without its
@@ -254,7 +254,8 @@ impl<S: StepStore> StepsBuilder<S> {
             )));
         }
         let (topic, registry) = (canceller::intent_topic(&self.name), Arc::new(self.registry));
-        let consumer = (self.configure)(Consumer::new(STEPS_CONSUMER, dispatch::sink(registry.clone())));
+        let consumer = Consumer::new(STEPS_CONSUMER, dispatch::sink(registry.clone())).reserve_runs();
+        let consumer = (self.configure)(consumer);
         let policy = consumer.options.policy;
         let mut outbox = Outbox::builder(&self.database);
         if !registry.is_empty() {

@@ -7,7 +7,7 @@ use synod_proto::session::{AbortCause, AbortKind};
 
 use super::InDoubt;
 use crate::error::text::{error_message, impl_debug_as_display};
-use crate::error::{BarrierError, BoxError, ErrorClass, PublishError, ResourceError};
+use crate::error::{BarrierError, BoxError, ErrorClass, PublishError, ResourceError, StepMayHaveRun};
 
 impl_debug_as_display!(Error);
 
@@ -88,6 +88,17 @@ pub enum Error {
         /// The cause of the abort, which is the same for all participants.
         cause: AbortCause,
     },
+    /// [`Participant::transaction`](crate::Participant::transaction) has given up after a conflict, an outage or the deadline,
+    /// and a [step](crate::steps) may have run. The transaction is aborted, and its steps will be cancelled. Its
+    /// [`http_status`](crate::http_status) is 500, so that no proxy repeats the request.
+    AfterStep {
+        /// The id of the last attempt.
+        gtid: Gtid,
+        /// The last attempt's error.
+        message: String,
+        /// Whether that was a conflict or an outage, and not the deadline.
+        is_retryable: bool,
+    },
     /// The commit request was sent, but the outcome is not yet known. Call [`InDoubt::resolve`], and do not
     /// retry the work until it returns the outcome.
     InDoubt(InDoubt),
@@ -137,6 +148,7 @@ impl fmt::Display for Error {
             }
             Self::Overloaded(message) => write!(f, "overloaded: {message}"),
             Self::Aborted { gtid, cause } => write!(f, "{gtid} aborted: {cause}"),
+            Self::AfterStep { message, .. } => write!(f, "{message} (a step may have run)"),
             Self::InDoubt(in_doubt) => write!(f, "{in_doubt}"),
             Self::Unknown { gtid, message } => write!(
                 f,
@@ -153,6 +165,12 @@ impl std::error::Error for Error {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         let class = match self {
             Self::Resource { source, .. } => return Some(source),
+            Self::AfterStep { is_retryable, .. } => {
+                return Some(match is_retryable {
+                    true => &StepMayHaveRun(ErrorClass::Transient),
+                    false => &StepMayHaveRun(ErrorClass::DeadlineExceeded),
+                });
+            }
             Self::InDoubt(_) | Self::Unknown { .. } | Self::Mismatch { .. } => ErrorClass::MayHaveCommitted,
             Self::Unavailable(_)
             | Self::Overloaded(_)

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use http::StatusCode;
 use synod_participant_core::scope::BranchMode;
 use synod_proto::ids::{CallId, Gtid};
 
 use super::{Attached, BranchTransaction, Error, Scope};
+use crate::error::{is_repeated_by_proxies, is_retryable_http_status};
 use crate::resource::ResourceManager;
 #[cfg(feature = "agent")]
 use {super::IdleBranch, crate::resource::BranchContext, crate::session::WorkGuard};
@@ -34,6 +36,23 @@ impl TransactionHandle {
     #[must_use]
     pub fn gtid(&self) -> Gtid {
         self.scope.gtid()
+    }
+
+    /// Returns the status with which to respond in place of `status`. Once a [step](crate::steps) may have run, 502, 503 and
+    /// 504 become 500, because a proxy would repeat the request, and with it the step. A caller in the transaction still
+    /// learns from the votes that it may retry.
+    ///
+    /// The axum layer and [`Participant::transaction`](crate::Participant::transaction) take care of this. Call it in an
+    /// initiator that uses [`begin`](crate::Participant::begin), and in the handler of a server that has no adapter.
+    #[must_use]
+    pub fn response_status(&self, status: StatusCode) -> StatusCode {
+        if !is_repeated_by_proxies(status) || !self.scope.may_have_run_step() {
+            return status;
+        }
+        if is_retryable_http_status(status) {
+            self.scope.ask_for_retry();
+        }
+        StatusCode::INTERNAL_SERVER_ERROR
     }
 
     /// Begins this service's branch on `database`, or continues it if this incoming call, or the initiator's

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use synod_proto::ids::Gtid;
 use synod_proto::text::redact_urls;
 use tokio::time::Instant;
 use tracing::Instrument as _;
@@ -11,7 +12,7 @@ use tracing::Instrument as _;
 use super::report::EarlierAttempts;
 use super::{Committed, Error, Transaction, TransactionOptions};
 use crate::error::text::error_message;
-use crate::error::{AsError, ErrorClass};
+use crate::error::{AsError, ErrorClass, http_status, is_repeated_by_proxies, is_retryable};
 use crate::random::random_u64;
 use crate::session::Participant;
 use crate::trace::RetrySpan;
@@ -160,8 +161,8 @@ impl Participant {
     /// after [`max_attempts`](RetryOptions::max_attempts) or the [`timeout`](RetryOptions::timeout).
     ///
     /// Every attempt runs its [steps](crate::steps) again. So once one has run a step, here or in a called service,
-    /// the default is at most 3 attempts, at least 1 s apart. A called service reports its steps in its response, so
-    /// they go unnoticed if that is lost.
+    /// the default is at most 3 attempts, at least 1 s apart. A called service reports its steps with its votes, so a
+    /// request that was sent and returned none, for example because of a gateway's error page, counts as a step.
     ///
     /// If the response to a commit is lost, the outcome is [resolved](crate::InDoubt::resolve) for up to
     /// [`resolve_timeout`](RetryOptions::resolve_timeout). The work runs again only if the transaction is known
@@ -169,6 +170,7 @@ impl Participant {
     ///
     /// # Errors
     /// Returns the work's error unchanged, or an [`Error`] from the commit or the deadline, converted with `From`.
+    /// If a step may have run, a conflict, an outage or an expired deadline is replaced by [`Error::AfterStep`].
     /// [`Error::InDoubt`] must be resolved before the work runs again. The type can be an enum that derives
     /// `thiserror::Error`, `anyhow::Error`, [`BoxError`](crate::BoxError) or [`Error`] itself.
     ///
@@ -246,19 +248,35 @@ impl Participant {
             );
             let is_retryable = class != ErrorClass::MayHaveCommitted
                 && (options.retry_if)(error.as_error(), class == ErrorClass::Transient);
-            has_run_step |= txn.scope().has_run_step();
+            has_run_step |= txn.scope().may_have_run_step();
             let delay = next_delay(options, attempt_count, has_run_step);
-            let Some(delay) = delay.filter(|&delay| is_retryable && delay < remaining()) else {
-                return Err(error);
-            };
-            tokio::time::sleep(delay).await;
-            if remaining().is_zero() {
-                return Err(error);
+            let delay = delay.filter(|&delay| is_retryable && delay < remaining());
+            if let Some(delay) = delay {
+                tokio::time::sleep(delay).await;
+            }
+            if delay.is_none() || remaining().is_zero() {
+                return Err(if has_run_step {
+                    after_step(txn.gtid(), error)
+                } else {
+                    error
+                });
             }
             attempt_count += 1;
             earlier = txn.scope().for_next_attempt();
         }
     }
+}
+
+/// Replaces an error whose status would make a proxy run the steps again.
+fn after_step<E: From<Error> + AsError<M>, M>(gtid: Gtid, error: E) -> E {
+    if !is_repeated_by_proxies(http_status(&error)) {
+        return error;
+    }
+    E::from(Error::AfterStep {
+        gtid,
+        message: error_message(error.as_error()),
+        is_retryable: is_retryable(&error),
+    })
 }
 
 /// Commits, and resolves the outcome if the response is lost.

@@ -86,8 +86,10 @@ pub(super) struct ScopeState {
     /// The task that expires the scope and reports its progress. It runs from the first work or label until the votes are in.
     watchdog: Option<AbortHandle>,
     expiry: Option<Expiry>,
-    /// Whether the try of a step has started, in this scope or under one of its calls.
-    has_run_step: bool,
+    /// The number of this scope's tries, and of its calls that are not known to have run none.
+    possible_step_count: usize,
+    /// Whether the handler has reported a conflict or an outage with a status that its caller will not see.
+    has_asked_for_retry: bool,
     pub(super) recorder: ReportRecorder,
 }
 
@@ -144,7 +146,8 @@ impl Scope {
                 watched: Vec::new(),
                 watchdog: None,
                 expiry: None,
-                has_run_step: false,
+                possible_step_count: 0,
+                has_asked_for_retry: false,
                 recorder: ReportRecorder::new(),
             }),
             decided: CancellationToken::new(),
@@ -190,6 +193,7 @@ impl Scope {
             .map_err(|rejected| self.rejection_error(rejected))?;
         state.recorder.start_named(id, SpanKind::Call, &target);
         state.record_call(id, target);
+        state.possible_step_count += 1;
         self.start_reporting(&mut state);
         let call = PendingCall {
             context: state.core.votes.context(id),
@@ -200,6 +204,7 @@ impl Scope {
         drop(state);
         // The callee may still reach the coordinator, and would prepare a branch that this process cannot commit.
         if let Err(error) = self.participant.check_available() {
+            call.rule_out_step();
             call.fail(&error.to_string(), true, None);
             return Err(error);
         }
@@ -447,11 +452,21 @@ impl Scope {
     }
 
     pub(crate) fn record_step(&self) {
-        self.state().has_run_step = true;
+        self.state().possible_step_count += 1;
     }
 
-    pub(crate) fn has_run_step(&self) -> bool {
-        self.state().has_run_step
+    /// Returns whether the try of a step may have started, in this scope or under one of its calls.
+    pub(crate) fn may_have_run_step(&self) -> bool {
+        self.state().possible_step_count > 0
+    }
+
+    /// Makes the votes of a failed call say that a new transaction may succeed.
+    pub(crate) fn ask_for_retry(&self) {
+        self.state().has_asked_for_retry = true;
+    }
+
+    pub(crate) fn has_asked_for_retry(&self) -> bool {
+        self.state().has_asked_for_retry
     }
 
     // ---- server side ----
@@ -731,6 +746,11 @@ impl PendingCall {
 
     pub(crate) fn scope(&self) -> &Scope {
         &self.scope
+    }
+
+    /// Records that the request was not sent, or that its votes report no step. Call this at most once.
+    pub(crate) fn rule_out_step(&self) {
+        self.scope.state().possible_step_count -= 1;
     }
 
     /// Records a complete, successful response.

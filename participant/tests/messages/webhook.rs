@@ -116,6 +116,45 @@ async fn route_responds_with_the_status_codes_of_the_webhook_specification() {
 }
 
 #[tokio::test]
+async fn only_a_route_that_trusts_ids_takes_another_body_for_a_duplicate() {
+    let billing = Receiver::start().await;
+    let route = InboxRoute::new(&billing.inbox, TOPIC, HttpAccess::Insecure).unwrap();
+    let routes = Router::new()
+        .route_service("/strict", route.clone())
+        .route_service("/trusting", route.trust_id());
+    let (url, client) = (
+        serve(routes).await,
+        reqwest::Client::builder().no_proxy().build().unwrap(),
+    );
+    for (path, source, body, status) in [
+        ("strict", "shop", "1", 204),
+        ("strict", "shop", "2", 422),
+        ("trusting", "shop", "3", 204),
+        ("trusting", "bank", "4", 204),
+    ] {
+        let request = client
+            .post(format!("{url}/{path}"))
+            .header("ce-id", "17")
+            .header("ce-source", source);
+        let response = request
+            .header("ce-partitionkey", "a")
+            .body(body)
+            .send()
+            .await
+            .unwrap();
+        assert_eq!(response.status(), status);
+        assert_eq!(
+            response.text().await.unwrap().ends_with("`trust_id`"),
+            status == 422
+        );
+    }
+    assert_eq!(
+        (billing.effects("a"), billing.inbox.duplicate_count()),
+        ("1 4".into(), 1)
+    );
+}
+
+#[tokio::test]
 async fn sink_classifies_responses_follows_no_redirect_and_pauses_on_request() {
     let respond = async |Path(status): Path<u16>| {
         let retry_after = match status {

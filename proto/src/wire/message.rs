@@ -113,6 +113,7 @@ fn read_run(topic: &str, run: v1::MessageRun) -> Result<Vec<Delivery>, Malformed
             time: wire.time_unix_ms.map(UnixMillis),
             attempt: wire.attempt,
             is_forced: wire.is_forced,
+            is_id_trusted: false,
         };
         check_delivery(&delivery)?;
         Ok(delivery)

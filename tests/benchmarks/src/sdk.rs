@@ -1,7 +1,8 @@
 //! Benchmarks purchases across two database servers through each SDK, beside bare two-phase commit with the same driver.
 //!
 //! A load generator reads `bare` or `synod` from its input, runs 16 customers for a second, and prints its purchases and
-//! the seconds that they took.
+//! the seconds that they took. The consumer reads a number of workers, has them apply a backlog with a 100 ms handler, and
+//! prints the messages and the seconds.
 
 use crate::ComparisonError;
 use crate::cluster::{BenchCluster, ComparisonPaths, System, cpu_of, cpu_with_children, memory_of};
@@ -15,6 +16,7 @@ use synod_processes::process::ChildProcess;
 use tokio::process::Command;
 
 const ROUND_COUNT: usize = 21;
+const CONSUMER_ROUND_COUNT: usize = 5;
 
 /// Rounds for the JIT compiler and the pools.
 const WARM_UP_COUNT: usize = 15;
@@ -29,6 +31,9 @@ pub(crate) struct SdkArgs {
     /// The same, on MariaDB
     #[arg(long = "mariadb-load", num_args = 2, value_names = ["NAME", "COMMAND"])]
     mariadb_loads: Vec<String>,
+    /// The shell command of the consumer
+    #[arg(long, value_name = "COMMAND")]
+    consumer: Option<String>,
     /// Print one line of JSON at the end
     #[arg(long)]
     json: bool,
@@ -38,9 +43,16 @@ const COLUMNS: &str = "per second | CPU µs: application | agent | databases";
 
 pub(crate) async fn compare(args: &SdkArgs) -> Result<(), ComparisonError> {
     let (cluster, mut summary) = (BenchCluster::start(&args.paths, System::Synod).await?, json!({}));
-    measure::<PostgresDatabase>(args, &cluster, &args.loads, &mut summary).await?;
+    measure::<PostgresDatabase>(
+        args,
+        &cluster,
+        &args.loads,
+        args.consumer.as_deref(),
+        &mut summary,
+    )
+    .await?;
     println!("The idle agent uses {} MB.\n", summary["agent_idle_mb"]);
-    measure::<MySqlDatabase>(args, &cluster, &args.mariadb_loads, &mut summary).await?;
+    measure::<MySqlDatabase>(args, &cluster, &args.mariadb_loads, None, &mut summary).await?;
     if args.json {
         println!("{summary}");
     }
@@ -51,6 +63,7 @@ async fn measure<E: Engine>(
     args: &SdkArgs,
     cluster: &BenchCluster,
     loads: &[String],
+    consumer: Option<&str>,
     summary: &mut Value,
 ) -> Result<(), ComparisonError> {
     let directory = tempfile::tempdir()?;
@@ -71,6 +84,7 @@ async fn measure<E: Engine>(
     agent
         .args([
             "agent",
+            "--name=shop",
             "--log=warn",
             "--endpoints",
             &Vec::from_iter(cluster.urls()).join(","),
@@ -84,13 +98,17 @@ async fn measure<E: Engine>(
         summary["agent_idle_mb"] = (memory_of(agent.id())? as f64 / 1e6).into();
     }
 
-    for [name, script] in loads.as_chunks().0 {
-        let mut load = Command::new("sh");
-        load.args(["-c", &format!("exec {script}")])
+    let spawn = |name: &str, script: &str| {
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-c", &format!("exec {script}")])
             .envs(variables.clone())
             .stdin(Stdio::piped())
             .kill_on_drop(true);
-        let mut load = ChildProcess::spawn(name, load);
+        ChildProcess::spawn(name, shell)
+    };
+    for [name, script] in loads.as_chunks().0 {
+        let mut load = spawn(name, script);
         let processes = [load.id(), agent.id()];
         let usage = || {
             let databases = cpu_with_children(server_ids[0])? + cpu_with_children(server_ids[1])?;
@@ -125,5 +143,23 @@ async fn measure<E: Engine>(
         summary[format!("{name}_database_cpu_ratio")] = databases.median.into();
         summary[format!("{name}_agent_cpu_us")] = spread(&|round| round[1][2]).median.into();
     }
+    if let Some(script) = consumer {
+        let speedup = measure_consumer(spawn("consumer", script)).await?;
+        println!("16 workers apply {speedup} times as many messages per second as one.\n");
+        summary["consumer_speedup_16"] = speedup.median.into();
+    }
     Ok(())
+}
+
+/// Returns the rate of 16 workers relative to that of one.
+async fn measure_consumer(mut consumer: ChildProcess) -> Result<Spread, ComparisonError> {
+    let mut rounds = [[0.0; 2]; CONSUMER_ROUND_COUNT];
+    for (number, rates) in rounds.iter_mut().enumerate() {
+        for variant in [number % 2, 1 - number % 2] {
+            consumer.write_line(["1", "16"][variant]).await;
+            let (count, seconds): (f64, f64) = serde_json::from_str(&consumer.line("").await)?;
+            rates[variant] = count / seconds;
+        }
+    }
+    Ok(Spread::of(rounds.iter().map(|[one, sixteen]| sixteen / one)).expect("a round ran"))
 }

@@ -68,7 +68,7 @@ async fn agent_sends_over_https_only_to_a_trusted_server_and_needs_no_ca_for_htt
         let url = SERVER.create_database(name).unwrap();
         let mut agent = command("synod");
         agent
-            .args(["agent", "--database", &url])
+            .args(["agent", "--name=orders", "--database", &url])
             .env("SYNOD_CONSUMERS__HOOK__URL", format!("{base_url}/{name}"))
             .env("SYNOD_CONSUMERS__HOOK__TOPICS", "placed")
             .env("SSL_CERT_FILE", directory.join(ca_file))
@@ -179,6 +179,25 @@ async fn crash_during(method: Method, path: &str, failpoint: Failpoint) -> Crash
         prepared_at_commit,
         total: total.fetch_one(&fixture.database).await.unwrap(),
     }
+}
+
+// ---- the gateway's own error page ----
+
+/// The page lacks the votes, which would say whether the service has run a step.
+#[tokio::test(flavor = "multi_thread")]
+async fn error_page_limits_the_attempts_as_a_step_does() {
+    let fixture = Fixture::start(None).await;
+    sqlx::raw_sql("DROP TABLE counter")
+        .execute(&fixture.database)
+        .await
+        .unwrap();
+    let page = "proxy_intercept_errors on; error_page 500 =503 /sorry; location /sorry { return 503 sorry; }";
+    let nginx = fixture.start_nginx(page).await;
+    let failing = fixture
+        .participant
+        .transaction(async |txn| fixture.call(&txn, Method::POST, "/counter").await);
+    let error = failing.await.unwrap_err();
+    assert_eq!(fixture.requests(&nginx, 3).await.len(), 3, "{error}");
 }
 
 // ---- the size of the votes ----

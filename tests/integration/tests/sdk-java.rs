@@ -121,6 +121,7 @@ async fn plain_jpa_service_joins_after_the_patch_in_the_readme() {
     agent
         .args([
             "agent",
+            "--name=shop",
             "--endpoints",
             &cluster.addresses(),
             "--database",

@@ -73,7 +73,7 @@ async def note(event, body=""):
     await asyncio.to_thread(note_now, event, body)
 
 
-@client.step("payment", database="a")
+@client.step("payment", database="a", timeout=22)
 async def payment(step, input):
     if input.startswith("write:"):
         await execute_on_pool(insert(input))
@@ -87,7 +87,7 @@ payment.on_confirm(lambda step, input, output: note("confirm", input))
 payment.on_cancel(lambda step, input: note("cancel", input))
 
 
-@client.consumer("events", database="a")
+@client.consumer("events", database="a", timeout=21)
 async def consume(message):
     await work(message.json(), attempt=message.attempt)
 
@@ -231,7 +231,7 @@ async def barrier(body):
         await work(body["ops"])
         return body["output"]
 
-    return {"output": await client.barrier(body["id"], body["phase"], body["input"], handler, database="a")}
+    return {"output": await client.barrier(body["id"], body["phase"], body["input"], handler, database="a", timeout=23)}
 
 
 async def dispatch(route, body):

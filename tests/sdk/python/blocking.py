@@ -149,7 +149,7 @@ def note(event, body=""):
     requests.post(f"{PEER}/note/{event}", data=body).raise_for_status()
 
 
-@client.step("payment", database="a")
+@client.step("payment", database="a", timeout=22)
 def payment(step, input):
     if input.startswith("write:"):
         execute_on_pool(insert(input))
@@ -163,7 +163,7 @@ payment.on_confirm(lambda step, input, output: note("confirm", input))
 payment.on_cancel(lambda step, input: note("cancel", input))
 
 
-@client.consumer("events", database="a")
+@client.consumer("events", database="a", timeout=21)
 def consume(message):
     work(message.json(), attempt=message.attempt)
 
@@ -311,7 +311,7 @@ def barrier(body):
         work(body["ops"])
         return body["output"]
 
-    return {"output": client.barrier(body["id"], body["phase"], body["input"], handler, database="a")}
+    return {"output": client.barrier(body["id"], body["phase"], body["input"], handler, database="a", timeout=23)}
 
 
 def dispatch(route, body):

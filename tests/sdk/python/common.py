@@ -45,12 +45,14 @@ class Undo(Exception):
     """Rolls a local transaction back."""
 
 
-def failure(error: BaseException) -> dict[str, str]:
+def failure(error: BaseException) -> dict[str, object]:
     if in_doubt := synod.InDoubtError.find(error):
         return {"outcome": "in_doubt", "message": repr(error), "gtid": in_doubt.gtid}
     outcomes = {synod.RetryableError: "retry", synod.DeadlineExceededError: "deadline"}
     outcome = next((name for kind, name in outcomes.items() if isinstance(error, kind)), "aborted")
-    return {"outcome": error.reason if isinstance(error, synod.BarrierError) else outcome, "message": repr(error)}
+    if isinstance(error, synod.BarrierError):
+        outcome = error.reason
+    return {"outcome": outcome, "message": repr(error), "status": getattr(error, "status", 500)}
 
 
 def reset(client: synod.Client | synod.AsyncClient) -> dict[str, str]:

@@ -73,6 +73,12 @@ pub async fn check(world: &World) {
             false => txn.abort("a test").await.unwrap(),
         }
     }
+    // Proxies repeat a request after `UNAVAILABLE`, which the callee gets from its own call.
+    let txn = world.peer.participant.begin();
+    let ops = json!([{ "step": "grpc" }, { "grpc": "127.0.0.1:1", "ops": [] }]);
+    let response = txn.client(&channel, BankClient::new).r#move(request(ops)).await;
+    assert_eq!(response.unwrap_err().code(), Code::Aborted);
+
     assert_eq!(world.ledgers("").await, [["grpc-1", "grpc-2"]; 2]);
     let select = sqlx::query_scalar::<_, String>("SELECT id FROM ledger ORDER BY id");
     assert_eq!(

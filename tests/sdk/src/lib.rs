@@ -4,6 +4,7 @@
 pub mod faults;
 pub mod grpc;
 pub mod logins;
+pub mod outages;
 mod peer;
 pub mod relay;
 pub mod rules;
@@ -12,6 +13,7 @@ pub mod sql;
 mod tap;
 pub mod tutorial;
 pub mod wire;
+pub mod worker;
 mod world;
 
 pub use world::{Adapter, Engine, World};
@@ -41,6 +43,7 @@ macro_rules! sdk_tests {
                 $crate::faults::check_at_random(&mut world, 5).await;
                 $crate::faults::check_rows_are_freed(&mut world).await;
                 $crate::faults::check_rollout(&mut world).await;
+                $crate::outages::check_end_of_drain(&mut world).await;
             })?
         }
     )*};

@@ -13,6 +13,7 @@ use serde_json::Value;
 use synod::stores::postgres::PostgresDatabase;
 use synod::{Attached, IncomingCall, Participant};
 use tokio::net::TcpListener;
+use tokio::sync::RwLock;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Peer {
@@ -23,6 +24,8 @@ pub(crate) struct Peer {
     callee: String,
     /// What was posted to `/note/EVENT`, as `EVENT BODY`.
     notes: Arc<Mutex<Vec<String>>>,
+    /// While it is locked for writing, notes get no response.
+    pub(crate) hold: Arc<RwLock<()>>,
 }
 
 impl Peer {
@@ -39,6 +42,7 @@ impl Peer {
             database,
             callee,
             notes: Arc::default(),
+            hold: Arc::default(),
         };
         let routes = Router::new()
             .route("/rust/join", post(join))
@@ -53,6 +57,7 @@ impl Peer {
                 "/redirect/join",
                 post(async |State(peer): State<Self>| Redirect::temporary(&format!("{}/join", peer.callee))),
             )
+            .route("/gateway/join", post(replace_errors))
             .route("/truncated/join", post(truncate));
         tokio::spawn(axum::serve(listener, routes.with_state(peer.clone())).into_future());
         peer
@@ -98,6 +103,17 @@ async fn note(State(peer): State<Peer>, Path(event): Path<String>, body: String)
         .lock()
         .unwrap()
         .push(format!("{event} {body}").trim().to_owned());
+    drop(peer.hold.read().await);
+}
+
+/// Calls the callee, and responds with an error page of its own, which lacks the votes.
+async fn replace_errors(State(peer): State<Peer>, headers: HeaderMap, body: String) -> StatusCode {
+    let request = reqwest::Client::new()
+        .post(format!("{}/join", peer.callee))
+        .headers(headers)
+        .body(body);
+    assert!(request.send().await.unwrap().status().is_server_error());
+    StatusCode::SERVICE_UNAVAILABLE
 }
 
 /// Passes on a callee's votes, and then breaks the connection during the body.

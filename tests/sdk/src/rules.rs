@@ -8,9 +8,9 @@ use synod_processes::eventually;
 use synod_processes::process::Signal;
 
 use crate::tap::Point;
-use crate::{Adapter, Engine, World, safety};
+use crate::{Adapter, Engine, World, outages, safety};
 
-pub const RULE_COUNT: u32 = 16;
+pub const RULE_COUNT: u32 = 18;
 
 pub(crate) fn insert(database: &str, id: &str) -> Value {
     json!({ "sql": format!("INSERT INTO ledger VALUES ('{id}')"), "database": database })
@@ -30,6 +30,7 @@ pub async fn check_all(world: &World) {
     conflicts_are_retried_or_explained(world).await;
     messages_steps_and_locks_work(world).await;
     barrier_orders_the_phases(world).await;
+    assert_eq!(world.taps[0].handler_timeouts(), [21_000, 22_000, 23_000].into());
     small_pool_meets_every_deadline(world).await;
 }
 
@@ -70,10 +71,7 @@ pub async fn check_rule(world: &World, rule: u32) {
             expect_rows([0, 0]).await;
         }
         4 => {
-            for (cause, attempt_count) in [
-                (fail, 1),
-                (json!({ "call": format!("{peer}/unavailable"), "ops": [] }), 3),
-            ] {
+            for (cause, attempt_count) in [(fail, 1), (safety::refused_call(world), 3)] {
                 let event = format!("{id}-{attempt_count}");
                 world
                     .initiate(
@@ -159,6 +157,8 @@ pub async fn check_rule(world: &World, rule: u32) {
             world.expect("committed", json!([hook])).await;
             assert_eq!(note_count(id), 1);
         }
+        17 => outages::check_failed_scripts(world).await,
+        18 => outages::check_statuses(world).await,
         _ => safety::check_rule(world, rule).await,
     }
 }

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use serde_json::{Value, json};
 use synod_processes::eventually;
-use synod_processes::process::ReservedPort;
 
 use crate::World;
 use crate::rules::{insert, return_to_first_agent};
@@ -199,7 +198,7 @@ async fn agent_decides_on_retries(world: &World) {
 
     // The SDK must pass on that a callee has run a step.
     let step = world.call([json!({ "step": id })]);
-    let body = json!({ "ops": [step, call_peer(world, "unavailable")], "max_attempts": 5 });
+    let body = json!({ "ops": [step, refused_call(world)], "max_attempts": 5 });
     assert_eq!(world.initiate(0, &body).await["outcome"], "retry");
     assert_eq!(world.peer.count_notes(&format!("try {id}")), 3);
 }
@@ -328,10 +327,9 @@ async fn result_says_whether_writes_are_visible(world: &World) {
 }
 
 async fn call_without_a_response_can_be_discarded(world: &World) {
-    let closed = ReservedPort::take();
     // In the second case, the callee has prepared its branch.
     for url in [
-        format!("http://{}", closed.address()),
+        format!("http://{}", world.closed_port.address()),
         format!("{}/truncated", world.peer.url),
     ] {
         let id = new_id();
@@ -342,7 +340,7 @@ async fn call_without_a_response_can_be_discarded(world: &World) {
 }
 
 /// Returns an id that is not a prefix of another.
-fn new_id() -> String {
+pub(crate) fn new_id() -> String {
     format!("safety-{:016x}", fastrand::u64(..))
 }
 
@@ -359,6 +357,11 @@ fn insert_on(target: &str, id: &str) -> Value {
     with(insert("a", id), "on", target)
 }
 
+/// Returns a call that fails before it is sent, and so runs no step.
+pub(crate) fn refused_call(world: &World) -> Value {
+    json!({ "call": format!("http://{}", world.closed_port.address()), "ops": [] })
+}
+
 fn call_peer(world: &World, route: &str) -> Value {
     json!({ "call": format!("{}/{route}", world.peer.url), "ops": [] })
 }
@@ -368,7 +371,7 @@ fn error_reply(kind: &str, status: u16) -> Value {
 }
 
 /// Runs a transaction with the SDK's default options.
-fn run(world: &World, ops: Value) -> impl Future<Output = Value> + use<> {
+pub(crate) fn run(world: &World, ops: Value) -> impl Future<Output = Value> + use<> {
     world.initiate(0, &with(json!({}), "ops", ops))
 }
 

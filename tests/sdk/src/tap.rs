@@ -1,5 +1,6 @@
 //! A proxy between an adapter and its agent, which can stop at a point of the protocol, or replace a reply.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -26,6 +27,8 @@ type Breakpoint = (Point, oneshot::Sender<Held>);
 pub(crate) struct Tap {
     breakpoint: Arc<Mutex<Option<Breakpoint>>>,
     replacements: Arc<Mutex<Vec<(Point, Value)>>>,
+    /// The values of `timeout_ms` in the requests `subscribe` and `barrier`.
+    handler_timeouts: Arc<Mutex<BTreeSet<u64>>>,
 }
 
 impl Tap {
@@ -57,6 +60,10 @@ impl Tap {
         self.replacements.lock().unwrap().push((point, reply));
     }
 
+    pub(crate) fn handler_timeouts(&self) -> BTreeSet<u64> {
+        self.handler_timeouts.lock().unwrap().clone()
+    }
+
     pub(crate) fn disarm(&self) {
         self.replacements.lock().unwrap().clear();
         self.breakpoint.lock().unwrap().take();
@@ -69,9 +76,16 @@ impl Tap {
         loop {
             let request = tokio::select! {
                 request = app.read() => request?,
-                () = agent.interrupted() => return Ok(()),
+                // The agent has closed the connection, possibly after a last reply.
+                () = agent.interrupted() => return app.write(&agent.read().await?.to_string()).await,
             };
             is_worker |= request["op"] == "subscribe";
+            if is_worker || request["op"] == "barrier" {
+                self.handler_timeouts
+                    .lock()
+                    .unwrap()
+                    .extend(request["timeout_ms"].as_u64());
+            }
             let is_request = |point| !is_worker && matches!(point, Point::Request(op) if request["op"] == op);
             let is_reply = |point| !is_worker && matches!(point, Point::Reply(op) if request["op"] == op);
             self.pass(is_request).await?;

@@ -22,7 +22,8 @@ impl Wire {
     }
 
     pub async fn request(&mut self, request: &Value) -> io::Result<Value> {
-        self.write(&request.to_string()).await?;
+        // An agent that has shut down may have sent its reply in advance.
+        _ = self.write(&request.to_string()).await;
         self.read().await
     }
 

@@ -54,6 +54,7 @@ pub struct World {
     _peer_server: Option<PrivateServer>,
     /// For HTTP, and then for gRPC.
     ports: [ReservedPort; 4],
+    pub(crate) closed_port: ReservedPort,
     pub directory: TempDir,
 }
 
@@ -118,6 +119,7 @@ impl World {
             logins,
             _peer_server: peer_server,
             ports,
+            closed_port: ReservedPort::take(),
             directory,
         };
         for index in [0, 1] {
@@ -149,9 +151,20 @@ impl World {
     }
 
     pub async fn start_agent(&mut self, index: usize) {
+        self.start_agent_with(index, &[]).await;
+    }
+
+    pub async fn start_agent_with(&mut self, index: usize, variables: &[(&str, &str)]) {
         let mut agent = command("synod");
+        agent.envs(variables.iter().copied());
         agent
-            .args(["agent", "--endpoints", &self.cluster.addresses(), "--listen"])
+            .args([
+                "agent",
+                "--name=app",
+                "--endpoints",
+                &self.cluster.addresses(),
+                "--listen",
+            ])
             .arg(self.socket(index));
         agent
             .env("SYNOD_DATABASES__A__URL", self.login_url(index, "a"))

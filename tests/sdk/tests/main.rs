@@ -6,16 +6,17 @@ mod history;
 mod logins;
 mod operation;
 mod protocol;
+mod workers;
 
 use std::panic::AssertUnwindSafe;
 
 use futures::FutureExt as _;
 use synod_processes::process::command;
 use synod_sdk_tests::faults::{self, Party};
-use synod_sdk_tests::{Adapter, Engine, World, rules};
+use synod_sdk_tests::{Adapter, Engine, World, outages, rules};
 
 /// The ways in which `sdk_adapter` can be broken, each with the rule that it violates.
-const DEFECTS: [(u32, &str); 26] = [
+const DEFECTS: [(u32, &str); 30] = [
     (1, "flushes-elsewhere"),
     (2, "prepares-after-error"),
     (3, "keeps-handle"),
@@ -42,6 +43,10 @@ const DEFECTS: [(u32, &str); 26] = [
     (16, "hides-doubt"),
     (16, "drops-visible"),
     (16, "needs-response-to-discard"),
+    (17, "keeps-old-primary"),
+    (17, "hides-enlisting"),
+    (18, "invites-proxy"),
+    (18, "trusts-lost-calls"),
 ];
 
 fn adapter(engine: Engine) -> Adapter {
@@ -64,6 +69,7 @@ async fn t24_agent_serves_an_sdk_on_postgres() {
     rules::check_all(&world).await;
     faults::check_rows_are_freed(&mut world).await;
     faults::check_rollout(&mut world).await;
+    outages::check_end_of_drain(&mut world).await;
 }
 
 #[tokio::test]

@@ -75,11 +75,21 @@ async fn unsafe_or_wrong_configuration_is_rejected() {
             &[("PGSSLMODE", "required")],
             "unknown TLS mode `required` in PGSSLMODE",
         ),
+        (
+            database,
+            &[("SYNOD_CONSUMERS__ORDERS__URL", "http://localhost")],
+            "has the service's own name",
+        ),
+        (
+            database,
+            &[("SYNOD_CONSUMERS__HOOK__TRUST_ID", "true")],
+            "apply only to a source",
+        ),
     ] {
         std::fs::write(&file, text).unwrap();
         let mut agent = command("synod");
         agent
-            .arg("agent")
+            .args(["agent", "--name=orders"])
             .env("SYNOD_CONFIG", &file)
             .env("SYNOD_LISTEN", &socket)
             .envs(variables.iter().copied());
@@ -91,6 +101,17 @@ async fn unsafe_or_wrong_configuration_is_rejected() {
         );
         assert_eq!(output.status.code(), Some(3));
     }
+}
+
+/// With a default, two services on one database would share their messages and steps.
+#[tokio::test]
+async fn agent_does_not_start_without_a_name() {
+    let mut agent = command("synod");
+    agent.args(["agent", "--database=postgres://127.0.0.1:1/a"]);
+    let output = process::run(agent).await;
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert!(stderr.contains("set --name, SYNOD_NAME or `name`"), "{stderr}");
+    assert_eq!(output.status.code(), Some(3));
 }
 
 /// One agent relays from SQL to a webhook and to a second agent, without a coordinator. Both start before the database.
@@ -110,7 +131,7 @@ async fn standalone_agents_relay_over_http() {
     let start = |name, text: String| {
         let (file, mut agent) = (directory.path().join(name), command("synod"));
         std::fs::write(&file, text).unwrap();
-        agent.args(["agent", "--config"]).arg(file);
+        agent.args(["agent", "--name", name, "--config"]).arg(file);
         ChildProcess::start(name, agent, directory.path())
     };
 

@@ -140,6 +140,7 @@ let latestRequest = new AbortController();
 let kept: { handle: Handle; inContext: <T>(work: () => T) => T } | undefined;
 
 const payment = synod.step('payment', {
+  timeoutMs: 22_000,
   database: 'a',
   async try(input: string, { id }) {
     await note('try', input);
@@ -154,6 +155,7 @@ const payment = synod.step('payment', {
   cancel: (input) => note('cancel', input),
 });
 synod.consume('events', (message, tx) => work(tx, message.json() as Op[], message.attempt), {
+  timeoutMs: 21_000,
   database: 'a',
 });
 
@@ -246,7 +248,7 @@ const routes: Record<string, (body: Body) => Promise<object | undefined>> = {
   },
   async '/barrier'({ id, phase, input, ops, output }) {
     return {
-      output: await synod.barrier({ id, phase, input, database: 'a' }, (tx) =>
+      output: await synod.barrier({ id, phase, input, database: 'a', timeoutMs: 23_000 }, (tx) =>
         work(tx, ops).then(() => output),
       ),
     };
@@ -278,7 +280,7 @@ async function respond(request: IncomingMessage, response: ServerResponse): Prom
     const outcome =
       error instanceof BarrierError ? error.reason : kinds.find(([, kind]) => error instanceof kind)?.[0];
     const gtid = error instanceof InDoubtError ? error.gtid : undefined;
-    response.end(JSON.stringify({ outcome: outcome ?? 'aborted', message: String(error), gtid }));
+    response.end(JSON.stringify({ outcome: outcome ?? 'aborted', message: String(error), gtid, status: Object(error).status }));
   }
 }
 

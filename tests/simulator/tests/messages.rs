@@ -52,6 +52,7 @@ fn h7_h8_h17_h18_messages_take_effect_once_under_faults() {
         "duplicate detected by the inbox",
         "duplicate from before the horizon",
         "failing relay offered its lease",
+        "run reserved",
         "message sent by two relays at once",
         "run arrived late",
         "sender restored from a backup",

@@ -7,6 +7,7 @@ use crate::config::LogFormat;
 use crate::exit::{CliError, ExitKind};
 use serde::Deserialize;
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use synod::agent::{DatabaseSettings, MIN_CONNECTIONS};
 use synod_proto::secrets;
@@ -14,8 +15,9 @@ use toml::{Table, Value};
 
 /// The keys without a table. The TLS flags and `--log-format` read their own variables, and other `SYNOD_` variables belong
 /// to other programs.
-const SIMPLE_KEYS: [&str; 9] = [
+const SIMPLE_KEYS: &[&str] = &[
     "database_url",
+    "drain_timeout_ms",
     "endpoints",
     "listen",
     "log",
@@ -39,6 +41,7 @@ pub(crate) struct AgentConfig {
     pub(crate) listen: Option<String>,
     pub(crate) token: Option<String>,
     pub(crate) max_clients: Option<usize>,
+    pub(crate) drain_timeout_ms: Option<u64>,
     pub(crate) metrics_listen: Option<String>,
     pub(crate) tls_dir: Option<PathBuf>,
     pub(crate) log: Option<String>,
@@ -67,6 +70,14 @@ pub(crate) struct Endpoint {
     pub(crate) topics: Vec<String>,
     pub(crate) database: Option<String>,
     pub(crate) max_attempts: Option<u32>,
+    /// How long a consumer's destination may take.
+    pub(crate) timeout_ms: Option<NonZeroU64>,
+    /// The limit on an HTTP consumer's concurrent requests.
+    pub(crate) max_requests: Option<usize>,
+    /// The header from which a source takes a message's id.
+    pub(crate) id_header: Option<String>,
+    /// Whether an HTTP source drops a repeated id whatever its body.
+    pub(crate) trust_id: bool,
     /// HTTP's bearer token.
     pub(crate) token: Option<String>,
     /// RabbitMQ's exchange.
@@ -113,6 +124,20 @@ impl AgentConfig {
             }
         }
         Ok(config)
+    }
+
+    /// Returns the service's name. It has no default, because two services with the same one would take each other's messages.
+    pub(super) fn name(&self) -> Result<&str, CliError> {
+        match self.name.as_deref() {
+            None | Some("") => Err(invalid(
+                "the service has no name; set --name, SYNOD_NAME or `name`. Its messages and steps are stored under it, so it \
+                 must be the same in all its agents, differ from other services', and never change",
+            )),
+            Some(name) if self.consumers.contains_key(name) => Err(invalid(format!(
+                "the consumer `{name}` has the service's own name, so it would take the application's messages; rename it"
+            ))),
+            Some(name) => Ok(name),
+        }
     }
 
     /// Checks that each `@FILE` has been written.
@@ -211,9 +236,13 @@ fn set(table: &mut Table, path: &[&str], text: &str) -> Result<(), String> {
         [key @ ("endpoints" | "topics")] => {
             (key, Value::from(Vec::from_iter(text.split(',').map(str::trim))))
         }
-        [key] if key.starts_with("max_") => (
+        [key] if key.starts_with("max_") || key.ends_with("_ms") => (
             key,
             text.parse::<i64>().map_err(|error| error.to_string())?.into(),
+        ),
+        [key @ "trust_id"] => (
+            key,
+            text.parse::<bool>().map_err(|error| error.to_string())?.into(),
         ),
         [key] => (key, text.into()),
         _ => {

@@ -5,9 +5,10 @@ use crate::exit::CliError;
 use crate::start::cannot_listen;
 use axum::Router;
 use futures::FutureExt as _;
+use std::time::Duration;
 use synod::BoxError;
 use synod::agent::{Agent, OpenSource, Running};
-use synod::cloudevents::{HttpAccess, HttpSink, InboxRoute};
+use synod::cloudevents::{HttpAccess, HttpSink, InboxRoute, SourceOptions};
 use synod::outbox::Consumer;
 use synod_proto::secrets;
 use tokio::net::TcpListener;
@@ -17,10 +18,11 @@ impl Endpoint {
     fn scheme(&self) -> Result<String, BoxError> {
         let url = secrets::read("the URL", &self.url)?;
         let (scheme, rest) = url.split_once("://").unwrap_or_default();
+        let has_http_key = self.token.is_some() || self.max_requests.is_some() || self.trust_id;
         let is_unused = match scheme {
             "http" | "https" => self.exchange.is_some() || !self.properties.is_empty(),
-            "kafka" => self.exchange.is_some() || self.token.is_some(),
-            "amqp" | "amqps" => self.token.is_some() || !self.properties.is_empty(),
+            "kafka" => self.exchange.is_some() || has_http_key,
+            "amqp" | "amqps" => has_http_key || !self.properties.is_empty(),
             _ => {
                 return Err(
                     "`url` must start with `http://`, `https://`, `kafka://`, `amqp://` or `amqps://`".into(),
@@ -29,7 +31,7 @@ impl Endpoint {
         };
         if is_unused {
             return Err(
-                "`token` applies only to HTTP, `exchange` to RabbitMQ, and `properties` to Kafka".into(),
+                "`token`, `max_requests` and `trust_id` apply only to HTTP, `exchange` to RabbitMQ, and `properties` to Kafka".into(),
             );
         } else if scheme == "kafka" && !is_address(rest) {
             return Err(
@@ -56,6 +58,9 @@ impl Endpoint {
     }
 
     pub(super) fn consumer(&self, name: &str) -> Result<Consumer, BoxError> {
+        if self.id_header.is_some() || self.trust_id {
+            return Err("`id_header` and `trust_id` apply only to a source".into());
+        }
         let consumer = match &*self.scheme()? {
             #[cfg(feature = "full")]
             "kafka" => Consumer::new(name, synod::kafka::KafkaSink::new(&self.kafka()?)?),
@@ -68,7 +73,10 @@ impl Endpoint {
                 )
             }
             _ => {
-                let sink = self.http_sink()?;
+                let sink = self
+                    .max_requests
+                    .into_iter()
+                    .fold(self.http_sink()?, HttpSink::max_requests);
                 Consumer::new(
                     name,
                     self.token
@@ -81,6 +89,10 @@ impl Endpoint {
             .max_attempts
             .into_iter()
             .fold(consumer, Consumer::max_attempts);
+        let timeout = self
+            .timeout_ms
+            .map(|timeout_ms| Duration::from_millis(timeout_ms.get()));
+        let consumer = timeout.into_iter().fold(consumer, Consumer::timeout);
         Ok(self.topics.iter().fold(consumer, Consumer::topic))
     }
 
@@ -88,9 +100,13 @@ impl Endpoint {
     pub(super) async fn add_source(&self, name: &str, agent: &mut Agent) -> Result<Option<String>, CliError> {
         let problem = |error: BoxError| invalid(format!("the source `{name}`: {error}"));
         let scheme = self.scheme().map_err(problem)?;
-        if scheme == "https" || self.max_attempts.is_some() || self.exchange.is_some() {
+        let has_consumer_key = self.max_attempts.is_some()
+            || self.max_requests.is_some()
+            || self.timeout_ms.is_some()
+            || self.exchange.is_some();
+        if scheme == "https" || has_consumer_key {
             return Err(problem(
-                "`https://`, `max_attempts` and `exchange` apply only to a consumer".into(),
+                "`https://`, `max_attempts`, `max_requests`, `timeout_ms` and `exchange` apply only to a consumer".into(),
             ));
         }
         let mut routes = Router::new().without_v07_checks();
@@ -104,7 +120,9 @@ impl Endpoint {
                 .token
                 .clone()
                 .map_or(HttpAccess::Insecure, HttpAccess::BearerToken);
-            let route = InboxRoute::new(&inbox, topic, access).map_err(|error| problem(error.into()))?;
+            let route = InboxRoute::with_options(&inbox, topic, access, self.source_options())
+                .map_err(|error| problem(error.into()))?;
+            let route = if self.trust_id { route.trust_id() } else { route };
             routes = routes.route_service(
                 &format!("/{}", topic.replace('{', "{{").replace('}', "}}")),
                 route,
@@ -131,6 +149,12 @@ impl Endpoint {
         Ok(Some(bound.to_string()))
     }
 
+    fn source_options(&self) -> SourceOptions {
+        self.id_header
+            .iter()
+            .fold(SourceOptions::default(), SourceOptions::id_header)
+    }
+
     #[cfg_attr(
         not(feature = "full"),
         expect(unused_variables, reason = "HTTP pushes its messages")
@@ -139,28 +163,27 @@ impl Endpoint {
         Ok(match &*self.scheme()? {
             #[cfg(feature = "full")]
             "kafka" => {
-                let settings = (self.kafka()?, topic.to_owned());
+                let settings = (self.kafka()?, topic.to_owned(), self.source_options());
                 Box::new(move |inbox| {
-                    let (config, topic) = settings.clone();
+                    let (config, topic, reading) = settings.clone();
                     async move {
-                        Ok(
-                            Box::new(synod::kafka::KafkaSource::open(&config, &inbox, &[&topic]).await?)
-                                as Running,
-                        )
+                        Ok(Box::new(
+                            synod::kafka::KafkaSource::open_with(&config, &inbox, &[&topic], reading).await?,
+                        ) as Running)
                     }
                     .boxed()
                 })
             }
             #[cfg(feature = "full")]
             "amqp" | "amqps" => {
-                let settings = (self.rabbitmq()?, topic.to_owned());
+                let settings = (self.rabbitmq()?, topic.to_owned(), self.source_options());
                 Box::new(move |inbox| {
-                    let (options, queue) = settings.clone();
+                    let (options, queue, reading) = settings.clone();
                     async move {
-                        Ok(
-                            Box::new(synod::rabbitmq::RabbitMqSource::open(&options, &inbox, &queue).await?)
-                                as Running,
-                        )
+                        Ok(Box::new(
+                            synod::rabbitmq::RabbitMqSource::open_with(&options, &inbox, &queue, reading)
+                                .await?,
+                        ) as Running)
                     }
                     .boxed()
                 })

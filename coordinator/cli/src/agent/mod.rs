@@ -29,7 +29,6 @@ pub(crate) use config::{AgentConfig, DatabaseConfig};
 pub(crate) use listener::{Access, AgentListener};
 
 const DEFAULT_SOCKET: &str = "/run/synod/agent.sock";
-const DEFAULT_SERVICE: &str = "app";
 
 /// Each client has at most one scope, and a request of at most 2 MiB.
 const DEFAULT_MAX_CLIENTS: usize = 1024;
@@ -39,14 +38,17 @@ const OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time between the logins that `/readyz` reports on. Its requests cause none, because they are not authenticated.
 const LOGIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a shutdown waits for open scopes. With the participant's own wait, it fits Kubernetes' grace period of 30 s.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest that a shutdown waits for open scopes. It covers the default timeouts of transactions and of all handlers.
+const DEFAULT_DRAIN_TIMEOUT_MS: u64 = 45_000;
 
 #[derive(clap::Args)]
 pub(super) struct AgentArgs {
     /// The configuration file (TOML). The variable SYNOD_KEY overrides its `key`, and flags override both.
     #[arg(long, env = "SYNOD_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
+    /// The service's name, under which its messages and steps are stored. Required; never change it [env: SYNOD_NAME].
+    #[arg(long)]
+    name: Option<String>,
     /// The service's only database: a `postgres://` or `mysql://` URL, or `@FILE` [env: SYNOD_DATABASE_URL].
     #[arg(long, value_name = "URL")]
     database: Option<String>,
@@ -71,10 +73,12 @@ pub(super) fn run(mut args: AgentArgs, log_filter: Option<&str>) -> Result<ExitK
         .map(|(name, value)| (name.to_string_lossy().into(), value.to_string_lossy().into()));
     let mut config = AgentConfig::read(args.config.as_deref(), variables)?;
     config.database_url = args.database.or(config.database_url);
+    config.name = args.name.or(config.name);
     config.listen = args.listen.or(config.listen);
     if !args.endpoints.is_empty() {
         config.endpoints = args.endpoints;
     }
+    config.name()?;
     args.tls.tls_dir = args.tls.tls_dir.or(config.tls_dir.take());
     logging::select_format(config.log_format);
     block_on(async {
@@ -125,17 +129,15 @@ pub(crate) async fn serve(
             metrics::serve_agent(address, registry.clone(), can_log_in.clone(), shutdown.clone()).await?
         ));
     }
-    let service = config.name.as_deref().unwrap_or(DEFAULT_SERVICE);
-    let mut agent = Agent::new(service, participant.clone(), shutdown.clone());
+    let mut agent = Agent::new(config.name()?, participant.clone(), shutdown.clone());
     let opening = open(&mut agent, &config, participant.as_ref());
     if shutdown.run_until_cancelled(opening).await.transpose()?.is_some() {
         _ = registry.set(agent.metrics());
         announce(format!("{ready}\n"));
-        let max_clients = config.max_clients.unwrap_or(DEFAULT_MAX_CLIENTS);
         let agent = Arc::new(agent);
         let start_checks = || AbortOnDropHandle::new(tokio::spawn(check_logins(agent.clone(), can_log_in)));
         let _checks = config.metrics_listen.is_some().then(start_checks);
-        serve_clients(agent, listener, max_clients, &shutdown).await;
+        serve_clients(agent, listener, &config, &shutdown).await;
     }
     if let Some(participant) = participant {
         participant.shutdown().await;
@@ -211,9 +213,10 @@ async fn check_logins(agent: Arc<Agent>, can_log_in: Arc<AtomicBool>) {
 async fn serve_clients(
     agent: Arc<Agent>,
     listener: Option<AgentListener>,
-    max_clients: usize,
+    config: &AgentConfig,
     shutdown: &CancellationToken,
 ) {
+    let max_clients = config.max_clients.unwrap_or(DEFAULT_MAX_CLIENTS);
     let mut clients =
         listener.map_or_else(|| futures::stream::pending().boxed(), |listener| listener.clients);
     let mut tasks = JoinSet::new();
@@ -226,5 +229,6 @@ async fn serve_clients(
         }
     }
     drop(clients);
-    _ = timeout(DRAIN_TIMEOUT, tasks.join_all()).await;
+    let limit = Duration::from_millis(config.drain_timeout_ms.unwrap_or(DEFAULT_DRAIN_TIMEOUT_MS));
+    agent.drain(tasks.join_all(), limit).await;
 }

@@ -230,6 +230,7 @@ async fn run_agent(
         return Ok(ExitKind::Success);
     }
     let mut config = AgentConfig {
+        name: Some(std::env::var("SYNOD_NAME").unwrap_or_else(|_| "app".to_owned())),
         endpoints,
         ..AgentConfig::default()
     };

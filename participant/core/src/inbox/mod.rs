@@ -21,6 +21,13 @@ use synod_proto::time::Timestamp;
 /// an id. Its value is the cause. The inbox makes the message a dead letter, and applies it only if it is forced.
 pub const DEFECT_HEADER: &str = "synod-defect";
 
+/// Ends the reason of a delivery that is not [admitted](admit).
+pub const FORCE_ADVICE: &str = "discard it, or apply it with `requeue --force`";
+
+/// The reason for a delivery that repeats an id with other content.
+pub const ID_CONFLICT: &str =
+    "a message with the same topic, source and id, but another key or body, was applied already";
+
 /// A handler's lock timeout, deadlock or broken connection costs no attempt in a message's first attempts. Later ones
 /// count: the database has begun each of their transactions, so it is not down, and the handler may be the cause.
 pub const FREE_TRANSIENT_ATTEMPTS: u32 = 5;
@@ -69,10 +76,7 @@ pub fn admit(delivery: &Delivery, horizon: UnixMillis, is_conflict: bool) -> Res
     }
     let cause = match (delivery.headers.get(DEFECT_HEADER), delivery.time) {
         (Some(defect), _) => defect.clone(),
-        (None, _) if is_conflict => {
-            "a message with the same topic, source and id, but another key or body, was applied already"
-                .into()
-        }
+        (None, _) if is_conflict => ID_CONFLICT.into(),
         (None, Some(time)) if time < horizon => format!(
             "the message is from before the inbox's deduplication horizon (Unix times {} and {} ms), so it may have \
              been applied already",
@@ -80,9 +84,7 @@ pub fn admit(delivery: &Delivery, horizon: UnixMillis, is_conflict: bool) -> Res
         ),
         (None, _) => return Ok(()),
     };
-    Err(SendError::permanent(format!(
-        "{cause}; discard it, or apply it with `requeue --force`"
-    )))
+    Err(SendError::permanent(format!("{cause}; {FORCE_ADVICE}")))
 }
 
 /// Schedules the runs of one topic. `T` is the driver's handle for reporting a run's result.
@@ -98,6 +100,7 @@ pub struct Scheduler<T> {
     max_batch_len: usize,
     /// The bound on `max_batch_len`, which adapts.
     batch_len_limit: usize,
+    max_concurrent_batches: usize,
     serial_until: Timestamp,
 }
 
@@ -167,8 +170,14 @@ impl<T> Scheduler<T> {
             queued_bytes: 0,
             max_batch_len: 1,
             batch_len_limit: batch_len_limit.clamp(1, MAX_BATCH_LEN),
+            max_concurrent_batches: MAX_CONCURRENT_BATCHES,
             serial_until: Timestamp::default(),
         }
+    }
+
+    /// Replaces [`MAX_CONCURRENT_BATCHES`], for handlers that do not use the inbox's connections.
+    pub fn set_max_concurrent_batches(&mut self, count: usize) {
+        self.max_concurrent_batches = count.max(1);
     }
 
     /// Queues consecutive messages of one key. [`poll_result`](Self::poll_result) returns `handle` exactly once.
@@ -250,9 +259,9 @@ impl<T> Scheduler<T> {
         let next = self
             .waiting
             .front()
-            .filter(|_| self.running.len() < MAX_CONCURRENT_BATCHES)?;
+            .filter(|_| self.running.len() < self.max_concurrent_batches)?;
         let concurrency = match self.running.last_key_value() {
-            _ if next.messages[0].is_isolated || self.max_batch_len == 1 => MAX_CONCURRENT_BATCHES,
+            _ if next.messages[0].is_isolated || self.max_batch_len == 1 => self.max_concurrent_batches,
             Some((_, started_at)) if *started_at < self.serial_until => 1,
             _ => (MAX_BATCH_LEN / 2 / self.max_batch_len).max(MIN_CONCURRENT_BATCHES),
         };

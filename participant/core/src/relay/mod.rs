@@ -19,6 +19,10 @@
 //! **Yielding.** The cause of a failure may be local to the process, such as its network or its version. A relay that
 //! [is failing](Relay::is_failing) therefore offers its lease, and continues until another one takes it.
 //!
+//! **Reservations.** The next holder of the lease would repeat a handler that is only slow. While its lease is offered or
+//! lost, a relay that [reserves runs](RelayOptions::reserves_runs) therefore keeps postponing the first message of each run in
+//! flight, like a visibility timeout in SQS. A relay that is not failing writes nothing for this.
+//!
 //! After every input, the driver calls [`poll_run`](Relay::poll_run) until it returns `None`, and then
 //! [`poll_operation`](Relay::poll_operation).
 
@@ -38,8 +42,8 @@ use synod_proto::time::Timestamp;
 
 pub use read_bound::{QueueSnapshot, ReadBound};
 pub use types::{
-    DeadLetterPolicy, Failure, Operation, QueuedMessage, ReadRequest, RelayOptions, RelayResults, RowId,
-    RunId,
+    DeadLetterPolicy, Failure, Operation, QueuedMessage, RESERVATION_RENEWAL_INTERVAL, RESERVATION_TTL,
+    ReadRequest, RelayOptions, RelayResults, RowId, RunId,
 };
 
 /// Maximum number of messages in one read.
@@ -161,6 +165,8 @@ struct Run {
     /// The size of that content.
     content_bytes: usize,
     sent_at: Timestamp,
+    /// When its reservation is to be written or renewed, if it needs one.
+    reserve_at: Timestamp,
 }
 
 /// The latest read.
@@ -191,6 +197,7 @@ enum ActiveOperation {
     CheckSink { started_at: Timestamp },
     Read { started_at: Timestamp, max_count: usize },
     Write(RelayResults),
+    Reserve(Vec<RunId>),
 }
 
 impl Relay {
@@ -261,6 +268,7 @@ impl Relay {
                 len,
                 content_bytes,
                 sent_at: now,
+                reserve_at: now,
             },
         );
         Some((self.last_run, deliveries))
@@ -269,6 +277,9 @@ impl Relay {
     /// Returns the next operation, if one is due.
     pub fn poll_operation(&mut self, now: Timestamp) -> Option<Operation> {
         self.next_timeout().filter(|at| *at <= now)?;
+        if self.next_reservation_at().is_some_and(|at| at <= now) {
+            return Some(self.reserve(now));
+        }
         self.read_ahead = match self.read_ahead {
             _ if !self.is_ahead_step_due() => ReadAhead::Off,
             ReadAhead::Write if !self.results.is_empty() => ReadAhead::Read,
@@ -302,6 +313,14 @@ impl Relay {
         if self.operation.is_some() {
             return None;
         }
+        self.next_round_step_at()
+            .into_iter()
+            .chain(self.next_reservation_at())
+            .min()
+    }
+
+    /// Returns when to read, to write results, or to check the sink.
+    fn next_round_step_at(&self) -> Option<Timestamp> {
         let mut at = self.retry_at;
         if !self.has_lease {
             let check_at = self
@@ -326,6 +345,23 @@ impl Relay {
         Some(at.max(read_at).max(self.earliest_read_at))
     }
 
+    fn next_reservation_at(&self) -> Option<Timestamp> {
+        if !self.options.reserves_runs {
+            return None;
+        }
+        let due_at = self.in_flight.values().map(|run| run.reserve_at).min()?;
+        let needed_at = match !self.has_lease || due_at < self.yield_until {
+            true => due_at,
+            false => due_at.max(self.failing_at()?),
+        };
+        Some(needed_at.max(self.retry_at))
+    }
+
+    /// Changes [`RelayOptions::max_concurrent_runs`].
+    pub fn set_max_concurrent_runs(&mut self, count: usize) {
+        self.options.max_concurrent_runs = count.max(1);
+    }
+
     /// Returns whether no message is in memory and no result is unwritten.
     #[must_use]
     pub fn is_drained(&self) -> bool {
@@ -336,6 +372,11 @@ impl Relay {
     /// Returns whether the relay should offer its lease to other processes.
     #[must_use]
     pub fn is_failing(&self, now: Timestamp) -> bool {
+        now < self.yield_until || self.failing_at().is_some_and(|at| at <= now)
+    }
+
+    /// Returns when the relay will have failed or waited for too long, unless it delivers a message first.
+    fn failing_at(&self) -> Option<Timestamp> {
         let checking_since = match self.operation {
             Some(ActiveOperation::CheckSink { started_at }) => Some(started_at),
             _ => None,
@@ -346,10 +387,9 @@ impl Relay {
             .values()
             .next()
             .map(|run| run.sent_at.max(self.delivered_at));
-        if waiting_since.is_some_and(|since| now.duration_since(since) >= YIELD_AFTER_SILENCE) {
-            return true;
-        }
-        now < self.yield_until || since.is_some_and(|since| now.duration_since(since) >= YIELD_AFTER)
+        let after_failures = since.map(|since| since.plus_duration(YIELD_AFTER));
+        let after_silence = waiting_since.map(|since| since.plus_duration(YIELD_AFTER_SILENCE));
+        after_failures.into_iter().chain(after_silence).min()
     }
 
     /// The process has acquired or lost the queue's lease. Without it, the relay only finishes the runs in flight, since a
@@ -437,6 +477,7 @@ impl Relay {
             len,
             content_bytes,
             sent_at,
+            ..
         } = self.in_flight.remove(&run).expect("the run is in flight");
         self.buffered_bytes -= content_bytes;
         if lane.is_probe && matches!(&result, Err(error) if error.kind == SendErrorKind::Interrupted) {
@@ -467,7 +508,15 @@ impl Relay {
 
     /// Completes [`Operation::Write`].
     pub fn on_written(&mut self, now: Timestamp) {
-        self.end_operation();
+        if let ActiveOperation::Reserve(reserved) = self.end_operation() {
+            // The interval begins now, so that slow renewals leave time for the other operations.
+            for id in reserved {
+                if let Some(run) = self.in_flight.get_mut(&id) {
+                    run.reserve_at = now.plus_duration(RESERVATION_RENEWAL_INTERVAL);
+                }
+            }
+            return;
+        }
         self.waiting.extend(self.probe.take());
         self.poll_interval = MIN_POLL_INTERVAL;
         self.read_by(now);
@@ -485,6 +534,8 @@ impl Relay {
                 self.failing_since.get_or_insert(started_at);
             }
             ActiveOperation::Read { .. } => self.read_by(now),
+            // It is still due.
+            ActiveOperation::Reserve(_) => {}
             ActiveOperation::Write(unwritten) => {
                 self.results.delivered.extend(unwritten.delivered);
                 self.results.failed.extend(unwritten.failed);
@@ -498,6 +549,22 @@ impl Relay {
         self.retry_at = now.plus_duration(backoff);
         self.failing_since.get_or_insert(now);
         self.failure_count = self.failure_count.saturating_add(1);
+    }
+
+    fn reserve(&mut self, now: Timestamp) -> Operation {
+        let mut reserved = Vec::new();
+        let mut results = RelayResults::default();
+        for (&id, run) in self.in_flight.iter().filter(|(_, run)| run.reserve_at <= now) {
+            let head = &run.lane.messages[0];
+            // A probe's attempt stays counted until it has a result.
+            let failed_count = head.failed_count.saturating_add(run.lane.is_probe.into());
+            let reservation = Failure::reservation(head.delivery.attempt, failed_count, head.requeue_count);
+            results.failed.push((head.row_id(), reservation));
+            reserved.push(id);
+        }
+        self.read_ahead = ReadAhead::Off;
+        self.operation = Some(ActiveOperation::Reserve(reserved));
+        Operation::Write(results)
     }
 
     fn end_operation(&mut self) -> ActiveOperation {

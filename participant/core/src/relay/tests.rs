@@ -439,3 +439,38 @@ fn process_that_was_paused_during_a_read_does_not_stall_for_as_long_again() {
         Some(resumed_at.plus_duration(MAX_READ_PAUSE))
     );
 }
+
+#[test]
+fn slow_run_is_reserved_while_the_lease_is_offered_or_lost() {
+    let mut driver = Driver::warm(RelayOptions {
+        reserves_runs: true,
+        ..RelayOptions::default()
+    });
+    driver.read(messages(&["a", "a"]));
+    assert_eq!(driver.runs(), [[1, 2]]);
+    let offered_at = driver.now.plus_duration(YIELD_AFTER_SILENCE);
+    while driver.relay.next_timeout().unwrap() < offered_at {
+        driver.read(vec![]);
+    }
+    assert_eq!(driver.write_results(), "1 retried 0/1");
+    assert_eq!(driver.now, offered_at);
+    assert!(driver.relay.is_failing(offered_at));
+
+    // A run that starts during the offer is reserved at once.
+    driver.read(vec![message(3, "b")]);
+    assert_eq!(driver.runs(), [[3]]);
+    assert_eq!(driver.write_results(), "3 retried 0/1");
+    assert_eq!(driver.now, offered_at);
+
+    driver.relay.on_lease(driver.now, false);
+    assert_eq!(driver.write_results(), "1 retried 0/1, 3 retried 0/1");
+    assert_eq!(driver.now, offered_at.plus_duration(RESERVATION_RENEWAL_INTERVAL));
+
+    // A failed renewal is not repeated after the result, which it would overwrite.
+    driver.operation();
+    driver.finish(1, Ok(()));
+    driver.finish(3, error(Rejected, 0));
+    driver.relay.on_operation_failed(driver.now);
+    assert_eq!(driver.write_results(), "1 delivered, 2 delivered, 3 retried 1/1");
+    assert!(driver.relay.is_drained());
+}

@@ -7,6 +7,11 @@ use core::time::Duration;
 use synod_proto::ids::Sequence;
 use synod_proto::message::Delivery;
 
+/// How long the messages of a process that has died stay [reserved](Failure::reservation).
+pub const RESERVATION_TTL: Duration = Duration::from_secs(4);
+/// Several renewals can fail before a reservation expires.
+pub const RESERVATION_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// What happens to the later messages of a key that has a dead letter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DeadLetterPolicy {
@@ -28,6 +33,9 @@ pub struct RelayOptions {
     pub max_backoff: Duration,
     /// Maximum number of runs that the sink works on at once.
     pub max_concurrent_runs: usize,
+    /// Whether another relay must wait for the runs in flight when it takes the lease. That suits a sink that calls the
+    /// application's handlers. A remote destination may only be unreachable from this process, so waiting would not help.
+    pub reserves_runs: bool,
 }
 
 impl Default for RelayOptions {
@@ -40,6 +48,7 @@ impl Default for RelayOptions {
             initial_backoff: Duration::from_millis(100),
             max_backoff: Duration::from_secs(60),
             max_concurrent_runs: 1024,
+            reserves_runs: false,
         }
     }
 }
@@ -101,6 +110,20 @@ pub struct Failure {
     pub retry_after: Option<Duration>,
     /// The attempt's [`QueuedMessage::requeue_count`].
     pub requeue_count: u32,
+}
+
+impl Failure {
+    /// Returns the state that keeps relays from sending a message for [`RESERVATION_TTL`], while its handler runs.
+    #[must_use]
+    pub fn reservation(attempt_count: u32, failed_count: u32, requeue_count: u32) -> Self {
+        Self {
+            attempt_count,
+            failed_count,
+            reason: "the handler has not finished yet".into(),
+            retry_after: Some(RESERVATION_TTL),
+            requeue_count,
+        }
+    }
 }
 
 /// Results to be written to the queue. Writing them again is harmless.

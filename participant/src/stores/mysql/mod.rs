@@ -217,6 +217,8 @@ use crate::stores::{Identify, Rebind};
 pub use crate::stores::sql::Isolation;
 pub use options::MySqlOptions;
 pub use transaction::MySqlTransaction;
+#[cfg(feature = "agent")]
+pub(crate) use transaction_sql::{OTHER_SERVER, READ_ONLY_SERVER};
 
 /// Resource manager for a MySQL or MariaDB database. See the [module documentation](self) for requirements and
 /// guarantees. Cheap to clone.

@@ -12,6 +12,12 @@ use super::{termination, xid};
 use crate::stores::sql::ConnectionOwner::{self, Application, Library};
 use crate::stores::sql::{BranchName, SAVEPOINT, SystemTables, insert_marker_sql, release_sql};
 
+/// The messages by which the agent recognizes two failed checks, since all checks have the same error number.
+pub(crate) const READ_ONLY_SERVER: &str =
+    "the application is connected to a read-only server; connect to the primary";
+pub(crate) const OTHER_SERVER: &str =
+    "the application and its agent are connected to different servers; give both the same";
+
 /// Restores autocommit, which the user's code may have disabled. Otherwise the next query would begin a
 /// transaction that is never ended.
 const AUTOCOMMIT: &str = "SET autocommit = 1";
@@ -102,7 +108,10 @@ impl TransactionSql {
                 ),
             ],
             Application(enlistment) => {
-                let mut assignments = vec![require_same_server(enlistment.fingerprint[1])];
+                let mut assignments = vec![
+                    require_writable_server(),
+                    require_same_server(enlistment.fingerprint[1]),
+                ];
                 if !self.is_role_shared {
                     assignments.push(require_same_login(enlistment.fingerprint[0]));
                 }
@@ -271,12 +280,14 @@ pub(super) fn handler_xid(tag: u64) -> String {
     format!("'synod_{tag:x}'")
 }
 
+/// `XA START` succeeds on a read-only server, and an administrator's login could even write there.
+fn require_writable_server() -> String {
+    require("NOT @@GLOBAL.read_only", READ_ONLY_SERVER)
+}
+
 /// No agent would look for a branch that is prepared in a copy of the database (T11).
 fn require_same_server(fingerprint: i64) -> String {
-    require(
-        &format!("{} = {fingerprint}", server_fingerprint()),
-        "the application and its agent are connected to different servers; give both the same",
-    )
+    require(&format!("{} = {fingerprint}", server_fingerprint()), OTHER_SERVER)
 }
 
 /// The agent could not kill the connection of another login (T24).

@@ -303,3 +303,10 @@ fn text(node: &Yaml) -> &str {
     node.as_str()
         .unwrap_or_else(|| panic!("{node:?} is not a string"))
 }
+
+#[test]
+fn image_lets_its_user_create_the_agents_default_socket() {
+    let (user, group) = after(DOCKERFILE, "USER ").split_once(':').unwrap();
+    let install = format!("RUN install --directory --owner {user} --group {group} --mode 750 /run/synod\n");
+    assert!(DOCKERFILE.contains(&install));
+}

@@ -11,7 +11,9 @@ use synod::kafka::rdkafka::message::{Header, OwnedHeaders};
 use synod::kafka::rdkafka::producer::{FutureProducer, FutureRecord};
 use synod::kafka::rdkafka::{Offset, TopicPartitionList};
 use synod::kafka::{ClientConfig, KafkaSink, KafkaSource};
-use synod::outbox::{Admin, Consumer, Message, MessageFilter, MessageState, Outbox, StoredMessage};
+use synod::outbox::{
+    Admin, Consumer, Message, MessageFilter, MessageState, Outbox, OutboxStore as _, StoredMessage,
+};
 use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
 use synod_integration::kafka_broker::KafkaBroker;
@@ -37,7 +39,9 @@ const TABLES: &str = "CREATE TABLE applied (position BIGSERIAL, key TEXT, body T
     CREATE SEQUENCE failures";
 
 pub(crate) struct Fixture {
-    /// Also the name of the database, the inbox and the consumer group.
+    /// The default consumer group of the inbox.
+    group: String,
+    /// Also the name of the database and the inbox.
     pub(crate) topic: &'static str,
     pub(crate) config: ClientConfig,
     pub(crate) store: PostgresDatabase,
@@ -59,7 +63,13 @@ impl Fixture {
         sqlx::raw_sql(TABLES).execute(store.pool()).await.unwrap();
         let mut config = config(&BROKER.address());
         config.set("auto.commit.interval.ms", "100");
-        Self { topic, config, store }
+        let group = format!("{topic}-{}", store.outbox_tables().resource().await.unwrap());
+        Self {
+            group,
+            topic,
+            config,
+            store,
+        }
     }
 
     pub(crate) fn sink(&self) -> KafkaSink {
@@ -151,7 +161,7 @@ impl Fixture {
         let mut partitions = TopicPartitionList::new();
         partitions.add_partition_offset(self.topic, 0, offset).unwrap();
         (
-            self.config.clone().set("group.id", self.topic).create().unwrap(),
+            self.config.clone().set("group.id", &self.group).create().unwrap(),
             partitions,
         )
     }

@@ -292,3 +292,18 @@ async fn source_continues_after_a_fatal_error() {
     fixture.produce(&[("a", "a2")]).await;
     await_eq(["a1", "a2"], async || fixture.applied().await).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn inboxes_with_one_name_in_two_databases_each_get_all_messages() {
+    let first = Fixture::start("namesakes").await;
+    let mut second = Fixture::without_topic("other_namesake").await;
+    second.topic = first.topic;
+    let _sources = (
+        first.consume(first.inbox()).await,
+        second.consume(second.inbox()).await,
+    );
+    first.produce(&[("a", "a1"), ("b", "b1")]).await;
+    for fixture in [&first, &second] {
+        await_eq(["a1", "b1"], async || fixture.applied().await).await;
+    }
+}

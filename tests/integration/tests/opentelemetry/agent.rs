@@ -17,7 +17,7 @@ async fn agent_exports_its_spans_in_the_trace_of_the_application() {
     let socket = directory.path().join("socket");
     let mut agent = command("synod");
     agent
-        .args(["agent", "--endpoints", coordinator.address()])
+        .args(["agent", "--name=orders", "--endpoints", coordinator.address()])
         .args(["--database", &server.create_database("shop").unwrap()])
         .arg("--listen")
         .arg(&socket)

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
 	"gorm.io/gorm"
 
 	"synod-tests/internal"
@@ -39,7 +40,13 @@ func open(integration, name string) database {
 	engine := internal.EngineOf(url)
 	switch integration {
 	case "pgx":
-		pool := internal.Must(synodpgx.Register(context.Background(), url+"?pool_max_conns=3", name))
+		config := internal.Must(pgxpool.ParseConfig(url + "?pool_max_conns=3"))
+		// Unlike libpq, pgx reads PGPASSFILE only when it parses a URL.
+		config.BeforeConnect = func(_ context.Context, conn *pgx.ConnConfig) error {
+			conn.Password = internal.Must(pgx.ParseConfig(url)).Password
+			return nil
+		}
+		pool := internal.Must(synodpgx.RegisterConfig(context.Background(), config, name))
 		return database{pgxHandle{pool}, func(ctx context.Context) (handle, error) {
 			tx, err := synodpgx.Enlist(ctx, pool)
 			return pgxHandle{tx}, err

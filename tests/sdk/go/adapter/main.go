@@ -59,14 +59,14 @@ func main() {
 	client := synod.New(synod.Config{})
 	current.Store(client)
 	payment = synod.RegisterStep(client, synod.Step[string, any]{
-		Name: "payment", Database: "a",
+		Name: "payment", Database: "a", Timeout: 22 * time.Second,
 		Try: func(ctx context.Context, step synod.StepInfo, input string) (any, error) {
 			return nil, cmp.Or(writeIfAsked(ctx, step.ID, input), note("try", input))
 		},
 		Confirm: func(_ context.Context, _ synod.StepInfo, input string, _ any) error { return note("confirm", input) },
 		Cancel:  func(_ context.Context, _ synod.StepInfo, input string) error { return note("cancel", input) },
 	})
-	client.Consume(synod.Consumer{Topic: "events", Database: "a", Handle: func(ctx context.Context, message synod.Message) error {
+	client.Consume(synod.Consumer{Topic: "events", Database: "a", Timeout: 21 * time.Second, Handle: func(ctx context.Context, message synod.Message) error {
 		return work(ctx, decode[[]operation](bytes.NewReader(message.Body)), message.Attempt)
 	}})
 	client.StartWorkers(context.Background())
@@ -134,6 +134,7 @@ func respond(ctx context.Context, w http.ResponseWriter, r *http.Request) {
 	err := route(ctx, r.URL.Path, decode[body](r.Body), response)
 	if err != nil {
 		response["outcome"], response["message"] = "aborted", err.Error()
+		response["status"] = synod.HTTPStatus(err)
 	}
 	if own, ok := errors.AsType[*synod.Error](err); errors.Is(err, synod.ErrInDoubt) {
 		response["outcome"], response["gtid"] = "in_doubt", own.GTID
@@ -161,7 +162,7 @@ func route(ctx context.Context, path string, b body, response map[string]any) (e
 	case "/unmarked/join":
 		return pool.execute(ctx, b.Ops[0].SQL)
 	case "/barrier":
-		request := synod.BarrierRequest{ID: b.ID, Phase: b.Phase, Input: b.Input, Database: "a"}
+		request := synod.BarrierRequest{ID: b.ID, Phase: b.Phase, Input: b.Input, Database: "a", Timeout: 23 * time.Second}
 		response["output"], err = synod.Barrier(ctx, current.Load(), request, func(ctx context.Context) (int, error) {
 			return b.Output, work(ctx, b.Ops, 0)
 		})

@@ -51,7 +51,7 @@ fn text(value: &Value) -> &str {
 }
 
 fn lost(error: impl std::fmt::Display) -> Value {
-    json!({ "error": "retry", "message": error.to_string(), "retryable": true, "is_lost": true })
+    json!({ "error": "retry", "status": 503, "message": error.to_string(), "retryable": true, "is_lost": true })
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
@@ -168,8 +168,10 @@ impl Scope {
     }
 
     async fn request(&mut self, request: &Value) -> Result<Value> {
+        self.ran_step |=
+            request["op"] == "try" || (request["op"] == "call" && !has_defect("trusts-lost-calls"));
         let mut reply = exchange(&mut self.wire, request).await?;
-        self.ran_step |= request["op"] == "try" || reply["ran_step"] == true;
+        self.ran_step = reply["ran_step"].as_bool().unwrap_or(self.ran_step);
         reply["retryable"] = (reply["error"] == "retry").into();
         if reply["error"].is_null() {
             Ok(reply)
@@ -185,19 +187,13 @@ impl Scope {
                 true => None,
                 false => Some(POOLS[usize::from(database == "b")].acquire().await.unwrap()),
             };
-            let scripts = self
-                .request(&json!({ "op": "branch", "database": database }))
-                .await?;
-            let mut sql = connect(database).await?;
-            if scripts["engine"] == "postgres" {
-                sql.run("SET default_transaction_read_only = on")
-                    .await
-                    .map_err(sql_error)?;
-                sql.run("BEGIN").await.map_err(sql_error)?;
-            }
-            for statement in scripts["begin"].as_array().unwrap() {
-                sql.run(text(statement)).await.map_err(sql_error)?;
-            }
+            let timeout_ms = self.opening["timeout_ms"].clone();
+            let (sql, scripts) = self.begin(database).await.map_err(|mut error| {
+                if !has_defect("hides-enlisting") {
+                    error["enlist_timeout_ms"] = timeout_ms;
+                }
+                error
+            })?;
             let branch = Branch {
                 sql,
                 end: scripts["end"].clone(),
@@ -207,6 +203,29 @@ impl Scope {
             self.branches.insert(database.to_owned(), branch);
         }
         Ok(self.branches.get_mut(database).unwrap())
+    }
+
+    /// Returns a connection that has run the `begin` script, and both scripts.
+    async fn begin(&mut self, database: &str) -> Result<(Sql, Value)> {
+        let scripts = self
+            .request(&json!({ "op": "branch", "database": database }))
+            .await?;
+        let mut sql = connect(database).await?;
+        if scripts["engine"] == "postgres" {
+            sql.run("SET default_transaction_read_only = on")
+                .await
+                .map_err(sql_error)?;
+            sql.run("BEGIN").await.map_err(sql_error)?;
+        }
+        for statement in scripts["begin"].as_array().unwrap() {
+            if let Err(error) = sql.run(text(statement)).await {
+                if has_defect("keeps-old-primary") {
+                    *LEAKED.lock().await = Some(sql);
+                }
+                return Err(sql_error(error));
+            }
+        }
+        Ok((sql, scripts))
     }
 
     fn work<'a>(&'a mut self, ops: &'a Value, attempt: u64) -> BoxFuture<'a, Result<()>> {
@@ -345,7 +364,8 @@ impl Scope {
         let (status, votes, body) = match sending.await {
             Ok(response) => response,
             Err(error) => {
-                let result = json!({ "op": "result", "call": call["call"], "error": lost(error) });
+                let mut result = json!({ "op": "result", "call": call["call"], "error": lost(&error) });
+                result["error"]["unsent"] = error.is_connect().into();
                 let reported = self.request(&result).await;
                 return match op["discard"] == true && !has_defect("needs-response-to-discard") {
                     true => self.request(&discard).await.map(drop),
@@ -409,7 +429,7 @@ fn outcome(result: Result<Value>) -> Json<Value> {
                 .filter(|kind| *kind != "failed")
                 .unwrap_or("aborted");
             let outcome = error["reason"].as_str().unwrap_or(kind);
-            json!({ "outcome": outcome, "message": error["message"], "gtid": error["gtid"] })
+            json!({ "outcome": outcome, "message": error["message"], "gtid": error["gtid"], "status": error["status"] })
         }
     })
 }
@@ -473,16 +493,18 @@ async fn transact(body: &Value) -> Result<bool> {
     loop {
         let begin = json!({ "op": "begin", "deadline_ms": body["deadline_ms"] });
         let mut scope = Scope::open_within(patience, &begin).await?;
-        let error = match attempt(&mut scope, body).await {
-            Err(error)
-                if max_attempts > 1 && (error["error"] == "retry" || has_defect("retries-any-error")) =>
-            {
-                error
-            }
-            result => return result,
+        let mut error = match attempt(&mut scope, body).await {
+            Ok(is_visible) => return Ok(is_visible),
+            Err(error) => error,
         };
         attempts += 1;
         ran_step |= scope.ran_step;
+        if ran_step && matches!(error["status"].as_u64(), Some(502..=504)) {
+            error["status"] = 500.into();
+        }
+        if max_attempts == 1 || !(error["error"] == "retry" || has_defect("retries-any-error")) {
+            return Err(error);
+        }
         if has_defect("has-own-retry-policy") && attempts < max_attempts {
             continue;
         }
@@ -540,9 +562,13 @@ async fn join(headers: HeaderMap, Json(body): Json<Value>) -> (StatusCode, Heade
                 scope.status = if has_defect("assumes-status") { 200 } else { 500 };
             }
             if scope.status != 200 && !has_defect("ignores-status") {
-                worked = Err(json!({ "message": "rejected" }));
+                worked =
+                    Err(json!({ "message": "rejected", "retryable": matches!(scope.status, 502 | 503) }));
             }
             let (Ok(ended) | Err(ended)) = scope.end(worked).await;
+            if scope.ran_step && matches!(scope.status, 502..=504) && !has_defect("invites-proxy") {
+                scope.status = 500;
+            }
             (scope.status, ended)
         }
     };
@@ -562,8 +588,14 @@ async fn join(headers: HeaderMap, Json(body): Json<Value>) -> (StatusCode, Heade
 
 async fn barrier(body: &Value) -> Result<Value> {
     let input = body["input"].to_string();
-    let request =
-        json!({ "op": "barrier", "database": "a", "id": body["id"], "phase": body["phase"], "input": input });
+    let request = json!({
+        "op": "barrier",
+        "database": "a",
+        "id": body["id"],
+        "phase": body["phase"],
+        "input": input,
+        "timeout_ms": 23_000,
+    });
     let mut scope = Scope::open(&request).await?;
     if !scope.opening["output"].is_null() {
         return Ok(scope.opening["output"].take());
@@ -578,8 +610,10 @@ async fn barrier(body: &Value) -> Result<Value> {
     Ok(scope.end(worked).await?["output"].take())
 }
 
-async fn work_on(kind: &str, name: &str) -> Result<()> {
-    let mut scope = Scope::open(&json!({ "op": "subscribe", "database": "a", kind: name })).await?;
+async fn work_on(kind: &str, name: &str, timeout_ms: u64) -> Result<()> {
+    let mut scope =
+        Scope::open(&json!({ "op": "subscribe", "database": "a", kind: name, "timeout_ms": timeout_ms }))
+            .await?;
     loop {
         let job = scope.request(&json!({ "op": "next" })).await?;
         let handled = if let Some(message) = job.get("message") {
@@ -620,9 +654,9 @@ async fn run_outside(body: &Value, needs_leak: bool) -> Result<Value> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    for (kind, name) in [("topic", "events"), ("step", "payment")].repeat(2) {
+    for (kind, name, timeout_ms) in [("topic", "events", 21_000), ("step", "payment", 22_000)].repeat(2) {
         tokio::spawn(async move {
-            while work_on(kind, name).await.is_err() {
+            while work_on(kind, name, timeout_ms).await.is_err() {
                 sleep(Duration::from_millis(100)).await;
             }
         });

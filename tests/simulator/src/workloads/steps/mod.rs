@@ -110,6 +110,7 @@ pub(super) fn enable(setup: &mut ServiceSetup, provider: ActorId, history: &Shar
         options: RelayOptions {
             max_attempts: 2,
             max_backoff: Duration::from_secs(2),
+            reserves_runs: true,
             ..RelayOptions::default()
         },
         timeout_us: random.between(500_000, 2_000_000),

@@ -7,6 +7,7 @@ import example.synod.InDoubtException;
 import example.synod.RetryableException;
 import example.synod.Step;
 import example.synod.Synod;
+import example.synod.SynodException;
 import example.synod.Transaction;
 import example.synod.TransactionOptions;
 import java.io.IOException;
@@ -116,6 +117,7 @@ public abstract class Operations implements Step<String, Void> {
         } catch (Exception error) {
             response.put("outcome", outcomeOf(error));
             response.put("message", error.toString());
+            if (error instanceof SynodException own) response.put("status", own.status());
             if (error instanceof InDoubtException inDoubt) response.put("gtid", inDoubt.gtid());
         }
         // A pending interrupt would close the response's socket.
@@ -162,6 +164,7 @@ public abstract class Operations implements Step<String, Void> {
                         phase,
                         body.path("input"),
                         Integer.class,
+                        Duration.ofSeconds(23),
                         () -> {
                             work(body.path("ops"), 0);
                             return body.path("output").asInt();
@@ -265,6 +268,11 @@ public abstract class Operations implements Step<String, Void> {
         } catch (IOException error) {
             throw new UncheckedIOException(error);
         }
+    }
+
+    @Override
+    public Duration timeout() {
+        return Duration.ofSeconds(22);
     }
 
     @Override

@@ -33,6 +33,7 @@ import java.net.http.HttpRequest;
 import java.net.http.HttpResponse;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.time.Duration;
 import java.util.concurrent.Executors;
 import tools.jackson.databind.JsonNode;
 
@@ -52,6 +53,7 @@ public final class PlainAdapter extends Operations {
                 "events",
                 adapter.databases.get("a"),
                 4,
+                Duration.ofSeconds(21),
                 message -> adapter.work(JSON.readTree(message.body()), message.attempt()));
         adapter.synod.startWorkers();
         if (INTEGRATION[0].equals("grpc")) Bank.serve(adapter);

@@ -150,7 +150,7 @@ public class SpringAdapter {
             return Transaction.current().orElseThrow();
         }
 
-        @SynodListener("events")
+        @SynodListener(value = "events", timeout = "21s")
         void consume(Message message) throws Exception {
             operations.work(Operations.JSON.readTree(message.body()), message.attempt());
         }
