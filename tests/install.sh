@@ -29,6 +29,23 @@ unpack_package() (
     dpkg-deb --extract "$download"/*.deb "$2"
 )
 
+# unpack_from_debian SUITE DIRECTORY PACKAGE...: replaces the directory with packages of a Debian release, and their dependencies.
+unpack_from_debian() (
+    keyring=/usr/share/keyrings/debian-archive-keyring.gpg
+    [ -e "$keyring" ] || install_packages debian-archive-keyring
+    download=$(mktemp -d)
+    trap 'rm -rf "$download"' EXIT
+    rm -rf "$2"
+    mkdir -p "$download"/{lists,archives}/partial "$2"
+    touch "$download/status"
+    echo "deb [signed-by=$keyring] http://deb.debian.org/debian $1 main" >"$download/sources.list"
+    apt=(apt-get -q -o "Dir::State::Lists=$download/lists" -o "Dir::Cache=$download" -o "APT::Sandbox::User=$(id -un)"
+        -o "Dir::State::status=$download/status" -o "Dir::Etc::SourceList=$download/sources.list" -o Dir::Etc::SourceParts=-)
+    "${apt[@]}" update
+    "${apt[@]}" install --yes --download-only --no-install-recommends "${@:3}"
+    for package in "$download"/archives/*.deb; do dpkg-deb --extract "$package" "$2"; done
+)
+
 # install_from_conda_forge DIRECTORY PACKAGE...
 install_from_conda_forge() {
     local prefix=$1
@@ -81,6 +98,25 @@ install_servers() {
 
 # The packages without "-core" would add a service.
 install_mariadb() { [ -x /usr/sbin/mariadbd ] || install_packages mariadb-server-core mariadb-client-core; }
+
+# Debian 13 has MariaDB 11.8, and conda-forge has no server. Its packages are unpacked with all their libraries, and run
+# through their own loader, so the system's release does not matter.
+install_newer-mariadb() {
+    local program
+    newer_mariadb=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/mariadb-11.8")
+    [ -e "$newer_mariadb/installed" ] || unpack_from_debian trixie "$newer_mariadb" mariadb-server-core mariadb-client-core
+    # The installer calls these programs by their paths, so a script replaces each.
+    for program in "$newer_mariadb"/usr/{sbin/mariadbd,bin/mariadb,bin/my_print_defaults}; do
+        [ -e "$program.real" ] || mv "$program" "$program.real"
+        install -m 755 /dev/stdin "$program" <<'EOF'
+#!/bin/sh
+libraries=$(echo "${0%/*}"/../lib/*-linux-gnu)
+exec "$libraries"/ld-linux-*.so.? --library-path "$libraries" "$0.real" "$@"
+EOF
+    done
+    "$newer_mariadb/usr/sbin/mariadbd" --version | grep -F ' 11.8.' || die "cannot run MariaDB 11.8 in $newer_mariadb"
+    touch "$newer_mariadb/installed"
+}
 
 install_browser() {
     { command -v chromium && command -v chromedriver; } >/dev/null || install_packages chromium chromium-driver fonts-inter

@@ -39,7 +39,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::error::BoxError;
 use crate::inbox::Inbox;
-use crate::outbox::Consumer;
+use crate::outbox::{Consumer, declared_queue};
 use crate::resource::{ResourceError, ResourceManager as _};
 use crate::session::Participant;
 use crate::stores::mysql::MySqlOptions;
@@ -162,6 +162,23 @@ impl Agent {
             .push(database.relay(settings.consumers.clone()).await?);
         self.service.databases.insert(name, database);
         Ok(())
+    }
+
+    /// Keeps a topic's messages for a consumer that may not have started yet.
+    ///
+    /// # Errors
+    /// If the error [is retryable](crate::is_retryable), the server is unavailable. Otherwise a name is invalid.
+    pub async fn add_subscription(
+        &self,
+        database: Option<&str>,
+        consumer: &str,
+        topic: &str,
+    ) -> Result<(), BoxError> {
+        let (_, database) = self
+            .service
+            .database(database)
+            .map_err(|failure| failure.message)?;
+        Ok(database.subscribe(declared_queue(consumer, topic)?).await?)
     }
 
     /// Returns the inbox of a topic whose messages come from elsewhere. `open` is called whenever it gets its first worker.

@@ -11,7 +11,7 @@ impl_debug_as_display!(PublishError);
 #[non_exhaustive]
 pub enum PublishError {
     /// No consumer subscribes to the topic, so the message would be lost.
-    #[error("no consumer subscribes to the topic `{topic}`; add one where the outbox is opened")]
+    #[error("no consumer subscribes to the topic `{topic}`; start one, or run `synod outbox subscribe`")]
     NoRoute {
         /// The topic.
         topic: String,

@@ -101,7 +101,7 @@ pub enum ResourceError {
         /// The cluster id stored in the database.
         found: ClusterId,
     },
-    /// The database rejected a statement.
+    /// The database rejected a statement, or the driver rejected its arguments or its result.
     Driver {
         /// Retry advice for the database error.
         retry_advice: RetryAdvice,

@@ -124,8 +124,7 @@ pub(crate) fn is_conflict(error: &sqlx::Error) -> bool {
     code.as_deref() == Some("40001")
 }
 
-/// If the server returned an error, the statement had no effect. After any other error, its effect is
-/// unknown.
+/// Only an error of the connection or the pool is an outage, after which the statement's effect is unknown.
 impl From<sqlx::Error> for ResourceError {
     fn from(error: sqlx::Error) -> Self {
         match error {
@@ -133,13 +132,18 @@ impl From<sqlx::Error> for ResourceError {
             sqlx::Error::Configuration(cause) | sqlx::Error::Tls(cause) => {
                 Self::Invalid(format!("cannot connect with the given configuration: {cause}"))
             }
-            sqlx::Error::Database(_) => Self::Driver {
+            sqlx::Error::Io(_)
+            | sqlx::Error::Protocol(_)
+            | sqlx::Error::WorkerCrashed
+            | sqlx::Error::PoolTimedOut
+            | sqlx::Error::PoolClosed => Self::Unavailable(
+                explain_certificate(&error.to_string()).map_or_else(|| error.into(), Into::into),
+            ),
+            // The server rejected the statement, or its result is not what the caller expects, as with `RowNotFound`.
+            error => Self::Driver {
                 retry_advice: retry_advice(&error).unwrap_or(RetryAdvice::Permanent),
                 source: error.into(),
             },
-            error => Self::Unavailable(
-                explain_certificate(&error.to_string()).map_or_else(|| error.into(), Into::into),
-            ),
         }
     }
 }

@@ -179,6 +179,18 @@ impl MessageAdmin for AdminService {
         ))
     }
 
+    async fn subscribe(
+        &self,
+        request: Request<v1::ChangeMessagesRequest>,
+    ) -> Result<Response<v1::ChangeMessagesResponse>, Status> {
+        let request = self.authorize_change(request, "subscribe a consumer")?;
+        let (admin, filter) = self.select(request.selector);
+        let consumer = required("consumer", filter.consumer)?;
+        let topic = required("topic", filter.topic)?;
+        let is_new = admin.subscribe(&consumer, &topic, &request.author, &request.reason);
+        Ok(counted(is_new.await?.into()))
+    }
+
     async fn unsubscribe(
         &self,
         request: Request<v1::ChangeMessagesRequest>,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use synod_proto::ids::Sequence;
 use synod_proto::message::Delivery;
 
+use super::declared_queue;
 use super::store::{
     AdminChange, AuditRecord, INBOX_PREFIX, MessageFilter, MessageState, OutboxStore, OutboxTables,
     QueueStatus, RowId, Side, StoredMessage,
@@ -45,7 +46,7 @@ impl_debug_as_display!(AdminError);
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum AdminError {
-    /// The author or the reason is empty or too long.
+    /// The author, the reason or a name is invalid.
     #[error("{0}")]
     Invalid(String),
     /// The consumer, its topic or the message does not exist.
@@ -220,6 +221,29 @@ impl Admin {
         let (filter, advice) = (by_id(id, None), "only a scheduled message can be cancelled");
         let copies = self.find(id, &filter, &[MessageState::Scheduled], advice).await?;
         self.delete_message(&copies, "cancelled", author, reason).await
+    }
+
+    /// Subscribes a consumer of the outbox to a topic before its first start, so that messages are kept for it. Returns
+    /// whether the subscription is new.
+    ///
+    /// # Errors
+    /// [`AdminError::Invalid`] for an invalid name, and for an inbox.
+    pub async fn subscribe(
+        &self,
+        consumer: &str,
+        topic: &str,
+        author: &str,
+        reason: &str,
+    ) -> Result<bool, AdminError> {
+        check_audit_info(author, reason).map_err(AdminError::Invalid)?;
+        if self.side == Side::Inbox {
+            return Err(AdminError::Invalid(
+                "only a consumer of the outbox can be subscribed".into(),
+            ));
+        }
+        let change = AdminChange::Subscribe(declared_queue(consumer, topic).map_err(AdminError::Invalid)?);
+        let record = format!("{author} subscribed {consumer} to {topic}: {reason}");
+        Ok(self.tables.change(&change, &record).await? > 0)
     }
 
     /// Returns the number of messages that [`unsubscribe`](Self::unsubscribe) would delete.

@@ -98,12 +98,7 @@ impl Consumer {
 
     pub(super) fn check(&self) -> Result<(), String> {
         let name = &self.name;
-        check_name("consumer", name)?;
-        if name.starts_with(INBOX_PREFIX) {
-            return Err(format!(
-                "the consumer name `{name}` has the reserved prefix `{INBOX_PREFIX}`"
-            ));
-        }
+        check_consumer_name(name)?;
         if self.topics.is_empty() {
             return Err(format!(
                 "the consumer `{name}` has no topic; add one with `topic`"
@@ -120,4 +115,24 @@ impl Consumer {
             topic: topic.clone(),
         })
     }
+}
+
+/// Returns the queue of a consumer that is declared without a sink, if both names are valid.
+pub(crate) fn declared_queue(consumer: &str, topic: &str) -> Result<Queue, String> {
+    check_consumer_name(consumer)?;
+    check_name("topic", topic)?;
+    Ok(Queue {
+        consumer: consumer.to_owned(),
+        topic: topic.to_owned(),
+    })
+}
+
+fn check_consumer_name(name: &str) -> Result<(), String> {
+    check_name("consumer", name)?;
+    if name.starts_with(INBOX_PREFIX) {
+        return Err(format!(
+            "the consumer name `{name}` has the reserved prefix `{INBOX_PREFIX}`"
+        ));
+    }
+    Ok(())
 }

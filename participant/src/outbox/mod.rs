@@ -118,6 +118,7 @@ pub use admin::{Admin, AdminError};
 pub use consumer::Consumer;
 #[cfg(feature = "agent")]
 pub(crate) use consumer::DEFAULT_TIMEOUT;
+pub(crate) use consumer::declared_queue;
 pub use error::OutboxError;
 pub use message::Message;
 pub(crate) use message::{DueTime, check_name};

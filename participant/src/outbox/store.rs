@@ -381,6 +381,8 @@ pub enum AdminChange {
         /// Their expected state.
         state: MessageState,
     },
+    /// Adds the subscription, unless it exists.
+    Subscribe(Queue),
     /// Deletes the subscription, but not the queue's rows.
     Unsubscribe(Queue),
 }

@@ -96,7 +96,8 @@ async fn h6_invalid_or_unroutable_messages_are_rejected() {
     let mut cases = vec![
         (
             Message::new("orders", "x").key("a"),
-            "no consumer subscribes to the topic `orders`; add one where the outbox is opened".to_owned(),
+            "no consumer subscribes to the topic `orders`; start one, or run `synod outbox subscribe`"
+                .to_owned(),
         ),
         (
             Message::new(TOPIC, vec![0; 600 << 10]).key("a"),

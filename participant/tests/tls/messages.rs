@@ -33,7 +33,7 @@ const SENDER: &str = "service/orders";
 const OPERATOR: &str = "operator/ada";
 
 /// Each RPC, the only client that may call it, and the response to that client's empty request.
-const MATRIX: [(&str, &str, Code); 11] = [
+const MATRIX: [(&str, &str, Code); 12] = [
     ("Inbox/Deliver", SENDER, Code::InvalidArgument),
     ("MessageAdmin/ListQueues", OPERATOR, Code::Ok),
     ("MessageAdmin/ListMessages", OPERATOR, Code::Ok),
@@ -42,6 +42,7 @@ const MATRIX: [(&str, &str, Code); 11] = [
     ("MessageAdmin/Requeue", OPERATOR, Code::InvalidArgument),
     ("MessageAdmin/Discard", OPERATOR, Code::InvalidArgument),
     ("MessageAdmin/Cancel", OPERATOR, Code::InvalidArgument),
+    ("MessageAdmin/Subscribe", OPERATOR, Code::InvalidArgument),
     ("MessageAdmin/Unsubscribe", OPERATOR, Code::InvalidArgument),
     ("MessageAdmin/CountUndelivered", OPERATOR, Code::InvalidArgument),
     ("MessageAdmin/ListAuditRecords", OPERATOR, Code::Ok),

@@ -4930,6 +4930,31 @@ pub mod message_admin_client {
                 .insert(GrpcMethod::new("synod.v1.MessageAdmin", "Cancel"));
             self.inner.unary(req, path, codec).await
         }
+        /// Subscribes the given consumer of the outbox to the given topic. The count is 0 if it was already subscribed.
+        pub async fn subscribe(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangeMessagesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeMessagesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/synod.v1.MessageAdmin/Subscribe",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("synod.v1.MessageAdmin", "Subscribe"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Deletes the subscriptions and messages of the given consumer, or only those of one topic. Returns
         /// FAILED_PRECONDITION while a relay holds the lease on one of these queues.
         pub async fn unsubscribe(
@@ -5068,6 +5093,14 @@ pub mod message_admin_server {
         >;
         /// Deletes the scheduled message with the given id, for all its consumers.
         async fn cancel(
+            &self,
+            request: tonic::Request<super::ChangeMessagesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeMessagesResponse>,
+            tonic::Status,
+        >;
+        /// Subscribes the given consumer of the outbox to the given topic. The count is 0 if it was already subscribed.
+        async fn subscribe(
             &self,
             request: tonic::Request<super::ChangeMessagesRequest>,
         ) -> std::result::Result<
@@ -5481,6 +5514,51 @@ pub mod message_admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CancelSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/synod.v1.MessageAdmin/Subscribe" => {
+                    #[allow(non_camel_case_types)]
+                    struct SubscribeSvc<T: MessageAdmin>(pub Arc<T>);
+                    impl<
+                        T: MessageAdmin,
+                    > tonic::server::UnaryService<super::ChangeMessagesRequest>
+                    for SubscribeSvc<T> {
+                        type Response = super::ChangeMessagesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangeMessagesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as MessageAdmin>::subscribe(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SubscribeSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -85,7 +85,22 @@ async fn check_outbox<S: InboxStore>(
     let accepting = || sink_fn(async |_| Ok(()));
     let failing = open(Consumer::new("billing", UnreachableSink)).await;
     let healthy = open(Consumer::new("mail", accepting())).await;
-    let _stopped = open(Consumer::new("search", accepting())).await;
+    // This consumer has never started.
+    for expected in [
+        "subscribed `search` to `orders`\n",
+        "`search` already subscribes to `orders`\n",
+    ] {
+        assert_eq!(
+            cli.change("outbox subscribe search --topic orders", 0).await.0,
+            expected
+        );
+    }
+    assert_eq!(
+        cli.last_audit_record().await,
+        "ann subscribed search to orders: checked"
+    );
+    cli.change("outbox subscribe inbox:search --topic orders", 1)
+        .await;
     // One of the two relays of `mail` stands by.
     let relays = [&failing, &healthy, &healthy].map(|outbox| tokio::spawn(outbox.run_relay()));
     let waiting = publish(&healthy, Message::new(TOPIC, "now").key("a")).await;

@@ -155,7 +155,7 @@ async fn mysql_schema_without_rows_is_a_new_database() {
         original
     );
     let slots = sql(&dump, "SELECT CAST(count(*) AS CHAR) FROM synod_outbox_lock").await;
-    assert_eq!(slots, ["16384"]);
+    assert_eq!(slots, ["16385"]);
 }
 
 /// Emptying the tables leaves what `pg_dump --schema-only` restores.

@@ -111,7 +111,9 @@ func TestConsumerCannotWriteOnThePool(t *testing.T) {
 		}
 		f.client.Consume(synod.Consumer{Topic: "careless", Database: string(f.engine), Handle: handle})
 		stop := f.client.StartWorkers(t.Context())
-		f.expectSuccess(synodsql.Publish(t.Context(), f.pool, f.engine, synod.Event{Topic: "careless"}))
+		tx := internal.Must(f.pool.BeginTx(t.Context(), nil))
+		f.expectSuccess(synodsql.Publish(t.Context(), tx, f.engine, synod.Event{Topic: "careless"}))
+		f.expectSuccess(tx.Commit())
 		f.expectSuccess(<-retried)
 		stop()
 		f.expectRows("enlisted")

@@ -114,6 +114,44 @@ async fn agent_does_not_start_without_a_name() {
     assert_eq!(output.status.code(), Some(3));
 }
 
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn h6_declared_subscription_keeps_messages_until_its_consumer_starts() {
+    let (server, directory) = (PrivateServer::postgres().unwrap(), tempfile::tempdir().unwrap());
+    let url = server.create_database("shop").unwrap();
+    let start = async |name: &str, variables: &[(&str, &str)]| {
+        let mut agent = command("synod");
+        agent
+            .args(["agent", "--database", &url, "--listen"])
+            .arg(directory.path().join(name));
+        agent.env("SYNOD_NAME", name).envs(variables.iter().copied());
+        let mut agent = ChildProcess::start(name, agent, directory.path());
+        agent.line("listening").await;
+        agent
+    };
+    let _orders = start(
+        "orders",
+        &[("SYNOD_SUBSCRIPTIONS__BILLING__TOPICS", "paid,placed")],
+    )
+    .await;
+    let mut sql = Sql::connect(&url).await.unwrap();
+    sql.run("SELECT synod.publish('placed', 'order 17')")
+        .await
+        .unwrap();
+
+    let _billing = start("billing", &[]).await;
+    let mut worker = Wire::connect(&directory.path().join("billing")).await.unwrap();
+    worker
+        .request(&json!({ "op": "subscribe", "topic": "placed" }))
+        .await
+        .unwrap();
+    let message = eventually("the message arrives", async || {
+        let reply = worker.request(&json!({ "op": "next" })).await.unwrap();
+        reply.get("message").cloned()
+    });
+    assert_eq!(message.await["body"], "b3JkZXIgMTc=");
+}
+
 /// One agent relays from SQL to a webhook and to a second agent, without a coordinator. Both start before the database.
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]

@@ -27,7 +27,7 @@ const SIMPLE_KEYS: &[&str] = &[
     "role",
     "token",
 ];
-const TABLE_KEYS: [&str; 3] = ["consumers", "databases", "sources"];
+const TABLE_KEYS: [&str; 4] = ["consumers", "databases", "sources", "subscriptions"];
 
 /// There is one agent per pod, so it must be frugal.
 const DEFAULT_MAX_CONNECTIONS: u32 = 8;
@@ -51,6 +51,8 @@ pub(crate) struct AgentConfig {
     pub(crate) databases: BTreeMap<String, DatabaseConfig>,
     pub(crate) consumers: BTreeMap<String, Endpoint>,
     pub(crate) sources: BTreeMap<String, Endpoint>,
+    /// By the consumer's name.
+    pub(crate) subscriptions: BTreeMap<String, SubscriptionConfig>,
 }
 
 #[derive(Default, Deserialize)]
@@ -60,6 +62,14 @@ pub(crate) struct DatabaseConfig {
     pub(crate) schema: Option<String>,
     pub(crate) role: Option<String>,
     pub(crate) max_connections: Option<u32>,
+}
+
+/// The topics whose messages are kept for a consumer, even before its first start.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct SubscriptionConfig {
+    pub(crate) topics: Vec<String>,
+    pub(crate) database: Option<String>,
 }
 
 /// Where messages go to or come from.

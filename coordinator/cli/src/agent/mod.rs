@@ -183,6 +183,7 @@ async fn open(
             sleep(OPEN_RETRY_DELAY).await;
         }
     }
+    add_subscriptions(agent, config).await?;
     for (name, source) in &config.sources {
         if let Some(address) = source.add_source(name, agent).await? {
             announce(format!("source {name} {address}\n"));
@@ -195,6 +196,27 @@ async fn open(
         }
     };
     _ = timeout(OPEN_RETRY_DELAY, connecting).await;
+    Ok(())
+}
+
+async fn add_subscriptions(agent: &Agent, config: &AgentConfig) -> Result<(), CliError> {
+    for (consumer, subscription) in &config.subscriptions {
+        let problem =
+            |text: &dyn std::fmt::Display| invalid(format!("the subscription `{consumer}`: {text}"));
+        if subscription.topics.is_empty() {
+            return Err(problem(&"`topics` is missing"));
+        }
+        let database = subscription.database.as_deref();
+        for topic in &subscription.topics {
+            while let Err(error) = agent.add_subscription(database, consumer, topic).await {
+                if !synod::is_retryable(&error) {
+                    return Err(problem(&error));
+                }
+                tracing::warn!(consumer, topic, %error, "cannot store the subscription; retrying");
+                sleep(OPEN_RETRY_DELAY).await;
+            }
+        }
+    }
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! `requeue`, `discard`, `cancel` and `unsubscribe`: the subcommands that change messages and write an audit record.
+//! The subcommands that change messages or subscriptions, and write an audit record.
 
 use super::MessageIdArgs;
 use super::target::{Target, call};
@@ -55,6 +55,17 @@ pub(crate) struct CancelArgs {
 }
 
 #[derive(Debug, clap::Args)]
+pub(crate) struct SubscribeArgs {
+    /// The consumer's name. For a consumer that uses an SDK, it is the `name` of its agent.
+    consumer: String,
+    /// The topic.
+    #[arg(long, value_name = "NAME")]
+    topic: String,
+    #[command(flatten)]
+    audit: AuditInfoArgs,
+}
+
+#[derive(Debug, clap::Args)]
 pub(crate) struct UnsubscribeArgs {
     /// The consumer's name.
     consumer: String,
@@ -101,6 +112,18 @@ pub(super) async fn cancel(target: &Target, args: CancelArgs) -> Result<ExitKind
     selector.id = Some(args.id);
     let count = call!(target, cancel, change_request(target, &selector, args.audit)?)?.count;
     show_change(target, "cancelled", &selector, count)
+}
+
+pub(super) async fn subscribe(target: &Target, args: SubscribeArgs) -> Result<ExitKind, CliError> {
+    let (consumer, topic) = (&args.consumer, &args.topic);
+    let selector = target.selector(Some(consumer.clone()), Some(topic.clone()));
+    let count = call!(target, subscribe, change_request(target, &selector, args.audit)?)?.count;
+    let found = json!({ "action": "subscribed", "consumer": consumer, "topic": topic, "count": count });
+    let text = match count {
+        0 => format!("`{consumer}` already subscribes to `{topic}`\n"),
+        _ => format!("subscribed `{consumer}` to `{topic}`\n"),
+    };
+    target.show(&found, &text)
 }
 
 pub(super) async fn unsubscribe(target: &Target, args: UnsubscribeArgs) -> Result<ExitKind, CliError> {

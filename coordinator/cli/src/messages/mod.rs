@@ -20,6 +20,8 @@ pub(super) enum OutboxSubcommand {
     Shared(MessageSubcommand),
     /// Cancel a scheduled message, for all its consumers.
     Cancel(WithTarget<change::CancelArgs>),
+    /// Keep a topic's messages for a consumer that has not started yet.
+    Subscribe(WithTarget<change::SubscribeArgs>),
     /// Remove a retired consumer, or one of its topics, and delete its undelivered messages.
     Unsubscribe(WithTarget<change::UnsubscribeArgs>),
 }
@@ -72,6 +74,9 @@ pub(super) fn outbox(subcommand: OutboxSubcommand) -> Result<ExitKind, CliError>
             OutboxSubcommand::Shared(subcommand) => run(side, subcommand).await,
             OutboxSubcommand::Cancel(WithTarget { args, target }) => {
                 change::cancel(&target.open(side).await?, args).await
+            }
+            OutboxSubcommand::Subscribe(WithTarget { args, target }) => {
+                change::subscribe(&target.open(side).await?, args).await
             }
             OutboxSubcommand::Unsubscribe(WithTarget { args, target }) => {
                 change::unsubscribe(&target.open(side).await?, args).await

@@ -228,6 +228,8 @@ impl PrivateServer {
             "--collation-server=utf8mb4_0900_ai_ci",
             "--auto_generate_certs=OFF",
             "--mysqlx=OFF",
+            // Synod requires it. The prefix makes versions before 9.6 ignore it.
+            "--loose-innodb_native_foreign_keys=ON",
             // The defaults take 250 MB more memory, and write 100 MB more at startup. Of the performance schema, only the
             // list of lock waits is needed.
             "--performance_schema_max_thread_instances=0",

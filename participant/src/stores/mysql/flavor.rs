@@ -61,11 +61,24 @@ impl Flavor {
         }
     }
 
+    /// Returns a script that fails if each statement commits on its own, and the number of its error.
+    pub(super) fn require_transaction_sql(self) -> (&'static str, u16) {
+        match self {
+            // No variable shows a transaction, but a savepoint lasts only inside one.
+            Self::MySql => ("SAVEPOINT synod$probe; RELEASE SAVEPOINT synod$probe", 1305),
+            // A savepoint would fail after a read of an Aria table.
+            Self::MariaDb => (
+                "SET @synod.unused = IF(@@in_transaction OR NOT @@autocommit, 0, (SELECT 1 UNION SELECT 2))",
+                1242,
+            ),
+        }
+    }
+
     /// Returns the tables that need care with XA: the catalog and the condition that find them, and the problem.
     pub(super) fn unsafe_tables(self) -> &'static [(&'static str, &'static str)] {
         match self {
             Self::MySql => &[FULLTEXT, PARTITIONED, ENCODED_NAME, NO_KEY],
-            Self::MariaDb => &[FULLTEXT, PARTITIONED, TRANSACTION_HISTORY],
+            Self::MariaDb => &[FULLTEXT, PARTITIONED, TRANSACTION_HISTORY, VECTOR],
         }
     }
 }
@@ -85,6 +98,11 @@ const PARTITIONED: (&str, &str) = (
 const TRANSACTION_HISTORY: (&str, &str) = (
     "columns WHERE data_type = 'bigint' AND generation_expression = 'ROW START'",
     "the table has transaction-precise history; `AS OF` a timestamp fails after a branch has modified it",
+);
+
+const VECTOR: (&str, &str) = (
+    "statistics WHERE index_type = 'VECTOR'",
+    "a branch that writes to a table with a vector index cannot prepare; write to it in a message's handler instead",
 );
 
 const ENCODED_NAME: (&str, &str) = (

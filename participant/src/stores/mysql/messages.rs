@@ -10,7 +10,8 @@ use synod_proto::ids::{FencingToken, MessageId, UnixMillis};
 use super::message_sql::{MySqlMessageSql, Variables};
 use super::transaction::HANDLER_DEPTH;
 use super::transaction_sql::script;
-use super::{MySqlDatabase, MySqlTransaction, row_locks, termination};
+use super::{MySqlDatabase, MySqlTransaction, error_number, row_locks, termination};
+use crate::error::caused_by;
 use crate::inbox::Delivery;
 use crate::inbox::store::{DedupState, InboxStore, Retention, digest};
 use crate::outbox::store::sealed::Sealed;
@@ -40,6 +41,9 @@ pub(super) static DIALECT: Dialect = Dialect {
 
 /// What a role needs to publish and to fence.
 const GRANTS: &str = "GRANT SELECT, INSERT, UPDATE, DELETE ON <schema>.* TO <role>";
+
+/// Under autocommit, the key's lock and each consumer's row would commit separately.
+const NO_TRANSACTION: &str = "publishing needs a transaction on MySQL and MariaDB; begin one first";
 
 impl FencingStore for MySqlDatabase {
     async fn record_token(
@@ -79,19 +83,27 @@ impl OutboxStore for MySqlDatabase {
         if !message.key.is_empty() {
             statements.push(row_locks::lock_key_sql(&lock_name(&message.topic, &message.key)));
         }
+        let (require_transaction, no_transaction) = self.inner.flavor.require_transaction_sql();
         // Not `INSERT … SELECT`, which would lock the subscriptions and the table's auto-increment counter. The
         // limit overrides the connection's `sql_select_limit`.
         let select = |nonce: u64| {
-            statements.push(statement!(
+            let select = statement!(
                 "SELECT consumer, ? FROM synod_outbox_subscription FORCE INDEX (by_topic) WHERE topic = ? AND ? \
                  ORDER BY consumer LIMIT 18446744073709551615",
                 nonce,
-                &*message.topic,
+                message.topic.as_bytes(),
                 is_on_side(Side::Outbox)
-            ));
+            );
+            let select = DIALECT.fill(&select.sql, &select.values);
+            statements.push(statement!(format!("{require_transaction}; {select}")));
             statements
         };
-        let consumers = store.tables.run_in_work(tx, GRANTS, select).await?;
+        let consumers = match store.tables.run_in_work(tx, GRANTS, select).await {
+            Err(error) if caused_by(&error).and_then(error_number) == Some(no_transaction) => {
+                return Err(PublishError::Invalid(NO_TRANSACTION.to_owned()));
+            }
+            consumers => consumers?,
+        };
         if consumers.rows.is_empty() {
             return Err(PublishError::NoRoute { topic: message.topic });
         }

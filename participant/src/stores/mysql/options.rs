@@ -171,13 +171,14 @@ impl MySqlOptions {
             limits.messaging
         });
         let messaging_connections = new_pool(message_sql::SESSION_SETTINGS, 0, messaging_count);
-        let (usage, (flavor, tables, identity)) = match self.must_exist {
+        let (usage, (report, tables, identity)) = match self.must_exist {
             true => (
                 Usage::Recovery,
                 preflight::open_existing(&connections, &schema).await?,
             ),
             false => (Usage::Branches, preflight::open(&connections, &schema).await?),
         };
+        let flavor = report.flavor;
         if !self.must_exist {
             let mut connection = connections.acquire().await?;
             if let Some(role) = &self.role {
@@ -195,6 +196,7 @@ impl MySqlOptions {
                 name: self.name.unwrap_or(schema),
                 transaction_sql: TransactionSql {
                     flavor,
+                    has_foreign_key_setting: report.has_foreign_key_setting,
                     tables: tables.clone(),
                     is_role_shared: self.role.is_some(),
                     lock_timeout: self.lock_timeout.as_secs().max(1),

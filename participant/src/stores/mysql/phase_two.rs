@@ -8,6 +8,7 @@ use synod_proto::ids::BranchId;
 
 use super::messages::DIALECT;
 use super::termination::kill_sql;
+use super::transaction_sql::AUTOCOMMIT;
 use super::{MySqlInner, XaBranchPhase, error_number, server, xid};
 use crate::resource::{BranchContext, FinishResult, ResourceError};
 use crate::stores::sql::{
@@ -117,7 +118,7 @@ impl MySqlInner {
         let (xid, lock) = (xid(&name), kill_lock(connection.id));
         let id = connection.id;
         let text =
-            format!("XA {command} {xid}; SELECT IS_FREE_LOCK({lock}) AND @@autocommit, @synod.id <=> {id}");
+            format!("XA {command} {xid}; {AUTOCOMMIT}; SELECT IS_FREE_LOCK({lock}), @synod.id <=> {id}");
         Some(match with_timeout(connection.run_script(text)).await {
             // The session has been reset since the prepare, so the server's OK proves nothing.
             Ok(result) if result.integers().nth(1) != Some(1) => return None,

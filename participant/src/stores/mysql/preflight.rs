@@ -19,11 +19,18 @@ use crate::stores::sql::{
 /// Schema migrations. The first creates version 1 of the tables, and so on.
 pub(super) const MIGRATIONS: [&str; 1] = [include_str!("migrations/0001_initial.sql")];
 
+/// The procedures that applications call, each with the statement that creates it. A change must raise the version in
+/// the procedure's `COMMENT`.
+pub(super) const PROCEDURES: [(&str, &str); 2] = [
+    ("synod_publish", include_str!("publish.sql")),
+    ("synod_lock_topic", include_str!("lock_topic.sql")),
+];
+
 /// Validates the server and schema, and creates or migrates the tables.
 pub(super) async fn open(
     connections: &Arc<ConnectionPool<MySqlConnection>>,
     schema: &str,
-) -> Result<(Flavor, SystemTables, ResourceIdentity), ResourceError> {
+) -> Result<(ServerReport, SystemTables, ResourceIdentity), ResourceError> {
     let mut connection = connections.acquire().await?;
     let report = check_server(&mut connection, Usage::Messages).await?;
     if report.access == ServerAccess::ReadOnly {
@@ -48,52 +55,65 @@ pub(super) async fn open(
     }
     check_privileges(&mut connection, &tables, schema).await?;
     row_locks::insert_key_slots(&mut connection, &tables).await?;
-    create_procedure(&mut connection, &tables, schema).await?;
+    create_procedures(&mut connection, &tables, schema).await?;
     let identity = tables.identity(&mut connection).await?;
     connection.recycle();
-    Ok((report.flavor, tables, identity))
+    Ok((report, tables, identity))
 }
 
-/// Creates `synod_publish` if it is missing. No migration does, because `mysqldump` omits procedures by default.
-async fn create_procedure(
+/// Creates the missing procedures, and rejects outdated ones. No migration does, because `mysqldump` omits procedures by
+/// default.
+async fn create_procedures(
     connection: &mut dyn SqlConnection,
     tables: &SystemTables,
     schema: &str,
 ) -> Result<(), ResourceError> {
-    let find = "SELECT 1 FROM information_schema.routines WHERE routine_schema = ? AND routine_name = 'synod_publish'";
-    if !connection
-        .run(find.to_owned(), vec![schema.into()])
-        .await?
-        .rows
-        .is_empty()
-    {
-        return Ok(());
-    }
-    match connection
-        .run_script(tables.sql(include_str!("publish.sql")))
-        .await
-    {
-        // The library itself does not need it.
-        Err(error @ sqlx::Error::Database(_)) => {
-            tracing::info!(%error, "cannot create the procedure `synod_publish`; to publish from SQL, grant CREATE ROUTINE");
+    let find = "SELECT routine_comment FROM information_schema.routines \
+                WHERE routine_schema = ? AND routine_name = ? AND routine_type = 'PROCEDURE'";
+    for (name, create) in PROCEDURES {
+        let found = connection
+            .run(find.to_owned(), vec![schema.into(), name.into()])
+            .await?;
+        match found.value() {
+            Some(comment) if procedure_version(comment.text()) >= procedure_version(create) => {}
+            // Replacing it here would revoke its grants, and make concurrent calls fail.
+            Some(_) => {
+                return Err(Invalid(format!(
+                    "the procedure `{name}` is outdated; run `DROP PROCEDURE {}.{name}`, create it as \
+                     `synod database schema` prints it, and grant EXECUTE on it again",
+                    quoted(schema)
+                )));
+            }
+            None => match connection.run_script(tables.sql(create)).await {
+                // The library itself does not need it.
+                Err(error @ sqlx::Error::Database(_)) => {
+                    tracing::info!(%error, "cannot create the procedure `{name}`; to publish from SQL, grant CREATE ROUTINE");
+                }
+                created => drop(created?),
+            },
         }
-        created => drop(created?),
     }
     Ok(())
+}
+
+/// Reads the version from a procedure's comment or definition.
+fn procedure_version(text: &str) -> Option<u32> {
+    let (_, rest) = text.split_once("Synod procedure version ")?;
+    rest.split('\'').next()?.parse().ok()
 }
 
 /// Validates the server and Synod's tables, without writing.
 pub(super) async fn open_existing(
     connections: &Arc<ConnectionPool<MySqlConnection>>,
     schema: &str,
-) -> Result<(Flavor, SystemTables, ResourceIdentity), ResourceError> {
+) -> Result<(ServerReport, SystemTables, ResourceIdentity), ResourceError> {
     let mut connection = connections.acquire().await?;
-    let report = check_server(&mut connection, Usage::Messages).await?;
+    let report = check_server(&mut connection, Usage::Administration).await?;
     let tables = SystemTables::new(&DIALECT, schema, &quoted(schema));
     tables.check_existing(&mut connection, &MIGRATIONS).await?;
     let identity = tables.identity(&mut connection).await?;
     connection.recycle();
-    Ok((report.flavor, tables, identity))
+    Ok((report, tables, identity))
 }
 
 /// Checks that the server and the application's tables are suitable for two-phase commit.
@@ -105,6 +125,7 @@ pub(super) async fn check_two_phase(inner: &MySqlInner) -> Result<(), ResourceEr
     // administrative tool is about to finish.
     if inner.usage == Usage::Branches {
         report.log();
+        with_timeout(warn_about_online_alter(&mut connection)).await?;
         // A handler may have changed the connection's default database.
         let schema = inner.sql_store.tables.quoted_schema();
         with_timeout(connection.run_script(format!("USE {schema}"))).await?;
@@ -142,6 +163,21 @@ async fn check_privileges(
         ))),
         tried => Ok(tried.map(drop)?),
     }
+}
+
+/// Since MariaDB 11.2, a copying `ALTER TABLE` allows concurrent writes, and misses those of a detached branch (E11). No
+/// lock prevents this: a branch loses its metadata locks when it detaches, and another connection's end with its process.
+async fn warn_about_online_alter(connection: &mut dyn SqlConnection) -> Result<(), sqlx::Error> {
+    let is_online =
+        "SELECT FALSE /*M!110200 OR NOT FIND_IN_SET('LOCK_ALTER_TABLE_COPY', @@GLOBAL.old_mode) */";
+    if connection.run_script(is_online.to_owned()).await?.value() == Some(&SqlValue::Integer(1)) {
+        tracing::warn!(
+            "on this version of MariaDB, an `ALTER TABLE` that copies the table can silently undo committed branches; \
+             give every such statement `LOCK=SHARED`, or make that the default by adding `LOCK_ALTER_TABLE_COPY` to the \
+             server's `old_mode`"
+        );
+    }
+    Ok(())
 }
 
 async fn check_tables(connection: &mut dyn SqlConnection, flavor: Flavor) -> Result<(), ResourceError> {

@@ -6,7 +6,7 @@ CREATE PROCEDURE IF NOT EXISTS synod_publish(
     new_key LONGBLOB,
     new_headers LONGTEXT CHARACTER SET utf8mb4,
     due DATETIME(3)
-) MODIFIES SQL DATA SQL SECURITY INVOKER
+) MODIFIES SQL DATA SQL SECURITY INVOKER COMMENT 'Synod procedure version 1'
 BEGIN
     DECLARE header_names, header_values, header_name, header_value, problem LONGTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
     DECLARE stored_headers LONGTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin DEFAULT '';
@@ -61,7 +61,20 @@ BEGIN
         SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = message;
     END IF;
 
+    -- Under autocommit, the key's lock and each consumer's row would commit separately, unless a trigger or a function
+    -- makes them part of its statement. A savepoint lasts only there, and in a transaction.
+    IF @@autocommit /*M! AND NOT @@in_transaction */ THEN
+        BEGIN
+            DECLARE EXIT HANDLER FOR 1305 SIGNAL SQLSTATE '45000'
+                SET MESSAGE_TEXT = 'publishing needs a transaction on MySQL and MariaDB; begin one first';
+            -- The calling statement has read a table whose engine has no savepoints.
+            DECLARE EXIT HANDLER FOR 1178 BEGIN END;
+            SAVEPOINT synod$probe;
+            RELEASE SAVEPOINT synod$probe;
+        END;
+    END IF;
     IF LENGTH(new_key) > 0 THEN
+        /*M!110602 SET STATEMENT innodb_snapshot_isolation = OFF FOR */
         INSERT INTO synod_outbox_lock (slot, locked_count) VALUES (CRC32(CONCAT(topic_bytes, x'00', new_key)) % 16384, 1)
             ON DUPLICATE KEY UPDATE locked_count = locked_count + 1;
     END IF;
@@ -89,7 +102,7 @@ BEGIN
     -- The caller may still need the id of its own row.
     DO LAST_INSERT_ID(last_id);
     IF route_count = 0 THEN
-        SET message = LEFT(CONCAT('no consumer subscribes to the topic `', new_topic, '`; add one where the outbox is opened'), 128);
+        SET message = LEFT(CONCAT('no consumer subscribes to the topic `', new_topic, '`; start one, or run `synod outbox subscribe`'), 128);
         SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = message;
     END IF;
     SET @synod.message_id = CONVERT(new_id USING ascii);

@@ -10,9 +10,12 @@ use crate::stores::sql::{
     SqlConnection, SqlValue, Statement, SystemDatabase, SystemTables, statement, timeout_error, with_timeout,
 };
 
-/// Number of rows in `synod_outbox_lock`. Keys that share a row block each other, and more rows slow down the first
+/// Number of key locks in `synod_outbox_lock`. Keys that share a row block each other, and more rows slow down the first
 /// start. All publishers of a database must agree on it, so it is part of the tables' format.
 const KEY_SLOTS: u64 = 16_384;
+
+/// The further row that `synod_lock_topic` locks.
+const BULK_SLOT: i64 = -1;
 
 /// Inserts the missing rows of `synod_outbox_lock`. No migration does, because a dump of the schema would lose them.
 pub(super) async fn insert_key_slots(
@@ -20,12 +23,13 @@ pub(super) async fn insert_key_slots(
     tables: &SystemTables,
 ) -> Result<(), sqlx::Error> {
     let count = tables.sql("SELECT count(*) FROM synod_outbox_lock");
-    if connection.run_script(count).await?.value() != Some(&KEY_SLOTS.into()) {
+    if connection.run_script(count).await?.value() != Some(&(KEY_SLOTS + 1).into()) {
         // Not recursive, because servers limit the number of iterations.
         let numbers = Vec::from_iter((0..KEY_SLOTS.isqrt()).map(|number| format!("SELECT {number}")));
         let insert = format!(
             "INSERT IGNORE INTO synod_outbox_lock WITH digit (n) AS ({}) \
-             SELECT high.n * {} + low.n AS slot, 0 FROM digit AS high, digit AS low ORDER BY slot",
+             SELECT high.n * {} + low.n AS slot, 0 FROM digit AS high, digit AS low \
+             UNION ALL SELECT {BULK_SLOT}, 0 ORDER BY slot",
             numbers.join(" UNION ALL "),
             numbers.len()
         );
@@ -37,11 +41,13 @@ pub(super) async fn insert_key_slots(
 /// Returns the statement that locks a message's key, given its [`lock_name`](crate::outbox::store::lock_name).
 ///
 /// It changes the row, because a prepared branch loses its other locks when the server restarts. An `UPDATE` would lock
-/// nothing if the row had been deleted.
+/// nothing if the row had been deleted. MariaDB's snapshot isolation would roll the transaction back if another publisher
+/// had taken the lock since its first read.
 pub(super) fn lock_key_sql(name: &[u8]) -> Statement {
     statement!(
         format!(
-            "INSERT INTO synod_outbox_lock (slot, locked_count) VALUES (CRC32(CAST(? AS BINARY)) % {KEY_SLOTS}, 1) \
+            "/*M!110602 SET STATEMENT innodb_snapshot_isolation = OFF FOR */ \
+             INSERT INTO synod_outbox_lock (slot, locked_count) VALUES (CRC32(CAST(? AS BINARY)) % {KEY_SLOTS}, 1) \
              ON DUPLICATE KEY UPDATE locked_count = locked_count + 1"
         ),
         name

@@ -9,19 +9,43 @@ use super::flavor::Flavor;
 use crate::resource::ResourceError::{self, Invalid};
 use crate::stores::sql::{CheckSettings, ServerAccess, SqlConnection as _};
 
-/// What a database is used for. Each use requires more of the server than the previous one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// What a database is used for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Usage {
+    /// An operator's reads and changes of Synod's tables.
+    Administration,
+    /// An outbox, an inbox or a barrier.
     Messages,
     /// Finishing existing branches. Repairing a setting may take a restart, so it must be possible to do this first.
     Recovery,
     Branches,
 }
 
+impl Usage {
+    /// Returns the use that applies until the database is attached.
+    fn before_attaching(self) -> Self {
+        match self.runs_work() {
+            true => Self::Messages,
+            false => Self::Administration,
+        }
+    }
+
+    /// Returns whether the application's SQL runs.
+    fn runs_work(self) -> bool {
+        matches!(self, Self::Messages | Self::Branches)
+    }
+
+    fn is_two_phase(self) -> bool {
+        matches!(self, Self::Recovery | Self::Branches)
+    }
+}
+
 /// The properties of a suitable server.
 pub(super) struct ServerReport {
     pub(super) flavor: Flavor,
     pub(super) access: ServerAccess,
+    /// Whether the server has `innodb_native_foreign_keys`, and the use requires it.
+    pub(super) has_foreign_key_setting: bool,
     /// The value of the expression that was given to [`check`].
     value: u64,
     rolls_back_on_timeout: bool,
@@ -46,12 +70,12 @@ impl ServerReport {
 pub(super) fn recheck(flavor: Flavor, usage: Usage) -> CheckSettings<MySqlConnection> {
     Box::new(move |connection, is_attached, expression| {
         Box::pin(async move {
-            let report = check(
-                connection,
-                if is_attached { usage } else { Usage::Messages },
-                expression,
-            )
-            .await?;
+            let usage = if is_attached {
+                usage
+            } else {
+                usage.before_attaching()
+            };
+            let report = check(connection, usage, expression).await?;
             if report.flavor != flavor {
                 let text = "the server has changed between MySQL and MariaDB; restart the service";
                 return Err(Invalid(text.into()));
@@ -102,12 +126,14 @@ pub(super) async fn check(
         "`sql_mode` contains EMPTY_STRING_IS_NULL, which changes the library's statements; remove it from the \
          server's configuration, or in `after_connect`",
     )?;
+    let has_foreign_key_setting =
+        flavor == Flavor::MySql && usage.runs_work() && check_foreign_keys(connection).await?;
     let replication_warning = match flavor {
         Flavor::MySql => check_mysql_replication(connection, usage).await?,
         Flavor::MariaDb => check_mariadb_replication(connection, usage).await?,
     };
     let access = match is_read_only.integer() {
-        1 if usage > Usage::Messages && flavor.finishes_while_read_only() => {
+        1 if usage.is_two_phase() && flavor.finishes_while_read_only() => {
             return Err(ResourceError::Unavailable(READ_ONLY_MESSAGE.into()));
         }
         1 => ServerAccess::ReadOnly,
@@ -116,6 +142,7 @@ pub(super) async fn check(
     Ok(ServerReport {
         flavor,
         access,
+        has_foreign_key_setting,
         value: value.integer(),
         rolls_back_on_timeout: rolls_back.integer() != 0,
         replication_warning,
@@ -140,6 +167,21 @@ pub(super) const READ_ONLY_MESSAGE: &str =
 /// A replica lists its primary's branches, but finishing one there would break replication.
 const REPLICA_MESSAGE: &str = "this server is a replica; connect to the primary";
 
+/// Requires that InnoDB enforces foreign keys, which is optional since MySQL 9.6 (E10). Returns whether the setting exists.
+async fn check_foreign_keys(connection: &mut MySqlConnection) -> Result<bool, ResourceError> {
+    let show = "SHOW GLOBAL VARIABLES LIKE 'innodb_native_foreign_keys'";
+    let Some([_name, value]) = connection.run_script(show.to_owned()).await?.into_arrays().next() else {
+        return Ok(false);
+    };
+    require(
+        value.text() == "ON",
+        "`innodb_native_foreign_keys` is off, so the server hides lock errors in a foreign key's cascade, and a \
+         transaction could commit in part; set `innodb_native_foreign_keys = ON` in the server's configuration, and \
+         restart it",
+    )?;
+    Ok(true)
+}
+
 /// Returns a warning if the server has replicas.
 async fn check_mariadb_replication(
     connection: &mut MySqlConnection,
@@ -153,7 +195,7 @@ async fn check_mariadb_replication(
     };
     require(!is_positive("slaves_running"), REPLICA_MESSAGE)?;
     require(
-        usage == Usage::Messages || !is_positive("wsrep_cluster_size"),
+        !usage.is_two_phase() || !is_positive("wsrep_cluster_size"),
         "this server is part of a Galera cluster, which does not support XA transactions; use the outbox",
     )?;
     Ok(is_positive("slaves_connected").then_some(
@@ -185,7 +227,7 @@ async fn check_mysql_replication(
     {
         Err(error) if error_number(&error) == Some(NEEDS_PRIVILEGE) => match usage {
             // An outbox relies on `read_only` alone, so that it needs no global privilege.
-            Usage::Messages => return Ok(None),
+            Usage::Administration | Usage::Messages => return Ok(None),
             _ => {
                 return Err(missing_privilege(
                     "read the server's replication status and binary log filters",
@@ -201,7 +243,7 @@ async fn check_mysql_replication(
             REPLICA_MESSAGE,
         )?;
     }
-    if usage < Usage::Branches {
+    if usage != Usage::Branches {
         return Ok(None);
     }
 

@@ -18,16 +18,20 @@ pub(crate) const READ_ONLY_SERVER: &str =
 pub(crate) const OTHER_SERVER: &str =
     "the application and its agent are connected to different servers; give both the same";
 
-/// Restores autocommit, which the user's code may have disabled. Otherwise the next query would begin a
-/// transaction that is never ended.
-const AUTOCOMMIT: &str = "SET autocommit = 1";
+/// Holds during all work. If the server rolls a transaction back without reporting it, the later statements would
+/// otherwise commit on their own (E10). In an XA transaction, the server rejects turning autocommit on.
+///
+/// A read-only session is no substitute: MySQL 9.6 still commits the first statement after such a rollback.
+const NO_AUTOCOMMIT: &str = "autocommit = 0";
+
+/// Undoes [`NO_AUTOCOMMIT`]. Otherwise the next query would begin a transaction that is never ended.
+pub(super) const AUTOCOMMIT: &str = "SET autocommit = 1";
 
 /// Begins a handler's transaction in a session that is otherwise read-only. A deadlock rolls the transaction back, and
 /// sqlx may begin and commit one of its own. Neither that nor the handler's later statements can then write.
-const FORBID_OTHER_WRITES: &str =
-    "SET autocommit = 0; SET SESSION TRANSACTION READ ONLY; START TRANSACTION READ WRITE";
+const FORBID_OTHER_WRITES: &str = "SET SESSION TRANSACTION READ ONLY; START TRANSACTION READ WRITE";
 
-/// Undoes [`FORBID_OTHER_WRITES`].
+/// Undoes [`NO_AUTOCOMMIT`] and [`FORBID_OTHER_WRITES`].
 const ALLOW_OTHER_WRITES: &str = "SET autocommit = 1; SET SESSION TRANSACTION READ WRITE";
 
 /// The session variables that change what a statement does, by the type of their value. The server has no statement that
@@ -60,6 +64,8 @@ pub(super) const LOGIN_FINGERPRINT: &str = "CAST(CRC32(SUBSTRING_INDEX(USER(), '
 /// The settings of a database from which its scripts are built.
 pub(super) struct TransactionSql {
     pub(super) flavor: Flavor,
+    /// Whether the server had `innodb_native_foreign_keys` when the database was opened.
+    pub(super) has_foreign_key_setting: bool,
     pub(super) tables: SystemTables,
     /// Whether this process can kill the connections of other logins.
     pub(super) is_role_shared: bool,
@@ -95,13 +101,13 @@ impl TransactionSql {
         statements
     }
 
-    /// Sets the timeouts, and publishes the deadline.
+    /// Sets the timeouts, turns autocommit off, and publishes the deadline.
     fn set_up_session(&self, owner: ConnectionOwner, left_ms: u64, branch: Option<BranchId>) -> Vec<String> {
         let deadline = termination::publish_deadline_sql(self.flavor, left_ms, branch);
         match owner {
             // The pool has checked the connection's server and settings, and has given it an id.
             Library(isolation) => vec![
-                format!("{}, {deadline}", self.reset_settings(left_ms)),
+                format!("{}, {NO_AUTOCOMMIT}, {deadline}", self.reset_settings(left_ms)),
                 format!(
                     "SET SESSION TRANSACTION ISOLATION LEVEL {}, READ WRITE",
                     isolation.sql()
@@ -120,12 +126,14 @@ impl TransactionSql {
                     Flavor::MySql if branch.is_some() => assignments.push(require_durable_branch()),
                     Flavor::MySql => {}
                 }
+                assignments.extend(self.has_foreign_key_setting.then(require_native_foreign_keys));
                 assignments.push(format!("@synod.id = {}", enlistment.tag));
                 assignments.push("@synod.lock_timeout = @@innodb_lock_wait_timeout".to_owned());
+                assignments.push("@synod.autocommit = @@autocommit".to_owned());
                 vec![
                     format!("SET {}", assignments.join(", ")),
                     format!(
-                        "SET SESSION innodb_lock_wait_timeout = {}, {deadline}",
+                        "SET SESSION innodb_lock_wait_timeout = {}, {NO_AUTOCOMMIT}, {deadline}",
                         self.lock_timeout_within(left_ms)
                     ),
                 ]
@@ -222,8 +230,8 @@ impl TransactionSql {
         match owner {
             Library(_) => termination::withdraw_sql(self.flavor),
             Application(_) => format!(
-                "SET SESSION innodb_lock_wait_timeout = @synod.lock_timeout, {}, net_write_timeout = DEFAULT, \
-                 @synod.gtid = _binary '', @synod.unused = RELEASE_ALL_LOCKS()",
+                "SET SESSION innodb_lock_wait_timeout = @synod.lock_timeout, autocommit = @synod.autocommit, {}, \
+                 net_write_timeout = DEFAULT, @synod.gtid = _binary '', @synod.unused = RELEASE_ALL_LOCKS()",
                 self.flavor.clear_idle_timeout_sql()
             ),
         }
@@ -306,6 +314,14 @@ fn require_durable_branch() -> String {
     )
 }
 
+/// The server may have restarted since the agent checked it (E10). After a failover, it may also be older than 9.6.
+fn require_native_foreign_keys() -> String {
+    require(
+        "TRUE /*!90600 AND @@innodb_native_foreign_keys */",
+        "this server hides lock errors in cascades; restart it with innodb_native_foreign_keys = ON",
+    )
+}
+
 /// With both constraint checks off, MariaDB loads an empty table without undo records. A duplicate key then silently undoes
 /// all earlier writes, even with `INSERT IGNORE`.
 fn require_undo_records() -> String {
@@ -352,6 +368,7 @@ mod tests {
     fn sample(flavor: Flavor) -> TransactionSql {
         TransactionSql {
             flavor,
+            has_foreign_key_setting: flavor == Flavor::MySql,
             tables: SystemTables::new(&DIALECT, "shop", "`shop`"),
             is_role_shared: false,
             lock_timeout: 5,

@@ -62,6 +62,13 @@ impl SqlOutboxTables {
         self.sql.indexed("synod_outbox", index)
     }
 
+    fn insert_subscription(&self, queue: &Queue) -> Statement {
+        let (insert, if_absent) = self.database.dialect().insert_if_absent;
+        let insert =
+            format!("{insert} synod_outbox_subscription (consumer, topic) VALUES (?, ?) {if_absent}");
+        statement!(insert, &*queue.consumer, &*queue.topic)
+    }
+
     fn subscription_table(&self) -> Statement {
         self.sql.indexed("synod_outbox_subscription", "PRIMARY")
     }
@@ -206,12 +213,8 @@ impl OutboxTables for SqlOutboxTables {
 
     async fn subscribe(&self, queues: &[Queue]) -> Result<(), ResourceError> {
         let known = self.subscriptions().await?;
-        let (insert, if_absent) = self.database.dialect().insert_if_absent;
         for queue in queues.iter().filter(|queue| !known.contains(queue)) {
-            let insert =
-                format!("{insert} synod_outbox_subscription (consumer, topic) VALUES (?, ?) {if_absent}");
-            self.run(statement!(insert, &*queue.consumer, &*queue.topic))
-                .await?;
+            self.run(self.insert_subscription(queue)).await?;
         }
         Ok(())
     }
@@ -505,6 +508,7 @@ impl OutboxTables for SqlOutboxTables {
             AdminChange::Delete { rows, state } => self
                 .sql
                 .delete("synod_outbox", is_one_of(self.sql, rows, in_state(*state))),
+            AdminChange::Subscribe(queue) => self.insert_subscription(queue),
             AdminChange::Unsubscribe(queue) => self.sql.delete("synod_outbox_subscription", in_queue(queue)),
         };
         let statements = self

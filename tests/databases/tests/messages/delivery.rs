@@ -15,7 +15,7 @@ use synod::locks::FencingToken;
 use synod::outbox::{
     Admin, AdminError, Message, MessageFilter, MessageState, Outbox, SendError, Sink as _, sink_fn,
 };
-use synod::resource::ResourceManager as _;
+use synod::resource::{ResourceError, ResourceManager as _};
 use tokio::time::sleep;
 
 use super::fixture::{Database, Instance, append, connect, insert, orders_and_billing, run, texts};
@@ -164,6 +164,20 @@ async fn h9_a_statement_timeout_makes_a_dead_letter_and_a_deadlock_does_not() {
         .await
         .unwrap();
     billing.wait_for_effects("a", "deadlock 1").await;
+}
+
+/// H9: also if the handler converts the driver's error to the library's.
+#[tokio::test]
+async fn h9_unexpected_query_result_is_not_an_outage() {
+    let mut connection = connect(SERVER.url()).await;
+    for select in ["SELECT 1 WHERE FALSE", "SELECT 'text'"] {
+        let query = sqlx::query_scalar::<_, i64>(select);
+        let cause = query.fetch_one(&mut connection).await.unwrap_err();
+        let expected = SendError::rejected(format!("database error: {cause}"));
+        let error = ResourceError::from(cause);
+        assert_eq!(synod::http_status(&error), 500);
+        assert_eq!(synod::inbox::classify_handler_error(error.into(), 1), expected);
+    }
 }
 
 /// H9: the database is up, so these handlers are not retried forever.

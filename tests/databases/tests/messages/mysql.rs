@@ -9,6 +9,8 @@ mod faults;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "fixture.rs"]
 mod fixture;
+#[path = "procedures.rs"]
+mod procedures;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "publishing.rs"]
 mod publishing;
@@ -28,6 +30,8 @@ const SCHEMA: &str = "";
 
 const PUBLISH: &str =
     "CALL synod_publish(?, ?, ?, ?, TIMESTAMP '1970-01-01 00:00:00' + INTERVAL ? * 1000 MICROSECOND)";
+
+const LOCK_TOPIC: &str = "CALL synod_lock_topic";
 
 /// Publishes every new row of `sent`.
 const CREATE_TRIGGER: &str = "CREATE TRIGGER announce AFTER INSERT ON sent FOR EACH ROW \

@@ -30,6 +30,8 @@ const SCHEMA: &str = "synod.";
 
 const PUBLISH: &str = "SELECT synod.publish($1, $2, $3, $4::jsonb, to_timestamp($5::bigint / 1000.0))";
 
+const LOCK_TOPIC: &str = "SELECT synod.lock_topic";
+
 /// Publishes every new row of `sent`.
 const CREATE_TRIGGER: &str = "CREATE FUNCTION announce() RETURNS trigger LANGUAGE plpgsql AS \
     $$ BEGIN PERFORM synod.publish('orders.placed', NEW.body, key => NEW.name); RETURN NEW; END $$; \

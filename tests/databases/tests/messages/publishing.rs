@@ -9,7 +9,7 @@ use synod::{MessageId, UnixMillis};
 use tokio::time::sleep;
 
 use super::fixture::{Database, connect, insert, run};
-use super::{CREATE_TRIGGER, Connection, INSERT_MANY_KEYS, PUBLISH, SERVER, Store};
+use super::{CREATE_TRIGGER, Connection, INSERT_MANY_KEYS, LOCK_TOPIC, PUBLISH, SERVER, Store};
 use crate::messages::{TOPIC, consumer};
 
 #[derive(Clone, Debug, Default)]
@@ -69,7 +69,7 @@ fn cases() -> Vec<Case> {
     cases
 }
 
-async fn open() -> (Database, Outbox<Store>, String) {
+pub(super) async fn open() -> (Database, Outbox<Store>, String) {
     let orders = Database::new().await;
     let outbox = ["billing", "mail"]
         .into_iter()
@@ -160,4 +160,36 @@ async fn h4_trigger_takes_the_same_key_lock_as_the_library() {
         waiting.commit().await.unwrap();
         assert_eq!(admin.content(&id).await.unwrap().unwrap().body, "2");
     }
+}
+
+/// Without the topic's lock, each job would hold key locks that the other needs for its second half.
+#[tokio::test]
+async fn bulk_jobs_that_lock_the_topic_wait_for_each_other() {
+    let (orders, _, owner_url) = open().await;
+    let mut connection = connect(&owner_url).await;
+    run(&mut connection, CREATE_TRIGGER).await.unwrap();
+    let job = async |name: &str| {
+        let mut connection = connect(&owner_url).await;
+        run(&mut connection, &format!("BEGIN; {LOCK_TOPIC}('{TOPIC}')")).await?;
+        for half in [0..300, 300..600] {
+            let rows = Vec::from_iter(half.map(|number| format!("('{name}-{number}', '')"))).join(", ");
+            run(
+                &mut connection,
+                &format!("INSERT INTO sent (name, body) VALUES {rows}"),
+            )
+            .await?;
+            sleep(Duration::from_millis(100)).await;
+        }
+        run(&mut connection, "COMMIT").await
+    };
+    tokio::try_join!(job("import"), job("reprice")).unwrap();
+    assert_eq!(orders.count("sent").await, 1200);
+
+    let misspelled = run(&mut connection, &format!("BEGIN; {LOCK_TOPIC}('order')")).await;
+    assert!(
+        misspelled
+            .unwrap_err()
+            .to_string()
+            .contains("no consumer subscribes")
+    );
 }

@@ -13,9 +13,11 @@ mod instances;
 #[path = "../lock_waits.rs"]
 mod lock_waits;
 mod mysql_only;
+mod newer_mariadb;
 mod outages;
 mod routing;
 mod row_locks;
+mod silent_rollback;
 mod stale_id;
 #[path = "../steps/cases.rs"]
 mod steps;

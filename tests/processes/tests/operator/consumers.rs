@@ -150,6 +150,14 @@ async fn operator_unsubscribes_retired_consumer() {
         (code, stdout.as_str(), stderr.as_str()),
         (Some(0), expected_stdout, "")
     );
+
+    let arguments = [&["archive", "--topic", TOPIC], &AUDIT_ARGS[..]].concat();
+    for count in [1, 0] {
+        assert_eq!(
+            json_of("subscribe", &service, &arguments).await,
+            json!({ "action": "subscribed", "consumer": "archive", "topic": TOPIC, "count": count })
+        );
+    }
 }
 
 async fn wait_for_relay(service: &str, consumer: &str, has_relay: bool) {

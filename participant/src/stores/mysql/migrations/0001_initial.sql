@@ -33,7 +33,8 @@ CREATE TABLE IF NOT EXISTS synod_outbox_subscription (
     INDEX by_topic (topic, consumer)
 ) ENGINE = InnoDB;
 -- The locks that serialize the publishers of a key. A publisher increments the count in the slot
--- CRC32(CONCAT(topic, x'00', key)) % 16384. The library inserts all slots when it opens the database.
+-- CRC32(CONCAT(topic, x'00', key)) % 16384, and a bulk job in the slot -1.
+-- The library inserts all slots when it opens the database.
 CREATE TABLE IF NOT EXISTS synod_outbox_lock (
     slot SMALLINT PRIMARY KEY,
     locked_count BIGINT NOT NULL

@@ -111,7 +111,7 @@ CREATE INDEX ON synod_outbox (topic, message_key) WHERE consumer = 'steps' AND m
 
 -- Locks a message's key until the transaction ends. The lock table is small, so a transaction that holds 512 keys locks
 -- the topic of any further one instead. A branch in doubt may hold a lock for a long time, so the wait has a limit even if
--- the application has set none.
+-- the application has set none. A null key locks the topic.
 CREATE FUNCTION synod_lock_key(topic TEXT, key BYTEA, default_timeout TEXT) RETURNS BOOLEAN LANGUAGE plpgsql AS $body$
 DECLARE
     timeout TEXT := current_setting('lock_timeout');
@@ -132,6 +132,24 @@ BEGIN
         ignored := pg_advisory_xact_lock(topic_lock)::text;
     END IF;
     RETURN set_config('lock_timeout', timeout, TRUE) IS NOT NULL;
+END
+$body$;
+
+-- Locks all keys of a topic until the transaction ends. Bulk jobs first queue on a lock of their own, where they block no
+-- publisher, so only the caller's `lock_timeout` limits that wait.
+CREATE FUNCTION <schema>.lock_topic(topic TEXT) RETURNS VOID LANGUAGE plpgsql AS $body$
+#variable_conflict use_variable
+DECLARE
+    stored_topic TEXT := replace(topic, chr(9216), chr(9216) || '1');
+BEGIN
+    PERFORM FROM synod_outbox_subscription AS subscription
+    WHERE subscription.topic = stored_topic COLLATE "C" AND subscription.consumer NOT LIKE 'inbox:%';
+    IF NOT FOUND THEN
+        RAISE undefined_object USING MESSAGE =
+            format('no consumer subscribes to the topic `%s`; start one, or run `synod outbox subscribe`', topic);
+    END IF;
+    PERFORM pg_advisory_xact_lock(hashtextextended(stored_topic, 'synod_outbox_subscription'::regclass::oid::bigint));
+    PERFORM synod_lock_key(stored_topic, NULL, '5s');
 END
 $body$;
 
@@ -199,7 +217,7 @@ BEGIN
     WHERE subscription.topic = stored_topic COLLATE "C" AND subscription.consumer NOT LIKE 'inbox:%';
     IF NOT FOUND THEN
         RAISE undefined_object USING MESSAGE =
-            format('no consumer subscribes to the topic `%s`; add one where the outbox is opened', topic);
+            format('no consumer subscribes to the topic `%s`; start one, or run `synod outbox subscribe`', topic);
     END IF;
     RETURN id;
 END

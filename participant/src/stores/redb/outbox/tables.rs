@@ -325,9 +325,12 @@ impl<'tx> QueueWriter<'tx> {
         self.unlink(sequence, row)
     }
 
-    pub(crate) fn subscribe(&mut self, queue: &Queue) -> Result<(), AccessError> {
-        self.subscriptions.insert(&subscription_key(queue)[..], EMPTY)?;
-        Ok(())
+    /// Returns whether the subscription is new.
+    pub(crate) fn subscribe(&mut self, queue: &Queue) -> Result<bool, AccessError> {
+        Ok(self
+            .subscriptions
+            .insert(&subscription_key(queue)[..], EMPTY)?
+            .is_none())
     }
 
     /// Returns whether the subscription existed.

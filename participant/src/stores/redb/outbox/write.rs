@@ -41,7 +41,9 @@ pub(crate) fn publish<'a>(
 
 pub(crate) fn subscribe(tx: &WriteTransaction, queues: &[Queue]) -> Result<(), AccessError> {
     let mut tables = QueueWriter::for_writing(tx)?;
-    queues.iter().try_for_each(|queue| tables.subscribe(queue))
+    queues
+        .iter()
+        .try_for_each(|queue| tables.subscribe(queue).map(drop))
 }
 
 pub(crate) fn release_due(tx: &WriteTransaction, queue: &Queue, now: UnixMillis) -> Result<(), AccessError> {
@@ -128,6 +130,7 @@ pub(crate) fn change(
                 }
             }
         }
+        AdminChange::Subscribe(queue) => changed_count = tables.subscribe(queue)?.into(),
         AdminChange::Unsubscribe(queue) => changed_count = tables.unsubscribe(queue)?.into(),
     }
     append_audit_record(tx, now, audit_record)?;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use sqlx::Row as _;
 use synod::BoxError;
+use synod::inbox::store::InboxStore as _;
 use synod::outbox::{Consumer, Message, Outbox, sink_fn};
 use synod::resource::{FinishResult, ResourceManager as _};
 use synod::stores::mysql::{MySqlDatabase, MySqlOptions};
@@ -11,7 +12,7 @@ use synod_conformance::PrivateServer;
 
 use super::{MySqlShop, SELL, SERVER, connect, open, run};
 use crate::safe_defaults::{assert_mentions, attach_warnings};
-use crate::{CLUSTER_ID, branch, retry_until_ok};
+use crate::{CLUSTER_ID, branch, query, retry_until_ok};
 
 /// Checks that the database cannot be attached, but still serves an outbox.
 async fn assert_only_messages_work(url: &str, expected: &[&str]) -> Result<(), BoxError> {
@@ -94,6 +95,34 @@ async fn e9_settings_that_lose_prepared_branches_are_rejected() -> Result<(), Bo
     assert_eq!(result, FinishResult::Applied);
     shop.admin = connect(&shop.url).await;
     assert_eq!(shop.bolts().await, 2);
+    Ok(())
+}
+
+/// No work runs, even in a service that has no branches, but the operator can still finish those in doubt.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MySQL"]
+async fn e10_server_that_hides_errors_in_cascades_is_rejected() -> Result<(), BoxError> {
+    const SETTING: &str = "innodb_native_foreign_keys";
+    let [found] = query(SERVER.url(), [&format!("SHOW VARIABLES LIKE '{SETTING}'")]).await?;
+    if found.is_empty() {
+        return Ok(());
+    }
+    let server = PrivateServer::mysql()?;
+    let shop = MySqlShop::new(&server).await;
+    let unattached = MySqlDatabase::open(&shop.url).await?;
+    let in_doubt = shop.prepared(SELL).await;
+    server.start_with(&[(SETTING, "OFF")])?;
+    let timeout = Duration::from_secs(60);
+    for rejection in [
+        MySqlDatabase::open(&shop.url).await.map(drop),
+        shop.store.begin(&branch(timeout)).await.map(drop),
+        unattached.begin_local_within(timeout).await.map(drop),
+    ] {
+        assert_mentions(&rejection.expect_err(SETTING).to_string(), &[SETTING]);
+    }
+    let tool = MySqlOptions::default().open_existing(&shop.url).await?;
+    tool.identity(Some(CLUSTER_ID)).await?;
+    assert_eq!(tool.commit(&in_doubt).await?, FinishResult::Applied);
     Ok(())
 }
 
