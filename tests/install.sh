@@ -105,8 +105,8 @@ install_newer-mariadb() {
     local program
     newer_mariadb=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/mariadb-11.8")
     [ -e "$newer_mariadb/installed" ] || unpack_from_debian trixie "$newer_mariadb" mariadb-server-core mariadb-client-core
-    # The installer calls these programs by their paths, so a script replaces each.
-    for program in "$newer_mariadb"/usr/{sbin/mariadbd,bin/mariadb,bin/my_print_defaults}; do
+    # The installer calls the server by its path, so a script takes the program's place.
+    for program in "$newer_mariadb"/usr/{sbin/mariadbd,bin/mariadb}; do
         [ -e "$program.real" ] || mv "$program" "$program.real"
         install -m 755 /dev/stdin "$program" <<'EOF'
 #!/bin/sh

@@ -66,6 +66,7 @@ jobs:
           - mixed-shop
           - mysql-8
           - mysql-9
+          - newer-mariadb
           - nginx
           - opentelemetry
           - pgbouncer

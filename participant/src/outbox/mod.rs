@@ -25,7 +25,7 @@
 //! transaction mode, open the database with a direct URL, and publish on the pooled connections.
 //!
 //! # Publishing from SQL
-//! Any language, ORM or trigger can publish in its own transaction, once a relay has subscribed to the topic:
+//! Any language, ORM or trigger can publish in its own transaction, once the topic has a subscription:
 //! ```sql
 //! -- PostgreSQL. The body is text, bytea, or json or jsonb, which set the content type. Returns the id.
 //! SELECT synod.publish('orders', jsonb_build_object('id', 17), key => 'customer-7', headers => '{"ce-type": "placed"}');
@@ -52,7 +52,11 @@
 //! GRANT INSERT ON synod_outbox TO app;
 //! ```
 //! On MySQL and MariaDB, opening the database creates the procedure if the role has `CREATE ROUTINE`. Otherwise run
-//! `participant/src/stores/mysql/publish.sql` once. Call it in a transaction, since it has several statements.
+//! `participant/src/stores/mysql/publish.sql` once.
+//!
+//! On those servers, publishing under autocommit fails, except from a trigger or a stored function. Transactions that publish
+//! hundreds of keys deadlock with each other, unless each begins with `SELECT synod.lock_topic('orders')` on PostgreSQL, or
+//! `CALL synod_lock_topic('orders')`.
 //!
 //! # Sinks
 //! | destination | sink | feature |

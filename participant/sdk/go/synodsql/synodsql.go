@@ -111,7 +111,7 @@ type Execer interface {
 }
 
 // Publish publishes a message if the transaction of db commits. In a scope, db must be an enlisted handle or a local
-// transaction on one.
+// transaction on one. MySQL and MariaDB reject a message outside a transaction.
 func Publish(ctx context.Context, db Execer, engine synod.Engine, event synod.Event) error {
 	query, args, err := event.SQL(ctx, engine)
 	if err != nil {

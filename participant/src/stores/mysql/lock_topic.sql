@@ -7,13 +7,13 @@ BEGIN
     DECLARE route_count BIGINT;
     DECLARE message VARCHAR(128) CHARACTER SET utf8mb4;
 
-    -- Under autocommit, the lock would be released at once.
+    -- Under autocommit, the lock would be released at once. The publishing procedure explains this check.
     IF @@autocommit /*M! AND NOT @@in_transaction */ THEN
         BEGIN
             DECLARE EXIT HANDLER FOR 1305 SIGNAL SQLSTATE '45000'
                 SET MESSAGE_TEXT = 'locking a topic needs a transaction on MySQL and MariaDB; begin one first';
-            -- The calling statement has read a table whose engine has no savepoints.
-            DECLARE EXIT HANDLER FOR 1178 BEGIN END;
+            DECLARE EXIT HANDLER FOR 1930 BEGIN END;
+            SET @synod.unused = 0 /*M! , SESSION skip_replication = @@skip_replication */;
             SAVEPOINT synod$probe;
             RELEASE SAVEPOINT synod$probe;
         END;

@@ -20,12 +20,13 @@
 //! global transactions.
 //!
 //! # Server requirements
-//! | | MySQL 8.4 or later (tested with 8.4 and 9.6) | MariaDB 10.6 or later (tested with 10.11) |
+//! | | MySQL 8.4 or later (tested with 8.4 and 9.6) | MariaDB 10.6 or later (tested with 10.11 and 11.8) |
 //! |---|---|---|
-//! | always | `innodb_flush_log_at_trx_commit = 1`; `sync_binlog = 1` if the binary log is enabled | the same |
+//! | always | `innodb_flush_log_at_trx_commit = 1`; `sync_binlog = 1` if the binary log is enabled; from 9.6, `innodb_native_foreign_keys = ON` | the first two |
 //! | for global transactions | only InnoDB tables; no Group Replication; `xa_detach_on_prepare = ON`; a binary log that is complete or disabled | only InnoDB tables; no Galera |
 //!
-//! The default settings of both servers are sufficient. [`open`](MySqlOptions::open) checks the first row, which is
+//! Only `innodb_native_foreign_keys` is not the default. Without it, MySQL hides lock errors in a foreign key's cascade.
+//! [`open`](MySqlOptions::open) checks the first row, which is
 //! all that the [outbox](crate::outbox) and the [inbox](crate::inbox) need, and [`attach`](crate::Participant::attach)
 //! the second. Both report what to change. The binary log must be complete because every restart of MySQL rolls back
 //! the prepared branches that it omits. This rules out `binlog-do-db`, `binlog-ignore-db`, `sql_log_bin = 0` and
@@ -119,6 +120,10 @@
 //!
 //! Attaching the database logs a warning for such tables.
 //!
+//! **On MariaDB 11.2 and later, give `LOCK=SHARED` to every `ALTER TABLE` that copies the table.** Otherwise it can silently
+//! undo branches that commit meanwhile, even if `XA RECOVER` was empty when it began. Attaching logs a warning until the
+//! server's `old_mode` has `LOCK_ALTER_TABLE_COPY`, which makes that lock the default.
+//!
 //! Synod leaves the XA transactions of other transaction managers alone, and warns about those that are older
 //! than a minute.
 //!
@@ -156,7 +161,8 @@
 //!   services. See [Connection limits](crate::stores#connection-limits).
 //! - The `synod_*` tables cannot have their own schema, because a schema is a separate database.
 //! - Message keys share 16,384 locks by hash, so a publisher occasionally waits for an unrelated key. Transactions that
-//!   publish many keys can deadlock even if they sort them; the error is retryable. Two branches of one transaction
+//!   publish many keys can deadlock even if they sort them; the error is retryable, and `synod_lock_topic` prevents it.
+//!   Two branches of one transaction
 //!   on one database fail in every attempt if their keys share a lock, which is likely with a hundred keys each. Let
 //!   them use a [shared branch](crate::TransactionHandle::begin_shared).
 //! - Only InnoDB tables are supported, and a database that has others cannot be attached.
@@ -167,7 +173,7 @@
 //!   raised.
 //! - On Galera, all processes must connect to the same node, because the lock on a message's key is local to a node.
 //! - MariaDB's tables with transaction-precise history (`PERIOD FOR SYSTEM_TIME` on `BIGINT` columns) are not
-//!   supported.
+//!   supported. A branch that writes to a table with a vector index cannot prepare.
 //!
 //! # Rebinding and copying a database
 //! A database is bound to the first coordinator it is attached to. To move it to another one, stop all

@@ -67,8 +67,10 @@ BEGIN
         BEGIN
             DECLARE EXIT HANDLER FOR 1305 SIGNAL SQLSTATE '45000'
                 SET MESSAGE_TEXT = 'publishing needs a transaction on MySQL and MariaDB; begin one first';
-            -- The calling statement has read a table whose engine has no savepoints.
-            DECLARE EXIT HANDLER FOR 1178 BEGIN END;
+            -- MariaDB rejects the next assignment in a trigger or function. A savepoint there would write all user
+            -- variables that the statement has read to the binary log, again for each row.
+            DECLARE EXIT HANDLER FOR 1930 BEGIN END;
+            SET @synod.unused = 0 /*M! , SESSION skip_replication = @@skip_replication */;
             SAVEPOINT synod$probe;
             RELEASE SAVEPOINT synod$probe;
         END;

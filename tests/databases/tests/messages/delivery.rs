@@ -176,7 +176,10 @@ async fn h9_unexpected_query_result_is_not_an_outage() {
         let expected = SendError::rejected(format!("database error: {cause}"));
         let error = ResourceError::from(cause);
         assert_eq!(synod::http_status(&error), 500);
-        assert_eq!(synod::inbox::classify_handler_error(error.into(), 1), expected);
+        assert_eq!(
+            synod::inbox::simulation::classify_handler_error(error.into(), 1),
+            expected
+        );
     }
 }
 

@@ -23,7 +23,7 @@ public final class Outbox {
         this.jdbc = new JdbcTemplate(dataSource);
     }
 
-    /** Publishes a message if the transaction commits. It fails until the topic's first consumer has started. */
+    /** Publishes a message if the transaction commits. It fails while the topic has no subscription. */
     public void publish(Event event) {
         if (Scope.current() == null && !TransactionSynchronizationManager.hasResource(jdbc.getDataSource())) {
             throw new UsageException(
