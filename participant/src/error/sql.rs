@@ -120,8 +120,17 @@ pub(crate) fn is_fault_of_handler(error: &sqlx::Error) -> bool {
 
 /// Returns whether the error is a serialization failure, or a deadlock in MySQL.
 pub(crate) fn is_conflict(error: &sqlx::Error) -> bool {
-    let code = error.as_database_error().and_then(DatabaseError::code);
-    code.as_deref() == Some("40001")
+    let Some(error) = error.as_database_error() else {
+        return false;
+    };
+    // MariaDB's snapshot isolation reports its conflicts with a general SQLSTATE.
+    #[cfg(feature = "mysql")]
+    if let Some(error) = error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>()
+        && error.number() == 1020
+    {
+        return true;
+    }
+    error.code().as_deref() == Some("40001")
 }
 
 /// Only an error of the connection or the pool is an outage, after which the statement's effect is unknown.

@@ -310,8 +310,8 @@ impl<S: BarrierStore> Barrier<S> {
 
     async fn lock(&self, id: StepId) -> Result<(S::Local, Option<BarrierRow>, UnixMillis), ResourceError> {
         let lock = || self.store.lock_step(&self.name, id, self.handler_timeout);
-        // Waiting for another request can end in a conflict: in PostgreSQL above `READ COMMITTED` if that one commits, and
-        // in InnoDB if it rolls back its insert while two are waiting.
+        // Waiting for another request can end in a conflict: in PostgreSQL and MariaDB 11.8 above `READ COMMITTED` if that
+        // one commits, and in InnoDB if it rolls back its insert while two are waiting.
         #[cfg(any(feature = "postgres", feature = "mysql"))]
         for _ in 1..MAX_LOCK_ATTEMPTS {
             match lock().await {
