@@ -182,7 +182,7 @@ impl PrivateServer {
         Ok(server)
     }
 
-    /// Starts a new MariaDB server that allows 200 connections. The superuser `root` needs no password.
+    /// Starts a new MariaDB server that allows 200 connections. The superuser `root` needs no password, and TLS is off.
     ///
     /// # Errors
     ///
@@ -201,7 +201,7 @@ impl PrivateServer {
         install.args(["--no-defaults", &data, log_size, "--force", "--skip-test-db"]);
         environment.install(install.arg("--auth-root-authentication-method=normal"))?;
 
-        Self::start_mysql_compatible(environment, &mariadbd, &[&data, log_size], &mariadb)
+        Self::start_mysql_compatible(environment, &mariadbd, &[&data, log_size, "--skip-ssl"], &mariadb)
     }
 
     /// Starts a new MySQL server that allows 200 connections. The superuser `root` needs no password. The binary log

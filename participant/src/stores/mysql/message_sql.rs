@@ -11,10 +11,8 @@ use crate::stores::sql::{
     MESSAGE_COLUMNS, MessageSql, ServerBound, SqlValue, Statement, duration_value, in_queue, statement,
 };
 
-/// Configures a connection for these statements. `READ COMMITTED` takes no gap locks. MariaDB would turn a long
-/// list into a subquery.
-pub(super) const SESSION_SETTINGS: &str = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; \
-     SET SESSION innodb_lock_wait_timeout = 5, sql_mode = 'STRICT_ALL_TABLES', sql_safe_updates = 0 \
+/// Configures a connection for these statements. MariaDB would turn a long list into a subquery.
+pub(super) const SESSION_SETTINGS: &str = "SET SESSION innodb_lock_wait_timeout = 5, sql_mode = 'STRICT_ALL_TABLES', sql_safe_updates = 0 \
      /*M!, in_predicate_conversion_threshold = 0, max_statement_time = 120 */;";
 
 /// Maximum number of variables that one statement sets.

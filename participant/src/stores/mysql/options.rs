@@ -17,9 +17,10 @@ use crate::resource::ResourceError;
 use crate::stores::sql::{self, ConnectionPool, SqlStore};
 
 /// Overrides the server's defaults that would leave transactions open, close connections, or truncate or reject the
-/// library's queries.
+/// library's queries. `READ COMMITTED` has neither gap locks nor snapshot conflicts.
 const OVERRIDDEN_DEFAULTS: &str = "SET SESSION autocommit = 1, completion_type = 'NO_CHAIN', \
-     sql_select_limit = 18446744073709551615, max_join_size = 18446744073709551615;";
+     sql_select_limit = 18446744073709551615, max_join_size = 18446744073709551615; \
+     SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED;";
 
 /// Options for opening a [`MySqlDatabase`].
 #[derive(Clone, Debug)]

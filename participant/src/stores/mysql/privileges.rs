@@ -3,12 +3,10 @@
 use std::fmt::Write as _;
 
 use super::flavor::Flavor;
-use super::preflight::MIGRATIONS;
+use super::preflight::{MIGRATIONS, PROCEDURES};
 use super::{error_number, quoted};
 use crate::resource::ResourceError::{self, Invalid};
 use crate::stores::sql::{self, SqlConnection, SqlValue, SystemTables};
-
-const PROCEDURES: [(&str, &str); 1] = [("synod_publish", include_str!("publish.sql"))];
 
 /// The server's error codes for a `CALL`.
 const NO_PROCEDURE: u16 = 1305;

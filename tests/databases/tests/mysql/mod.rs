@@ -437,7 +437,8 @@ async fn mariadb_replica_is_rejected_and_primary_warns() {
     let (host, port) = address.split_once(':').unwrap();
     let mut admin = connect(replica.url()).await;
     let follow = format!(
-        "CHANGE MASTER TO MASTER_HOST = '{host}', MASTER_PORT = {port}, MASTER_USER = 'root', MASTER_USE_GTID = slave_pos; START SLAVE"
+        "CHANGE MASTER TO MASTER_HOST = '{host}', MASTER_PORT = {port}, MASTER_USER = 'root', MASTER_SSL = 0, \
+         MASTER_SSL_VERIFY_SERVER_CERT = 0, MASTER_USE_GTID = slave_pos; START SLAVE"
     );
     run(&mut admin, &follow).await.expect("follows");
     let shop = MySqlShop::new(&primary).await;
