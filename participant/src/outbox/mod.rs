@@ -52,7 +52,7 @@
 //! GRANT INSERT ON synod_outbox TO app;
 //! ```
 //! On MySQL and MariaDB, opening the database creates the procedure if the role has `CREATE ROUTINE`. Otherwise run
-//! `participant/src/stores/mysql/publish.sql` once.
+//! the script that `synod database schema` prints.
 //!
 //! On those servers, publishing under autocommit fails, except from a trigger or a stored function. Transactions that publish
 //! hundreds of keys deadlock with each other, unless each begins with `SELECT synod.lock_topic('orders')` on PostgreSQL, or
