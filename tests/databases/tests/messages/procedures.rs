@@ -77,7 +77,11 @@ async fn outdated_procedure_is_rejected_and_a_newer_one_is_kept() -> Result<(), 
     )
     .await?;
     Store::open(&owner_url).await?;
-    run(&mut connection, "ALTER PROCEDURE synod_publish COMMENT ''").await?;
+    run(
+        &mut connection,
+        "DROP PROCEDURE synod_publish; CREATE PROCEDURE synod_publish() DO 0",
+    )
+    .await?;
     let rejection = Store::open(&owner_url).await.unwrap_err();
     assert_mentions(
         &rejection.to_string(),
