@@ -1,7 +1,5 @@
 //! Credentials in files. librdkafka reads them only when a client is created.
 
-use std::collections::BTreeMap;
-
 use rdkafka::ClientConfig;
 use sha2::{Digest as _, Sha256};
 use synod_proto::secrets;
@@ -26,7 +24,9 @@ impl ResolvedConfig {
     pub(super) fn read(given: &ClientConfig) -> Result<Self, String> {
         let mut config = given.clone();
         let mut digest = Sha256::new();
-        for (name, setting) in BTreeMap::from_iter(given.config_map()) {
+        for name in given.config_map().into_keys() {
+            // The map has a placeholder for the value of each secret.
+            let setting = given.get(name).unwrap_or_default();
             if secrets::is_file(setting) {
                 let value = secrets::read(&format!("the Kafka setting `{name}`"), setting)?;
                 digest.update(&value);

@@ -105,6 +105,8 @@ impl RabbitMqServer {
             );
             sleep(Duration::from_millis(200)).await;
         }
+        // The TLS listener starts after the plain one.
+        synod_processes::wait_for_listener(&mut process, &self.amqps.address()).await;
         self.process = Some(process);
     }
 

@@ -15,6 +15,7 @@ use super::SqlConnection;
 use super::pool::{SLOW_STEP_TIMEOUT, within_connect_timeout};
 use super::url::{DatabaseUrl, Driver, Host, TlsLevel};
 use crate::error::sql::is_rejected_login;
+use crate::error::text::explain_certificate;
 use crate::resource::ResourceError;
 use crate::url_parameters::UrlError;
 
@@ -349,11 +350,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Returns the cause of a failed login, without sqlx's prefix.
 pub(super) fn describe(error: &sqlx::Error) -> String {
-    match error {
+    let text = match error {
         sqlx::Error::Io(error) => error.to_string(),
         sqlx::Error::Database(error) => error.message().to_owned(),
         error => error.to_string(),
-    }
+    };
+    explain_certificate(&text).unwrap_or(text)
 }
 
 /// Returns whether the server refused a connection because the role, the database or the server has too many.
