@@ -1,6 +1,7 @@
 //! Publishing from SQL, compared with the library.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use sqlx::Connection as _;
@@ -168,11 +169,11 @@ async fn bulk_jobs_that_lock_the_topic_wait_for_each_other() {
     let (orders, _, owner_url) = open().await;
     let mut connection = connect(&owner_url).await;
     run(&mut connection, CREATE_TRIGGER).await.unwrap();
-    let job = async |name: &str| {
+    let job = async |halves: [Range<u32>; 2]| {
         let mut connection = connect(&owner_url).await;
         run(&mut connection, &format!("BEGIN; {LOCK_TOPIC}('{TOPIC}')")).await?;
-        for half in [0..300, 300..600] {
-            let rows = Vec::from_iter(half.map(|number| format!("('{name}-{number}', '')"))).join(", ");
+        for half in halves {
+            let rows = Vec::from_iter(half.map(|number| format!("('{number}', '')"))).join(", ");
             run(
                 &mut connection,
                 &format!("INSERT INTO sent (name, body) VALUES {rows}"),
@@ -182,7 +183,7 @@ async fn bulk_jobs_that_lock_the_topic_wait_for_each_other() {
         }
         run(&mut connection, "COMMIT").await
     };
-    tokio::try_join!(job("import"), job("reprice")).unwrap();
+    tokio::try_join!(job([0..300, 300..600]), job([300..600, 0..300])).unwrap();
     assert_eq!(orders.count("sent").await, 1200);
 
     let misspelled = run(&mut connection, &format!("BEGIN; {LOCK_TOPIC}('order')")).await;
