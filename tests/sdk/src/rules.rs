@@ -22,6 +22,8 @@ pub(crate) fn count(id: u32) -> Value {
 
 /// Runs every case that needs no restart.
 pub async fn check_all(world: &World) {
+    // This comes first, because later cases make the adapter leave its tap.
+    handlers_have_their_own_timeouts(world).await;
     for rule in 1..=RULE_COUNT {
         check_rule(world, rule).await;
     }
@@ -30,7 +32,6 @@ pub async fn check_all(world: &World) {
     conflicts_are_retried_or_explained(world).await;
     messages_steps_and_locks_work(world).await;
     barrier_orders_the_phases(world).await;
-    assert_eq!(world.taps[0].handler_timeouts(), [21_000, 22_000, 23_000].into());
     small_pool_meets_every_deadline(world).await;
 }
 
@@ -185,6 +186,16 @@ pub async fn check_with(world: &mut World, other: Adapter) {
 /// Makes the first instance use its tap again, after it has failed over.
 pub(crate) async fn return_to_first_agent(world: &World) {
     assert_eq!(world.post(0, "reset", &json!({})).await["outcome"], "committed");
+}
+
+async fn handlers_have_their_own_timeouts(world: &World) {
+    let id = format!("{}/1/1/1", world.peer.participant.begin().gtid());
+    let cancel = json!({ "id": id, "phase": "cancel", "input": 1, "ops": [], "output": 1 });
+    assert_eq!(world.post(0, "barrier", &cancel).await["outcome"], "committed");
+    eventually("the agent has received each handler's timeout", async || {
+        (world.taps[0].handler_timeouts() == [21_000, 22_000, 23_000].into()).then_some(())
+    })
+    .await;
 }
 
 async fn rust_services_join_and_initiate(world: &World) {

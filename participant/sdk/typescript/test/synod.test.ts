@@ -70,7 +70,7 @@ test("TLS admits only the agent's own identity", async (t) => {
   }
   await pool.query('CREATE DATABASE tls');
   const database = `--database=${new URL('tls', process.env.DATABASE_URL)}`;
-  const args = ['agent', database, '--listen=127.0.0.1:0', '--tls-dir=certs/service/orders'];
+  const args = ['agent', '--name=orders', database, '--listen=127.0.0.1:0', '--tls-dir=certs/service/orders'];
   const secure = spawn(binary, args, { cwd, stdio: ['ignore', 'pipe', 'inherit'] });
   t.after(() => secure.kill());
   const [line] = await once(createInterface(secure.stdout), 'line');
