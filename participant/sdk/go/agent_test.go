@@ -51,7 +51,7 @@ func TestTLSAdmitsOnlyTheAgentsOwnIdentity(t *testing.T) {
 		check(t, command("cert "+arguments).Run())
 	}
 	_, databaseURL := synodtest.StartPostgres(t)
-	agent := command("agent --listen=127.0.0.1:0 --tls-dir=certs/service/orders --database=" + databaseURL)
+	agent := command("agent --name=a --listen=127.0.0.1:0 --tls-dir=certs/service/orders --database=" + databaseURL)
 	output, err := agent.StdoutPipe()
 	check(t, err)
 	check(t, agent.Start())

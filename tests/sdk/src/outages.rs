@@ -39,7 +39,7 @@ pub(crate) async fn check_failed_scripts(world: &World) {
             )]),
             false => json!([
                 "SET @text = CONCAT('session=', CONNECTION_ID(), '=')",
-                format!("SIGNAL SQLSTATE '45000' SET MYSQL_ERRNO = {code}, MESSAGE_TEXT = @text"),
+                format!("SIGNAL SQLSTATE '42000' SET MYSQL_ERRNO = {code}, MESSAGE_TEXT = @text"),
             ]),
         };
         world.taps[0].reply_at(Point::Reply("branch"), scripts);

@@ -58,17 +58,23 @@ type Dev struct {
 
 	process *exec.Cmd
 	output  io.Reader
+	// The directory of the URLs, which the agent reads for each connection.
+	secrets string
 }
 
 // Run runs `synod dev` on free ports, for example in TestMain. Each database is a URL, or NAME=URL. Without one, it also runs
 // a temporary PostgreSQL server. The binary is SYNOD_BINARY, or synod in the path.
-func Run(log io.Writer, databases ...string) (*Dev, error) {
+func Run(log io.Writer, databases ...string) (_ *Dev, err error) {
 	process := exec.Command(cmp.Or(os.Getenv("SYNOD_BINARY"), "synod"), "dev", "--ports=0,0,0", "--listen=127.0.0.1:0")
 	secrets, err := os.MkdirTemp("", "synodtest")
 	if err != nil {
 		return nil, err
 	}
-	defer os.RemoveAll(secrets)
+	defer func() {
+		if err != nil {
+			os.RemoveAll(secrets)
+		}
+	}()
 	for index, database := range databases {
 		argument, err := databaseArgument(database, filepath.Join(secrets, strconv.Itoa(index)))
 		if err != nil {
@@ -88,7 +94,7 @@ func Run(log io.Writer, databases ...string) (*Dev, error) {
 	if err != nil {
 		return nil, fmt.Errorf("cannot run `synod dev`; set SYNOD_BINARY: %w", err)
 	}
-	dev := &Dev{process: process, output: output}
+	dev := &Dev{process: process, output: output, secrets: secrets}
 	for lines := bufio.NewScanner(output); lines.Scan(); {
 		if url, ok := strings.CutPrefix(lines.Text(), "export DATABASE_URL="); ok {
 			dev.DatabaseURL = url
@@ -107,6 +113,7 @@ func (d *Dev) Stop() {
 	d.process.Process.Signal(syscall.SIGTERM)
 	io.Copy(io.Discard, d.output)
 	d.process.Wait()
+	os.RemoveAll(d.secrets)
 }
 
 // databaseArgument passes a database's URL in a file, because other users can read a password on a command line.

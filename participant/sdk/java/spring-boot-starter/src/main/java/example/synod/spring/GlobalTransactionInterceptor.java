@@ -23,7 +23,7 @@ import org.springframework.beans.factory.annotation.BeanFactoryAnnotationUtils;
 import org.springframework.context.expression.MethodBasedEvaluationContext;
 import org.springframework.core.DefaultParameterNameDiscoverer;
 import org.springframework.core.annotation.AnnotatedElementUtils;
-import org.springframework.dao.DataAccessException;
+import org.springframework.dao.TransientDataAccessException;
 import org.springframework.expression.Expression;
 import org.springframework.expression.spel.standard.SpelExpressionParser;
 import org.springframework.transaction.PlatformTransactionManager;
@@ -124,8 +124,8 @@ final class GlobalTransactionInterceptor implements MethodInterceptor {
         } catch (RuntimeException error) {
             if (error instanceof RequestedRollback rollback) return rollback.value;
             if (error.getCause() instanceof RequestedRollback rollback) return rollback.value;
-            // Existing code catches Spring's exception for a deadlock.
-            throw error instanceof RetryableException && error.getCause() instanceof DataAccessException own
+            // Existing code catches Spring's exception for a deadlock. Its other types would hide that a retry may help.
+            throw error instanceof RetryableException && error.getCause() instanceof TransientDataAccessException own
                     ? own
                     : error;
         }
