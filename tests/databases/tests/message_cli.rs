@@ -222,6 +222,19 @@ async fn check_inbox<S: InboxStore>(cli: &Cli<'_>, store: &S) {
     assert_eq!(applied_count.load(Ordering::SeqCst), 2);
 }
 
+/// A consumer can be declared before any service has started, but a wrong URL alone creates no tables.
+async fn check_first_deployment(server: &PrivateServer) {
+    let url = &server.create_database("unopened").unwrap();
+    let cli = Cli { url, options: &[] };
+    let subscribe = "outbox subscribe search --topic orders";
+    cli.change(subscribe, 1).await;
+    cli.change(&format!("{subscribe} --initialize"), 0).await;
+    assert_eq!(
+        cli.change(subscribe, 0).await.0,
+        "`search` already subscribes to `orders`\n"
+    );
+}
+
 macro_rules! check_both_sides {
     ($cli:expr, $store:expr) => {
         check_outbox(&$cli, &$store, async |outbox, message| {
@@ -248,6 +261,7 @@ async fn j7_operator_manages_messages_in_postgres() {
         .open(url)
         .await
         .unwrap();
+    check_first_deployment(&server).await;
     let (_, error) = Cli { url, options: &[] }.run("outbox status", 1).await;
     assert_snapshot!(error);
     let cli = Cli {
@@ -262,6 +276,7 @@ async fn j7_operator_manages_messages_in_mysql() {
     let server = crate::start_mysql().unwrap();
     let url = &server.create_database("shop").unwrap();
     let store = MySqlOptions::default().open(url).await.unwrap();
+    check_first_deployment(&server).await;
     let cli = Cli { url, options: &[] };
     check_both_sides!(cli, store);
 }

@@ -70,6 +70,15 @@ impl LocationArgs {
         Ok(self.parse()?.open().await?)
     }
 
+    /// Opens the database as a starting service does, which creates or migrates Synod's tables.
+    pub(crate) async fn initialize(&self) -> Result<Store, CliError> {
+        Ok(match self.parse()? {
+            Location::Postgres(options, url) => Store::Postgres(options.open(&url).await?),
+            Location::MySql(options, url) => Store::MySql(options.open(&url).await?),
+            Location::Redb(path) => Store::Redb(RedbDatabase::open(path)?),
+        })
+    }
+
     /// Returns the shared role, or else the URL's user.
     pub(super) fn grantee(&self) -> Option<String> {
         self.role.clone().or_else(|| {

@@ -61,6 +61,9 @@ pub(crate) struct SubscribeArgs {
     /// The topic.
     #[arg(long, value_name = "NAME")]
     topic: String,
+    /// Create or migrate Synod's tables first, as a starting service does. Use the service's login.
+    #[arg(long, conflicts_with = "service")]
+    pub(super) initialize: bool,
     #[command(flatten)]
     audit: AuditInfoArgs,
 }

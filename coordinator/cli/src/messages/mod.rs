@@ -9,6 +9,7 @@ mod target;
 
 use crate::audit_log;
 use crate::client::block_on;
+use crate::database_admin::LocationArgs;
 use crate::exit::{CliError, ExitKind};
 use synod::outbox::store::Side;
 use synod_proto::v1;
@@ -76,7 +77,11 @@ pub(super) fn outbox(subcommand: OutboxSubcommand) -> Result<ExitKind, CliError>
                 change::cancel(&target.open(side).await?, args).await
             }
             OutboxSubcommand::Subscribe(WithTarget { args, target }) => {
-                change::subscribe(&target.open(side).await?, args).await
+                let target = match args.initialize {
+                    true => target.open_with(side, LocationArgs::initialize).await?,
+                    false => target.open(side).await?,
+                };
+                change::subscribe(&target, args).await
             }
             OutboxSubcommand::Unsubscribe(WithTarget { args, target }) => {
                 change::unsubscribe(&target.open(side).await?, args).await

@@ -86,6 +86,15 @@ pub(super) use call;
 
 impl TargetArgs {
     pub(super) async fn open(self, side: Side) -> Result<Target, CliError> {
+        self.open_with(side, LocationArgs::open).await
+    }
+
+    /// Like [`open`](Self::open), but calls `open_store` if the target is a database.
+    pub(super) async fn open_with(
+        self,
+        side: Side,
+        open_store: impl AsyncFnOnce(&LocationArgs) -> Result<Store, CliError>,
+    ) -> Result<Target, CliError> {
         let usage = |text: String| CliError::new(ExitKind::Usage, text);
         let timeout = Duration::from_millis(self.timeout_ms);
         let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
@@ -95,7 +104,7 @@ impl TargetArgs {
         };
         let backend = match location {
             (Some(database), None) => {
-                Backend::open(&LocationArgs::new(database, self.schema, self.role)).await?
+                Backend::of(open_store(&LocationArgs::new(database, self.schema, self.role)).await?)
             }
             (None, Some(address)) => Backend::connect(&self.tls, &address, timeout).await?,
             _ => {
@@ -121,11 +130,10 @@ impl fmt::Debug for TargetArgs {
 }
 
 impl Backend {
-    async fn open(location: &LocationArgs) -> Result<Self, CliError> {
-        let store = location.open().await?;
+    fn of(store: Store) -> Self {
         let service = store.admin_service();
         let _store = Box::new(store);
-        Ok(Self::Database { service, _store })
+        Self::Database { service, _store }
     }
 
     async fn connect(tls: &TlsArgs, address: &str, timeout: Duration) -> Result<Self, CliError> {

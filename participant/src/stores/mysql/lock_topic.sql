@@ -11,7 +11,7 @@ BEGIN
     IF @@autocommit /*M! AND NOT @@in_transaction */ THEN
         BEGIN
             DECLARE EXIT HANDLER FOR 1305 SIGNAL SQLSTATE '45000'
-                SET MESSAGE_TEXT = 'locking a topic needs a transaction on MySQL and MariaDB; begin one first';
+                SET MESSAGE_TEXT = 'locking a topic needs a transaction; begin one first';
             DECLARE EXIT HANDLER FOR 1930 BEGIN END;
             SET @synod.unused = 0 /*M! , SESSION skip_replication = @@skip_replication */;
             SAVEPOINT synod$probe;

@@ -108,13 +108,24 @@ impl OutboxStore for MySqlDatabase {
             return Err(PublishError::NoRoute { topic: message.topic });
         }
         let source = source_of(store.identity().resource);
-        let values = published_values(&MySqlMessageSql, &source, &id.to_string(), &message);
-        let insert = format!("INSERT INTO synod_outbox ({MESSAGE_COLUMNS}, deliver_at) VALUES (?, ?)");
-        for [consumer, _nonce] in consumers.into_arrays() {
-            let insert = statement!(insert, consumer, values.clone());
-            let inserted = store.tables.run(tx, &insert.sql, insert.values).await;
-            inserted.map_err(ResourceError::from)?;
+        let mut statements = Vec::new();
+        let mut body = Statement::from(&message.body[..]);
+        if consumers.rows.len() > 1 {
+            // A copy for each consumer could exceed `max_allowed_packet`.
+            statements.push(statement!("SET @synod.body = ?", body));
+            body = statement!("@synod.body");
         }
+        let values = published_values(&MySqlMessageSql, &source, &id.to_string(), &message, body);
+        let rows = consumers
+            .into_arrays()
+            .map(|[consumer, _nonce]| statement!("(?, ?)", consumer, values.clone()));
+        // One statement inserts all rows, because the caller may commit after an error or a cancellation.
+        statements.push(statement!(
+            format!("INSERT INTO synod_outbox ({MESSAGE_COLUMNS}, deliver_at) VALUES ?"),
+            Statement::join(", ", rows)
+        ));
+        let inserted = store.tables.run_each(tx, statements).await;
+        inserted.map_err(ResourceError::from)?;
         Ok(())
     }
 }

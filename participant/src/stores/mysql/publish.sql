@@ -89,18 +89,35 @@ BEGIN
     SET new_id = INSERT(INSERT(INSERT(INSERT(new_id, 21, 0, '-'), 17, 0, '-'), 13, 0, '-'), 9, 0, '-');
     SET own_id = INSERT(INSERT(INSERT(INSERT(own_id, 21, 0, '-'), 17, 0, '-'), 13, 0, '-'), 9, 0, '-');
     SET due = GREATEST(due, TIMESTAMP '1970-01-01 00:00:00');
-    -- Not `INSERT … SELECT`, which would lock the table's auto-increment counter.
-    OPEN recipients;
-    FETCH recipients INTO recipient;
-    WHILE NOT is_done DO
-        INSERT INTO synod_outbox (consumer, topic, source, id, message_key, headers, body, message_time, deliver_at, gtid) VALUES (
-            recipient, topic_bytes, CONCAT('urn:synod:', own_id), new_id, new_key, CONCAT('{', SUBSTRING(stored_headers, 2), '}'),
-            new_body, GREATEST(UTC_TIMESTAMP(3), coalesce(due, UTC_TIMESTAMP(3))), due, coalesce(@synod.gtid, '')
-        );
-        SET route_count = route_count + 1;
+    BEGIN
+        -- The rows that this call has inserted, each followed by a comma.
+        DECLARE sequences TEXT CHARACTER SET ascii DEFAULT '';
+        -- A deadlock has rolled the transaction back.
+        DECLARE EXIT HANDLER FOR 1213 RESIGNAL;
+        -- After another error, the caller may still commit, so no consumer may keep the message. On MariaDB, a savepoint
+        -- would fail after a read of an Aria table.
+        DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN
+            WHILE LENGTH(sequences) > 0 DO
+                DELETE FROM synod_outbox WHERE sequence = CAST(SUBSTRING_INDEX(sequences, ',', 1) AS SIGNED);
+                SET sequences = SUBSTRING(sequences, LOCATE(',', sequences) + 1);
+            END WHILE;
+            DO LAST_INSERT_ID(last_id);
+            RESIGNAL;
+        END;
+
+        -- Not `INSERT … SELECT`, which would lock the table's auto-increment counter.
+        OPEN recipients;
         FETCH recipients INTO recipient;
-    END WHILE;
-    CLOSE recipients;
+        WHILE NOT is_done DO
+            INSERT INTO synod_outbox (consumer, topic, source, id, message_key, headers, body, message_time, deliver_at, gtid) VALUES (
+                recipient, topic_bytes, CONCAT('urn:synod:', own_id), new_id, new_key, CONCAT('{', SUBSTRING(stored_headers, 2), '}'),
+                new_body, GREATEST(UTC_TIMESTAMP(3), coalesce(due, UTC_TIMESTAMP(3))), due, coalesce(@synod.gtid, '')
+            );
+            SET route_count = route_count + 1, sequences = CONCAT(LAST_INSERT_ID(), ',', sequences);
+            FETCH recipients INTO recipient;
+        END WHILE;
+        CLOSE recipients;
+    END;
     -- The caller may still need the id of its own row.
     DO LAST_INSERT_ID(last_id);
     IF route_count = 0 THEN

@@ -93,7 +93,13 @@ impl OutboxStore for PostgresDatabase {
                 "INSERT INTO synod_outbox ({MESSAGE_COLUMNS}, deliver_at) SELECT consumer, ? \
                  FROM (SELECT consumer FROM synod_outbox_subscription WHERE topic = ? AND ? ORDER BY consumer) AS consumers"
             ),
-            published_values(&PostgresMessageSql, &source, &id.to_string(), &message),
+            published_values(
+                &PostgresMessageSql,
+                &source,
+                &id.to_string(),
+                &message,
+                message.body[..].into()
+            ),
             &*message.topic,
             is_on_side(Side::Outbox)
         );

@@ -20,6 +20,7 @@ pub(in crate::stores) fn published_values(
     source: &str,
     id: &str,
     message: &Message,
+    body: Statement,
 ) -> Statement {
     let due = message.due.map(|due| match due {
         DueTime::After(delay) => sql.after(duration_value(Some(delay)).into()),
@@ -39,7 +40,7 @@ pub(in crate::stores) fn published_values(
         id,
         &message.key[..],
         encode_headers(&message.headers),
-        &message.body[..],
+        body,
         rest
     )
 }

@@ -14,6 +14,8 @@ mod fixture;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "publishing.rs"]
 mod publishing;
+#[path = "topic_lock.rs"]
+mod topic_lock;
 
 use std::sync::LazyLock;
 

@@ -49,6 +49,24 @@ async fn h4_publishing_under_autocommit_is_atomic_or_rejected() -> Result<(), Bo
     Ok(())
 }
 
+#[tokio::test]
+async fn failed_publish_leaves_the_message_for_no_consumer() -> Result<(), BoxError> {
+    let (orders, outbox, owner_url) = open().await;
+    let mut connection = connect(&owner_url).await;
+    let fail_second_row =
+        "ALTER TABLE synod_outbox ADD CONSTRAINT no_mail CHECK (consumer <> 'mail' OR message_key = '')";
+    run(&mut connection, &format!("{fail_second_row}; BEGIN")).await?;
+    outbox
+        .publish(&mut connection, Message::new(TOPIC, "kept"))
+        .await?;
+    let error = run(&mut connection, CALL).await.unwrap_err();
+    assert_mentions(&error.to_string(), &["no_mail"]);
+    outbox.publish(&mut connection, message()).await.unwrap_err();
+    run(&mut connection, "COMMIT").await?;
+    assert_eq!(orders.count("synod_outbox").await, 2);
+    Ok(())
+}
+
 /// MariaDB 11.8 rolls back a transaction that changes a row which is newer than its snapshot.
 #[tokio::test]
 async fn lock_that_was_taken_since_the_snapshot_is_no_conflict() -> Result<(), BoxError> {

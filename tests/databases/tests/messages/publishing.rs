@@ -186,6 +186,14 @@ async fn bulk_jobs_that_lock_the_topic_wait_for_each_other() {
     tokio::try_join!(job([0..300, 300..600]), job([300..600, 0..300])).unwrap();
     assert_eq!(orders.count("sent").await, 1200);
 
+    let autocommit = run(&mut connection, &format!("{LOCK_TOPIC}('{TOPIC}')")).await;
+    assert!(
+        autocommit
+            .unwrap_err()
+            .to_string()
+            .contains("needs a transaction")
+    );
+
     let misspelled = run(&mut connection, &format!("BEGIN; {LOCK_TOPIC}('order')")).await;
     assert!(
         misspelled

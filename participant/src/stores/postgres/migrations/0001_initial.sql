@@ -126,7 +126,13 @@ BEGIN
     END IF;
     -- Unlike `PERFORM`, an assignment needs no executor.
     IF strpos(held, entry) > 0 THEN
-        ignored := pg_advisory_xact_lock_shared(topic_lock)::text;
+        IF NOT pg_try_advisory_xact_lock_shared(topic_lock) THEN
+            -- Waits longer for bulk jobs, in the queue of `lock_topic`.
+            ignored := set_config('lock_timeout', coalesce(nullif(timeout, '0'), '60s'), TRUE);
+            PERFORM pg_advisory_xact_lock_shared(hashtextextended(topic, 'synod_outbox_subscription'::regclass::oid::bigint));
+            ignored := set_config('lock_timeout', coalesce(nullif(timeout, '0'), default_timeout), TRUE);
+            PERFORM pg_advisory_xact_lock_shared(topic_lock);
+        END IF;
         ignored := pg_advisory_xact_lock(key_lock)::text;
     ELSE
         ignored := pg_advisory_xact_lock(topic_lock)::text;
@@ -141,7 +147,13 @@ CREATE FUNCTION <schema>.lock_topic(topic TEXT) RETURNS VOID LANGUAGE plpgsql AS
 #variable_conflict use_variable
 DECLARE
     stored_topic TEXT := replace(topic, chr(9216), chr(9216) || '1');
+    -- No function reports autocommit. These two detect it, except in the extended query protocol.
+    is_first_query BOOLEAN := statement_timestamp() = transaction_timestamp();
+    is_whole_query BOOLEAN := current_query() ~* '^ *select [^ (]+[.]lock_topic *[(][^()]*[)][ ;]*$';
 BEGIN
+    IF is_first_query AND is_whole_query THEN
+        RAISE no_active_sql_transaction USING MESSAGE = 'locking a topic needs a transaction; begin one first';
+    END IF;
     PERFORM FROM synod_outbox_subscription AS subscription
     WHERE subscription.topic = stored_topic COLLATE "C" AND subscription.consumer NOT LIKE 'inbox:%';
     IF NOT FOUND THEN
