@@ -45,8 +45,15 @@ const PROBES_PER_UNIT: u64 = 32;
 /// The locks are taken in an assignment, because the server sends a response for each statement of a script.
 pub(super) fn publish_deadline_sql(flavor: Flavor, left_ms: u64, branch: Option<BranchId>) -> String {
     let delay = termination_delay_ms(left_ms).div_ceil(1000);
+    let id = match flavor {
+        Flavor::MySql => "CONNECTION_ID()",
+        // On 11.8, `CONNECTION_ID()` returns 0 once the connection has detached a branch. A lock's holder is the real id.
+        Flavor::MariaDb => "IS_USED_LOCK(CONCAT('synod.connection.', @synod.id))",
+    };
     let locks = DEADLINE_UNITS.map(|unit| {
-        format!("GET_LOCK(CONCAT('synod.due.', CONNECTION_ID(), '.{unit}.', (UNIX_TIMESTAMP() + {delay}) DIV {unit} + 1), 0)")
+        format!(
+            "GET_LOCK(CONCAT('synod.due.', {id}, '.{unit}.', (UNIX_TIMESTAMP() + {delay}) DIV {unit} + 1), 0)"
+        )
     });
     let (gtid, branch_lock) = branch.map_or_else(Default::default, |branch| {
         (
@@ -57,7 +64,7 @@ pub(super) fn publish_deadline_sql(flavor: Flavor, left_ms: u64, branch: Option<
     format!(
         "{}, @synod.gtid = _binary '{gtid}', net_write_timeout = CAST(LEAST(@@GLOBAL.net_write_timeout, {delay}) AS UNSIGNED), \
          @synod.unused = RELEASE_ALL_LOCKS(), \
-         @synod.unused = CONCAT_WS('', {HOLD_ID}, {}, GET_LOCK(CONCAT('synod.open.', CONNECTION_ID()), 0){branch_lock})",
+         @synod.unused = CONCAT_WS('', {HOLD_ID}, {}, GET_LOCK(CONCAT('synod.open.', {id}), 0){branch_lock})",
         flavor.set_idle_timeout_sql(delay),
         locks.join(", "),
     )

@@ -2,6 +2,7 @@
 //! all resource managers.
 
 mod administration;
+mod agent;
 #[path = "../blocking.rs"]
 mod blocking;
 #[path = "../connections.rs"]

@@ -8,7 +8,8 @@ use synod::stores::mysql::{Isolation, MySqlDatabase};
 use synod_conformance::PrivateServer;
 use synod_processes::eventually;
 
-use super::{MySqlShop, SELL, SERVER, open, run};
+use super::agent::Agent;
+use super::{MySqlShop, SELL, SERVER, connect, open, run};
 use crate::safe_defaults::{assert_mentions, attach_warnings};
 use crate::{query, retry_until_ok};
 
@@ -112,5 +113,29 @@ async fn e10_work_that_ignores_a_snapshot_conflict_writes_nothing() -> Result<()
         .await;
     sent.expect_err("the handler was rolled back");
     assert_eq!(shop.bolts().await, 3);
+    Ok(())
+}
+
+/// Other agents find an overdue transaction by its id in the process list. On 11.8, detaching a branch sets
+/// `pseudo_thread_id`, and with it `CONNECTION_ID()`, to 0.
+#[tokio::test(flavor = "multi_thread")]
+async fn t24_connection_that_has_detached_a_branch_publishes_under_its_real_id() -> Result<(), BoxError> {
+    let shop = MySqlShop::new(&SERVER).await;
+    let agent = Agent::start(&shop.url).await?;
+    let mut connection = connect(&shop.url).await;
+    run(
+        &mut connection,
+        "SET @id = CONNECTION_ID() /*M! , pseudo_thread_id = 0 */",
+    )
+    .await?;
+    let (_wire, [begin, _]) = agent.begin_barrier().await?;
+    run(&mut connection, &begin).await?;
+    let is_published = "SELECT CAST(IS_USED_LOCK(CONCAT('synod.open.', @id)) <=> @id AS SIGNED)";
+    assert_eq!(
+        sqlx::query_scalar::<_, i64>(is_published)
+            .fetch_one(&mut connection)
+            .await?,
+        1
+    );
     Ok(())
 }

@@ -1,17 +1,13 @@
 //! E10: work that continues after the server has ended its transaction. Synod rejects the servers that are known to do so
 //! silently, so these tests end the transaction themselves.
 
-use serde_json::{Value, json};
 use sqlx::MySqlConnection;
 use synod::BoxError;
 use synod::resource::ResourceManager as _;
-use synod::steps::StepId;
-use synod_processes::STEP_TIMEOUT;
-use synod_processes::process::{ChildProcess, command};
-use synod_sdk_tests::wire::Wire;
 
+use super::agent::Agent;
 use super::{MySqlShop, SELL, SERVER, connect, run};
-use crate::{branch, query};
+use crate::query;
 
 /// Rolls back the XA transaction that `script` has begun.
 async fn roll_back(connection: &mut MySqlConnection, script: &str) -> sqlx::Result<()> {
@@ -44,31 +40,11 @@ async fn e10_branch_writes_nothing_after_a_silent_rollback() -> Result<(), BoxEr
 
 #[tokio::test(flavor = "multi_thread")]
 async fn e10_sdk_writes_nothing_after_a_silent_rollback_and_keeps_its_autocommit() -> Result<(), BoxError> {
-    let (mut shop, directory) = (MySqlShop::new(&SERVER).await, tempfile::tempdir()?);
-    let socket = directory.path().join("socket");
-    let mut agent = command("synod");
-    agent.env("SYNOD_NAME", "shop");
-    agent
-        .args(["agent", "--database", &shop.url, "--listen"])
-        .arg(&socket);
-    let mut agent = ChildProcess::start("agent", agent, directory.path());
-    agent.line("listening").await;
-    let join = |script: &Value| {
-        serde_json::from_value::<Vec<String>>(script.clone())
-            .unwrap()
-            .join(";")
-    };
+    let mut shop = MySqlShop::new(&SERVER).await;
+    let agent = Agent::start(&shop.url).await?;
 
     for (autocommit, is_rolled_back) in [(0, false), (1, false), (1, true)] {
-        let mut wire = Wire::connect(&socket).await?;
-        let id = StepId {
-            branch: branch(STEP_TIMEOUT).branch,
-            number: 1,
-        };
-        wire.request(&json!({ "op": "barrier", "id": id, "phase": "try", "input": "null" }))
-            .await?;
-        let scripts = wire.request(&json!({ "op": "branch" })).await?;
-        let (begin, end) = (join(&scripts["begin"]), join(&scripts["end"]));
+        let (_wire, [begin, end]) = agent.begin_barrier().await?;
         let mut connection = connect(&shop.url).await;
         run(
             &mut connection,

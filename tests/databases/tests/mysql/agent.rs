@@ -1,0 +1,48 @@
+//! An agent whose scripts a test runs itself.
+
+use serde_json::json;
+use synod::BoxError;
+use synod::steps::StepId;
+use synod_processes::STEP_TIMEOUT;
+use synod_processes::process::{ChildProcess, command};
+use synod_sdk_tests::wire::Wire;
+use tempfile::TempDir;
+
+use crate::branch;
+
+pub(super) struct Agent {
+    _process: ChildProcess,
+    directory: TempDir,
+}
+
+impl Agent {
+    pub(super) async fn start(url: &str) -> Result<Self, BoxError> {
+        let directory = tempfile::tempdir()?;
+        let mut agent = command("synod");
+        agent.args(["agent", "--name", "shop", "--database", url, "--listen"]);
+        agent.arg(directory.path().join("socket"));
+        let mut process = ChildProcess::start("agent", agent, directory.path());
+        process.line("listening").await;
+        Ok(Self {
+            _process: process,
+            directory,
+        })
+    }
+
+    /// Returns the connection that keeps a new barrier open, and the scripts that begin and end its transaction.
+    pub(super) async fn begin_barrier(&self) -> Result<(Wire, [String; 2]), BoxError> {
+        let mut wire = Wire::connect(&self.directory.path().join("socket")).await?;
+        let id = StepId {
+            branch: branch(STEP_TIMEOUT).branch,
+            number: 1,
+        };
+        wire.request(&json!({ "op": "barrier", "id": id, "phase": "try", "input": "null" }))
+            .await?;
+        let reply = wire.request(&json!({ "op": "branch" })).await?;
+        let statements = |name: &str| serde_json::from_value::<Vec<String>>(reply[name].clone());
+        Ok((
+            wire,
+            [statements("begin")?.join(";"), statements("end")?.join(";")],
+        ))
+    }
+}
