@@ -34,6 +34,8 @@ impl TransactionHandle {
     ///
     /// A redirect that leads back to the original URL cannot be detected here. If it changes the method, the
     /// server responds with 400. Otherwise it is a repeated request, of which only the last execution commits.
+    /// A redirect to an unreachable address looks like a request that was not sent, so its steps do not limit the
+    /// retries. Build the client with `redirect::Policy::none()` to avoid both.
     ///
     /// # Errors
     /// Returns [`Error::CallFailed`], which also prevents the commit unless the call is discarded, if the

@@ -36,6 +36,8 @@ pub(super) const LINGER: Duration = Duration::from_secs(1);
 
 const OPEN_RETRY_DELAY: Duration = Duration::from_secs(2);
 
+const NO_WORKER: &str = "no worker is connected to the agent";
+
 pub(super) struct Job {
     pub(super) description: JobDescription,
     /// For a message, the identity under which it is recorded.
@@ -122,6 +124,15 @@ impl JobQueue {
         }
     }
 
+    /// Stops the relay while the application is down. It would otherwise use up its probe, which is the only attempt that
+    /// counts against a message that crashes the application.
+    fn check_connected(&self) -> Result<(), BoxError> {
+        match self.workers.counts().connected {
+            0 => Err(NO_WORKER.into()),
+            _ => Ok(()),
+        }
+    }
+
     fn capacity(&self) -> usize {
         JOBS_PER_WORKER * self.workers.counts().connected.max(1)
     }
@@ -162,7 +173,7 @@ impl JobQueue {
             biased;
             () = self.shutdown.cancelled() => "the agent is shutting down",
             () = offering => return Ok(()),
-            () = self.workers.until(|counts| counts.connected == 0) => "no worker is connected to the agent",
+            () = self.workers.until(|counts| counts.connected == 0) => NO_WORKER,
             () = unresponsive => "the application's workers do not respond",
         };
         picked_up.close();
@@ -197,6 +208,10 @@ impl ExternalHandler for TopicHandler {
     async fn apply(&self, delivery: Delivery) -> Result<bool, SendError> {
         let _running = self.wait_for_turn(identity(&delivery)).await;
         self.apply_unless_duplicate(delivery).await
+    }
+
+    fn check_connected(&self) -> Result<(), BoxError> {
+        self.queue.check_connected()
     }
 
     fn capacity(&self) -> usize {
@@ -322,6 +337,10 @@ impl Sink for StepSink {
         sink_fn(move |delivery| sink.clone().finish(delivery))
             .send(run)
             .await
+    }
+
+    async fn ready(&self, _topic: &str) -> Result<(), BoxError> {
+        self.0.check_connected()
     }
 
     fn max_concurrent_runs(&self) -> usize {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::Delivery;
+use crate::error::BoxError;
 use crate::outbox::SendError;
 
 /// The workers of one topic. The agent implements this.
@@ -12,6 +13,9 @@ use crate::outbox::SendError;
 pub(crate) trait ExternalHandler: Send + Sync {
     /// Deduplicates and applies a delivery, within the handler's own timeout. Returns whether it was a duplicate.
     async fn apply(&self, delivery: Delivery) -> Result<bool, SendError>;
+
+    /// Fails while no worker is connected.
+    fn check_connected(&self) -> Result<(), BoxError>;
 
     /// Returns how many concurrent calls of [`apply`](Self::apply) keep all workers busy.
     fn capacity(&self) -> usize;

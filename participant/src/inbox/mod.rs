@@ -234,6 +234,10 @@ impl Sink for Inbox {
             .unwrap_or_else(|_| Err(SendError::unavailable("the inbox is shutting down")))
     }
 
+    async fn ready(&self, _topic: &str) -> Result<(), BoxError> {
+        self.external().map_or(Ok(()), ExternalHandler::check_connected)
+    }
+
     fn max_concurrent_runs(&self) -> usize {
         self.external().map_or(MAX_READ_COUNT, ExternalHandler::capacity)
     }

@@ -63,6 +63,31 @@ async fn all_workers_run_at_once_over_http() {
     relay::check("placed", &consumer, &[("URL", &url), ("TOPICS", "placed")], None).await;
 }
 
+/// Otherwise it would never become a dead letter.
+#[tokio::test]
+#[ignore = "harness"]
+async fn h9_message_that_keeps_crashing_the_application_uses_up_attempts() {
+    let world = World::without_apps(adapter(Engine::Postgres)).await;
+    let (socket, fields) = (world.socket(0), json!({ "database": "a", "topic": "placed" }));
+    let mut worker = Worker::subscribe(&socket, fields.clone()).await;
+    // The relay's first message may be a probe.
+    world
+        .query("a", "SELECT synod.publish('placed', 'harmless')")
+        .await;
+    worker.next().await;
+    worker.commit(&world.login_url(0, "a")).await;
+
+    world.query("a", "SELECT synod.publish('placed', 'fatal')").await;
+    assert_eq!(worker.next().await, "fatal");
+    drop(worker);
+    // The application restarts before the agent closes the relay.
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    let mut worker = Worker::subscribe(&socket, fields).await;
+    assert_eq!(worker.next().await, "fatal");
+    let counted = "SELECT id FROM synod.synod_outbox WHERE body = 'fatal' AND failed_count > 0";
+    assert_eq!(world.query("a", counted).await.len(), 1);
+}
+
 /// After 10 s without a result, a relay offers its lease, and the second agent takes it.
 #[tokio::test]
 #[ignore = "harness"]

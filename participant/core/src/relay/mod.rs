@@ -167,6 +167,8 @@ struct Run {
     sent_at: Timestamp,
     /// When its reservation is to be written or renewed, if it needs one.
     reserve_at: Timestamp,
+    /// Whether a reservation may have been written.
+    is_reserved: bool,
 }
 
 /// The latest read.
@@ -269,6 +271,7 @@ impl Relay {
                 content_bytes,
                 sent_at: now,
                 reserve_at: now,
+                is_reserved: false,
             },
         );
         Some((self.last_run, deliveries))
@@ -477,11 +480,18 @@ impl Relay {
             len,
             content_bytes,
             sent_at,
+            is_reserved,
             ..
         } = self.in_flight.remove(&run).expect("the run is in flight");
         self.buffered_bytes -= content_bytes;
-        if lane.is_probe && matches!(&result, Err(error) if error.kind == SendErrorKind::Interrupted) {
-            self.suspect = Some(lane.messages[0].clone());
+        if let Err(error) = &result
+            && error.kind == SendErrorKind::Interrupted
+        {
+            if lane.is_probe {
+                self.suspect = Some(lane.messages[0].clone());
+            } else if is_reserved && error.delivered_count == 0 {
+                self.end_reservation(&lane.messages[0]);
+            }
         }
         self.adjust_run_len(len, now.duration_since(sent_at));
         // An error must leave a message to which it applies, whatever a faulty sink reports.
@@ -554,7 +564,8 @@ impl Relay {
     fn reserve(&mut self, now: Timestamp) -> Operation {
         let mut reserved = Vec::new();
         let mut results = RelayResults::default();
-        for (&id, run) in self.in_flight.iter().filter(|(_, run)| run.reserve_at <= now) {
+        for (&id, run) in self.in_flight.iter_mut().filter(|(_, run)| run.reserve_at <= now) {
+            run.is_reserved = true;
             let head = &run.lane.messages[0];
             // A probe's attempt stays counted until it has a result.
             let failed_count = head.failed_count.saturating_add(run.lane.is_probe.into());
@@ -565,6 +576,18 @@ impl Relay {
         self.read_ahead = ReadAhead::Off;
         self.operation = Some(ActiveOperation::Reserve(reserved));
         Operation::Write(results)
+    }
+
+    /// Makes an interrupted message due at once, so that the next probe can find it.
+    fn end_reservation(&mut self, message: &QueuedMessage) {
+        let failure = Failure {
+            attempt_count: message.delivery.attempt,
+            failed_count: message.failed_count,
+            reason: NO_RESULT.into(),
+            retry_after: Some(Duration::ZERO),
+            requeue_count: message.requeue_count,
+        };
+        self.results.failed.push((message.row_id(), failure));
     }
 
     fn end_operation(&mut self) -> ActiveOperation {

@@ -474,3 +474,20 @@ fn slow_run_is_reserved_while_the_lease_is_offered_or_lost() {
     assert_eq!(driver.write_results(), "1 delivered, 2 delivered, 3 retried 1/1");
     assert!(driver.relay.is_drained());
 }
+
+#[test]
+fn h9_reservation_does_not_hide_an_interrupted_message_from_the_probe() {
+    let mut driver = Driver::warm(RelayOptions {
+        reserves_runs: true,
+        ..RelayOptions::default()
+    });
+    driver.read(messages(&["a"]));
+    driver.runs();
+    driver.now = driver.now.plus_duration(YIELD_AFTER_SILENCE);
+    assert_eq!(driver.write_results(), "1 retried 0/1");
+    driver.finish(1, error(Interrupted, 0));
+    let Operation::Write(results) = driver.operation() else {
+        panic!("expected a write");
+    };
+    assert_eq!(results.failed[0].1.retry_after, Some(Duration::ZERO));
+}
