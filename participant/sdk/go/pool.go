@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"net"
 	"slices"
 	"sync"
 	"time"
@@ -162,6 +161,10 @@ func (p *Pool) beginBranch(ctx context.Context, s *scope) (*enlistment, error) {
 		return nil, err
 	}
 	e := &enlistment{scope: s, pool: p, busy: make(chan struct{}, 1)}
+	if s.kind == consumerScope {
+		stop := s.reportStall()
+		defer stop()
+	}
 	// A barrier in a try is work for which the last connection is reserved: the branches are waiting for it.
 	mayTakeLast := s.kind == barrierScope && s.origin.isOutside
 	if !mayTakeLast {
@@ -174,9 +177,9 @@ func (p *Pool) beginBranch(ctx context.Context, s *scope) (*enlistment, error) {
 		if cause := context.Cause(s.ctx); cause == nil || cause == errDeadline {
 			described := s.describe(err)
 			described.EnlistTimeoutMS = max(timeout.Milliseconds(), 1)
-			// Before the work, even a timeout of the network is an outage.
-			var network *net.OpError
-			described.Retryable = described.Retryable || errors.As(err, &network) && ctx.Err() == nil
+			// Without a server's own error, no host has responded or matched target_session_attrs.
+			isUnreachable := described.Code == "" && !errors.As(err, new(*Error)) && ctx.Err() == nil
+			described.Retryable = described.Retryable || isUnreachable
 			s.enlistFailure.CompareAndSwap(nil, described)
 		}
 		return nil, err

@@ -189,6 +189,31 @@ func (s *scope) stopWork(err error) error {
 	return err
 }
 
+// stallWait is how long after the deadline a driver that observes its context has returned.
+const stallWait = 100 * time.Millisecond
+
+// reportStall gives a message back to the agent unless stop is called before the deadline. A driver may ignore its context
+// while it waits for a silent server, and the agent would count that as a timeout of the handler.
+func (s *scope) reportStall() (stop func()) {
+	timeout := time.Until(s.deadline)
+	stall := &appError{Message: "no connection was ready", EnlistTimeoutMS: max(timeout.Milliseconds(), 1)}
+	timer := time.AfterFunc(timeout+stallWait, func() {
+		s.requesting.Lock()
+		defer s.requesting.Unlock()
+		if !s.hasEnded() {
+			_, _ = s.channel.request(context.Background(), request{"op": "end", "error": stall}, agentTimeout)
+			// The worker subscribes again once the handler has returned.
+			s.channel.Close()
+		}
+	})
+	return func() {
+		timer.Stop()
+		if !time.Now().Before(s.deadline) {
+			s.enlistFailure.Store(stall)
+		}
+	}
+}
+
 // end reports the result to the agent, and returns its reply with the error for the application.
 func (s *scope) end(failure error) (reply, error) {
 	wait := max(time.Until(s.deadline), 0) + endGrace

@@ -3,7 +3,6 @@ package synodpgx
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io"
 	"strings"
 
@@ -27,10 +26,6 @@ type branch struct {
 
 func (g *poolGuard) connectBranch(ctx context.Context, guard *synod.Guard) (synod.Branch, error) {
 	conn, err := g.pool.Acquire(ctx)
-	// Without a server's own error, no host was reachable or matched target_session_attrs, as during a switchover.
-	if errors.As(err, new(*pgconn.ConnectError)) && !errors.As(err, new(*pgconn.PgError)) {
-		return nil, fmt.Errorf("%w (%w)", err, synod.ErrRetryable)
-	}
 	if err != nil {
 		return nil, err
 	}

@@ -2,7 +2,9 @@ import asyncio
 import contextlib
 import gc
 import os
+import time
 
+import psycopg
 import pytest
 from sqlalchemy import StaticPool, create_engine, inspect, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
@@ -261,3 +263,14 @@ def test_connection_whose_rollback_was_rejected_returns_clean(client, engine, ba
     with pytest.raises(synod.UsageError, match=UNENLISTED), client.transaction(), earlier:
         earlier.execute(text("ROLLBACK"))
     assert balances() == [100]
+
+
+def test_pool_that_blocks_past_the_timeout_costs_a_message_no_attempt(client, engine, synod_database_url):
+    client.consumer("blocked", concurrency=1, timeout=5)(lambda message: enlist(engine))
+    failure = "SELECT failed_count FROM synod.synod_outbox WHERE topic = 'blocked' AND reason ~ 'timed out|in time'"
+    admin = psycopg.connect(synod_database_url, autocommit=True)
+    with admin, client.workers(), engine.connect(), engine.connect(), engine.connect():
+        admin.execute("SELECT synod.publish('blocked', 'body')")
+        while not (recorded := admin.execute(failure).fetchone()):
+            time.sleep(0.1)
+    assert recorded == (0,)

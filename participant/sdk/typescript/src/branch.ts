@@ -73,7 +73,9 @@ export class BranchState implements Branch {
   /** Takes a connection and runs the `begin` script. Returns the driver's handle. */
   async begin(): Promise<object> {
     const { driver, database } = this.#pool;
-    await this.#pool.acquireSlot(this.#scope);
+    // During an outage, other handlers hold the slots. That wait must cost a message no attempt either.
+    const isConsumer = this.#scope.kind === 'consumer';
+    if (!isConsumer) await this.#pool.acquireSlot(this.#scope);
     let connection: BranchConnection<object> | undefined;
     const timeoutMs = this.#scope.remainingMs;
     const aborted = Promise.withResolvers<never>();
@@ -85,6 +87,7 @@ export class BranchState implements Branch {
     };
     this.signal.addEventListener('abort', onAbort);
     try {
+      if (isConsumer) await this.#pool.acquireSlot(this.#scope);
       connection = await driver.connect(this);
       const scripts = await this.#scope.request<Scripts>({ op: 'branch', database });
       if (scripts.engine !== driver.engine) {

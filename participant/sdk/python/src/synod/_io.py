@@ -22,6 +22,7 @@ from typing import Any, Protocol, TypeVar
 from ._errors import UsageError
 
 T = TypeVar("T")
+Action = Callable[[], Coroutine[Any, Any, None]]
 
 # A message of 512 KiB as base64, or a script with it in hexadecimal.
 MAX_LINE_BYTES = 4 << 20
@@ -55,6 +56,9 @@ class Runtime(Protocol):
 
     async def wait(self, future: Future[None], timeout: float) -> None:
         """Wait for a future, or raise `TimeoutError`."""
+
+    def schedule(self, seconds: float, action: Action) -> Callable[[], object]:
+        """Run `action` after a delay, even if the caller is blocked. Return a function that cancels the wait."""
 
     def new_lock(self) -> AbstractAsyncContextManager[Any]: ...
 
@@ -113,6 +117,11 @@ class Blocking:
     async def wait(self, future: Future[None], timeout: float) -> None:
         future.result(timeout)
 
+    def schedule(self, seconds: float, action: Action) -> Callable[[], object]:
+        timer = threading.Timer(seconds, lambda: run(action()))
+        timer.start()
+        return timer.cancel
+
     def new_lock(self) -> AbstractAsyncContextManager[Any]:
         return _ThreadLock()
 
@@ -129,7 +138,7 @@ class Blocking:
 class Asyncio:
     def __init__(self) -> None:
         # The event loop holds its tasks only weakly.
-        self._cleanups: set[asyncio.Task[Any]] = set()
+        self._tasks: set[asyncio.Task[Any]] = set()
 
     async def connect(self, endpoint: Endpoint, timeout: float) -> Stream:
         async with asyncio.timeout(timeout):
@@ -148,6 +157,9 @@ class Asyncio:
         async with asyncio.timeout(timeout):
             await asyncio.wrap_future(future)
 
+    def schedule(self, seconds: float, action: Action) -> Callable[[], object]:
+        return asyncio.get_running_loop().call_later(seconds, lambda: self._spawn(action())).cancel
+
     def new_lock(self) -> AbstractAsyncContextManager[Any]:
         return asyncio.Lock()
 
@@ -157,10 +169,13 @@ class Asyncio:
             yield
 
     async def clean_up(self, cleanup: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(cleanup)
-        self._cleanups.add(task)
-        task.add_done_callback(self._cleanups.discard)
-        await asyncio.wait([task], timeout=CLEANUP_WAIT)
+        await asyncio.wait([self._spawn(cleanup)], timeout=CLEANUP_WAIT)
+
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
 
     def stops_worker(self, error: BaseException) -> bool:
         # A handler also raises `CancelledError` if it awaits another task that was cancelled.

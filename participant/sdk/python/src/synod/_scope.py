@@ -149,13 +149,44 @@ class Scope:
             self.check_open()
             if database not in self._enlisted:
                 try:
-                    slot = await self._acquire_slot(slots)
-                    with self._recording_enlist_failure():
-                        await self._begin(database, await self._connect(slot, connect))
+                    with self._reporting_stall():
+                        slot = await self._acquire_slot(slots)
+                        with self._recording_enlist_failure():
+                            await self._begin(database, await self._connect(slot, connect))
                 except BaseException as error:
                     self.prevent_commit(error)
                     raise
             return self._enlisted[database].branch
+
+    @contextlib.contextmanager
+    def _reporting_stall(self) -> Iterator[None]:
+        """Give a message back to the agent if its branch has not begun by the deadline.
+
+        A pool or driver may wait for much longer, and the agent would count that as a timeout of the handler.
+        """
+        if self.kind != "consumer":
+            yield
+            return
+        error = {"message": "no connection was ready", "enlist_timeout_ms": to_milliseconds(self.remaining)}
+
+        async def report() -> None:
+            async with self._request_lock:
+                if not self.is_open:
+                    return
+                with contextlib.suppress(AgentLostError):
+                    await self.channel.exchange("end", TIMEOUT, error=error)
+                # The worker subscribes again once the handler has returned.
+                self.channel.stream.close()
+
+        cancel = self.agent.runtime.schedule(self.remaining, report)
+        try:
+            yield
+        except BaseException:
+            if self.is_expired:
+                self._enlist_failure = error
+            raise
+        finally:
+            cancel()
 
     @contextlib.contextmanager
     def _recording_enlist_failure(self) -> Iterator[None]:

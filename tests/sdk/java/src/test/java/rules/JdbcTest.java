@@ -97,6 +97,31 @@ class JdbcTest {
     }
 
     @Test
+    void poolThatBlocksPastTheTimeoutCostsAMessageNoAttempt() throws InterruptedException {
+        Assumptions.assumeTrue(database.equals("postgres"));
+        String failure = "SELECT failed_count FROM synod.synod_outbox WHERE reason ~ 'timed out|in time'";
+        var isAvailable = new CompletableFuture<Void>();
+        var blocking = new DelegatingDataSource(original) {
+            @Override
+            public Connection getConnection() throws SQLException {
+                isAvailable.join();
+                return super.getConnection();
+            }
+        };
+        RegisteredPool blocked = Synod.register(ConnectionPool.of(blocking, 3), database);
+        synod.consume("blocked", blocked, 1, Duration.ofSeconds(5), message -> {});
+        synod.startWorkers();
+        try {
+            jdbc.execute("SELECT synod.publish('blocked', 'body')");
+            Callable<List<Long>> counts = () -> jdbc.queryForList(failure, Long.class);
+            List<Long> recorded = await().atMost(Duration.ofMinutes(1)).until(counts, found -> !found.isEmpty());
+            assertThat(recorded).containsExactly(0L);
+        } finally {
+            isAvailable.complete(null);
+        }
+    }
+
+    @Test
     void enlistedConnectionIsRejectedOutsideAndOnAnotherThread() {
         assertRejected("get another connection", () -> {
             Connection enlisted = pool.enlist();

@@ -57,7 +57,7 @@ final class Branch {
 
     /** Returns the connection, on which no statement outlasts the deadline even if the server stops responding. */
     Connection borrow() throws SQLException {
-        if (connection == null) acquire();
+        if (connection == null) scope.reportingStall(this::acquire);
         long limitMs = Math.min(Math.max(scope.remainingMs(), 0) + ROLLBACK_WAIT_MS, Integer.MAX_VALUE);
         connection.setNetworkTimeout(
                 Runnable::run, (int) (networkTimeoutMs > 0 ? Math.min(networkTimeoutMs, limitMs) : limitMs));
@@ -68,7 +68,7 @@ final class Branch {
         return connection != null;
     }
 
-    private void acquire() throws SQLException {
+    private Connection acquire() throws SQLException {
         try {
             if (!mayUseLastConnection()) acquireSlot();
         } catch (AbortedException error) {
@@ -82,6 +82,7 @@ final class Branch {
             autoCommit = connection.getAutoCommit();
             networkTimeoutMs = connection.getNetworkTimeout();
             pool.checkDriver(connection);
+            return connection;
         } catch (SQLException | RuntimeException error) {
             scope.failToEnlist(error, timeoutMs);
             throw error;

@@ -222,6 +222,38 @@ public final class Scope {
         fail(cause);
     }
 
+    /**
+     * Runs a step that precedes the branch's work, and gives a message back to the agent if the deadline passes first.
+     * A pool may wait for much longer, and the agent would count that as a timeout of the handler.
+     */
+    <T> T reportingStall(Work<T, SQLException> step) throws SQLException {
+        if (kind != Kind.CONSUMER) return step.run();
+        long timeoutMs = Math.max(remainingMs(), 1);
+        Map<String, Object> stall = Map.of("message", "no connection was ready", "enlist_timeout_ms", timeoutMs);
+        Runnable report = () -> new Thread(() -> abandon(stall), "synod-stall").start();
+        Future<?> timer = Timers.schedule(report, timeoutMs);
+        try {
+            return step.run();
+        } finally {
+            timer.cancel(false);
+            if (remainingMs() <= 0) enlistFailure = stall;
+        }
+    }
+
+    /** Sends {@code end} for a blocked handler. Its worker subscribes again once that has returned. */
+    private void abandon(Map<String, Object> error) {
+        requesting.lock();
+        try {
+            if (hasEnded) return;
+            channel.exchange(new Request("end").with("error", error), Channel.TIMEOUT_MS);
+            channel.close();
+        } catch (AgentLostException lost) {
+            channel.close();
+        } finally {
+            requesting.unlock();
+        }
+    }
+
     long remainingMs() {
         return (deadlineNs - System.nanoTime()) / 1_000_000;
     }
