@@ -16,6 +16,7 @@ use crate::error::text::error_message;
 use crate::error::{ErrorClass, http_status};
 use crate::steps::{BarrierError, Phase, StepId};
 use crate::stores::mysql::READ_ONLY_SERVER;
+use crate::stores::postgres::NOT_PRIMARY;
 use crate::transaction::TransactionHandle;
 
 /// The version of the protocol. It changes only if an existing SDK would misbehave.
@@ -196,14 +197,14 @@ impl AppError {
         // MySQL reports this for each statement after a deadlock that the application has caught.
         let follows_deadlock = self.code.as_deref() == Some("1399") && self.message.contains("ROLLBACK ONLY");
         let code = self.code.as_deref().unwrap_or_default();
-        let cannot_begin =
-            self.precedes_work() && (is_outage_before_work(code) || self.message.contains(READ_ONLY_SERVER));
+        let is_former_primary = self.message.contains(READ_ONLY_SERVER) || self.message.contains(NOT_PRIMARY);
+        let cannot_begin = self.precedes_work() && (is_outage_before_work(code) || is_former_primary);
         self.retryable || follows_deadlock || cannot_begin || is_transient_code(code)
     }
 
     /// Returns whether the error is transient, and cannot be the fault of the work.
     pub(super) fn is_outage(&self) -> bool {
-        // PostgreSQL's `end` script reports with this code that the connection leads to another server than the agent's.
+        // PostgreSQL rejects logins with this code while it starts or stops.
         (self.precedes_work() && self.is_transient()) || self.code.as_deref() == Some("57P03")
     }
 

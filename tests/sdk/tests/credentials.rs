@@ -132,6 +132,29 @@ async fn t24_agent_finishes_and_terminates_the_work_of_another_login_on_mysql() 
     check_rotation(mysql()).await;
 }
 
+#[tokio::test]
+#[ignore = "harness"]
+async fn printed_grants_move_an_existing_deployment_to_a_shared_role() {
+    let mut world = World::without_apps(adapter(Engine::Postgres)).await;
+    world
+        .query("a", &format!("CREATE ROLE shared; GRANT shared TO {ROLE}"))
+        .await;
+    let mut schema = command("synod");
+    schema.args(["database", "schema", "--role=shared", &world.login_url(0, "a")]);
+    let script = String::from_utf8(process::run(schema).await.stdout).unwrap();
+    let grants: String = script.lines().filter(|line| line.starts_with("GRANT")).collect();
+    for database in ["a", "b"] {
+        world.query(database, &grants).await;
+    }
+    world.agents[0].take().unwrap().kill().await;
+    world.start_agent_with(0, &[("SYNOD_ROLE", "shared")]).await;
+
+    let mut branch = Branch::begin(&world, ROLE, 30_000).await.unwrap();
+    branch.run_script("end").await.unwrap();
+    let ended = branch.wire.request(&json!({ "op": "end" })).await.unwrap();
+    assert_eq!(ended["error"], Value::Null, "{ended}");
+}
+
 async fn check_incomplete_setup(engine: Engine) {
     let world = World::without_apps(adapter(engine)).await;
     let (other_login, routine) = match engine {

@@ -191,6 +191,33 @@ async fn database_that_cannot_begin_costs_a_message_no_attempt() {
     }
 }
 
+/// The work would fail there on stale rows with its own error, which spends attempts and keeps the connection.
+#[tokio::test]
+#[ignore = "harness"]
+async fn work_does_not_begin_on_a_former_primary_on_postgres() {
+    let world = World::without_apps(adapter(Engine::Postgres)).await;
+    let other = PrivateServer::postgres().unwrap();
+    let mut wire = Wire::connect(&world.socket(0)).await.unwrap();
+    // Stands for a demotion that the agent has not noticed yet.
+    let read_only = world.login_url(0, "a") + "?options=-cdefault_transaction_read_only%3Don";
+    for url in [other.create_database("a").unwrap(), read_only] {
+        let mut sql = Sql::connect(&url).await.unwrap();
+        sql.run("BEGIN").await.unwrap();
+        wire.request(&json!({ "op": "begin" })).await.unwrap();
+        let scripts = wire
+            .request(&json!({ "op": "branch", "database": "a" }))
+            .await
+            .unwrap();
+        let failure = sql.run(scripts["begin"][0].as_str().unwrap()).await.unwrap_err();
+        let error = json!({ "message": failure.to_string(), "code": "42704", "enlist_timeout_ms": 29_000 });
+        let ended = wire
+            .request(&json!({ "op": "end", "error": error }))
+            .await
+            .unwrap();
+        assert_eq!(ended["error"], "retry", "{ended}");
+    }
+}
+
 /// Both checks fail with the same error number.
 #[tokio::test]
 #[ignore = "needs PostgreSQL and MariaDB"]

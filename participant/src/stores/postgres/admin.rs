@@ -30,11 +30,13 @@ impl PostgresOptions {
             let grants = login.map_or_else(String::new, |login| grants(&schema, &quoted(login)).join("\n"));
             return format!("CREATE SCHEMA IF NOT EXISTS {schema};\n{objects}\n{grants}\n");
         };
+        // An owner does not need these, but the role of an existing deployment does, if a superuser owns the objects.
+        let grants = grants(&schema, &role).join("\n");
         format!(
             "CREATE SCHEMA IF NOT EXISTS {schema} AUTHORIZATION {role};\n\
              GRANT USAGE, CREATE ON SCHEMA {schema} TO {role};\n\
              GRANT {TERMINATION_ROLES} TO {role};\n\
-             SET ROLE {role};\n{objects}RESET ROLE;\n"
+             SET ROLE {role};\n{objects}RESET ROLE;\n{grants}\n"
         )
     }
 }

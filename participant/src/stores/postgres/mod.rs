@@ -204,6 +204,8 @@ use crate::stores::{Identify, Rebind};
 pub use crate::stores::sql::Isolation;
 pub use options::PostgresOptions;
 pub use transaction::PostgresTransaction;
+#[cfg(feature = "agent")]
+pub(crate) use transaction_sql::NOT_PRIMARY;
 
 /// Resource manager for a PostgreSQL database. See the [module documentation](self) for requirements and
 /// guarantees. Cheap to clone.

@@ -4,19 +4,18 @@
 use synod_proto::ids::{BranchId, UnixMillis};
 
 use super::messages::DIALECT;
-use super::transaction_sql::TransactionSql;
+use super::transaction_sql::{SERVER_FINGERPRINT, TransactionSql};
 use super::{PostgresDatabase, termination};
 use crate::inbox::Delivery;
 use crate::resource::{BranchContext, ResourceError};
 use crate::stores::sql::scripts::{Record, RecordSql, ScriptStore, Scripts};
 use crate::stores::sql::{BranchName, ConnectionOwner, Enlistment, SqlValue, escape_nul};
 
-/// Returns the query for the expressions that `synod_end_work` evaluates.
+/// Returns the query for the expressions that `synod_end_work` and the `begin` script evaluate.
 fn fingerprint_sql(is_role_shared: bool) -> String {
     let login = if is_role_shared { "" } else { "session_user," };
     format!(
-        "SELECT hashtextextended(concat_ws('/', current_database(), {login} current_user), 0), \
-         (date_part('epoch', pg_postmaster_start_time()) * 1000)::bigint"
+        "SELECT hashtextextended(concat_ws('/', current_database(), {login} current_user), 0), {SERVER_FINGERPRINT}"
     )
 }
 

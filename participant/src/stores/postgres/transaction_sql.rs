@@ -55,6 +55,12 @@ pub(super) const UNDO_ROLE_CHECK: &str = "ROLLBACK TO synod$role; RELEASE synod$
 /// Runs the deferred constraints and triggers, so that they see the work's role and settings.
 pub(super) const RUN_DEFERRED_CHECKS: &str = "SET CONSTRAINTS ALL IMMEDIATE;";
 
+/// An expression that identifies a running server.
+pub(super) const SERVER_FINGERPRINT: &str = "(date_part('epoch', pg_postmaster_start_time()) * 1000)::bigint";
+
+/// The message by which the agent recognizes a failure of [`require_primary`].
+pub(crate) const NOT_PRIMARY: &str = "the application is not connected to the writable primary that its agent uses, or that has just restarted";
+
 /// The settings of a database from which its scripts are built.
 pub(super) struct TransactionSql {
     pub(super) tables: SystemTables,
@@ -79,7 +85,10 @@ impl TransactionSql {
             }
             // The driver has sent `BEGIN`. A session's setting would not work behind a pooler in transaction mode, so
             // the SDK forbids other writes, for example by making the driver's transactions read-only.
-            Application(_) => "SET TRANSACTION READ WRITE;".to_owned(),
+            Application(enlistment) => {
+                let [_, server] = enlistment.fingerprint;
+                format!("SET TRANSACTION READ WRITE; {}", require_primary(server))
+            }
         };
         format!(
             "{start} {} {}",
@@ -117,10 +126,10 @@ impl TransactionSql {
             // The pool has checked the connection's login and server. The role is restored only if it has changed, and
             // the commit marker is a prepared statement of the session.
             Library(_) => check,
-            // A script cannot react to `CHECK_ROLE`, so it always sets the role. The procedure checks the login and
-            // the server, restores `synchronous_commit`, and inserts a branch's commit marker.
+            // A script cannot react to `CHECK_ROLE`, so it always sets the role. The procedure checks the login,
+            // restores `synchronous_commit`, and inserts a branch's commit marker.
             Application(enlistment) => {
-                let [login, server] = enlistment.fingerprint;
+                let [login, _] = enlistment.fingerprint;
                 let role = self
                     .role
                     .as_deref()
@@ -129,7 +138,7 @@ impl TransactionSql {
                 let marker = branch.map_or_else(String::new, |branch| format!(", {}", marker_values(branch)));
                 format!(
                     "{check} {RUN_DEFERRED_CHECKS} SET LOCAL role = {role}; \
-                     CALL {schema}.synod_end_work({login}, {server}{marker});"
+                     CALL {schema}.synod_end_work({login}{marker});"
                 )
             }
         }
@@ -250,6 +259,17 @@ fn marker_values(branch: BranchId) -> String {
     let execution = branch.execution.0.cast_signed();
     // An `E` string means the same whatever the branch has set `standard_conforming_strings` to.
     format!("E'\\\\x{gtid:032x}', {call}, {execution}")
+}
+
+/// Fails on a former primary that is still running. Work there would read stale rows, and its writes would be lost.
+///
+/// `READ WRITE` overrides `default_transaction_read_only`. The SDK may have turned that on for its session, so this reads
+/// the server's value by resetting it for the transaction.
+fn require_primary(server: i64) -> String {
+    format!(
+        "SELECT current_setting('synod: {NOT_PRIMARY}') WHERE {SERVER_FINGERPRINT} <> {server} \
+         OR set_config('default_transaction_read_only', NULL, true)::bool;"
+    )
 }
 
 #[cfg(all(test, feature = "agent"))]

@@ -21,10 +21,10 @@ CREATE TABLE synod_branch (
     PRIMARY KEY (gtid, call_number, execution)
 );
 
--- Ends the work that an application has done for `synod agent`. `login` and `server` describe the agent's own connection.
+-- Ends the work that an application has done for `synod agent`. `login` describes the agent's own connection.
 -- A branch also inserts its commit marker. The plans of a procedure are cached without any state that a pooler would lose.
 CREATE PROCEDURE synod_end_work(
-    login BIGINT, server BIGINT, gtid BYTEA DEFAULT NULL, call_number BIGINT DEFAULT NULL, execution BIGINT DEFAULT NULL
+    login BIGINT, gtid BYTEA DEFAULT NULL, call_number BIGINT DEFAULT NULL, execution BIGINT DEFAULT NULL
 ) LANGUAGE plpgsql AS $body$
 BEGIN
     IF login = hashtextextended(concat_ws('/', current_database(), current_user), 0) THEN
@@ -38,10 +38,7 @@ BEGIN
             'as %s, but its agent to another one, or with another login; give both the same, or give the agent a role '
             'that the logins share (SYNOD_ROLE)', current_database(), session_user);
     END IF;
-    IF server <> (date_part('epoch', pg_postmaster_start_time()) * 1000)::bigint THEN
-        RAISE cannot_connect_now USING MESSAGE = 'the application and its agent are connected to different servers, or the '
-            'server has just restarted';
-    ELSIF current_setting('synchronous_commit') NOT IN ('on', 'remote_apply') THEN
+    IF current_setting('synchronous_commit') NOT IN ('on', 'remote_apply') THEN
         PERFORM set_config('synchronous_commit', NULL, TRUE);
     END IF;
     IF gtid IS NOT NULL THEN
