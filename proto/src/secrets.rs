@@ -1,7 +1,9 @@
 //! Reads secrets from files, and keeps the passwords in URLs out of messages and process listings.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::{env, fs};
+use std::sync::{Mutex, PoisonError};
+use std::{env, fs, io};
 
 /// Checks that a driver will not take a URL's password for something that it prints: a host, a database name
 /// or an unknown parameter.
@@ -41,7 +43,7 @@ pub fn read(what: &str, setting: &str) -> Result<String, String> {
     let Some(path) = setting.strip_prefix('@') else {
         return Ok(setting.to_owned());
     };
-    let problem = match fs::read_to_string(path) {
+    let problem = match read_file(path) {
         Ok(contents) if contents.trim().is_empty() => "the file is empty".to_owned(),
         Ok(contents) => return Ok(contents.trim().to_owned()),
         Err(error) => error.to_string(),
@@ -50,6 +52,19 @@ pub fn read(what: &str, setting: &str) -> Result<String, String> {
     let is_path = ["/", "./", "../"].iter().any(|start| path.starts_with(start));
     let file = if is_path { path } else { "the file named after `@`" };
     Err(format!("cannot read {what} from {file}: {problem}"))
+}
+
+/// Remembers the contents of a pipe, such as the standard input, because that can be read only once.
+fn read_file(path: &str) -> io::Result<String> {
+    static PIPES: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
+    if fs::metadata(path)?.is_file() {
+        return fs::read_to_string(path);
+    }
+    let mut pipes = PIPES.lock().unwrap_or_else(PoisonError::into_inner);
+    if !pipes.contains_key(path) {
+        pipes.insert(path.to_owned(), fs::read_to_string(path)?);
+    }
+    Ok(pipes[path].clone())
 }
 
 /// [Reads](read) a URL.

@@ -152,6 +152,19 @@ async fn h6_declared_subscription_keeps_messages_until_its_consumer_starts() {
     assert_eq!(message.await["body"], "b3JkZXIgMTc=");
 }
 
+/// The agent reads the URL several times before it parses the parameters.
+#[tokio::test]
+async fn secret_can_come_from_a_pipe() {
+    let mut shell = process::command_in_path("sh");
+    let script = "echo 'postgres://127.0.0.1:1/a?color=red' | $0 agent --name=a --database=@/dev/stdin --listen=127.0.0.1:0";
+    shell
+        .args(["-c", script])
+        .arg(process::binary("synod"))
+        .env("SYNOD_TOKEN", "0123456789abcdef");
+    let stderr = String::from_utf8(process::run(shell).await.stderr).unwrap();
+    assert!(stderr.contains("unknown parameter `color`"), "{stderr}");
+}
+
 /// One agent relays from SQL to a webhook and to a second agent, without a coordinator. Both start before the database.
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]

@@ -69,8 +69,8 @@ class AgentTest {
             assertThat(start(directory, "cert " + arguments).waitFor()).isZero();
         }
         String database = Databases.create("POSTGRES", "tls");
-        Process agent =
-                start(directory, "agent --name=a --listen=127.0.0.1:0 --tls-dir=certs/service/orders --database=" + database);
+        Process agent = start(
+                directory, "agent --name=a --listen=127.0.0.1:0 --tls-dir=certs/service/orders --database=" + database);
         try {
             String address = agent.inputReader().readLine().split(" ")[1];
             Map.of("orders", "has no coordinator", "other", "cannot reach the agent")

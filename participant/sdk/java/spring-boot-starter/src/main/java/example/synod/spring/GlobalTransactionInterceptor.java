@@ -124,7 +124,8 @@ final class GlobalTransactionInterceptor implements MethodInterceptor {
         } catch (RuntimeException error) {
             if (error instanceof RequestedRollback rollback) return rollback.value;
             if (error.getCause() instanceof RequestedRollback rollback) return rollback.value;
-            // Existing code catches Spring's exception for a deadlock. Its other types would hide that a retry may help.
+            // Existing code catches Spring's exception for a deadlock. Its other types would hide that a retry may
+            // help.
             throw error instanceof RetryableException && error.getCause() instanceof TransientDataAccessException own
                     ? own
                     : error;
