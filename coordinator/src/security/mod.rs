@@ -172,7 +172,7 @@ impl Client {
         {
             return;
         }
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 
     /// Logs that this client was denied `action`.

@@ -114,7 +114,7 @@ impl JobQueue {
                 Ok(_running) => {
                     self.workers
                         .until_lasting(LINGER, |counts| counts.connected == 0)
-                        .await
+                        .await;
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot receive messages; retrying");

@@ -110,7 +110,7 @@ impl RetryOptions {
     ///     .retry_if(|error, by_default| by_default || matches!(error.downcast_ref(), Some(AppError::PriceChanged)));
     /// ```
     ///
-    /// It does not affect [`http_status`](crate::http_status), which sees only the error.
+    /// It does not affect [`http_status`], which sees only the error.
     #[must_use]
     pub fn retry_if(mut self, decide: fn(&(dyn std::error::Error + 'static), bool) -> bool) -> Self {
         self.retry_if = decide;

@@ -8,15 +8,15 @@
 //!    the same when it reads that alert.
 //! 4. Each side reads the previous connection up to the other's `close_notify`, and then the new one.
 //!
-//! A failure before step 3 has no effect. A later one ends the stream, like any broken connection. Each side requires that
-//! the other's new certificate still has the identities for which the stream was authorized.
+//! A failure before the first `close_notify` has no effect. A later one ends the stream, like any broken connection. Each
+//! side requires that the other's new certificate still has the identities for which the stream was authorized.
 
 use crate::certificate::Certificate;
 use crate::client::handshake;
 use crate::connection::TlsConnection;
 use crate::credentials::Tls;
 use crate::error::explain;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -41,7 +41,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_DELAY: Duration = Duration::from_millis(500);
 
 /// A secret that is derived from the keys of a stream's first connection (RFC 8446, section 7.5).
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct StreamId([u8; 32]);
 
 /// The state that the streams of one [`Tls`] share.
@@ -49,7 +49,7 @@ struct StreamId([u8; 32]);
 pub(crate) struct Renewals {
     /// Held while a client opens a replacement, so that it opens one at a time.
     turn: AsyncMutex<()>,
-    accepted: Mutex<HashMap<StreamId, AcceptedStream>>,
+    accepted: Mutex<BTreeMap<StreamId, AcceptedStream>>,
 }
 
 struct AcceptedStream {
@@ -187,7 +187,7 @@ impl Renewals {
         Ok(())
     }
 
-    fn accepted(&self) -> MutexGuard<'_, HashMap<StreamId, AcceptedStream>> {
+    fn accepted(&self) -> MutexGuard<'_, BTreeMap<StreamId, AcceptedStream>> {
         self.accepted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

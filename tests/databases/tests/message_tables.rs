@@ -224,6 +224,16 @@ impl<S: InboxStore> Fixture<S> {
         assert_eq!(bodies(&sendable), "a1 n2");
         assert_eq!((sendable[1].delivery.attempt, sendable[1].failed_count), (4, 2));
         assert_eq!(bodies(&self.read(&queue, Skip).await), "a1 n2 a3");
+        // A reservation keeps the reason of the previous failure. The delay stays, for the reads below.
+        let reservation = Failure {
+            retry_after: Some(HOUR),
+            ..Failure::reservation(3, 2, 0)
+        };
+        let results = RelayResults {
+            delivered: Vec::new(),
+            failed: vec![(rows[1].clone(), reservation)],
+        };
+        tables.write_results(&queue, &results).await.unwrap();
         let status = tables.status().await.unwrap().remove(0);
         assert_eq!(
             (status.pending_count, status.scheduled_count, status.dead_count),

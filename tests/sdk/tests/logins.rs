@@ -334,7 +334,7 @@ async fn d13_agent_hands_out_no_message_while_read_only_on_mysql() {
     };
     server.create_database("orders").unwrap();
     check_read_only(&server, async |value| {
-        run(&server, &format!("SET GLOBAL read_only = {value}")).await
+        run(&server, &format!("SET GLOBAL read_only = {value}")).await;
     })
     .await;
 }

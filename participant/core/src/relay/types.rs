@@ -105,6 +105,7 @@ pub struct Failure {
     pub attempt_count: u32,
     /// Number of those that count towards a dead letter.
     pub failed_count: u32,
+    /// If it is empty, the row keeps its reason, so that a reservation does not hide why the previous attempt failed.
     pub reason: String,
     /// Delay before the next attempt, by the database's clock. `None` makes the message a dead letter.
     pub retry_after: Option<Duration>,
@@ -119,7 +120,7 @@ impl Failure {
         Self {
             attempt_count,
             failed_count,
-            reason: "the handler has not finished yet".into(),
+            reason: String::new(),
             retry_after: Some(RESERVATION_TTL),
             requeue_count,
         }

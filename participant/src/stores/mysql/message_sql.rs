@@ -165,7 +165,10 @@ impl MessageSql for MySqlMessageSql {
                 failure.failed_count,
                 self.after(duration_value(failure.retry_after).into()),
                 u32::from(failure.retry_after.is_none()),
-                &*failure.reason,
+                match failure.reason.as_str() {
+ "" => statement!("reason"),
+ reason => statement!("?", reason),
+},
                 row.sequence.0,
                 &*row.id,
                 failure.requeue_count,

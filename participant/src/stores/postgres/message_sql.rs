@@ -157,7 +157,7 @@ impl MessageSql for PostgresMessageSql {
         // With `+ 0`, the list is the only index condition, whichever join the planner chooses.
         vec![statement!(
             "UPDATE synod_outbox SET attempt_count = attempts, failed_count = failures, retry_at = ?, \
-             is_dead = delay_ms < 0, reason = new_reason \
+             is_dead = delay_ms < 0, reason = coalesce(nullif(new_reason, ''), reason) \
              FROM ? AS failed (row_sequence, row_id, attempts, failures, delay_ms, new_reason, requeues) \
              WHERE ? AND sequence + 0 = row_sequence AND id = row_id AND requeue_count = requeues AND ?",
             self.after(statement!("delay_ms")),

@@ -8,7 +8,6 @@ mod agent;
 mod runs;
 
 use futures::TryStreamExt as _;
-use sqlx::postgres::PgConnectOptions;
 use sqlx::{Connection as _, PgConnection as Connection};
 use synod::stores::postgres::PostgresDatabase as Store;
 use synod_conformance::PrivateServer;
@@ -78,10 +77,10 @@ fn schema(variant: u64) -> String {
 
 /// Returns a connection that is ready for a `begin` script: it is in a transaction, and cannot write after that has ended.
 async fn connect_as_sdk(url: &str) -> sqlx::Result<Connection> {
-    let options = url
-        .parse::<PgConnectOptions>()?
-        .options([("default_transaction_read_only", "on")]);
-    let mut connection = Connection::connect_with(&options).await?;
+    let mut connection = Connection::connect(url).await?;
+    sqlx::query("SET default_transaction_read_only = on")
+        .execute(&mut connection)
+        .await?;
     std::mem::forget(connection.begin().await?);
     Ok(connection)
 }

@@ -172,5 +172,7 @@ fn record_failure(row: &mut MessageRow, failure: Failure, now: UnixMillis) {
         });
     row.attempt_count = failure.attempt_count;
     row.failed_count = failure.failed_count;
-    row.reason = failure.reason;
+    if !failure.reason.is_empty() {
+        row.reason = failure.reason;
+    }
 }

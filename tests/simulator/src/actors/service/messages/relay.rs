@@ -17,7 +17,7 @@ use synod::outbox::{Delivery, SendError, SendErrorKind};
 use synod::resource::ResourceError;
 use synod_coordinator_core::random::Random;
 use synod_participant_core::Timestamp;
-use synod_participant_core::relay::{Failure, Operation, Relay, RelayResults, RunId};
+use synod_participant_core::relay::{Operation, Relay, RelayResults, RunId};
 use synod_proto::ids::Sequence;
 
 /// Share of the runs that arrive again much later, as from a relay that was paused, in parts per million.
@@ -244,7 +244,7 @@ impl SimRelay {
                 );
                 history.violations.push(text);
             }
-            if failure.reason == Failure::reservation(0, 0, 0).reason {
+            if failure.reason.is_empty() {
                 history.count("run reserved");
             }
             if failure.retry_after.is_none() {
