@@ -174,7 +174,7 @@ pub(super) fn reflection() -> Routes {
 pub(super) fn cannot_listen(address: &str, error: &io::Error) -> CliError {
     let advice = match error.kind() {
         io::ErrorKind::AddrInUse => {
-            "another process is listening there; stop it or choose another port (`listen`; \
+            "another process is listening there; stop it or choose another port (`listen` or `metrics_listen`; \
              in `synod dev`, `--ports` for the replicas and `--listen` for the agent)"
         }
         io::ErrorKind::AddrNotAvailable => {

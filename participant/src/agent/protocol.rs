@@ -16,7 +16,7 @@ use crate::error::text::error_message;
 use crate::error::{ErrorClass, http_status};
 use crate::steps::{BarrierError, Phase, StepId};
 use crate::stores::mysql::READ_ONLY_SERVER;
-use crate::stores::postgres::NOT_PRIMARY;
+use crate::stores::postgres::{DROPPED_LOGIN, NOT_PRIMARY};
 use crate::transaction::TransactionHandle;
 
 /// The version of the protocol. It changes only if an existing SDK would misbehave.
@@ -197,8 +197,10 @@ impl AppError {
         // MySQL reports this for each statement after a deadlock that the application has caught.
         let follows_deadlock = self.code.as_deref() == Some("1399") && self.message.contains("ROLLBACK ONLY");
         let code = self.code.as_deref().unwrap_or_default();
-        let is_former_primary = self.message.contains(READ_ONLY_SERVER) || self.message.contains(NOT_PRIMARY);
-        let cannot_begin = self.precedes_work() && (is_outage_before_work(code) || is_former_primary);
+        let is_stale_connection = [READ_ONLY_SERVER, NOT_PRIMARY, DROPPED_LOGIN]
+            .iter()
+            .any(|text| self.message.contains(text));
+        let cannot_begin = self.precedes_work() && (is_outage_before_work(code) || is_stale_connection);
         self.retryable || follows_deadlock || cannot_begin || is_transient_code(code)
     }
 

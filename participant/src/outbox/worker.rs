@@ -245,7 +245,7 @@ impl QueueWorker {
         }
         if let Some((row, failure)) = retried
             .iter()
-            .find(|(_, failure)| failure.attempt_count == LOGGED_ATTEMPT)
+            .find(|(_, failure)| failure.attempt_count == LOGGED_ATTEMPT && !failure.reason.is_empty())
         {
             let (id, reason) = (&row.id, &failure.reason);
             tracing::warn!(consumer, topic, id, reason, "a message keeps failing; retrying");

@@ -183,8 +183,7 @@ async fn database_that_cannot_begin_costs_a_message_no_attempt() {
         }
         worker.end(error.clone()).await;
         let recorded = eventually("the failure is recorded", async || {
-            let select =
-                "SELECT failed_count::text FROM synod.synod_outbox WHERE reason !~ 'no result|not finished'";
+            let select = "SELECT failed_count::text FROM synod.synod_outbox WHERE reason !~ 'no result'";
             world.query("a", select).await.pop()
         });
         assert_eq!(recorded.await, failed_count, "{error}");
@@ -194,14 +193,21 @@ async fn database_that_cannot_begin_costs_a_message_no_attempt() {
 /// The work would fail there on stale rows with its own error, which spends attempts and keeps the connection.
 #[tokio::test]
 #[ignore = "harness"]
-async fn work_does_not_begin_on_a_former_primary_on_postgres() {
+async fn work_does_not_begin_on_a_former_primary_or_with_a_dropped_login() {
     let world = World::without_apps(adapter(Engine::Postgres)).await;
     let other = PrivateServer::postgres().unwrap();
     let mut wire = Wire::connect(&world.socket(0)).await.unwrap();
     // Stands for a demotion that the agent has not noticed yet.
     let read_only = world.login_url(0, "a") + "?options=-cdefault_transaction_read_only%3Don";
-    for url in [other.create_database("a").unwrap(), read_only] {
-        let mut sql = Sql::connect(&url).await.unwrap();
+    let read_only = Sql::connect(&read_only).await.unwrap();
+    let former_primary = Sql::connect(&other.create_database("a").unwrap()).await.unwrap();
+    let mut dropped = Sql::connect(&world.database_url("a")).await.unwrap();
+    dropped
+        .run("CREATE ROLE expired; SET SESSION AUTHORIZATION expired")
+        .await
+        .unwrap();
+    world.query("a", "DROP ROLE expired").await;
+    for mut sql in [former_primary, read_only, dropped] {
         sql.run("BEGIN").await.unwrap();
         wire.request(&json!({ "op": "begin" })).await.unwrap();
         let scripts = wire

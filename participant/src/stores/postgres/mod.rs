@@ -205,7 +205,7 @@ pub use crate::stores::sql::Isolation;
 pub use options::PostgresOptions;
 pub use transaction::PostgresTransaction;
 #[cfg(feature = "agent")]
-pub(crate) use transaction_sql::NOT_PRIMARY;
+pub(crate) use transaction_sql::{DROPPED_LOGIN, NOT_PRIMARY};
 
 /// Resource manager for a PostgreSQL database. See the [module documentation](self) for requirements and
 /// guarantees. Cheap to clone.

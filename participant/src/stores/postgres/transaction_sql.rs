@@ -61,6 +61,10 @@ pub(super) const SERVER_FINGERPRINT: &str = "(date_part('epoch', pg_postmaster_s
 /// The message by which the agent recognizes a failure of [`require_primary`].
 pub(crate) const NOT_PRIMARY: &str = "the application is not connected to the writable primary that its agent uses, or that has just restarted";
 
+/// Part of the error that `session_user` raises once the role has been dropped.
+#[cfg(feature = "agent")]
+pub(crate) const DROPPED_LOGIN: &str = "invalid role OID";
+
 /// The settings of a database from which its scripts are built.
 pub(super) struct TransactionSql {
     pub(super) tables: SystemTables,
@@ -265,10 +269,13 @@ fn marker_values(branch: BranchId) -> String {
 ///
 /// `READ WRITE` overrides `default_transaction_read_only`. The SDK may have turned that on for its session, so this reads
 /// the server's value by resetting it for the transaction.
+///
+/// Also fails, with `DROPPED_LOGIN`, in a session that has outlived its login. That has lost its privileges, and its pool
+/// would keep it.
 fn require_primary(server: i64) -> String {
     format!(
         "SELECT current_setting('synod: {NOT_PRIMARY}') WHERE {SERVER_FINGERPRINT} <> {server} \
-         OR set_config('default_transaction_read_only', NULL, true)::bool;"
+         OR set_config('default_transaction_read_only', NULL, true)::bool OR session_user IS NULL;"
     )
 }
 
