@@ -745,7 +745,10 @@ impl Relay {
         let failure = Failure {
             attempt_count,
             failed_count,
-            reason,
+            reason: match reason.is_empty() {
+                true => "the error has no message".into(),
+                false => reason,
+            },
             retry_after: (!is_dead).then(|| self.random.backoff(attempt_count.saturating_sub(1), first, max)),
             requeue_count: message.requeue_count,
         };
