@@ -109,7 +109,8 @@ async fn blocked_order(operator: &Operator, shop: &ShopDeployment) {
         .unwrap()
         .error_for_status()
         .unwrap();
-    assert_eq!(place(shop, "A4").await, 503);
+    // Not 503, because the payment step has run.
+    assert_eq!(place(shop, "A4").await, 500);
 
     let browser = &operator.browser;
     operator.open_order("A4").await;

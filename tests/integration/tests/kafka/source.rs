@@ -255,6 +255,8 @@ async fn source_continues_after_a_fatal_error() {
     let mut fixture = Fixture::start("fenced").await;
     fixture
         .config
+        // The intruder has another database, and so another default group.
+        .set("group.id", "fenced")
         .set("group.instance.id", "one")
         .set("heartbeat.interval.ms", "300");
     fixture.produce(&[("a", "a1")]).await;
