@@ -7,6 +7,7 @@ mod transcript;
 
 use deployment::ShopDeployment;
 use synod_processes::process::{ChildProcess, command};
+use synod_processes::wait_for_listener;
 use transcript::README;
 
 use crate::markdown::blocks;
@@ -18,8 +19,11 @@ async fn launcher_matches_the_transcript_and_stops_on_ctrl_c() {
     // The launcher uses this server, and starts PostgreSQL itself.
     let mysql = crate::start_mysql().unwrap();
     let mut launcher = command("shop");
-    launcher.args(["--host", &transcript::host(), "--mysql", mysql.url()]);
+    let host = transcript::host();
+    launcher.args(["--host", &host, "--mysql", mysql.url()]);
     let mut launcher = ChildProcess::spawn("shop", launcher);
+    // The last service. Starting all the processes before it can take long on a busy machine.
+    wait_for_listener(&mut launcher, &format!("{host}:7483")).await;
     launcher.line("The shop is running.").await;
     transcript::follow(&mut launcher).await;
     transcript::stop(launcher).await;

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use opentelemetry_proto::tonic::trace::v1::Span;
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
 use synod_conformance::PrivateServer;
-use synod_processes::STEP_TIMEOUT;
 use synod_processes::process::{ChildProcess, Signal, command};
+use synod_processes::{STEP_TIMEOUT, wait_for_listener};
 
 use crate::receiver::{CARD, Receiver, attribute, order};
 
@@ -72,6 +72,7 @@ async fn an_order_is_one_trace_from_the_request_to_the_consumer() {
         ("OTEL_BSP_SCHEDULE_DELAY", "100"),
     ]);
     let mut shop = ChildProcess::spawn("shop", shop);
+    wait_for_listener(&mut shop, &format!("{host}:7483")).await;
     shop.line("The shop is running.").await;
 
     for (quantity, status, expected) in [(1, 201, PLACED), (100, 422, OUT_OF_STOCK)] {
