@@ -30,6 +30,14 @@ pub async fn check(world: &World) {
         op[name] = true.into();
         op
     };
+
+    // On a busy machine, a JVM can spend a transaction's whole deadline on loading its gRPC stack.
+    // The outcome of the first call in each direction therefore does not count.
+    for (caller, callee) in [(0, 1), (1, 0)] {
+        let call = json!({ "grpc": world.grpc_address(callee), "ops": [] });
+        world.initiate(caller, &json!({ "ops": [call] })).await;
+    }
+
     let rejected = to_other(json!([insert("b", "grpc-1"), fail]));
     let unreachable = json!({ "grpc": "127.0.0.1:1", "ops": [] });
     for (outcome, calls) in [
