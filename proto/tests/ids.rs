@@ -41,10 +41,10 @@ proptest! {
     /// Only the version and variant bits of the 16 bytes are validated.
     #[test]
     fn only_version_and_variant_are_checked(bytes in any::<[u8; 16]>()) {
-        let is_version_7 = bytes[6] >> 4 == 7 && bytes[8] >> 6 == 0b10;
+        let is_valid = matches!(bytes[6] >> 4, 7 | 8) && bytes[8] >> 6 == 0b10;
         match Gtid::from_bytes(bytes) {
-            Ok(gtid) => prop_assert!(is_version_7 && gtid.to_bytes() == bytes),
-            Err(_) => prop_assert!(!is_version_7),
+            Ok(gtid) => prop_assert!(is_valid && gtid.to_bytes() == bytes),
+            Err(_) => prop_assert!(!is_valid),
         }
     }
 

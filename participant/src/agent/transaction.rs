@@ -200,7 +200,10 @@ async fn explain(txn: &TransactionHandle, branches: &Branches, error: &AppError)
     }
     // The agent has terminated the application's connections, which makes their errors look transient.
     if txn.scope().remaining().is_zero() {
-        return Error::DeadlineExceeded { gtid: txn.gtid() }.into();
+        return Error::DeadlineExceeded {
+            gtid: txn.scope().gtid(),
+        }
+        .into();
     }
     for (database, branch) in branches.iter().filter(|_| error.is_lock_timeout()) {
         if let Ok(Ok(prepared)) = timeout(ROLLBACK_WAIT, database.prepared()).await
@@ -250,7 +253,7 @@ impl<'a> Work<'a> {
     async fn run(&mut self, client: &mut Client) -> Result<Option<AppError>, ConnectionClosed> {
         let _open = self.service.open_scope();
         let opening = Reply::Transaction {
-            gtid: self.txn.gtid(),
+            gtid: self.txn.scope().gtid(),
             timeout_ms: self.remaining_ms(),
         };
         client.send(Ok(opening)).await?;
@@ -447,7 +450,9 @@ impl<'a> Work<'a> {
             let acquiring = timeout(txn.scope().remaining(), acquiring);
             let acquired = txn.scope().record_lock_wait(&name, acquiring).await;
             let lock = acquired
-                .map_err(|_| Error::DeadlineExceeded { gtid: txn.gtid() })?
+                .map_err(|_| Error::DeadlineExceeded {
+                    gtid: txn.scope().gtid(),
+                })?
                 .map_err(lock_failure)?;
             self.locks.insert(name.clone(), lock);
         }

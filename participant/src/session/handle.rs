@@ -115,6 +115,10 @@ impl SessionHandle {
         let _unawaited = self.submit(proposal, self.outcome_timeout);
     }
 
+    pub(crate) fn outcome_timeout(&self) -> Duration {
+        self.outcome_timeout
+    }
+
     pub(crate) fn report_progress(&self, progress: Progress) {
         self.send(SessionCommand::Input(SessionInput::Progress(progress)));
     }

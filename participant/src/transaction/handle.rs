@@ -33,9 +33,12 @@ impl TransactionHandle {
     }
 
     /// Returns the global transaction id, which is the same in all services and their logs.
+    ///
+    /// Reading it rules out a [one-phase commit](crate::Transaction::commit), because the coordinator must then know the
+    /// outcome. [Labels](crate::Transaction::label) have no such cost.
     #[must_use]
     pub fn gtid(&self) -> Gtid {
-        self.scope.gtid()
+        self.scope.state().core.votes.reveal_gtid()
     }
 
     /// Returns the status with which to respond in place of `status`. Once a [step](crate::steps) may have run, 502, 503 and

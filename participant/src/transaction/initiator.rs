@@ -5,10 +5,11 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use synod_participant_core::session::RequestError;
 use synod_participant_core::transaction::CommitSubmission;
 use synod_proto::history::{Label, MAX_LABELS};
-use synod_proto::ids::Gtid;
+use synod_proto::ids::{Gtid, OnePhaseId};
 use synod_proto::limits::{DEFAULT_DEADLINE_MS, MAX_DEADLINE_MS, MAX_REQUIRED_LOCKS};
 use synod_proto::random::Random;
 use synod_proto::session::{AbortCause, AbortKind, Decision, Rejection};
@@ -16,6 +17,7 @@ use synod_proto::text::redact_urls;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
+use super::one_phase::LocalCommit;
 use super::scope::PrepareBatch;
 use super::{Error, Scope, TransactionHandle};
 use crate::error::text::impl_debug_as_display;
@@ -74,18 +76,24 @@ impl TransactionOptions {
 impl Participant {
     /// Fails during a coordinator outage or a shutdown, when new work would only hold locks.
     pub(crate) fn check_available(&self) -> Result<(), Error> {
+        self.check_running()?;
+        let outage = self.session().outage();
+        outage.map_or(Ok(()), |outage| Err(Error::Unavailable(outage.into())))
+    }
+
+    /// Fails during a shutdown.
+    pub(crate) fn check_running(&self) -> Result<(), Error> {
         if self.session().is_shutting_down() {
             return Err(Error::Unavailable(
                 "this process is shutting down its session".into(),
             ));
         }
-        let outage = self.session().outage();
-        outage.map_or(Ok(()), |outage| Err(Error::Unavailable(outage.into())))
+        Ok(())
     }
 
     /// Begins a global transaction with the default options. The gtid is generated locally, so no round trip
     /// is needed. If this process has not yet reached the coordinator or has [lost it](Self::is_ready), the
-    /// transaction rejects all branches and calls; begin a new one later.
+    /// transaction rejects all work that cannot commit in [one phase](Transaction::commit); begin a new one later.
     ///
     /// Prefer [`transaction`](Self::transaction), which also commits, retries and resolves.
     pub fn begin(&self) -> Transaction {
@@ -95,7 +103,9 @@ impl Participant {
     /// Begins a global transaction with the given options.
     pub fn begin_with(&self, options: TransactionOptions) -> Transaction {
         let txn = self.begin_without_span(options);
-        txn.scope().span().start(spans::transaction(Some(txn.gtid())));
+        txn.scope()
+            .span()
+            .start(spans::transaction(Some(txn.scope().gtid())));
         txn
     }
 
@@ -132,6 +142,9 @@ impl Participant {
         use synod_proto::command::{Decide, Proposal};
 
         let unknown = |message: String| Error::Unknown { gtid, message };
+        if gtid.is_one_phase() {
+            return Err(unknown(format!("it {}", synod_proto::ids::DECIDED_BY_DATABASE)));
+        }
         let session = self.session();
         let cluster_id = session.cluster_id().ok_or_else(|| unknown(session.last_seen()))?;
         let abort = synod_participant_core::transaction::AbortSubmission {
@@ -204,7 +217,7 @@ impl Transaction {
             state.recorder.label(label)
         });
         if !is_added {
-            tracing::warn!(gtid = %self.gtid(), key, "ignoring a label: its key is invalid, or the transaction \
+            tracing::warn!(gtid = %self.scope().gtid(), key, "ignoring a label: its key is invalid, or the transaction \
                  already has {MAX_LABELS}");
         }
     }
@@ -242,6 +255,11 @@ impl Transaction {
     ///
     /// Dropping the future after its first poll does not cancel the commit.
     ///
+    /// # One-phase commit
+    /// A transaction with a single branch, in an SQL database, commits there directly: without a prepare, a log entry
+    /// or the coordinator. That requires that it has no call, step or required lock, that its
+    /// [`gtid`](TransactionHandle::gtid) was not read, and that it was not reported as slow or as waiting for a lock.
+    ///
     /// # Errors
     /// See [`Error`]. [`Error::InDoubt`] must be resolved.
     pub async fn commit(self) -> Result<Committed, Error> {
@@ -254,13 +272,17 @@ impl Transaction {
 
     /// Commits without waiting for any database. Must be called at most once.
     pub(super) async fn decide(&self) -> Result<Committed, Error> {
-        let (scope, batch) = (self.scope().clone(), self.scope().close());
-        let deciding = prepare_and_decide(scope, batch, self.visibility_timeout);
-        let deciding = record_commit(self.scope().participant().clone(), deciding);
-        let span = PendingSpan::new(self.scope().span().child(|| spans::commit(self.gtid())));
+        let scope = self.scope();
+        let deciding = if let Some(committing) = scope.commit_in_one_phase() {
+            committing.left_future()
+        } else {
+            let deciding = prepare_and_decide(scope.clone(), scope.close(), self.visibility_timeout);
+            record_commit(scope.participant().clone(), deciding).right_future()
+        };
+        let span = PendingSpan::new(scope.span().child(|| spans::commit(scope.gtid())));
         let decided = tokio::spawn(span.run(deciding).in_current_span()).await;
         decided.map_err(|error| Error::Unknown {
-            gtid: self.gtid(),
+            gtid: scope.visible_gtid(),
             message: panic_message(error),
         })?
     }
@@ -280,7 +302,7 @@ impl Transaction {
     }
 
     pub(super) async fn abort_by_ref(&self, reason: &str) -> Result<(), AbortError> {
-        let gtid = self.gtid();
+        let gtid = self.scope().gtid();
         self.record_abort();
         let cause = AbortCause::new(AbortKind::Requested, redact_urls(reason));
         let Some(decide) = self.scope().abort(Some(cause)) else {
@@ -352,9 +374,11 @@ async fn prepare_and_decide(
             commit_result(committed, decision)
         }
         Err(RequestError::NoResponse { last_status }) => Err(Error::InDoubt(InDoubt {
-            commit: Box::new(commit),
-            submitted_at,
-            if_committed: committed,
+            decider: Decider::Log(Arc::new(UnansweredCommit {
+                commit,
+                submitted_at,
+                if_committed: committed,
+            })),
             last: last_status,
         })),
         Err(failure) => {
@@ -437,7 +461,18 @@ pub struct Committed {
 }
 
 impl Committed {
-    /// Returns the global transaction id.
+    pub(super) fn in_one_phase(gtid: Gtid, participant: &Participant) -> Self {
+        Self {
+            gtid,
+            branch_count: 0,
+            is_visible: true,
+            visibility_timeout: Duration::ZERO,
+            participant: participant.clone(),
+        }
+    }
+
+    /// Returns the global transaction id. After a one-phase commit it has [another form](Gtid::is_one_phase), which
+    /// `synod txn get` and the console accept, but [`Participant::outcome`] does not.
     #[must_use]
     pub fn gtid(&self) -> Gtid {
         self.gtid
@@ -488,28 +523,62 @@ impl Committed {
 /// [`resolve`](Self::resolve) to get the outcome.
 #[derive(Clone)]
 pub struct InDoubt {
-    commit: Box<CommitSubmission>,
+    decider: Decider,
+    /// The most recent error.
+    last: String,
+}
+
+/// The only place that can know an outcome.
+#[derive(Clone)]
+enum Decider {
+    Log(Arc<UnansweredCommit>),
+    Database(Arc<LocalCommit>),
+}
+
+struct UnansweredCommit {
+    commit: CommitSubmission,
     submitted_at: Instant,
     if_committed: Committed,
-    /// The session's most recent error.
-    last: String,
 }
 
 /// Initial and maximum backoff between attempts to resolve.
 const RESOLVE_BACKOFF_INITIAL: Duration = Duration::from_millis(100);
 const MAX_RESOLVE_BACKOFF: Duration = Duration::from_secs(5);
 
+pub(super) fn resolve_backoff(attempt: u32) -> Duration {
+    Random::new(random_u64()).backoff(attempt, RESOLVE_BACKOFF_INITIAL, MAX_RESOLVE_BACKOFF)
+}
+
 impl InDoubt {
+    pub(super) fn in_database(commit: LocalCommit, last: String) -> Self {
+        let decider = Decider::Database(Arc::new(commit));
+        Self { decider, last }
+    }
+
     /// Returns the global transaction id.
     #[must_use]
     pub fn gtid(&self) -> Gtid {
-        self.if_committed.gtid
+        match &self.decider {
+            Decider::Log(commit) => commit.if_committed.gtid,
+            Decider::Database(commit) => commit.id().gtid(),
+        }
     }
 
-    /// Resends the commit request until the outcome is known. The request is idempotent.
+    /// Returns the id of a one-phase commit, with which any process can
+    /// [resolve](crate::resource::ResourceManager::resolve_one_phase) it in its database. The coordinator cannot.
+    #[must_use]
+    pub fn one_phase_id(&self) -> Option<OnePhaseId> {
+        match &self.decider {
+            Decider::Log(_) => None,
+            Decider::Database(commit) => Some(commit.id()),
+        }
+    }
+
+    /// Resends the commit request until the outcome is known. The request is idempotent. A one-phase commit is not
+    /// resent: it aborts, unless it has committed.
     ///
-    /// This waits indefinitely while no coordinator quorum is reachable. Wrap it in a timeout, and call it
-    /// again if that expires.
+    /// This waits indefinitely while no coordinator quorum is reachable, or the database of a one-phase commit is not.
+    /// Wrap it in a timeout, and call it again if that expires.
     ///
     /// # Errors
     /// Returns [`Error::Aborted`] if the transaction aborted. May also return [`Error::Mismatch`]
@@ -520,17 +589,21 @@ impl InDoubt {
 
     /// Resolves without waiting for any database.
     pub(super) async fn decide(&self) -> Result<Committed, Error> {
-        PendingSpan::new(spans::resolve(self.gtid()))
-            .run(self.resend_commit())
-            .await
+        let span = PendingSpan::new(spans::resolve(self.gtid().original()));
+        match &self.decider {
+            Decider::Log(commit) => span.run(commit.resend()).await,
+            Decider::Database(commit) => span.run(commit.resolve()).await,
+        }
     }
+}
 
-    async fn resend_commit(&self) -> Result<Committed, Error> {
-        let gtid = self.gtid();
+impl UnansweredCommit {
+    async fn resend(&self) -> Result<Committed, Error> {
+        let gtid = self.if_committed.gtid;
         let mut attempt = 0;
         loop {
             let wait_us = u64::try_from(self.submitted_at.elapsed().as_micros()).unwrap_or(u64::MAX);
-            let mut commit = CommitSubmission::clone(&self.commit);
+            let mut commit = self.commit.clone();
             commit.report = commit.report.delayed_by(wait_us);
             match self.if_committed.participant.session().commit(&commit).await {
                 Ok(Decision::Done) => {}
@@ -549,9 +622,7 @@ impl InDoubt {
                 }
                 Err(_) => {}
             }
-            let delay =
-                Random::new(random_u64()).backoff(attempt, RESOLVE_BACKOFF_INITIAL, MAX_RESOLVE_BACKOFF);
-            tokio::time::sleep(delay).await;
+            tokio::time::sleep(resolve_backoff(attempt)).await;
             attempt += 1;
         }
     }
@@ -561,12 +632,10 @@ impl_debug_as_display!(InDoubt);
 
 impl fmt::Display for InDoubt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "the outcome of {} is not known yet: {}",
-            self.gtid(),
-            self.last
-        )
+        let id = self
+            .one_phase_id()
+            .map_or_else(|| self.gtid().to_string(), |id| id.to_string());
+        write!(f, "the outcome of {id} is not known yet: {}", self.last)
     }
 }
 

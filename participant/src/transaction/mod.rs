@@ -3,6 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `initiator.rs` | [`Transaction`]: begin, commit and abort |
+//! | `one_phase.rs` | the commit of a single branch without the coordinator |
 //! | `handle.rs` | [`TransactionHandle`]: the operations that initiators and handlers have in common |
 //! | `database.rs` | [`Attached`], an attached database |
 //! | `branch.rs` | [`BranchTransaction`], the guard of a local transaction |
@@ -18,6 +19,7 @@ mod database;
 mod error;
 mod handle;
 mod initiator;
+mod one_phase;
 mod progress;
 mod report;
 pub(crate) mod retry;
@@ -31,6 +33,8 @@ pub use database::{AsDatabase, Attached};
 pub use error::Error;
 pub use handle::TransactionHandle;
 pub use initiator::{Committed, InDoubt, Transaction, TransactionOptions};
+#[cfg(feature = "agent")]
+pub(crate) use one_phase::OnePhaseCommit;
 pub use retry::RetryOptions;
 pub(crate) use scope::{IdleBranch, PendingCall, Scope};
 pub(crate) use step::PendingTry;

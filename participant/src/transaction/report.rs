@@ -17,6 +17,8 @@ const UNFINISHED: &str = "still running when the work ended";
 
 pub(super) struct ReportRecorder {
     began_at: Instant,
+    /// Stops the clock, for a report that is made later.
+    pub(super) ended_at: Option<Instant>,
     /// A call or a branch has at most one span at a time.
     running: BTreeMap<CallId, TimelineSpan>,
     finished: Timeline,
@@ -52,6 +54,7 @@ impl ReportRecorder {
     pub(super) fn new() -> Self {
         Self {
             began_at: Instant::now(),
+            ended_at: None,
             running: BTreeMap::new(),
             finished: Timeline::default(),
             call_starts_us: Vec::new(),
@@ -196,6 +199,7 @@ impl ReportRecorder {
     }
 
     fn elapsed_us(&self) -> u32 {
-        u32::try_from(self.began_at.elapsed().as_micros()).unwrap_or(u32::MAX)
+        let elapsed = self.ended_at.unwrap_or_else(Instant::now) - self.began_at;
+        u32::try_from(elapsed.as_micros()).unwrap_or(u32::MAX)
     }
 }

@@ -4,7 +4,7 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
@@ -17,7 +17,7 @@ use synod_participant_core::transaction::{
 };
 use synod_proto::command::{Proposal, RequiredLock};
 use synod_proto::history::{SpanKind, Timeline};
-use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, ResourceId, UnixMillis};
+use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, OnePhaseId, ResourceId, UnixMillis};
 use synod_proto::session::{AbortCause, AbortKind, Decision, Rejection};
 use synod_proto::text::redact_urls;
 use tokio::task::AbortHandle;
@@ -29,8 +29,10 @@ use super::{Attached, Error};
 use crate::error::is_retryable;
 use crate::error::text::error_message;
 use crate::random::random_u64;
-use crate::resource::{BranchContext, PrepareResult, ResourceError, ResourceManager};
-use crate::session::{Participant, WorkGuard};
+use crate::resource::{
+    BranchContext, OnePhaseResult, PrepareResult, ResourceError, ResourceManager, one_phase_unsupported,
+};
+use crate::session::{ErasedResource, Participant, WorkGuard};
 use crate::trace::ScopeSpan;
 
 /// Rollback reason for a branch whose transaction was decided before the branch could prepare.
@@ -59,6 +61,16 @@ pub(crate) trait IdleBranch: Any + Send {
     }
 
     fn prepare(self: Box<Self>) -> BoxFuture<'static, Result<PrepareResult, ResourceError>>;
+
+    /// Returns the database, if this process holds the application's local transaction.
+    fn local_database(&self) -> Option<Arc<dyn ErasedResource>> {
+        None
+    }
+
+    /// Only for a branch with a [`local_database`](Self::local_database).
+    fn commit_one_phase(self: Box<Self>) -> BoxFuture<'static, Result<OnePhaseResult, ResourceError>> {
+        Box::pin(async { Err(one_phase_unsupported()) })
+    }
 }
 
 pub(crate) struct Scope {
@@ -66,6 +78,8 @@ pub(crate) struct Scope {
     gtid: Gtid,
     deadline: UnixMillis,
     is_initiator: bool,
+    /// Set once the outcome is left to a database.
+    pub(super) one_phase: OnceLock<OnePhaseId>,
     state: Mutex<ScopeState>,
     /// Cancelled by the session when the transaction is decided without this scope's branches.
     decided: CancellationToken,
@@ -113,7 +127,7 @@ pub(crate) struct PrepareBatch(Vec<(PendingPrepare, Box<dyn IdleBranch>)>);
 impl std::fmt::Debug for Scope {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Scope")
-            .field("gtid", &self.gtid)
+            .field("gtid", &self.visible_gtid())
             .finish_non_exhaustive()
     }
 }
@@ -138,6 +152,7 @@ impl Scope {
             gtid: core.votes.gtid(),
             deadline: core.votes.deadline(),
             is_initiator,
+            one_phase: OnceLock::new(),
             state: Mutex::new(ScopeState {
                 core,
                 calls: BTreeMap::new(),
@@ -162,6 +177,11 @@ impl Scope {
 
     pub(crate) fn gtid(&self) -> Gtid {
         self.gtid
+    }
+
+    /// Returns the gtid for an error, which can also occur after a one-phase commit.
+    pub(super) fn visible_gtid(&self) -> Gtid {
+        self.one_phase.get().map_or(self.gtid, |id| id.gtid())
     }
 
     pub(super) fn is_initiator(&self) -> bool {
@@ -219,6 +239,10 @@ impl Scope {
         mode: BranchMode,
     ) -> Result<(PendingBranch, BranchStart, Option<Box<dyn IdleBranch>>), Error> {
         let (mut state, resource) = (self.state(), database.id());
+        if database.supports_one_phase() && self.participant.session().attached_cluster_id(resource).is_some()
+        {
+            state.core.allow_one_phase(resource);
+        }
         let start = state.core.begin(resource, mode, || ExecutionId(random_u64()));
         let start = start.map_err(|rejected| self.branch_rejection_error(&state, rejected))?;
         let (BranchStart::New(id) | BranchStart::Continue(id) | BranchStart::Shared(id)) = start;
@@ -260,7 +284,12 @@ impl Scope {
         if session.is_decided(self.gtid) {
             return Err(self.expiry_error(&Expiry::Revoked(ALREADY_DECIDED.to_owned())));
         }
-        self.participant.check_available()?;
+        // Without a coordinator, the core has accepted only a branch that can commit in one phase.
+        let involves_coordinator = self.state().core.votes.involves_coordinator();
+        match involves_coordinator {
+            true => self.participant.check_available()?,
+            false => self.participant.check_running()?,
+        }
         let cluster_id = session.attached_cluster_id(resource).ok_or_else(|| {
             if let Some(Rejection::Denied { text }) = session.rejection(resource) {
                 return Error::Invalid(text);
@@ -546,7 +575,8 @@ impl Scope {
 
     pub(super) fn for_next_attempt(&self) -> EarlierAttempts {
         let state = self.state();
-        let gtid = (!state.core.votes.is_empty()).then_some(self.gtid);
+        let is_in_history = !state.core.votes.is_empty() || self.one_phase.get().is_some();
+        let gtid = is_in_history.then_some(self.gtid);
         state.recorder.for_next_attempt(gtid)
     }
 
@@ -605,7 +635,7 @@ impl Scope {
                 )
             }),
             CallRejection::Closed | CallRejection::RolledBack => Error::Closed {
-                gtid: self.gtid,
+                gtid: self.visible_gtid(),
                 message: rejected.to_string(),
             },
             rejected => Error::Invalid(rejected.to_string()),
@@ -643,7 +673,7 @@ impl ScopeState {
     }
 
     /// Returns the cause for a branch's abort vote, and adds the database's name to a database error.
-    fn record_branch_failure(&mut self, call: CallId, error: &mut Error) -> String {
+    pub(super) fn record_branch_failure(&mut self, call: CallId, error: &mut Error) -> String {
         let cause = redact_urls(&error_message(error));
         self.recorder.finish(call, Some(&cause));
         let branch = &self.record_failure(call, is_retryable(error)).target;
@@ -664,7 +694,7 @@ impl ScopeState {
     }
 
     /// Stops the watchdog, and releases the idle local transactions and their databases.
-    fn on_closed(&mut self) {
+    pub(super) fn on_closed(&mut self) {
         if let Some(watchdog) = self.watchdog.take() {
             watchdog.abort();
         }

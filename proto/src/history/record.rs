@@ -21,7 +21,10 @@ pub const MAX_LOCK_WAITS: usize = 8;
 pub struct HistoryRecord {
     pub gtid: Gtid,
     pub is_decided: bool,
-    /// The cause in the replicated log; `None` unless the transaction aborted.
+    /// Whether the initiator has reported a one-phase commit (T15). The decision and its cause are then those in the
+    /// report, whatever the replicated log has.
+    pub is_one_phase: bool,
+    /// `None` unless the transaction aborted.
     pub cause: Option<AbortCause>,
     /// The database of the branch that the cause names, if the leader knows it.
     pub cause_database: Option<Database>,
@@ -78,6 +81,12 @@ impl HistoryRecord {
             Some(_) => Outcome::Aborted,
             None => Outcome::Committed,
         })
+    }
+
+    /// Returns `false` if `requested` names a one-phase commit, and this record has only the log's view of it.
+    #[must_use]
+    pub fn is_valid_for(&self, requested: Gtid) -> bool {
+        self.is_one_phase || self.gtid.to_one_phase() != requested
     }
 
     #[must_use]
@@ -142,7 +151,17 @@ impl HistoryRecord {
     ///
     /// Any service that knows a gtid can report on it. A forged report becomes a further record under the forger's
     /// name, and cannot replace or hide the initiator's.
-    pub fn merge_into(self, records: &mut Vec<Self>) {
+    pub fn merge_into(mut self, records: &mut Vec<Self>) {
+        if self.report.is_none() {
+            self.retract_one_phase();
+        }
+        // No other service knows of a one-phase commit. If two report on it, the claim may be forged to hide an abort.
+        for known in records.iter_mut().filter(|known| known.report.is_some()) {
+            if self.report.is_some() && self.reporter != known.reporter {
+                known.retract_one_phase();
+                self.retract_one_phase();
+            }
+        }
         records.iter_mut().for_each(|known| known.learn_from(&self));
         let Some(first) = records.first() else {
             return records.push(self);
@@ -168,9 +187,23 @@ impl HistoryRecord {
         }
     }
 
+    fn retract_one_phase(&mut self) {
+        if core::mem::take(&mut self.is_one_phase) {
+            self.is_decided = false;
+            self.cause = None;
+        }
+    }
+
     /// Takes over what does not depend on the reporter.
     fn learn_from(&mut self, other: &Self) {
-        if !self.is_decided {
+        let takes_decision = match (self.is_one_phase, other.is_one_phase) {
+            (true, false) => false,
+            // An operator can log the abort of any gtid, but only the initiator its commit.
+            (false, true) => self.outcome() != Some(Outcome::Committed),
+            _ => !self.is_decided,
+        };
+        if takes_decision {
+            self.is_one_phase = other.is_one_phase;
             self.is_decided = other.is_decided;
             self.cause.clone_from(&other.cause);
             self.cause_database.clone_from(&other.cause_database);
@@ -203,6 +236,6 @@ impl HistoryRecord {
     /// longest copy has the initiator's whole wait.
     fn progress(&self) -> Option<u64> {
         let last = self.timeline()?.spans.last()?;
-        (last.kind == SpanKind::Decision).then_some(self.duration_us)
+        matches!(last.kind, SpanKind::Decision | SpanKind::OnePhaseCommit).then_some(self.duration_us)
     }
 }

@@ -70,6 +70,8 @@ pub enum SpanKind {
     PrepareSteps,
     /// An agent's wait for a fenced lock.
     Lock,
+    /// The commit of a transaction's only branch, without a prepare.
+    OnePhaseCommit,
 }
 
 impl fmt::Display for SpanKind {
@@ -84,6 +86,7 @@ impl fmt::Display for SpanKind {
             Self::Try => "try",
             Self::PrepareSteps => "prepare steps",
             Self::Lock => "lock",
+            Self::OnePhaseCommit => "one-phase commit",
         })
     }
 }

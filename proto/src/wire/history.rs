@@ -12,7 +12,7 @@ use crate::history::{
 };
 use crate::ids::{MessageId, ResourceId, UnixMillis};
 use crate::limits::MAX_BRANCHES;
-use crate::session::Progress;
+use crate::session::{OnePhaseOutcome, Progress};
 use crate::text::truncate_text;
 use crate::v1;
 
@@ -146,6 +146,7 @@ impl From<HistoryRecord> for v1::HistoryRecord {
             cause: record.cause.map(Into::into),
             cause_database: record.cause_database.map(Into::into),
             is_decided: record.is_decided,
+            is_one_phase: record.is_one_phase,
             lock_waits: record.lock_waits.into_iter().map(Into::into).collect(),
             recorded_at_unix_ms: record.recorded_at.0,
             duration_us: record.duration_us,
@@ -170,6 +171,7 @@ impl TryFrom<v1::HistoryRecord> for HistoryRecord {
             cause: wire.cause.map(TryInto::try_into).transpose()?,
             cause_database: wire.cause_database.map(TryInto::try_into).transpose()?,
             is_decided: wire.is_decided,
+            is_one_phase: wire.is_one_phase,
             lock_waits: read_list(
                 "HistoryRecord.lock_waits",
                 "lock waits",
@@ -196,6 +198,11 @@ impl From<Progress> for v1::Progress {
             gtid: progress.gtid.into(),
             report: progress.report.0,
             lock_wait: progress.lock_wait.map(encode_lock_wait),
+            one_phase: progress.one_phase.map(|outcome| match outcome {
+                OnePhaseOutcome::Committed => v1::Outcome::Committed.into(),
+                OnePhaseOutcome::Aborted => v1::Outcome::Aborted.into(),
+                OnePhaseOutcome::Unknown => v1::Outcome::Unspecified.into(),
+            }),
         }
     }
 }
@@ -208,6 +215,11 @@ impl TryFrom<v1::Progress> for Progress {
             gtid: gtid("Progress.gtid", &wire.gtid)?,
             report: wire.report.into(),
             lock_wait: wire.lock_wait.map(decode_lock_wait).transpose()?,
+            one_phase: wire.one_phase.map(|outcome| match outcome.try_into() {
+                Ok(v1::Outcome::Committed) => OnePhaseOutcome::Committed,
+                Ok(v1::Outcome::Aborted) => OnePhaseOutcome::Aborted,
+                Ok(v1::Outcome::Unspecified) | Err(_) => OnePhaseOutcome::Unknown,
+            }),
         })
     }
 }
@@ -319,6 +331,7 @@ impl From<TimelineSpan> for v1::TimelineSpan {
                 SpanKind::Try => v1::SpanKind::Try,
                 SpanKind::PrepareSteps => v1::SpanKind::PrepareSteps,
                 SpanKind::Lock => v1::SpanKind::Lock,
+                SpanKind::OnePhaseCommit => v1::SpanKind::OnePhaseCommit,
             }),
             resource: span.resource.map(Into::into).unwrap_or_default(),
             name: span.name,
@@ -348,6 +361,7 @@ impl TryFrom<v1::TimelineSpan> for TimelineSpan {
                 Ok(v1::SpanKind::Try) => SpanKind::Try,
                 Ok(v1::SpanKind::PrepareSteps) => SpanKind::PrepareSteps,
                 Ok(v1::SpanKind::Lock) => SpanKind::Lock,
+                Ok(v1::SpanKind::OnePhaseCommit) => SpanKind::OnePhaseCommit,
                 Ok(v1::SpanKind::Unspecified) | Err(_) => {
                     return Err(unknown("TimelineSpan.kind", wire.kind));
                 }

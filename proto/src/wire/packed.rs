@@ -62,8 +62,8 @@ pub fn unpack_branches(packed: &v1::PackedBranches) -> Result<(ResourceId, Vec<B
     }
     let branch = |bytes: &[u8; BRANCH_BYTES]| {
         let mut bytes = &bytes[..];
-        let gtid = Gtid::from_bytes(bytes.get_u128().to_be_bytes());
-        let gtid = gtid.map_err(|_| malformed(MalformedReason::InvalidGtid))?;
+        let gtid = Gtid::read(bytes.get_u128().to_be_bytes());
+        let gtid = gtid.ok_or_else(|| malformed(MalformedReason::InvalidGtid))?;
         Ok(gtid.branch(CallId(bytes.get_u64()), ExecutionId(bytes.get_u64())))
     };
     let branches = branches.iter().map(branch).collect::<Result<_, _>>()?;

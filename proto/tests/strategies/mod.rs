@@ -384,7 +384,8 @@ pub(crate) fn request() -> impl Strategy<Value = SessionRequest> {
             |(gtid, report, lock_wait)| SessionRequest::Progress(Progress {
                 gtid,
                 report,
-                lock_wait
+                lock_wait,
+                one_phase: None
             })
         ),
         (request_id(), gtid()).prop_map(|(request, gtid)| SessionRequest::Outcome { request, gtid }),

@@ -107,6 +107,7 @@ fn fill(directory: &Path, count: u64) -> Result<(), ComparisonError> {
         HistoryRecord {
             gtid: Gtid::new(since.plus(number), [0; 10]),
             is_decided: true,
+            is_one_phase: false,
             cause: None,
             cause_database: None,
             recorded_at: since.plus(number),

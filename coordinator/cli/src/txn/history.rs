@@ -34,6 +34,8 @@ pub(super) struct Attempts {
 pub(super) struct HistoryRow {
     gtid: Gtid,
     status: String,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_one_phase: bool,
     began_at_unix_ms: u64,
     decided_at_unix_ms: Option<u64>,
     duration_us: u64,
@@ -127,6 +129,13 @@ impl Attempts {
                 ..Self::default()
             },
         }
+    }
+
+    /// Returns the record of this transaction's one-phase commit, if it has reported one.
+    pub(super) fn one_phase(&self, gtid: Gtid) -> Option<&HistoryRecord> {
+        self.records
+            .iter()
+            .find(|record| record.gtid == gtid && record.is_one_phase)
     }
 
     fn with_blockers(mut self, client_args: &ClientArgs) -> Self {
@@ -315,9 +324,11 @@ fn span_cells(span: &TimelineSpan, total_us: u64) -> Vec<String> {
 }
 
 fn status(record: &HistoryRecord) -> String {
-    record
-        .outcome()
-        .map_or_else(|| "undecided".to_owned(), |outcome| outcome.to_string())
+    match record.outcome() {
+        Some(outcome) => outcome.to_string(),
+        None if record.is_one_phase => "unknown".to_owned(),
+        None => "undecided".to_owned(),
+    }
 }
 
 pub(super) fn root_cause(record: &HistoryRecord) -> Option<String> {
@@ -375,6 +386,7 @@ impl From<HistoryRecord> for HistoryRow {
         Self {
             gtid: record.gtid,
             status,
+            is_one_phase: record.is_one_phase,
             began_at_unix_ms: record.gtid.began_at().0,
             decided_at_unix_ms: record.is_decided.then_some(record.recorded_at.0),
             root_cause,
@@ -435,6 +447,7 @@ mod tests {
             cause: Some(AbortCause::new(AbortKind::Operator, "ada:\tstuck")),
             cause_database: None,
             is_decided: true,
+            is_one_phase: false,
             lock_waits: Vec::new(),
             recorded_at: UnixMillis(67_000),
             duration_us: 6_000_000,

@@ -18,7 +18,7 @@ use serde_json::json;
 use std::fmt;
 use synod_console::story::is_branch_of_steps;
 use synod_proto::history::{HistoryFilter, Label};
-use synod_proto::ids::{CallId, ExecutionId, Gtid};
+use synod_proto::ids::{CallId, DECIDED_BY_DATABASE, ExecutionId, Gtid};
 use synod_proto::session::{
     AbortCause, BranchStatus, CompletionStatus, Decision, Outcome, TransactionStatus, TransactionSummary,
 };
@@ -32,6 +32,7 @@ pub(super) enum TxnSubcommand {
     /// Exits with 7 if it is undecided or has expired.
     Get {
         /// The global transaction id.
+        #[arg(value_parser = Gtid::parse_any)]
         gtid: Gtid,
         #[command(flatten)]
         sources: SourceArgs,
@@ -70,6 +71,7 @@ pub(super) enum TxnSubcommand {
     #[command(group = clap::ArgGroup::new("action").required(true).args(["abort", "commit", "settle"]))]
     Resolve {
         /// The global transaction id.
+        #[arg(value_parser = Gtid::parse_any)]
         gtid: Gtid,
         /// Propose an abort. A committed transaction stays committed.
         #[arg(long)]
@@ -234,25 +236,42 @@ pub(super) fn run(subcommand: TxnSubcommand) -> Result<ExitKind, CliError> {
     }
 }
 
-fn get(gtid: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Result<ExitKind, CliError> {
-    let status: TransactionStatus =
+fn get(requested: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Result<ExitKind, CliError> {
+    let gtid = requested.original();
+    let mut status: TransactionStatus =
         client::block_on(client::call_leader(&client_args.endpoints, async |client| {
             let request = v1::OutcomeRequest { gtid: gtid.into() };
             client.coordinator.outcome(request).await
         }))?
         .try_into()
         .map_err(unreadable)?;
-    let outcome = match &status {
+    let mut outcome = match &status {
         TransactionStatus::Committed { .. } => Some(Outcome::Committed),
         TransactionStatus::Aborted(_) => Some(Outcome::Aborted),
         TransactionStatus::Undecided | TransactionStatus::Expired => None,
     };
-    let mut transaction = transaction(gtid, status.clone(), None);
-    // Print the outcome first, because the history may have to wait for a leader.
-    if !client_args.json {
-        print(&format!("{gtid}: {}\n", transaction.status))?;
-    }
     let mut attempts = Attempts::of(gtid, outcome, client_args);
+    // The log may call a one-phase commit undecided or aborted (T15).
+    let one_phase = attempts.one_phase(gtid);
+    let is_one_phase = requested.is_one_phase() || one_phase.is_some();
+    if is_one_phase {
+        let record = one_phase.filter(|record| record.is_decided);
+        let record = record.ok_or_else(|| decided_by_database(ExitKind::NoOutcome, requested))?;
+        outcome = record.outcome();
+        status = match &record.cause {
+            Some(cause) => TransactionStatus::Aborted(cause.clone()),
+            None => TransactionStatus::Committed {
+                branches: Vec::new(),
+                read_only_count: 0,
+            },
+        };
+    }
+    let mut transaction = transaction(gtid, status.clone(), None);
+    // Print the outcome first, because the story may have to wait for a database.
+    if !client_args.json {
+        let manner = if is_one_phase { " in one phase" } else { "" };
+        print(&format!("{requested}: {}{manner}\n", transaction.status))?;
+    }
     let record = attempts.records.iter().find(|record| record.gtid == gtid);
     let root_cause = record.and_then(history::root_cause);
     match &status {
@@ -361,6 +380,13 @@ pub(super) async fn decide(
 }
 
 fn resolve(gtid: Gtid, action: Action, operator: &OperatorArgs) -> Result<ExitKind, CliError> {
+    if gtid.is_one_phase()
+        || Attempts::of(gtid, None, &operator.client)
+            .one_phase(gtid)
+            .is_some()
+    {
+        return Err(decided_by_database(ExitKind::Failed, gtid));
+    }
     let decision = client::block_on(decide(gtid, action, operator))?;
     let is_done = matches!(
         (&decision, &action),
@@ -382,6 +408,10 @@ fn resolve(gtid: Gtid, action: Action, operator: &OperatorArgs) -> Result<ExitKi
         "expired" => ExitKind::NoOutcome,
         _ => ExitKind::Failed,
     })
+}
+
+fn decided_by_database(kind: ExitKind, gtid: Gtid) -> CliError {
+    CliError::new(kind, format!("{gtid} {DECIDED_BY_DATABASE}"))
 }
 
 fn unreadable(malformed: MalformedMessage) -> CliError {

@@ -106,6 +106,7 @@ pub(super) fn title(kind: SpanKind) -> &'static str {
         SpanKind::SharedBranch => "Shared branch in",
         SpanKind::Prepare => "Prepare in",
         SpanKind::PrepareSteps => "Prepare of the steps' branch in",
+        SpanKind::OnePhaseCommit => "One-phase commit in",
         SpanKind::Try => "Try of the step",
         SpanKind::Call => "Call",
         SpanKind::Lock => "Waiting for the lock",
@@ -117,9 +118,11 @@ pub(super) fn title(kind: SpanKind) -> &'static str {
 fn span_tone(span: &TimelineSpan) -> Tone {
     match span.kind {
         _ if span.error.is_some() => Tone::Critical,
-        SpanKind::Branch | SpanKind::SharedBranch | SpanKind::Prepare | SpanKind::PrepareSteps => {
-            Tone::Accent
-        }
+        SpanKind::Branch
+        | SpanKind::SharedBranch
+        | SpanKind::Prepare
+        | SpanKind::PrepareSteps
+        | SpanKind::OnePhaseCommit => Tone::Accent,
         SpanKind::LeaderWait | SpanKind::Lock => Tone::Warning,
         SpanKind::Call | SpanKind::Try | SpanKind::Decision => Tone::Neutral,
     }

@@ -23,7 +23,7 @@ use crate::{ConsoleState, layout};
 const IN_DOUBT_SEARCH_COUNT: u32 = 1000;
 
 pub(crate) async fn page(State(console): State<Arc<ConsoleState>>, Path(gtid): Path<String>) -> Response {
-    let Ok(gtid) = gtid.parse::<Gtid>() else {
+    let Ok(gtid) = Gtid::parse_any(&gtid) else {
         return not_found(State(console)).await;
     };
     let cluster = console.poller.cluster().await;
@@ -43,19 +43,23 @@ pub(crate) async fn page(State(console): State<Arc<ConsoleState>>, Path(gtid): P
 async fn details(
     console: &ConsoleState,
     cluster: &ClusterView,
-    gtid: Gtid,
+    requested: Gtid,
 ) -> Result<(Markup, Markup), String> {
+    let gtid = requested.original();
     // The history is shown even while the coordinator is unavailable.
     let current = history::status(cluster, gtid).await;
-    let status = current.as_ref().ok();
     let reading = console.read_history(move |reader| {
-        let attempts = reader.attempts(gtid)?;
+        let mut attempts = reader.attempts(gtid)?;
+        attempts.retain(|record| record.is_valid_for(requested));
         Ok((Blockers::of(reader, attempts.iter())?, attempts))
     });
     let ((blockers, attempts), coverage) = (reading.await?, console.history.coverage());
     // There is one record for each identity that has reported on the transaction.
     let records: Vec<_> = attempts.iter().filter(|record| record.gtid == gtid).collect();
     let record = records.first().copied();
+    // The log may call a one-phase commit undecided or aborted (T15).
+    let is_one_phase = requested.is_one_phase() || record.is_some_and(|record| record.is_one_phase);
+    let status = current.as_ref().ok().filter(|_| !is_one_phase);
     let stories = Story::read_request(
         &console.outboxes,
         gtid,
@@ -85,6 +89,12 @@ async fn details(
     let missing = |title| html! { div.empty { h3 { (title) } p { (history::limits(&coverage)) } } };
     let body = html! {
         @if let Err(error) = &current { (failure("the transaction's current state", error)) }
+        @if is_one_phase && history::outcome(None, record).is_none() {
+            (notice(Tone::Warning, &html! {
+                strong { "Only its database knows the outcome of this one-phase commit" }
+                p { "Run " code { "synod database resolve URL ID" } " with the id from the in-doubt error." }
+            }))
+        }
         @if records.len() > 1 {
             (notice(Tone::Warning, &html! {
                 strong { "Several identities reported on this transaction" }
@@ -324,7 +334,7 @@ async fn undecided(
                     "It last reported its progress " (ago(record.recorded_at.0)) ", so its initiator has probably stopped. "
                     "In that case, its branches roll back and its steps are cancelled, even if no outcome is ever recorded."
                 } }
-                None if waiting.is_empty() => { p { "The transaction may still be running, or it never reached the coordinator." } }
+                None if waiting.is_empty() => { p { "The transaction may still be running, or it never reached the coordinator, which a one-phase commit need not." } }
                 None => {}
             }
             @if !waiting.is_empty() {

@@ -70,7 +70,7 @@ pub(crate) async fn page(
     Query(selection): Query<Selection>,
 ) -> Response {
     let search = selection.search.trim();
-    if let Ok(gtid) = search.parse::<Gtid>() {
+    if let Ok(gtid) = Gtid::parse_any(search) {
         // An order's id may be a UUID of the same version.
         let by_label = Search {
             label: Some((search.to_owned(), None)),
@@ -191,6 +191,7 @@ async fn recorded(
     // The history does not know whether a commit has been delivered, or what was decided in a gap.
     let statuses = join_all(found.iter().map(async |records| match records[0].cause {
         Some(_) => None,
+        None if records[0].is_one_phase => None,
         None => history::status(cluster, records[0].gtid).await.ok(),
     }));
     let rows = found

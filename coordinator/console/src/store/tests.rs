@@ -16,6 +16,7 @@ fn commit(unix_ms: u64, labels: &[&str]) -> HistoryRecord {
     HistoryRecord {
         gtid: gtid(unix_ms),
         is_decided: true,
+        is_one_phase: false,
         cause: None,
         cause_database: None,
         recorded_at: UnixMillis(unix_ms),

@@ -18,6 +18,8 @@
 //! Invariant: a branch is a pending call in the vote set from `begin` or `begin_step` until it votes, and so is a try
 //! until it ends. A branch or try that is lost on any path therefore prevents the commit.
 
+mod one_phase;
+
 use crate::branch::{LocalVote, PendingPrepare, may_prepare};
 use crate::call_context::CallContext;
 use crate::step::StepId;
@@ -44,6 +46,8 @@ pub struct TransactionScope {
     branches: BTreeMap<(ResourceId, BranchContent), LocalBranch>,
     /// Whether the work has finished, so that no call or branch can be added.
     is_closed: bool,
+    /// A database that can commit in one phase.
+    one_phase_resource: Option<ResourceId>,
 }
 
 /// One execution of an incoming call.
@@ -128,6 +132,7 @@ impl TransactionScope {
             incoming: None,
             branches: BTreeMap::new(),
             is_closed: false,
+            one_phase_resource: None,
         }
     }
 
@@ -205,6 +210,10 @@ impl TransactionScope {
                 BranchMode::Dedicated => (known.id, BranchStart::Continue(known.id)),
                 BranchMode::Shared => return Err(CallRejection::NotShared),
             },
+            None if mode == BranchMode::Dedicated && self.begins_without_coordinator(resource) => {
+                let id = self.votes.gtid().branch(self.votes.register_new(), fresh());
+                (id, BranchStart::New(id))
+            }
             None if mode == BranchMode::Dedicated => {
                 let id = self.next_branch(fresh)?;
                 (id, BranchStart::New(id))
@@ -366,7 +375,7 @@ impl TransactionScope {
     /// drop all other local transactions.
     ///
     /// Nothing is prepared if the scope cannot commit anyway: a guard is still alive, a call is incomplete
-    /// or has failed, or the deadline has passed.
+    /// or has failed, the deadline has passed, or there is no coordinator.
     pub fn close(&mut self, wall: UnixMillis) -> Vec<PendingPrepare> {
         if core::mem::replace(&mut self.is_closed, true) {
             return Vec::new();
@@ -385,9 +394,16 @@ impl TransactionScope {
         }
         let deadline = self.votes.deadline();
         let prepares = unvoted.into_iter().map(|ids| may_prepare(ids, deadline, wall));
-        let prepares = prepares.collect::<Option<Vec<_>>>();
+        let mut prepares = prepares.collect::<Option<Vec<_>>>();
         if prepares.is_none() {
             self.roll_back_all("the deadline passed before the branch was prepared");
+        }
+        if !self.votes.involves_coordinator() {
+            for (id, _) in self.select(LocalBranch::is_unvoted) {
+                // The commit then fails for the lack of a coordinator, which a new transaction may have.
+                let _is_aborted_already = self.votes.discard(id.call);
+            }
+            prepares = None;
         }
         self.branches.clear();
         prepares.unwrap_or_default()

@@ -39,7 +39,7 @@ fn kill_lock(id: u64) -> String {
 pub(super) const UNKNOWN_XID: u16 = 1397;
 
 /// Error code for a statement that a read-only server rejects.
-const READ_ONLY: u16 = 1290;
+pub(super) const READ_ONLY: u16 = 1290;
 
 /// Error code with which MySQL denies `XA RECOVER`. Its message speaks of a fatal error and inconsistent data.
 const RECOVER_DENIED: u16 = 1401;
@@ -225,6 +225,7 @@ impl MySqlInner {
             }
         }
         self.foreign.on_listed(&self.name, names.into_iter());
+        self.complete_one_phase_commits(connection, &mut listed).await?;
         listed.sort_by_key(|(context, _, _)| context.branch);
         Ok(listed)
     }

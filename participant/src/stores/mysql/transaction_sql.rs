@@ -215,6 +215,18 @@ impl TransactionSql {
         }
     }
 
+    /// Commits a branch in one phase on a connection of the library, after [`check_work`](Self::check_work).
+    pub(super) fn commit_branch(&self, branch: BranchId, name: &BranchName) -> Vec<String> {
+        vec![
+            self.tables
+                .sql(&insert_marker_sql(&DIALECT, branch.gtid.one_phase_marker())),
+            format!("XA END {}", xid(name)),
+            format!("XA COMMIT {} ONE PHASE", xid(name)),
+            AUTOCOMMIT.to_owned(),
+            termination::withdraw_sql(self.flavor),
+        ]
+    }
+
     /// Rolls back a branch or a handler on a connection of the library. An SDK closes its connection instead.
     pub(super) fn rollback(&self, branch: Option<&BranchName>) -> String {
         let rollback = match branch {

@@ -31,6 +31,10 @@ pub(super) static DIALECT: Dialect = Dialect {
     ),
     may_delete_range: true,
     insert_if_absent: ("INSERT INTO", "ON CONFLICT DO NOTHING"),
+    on_conflict: |key| format!("ON CONFLICT ({key}) DO UPDATE SET"),
+    limit_lock_waits: "SET LOCAL lock_timeout = 1000",
+    // The work precedes its tombstone, so it has ended once all older transactions have.
+    is_prunable: "(NOT is_tombstone OR age(xmin) > age(pg_snapshot_xmin(pg_current_snapshot())::xid))",
     body_bytes: "octet_length(body)",
     // `NOT is_dead` would let the planner choose the index on the whole queue.
     is_not_dead: "NOT coalesce(is_dead, TRUE)",

@@ -173,6 +173,7 @@ mod lock_waits;
 mod message_sql;
 mod messages;
 mod nested;
+mod one_phase;
 mod options;
 mod phase_one;
 mod phase_two;
@@ -191,11 +192,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use sqlx::{PgConnection, PgPool};
-use synod_proto::ids::{BranchId, ClusterId, Gtid};
+use synod_proto::ids::{BranchId, ClusterId, Gtid, OnePhaseId};
 
 use crate::resource::{
-    Blocker, BranchContext, BranchState, Continuation, FinishResult, InDoubtBranch, PrepareResult,
-    ResourceError, ResourceIdentity, ResourceManager, Watermark,
+    Blocker, BranchContext, BranchState, Continuation, FinishResult, InDoubtBranch, OnePhaseOutcome,
+    OnePhaseResult, PrepareResult, ResourceError, ResourceIdentity, ResourceManager, Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::sql::{self, SqlStore};
@@ -315,6 +316,15 @@ impl PostgresDatabase {
         self.isolation = isolation;
         self
     }
+
+    fn check_owner(&self, context: &BranchContext, tx: &PostgresTransaction) -> Result<(), ResourceError> {
+        if !Arc::ptr_eq(&tx.store, &self.inner) || tx.context.as_ref() != Some(context) {
+            return Err(ResourceError::Invalid(
+                "the local transaction does not belong to this branch".into(),
+            ));
+        }
+        Ok(())
+    }
 }
 
 impl ResourceManager for PostgresDatabase {
@@ -341,11 +351,7 @@ impl ResourceManager for PostgresDatabase {
         context: &BranchContext,
         tx: PostgresTransaction,
     ) -> Result<PrepareResult, ResourceError> {
-        if !Arc::ptr_eq(&tx.store, &self.inner) || tx.context.as_ref() != Some(context) {
-            return Err(ResourceError::Invalid(
-                "the local transaction does not belong to this branch".into(),
-            ));
-        }
+        self.check_owner(context, &tx)?;
         let left_ms = context.deadline.0.saturating_sub(sql::now().0);
         let (inner, context) = (self.inner.clone(), context.clone());
         let preparing = spawn_on_drop(async move { inner.prepare(&context, tx).await });
@@ -363,6 +369,23 @@ impl ResourceManager for PostgresDatabase {
     async fn abort(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         let (inner, branch) = (self.inner.clone(), *branch);
         spawn_on_drop(async move { inner.abort(branch).await }).await
+    }
+
+    fn supports_one_phase(&self) -> bool {
+        true
+    }
+
+    async fn commit_one_phase(
+        &self,
+        context: &BranchContext,
+        tx: PostgresTransaction,
+    ) -> Result<OnePhaseResult, ResourceError> {
+        self.check_owner(context, &tx)?;
+        spawn_on_drop(self.inner.clone().commit_one_phase(context.clone(), tx)).await
+    }
+
+    async fn resolve_one_phase(&self, id: OnePhaseId) -> Result<OnePhaseOutcome, ResourceError> {
+        self.inner.sql_store.resolve_one_phase(id).await
     }
 
     async fn status(&self, branch: &BranchId) -> Result<BranchState, ResourceError> {

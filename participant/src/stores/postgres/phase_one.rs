@@ -1,6 +1,6 @@
 //! Phase 1 for PostgreSQL: one round trip checks the local transaction, inserts the commit marker and prepares it.
 //!
-//! Every branch is prepared (T15). The server cannot tell whether one only read: a write to a foreign table assigns no
+//! No branch votes read-only (T15). The server cannot tell whether one only read: a write to a foreign table assigns no
 //! transaction id.
 
 use std::sync::atomic::Ordering;
@@ -85,7 +85,7 @@ impl PostgresInner {
 
     /// Ends the work, and runs a script under the login role. Most services never change the role, so until one does, it is
     /// only checked.
-    async fn run_as_login_role(
+    pub(super) async fn run_as_login_role(
         &self,
         connection: &mut PooledConnection<PgConnection>,
         end_work: &str,

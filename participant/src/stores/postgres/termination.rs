@@ -14,7 +14,7 @@ use crate::stores::sql::{QueryFuture, QueryResult, SqlConnection, gtid_hex, term
 
 /// A connection's id, computed from its row in `pg_stat_activity`. The low 32 bits are the process id. The high
 /// bits come from the start time, because the operating system reuses process ids.
-const CONNECTION_ID: &str =
+pub(super) const CONNECTION_ID: &str =
     "((extract(epoch FROM backend_start) * 1000000)::bigint % 2147483648 << 32 | pid)";
 
 /// Returns the query for the id of the current connection, and for the expression `restore_sql`. The id is hidden

@@ -8,7 +8,7 @@ use synod_proto::ids::{BranchId, Gtid};
 use super::role;
 use super::termination::DeadlineSettings;
 use crate::stores::sql::ConnectionOwner::{self, Application, Library};
-use crate::stores::sql::{BranchName, SAVEPOINT, SystemTables, release_sql};
+use crate::stores::sql::{BranchName, SAVEPOINT, SystemTables, gtid_hex, release_sql};
 
 /// Makes the connection read-only outside the transaction, so that if the work rolls it back, further writes fail. The
 /// setting needs a commit, after which the transaction begins again with the same modes. Returns whether the server itself
@@ -54,6 +54,9 @@ pub(super) const UNDO_ROLE_CHECK: &str = "ROLLBACK TO synod$role; RELEASE synod$
 
 /// Runs the deferred constraints and triggers, so that they see the work's role and settings.
 pub(super) const RUN_DEFERRED_CHECKS: &str = "SET CONSTRAINTS ALL IMMEDIATE;";
+
+/// Removes what a prepare would have rejected, and a one-phase commit leaves in the session.
+pub(super) const DISCARD_OBJECTS: &str = "CLOSE ALL; UNLISTEN *; DISCARD TEMP;";
 
 /// An expression that identifies a running server.
 pub(super) const SERVER_FINGERPRINT: &str = "(date_part('epoch', pg_postmaster_start_time()) * 1000)::bigint";
@@ -194,6 +197,16 @@ impl TransactionSql {
             ),
             Application(_) => "COMMIT;".to_owned(),
         }
+    }
+
+    /// Commits a branch in one phase on a connection of the library, after [`end_work`](Self::end_work).
+    pub(super) fn commit_branch(&self, owner: ConnectionOwner, gtid: Gtid) -> String {
+        format!(
+            "CALL {}.synod_mark_one_phase(E'\\\\x{}'); {} {DISCARD_OBJECTS}",
+            self.tables.quoted_schema(),
+            gtid_hex(gtid.to_one_phase()),
+            self.commit(owner)
+        )
     }
 
     /// Rolls back on a connection of the library. A rollback alone would not undo what the work set after its own

@@ -1,13 +1,13 @@
 //! Commit markers. A branch inserts its marker before it votes, so the row is visible if and only if the
-//! branch committed.
+//! branch committed. The table also holds the tombstones of [one-phase commits](super::one_phase).
 
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid};
 
 use super::outbox::MAX_STATEMENT_ROWS;
-use super::{Dialect, SqlValue, Statement, SystemDatabase, statement};
+use super::{Dialect, QueryResult, SqlValue, Statement, SystemDatabase, statement};
 use crate::resource::{ResourceError, Watermark};
 
-fn values(branch: BranchId) -> [SqlValue; 3] {
+pub(super) fn values(branch: BranchId) -> [SqlValue; 3] {
     let gtid = branch.gtid.to_bytes();
     [gtid[..].into(), branch.call.0.into(), branch.execution.0.into()]
 }
@@ -15,12 +15,15 @@ fn values(branch: BranchId) -> [SqlValue; 3] {
 /// Returns the statement that inserts a branch's commit marker.
 #[cfg(feature = "mysql")]
 pub(in crate::stores) fn insert_marker_sql(dialect: &Dialect, branch: BranchId) -> String {
-    dialect.fill("INSERT INTO synod_branch VALUES (?, ?, ?)", &values(branch))
+    dialect.fill(
+        "INSERT INTO synod_branch (gtid, call_number, execution) VALUES (?, ?, ?)",
+        &values(branch),
+    )
 }
 
 /// Returns the query for a branch's commit marker.
 pub(in crate::stores) fn select_marker_sql(dialect: &Dialect, branch: BranchId) -> String {
-    let select = "SELECT execution FROM synod_branch WHERE gtid = ? AND call_number = ? AND execution = ?";
+    let select = "SELECT execution FROM synod_branch WHERE gtid = ? AND call_number = ? AND execution = ? AND NOT is_tombstone";
     dialect.fill(select, &values(branch))
 }
 
@@ -42,13 +45,22 @@ pub(in crate::stores) async fn committed(
     if gtids.is_empty() {
         return Ok(Vec::new());
     }
+    let select = select_markers_sql(database.dialect(), gtids);
+    Ok(markers_in(&database.change(&[select]).await?))
+}
+
+/// Returns the query for the commit markers of at least one transaction.
+pub(in crate::stores) fn select_markers_sql(dialect: &Dialect, gtids: &[Gtid]) -> String {
     let values: Vec<SqlValue> = gtids.iter().map(|gtid| gtid.to_bytes()[..].into()).collect();
     let select = format!(
-        "SELECT gtid, call_number, execution FROM synod_branch WHERE gtid IN ({})",
+        "SELECT gtid, call_number, execution FROM synod_branch WHERE gtid IN ({}) AND NOT is_tombstone",
         vec!["?"; values.len()].join(", ")
     );
-    let select = database.dialect().fill(&select, &values);
-    let found = database.change(&[select]).await?;
+    dialect.fill(&select, &values)
+}
+
+/// Reads the result of [`select_markers_sql`].
+pub(in crate::stores) fn markers_in(found: &QueryResult) -> Vec<BranchId> {
     let branch = |row: &Vec<SqlValue>| {
         let [gtid, call, execution] = &row[..] else {
             return None;
@@ -59,7 +71,7 @@ pub(in crate::stores) async fn committed(
             execution: ExecutionId(execution.integer()),
         })
     };
-    Ok(found.rows.iter().filter_map(branch).collect())
+    found.rows.iter().filter_map(branch).collect()
 }
 
 /// Deletes the markers below the watermark and returns how many were deleted. Each piece is a short transaction, and starts
@@ -79,7 +91,10 @@ pub(in crate::stores) async fn forget(
     let (end, kept) = (list(&kept[..1]), list(&kept));
     let (mut after, mut deleted_count) = (list(&[SqlValue::Bytes(Vec::new())]), 0);
     loop {
-        let is_left = format!("gtid > {after} AND gtid NOT IN ({kept})");
+        let is_left = format!(
+            "gtid > {after} AND gtid NOT IN ({kept}) AND {}",
+            dialect.is_prunable
+        );
         let mut select = format!(
             "SELECT gtid FROM synod_branch WHERE {is_left} AND gtid < {end} ORDER BY gtid LIMIT {MAX_STATEMENT_ROWS}"
         );
@@ -91,6 +106,13 @@ pub(in crate::stores) async fn forget(
             return Ok(deleted_count);
         };
         after = list(std::slice::from_ref(last));
+        // Committed first, so that a resolution never takes a deleted marker for one that did not exist.
+        let raise_horizon = format!(
+            "INSERT INTO synod_branch_horizon VALUES (1, {after}) {} \
+             pruned_up_to = greatest(synod_branch_horizon.pruned_up_to, {after})",
+            (dialect.on_conflict)("singleton")
+        );
+        database.change(&[raise_horizon]).await?;
         let deleted = if dialect.may_delete_range {
             let delete = format!("DELETE FROM synod_branch WHERE {is_left} AND gtid <= {after}");
             database.change(&[delete]).await?

@@ -54,6 +54,12 @@ pub(in crate::stores) struct Dialect {
     pub(in crate::stores) may_delete_range: bool,
     /// Prefix and suffix of an `INSERT` that does nothing if the row exists.
     pub(in crate::stores) insert_if_absent: (&'static str, &'static str),
+    /// Returns the clause of an `INSERT` that precedes the assignments for an existing row, given the key's columns.
+    pub(in crate::stores) on_conflict: fn(&str) -> String,
+    /// Limits the transaction's lock waits to 1 s.
+    pub(in crate::stores) limit_lock_waits: &'static str,
+    /// Condition that a row of `synod_branch` does not keep an open transaction from committing.
+    pub(in crate::stores) is_prunable: &'static str,
     /// Expression for the size of a message's body that does not fetch the body.
     pub(in crate::stores) body_bytes: &'static str,
     /// Condition that a message is not a dead letter, for a search by key.

@@ -13,6 +13,7 @@ mod database;
 mod foreign_branches;
 mod inbox;
 mod lock_waits;
+mod one_phase;
 mod outbox;
 mod outbox_rows;
 mod pool;
@@ -36,7 +37,7 @@ pub(super) use barrier::{barrier_row, prune_barrier, state_name};
 pub(super) use branch_name::BranchName;
 pub(super) use commit_marker::{committed, forget, has_commit_marker};
 #[cfg(feature = "mysql")]
-pub(super) use commit_marker::{insert_marker_sql, select_marker_sql};
+pub(super) use commit_marker::{insert_marker_sql, markers_in, select_marker_sql, select_markers_sql};
 #[cfg(feature = "postgres")]
 pub(super) use connection::escape_nul;
 pub(crate) use connection::{QueryResult, SqlConnection, SqlValue};
@@ -46,6 +47,7 @@ pub(super) use database::{Dialect, MESSAGING_CONNECTIONS, SqlStore, SystemDataba
 pub(super) use foreign_branches::ForeignBranches;
 pub(super) use inbox::{DEDUP_TIME_COLUMNS, dedup_times_sql, horizon_sql, in_lock_order, prune};
 pub(super) use lock_waits::last_in_chain;
+pub(super) use one_phase::commit_error;
 pub(super) use outbox::SqlOutboxTables;
 #[cfg(feature = "postgres")]
 pub(super) use outbox_rows::encode_headers;

@@ -16,11 +16,11 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use ring::{AbortDetails, EntryKind, HistoryEntry, HistoryRing};
 use synod_proto::auth::{Identity, Principal};
-use synod_proto::history::{EncodedReport, ReportSummary};
+use synod_proto::history::{EncodedReport, ReportSummary, TransactionReport};
 use synod_proto::ids::{Gtid, ResourceId, UnixMillis};
 use synod_proto::limits::MAX_BRANCHES;
 use synod_proto::routing::RoutedBranch;
-use synod_proto::session::{AbortCause, Decision, Progress};
+use synod_proto::session::{AbortCause, AbortKind, Decision, OnePhaseOutcome, Progress};
 
 /// Progress gets this fraction of the history's size. The other two rings share the rest equally.
 const PROGRESS_DIVISOR: usize = 8;
@@ -80,6 +80,17 @@ impl History {
         self.progress.size_bytes() + self.fast.size_bytes() + self.notable.size_bytes()
     }
 
+    /// Appends an entry to its ring. `max_bytes` is the size of the whole history.
+    fn push(&mut self, entry: HistoryEntry, report: &[u8], max_bytes: usize) {
+        let progress_bytes = max_bytes / PROGRESS_DIVISOR;
+        let ring = match entry.kind {
+            EntryKind::Progress(_) => return self.progress.push(entry, report, progress_bytes),
+            EntryKind::Commit if entry.previous().is_none() && !entry.is_slow() => &mut self.fast,
+            EntryKind::Commit | EntryKind::Abort(_) => &mut self.notable,
+        };
+        ring.push(entry, report, (max_bytes - progress_bytes) / 2);
+    }
+
     fn next_number(&mut self) -> u64 {
         self.entry_count += 1;
         self.entry_count
@@ -122,14 +133,11 @@ impl LeaderState {
             summary: report.map(|(_, summary)| summary),
             reporter: report.and_then(|(one, _)| one.reporter.clone()),
             kind,
-        };
-        let ring = match entry.abort().is_some() || entry.previous().is_some() || entry.is_slow() {
-            true => &mut self.history.notable,
-            false => &mut self.history.fast,
+            is_one_phase: false,
         };
         let encoded = report.map_or(&[][..], |(one, _)| one.encoded.as_bytes());
-        let max_bytes = cx.config.limits.max_history_bytes;
-        ring.push(entry, encoded, (max_bytes - max_bytes / PROGRESS_DIVISOR) / 2);
+        self.history
+            .push(entry, encoded, cx.config.limits.max_history_bytes);
     }
 
     pub(super) fn record_progress(
@@ -144,6 +152,17 @@ impl LeaderState {
         }
         let report = PendingReport::new(progress.report, principal, cx.now.monotonic);
         let encoded = report.encoded.as_bytes();
+        let kind = match progress.one_phase {
+            None | Some(OnePhaseOutcome::Unknown) => EntryKind::Progress(progress.lock_wait.map(Box::new)),
+            Some(OnePhaseOutcome::Committed) => EntryKind::Commit,
+            Some(OnePhaseOutcome::Aborted) => {
+                let reason = TransactionReport::decode(encoded)
+                    .unwrap_or_default()
+                    .abort_reason;
+                let cause = AbortCause::new(AbortKind::VotedAbort, reason);
+                EntryKind::Abort(self.abort_details(progress.gtid, &cause, core::iter::empty()))
+            }
+        };
         let entry = HistoryEntry {
             number: self.history.next_number(),
             gtid: progress.gtid,
@@ -151,10 +170,11 @@ impl LeaderState {
             decision_us: 0,
             summary: ReportSummary::split(encoded).map(|(summary, _)| summary),
             reporter: report.reporter.clone(),
-            kind: EntryKind::Progress(progress.lock_wait.map(Box::new)),
+            kind,
+            is_one_phase: progress.one_phase.is_some(),
         };
-        let max_bytes = cx.config.limits.max_history_bytes / PROGRESS_DIVISOR;
-        self.history.progress.push(entry, encoded, max_bytes);
+        self.history
+            .push(entry, encoded, cx.config.limits.max_history_bytes);
     }
 
     /// Collects the databases of an aborted transaction, which its outcome record does not have.

@@ -210,7 +210,7 @@ fn record(stored: StoredEntry<'_>, databases: &DatabaseRegistry) -> HistoryRecor
         report
             .timeline
             .spans
-            .extend(leader_spans(entry).filter(|_| is_decided));
+            .extend(leader_spans(entry).filter(|_| is_decided && !entry.is_one_phase));
     }
     let lock_waits = match &entry.kind {
         EntryKind::Progress(Some(wait)) => Vec::from([LockWait {
@@ -223,6 +223,7 @@ fn record(stored: StoredEntry<'_>, databases: &DatabaseRegistry) -> HistoryRecor
     HistoryRecord {
         gtid: entry.gtid,
         is_decided,
+        is_one_phase: entry.is_one_phase,
         cause: abort.map(|abort| abort.cause.clone()),
         cause_database: abort.and_then(|abort| Some(databases.get(abort.cause_database?))),
         recorded_at: entry.recorded_at,

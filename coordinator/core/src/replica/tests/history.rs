@@ -31,6 +31,7 @@ fn progress(gtid: Gtid, report: TransactionReport) -> SessionRequest {
         gtid,
         report: report.encode(1_000_000),
         lock_wait: None,
+        one_phase: None,
     })
 }
 
@@ -39,6 +40,7 @@ pub(super) fn lock_wait(gtid: Gtid, blocker: Gtid) -> SessionRequest {
         gtid,
         report: EncodedReport::NONE,
         lock_wait: Some((DATABASE, Blocker::Transaction(blocker))),
+        one_phase: None,
     })
 }
 

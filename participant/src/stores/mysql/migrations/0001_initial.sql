@@ -7,7 +7,16 @@ CREATE TABLE IF NOT EXISTS synod_branch (
     gtid BINARY(16) NOT NULL,
     call_number BIGINT NOT NULL,
     execution BIGINT NOT NULL,
+    -- A tombstone takes the key of a one-phase commit that was resolved as aborted, so that it can no longer commit.
+    is_tombstone BOOLEAN NOT NULL DEFAULT FALSE,
+    -- Makes every resolution a write, which waits for the replicas as a commit does.
+    resolution_count INTEGER NOT NULL DEFAULT 0,
     PRIMARY KEY (gtid, call_number, execution)
+) ENGINE = InnoDB;
+-- The highest gtid whose row in that table may have been deleted.
+CREATE TABLE IF NOT EXISTS synod_branch_horizon (
+    singleton SMALLINT PRIMARY KEY,
+    pruned_up_to BINARY(16) NOT NULL
 ) ENGINE = InnoDB;
 
 -- Audit log of operator actions.

@@ -18,8 +18,35 @@ CREATE TABLE synod_branch (
     gtid BYTEA NOT NULL,
     call_number BIGINT NOT NULL,
     execution BIGINT NOT NULL,
+    -- A tombstone takes the key of a one-phase commit that was resolved as aborted, so that it can no longer commit.
+    is_tombstone BOOLEAN NOT NULL DEFAULT FALSE,
+    -- Makes every resolution a write, which waits for the replicas as a commit does.
+    resolution_count INTEGER NOT NULL DEFAULT 0,
     PRIMARY KEY (gtid, call_number, execution)
 );
+-- The highest gtid whose row in that table may have been deleted.
+CREATE TABLE synod_branch_horizon (
+    singleton SMALLINT PRIMARY KEY,
+    pruned_up_to BYTEA NOT NULL
+);
+
+-- Inserts the marker of a one-phase commit. Like a prepare, it rejects postgres_fdw, whose remote transaction would commit
+-- first, and persist if the local one then failed.
+CREATE PROCEDURE synod_mark_one_phase(gtid BYTEA) LANGUAGE plpgsql AS $body$
+BEGIN
+    IF EXISTS (SELECT FROM pg_catalog.pg_foreign_table) THEN
+        PERFORM FROM pg_catalog.pg_locks
+            JOIN pg_catalog.pg_foreign_table ON ftrelid = relation
+            JOIN pg_catalog.pg_foreign_server s ON s.oid = ftserver
+            JOIN pg_catalog.pg_foreign_data_wrapper w ON w.oid = srvfdw
+            WHERE pid = pg_backend_pid() AND fdwname = 'postgres_fdw';
+        IF FOUND THEN
+            RAISE feature_not_supported USING MESSAGE = 'a branch cannot use postgres_fdw foreign tables';
+        END IF;
+    END IF;
+    INSERT INTO synod_branch VALUES (gtid, 0, 0);
+END
+$body$;
 
 -- Ends the work that an application has done for `synod agent`. `login` describes the agent's own connection.
 -- A branch also inserts its commit marker. The plans of a procedure are cached without any state that a pooler would lose.
@@ -41,7 +68,10 @@ BEGIN
     IF current_setting('synchronous_commit') NOT IN ('on', 'remote_apply') THEN
         PERFORM set_config('synchronous_commit', NULL, TRUE);
     END IF;
-    IF gtid IS NOT NULL THEN
+    IF get_byte(gtid, 6) >> 4 = 8 THEN
+        -- A version 8 UUID is the gtid of a one-phase commit.
+        CALL synod_mark_one_phase(gtid);
+    ELSIF gtid IS NOT NULL THEN
         INSERT INTO synod_branch VALUES (gtid, call_number, execution);
     END IF;
 END

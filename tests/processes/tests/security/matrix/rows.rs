@@ -379,6 +379,7 @@ fn database_requests() -> Vec<Row> {
                 gtid: target.undecided,
                 report: EncodedReport::default(),
                 lock_wait: Some((target.resource(), Blocker::Transaction(target.voting))),
+                one_phase: None,
             }))
         }),
         row("inquire: undecided", OWNER_OR_OPERATOR, Effect::Write, |target| {

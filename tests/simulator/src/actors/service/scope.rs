@@ -376,6 +376,7 @@ impl SimScope {
                 gtid: self.gtid,
                 report: report(),
                 lock_wait: None,
+                one_phase: None,
             }));
         }
     }
