@@ -20,14 +20,10 @@ pub(crate) struct OnePhaseCommit {
     id: OnePhaseId,
     /// The call id of the branch.
     call: CallId,
-    unreported: Mutex<Option<Unreported>>,
-}
-
-/// What a commit holds until its first report.
-struct Unreported {
-    /// `None` if this process runs the commit.
-    external_branch: Option<Box<dyn IdleBranch>>,
-    _timer: Timer,
+    /// Whether another process runs the commit.
+    is_external: bool,
+    /// `None` after the first report.
+    timer: Mutex<Option<Timer>>,
 }
 
 /// A one-phase commit that this process runs and resolves.
@@ -40,8 +36,8 @@ pub(super) struct LocalCommit {
 impl super::Transaction {
     /// Closes the transaction if the process that runs its branch may commit that in one phase. Otherwise changes nothing.
     pub(crate) fn close_for_one_phase(&self) -> Option<OnePhaseCommit> {
-        let (id, call, branch) = self.scope().take_only_branch()?;
-        Some(OnePhaseCommit::new(self.scope(), id, call, Some(branch)))
+        let (id, call, _) = self.scope().take_only_branch()?;
+        Some(OnePhaseCommit::new(self.scope(), id, call, true))
     }
 }
 
@@ -52,7 +48,7 @@ impl Scope {
     ) -> Option<impl Future<Output = Result<Committed, Error>> + use<>> {
         let database = self.state().idle.values().next()?.local_database()?;
         let (id, call, branch) = self.take_only_branch()?;
-        let commit = OnePhaseCommit::new(self, id, call, None);
+        let commit = OnePhaseCommit::new(self, id, call, false);
         Some(LocalCommit { commit, database }.run(branch))
     }
 
@@ -74,16 +70,14 @@ impl Scope {
 }
 
 impl OnePhaseCommit {
-    fn new(scope: &Arc<Scope>, id: OnePhaseId, call: CallId, branch: Option<Box<dyn IdleBranch>>) -> Self {
-        let unreported = Unreported {
-            external_branch: branch,
-            _timer: scope.participant().session().recorder().time_commit(),
-        };
+    fn new(scope: &Arc<Scope>, id: OnePhaseId, call: CallId, is_external: bool) -> Self {
+        let timer = scope.participant().session().recorder().time_commit();
         Self {
             scope: scope.clone(),
             id,
             call,
-            unreported: Mutex::new(Some(unreported)),
+            is_external,
+            timer: Mutex::new(Some(timer)),
         }
     }
 
@@ -116,12 +110,13 @@ impl OnePhaseCommit {
             lock_wait: None,
             one_phase: Some(outcome),
         });
-        let Some(unreported) = self.unreported().take() else {
+        let Some(mut timer) = self.timer().take() else {
             return;
         };
+        timer.stop_at(ended_at);
         session.recorder().count_attempt(result);
         // The caller of a local commit ends the span itself.
-        if unreported.external_branch.is_some() {
+        if self.is_external {
             match error {
                 None => self.scope.span().succeed(),
                 Some(error) => self.scope.span().fail(&error),
@@ -129,14 +124,14 @@ impl OnePhaseCommit {
         }
     }
 
-    fn unreported(&self) -> MutexGuard<'_, Option<Unreported>> {
-        self.unreported.lock().unwrap_or_else(PoisonError::into_inner)
+    fn timer(&self) -> MutexGuard<'_, Option<Timer>> {
+        self.timer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for OnePhaseCommit {
     fn drop(&mut self) {
-        if self.unreported().is_some() {
+        if self.timer().is_some() {
             self.report(OnePhaseOutcome::Unknown, "its result never arrived");
         }
     }

@@ -27,3 +27,7 @@ impl MetricsRecorder {
         Timer
     }
 }
+
+impl Timer {
+    pub(crate) fn stop_at(&mut self, _: tokio::time::Instant) {}
+}

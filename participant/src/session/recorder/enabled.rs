@@ -88,6 +88,13 @@ impl MetricsRecorder {
 }
 
 impl Timer {
+    /// Records the time until `end` instead of the lifetime.
+    pub(crate) fn stop_at(&mut self, end: Instant) {
+        if let Some(histogram) = self.histogram.take() {
+            histogram.observe((end - self.started_at).as_secs_f64());
+        }
+    }
+
     fn start(histogram: Option<&Histogram>) -> Self {
         Self {
             started_at: Instant::now(),
@@ -98,8 +105,6 @@ impl Timer {
 
 impl Drop for Timer {
     fn drop(&mut self) {
-        if let Some(histogram) = &self.histogram {
-            histogram.observe(self.started_at.elapsed().as_secs_f64());
-        }
+        self.stop_at(Instant::now());
     }
 }
