@@ -2,7 +2,7 @@
 
 use crate::strategies::{cluster_id, gtid, resource};
 use proptest::prelude::*;
-use synod_proto::ids::{
+use synod_proto::ids::{OnePhaseId, 
     CallId, ClusterId, ClusterName, ExecutionId, Gtid, Incarnation, ResourceId, UnixMillis,
 };
 
@@ -128,4 +128,13 @@ fn t17_gtid_carries_the_sequence_and_the_tag_of_its_initiator() {
     let gtid = Gtid::for_initiator(UnixMillis(1_645_557_742_000), instance.tag(), 0xf123, u32::MAX);
     assert_eq!(gtid.to_string(), "017f22e2-79b0-7123-bfff-ffffa1b2c3d4");
     assert_eq!(gtid.initiator(), instance.tag());
+}
+
+#[test]
+fn t15_only_the_one_phase_form_of_a_gtid_makes_a_one_phase_id() {
+    let (gtid, resource) = (Gtid::new(UnixMillis(7), [0xff; 10]), ResourceId([1; 16]));
+    let id = OnePhaseId::new(gtid, resource);
+    assert_eq!(id.to_string().parse(), Ok(id));
+    assert_eq!(Gtid::parse_any(&id.to_string()).map(Gtid::original), Ok(gtid));
+    assert!(format!("{gtid}@{resource}").parse::<OnePhaseId>().is_err());
 }

@@ -82,6 +82,8 @@ pub(super) enum Report {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Mode {
     Branch,
+    /// Unless it is slow.
+    OnePhaseBranch,
     SharedBranch,
     Inbox,
     Barrier,
@@ -258,10 +260,10 @@ impl Subject {
         for program in &programs {
             plain.push(self.run_plain(program.clone()).await);
         }
-        for mode in [Mode::Branch, Mode::SharedBranch, Mode::Inbox, Mode::Barrier] {
+        for mode in [Mode::Branch, Mode::OnePhaseBranch, Mode::SharedBranch, Mode::Inbox, Mode::Barrier] {
             let runs = self.new_runs(&programs).await;
             let reports = match mode {
-                Mode::Branch => join_all(runs.iter().map(|run| self.run_branch(run.clone()))).await,
+                Mode::Branch | Mode::OnePhaseBranch => join_all(runs.iter().map(|run| self.run_branch(run.clone(), mode))).await,
                 Mode::SharedBranch => join_all(runs.chunks(2).map(|pair| self.run_shared(pair)))
                     .await
                     .concat(),
@@ -272,8 +274,8 @@ impl Subject {
             let must_succeed = |index: usize| {
                 let (program, (rows, run)) = (&programs[index], &plain[index]);
                 let is_savepoint_misused = match mode {
-                    Mode::Branch => {
-                        program.second_guard_at < program.steps.len()
+                    Mode::Branch | Mode::OnePhaseBranch => {
+program.second_guard_at < program.steps.len()
                             && program.has(|action| matches!(action, Action::Savepoint(_)))
                     }
                     Mode::SharedBranch => run.has_missed_savepoint,
@@ -324,7 +326,7 @@ impl Subject {
         let agent = &self.agent;
         let reports = match mode {
             Mode::Branch => join_all(runs.iter().map(|run| agent.run_branch(run))).await,
-            Mode::SharedBranch => unreachable!("the agent has no shared branches"),
+            Mode::OnePhaseBranch | Mode::SharedBranch => unreachable!("only for the library"),
             // One at a time, because any worker could get any message.
             Mode::Inbox => {
                 stream::iter(&runs)
@@ -431,8 +433,9 @@ impl Subject {
         self.participant.begin_with(options)
     }
 
-    async fn run_branch(&self, mut run: Run) -> Report {
-        let (txn, at) = (self.begin(), run.program.second_guard_at);
+    async fn run_branch(&self, mut run: Run, mode: Mode) -> Report {
+let txn = match mode { Mode::OnePhaseBranch => self.begin(), _ => crate::in_two_phases(self.begin()) };
+let at = run.program.second_guard_at;
         let committing = async {
             let guard_count = 1 + usize::from(at < run.program.steps.len());
             for steps in [0..at, at..usize::MAX].into_iter().take(guard_count) {

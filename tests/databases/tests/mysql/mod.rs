@@ -15,6 +15,9 @@ mod instances;
 mod lock_waits;
 mod mysql_only;
 mod newer_mariadb;
+#[path = "../one_phase.rs"]
+mod one_phase;
+mod one_phase_server;
 mod outages;
 mod routing;
 mod row_locks;
@@ -48,6 +51,11 @@ mod dialect {
     pub(super) use sqlx::MySqlConnection as Connection;
     pub(super) use synod::stores::mysql::{Isolation, MySqlDatabase as Store, MySqlOptions as Options};
 
+    /// Part of the request that commits in one phase.
+    pub(super) const ONE_PHASE: &str = "ONE PHASE";
+    /// Makes a commit wait for the item `gate`, after it has inserted its marker.
+    pub(super) const GATE_COMMITS: &str = "CREATE TRIGGER gate AFTER INSERT ON synod_branch FOR EACH ROW \
+         IF NOT NEW.is_tombstone THEN UPDATE items SET count = 1 WHERE name = 'gate'; END IF";
     pub(super) const PARAMETER: &str = "?";
     pub(super) const SLEEP: &str = "SELECT SLEEP(600)";
     pub(super) const LARGE_RESULT: &str = "WITH RECURSIVE n (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM n WHERE n < 200) SELECT repeat('x', 20000) FROM n";

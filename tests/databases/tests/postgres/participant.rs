@@ -32,7 +32,7 @@ async fn server_errors_reach_the_caller() {
             "no luck",
         ),
     ] {
-        let txn = participant.begin();
+        let txn = crate::in_two_phases(participant.begin());
         let mut tx = txn.begin(&shop).await.unwrap();
         run(&mut tx, SELL).await.unwrap();
         let worked = run(&mut tx, work).await.map(move |()| tx.end());
