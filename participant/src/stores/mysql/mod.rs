@@ -167,7 +167,7 @@
 //!   them use a [shared branch](crate::TransactionHandle::begin_shared).
 //! - Only InnoDB tables are supported, and a database that has others cannot be attached.
 //!   Among tables created later or in another database, only MariaDB's Aria tables are detected: a branch that writes
-//!   to one is rejected, but the write persists. Writes to MyISAM, MEMORY or CSV tables persist even if the
+//!   to one cannot prepare, but the write persists. Writes to MyISAM, MEMORY or CSV tables persist even if the
 //!   transaction rolls back.
 //! - An inbox cannot park a message from a broker that exceeds `max_allowed_packet`. It retries until the setting is
 //!   raised.

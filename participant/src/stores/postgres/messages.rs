@@ -22,7 +22,9 @@ use crate::stores::sql::{
 };
 
 pub(super) static DIALECT: Dialect = Dialect {
-    begin: "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL bytea_output = hex",
+    // The library's sessions are read-only by default. The transaction takes the server's own mode instead.
+    begin: "BEGIN ISOLATION LEVEL READ COMMITTED, READ WRITE; SET LOCAL bytea_output = hex; \
+            SELECT 1 WHERE set_config('transaction_read_only', set_config('default_transaction_read_only', NULL, true), true) = ''",
     bytes: ("decode('", "', 'hex')"),
     // Without `COLLATE`, the text has the collation of the name 'UTF8', which may not be that of an index.
     text: (

@@ -127,7 +127,8 @@
 //! - Do not make the transaction read-only. Its snapshot is taken when it begins, so set its level with
 //!   [`isolation`](PostgresDatabase::isolation), not with `SET TRANSACTION`.
 //! - In a branch, use no temporary tables, `LISTEN`, `NOTIFY`, cursors `WITH HOLD` or postgres_fdw tables. PostgreSQL
-//!   cannot prepare them, and every branch is prepared, even if it only reads.
+//!   cannot prepare them, even in a branch that only reads. A [one-phase commit](crate::Transaction::commit) rejects only
+//!   the last, but any transaction that is slow takes two phases.
 //!
 //! These cannot be checked:
 //! - **Put a timeout around a nested `commit` only if the guard's own [`begin`](PostgresTransaction::begin) began it.**
@@ -145,8 +146,7 @@
 //! A role and settings last until the handler returns or the initiator commits, and deferred constraints and triggers
 //! run under them. In a shared branch, that happens as soon as another call begins its guard. If the role has changed, or
 //! at such a change of calls, the writes of a deferred trigger are checked statement by statement. `publish` and `fence`
-//! run under the current role, and their errors name the grants that it lacks. The first branch of a process that ends
-//! under another role makes the server log a harmless division by zero. Settings can last longer with
+//! run under the current role, and their errors name the grants that it lacks. Settings can last longer with
 //! [`after_connect`](PostgresOptions::after_connect).
 //!
 //! # Limitations
@@ -187,7 +187,6 @@ mod transaction;
 mod transaction_sql;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -234,8 +233,6 @@ struct PostgresInner {
     sql_store: Arc<SqlStore<PgConnection>>,
     /// This process's branches, plus other processes' prepared branches as listed by the database.
     branches: Mutex<BTreeMap<BranchId, PgBranchPhase>>,
-    /// Whether a branch has ended under another role than the login's.
-    has_seen_role_change: AtomicBool,
 }
 
 #[derive(Clone, Debug)]

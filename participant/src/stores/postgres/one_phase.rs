@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
+use super::phase_one::end_error;
 use super::termination::{CONNECTION_ID, terminate_sql};
 use super::transaction_sql::DISCARD_OBJECTS;
 use super::{PgBranchPhase, PostgresInner, PostgresTransaction};
@@ -20,12 +21,14 @@ impl PostgresInner {
         let branch = context.branch;
         // The check takes its own round trip, because a commit cannot be undone if its response fails the check.
         let end_work = tx.end_work_sql();
+let leave_role = self.transaction_sql.leave_work_role();
+let deferred_checks = self.transaction_sql.run_deferred_checks();
         let checking = async {
             tx.pooled().flush().await?;
-            self.run_as_login_role(tx.pooled(), &end_work, |_, nonce| format!("SELECT {nonce}"))
-                .await
+            let check = |_: &_, nonce| format!("{end_work} {leave_role} SELECT {deferred_checks}, {nonce}");
+            tx.pooled().run_after_work_with(check).await
         };
-        sql::before_deadline(&context, async { checking.await.map_err(sql::work_error) }).await?;
+        sql::before_deadline(&context, async { checking.await.map_err(end_error) }).await?;
         let left = Duration::from_millis(self.sql_store.admit(&context)?);
         if !matches!(self.branches().remove(&branch), Some(PgBranchPhase::Working)) {
             return Err(ResourceError::Aborted { branch });

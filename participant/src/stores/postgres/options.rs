@@ -1,6 +1,5 @@
 //! The options of a PostgreSQL database, and opening it with them.
 
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -204,7 +203,7 @@ impl PostgresOptions {
         let connections = ConnectionPool::new(
             connector(),
             session_sql_with(
-                &format!("ROLLBACK; {}", transaction_sql::DEFINE_ROLE_CHECK),
+                &format!("ROLLBACK; {}", transaction_sql::set_up_session(&deadline_settings)),
                 transaction::BASE_DEPTH,
                 self.role.as_deref(),
             ),
@@ -242,7 +241,6 @@ impl PostgresOptions {
                 ),
                 foreign: sql::ForeignBranches::default(),
                 branches: Mutex::default(),
-                has_seen_role_change: AtomicBool::new(false),
                 options: self,
             }),
             isolation: Isolation::default(),

@@ -3,21 +3,14 @@
 //! No branch votes read-only (T15). The server cannot tell whether one only read: a write to a foreign table assigns no
 //! transaction id.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use sqlx::PgConnection;
 use synod_proto::ids::BranchId;
 
-use super::transaction_sql::{CHECK_ROLE, RESET_ROLE, RUN_DEFERRED_CHECKS, UNDO_ROLE_CHECK, gid};
+use super::transaction_sql::gid;
 use super::{PgBranchPhase, PostgresInner, PostgresTransaction, termination};
 use crate::resource::{BranchContext, PrepareResult, ResourceError, RetryAdvice};
-use crate::stores::sql::{self, BranchName, PooledConnection, error_code};
-
-/// The SQLSTATE for a prepared statement that does not exist.
-const NO_STATEMENT: &str = "26000";
-const DIVISION_BY_ZERO: &str = "22012";
-const NO_TRANSACTION: &str = "25P01";
+use crate::stores::sql::{self, BranchName, PooledConnection, error_code, is_deallocated};
 
 /// Interval at which a terminated connection is checked until it has ended.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -48,9 +41,9 @@ impl PostgresInner {
         let mut connection = tx.into_connection();
         let prepare = |connection: &PooledConnection<_>, nonce| {
             let marker = sql.insert_marker(branch, connection.has_marker_statement, nonce);
-            format!("{confirm} {marker} {}", sql.prepare(owner, &name))
+            format!("{end_work} {} {confirm} {marker} {}", sql.leave_work_role(), sql.prepare(owner, &name))
         };
-        let Err(error) = self.run_as_login_role(&mut connection, &end_work, prepare).await else {
+        let Err(error) = connection.run_after_work_with(prepare).await else {
             connection.has_marker_statement = true;
             connection.recycle();
             self.branches()
@@ -59,12 +52,10 @@ impl PostgresInner {
         };
         self.branches().remove(&branch);
         let code = error_code(&error);
-        // User code ran `DEALLOCATE` on this connection.
-        let is_deallocated = code.as_deref() == Some(NO_STATEMENT);
         // Only on a connection that is in sync is the error the script's own.
         let is_rolled_back = code.is_some() && connection.run_after_work(&sql.rollback()).await.is_ok();
         // A first script may or may not have defined the statement, which a rollback does not undo.
-        if is_rolled_back && connection.has_marker_statement && !is_deallocated {
+        if is_rolled_back && connection.has_marker_statement && !is_deallocated(&error) {
             connection.recycle();
         } else {
             let id = connection.id;
@@ -74,51 +65,7 @@ impl PostgresInner {
                 let _is_aborted = Box::pin(self.abort_unverified(id, branch)).await;
             }
         }
-        Err(match is_deallocated {
-            true => ResourceError::Driver {
-                retry_advice: RetryAdvice::RetryTransaction,
-                source: error.into(),
-            },
-            false => sql::work_error(error),
-        })
-    }
-
-    /// Ends the work, and runs a script under the login role. Most services never change the role, so until one does, it is
-    /// only checked.
-    pub(super) async fn run_as_login_role(
-        &self,
-        connection: &mut PooledConnection<PgConnection>,
-        end_work: &str,
-        script: impl Fn(&PooledConnection<PgConnection>, u64) -> String,
-    ) -> Result<(), sqlx::Error> {
-        let restore_after = |first: &str, connection: &PooledConnection<_>, nonce| {
-            format!("{first} {} {}", connection.restore_sql, script(connection, nonce))
-        };
-        if self.options.role.is_some() {
-            // The prepare would run the deferred triggers under the shared role.
-            let first = format!("{end_work} {RUN_DEFERRED_CHECKS} {RESET_ROLE}");
-            return connection
-                .run_after_work_with(|connection: &_, nonce| format!("{first} {}", script(connection, nonce)))
-                .await;
-        }
-        if self.has_seen_role_change.load(Ordering::Relaxed) {
-            let restore = |connection: &_, nonce| restore_after(end_work, connection, nonce);
-            return connection.run_after_work_with(restore).await;
-        }
-        let check = |connection: &_, nonce| format!("{end_work} {CHECK_ROLE} {}", script(connection, nonce));
-        let error = match connection.run_after_work_with(check).await {
-            Err(error) if error_code(&error).as_deref() == Some(DIVISION_BY_ZERO) => error,
-            result => return result,
-        };
-        let restore = |connection: &_, nonce| restore_after(UNDO_ROLE_CHECK, connection, nonce);
-        match connection.run_after_work_with(restore).await {
-            // The division was a deferred trigger's, and has ended the transaction.
-            Err(again) if error_code(&again).as_deref() == Some(NO_TRANSACTION) => Err(error),
-            result => {
-                self.has_seen_role_change.store(true, Ordering::Relaxed);
-                result
-            }
-        }
+        Err(end_error(error))
     }
 
     /// Rolls back a branch that the connection with this id may have prepared, or may be about to.
@@ -133,5 +80,16 @@ impl PostgresInner {
             tokio::time::sleep(EXIT_POLL_INTERVAL).await;
         }
         self.abort(branch).await.map(drop)
+    }
+}
+
+/// Explains why the script that ends a branch's work has failed.
+pub(super) fn end_error(error: sqlx::Error) -> ResourceError {
+    match is_deallocated(&error) {
+        true => ResourceError::Driver {
+            retry_advice: RetryAdvice::RetryTransaction,
+            source: error.into(),
+        },
+        false => sql::work_error(error),
     }
 }

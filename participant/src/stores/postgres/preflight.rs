@@ -7,6 +7,7 @@ use sqlx::PgConnection;
 
 use super::messages::DIALECT;
 use super::role::{self, SHARE_A_ROLE};
+use super::transaction_sql::IS_SERVER_READ_ONLY;
 use super::{PostgresInner, PostgresOptions};
 use crate::resource::ResourceError::{self, Invalid};
 use crate::resource::ResourceIdentity;
@@ -92,9 +93,8 @@ async fn check_server(
 ) -> Result<(ServerAccess, u64), ResourceError> {
     let text = "SELECT current_setting('server_version_num')::bigint, current_setting('max_prepared_transactions')::bigint, \
                 (current_setting('fsync') = 'on')::int::bigint, pg_is_in_recovery()::int::bigint, current_setting('server_version'), \
-                current_setting('server_encoding'), (current_setting('synchronous_commit') = 'off')::int::bigint, quote_ident(session_user), \
-                current_setting('default_transaction_read_only')";
-    let result = connection.run_script(format!("{text}, {expression}")).await?;
+                current_setting('server_encoding'), (current_setting('synchronous_commit') = 'off')::int::bigint, quote_ident(session_user)";
+    let result = connection.run_script(format!("{text}, {IS_SERVER_READ_ONLY}, {expression}")).await?;
     let row = result.rows.first().map(Vec::as_slice);
     let Some(
         [

@@ -116,10 +116,7 @@ impl DeadlineSettings {
     /// Like [`sql`](Self::sql), for a connection that goes by another name.
     pub(super) fn sql_with_name(&self, left_ms: u64, gtid: Option<Gtid>, name: &str) -> String {
         let delay_ms = termination_delay_ms(left_ms);
-        let gtid = gtid.map_or_else(String::new, |gtid| format!("/{}", gtid_hex(gtid)));
-        let name = format!("synod:{delay_ms}ms{gtid} {name}");
-        // The server truncates longer names, and sends a notice.
-        let mut text = format!("SET LOCAL application_name = '{:.63}'", name.trim_end());
+        let mut text = format!("SET LOCAL application_name = '{}'", published_name(left_ms, gtid, name));
         for (timeout, configured_ms) in &self.timeouts {
             if *configured_ms == 0 {
                 let _ = write!(text, "; SET LOCAL {timeout} = {delay_ms}");
@@ -133,6 +130,26 @@ impl DeadlineSettings {
         }
         text
     }
+
+    /// Returns a list of expressions that set the same timeouts as [`sql`](Self::sql). `delay_ms` is a text parameter.
+    pub(super) fn set_timeouts(&self, delay_ms: &str) -> String {
+        let expressions = self.timeouts.iter().map(|(timeout, configured_ms)| {
+            let set = |value| format!("set_config('{timeout}', {value}, true)");
+            match configured_ms {
+                0 => set(delay_ms),
+                _ => format!("CASE WHEN {configured_ms} > {delay_ms}::bigint THEN concat({}, {}) END", set("'0'"), set(delay_ms)),
+            }
+        });
+        Vec::from_iter(expressions).join(", ")
+    }
+}
+
+/// Returns the `application_name` that publishes a deadline and a branch's gtid.
+pub(super) fn published_name(left_ms: u64, gtid: Option<Gtid>, name: &str) -> String {
+    let gtid = gtid.map_or_else(String::new, |gtid| format!("/{}", gtid_hex(gtid)));
+    let name = format!("synod:{}ms{gtid} {name}", termination_delay_ms(left_ms));
+    // The server truncates longer names, and sends a notice.
+    format!("{:.63}", name.trim_end())
 }
 
 /// Terminates the transactions that have outlived their deadline. Only the server's clock is used.

@@ -6,15 +6,16 @@
 use synod_proto::ids::{BranchId, Gtid};
 
 use super::role;
-use super::termination::DeadlineSettings;
+use super::termination::{DeadlineSettings, published_name};
 use crate::stores::sql::ConnectionOwner::{self, Application, Library};
-use crate::stores::sql::{BranchName, SAVEPOINT, SystemTables, gtid_hex, release_sql};
+use crate::stores::sql::{BranchName, Isolation, SAVEPOINT, SystemTables, gtid_hex, release_sql, termination_delay_ms};
 
-/// Makes the connection read-only outside the transaction, so that if the work rolls it back, further writes fail. The
-/// setting needs a commit, after which the transaction begins again with the same modes. Returns whether the server itself
-/// is read-only.
-const FORBID_OTHER_WRITES: &str =
-    "SHOW default_transaction_read_only; SET default_transaction_read_only = on; COMMIT AND CHAIN;";
+/// Keeps a connection of the library read-only outside its transactions, so that if the work rolls one back, further writes
+/// fail. A startup parameter would hide that the server itself has become read-only, and poolers reject it.
+const FORBID_OTHER_WRITES: &str = "SET default_transaction_read_only = on;";
+
+/// An expression for whether the server is read-only, whatever the session has set.
+pub(super) const IS_SERVER_READ_ONLY: &str = "set_config('default_transaction_read_only', NULL, true)";
 
 /// Restores the login role, which `RESET ALL` does not do.
 pub(super) const RESET_ROLE: &str = "RESET SESSION AUTHORIZATION; RESET ROLE;";
@@ -39,18 +40,6 @@ pub(super) const RESTORE_CONSTRAINTS: &str = "SET CONSTRAINTS ALL DEFERRED; DO $
      IF one.is_mixed THEN RAISE 'a shared branch cannot continue, because only some deferrable constraints named % are \
      initially deferred; rename the others', one.name; END IF; \
      EXECUTE format('SET CONSTRAINTS %s IMMEDIATE', one.name); END LOOP; END $$;";
-
-/// Defines a statement on a new connection, which divides by zero if the role has changed. It takes a fraction of the time
-/// of [`RESTORE_SQL`], which the server compiles each time.
-///
-/// Each rollback executes it too. After `DEALLOCATE ALL` that fails, and the connection is closed. Otherwise the statements
-/// in the driver's cache would keep failing.
-pub(super) const DEFINE_ROLE_CHECK: &str = "DO $$ BEGIN EXECUTE format('PREPARE synod_same_role AS \
-     SELECT 1 / (current_user = %L AND session_user = %L)::int', current_user, session_user); END $$;";
-
-/// See [`DEFINE_ROLE_CHECK`]. The savepoint lets the branch continue after it fails.
-pub(super) const CHECK_ROLE: &str = "SAVEPOINT synod$role; EXECUTE synod_same_role; RELEASE synod$role;";
-pub(super) const UNDO_ROLE_CHECK: &str = "ROLLBACK TO synod$role; RELEASE synod$role;";
 
 /// Runs the deferred constraints and triggers, so that they see the work's role and settings.
 pub(super) const RUN_DEFERRED_CHECKS: &str = "SET CONSTRAINTS ALL IMMEDIATE;";
@@ -83,13 +72,7 @@ impl TransactionSql {
     /// Begins a transaction that the work can neither commit, nor continue after a rollback.
     pub(super) fn begin(&self, owner: ConnectionOwner, left_ms: u64, gtid: Option<Gtid>) -> String {
         let start = match owner {
-            Library(isolation) => {
-                let leave_role = if self.role.is_some() { "RESET ROLE;" } else { "" };
-                format!(
-                    "BEGIN ISOLATION LEVEL {}; {leave_role} {FORBID_OTHER_WRITES}",
-                    isolation.sql()
-                )
-            }
+            Library(isolation) => return self.begin_on_own_connection(isolation, left_ms, gtid),
             // The driver has sent `BEGIN`. A session's setting would not work behind a pooler in transaction mode, so
             // the SDK forbids other writes, for example by making the driver's transactions read-only.
             Application(enlistment) => {
@@ -101,6 +84,20 @@ impl TransactionSql {
             "{start} {} {}",
             self.limit_time(owner, left_ms, gtid),
             forbid_commit(owner)
+        )
+    }
+
+    /// Returns whether the server is read-only.
+    fn begin_on_own_connection(&self, isolation: Isolation, left_ms: u64, gtid: Option<Gtid>) -> String {
+        // Without the commit, a `ROLLBACK` by the work would return to the shared role.
+        let leave_role = if self.role.is_some() { "RESET ROLE; COMMIT AND CHAIN;" } else { "" };
+        format!(
+            "BEGIN ISOLATION LEVEL {}, READ WRITE; {leave_role} EXECUTE synod_begin ('{}', '{}', '{}'); {}",
+            isolation.sql(),
+            left_ms.min(self.lock_timeout_ms),
+            published_name(left_ms, gtid, &self.deadline_settings.application_name),
+            termination_delay_ms(left_ms),
+            forbid_commit(Library(isolation))
         )
     }
 
@@ -133,7 +130,7 @@ impl TransactionSql {
             // The pool has checked the connection's login and server. The role is restored only if it has changed, and
             // the commit marker is a prepared statement of the session.
             Library(_) => check,
-            // A script cannot react to `CHECK_ROLE`, so it always sets the role. The procedure checks the login,
+            // A script has no prepared statements, so it always sets the role. The procedure checks the login,
             // restores `synchronous_commit`, and inserts a branch's commit marker.
             Application(enlistment) => {
                 let [login, _] = enlistment.fingerprint;
@@ -151,8 +148,26 @@ impl TransactionSql {
         }
     }
 
-    /// Inserts the commit marker on a connection of the library, and returns the nonce. The insert is a prepared
-    /// statement, because parsing and planning it takes longer than running it.
+    /// Returns a branch of the library to the login role. [`run_deferred_checks`](Self::run_deferred_checks) must follow.
+    pub(super) fn leave_work_role(&self) -> String {
+        match self.role {
+            // The prepare would run the deferred triggers under the shared role.
+            Some(_) => format!("{RUN_DEFERRED_CHECKS} {RESET_ROLE}"),
+            None => "EXECUTE synod_leave_role;".to_owned(),
+        }
+    }
+
+    /// Returns an expression that runs the deferred checks under the role that the work has left, if it had one. Otherwise
+    /// they are left to the commit, where a trigger's own writes stay deferred too.
+    pub(super) fn run_deferred_checks(&self) -> String {
+        self.tables.sql(
+            "CASE WHEN current_setting('synod.work_role', true) <> '' THEN synod_run_deferred_checks() ELSE FALSE END",
+        )
+    }
+
+    /// Inserts the commit marker on a connection of the library, runs the deferred checks of another role, restores
+    /// `synchronous_commit`, and returns the nonce. That is a prepared statement, because parsing and planning it takes
+    /// longer than running it.
     ///
     /// A connection's first branch defines the statement, which locks the table. Doing so on connect would
     /// make phase 2 wait for a `VACUUM FULL` that itself waits for a prepared branch.
@@ -162,7 +177,8 @@ impl TransactionSql {
             false => {
                 let table = self.tables.sql("synod_branch");
                 format!(
-                    "PREPARE synod_marker AS INSERT INTO {table} VALUES ($1, $2, $3) RETURNING $4::bigint; "
+                    "PREPARE synod_marker AS INSERT INTO {table} VALUES ($1, $2, $3) RETURNING {}, \
+                     set_config('synchronous_commit', NULL, false), $4::bigint; ", self.run_deferred_checks()
                 )
             }
         };
@@ -179,8 +195,8 @@ impl TransactionSql {
             Library(_) => {
                 let set_role = self.set_role();
                 format!(
-                    "RESET synchronous_commit; {set_role} {prepare} {} {set_role}",
-                    self.reset_session()
+                    "{set_role} {prepare} {} EXECUTE synod_reset; {set_role}",
+                    self.reset_settings()
                 )
             }
             Application(_) => prepare,
@@ -190,9 +206,10 @@ impl TransactionSql {
     /// Commits a handler's transaction, after [`end_work`](Self::end_work).
     pub(super) fn commit(&self, owner: ConnectionOwner) -> String {
         match owner {
+            // Nothing after the commit may fail, as a statement would that the work has deallocated.
             Library(_) => format!(
-                "{RESET_DURABILITY} COMMIT; {} {}",
-                self.reset_session(),
+                "{RESET_DURABILITY} COMMIT; {RESET_ROLE} {} {FORBID_OTHER_WRITES} {}",
+                self.reset_settings(),
                 self.set_role()
             ),
             Application(_) => "COMMIT;".to_owned(),
@@ -213,8 +230,8 @@ impl TransactionSql {
     /// `ROLLBACK`.
     pub(super) fn rollback(&self) -> String {
         format!(
-            "ROLLBACK; {} EXECUTE synod_same_role; {}",
-            self.reset_session(),
+            "ROLLBACK; {} EXECUTE synod_reset; {}",
+            self.reset_settings(),
             self.set_role()
         )
     }
@@ -223,16 +240,36 @@ impl TransactionSql {
         role::set_sql(self.role.as_deref())
     }
 
-    /// Resets a connection of the library after a transaction. A `SET` outlives even a branch that is rolled back after its
-    /// vote.
-    fn reset_session(&self) -> String {
+    /// Resets the settings after a transaction. A `SET` outlives even a branch that is rolled back after its vote.
+    fn reset_settings(&self) -> &'static str {
         // `RESET ALL` would undo the callback's settings.
-        let settings = match self.has_custom_settings {
-            true => "RESET default_transaction_read_only; RESET synchronous_commit;",
+        match self.has_custom_settings {
+            true => "RESET synchronous_commit;",
             false => "RESET ALL;",
-        };
-        format!("{RESET_ROLE} {settings}")
+        }
     }
+}
+
+/// Makes a new connection of the library read-only, and defines statements that each do the work of several:
+/// - `synod_begin` is [`TransactionSql::limit_time`], and returns whether the server is read-only.
+/// - `synod_leave_role` notes a role that the work has set, and restores the login's. It cannot run the deferred checks
+///   itself, since that role may have no access to Synod's schema.
+/// - `synod_reset` makes the session read-only again, and restores the login role if it has changed. After
+///   `DEALLOCATE ALL` it fails, and the connection is closed. Otherwise the driver's cached statements would keep failing.
+pub(super) fn set_up_session(deadline_settings: &DeadlineSettings) -> String {
+    let timeouts = deadline_settings.set_timeouts("$3");
+    let has_other_role = "(current_user <> %1$L OR session_user <> %2$L)";
+    let reset_role = "concat(set_config('session_authorization', NULL, false), set_config('role', NULL, false))";
+    format!(
+        "{FORBID_OTHER_WRITES} PREPARE synod_begin (text, text, text) AS SELECT {IS_SERVER_READ_ONLY}, \
+         concat(set_config('lock_timeout', $1, true), set_config('application_name', $2, true), {timeouts}); \
+         DO $do$ BEGIN \
+         EXECUTE format($$PREPARE synod_leave_role AS SELECT set_config('synod.work_user', session_user, true), \
+         set_config('synod.work_role', current_user, true), {reset_role} WHERE {has_other_role}$$, \
+         current_user, session_user); \
+         EXECUTE format($$PREPARE synod_reset AS SELECT 1 WHERE concat(set_config('default_transaction_read_only', 'on', \
+         false), CASE WHEN {has_other_role} THEN {reset_role} END) = ''$$, current_user, session_user); END $do$;"
+    )
 }
 
 /// Checks the work so far, and protects it from the next guard or handler. With `setup`, that is another handler: the
@@ -298,7 +335,6 @@ mod tests {
 
     use super::super::messages::DIALECT;
     use super::*;
-    use crate::stores::sql::Isolation;
     use crate::stores::sql::script_samples::{ENLISTMENT, LEFT_MS, branch, branch_name, list, list_scripts};
 
     fn sample() -> TransactionSql {
@@ -332,12 +368,13 @@ mod tests {
         let owner = Library(Isolation::ReadCommitted);
         let prepare = [
             sql.end_work(owner, false, Some(branch())),
-            CHECK_ROLE.to_owned(),
+            sql.leave_work_role(),
             sql.insert_marker(branch(), false, 3333),
             sql.prepare(owner, &branch_name()),
         ];
         let timeouts = sql.limit_time(owner, LEFT_MS, None);
         let listing = [
+            list("A new connection", &[set_up_session(&sql.deadline_settings)]),
             list(
                 "A branch: before the work",
                 &[sql.begin(owner, LEFT_MS, Some(branch().gtid))],

@@ -72,7 +72,7 @@ pub(super) use url::{Driver, Parameters, TARGET_SESSION_ATTRS, TlsLevel};
 #[cfg(feature = "agent")]
 pub(crate) use work::Enlistment;
 #[cfg(feature = "postgres")]
-pub(super) use work::error_code;
+pub(super) use work::{error_code, is_deallocated};
 pub(super) use work::{ConnectionOwner, SAVEPOINT, release_sql, work_error};
 
 use synod_proto::environment::WallClock;

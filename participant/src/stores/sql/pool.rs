@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::checkout::{IdleConnection, PoolState, Purpose};
 use super::probe::ProbeState;
 use super::server_check::ServerCheck;
-use super::work::run_verified;
+use super::work::{is_deallocated, run_verified};
 use super::{Connector, QueryResult, ServerAccess, SqlConnection, SqlValue};
 use crate::resource::ResourceError;
 
@@ -191,7 +191,8 @@ where
                 Ok(result) => return Ok((connection, result)),
                 Err(error) => {
                     connection.discard(&error);
-                    if !(was_idle && is_lost(&error)) {
+                    let is_broken = is_lost(&error) || is_deallocated(&error);
+                    if !(was_idle && is_broken) {
                         return Err(error.into());
                     }
                 }

@@ -165,6 +165,11 @@ pub(in crate::stores) fn error_code(error: &sqlx::Error) -> Option<String> {
     error.code().map(Into::into)
 }
 
+/// Returns whether a prepared statement is missing on PostgreSQL, because the work has run `DEALLOCATE`.
+pub(in crate::stores) fn is_deallocated(error: &sqlx::Error) -> bool {
+    error_code(error).as_deref() == Some("26000")
+}
+
 impl SystemTables {
     /// Runs statements in the middle of the application's work, and under its role. Each row of the last one ends with
     /// the nonce that `statements` is given. `grants` is the SQL that lets `<role>` run them.

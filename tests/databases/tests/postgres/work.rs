@@ -110,7 +110,7 @@ async fn d4_branch_is_prepared_regardless_of_its_role_and_settings() {
         "SET search_path = nowhere; SELECT set_config('standard_conforming_strings', 'off', false) \
          WHERE current_setting('server_version_num')::int < 190000",
     ] {
-        // A store that has seen a change of role prepares with another script.
+        // The first branch on a connection prepares with another script.
         shop.store = open(&shop.url).await.unwrap();
         for _ in 0..2 {
             let branch = shop
@@ -127,7 +127,6 @@ async fn d4_branch_is_prepared_regardless_of_its_role_and_settings() {
     }
 }
 
-/// The check of the role fails with the same SQLSTATE.
 #[tokio::test(flavor = "multi_thread")]
 async fn division_by_zero_in_a_deferred_trigger_aborts_the_branch() {
     let mut shop = PostgresShop::new(&SERVER).await;

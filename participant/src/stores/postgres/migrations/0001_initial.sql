@@ -30,6 +30,22 @@ CREATE TABLE synod_branch_horizon (
     pruned_up_to BYTEA NOT NULL
 );
 
+-- Runs a branch's deferred constraints and triggers under the role that its work had set, and which the library has just left.
+-- Returns whether it has done so.
+CREATE FUNCTION synod_run_deferred_checks() RETURNS BOOLEAN LANGUAGE plpgsql AS $body$
+BEGIN
+    IF current_setting('synod.work_role') = current_user THEN
+        RETURN FALSE;
+    END IF;
+    PERFORM set_config('session_authorization', current_setting('synod.work_user'), TRUE);
+    PERFORM set_config('role', current_setting('synod.work_role'), TRUE);
+    SET CONSTRAINTS ALL IMMEDIATE;
+    RESET SESSION AUTHORIZATION;
+    RESET ROLE;
+    RETURN TRUE;
+END
+$body$;
+
 -- Inserts the marker of a one-phase commit. Like a prepare, it rejects postgres_fdw, whose remote transaction would commit
 -- first, and persist if the local one then failed.
 CREATE PROCEDURE synod_mark_one_phase(gtid BYTEA) LANGUAGE plpgsql AS $body$
