@@ -250,9 +250,14 @@ fn get(requested: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Resul
         TransactionStatus::Aborted(_) => Some(Outcome::Aborted),
         TransactionStatus::Undecided | TransactionStatus::Expired => None,
     };
+    // Print a logged commit first, because the history may have to wait for a leader.
+    let is_logged_commit = outcome == Some(Outcome::Committed) && !requested.is_one_phase();
+    if is_logged_commit && !client_args.json {
+        print(&format!("{gtid}: committed\n"))?;
+    }
     let mut attempts = Attempts::of(gtid, outcome, client_args);
     // The log may call a one-phase commit undecided or aborted (T15).
-    let one_phase = attempts.one_phase(gtid);
+    let one_phase = attempts.one_phase(gtid).filter(|_| !is_logged_commit);
     let is_one_phase = requested.is_one_phase() || one_phase.is_some();
     if is_one_phase {
         let record = one_phase.filter(|record| record.is_decided);
@@ -267,8 +272,7 @@ fn get(requested: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Resul
         };
     }
     let mut transaction = transaction(gtid, status.clone(), None);
-    // Print the outcome first, because the story may have to wait for a database.
-    if !client_args.json {
+    if !is_logged_commit && !client_args.json {
         let manner = if is_one_phase { " in one phase" } else { "" };
         print(&format!("{requested}: {}{manner}\n", transaction.status))?;
     }
