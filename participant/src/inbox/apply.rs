@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
-use synod_participant_core::inbox::{BatchError, FREE_TRANSIENT_ATTEMPTS, admit};
+use synod_participant_core::inbox::{BatchError, FREE_TRANSIENT_ATTEMPTS, HandlerInput, admit};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
@@ -26,12 +26,13 @@ const SHARED_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The status of a message's span if its handler did not fail, but its effect was rolled back.
 const NOT_COMMITTED: &str = "the inbox's transaction was rolled back";
 
-pub(super) type Handler<S> =
-    Arc<dyn Fn(Delivery, HandlerTransaction<S>) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
+pub(super) type Handler<S> = Arc<
+    dyn Fn(Vec<Delivery>, HandlerTransaction<S>) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync,
+>;
 
 /// How the deliveries of a topic are applied.
 pub(super) enum Applier<S: InboxStore> {
-    Handler(Handler<S>),
+    Handler(HandlerInput, Handler<S>),
     #[cfg_attr(
         not(feature = "agent"),
         expect(dead_code, reason = "only the agent has such handlers")
@@ -40,9 +41,16 @@ pub(super) enum Applier<S: InboxStore> {
 }
 
 impl<S: InboxStore> Applier<S> {
+    pub(super) fn input(&self) -> HandlerInput {
+        match self {
+            Self::Handler(input, _) => *input,
+            Self::External(_) => HandlerInput::Message,
+        }
+    }
+
     pub(super) fn external(&self) -> Option<&Arc<dyn ExternalHandler>> {
         match self {
-            Self::Handler(_) => None,
+            Self::Handler(..) => None,
             Self::External(external) => Some(external),
         }
     }
@@ -56,8 +64,8 @@ pub(super) async fn apply_with_handler<S: InboxStore>(
     applier: &Applier<S>,
     handler_timeout: Duration,
 ) -> Result<usize, BatchError> {
-    let handler = match applier {
-        Applier::Handler(handler) => handler,
+    let (input, handler) = match applier {
+        Applier::Handler(input, handler) => (*input, handler),
         Applier::External(external) => {
             let applied = external.apply(deliveries[0].clone()).await.map(usize::from);
             return applied.map_err(|error| BatchError {
@@ -66,11 +74,11 @@ pub(super) async fn apply_with_handler<S: InboxStore>(
             });
         }
     };
-    let run = |delivery: Delivery, tx| {
-        let (handler, attempt) = (handler.clone(), delivery.attempt);
+    let run = |messages: Vec<Delivery>, tx| {
+        let (handler, attempt) = (handler.clone(), messages[0].attempt);
         // Formatting the error runs the application's code too.
         let handling = async move {
-            handler(delivery, tx)
+            handler(messages, tx)
                 .await
                 .map_err(|error| classify_handler_error(error, attempt))
         };
@@ -78,8 +86,8 @@ pub(super) async fn apply_with_handler<S: InboxStore>(
     };
     if deliveries.len() == 1 {
         // In a task of its own, the handler times out even if it blocks its thread.
-        let handle = |delivery, tx| {
-            let task = AbortOnDropHandle::new(tokio::spawn(run(delivery, tx).in_current_span()));
+        let handle = |messages, tx| {
+            let task = AbortOnDropHandle::new(tokio::spawn(run(messages, tx).in_current_span()));
             timeout(handler_timeout, task).map(move |joined| match joined {
                 Ok(Ok(handled)) => handled,
                 Ok(Err(error)) => Err(panicked(&crate::panic::panic_message(error))),
@@ -88,26 +96,26 @@ pub(super) async fn apply_with_handler<S: InboxStore>(
                 ))),
             })
         };
-        return apply(store, inbox, deliveries, handler_timeout, handle).await;
+        return apply(store, inbox, deliveries, handler_timeout, input, handle).await;
     }
     let mut deadline = None;
-    let handle = |delivery, tx| {
+    let handle = |messages, tx| {
         let limit = handler_timeout.min(SHARED_TRANSACTION_TIMEOUT);
         let deadline = *deadline.get_or_insert_with(|| Instant::now() + limit);
-        timeout_at(deadline, run(delivery, tx)).map(move |handled| match handled {
+        timeout_at(deadline, run(messages, tx)).map(move |handled| match handled {
             Ok(handled) if Instant::now() <= deadline => handled,
             _ => Err(SendError::unavailable("the shared transaction is too slow")),
         })
     };
-    apply(store, inbox, deliveries, handler_timeout, handle).await
+    apply(store, inbox, deliveries, handler_timeout, input, handle).await
 }
 
 fn panicked(message: &str) -> SendError {
     SendError::rejected(format!("the handler panicked: {message}"))
 }
 
-/// Applies those of the deliveries that are not duplicates, in order and atomically. `handle` runs the handler of one.
-/// Returns the number of duplicates.
+/// Applies those of the deliveries that are not duplicates, in order and atomically. `handle` runs the handler, with
+/// one or all of them as `input` says. Returns the number of duplicates.
 ///
 /// # Errors
 /// The transaction was rolled back, or the result of its commit is unknown.
@@ -116,7 +124,8 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), SendError>>>(
     inbox: &str,
     deliveries: &[&Delivery],
     timeout: Duration,
-    mut handle: impl FnMut(Delivery, HandlerTransaction<S>) -> Fut,
+    input: HandlerInput,
+    mut handle: impl FnMut(Vec<Delivery>, HandlerTransaction<S>) -> Fut,
 ) -> Result<usize, BatchError> {
     let failed = |index, error| BatchError { index, error };
     // In a batch, this only makes the scheduler retry the delivery alone.
@@ -158,7 +167,11 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), SendError>>>(
         admit(deliveries[index], found.horizon, is_conflict).map_err(|error| failed(Some(index), error))?;
     }
     let (duplicate_count, attempt) = (deliveries.len() - indexes.len(), deliveries[0].attempt);
-    if indexes.len() > 1 {
+    let calls = indexes.chunks(match input {
+        HandlerInput::Message => 1,
+        HandlerInput::Batch => deliveries.len(),
+    });
+    if calls.len() > 1 {
         let shared = S::share(&mut tx).await;
         if !shared.map_err(|error| failed(None, database_unavailable(&error)))? {
             return Err(failed(
@@ -168,20 +181,23 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), SendError>>>(
         }
     }
     let (mut previous, mut handled_spans) = (None, Vec::new());
-    for index in indexes {
+    for indexes in calls {
         if previous.is_some() {
             let continued = S::between_deliveries(&mut tx).await;
             continued.map_err(|error| failed(previous, classify_commit_error(&error, attempt)))?;
         }
-        previous = Some(index);
-        let mut span =
-            PendingSpan::with_default_error(spans::process(inbox, deliveries[index]), NOT_COMMITTED);
-        let handling = HandlerTransaction::lend(tx, |tx| handle(deliveries[index].clone(), tx));
-        let (handled, returned) = handling.instrument(span.span().clone()).await;
-        handled
-            .inspect_err(|error| span.fail(error))
-            .map_err(|error| failed(previous, error))?;
-        handled_spans.push(span);
+        previous = indexes.last().copied();
+        let messages = Vec::from_iter(indexes.iter().map(|&index| deliveries[index].clone()));
+        let start_span =
+            |message| PendingSpan::with_default_error(spans::process(inbox, message), NOT_COMMITTED);
+        let mut spans = Vec::from_iter(messages.iter().map(start_span));
+        let handling = HandlerTransaction::lend(tx, |tx| handle(messages, tx));
+        let (handled, returned) = handling.instrument(spans[0].span().clone()).await;
+        if let Err(error) = handled {
+            spans.iter_mut().for_each(|span| span.fail(&error));
+            return Err(failed(previous, error));
+        }
+        handled_spans.append(&mut spans);
         tx = returned.ok_or_else(|| failed(previous, SendError::rejected(KEPT_TRANSACTION)))?;
     }
     let committed = S::commit_local(tx).await;

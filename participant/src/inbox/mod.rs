@@ -60,6 +60,8 @@
 //! [`InboxBuilder::transaction_per_message`]. Each store lists the SQL that a handler must not use, and the state that
 //! stays on a connection, such as MySQL's user variables.
 //!
+//! Keeping handlers apart costs a round trip per message. A [batch handler](InboxBuilder::handle_batch) avoids it.
+//!
 //! A handler that blocks its thread cannot be cancelled, and holds its transaction's locks. Use
 //! `tokio::task::spawn_blocking`.
 
@@ -87,7 +89,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use synod_participant_core::inbox::shared_batch_count;
+use synod_participant_core::inbox::{HandlerInput, MAX_BATCH_LEN, shared_batch_count};
 use synod_participant_core::relay::{MAX_READ_COUNT, RelayOptions};
 use tokio::sync::{Semaphore, oneshot};
 use tokio_util::task::AbortOnDropHandle;
@@ -166,7 +168,7 @@ impl Inbox {
             name: name.into(),
             handlers: BTreeMap::new(),
             handler_timeout: DEFAULT_HANDLER_TIMEOUT,
-            max_batch_len: S::MAX_BATCH_LEN,
+            max_batch_len: MAX_BATCH_LEN,
             retention: Retention {
                 timed: DEFAULT_RETENTION,
                 untimed: None,
@@ -271,8 +273,40 @@ impl<S: InboxStore> InboxBuilder<S> {
         F: Fn(Delivery, HandlerTransaction<S>) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
-        let handler: Handler<S> = Arc::new(move |delivery, tx| Box::pin(handler(delivery, tx)));
-        self.handlers.insert(topic.into(), Applier::Handler(handler));
+        let handler: Handler<S> = Arc::new(move |mut messages, tx| Box::pin(handler(messages.remove(0), tx)));
+        self.handlers
+            .insert(topic.into(), Applier::Handler(HandlerInput::Message, handler));
+        self
+    }
+
+    /// Like [`handle`](Self::handle), but the handler receives all messages of a transaction at once: 1 to 256, without
+    /// duplicates, and in order per key. They are one piece of work, so the inbox needs no round trip between them, and
+    /// the handler can use set-based SQL. A key can occur several times. Success means that all of them are applied.
+    ///
+    /// Batches are sized to take about 200 ms. If one fails, panics or takes over 1 s, it is rolled back, and each of its
+    /// messages runs again as a batch of one. Only a message that fails alone spends an attempt.
+    ///
+    /// ```no_run
+    /// # async fn run(billing: synod::stores::redb::RedbDatabase) -> Result<(), synod::BoxError> {
+    /// let inbox = synod::inbox::Inbox::builder(&billing, "billing")
+    ///     .handle_batch("orders.placed", async |messages, mut tx| {
+    ///         let count = tx.get_u64_for_update("totals", "orders").await?.unwrap_or(0);
+    ///         tx.put_u64("totals", "orders", count + messages.len() as u64).await?;
+    ///         Ok(())
+    ///     })
+    ///     .open()
+    ///     .await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn handle_batch<F, Fut>(mut self, topic: impl Into<String>, handler: F) -> Self
+    where
+        F: Fn(Vec<Delivery>, HandlerTransaction<S>) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<(), BoxError>> + Send + 'static,
+    {
+        let handler: Handler<S> = Arc::new(move |messages, tx| Box::pin(handler(messages, tx)));
+        self.handlers
+            .insert(topic.into(), Applier::Handler(HandlerInput::Batch, handler));
         self
     }
 
@@ -349,12 +383,16 @@ impl<S: InboxStore> InboxBuilder<S> {
             Arc::<AtomicU64>::default(),
         );
         let topics = self.handlers.into_iter().map(|(topic, handler)| {
+            let max_batch_len = match handler.input() {
+                HandlerInput::Message => self.max_batch_len.min(S::MAX_BATCH_LEN),
+                HandlerInput::Batch => self.max_batch_len,
+            };
             let worker = TopicWorker {
                 store: self.store.clone(),
                 inbox: self.name.clone(),
                 handler,
                 handler_timeout: self.handler_timeout,
-                max_batch_len: self.max_batch_len,
+                max_batch_len,
                 shared_batches: shared_batches.clone(),
                 duplicate_count: duplicate_count.clone(),
             };

@@ -28,7 +28,7 @@ pub trait InboxStore: OutboxStore {
     #[doc(hidden)]
     type Local: DerefMut<Target = Connection<Self>> + Send + 'static;
 
-    /// Maximum number of deliveries in one transaction.
+    /// Maximum number of handlers in one transaction.
     #[doc(hidden)]
     const MAX_BATCH_LEN: usize = synod_participant_core::inbox::MAX_BATCH_LEN;
 
@@ -89,7 +89,7 @@ pub trait InboxStore: OutboxStore {
         async { Ok(()) }
     }
 
-    /// Commits a local transaction durably, after its last handler, if it had any.
+    /// Commits a local transaction durably, after its last handler, if it had any. That has applied all remaining deliveries.
     ///
     /// # Errors
     /// It may or may not have committed.

@@ -82,7 +82,7 @@ impl<S: InboxStore> TopicWorker<S> {
         progress: watch::Sender<Option<Instant>>,
     ) {
         let clock = Clock::start();
-        let mut scheduler = Scheduler::<Reply>::new(self.max_batch_len);
+        let mut scheduler = Scheduler::<Reply>::new(self.max_batch_len).with_input(self.handler.input());
         let reserved = Arc::new(Semaphore::new(1));
         let mut batches = FuturesUnordered::new();
         loop {
@@ -128,7 +128,7 @@ impl<S: InboxStore> TopicWorker<S> {
         // The permits stand for the inbox's connections.
         let _permit = match self.handler {
             Applier::External(_) => None,
-            Applier::Handler(_) => Some(tokio::select! {
+            Applier::Handler(..) => Some(tokio::select! {
                 biased;
                 permit = reserved.acquire() => permit,
                 permit = self.shared_batches.acquire() => permit,

@@ -86,6 +86,33 @@ async fn g1_messages_are_deduplicated_by_inbox_source_and_id() {
     assert_eq!(billing.effects("a"), "1 2 3 1 1 2");
 }
 
+/// H9: however a batch handler fails, its messages run alone, and only the faulty one is reported.
+#[tokio::test(start_paused = true)]
+async fn h9_messages_of_a_failed_batch_run_alone() {
+    for fault in ["error", "permanent", "panic", "hang", "ignored error"] {
+        let store = memory();
+        let lens = Arc::new(Mutex::new(Vec::new()));
+        let observed = lens.clone();
+        let inbox = Inbox::builder(&store, "billing").handle_batch(TOPIC, move |mut messages, mut tx| {
+            observed.lock().unwrap().push(messages.len());
+            async move {
+                let last = messages.pop().unwrap();
+                for message in messages {
+                    append(&mut tx, &message.key, &message.body).await?;
+                }
+                faulty_handler(last, tx).await
+            }
+        });
+        let inbox = inbox.open().await.unwrap();
+        let run = ["1", "2", "3", "4", "5", "6", fault].map(|body| delivery("a", body));
+        let error = inbox.send(run.into()).await.unwrap_err();
+
+        assert_eq!(error.delivered_count, 6, "{fault}");
+        assert_eq!(*lens.lock().unwrap(), [1, 2, 4, 1, 1, 1, 1], "{fault}");
+        assert_eq!(effects(&store, "a"), "1 2 3 4 5 6", "{fault}");
+    }
+}
+
 /// G5, H9: the handler's writes and the deduplication row are rolled back, and the rest of the run is not applied.
 #[tokio::test(start_paused = true)]
 async fn h9_handler_failures_roll_back_and_name_their_cause() {

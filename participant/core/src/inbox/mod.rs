@@ -87,9 +87,18 @@ pub fn admit(delivery: &Delivery, horizon: UnixMillis, is_conflict: bool) -> Res
     Err(SendError::permanent(format!("{cause}; {FORCE_ADVICE}")))
 }
 
+/// What one call of a topic's handler receives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HandlerInput {
+    Message,
+    /// All new messages of a transaction. A failure then does not show which of them is at fault.
+    Batch,
+}
+
 /// Schedules the runs of one topic. `T` is the driver's handle for reporting a run's result.
 #[derive(Debug)]
 pub struct Scheduler<T> {
+    input: HandlerInput,
     waiting: VecDeque<Run<T>>,
     /// The start time of each running batch.
     running: BTreeMap<u64, Timestamp>,
@@ -146,7 +155,7 @@ impl<T> Batch<T> {
 /// The reason why a batch did not commit, or is not known to have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BatchError {
-    /// Index of the delivery that was being handled; `None` if the transaction could not begin or commit.
+    /// Index of the last delivery that was being handled; `None` if the transaction could not begin or commit.
     pub index: Option<usize>,
     pub error: SendError,
 }
@@ -162,6 +171,7 @@ impl<T> Scheduler<T> {
     #[must_use]
     pub fn new(batch_len_limit: usize) -> Self {
         Self {
+            input: HandlerInput::Message,
             waiting: VecDeque::new(),
             running: BTreeMap::new(),
             last_batch: 0,
@@ -173,6 +183,12 @@ impl<T> Scheduler<T> {
             max_concurrent_batches: MAX_CONCURRENT_BATCHES,
             serial_until: Timestamp::default(),
         }
+    }
+
+    /// Sets what the handler receives. Defaults to one message.
+    #[must_use]
+    pub fn with_input(self, input: HandlerInput) -> Self {
+        Self { input, ..self }
     }
 
     /// Replaces [`MAX_CONCURRENT_BATCHES`], for handlers that do not use the inbox's connections.
@@ -316,7 +332,8 @@ impl<T> Scheduler<T> {
         if is_unavailable {
             self.serial_until = now.plus_duration(SERIAL_PERIOD);
         }
-        self.retry(batch, index);
+        let suspect = index.filter(|_| self.input == HandlerInput::Message);
+        self.retry(batch, suspect);
     }
 
     fn advance(&mut self, mut run: Run<T>, len: usize) {

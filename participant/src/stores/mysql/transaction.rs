@@ -73,7 +73,7 @@ impl MySqlTransaction {
         let script = match is_other_handler {
             true => format!(
                 "{} {}; {SAVEPOINT}",
-                self.end_work_sql(),
+                self.end_work_sql(self.applied.len().min(1)),
                 self.store.transaction_sql.reset_settings(self.left_ms)
             ),
             false => format!("{} {SAVEPOINT}", self.check_sql()),
@@ -85,17 +85,15 @@ impl MySqlTransaction {
     /// Checks the last work. The check takes its own round trip, because the server would run a prepare or a commit that
     /// was sent with it even if its response could not be verified.
     pub(super) async fn end_work(&mut self) -> Result<(), ResourceError> {
-        let script = self.end_work_sql();
+        let script = self.end_work_sql(self.applied.len());
         self.pooled().run_after_work(&script).await.map_err(work_error)
     }
 
-    /// Returns the SQL that fails if the transaction has ended, and otherwise records the handler as applied.
-    fn end_work_sql(&mut self) -> String {
+    /// Returns the SQL that fails if the transaction has ended, and otherwise records this many messages as applied.
+    fn end_work_sql(&mut self, applied_count: usize) -> String {
         let check = self.check_sql();
-        let applied = self
-            .applied
-            .pop_front()
-            .map_or_else(String::new, |update| script(&record_handler(update)));
+        let updates = self.applied.drain(..applied_count);
+        let applied = script(&Vec::from_iter(updates.flat_map(record_handler)));
         format!("{check} {} {applied}", self.pooled().restore_sql)
     }
 

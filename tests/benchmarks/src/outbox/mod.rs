@@ -63,6 +63,8 @@ enum Scenario {
     /// A backlog over 1,000 keys
     #[value(name = "backlog-1000")]
     Backlog1000,
+    /// The same with a batch handler
+    Batch,
     /// A backlog of one key
     #[value(name = "backlog-1")]
     Backlog1,
@@ -87,7 +89,7 @@ impl Scenario {
 }
 
 /// The scenarios that measure throughput, each with its label in the table and its key in JSON.
-const COMPARISONS: [(Scenario, &str, &str); 5] = [
+const COMPARISONS: [(Scenario, &str, &str); 6] = [
     (
         Scenario::Writers,
         "16 writers, until applied",
@@ -97,6 +99,11 @@ const COMPARISONS: [(Scenario, &str, &str); 5] = [
         Scenario::Backlog1000,
         "backlog over 1,000 keys",
         "outbox_ratio_backlog_1000",
+    ),
+    (
+        Scenario::Batch,
+        "the same with a batch handler",
+        "outbox_ratio_batch",
     ),
     (Scenario::Backlog1, "backlog of one key", "outbox_ratio_backlog_1"),
     (
@@ -259,6 +266,9 @@ async fn measure(
     match scenario {
         Scenario::Writers => measure_writers(servers, variant, warehouse.await?).await,
         Scenario::Backlog1000 => measure_backlog(servers, variant, MANY_KEYS, warehouse.await?).await,
+        Scenario::Batch => {
+            measure_backlog(servers, variant, MANY_KEYS, warehouse.await?.with_batch_handler()).await
+        }
         Scenario::Backlog1 => measure_backlog(servers, variant, ONE_KEY, warehouse.await?).await,
         #[cfg(feature = "kafka")]
         Scenario::Kafka => {

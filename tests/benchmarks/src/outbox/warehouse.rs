@@ -8,8 +8,9 @@ use crate::ComparisonError;
 use crate::shop::remove_stock;
 use sqlx::{Connection as _, PgConnection, query_as};
 use std::time::Duration;
+use synod::BoxError;
 use synod::grpc::{InboxAccess, InboxSink};
-use synod::inbox::Inbox;
+use synod::inbox::{Delivery, HandlerTransaction, Inbox};
 use synod::outbox::Sink;
 use synod::stores::postgres::PostgresDatabase;
 use tokio::net::TcpListener;
@@ -23,6 +24,7 @@ pub(super) struct Warehouse {
     pub(super) url: String,
     /// The inbox's retention, if it is not the default.
     retention: Option<Duration>,
+    has_batch_handler: bool,
     /// One for each plain relay.
     connections: Vec<Mutex<PgConnection>>,
 }
@@ -40,18 +42,37 @@ impl Warehouse {
         Ok(Self {
             url,
             retention,
+            has_batch_handler: false,
             connections,
         })
     }
+
+    pub(super) fn with_batch_handler(mut self) -> Self {
+        self.has_batch_handler = true;
+        self
+    }
+}
+
+/// Runs the same statements as the plain relay, even for a batch, so that the ratio shows only the inbox's cost.
+async fn apply(
+    deliveries: Vec<Delivery>,
+    mut tx: HandlerTransaction<PostgresDatabase>,
+) -> Result<(), BoxError> {
+    for delivery in deliveries {
+        let purchase = Purchase::decode(&delivery.key, &delivery.body)?;
+        remove_stock(&mut tx, purchase.number, purchase.item).await?;
+    }
+    Ok(())
 }
 
 impl Destination for Warehouse {
     async fn sink(&self) -> Result<impl Sink, ComparisonError> {
         let store = PostgresDatabase::open(&self.url).await?;
-        let mut inbox = Inbox::builder(&store, INBOX_NAME).handle(TOPIC, async |delivery, mut tx| {
-            let purchase = Purchase::decode(&delivery.key, &delivery.body)?;
-            Ok(remove_stock(&mut tx, purchase.number, purchase.item).await?)
-        });
+        let inbox = Inbox::builder(&store, INBOX_NAME);
+        let mut inbox = match self.has_batch_handler {
+            true => inbox.handle_batch(TOPIC, apply),
+            false => inbox.handle(TOPIC, |delivery, tx| apply(vec![delivery], tx)),
+        };
         if let Some(retention) = self.retention {
             inbox = inbox.retention(retention);
         }

@@ -62,6 +62,48 @@ async fn h2_messages_follow_their_transactions() {
     wait_until_empty(&service.admin).await;
 }
 
+/// G1: a batch handler gets several messages at once, and each of them is recorded as applied.
+#[tokio::test]
+async fn g1_batch_handler_applies_each_message_once() {
+    let billing = Database::new().await;
+    let max_len = Arc::new(AtomicU64::new(0));
+    let observed = max_len.clone();
+    let inbox = Inbox::builder(&billing.store, BILLING).handle_batch(TOPIC, move |messages, mut tx| {
+        observed.fetch_max(messages.len() as u64, Ordering::SeqCst);
+        async move {
+            for message in messages {
+                append(&message, &mut tx).await?;
+                if message.body == "30" {
+                    return Err("poison".into());
+                }
+            }
+            Ok(())
+        }
+    });
+    let inbox = inbox.open().await.unwrap();
+    let expected = Vec::from_iter((0..30).map(|number| number.to_string())).join(" ");
+
+    // Batches grow only while they are fast, which can take a while on a busy machine.
+    let mut key_count = 0;
+    let has_run_batch = async || {
+        key_count += 1;
+        let key = key_count.to_string();
+        let run = (0..40).map(|number| {
+            let mut delivery = Delivery::new(key.clone(), number.to_string(), TOPIC.to_owned());
+            delivery.key = key.clone().into();
+            delivery.body = number.to_string().into();
+            delivery
+        });
+        for _ in 0..2 {
+            let error = inbox.send(run.clone().collect()).await.unwrap_err();
+            assert_eq!(error.delivered_count, 30, "{error}");
+            assert_eq!(billing.list("effects", &key).await, expected);
+        }
+        max_len.load(Ordering::SeqCst) > 1
+    };
+    eventually_eq(has_run_batch, true).await;
+}
+
 /// H9, H14, J7: an operator requeues, discards and cancels messages, and removes a consumer.
 #[tokio::test]
 async fn h9_operators_requeue_discard_cancel_and_unsubscribe() {

@@ -12,7 +12,7 @@ use synod::inbox::store::{InboxStore as _, Retention};
 use synod::inbox::{Delivery, simulation};
 use synod::outbox::SendErrorKind;
 use synod_participant_core::Timestamp;
-use synod_participant_core::inbox::{Batch, BatchError, Scheduler};
+use synod_participant_core::inbox::{Batch, BatchError, HandlerInput, Scheduler};
 
 /// Maximum time that a run waits for others.
 const MAX_GROUPING_US: Micros = 40_000;
@@ -94,14 +94,21 @@ async fn apply(messages: &Rc<Messaging>, process: &Rc<ProcessState>, batch: Batc
     let (inbox, store, deliveries) = (&messages.inbox, messages.store(), batch.deliveries());
     process.disk_latency().await;
     let mut handled_count = 0;
-    let handle = |delivery, tx| {
+    let handle = |mut one: Vec<_>, tx| {
         handled_count += 1;
-        messages.handle(process, delivery, tx)
+        messages.handle(process, one.remove(0), tx)
     };
     // redb ignores the timeout.
-    let result = simulation::apply(&store, &messages.setup.name, &deliveries, Duration::MAX, handle)
-        .await
-        .map(drop);
+    let result = simulation::apply(
+        &store,
+        &messages.setup.name,
+        &deliveries,
+        Duration::MAX,
+        HandlerInput::Message,
+        handle,
+    )
+    .await
+    .map(drop);
     record(messages, &deliveries, handled_count, &result);
     if let Some(retention) = messages.setup.retention
         && !inbox.is_prune_planned.replace(true)
