@@ -1,27 +1,28 @@
 //! A database of the agent, with its type erased.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use serde_json::value::RawValue;
-use synod_proto::ids::BranchId;
+use synod_proto::ids::{BranchId, OnePhaseId, ResourceId};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::fingerprint::Fingerprints;
+use super::phase_two::{ApplicationCommits, DelegatingResource};
 use super::protocol::AppError;
-use super::reply::millis;
+use super::reply::{ScriptSet, millis};
 use crate::error::BoxError;
 use crate::inbox::{ExternalHandler, Inbox, InboxError};
 use crate::metrics::MessageMetrics;
-use crate::outbox::store::{OutboxStore, Queue};
+use crate::outbox::store::Queue;
 use crate::outbox::{Consumer, Outbox};
 use crate::random::random_u64;
-use crate::resource::{BranchContext, PrepareResult, ResourceError};
+use crate::resource::{BranchContext, OnePhaseOutcome, PrepareResult, ResourceError};
 use crate::session::{Participant, WorkGuard};
 use crate::steps::external::{BarrierPlan, FinishTry, TryRequest};
 use crate::steps::{Barrier, BarrierError, BarrierStore, Phase, StepId, StepStore, Steps};
@@ -29,15 +30,6 @@ use crate::stores::mysql::OTHER_SERVER;
 use crate::stores::sql::Enlistment;
 use crate::stores::sql::scripts::{ScriptStore, Scripts};
 use crate::transaction::{Attached, Error, IdleBranch, TransactionHandle};
-
-/// After a restart or failover of the server, the application's transactions fail for at most this long.
-const FINGERPRINT_TTL: Duration = Duration::from_secs(1);
-
-/// For this long after the agent has moved to another server, an application on a different one is not misconfigured.
-const SWITCHOVER_PERIOD: Duration = Duration::from_secs(60);
-
-/// How often an idle agent looks for handlers that a crash of the server has left prepared.
-const HANDLER_RECOVERY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long an application that has not sent `end` keeps its connection after a deadline or disconnect. Its SDK rolls
 /// back at that very moment, so an immediate signal could hit the connection when it is back in the pool, and fail an
@@ -53,15 +45,63 @@ pub type Running = Box<dyn Send + Sync>;
 
 /// A branch that the application runs.
 pub(super) struct ExternalBranch {
-    pub(super) id: BranchId,
-    tag: u64,
+    pub(super) context: BranchContext,
+    pub(super) enlistment: Enlistment,
+    /// Two random numbers, whose sum the server returns at the end of the `end` script (T24).
+    receipt_terms: [u64; 2],
+    /// Set if the SDK has reported a receipt.
+    is_receipt_valid: OnceLock<bool>,
     /// Until it is set, only this agent could vote for the branch, and may therefore roll it back (T8).
     has_voted: AtomicBool,
 }
 
+impl ExternalBranch {
+    fn new(context: BranchContext, enlistment: Enlistment) -> Arc<Self> {
+        Arc::new(Self {
+            context,
+            enlistment,
+            // With 15 digits, the sum is exact in any driver's number type.
+            receipt_terms: [random_u64() >> 16, random_u64() >> 16],
+            is_receipt_valid: OnceLock::new(),
+            has_voted: AtomicBool::new(false),
+        })
+    }
+
+    pub(super) fn receipt_query(&self) -> String {
+        let [first, second] = self.receipt_terms;
+        // Some drivers cache a parser for each column name, and the session may have `sql_select_limit = 0`.
+        format!("SELECT {first} + {second} AS receipt LIMIT 1")
+    }
+
+    pub(super) fn expected_receipt(&self) -> String {
+        self.receipt_terms.iter().sum::<u64>().to_string()
+    }
+
+    pub(super) fn on_receipt(&self, receipt: &str) {
+        _ = self.is_receipt_valid.set(receipt == self.expected_receipt());
+    }
+}
+
 #[tonic::async_trait]
 pub(super) trait Database: Send + Sync {
+    fn name(&self) -> String;
+
+    /// Returns `None` without a coordinator.
+    fn id(&self) -> Option<ResourceId>;
+
     fn scripts(&self) -> &dyn ScriptStore;
+
+    fn commits(&self) -> &Arc<ApplicationCommits>;
+
+    fn describe(&self, scripts: Scripts) -> ScriptSet {
+        ScriptSet {
+            database: self.name(),
+            engine: self.scripts().engine(),
+            compound: self.scripts().has_compound_statements(),
+            scripts,
+            receipt: None,
+        }
+    }
 
     /// Draws a tag for a transaction on the application's connection.
     async fn enlist(&self, left: Duration) -> Result<Enlistment, ResourceError>;
@@ -69,15 +109,21 @@ pub(super) trait Database: Send + Sync {
     /// Returns whether a `begin` script has found another server than the agent's only because one of them has moved first.
     async fn is_caused_by_switchover(&self, error: &AppError) -> bool;
 
-    /// Adds a branch to a scope. `released` is cancelled when the scope no longer holds it.
+    /// See [`TransactionHandle::offer_external`]. Returns `None` if a branch could not begin at once.
+    fn offer_branch(&self, txn: &TransactionHandle) -> Option<(Arc<ExternalBranch>, WorkGuard)>;
+
+    /// Adds an offered or a new branch to a scope. See [`TransactionHandle::begin_external`].
     async fn begin_branch(
         &self,
         txn: &TransactionHandle,
-        released: CancellationToken,
-    ) -> Result<(Arc<ExternalBranch>, Scripts), Error>;
+        offered: Option<Arc<ExternalBranch>>,
+        age: Option<Duration>,
+    ) -> Result<Arc<ExternalBranch>, Error>;
 
     /// Frees the locks of a branch, whatever the application has done, unless it has voted.
     async fn roll_back(&self, branch: &ExternalBranch) -> Result<(), ResourceError>;
+
+    async fn resolve_one_phase(&self, id: OnePhaseId) -> Result<OnePhaseOutcome, ResourceError>;
 
     /// Returns the branches that are prepared at some moment during this call.
     async fn prepared(&self) -> Result<Arc<BTreeSet<BranchId>>, ResourceError>;
@@ -115,16 +161,10 @@ pub(super) struct SqlDatabase<S: Store> {
     /// `None` without a coordinator.
     attached: Option<(Attached<S>, Steps<S>)>,
     barrier: Barrier<S>,
-    fingerprint: Mutex<Option<KnownFingerprint>>,
+    fingerprints: Arc<Fingerprints<S>>,
     listing: Arc<BranchListing>,
-    _handler_recovery: AbortOnDropHandle<()>,
-}
-
-#[derive(Clone, Copy)]
-struct KnownFingerprint {
-    value: [i64; 2],
-    read_at: Instant,
-    changed_at: Option<Instant>,
+    commits: Arc<ApplicationCommits>,
+    _refreshing: AbortOnDropHandle<()>,
 }
 
 /// The latest list of prepared branches, and when its query began. Votes that wait for one query share the next.
@@ -132,18 +172,14 @@ struct KnownFingerprint {
 struct BranchListing(Mutex<Option<(Instant, Arc<BTreeSet<BranchId>>)>>);
 
 impl BranchListing {
-    async fn read(&self, store: &impl OutboxStore) -> Result<Arc<BTreeSet<BranchId>>, ResourceError> {
+    async fn read(&self, store: &impl ScriptStore) -> Result<Arc<BTreeSet<BranchId>>, ResourceError> {
         let asked_at = Instant::now();
         let mut latest = self.0.lock().await;
         if let Some((_, listed)) = latest.as_ref().filter(|(began_at, _)| *began_at > asked_at) {
             return Ok(listed.clone());
         }
         let began_at = Instant::now();
-        let listed = store
-            .in_doubt()
-            .await?
-            .into_iter()
-            .map(|listed| listed.context.branch);
+        let listed = store.prepared_branches().await?.into_iter();
         Ok(latest.insert((began_at, Arc::new(listed.collect()))).1.clone())
     }
 }
@@ -154,41 +190,29 @@ impl<S: Store> SqlDatabase<S> {
         service: &str,
         participant: Option<&Participant>,
     ) -> Result<Self, BoxError> {
+        let commits = ApplicationCommits::start(store.clone());
         let mut attached = None;
         if let Some(participant) = participant {
-            let database = participant.attach(store.clone()).await?;
+            let manager = Arc::new(store.clone());
+            let resource = Arc::new(DelegatingResource {
+                store: manager.clone(),
+                commits: commits.clone(),
+            });
+            let database = participant.attach_through(resource, manager).await?;
             let steps = Steps::builder(&database, service).open().await?;
             attached = Some((database, steps));
         }
+        let fingerprints = Arc::new(Fingerprints::new(store.clone()));
         Ok(Self {
             barrier: Barrier::builder(&store, service).open().await?,
-            _handler_recovery: AbortOnDropHandle::new(tokio::spawn(recover_handlers(store.clone()))),
+            _refreshing: AbortOnDropHandle::new(tokio::spawn(fingerprints.clone().refresh())),
             store,
             service: service.to_owned(),
             attached,
-            fingerprint: Mutex::default(),
+            fingerprints,
+            commits,
             listing: Arc::default(),
         })
-    }
-
-    async fn fingerprint(&self, max_age: Duration) -> Result<KnownFingerprint, ResourceError> {
-        let mut known = self.fingerprint.lock().await;
-        if let Some(recent) = known.filter(|known| known.read_at.elapsed() < max_age) {
-            return Ok(recent);
-        }
-        let read_at = Instant::now();
-        // If the server has restarted, new work must see the writes of the handlers before it.
-        self.store.recover_handlers().await?;
-        let value = self.store.fingerprint().await?;
-        let changed_at = known.and_then(|previous| match previous.value == value {
-            true => previous.changed_at,
-            false => Some(read_at),
-        });
-        Ok(*known.insert(KnownFingerprint {
-            value,
-            read_at,
-            changed_at,
-        }))
     }
 
     fn attached(&self) -> &(Attached<S>, Steps<S>) {
@@ -198,12 +222,13 @@ impl<S: Store> SqlDatabase<S> {
     }
 }
 
-async fn recover_handlers(store: impl Store) {
-    loop {
-        if let Err(error) = store.recover_handlers().await {
-            tracing::debug!(%error, "cannot look for prepared handlers; retrying");
-        }
-        sleep(HANDLER_RECOVERY_INTERVAL).await;
+fn new_enlistment(fingerprint: [i64; 2], left: Duration) -> Enlistment {
+    Enlistment {
+        // 15 hexadecimal digits fit in PostgreSQL's `application_name`, beside the deadline and the gtid.
+        tag: random_u64() >> 4,
+        fingerprint,
+        // A server takes 0 for no limit.
+        left_ms: millis(left).max(1),
     }
 }
 
@@ -212,30 +237,51 @@ struct UnverifiedBranch<S: Store> {
     branch: Arc<ExternalBranch>,
     database: Attached<S>,
     listing: Arc<BranchListing>,
-    context: BranchContext,
     work: WorkGuard,
-    _released: DropGuard,
+}
+
+impl<S: Store> UnverifiedBranch<S> {
+    /// Votes only for a branch that has its receipt, or that the agent's own connection lists as prepared (T24).
+    async fn verify(&self) -> Result<PrepareResult, ResourceError> {
+        let branch = &self.branch;
+        let problem = match branch.is_receipt_valid.get() {
+            Some(true) => None,
+            Some(false) => {
+                Some("its receipt is not the result of the `end` script; the driver may be out of sync")
+            }
+            None if self.is_listed().await? => None,
+            None => Some(
+                "its branch is not prepared; its SDK must run the `end` script on the connection that ran `begin`",
+            ),
+        };
+        if let Some(problem) = problem {
+            return Err(ResourceError::Invalid(format!(
+                "the application reported success, but {problem}"
+            )));
+        }
+        self.database
+            .remember_prepared(branch.enlistment, &branch.context);
+        branch.has_voted.store(true, Ordering::Release);
+        Ok(PrepareResult::Durable)
+    }
+
+    async fn is_listed(&self) -> Result<bool, ResourceError> {
+        let context = &self.branch.context;
+        let left = self.database.participant().time_until(context.deadline);
+        let listed = tokio::time::timeout(left, self.listing.read(&*self.database)).await;
+        Ok(listed
+            .map_err(|_| ResourceError::DeadlineExceeded)??
+            .contains(&context.branch))
+    }
 }
 
 impl<S: Store> IdleBranch for UnverifiedBranch<S> {
-    /// Votes only for a branch that the agent's own connection lists as prepared (T24).
     fn prepare(self: Box<Self>) -> BoxFuture<'static, Result<PrepareResult, ResourceError>> {
         Box::pin(async move {
-            let verifying = async {
-                let left = self.database.participant().time_until(self.context.deadline);
-                let listed = tokio::time::timeout(left, self.listing.read(&*self.database)).await;
-                if !listed
-                    .map_err(|_| ResourceError::DeadlineExceeded)??
-                    .contains(&self.branch.id)
-                {
-                    let text = "the application reported success, but its branch is not prepared; its SDK must run the `end` \
-                                script on the connection that ran `begin`";
-                    return Err(ResourceError::Invalid(text.to_owned()));
-                }
-                self.branch.has_voted.store(true, Ordering::Release);
-                Ok(PrepareResult::Durable)
-            };
-            let prepared = self.database.prepare_with(&self.context, verifying).await;
+            let prepared = self
+                .database
+                .prepare_with(&self.branch.context, self.verify())
+                .await;
             drop(self.work);
             prepared
         })
@@ -244,60 +290,68 @@ impl<S: Store> IdleBranch for UnverifiedBranch<S> {
 
 #[tonic::async_trait]
 impl<S: Store> Database for SqlDatabase<S> {
+    fn name(&self) -> String {
+        self.store.name()
+    }
+
+    fn id(&self) -> Option<ResourceId> {
+        self.attached.as_ref().map(|(database, _)| database.id())
+    }
+
     fn scripts(&self) -> &dyn ScriptStore {
         &self.store
     }
 
+    fn commits(&self) -> &Arc<ApplicationCommits> {
+        &self.commits
+    }
+
     async fn enlist(&self, left: Duration) -> Result<Enlistment, ResourceError> {
         let began_at = Instant::now();
-        let fingerprint = tokio::time::timeout(left, self.fingerprint(FINGERPRINT_TTL)).await;
-        Ok(Enlistment {
-            // 15 hexadecimal digits fit in PostgreSQL's `application_name`, beside the deadline and the gtid.
-            tag: random_u64() >> 4,
-            fingerprint: fingerprint.map_err(|_| ResourceError::DeadlineExceeded)??.value,
-            // A server takes 0 for no limit.
-            left_ms: millis(left.saturating_sub(began_at.elapsed())).max(1),
-        })
+        let fingerprint = tokio::time::timeout(left, self.fingerprints.get()).await;
+        let fingerprint = fingerprint.map_err(|_| ResourceError::DeadlineExceeded)??;
+        Ok(new_enlistment(
+            fingerprint,
+            left.saturating_sub(began_at.elapsed()),
+        ))
     }
 
     async fn is_caused_by_switchover(&self, error: &AppError) -> bool {
-        if !error.precedes_work() || !error.message.contains(OTHER_SERVER) {
-            return false;
-        }
-        match tokio::time::timeout(FINGERPRINT_TTL, self.fingerprint(Duration::ZERO)).await {
-            Ok(Ok(known)) => known
-                .changed_at
-                .is_some_and(|at| at.elapsed() < SWITCHOVER_PERIOD),
-            // The agent is still looking for the new primary.
-            _ => true,
-        }
+        error.precedes_work()
+            && error.message.contains(OTHER_SERVER)
+            && self.fingerprints.is_switching_over().await
+    }
+
+    fn offer_branch(&self, txn: &TransactionHandle) -> Option<(Arc<ExternalBranch>, WorkGuard)> {
+        let enlistment = new_enlistment(self.fingerprints.recent()?, txn.scope().remaining());
+        let (context, work) = txn.offer_external(&self.attached().0)?;
+        Some((ExternalBranch::new(context, enlistment), work))
     }
 
     async fn begin_branch(
         &self,
         txn: &TransactionHandle,
-        released: CancellationToken,
-    ) -> Result<(Arc<ExternalBranch>, Scripts), Error> {
+        offered: Option<Arc<ExternalBranch>>,
+        age: Option<Duration>,
+    ) -> Result<Arc<ExternalBranch>, Error> {
         let (database, _) = self.attached();
         let start = |context: BranchContext, work| async move {
-            let enlistment = self.enlist(txn.scope().remaining()).await?;
-            let scripts = self.store.branch_scripts(enlistment, &context)?;
-            let branch = Arc::new(ExternalBranch {
-                id: context.branch,
-                tag: enlistment.tag,
-                has_voted: AtomicBool::new(false),
-            });
+            let branch = match offered {
+                Some(offered) => {
+                    assert_eq!(offered.context, context, "a branch has the id that was offered");
+                    offered
+                }
+                None => ExternalBranch::new(context, self.enlist(txn.scope().remaining()).await?),
+            };
             let unverified: Box<dyn IdleBranch> = Box::new(UnverifiedBranch {
                 branch: branch.clone(),
                 database: database.clone(),
                 listing: self.listing.clone(),
-                context,
                 work,
-                _released: released.drop_guard(),
             });
-            Ok((unverified, (branch, scripts)))
+            Ok((unverified, branch))
         };
-        txn.begin_external(database, start).await
+        txn.begin_external(database, age, start).await
     }
 
     async fn roll_back(&self, branch: &ExternalBranch) -> Result<(), ResourceError> {
@@ -306,15 +360,21 @@ impl<S: Store> Database for SqlDatabase<S> {
         }
         // A prepare that is under way must end before the rollback can find it.
         for _ in 0..EXIT_POLL_COUNT {
-            if !self.store.terminate(branch.tag).await? {
-                match self.store.abort(&branch.id).await {
+            if !self.store.terminate(branch.enlistment.tag).await? {
+                match self.store.abort(&branch.context.branch).await {
                     Err(ResourceError::Busy { .. }) => {}
                     aborted => return aborted.map(drop),
                 }
             }
             sleep(EXIT_POLL_INTERVAL).await;
         }
-        Err(ResourceError::Busy { branch: branch.id })
+        Err(ResourceError::Busy {
+            branch: branch.context.branch,
+        })
+    }
+
+    async fn resolve_one_phase(&self, id: OnePhaseId) -> Result<OnePhaseOutcome, ResourceError> {
+        self.store.resolve_one_phase(id).await
     }
 
     async fn prepared(&self) -> Result<Arc<BTreeSet<BranchId>>, ResourceError> {

@@ -198,11 +198,13 @@ impl<'a> Handler<'a> {
                 }
             };
             let reply = match request {
-                Request::End { error: None } => {
+                Request::End { error: None, .. } => {
                     self.enlistment = None;
                     return Ok(None);
                 }
-                Request::End { error: Some(error) } => return Ok(Some(self.explain(error).await)),
+                Request::End {
+                    error: Some(error), ..
+                } => return Ok(Some(self.explain(error).await)),
                 _ if self.has_expired() => Err(Failure::invalid(self.timed_out())),
                 Request::Branch { database } => client.attend(self.begin(database.as_deref())).await?,
                 Request::Output { output } => self.set_output(output),
@@ -253,11 +255,7 @@ impl<'a> Handler<'a> {
             .await?;
         let store = self.database.scripts();
         let scripts = store.handler_scripts(*self.enlistment.insert(enlistment), record);
-        Ok(Reply::Branch {
-            engine: store.engine(),
-            begin: scripts.begin,
-            end: scripts.end,
-        })
+        Ok(Reply::Branch(self.database.describe(scripts)))
     }
 
     /// Returns an `end` script that also stores the result of a try.

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
-use synod_proto::ids::Gtid;
 use synod_proto::text::{redact_urls, truncate_text};
 
 use crate::error::sql::{is_outage_before_work, is_transient_code};
@@ -31,7 +30,7 @@ pub(super) const TIMER_SLACK: Duration = Duration::from_millis(5);
 pub(super) type Headers = BTreeMap<String, String>;
 
 #[derive(Debug, Deserialize)]
-#[serde(tag = "op", rename_all = "lowercase")]
+#[serde(tag = "op", rename_all = "snake_case")]
 pub(super) enum Request {
     Hello {
         version: u32,
@@ -49,7 +48,11 @@ pub(super) enum Request {
         headers: Headers,
     },
     Resolve {
-        gtid: Gtid,
+        /// A gtid, or the id of a one-phase commit.
+        gtid: String,
+    },
+    Finish {
+        error: Option<AppError>,
     },
     Retry(RetryRequest),
     Subscribe {
@@ -94,9 +97,26 @@ pub(super) enum Request {
     Output {
         output: String,
     },
+    OnePhase {
+        branches: BranchReports,
+    },
     End {
         error: Option<AppError>,
+        branches: Option<BranchReports>,
+        /// Whether the initiator can run phase 2.
+        holds_connections: Option<bool>,
     },
+}
+
+/// The branches that an SDK has begun, by the name of their database.
+pub(super) type BranchReports = BTreeMap<String, BranchReport>;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct BranchReport {
+    /// Counted from the reply that opened the scope.
+    pub(super) start_us: u64,
+    pub(super) receipt: Option<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -111,7 +131,7 @@ pub(super) struct Begin {
     /// The number of earlier attempts.
     pub(super) retries: u32,
     /// The last of the earlier attempts.
-    pub(super) previous: Option<Gtid>,
+    pub(super) previous: Option<String>,
     /// The time since the application asked for the transaction.
     pub(super) elapsed_ms: u64,
 }

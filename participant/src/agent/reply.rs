@@ -1,10 +1,13 @@
 //! The replies of the protocol, which `participant/sdk/protocol.md` specifies.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 use synod_proto::ids::Gtid;
 
 use super::protocol::{Failure, Headers};
 use crate::steps::{Phase, StepId};
+use crate::stores::sql::scripts::Scripts;
 
 /// The reply to a request that has succeeded. On the wire it has only its fields, because the client knows what it asked.
 #[derive(Debug, Serialize)]
@@ -25,6 +28,7 @@ pub(super) enum Reply {
     Transaction {
         gtid: Gtid,
         timeout_ms: u64,
+        branches: BTreeMap<String, Option<ScriptSet>>,
     },
     /// Opens the scope of a handler. A barrier's has no job.
     Handler {
@@ -32,11 +36,7 @@ pub(super) enum Reply {
         job: Option<JobDescription>,
         timeout_ms: u64,
     },
-    Branch {
-        engine: &'static str,
-        begin: Vec<String>,
-        end: Vec<String>,
-    },
+    Branch(ScriptSet),
     /// Replaces the `end` script of a barrier's handler.
     EndScript {
         end: Vec<String>,
@@ -55,6 +55,15 @@ pub(super) enum Reply {
     },
     Committed {
         visible: bool,
+        /// The scripts of phase 2 by database, if the application is to run it.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        commit: Option<BTreeMap<String, Vec<String>>>,
+    },
+    /// Lets the application commit its only branch.
+    OnePhase {
+        id: String,
+        end: Vec<String>,
+        expected_receipt: String,
     },
     Resolved {
         outcome: ResolvedOutcome,
@@ -67,6 +76,28 @@ pub(super) enum Reply {
     BarrierDone {
         output: String,
     },
+}
+
+impl Reply {
+    pub(super) fn committed(visible: bool) -> Self {
+        Self::Committed {
+            visible,
+            commit: None,
+        }
+    }
+}
+
+/// What an SDK needs to run a local transaction.
+#[derive(Debug, Serialize)]
+pub(super) struct ScriptSet {
+    pub(super) database: String,
+    pub(super) engine: &'static str,
+    pub(super) compound: bool,
+    #[serde(flatten)]
+    pub(super) scripts: Scripts,
+    /// The query for a branch's receipt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) receipt: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize)]

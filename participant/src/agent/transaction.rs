@@ -1,18 +1,18 @@
 //! The scope of an initiator or a callee, from `begin` or `join` until `end`.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use serde_json::value::RawValue;
-use synod_proto::ids::CallId;
-use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
+use synod_proto::ids::{CallId, Gtid};
+use tokio::time::{Instant, timeout};
 use tracing::Instrument as _;
 
+use super::branch::{ScopeBranch, ScopeBranches};
+use super::commit::{PendingCommit, commit};
 use super::connection::{Client, ConnectionClosed};
-use super::database::{Database, ExternalBranch, TERMINATION_GRACE};
+use super::one_phase::PendingOnePhase;
 use super::protocol::{AppError, Begin, Failure, FailureKind, Headers, Request, TIMER_SLACK};
 use super::reply::{Reply, ScopeReport, millis};
 use super::retry;
@@ -23,13 +23,10 @@ use crate::steps::external::{FinishTry, TryRequest};
 use crate::steps::{Phase, StepId};
 use crate::trace::headers::{TRACEPARENT, TRACESTATE, read_from_request};
 use crate::trace::spans;
-use crate::transaction::{Error, Transaction, TransactionHandle, TransactionOptions};
+use crate::transaction::{Error, OnePhaseCommit, Transaction, TransactionHandle, TransactionOptions};
 
 /// How long the reply to a failed `end` waits for the rollbacks, so that the next attempt finds the rows free.
 const ROLLBACK_WAIT: Duration = Duration::from_secs(1);
-
-/// A rollback that takes longer is left to the periodic listing of prepared branches.
-const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 
 const SIBLING_LOCK: &str = "another branch of this transaction is prepared on the same database, and probably holds the \
                             lock until the outcome; do the work of both calls in one";
@@ -41,33 +38,44 @@ struct Work<'a> {
     /// `None` in a callee.
     initiator: Option<&'a Transaction>,
     trace: Headers,
-    branches: Vec<(Arc<dyn Database>, Arc<ExternalBranch>)>,
-    /// Cancelled when the library has given up the branches, at the deadline or after a decision without them.
-    released: CancellationToken,
+    branches: ScopeBranches,
     calls: BTreeMap<CallId, OutgoingCall>,
     tries: BTreeMap<StepId, FinishTry>,
     locks: BTreeMap<String, Lock>,
 }
 
+/// How the application's work has ended.
+enum WorkEnd {
+    /// Its branches are prepared, as far as the SDK knows.
+    Prepared {
+        holds_connections: bool,
+    },
+    OnePhase(OnePhaseCommit),
+    Failed(AppError),
+    /// It has succeeded, but one of its branches cannot join the transaction.
+    Rejected(Failure),
+}
+
+/// Serves `begin` and its scope.
 pub(super) async fn initiate(
     service: &Service,
     client: &mut Client,
     begin: Begin,
-) -> Result<(), ConnectionClosed> {
-    let participant = service
-        .participant()
-        .and_then(|one| Ok(one.check_available().map(|()| one)?));
-    let participant = match participant {
-        Ok(participant) => participant,
-        Err(failure) => return client.send(Err(failure)).await,
-    };
-    let options = match retry::attempt_deadline(&begin) {
-        Ok(deadline) => TransactionOptions::default().deadline(deadline),
-        Err(failure) => return client.send(Err(failure)).await,
+) -> Result<Option<PendingCommit>, ConnectionClosed> {
+    // An outage of the coordinator does not prevent a one-phase commit.
+    let admitted = service.participant().and_then(|participant| {
+        participant.check_running()?;
+        Ok((participant, retry::attempt_deadline(&begin)?))
+    });
+    let (participant, options) = match admitted {
+        Ok((participant, deadline)) => (participant, TransactionOptions::default().deadline(deadline)),
+        Err(failure) => return client.send(Err(failure)).await.map(|()| None),
     };
     let earlier = (
         begin.retries,
-        begin.previous,
+        begin
+            .previous
+            .and_then(|previous| Gtid::parse_any(&previous).ok()),
         Duration::from_millis(begin.elapsed_ms),
     );
     let span = spans::agent(read_from_request(&header_map(&begin.headers)).as_ref());
@@ -79,30 +87,42 @@ pub(super) async fn initiate(
     let mut work = Work::new(service, &handle, Some(&txn), begin.headers);
     let ended = work.run(client).await;
     // The locks are held until the outcome.
-    let (branches, _locks) = work.close();
-    let reply = match &ended {
-        Ok(None) => txn
-            .commit()
-            .instrument(span)
-            .await
-            .map(|done| Reply::Committed {
-                visible: done.is_visible(),
-            })
-            .map_err(Failure::from),
-        Ok(Some(error)) => {
+    let (branches, locks) = work.close();
+    let failure = match ended {
+        Ok(WorkEnd::OnePhase(commit)) => {
+            let (pending, reply) = PendingOnePhase::start(&handle, commit, branches.begun[0].clone());
+            client.send(Ok(reply)).await?;
+            return Ok(Some(PendingCommit::OnePhase(pending)));
+        }
+        Ok(WorkEnd::Prepared { holds_connections }) => {
+            // A lock passes to its next holder only after the acknowledgements, which the application's commit would delay.
+            let held = match holds_connections && locks.is_empty() {
+                true => &branches.begun[..],
+                false => &[],
+            };
+            match commit(txn, held).instrument(span).await {
+                Ok((reply, pending)) => {
+                    return send_end(client, &handle, Ok(reply), None).await.map(|()| pending);
+                }
+                Err(failure) => Ok(failure),
+            }
+        }
+        Ok(WorkEnd::Failed(error)) => {
             _ = timeout(ROLLBACK_WAIT, txn.abort(&error.to_string())).await;
-            Err(explain(&handle, &branches, error).await)
+            Ok(explain(&handle, &branches.begun, &error).await)
+        }
+        Ok(WorkEnd::Rejected(failure)) => {
+            _ = timeout(ROLLBACK_WAIT, txn.abort(&failure.message)).await;
+            Ok(failure)
         }
         Err(ConnectionClosed) => {
             _ = timeout(ROLLBACK_WAIT, txn.abort(DISCONNECTED)).await;
-            Err(Failure::invalid(DISCONNECTED))
+            Err(ConnectionClosed)
         }
     };
-    if reply.is_err() {
-        _ = timeout(ROLLBACK_WAIT, roll_back(branches, ended.is_ok())).await;
-    }
-    ended?;
-    send_end(client, &handle, reply, None).await
+    _ = timeout(ROLLBACK_WAIT, branches.roll_back(failure.is_ok())).await;
+    send_end(client, &handle, Err(failure?), None).await?;
+    Ok(None)
 }
 
 const DISCONNECTED: &str = "the application disconnected from its agent";
@@ -132,10 +152,12 @@ pub(super) async fn join(
     let mut work = Work::new(service, &call, None, headers);
     // The error is classified before the votes are taken, which say whether it is retryable.
     let working = async {
-        let Some(error) = work.run(client).await? else {
-            return Ok(None);
+        let failure = match work.run(client).await? {
+            WorkEnd::Prepared { .. } => return Ok(None),
+            WorkEnd::OnePhase(_) => unreachable!("only an initiator can commit"),
+            WorkEnd::Failed(error) => explain(&call, &work.branches.begun, &error).await,
+            WorkEnd::Rejected(failure) => failure,
         };
-        let failure = explain(&call, &work.branches, &error).await;
         if failure.error == FailureKind::Retry {
             call.scope().ask_for_retry();
         }
@@ -154,7 +176,7 @@ pub(super) async fn join(
         Err(error) => Ok(Err(error.into())),
     };
     if !matches!(reply, Ok(Ok(_))) {
-        _ = timeout(ROLLBACK_WAIT, roll_back(branches, reply.is_ok())).await;
+        _ = timeout(ROLLBACK_WAIT, branches.roll_back(reply.is_ok())).await;
     }
     send_end(client, &call, reply?, Some(header_strings(&headers))).await
 }
@@ -170,31 +192,8 @@ async fn send_end(
     client.send_end(reply, ScopeReport { ran_step, headers }).await
 }
 
-type Branches = Vec<(Arc<dyn Database>, Arc<ExternalBranch>)>;
-
-/// Rolls back the branches that have not voted. That continues if the result is dropped. `has_ended` says that the
-/// application has sent `end`, and so has finished with its connections.
-fn roll_back(branches: Branches, has_ended: bool) -> tokio::task::JoinHandle<Vec<()>> {
-    tokio::spawn(futures::future::join_all(branches.into_iter().map(
-        move |(database, branch)| async move {
-            if !has_ended {
-                // A prepared branch has left its connection, and need not wait.
-                let grace = sleep(TERMINATION_GRACE);
-                let listed = timeout(TERMINATION_GRACE, database.prepared()).await;
-                if !matches!(listed, Ok(Ok(prepared)) if prepared.contains(&branch.id)) {
-                    grace.await;
-                }
-            }
-            let rolled_back = timeout(ROLLBACK_TIMEOUT, database.roll_back(&branch)).await;
-            if !matches!(rolled_back, Ok(Ok(()))) {
-                tracing::debug!(branch = %branch.id, ?rolled_back, "cannot roll back; recovery will");
-            }
-        },
-    )))
-}
-
 /// Classifies the error with which the application has ended a scope.
-async fn explain(txn: &TransactionHandle, branches: &Branches, error: &AppError) -> Failure {
+async fn explain(txn: &TransactionHandle, branches: &[ScopeBranch], error: &AppError) -> Failure {
     if txn.scope().remaining() <= TIMER_SLACK && error.has_waited_for_database() {
         return Failure::retry(error.as_unreachable());
     }
@@ -205,16 +204,17 @@ async fn explain(txn: &TransactionHandle, branches: &Branches, error: &AppError)
         }
         .into();
     }
-    for (database, branch) in branches.iter().filter(|_| error.is_lock_timeout()) {
+    for ScopeBranch { database, branch } in branches.iter().filter(|_| error.is_lock_timeout()) {
+        let id = branch.context.branch;
         if let Ok(Ok(prepared)) = timeout(ROLLBACK_WAIT, database.prepared()).await
             && prepared
                 .iter()
-                .any(|other| other.gtid == branch.id.gtid && other.call != branch.id.call)
+                .any(|other| other.gtid == id.gtid && other.call != id.call)
         {
             return Failure::new(StatusCode::CONFLICT, format!("{error}; {SIBLING_LOCK}")).because("sibling");
         }
     }
-    for (database, _) in branches {
+    for ScopeBranch { database, .. } in branches {
         if database.is_caused_by_switchover(error).await {
             return Failure::retry(error);
         }
@@ -238,67 +238,89 @@ impl<'a> Work<'a> {
             txn,
             initiator,
             trace,
-            branches: Vec::new(),
-            released: CancellationToken::new(),
+            branches: ScopeBranches::new(txn),
             calls: BTreeMap::new(),
             tries: BTreeMap::new(),
             locks: BTreeMap::new(),
         }
     }
 
-    /// Replies to `begin` or `join`, and serves requests until `end`, whose error it returns.
+    /// Replies to `begin` or `join`, and serves requests until the work ends.
     ///
     /// If the agent has to exit first, the scope ends with an error. The application finds the reply to `end` waiting, and so
     /// knows that nothing has committed, although no agent may be left to ask.
-    async fn run(&mut self, client: &mut Client) -> Result<Option<AppError>, ConnectionClosed> {
+    async fn run(&mut self, client: &mut Client) -> Result<WorkEnd, ConnectionClosed> {
         let _open = self.service.open_scope();
         let opening = Reply::Transaction {
             gtid: self.txn.scope().gtid(),
             timeout_ms: self.remaining_ms(),
+            branches: self.branches.offer(self.service),
         };
         client.send(Ok(opening)).await?;
         let drained = self
             .service
             .drained(Instant::now() + self.txn.scope().remaining());
-        tokio::select! {
+        let ended = tokio::select! {
             biased;
             ended = self.serve_requests(client) => ended,
-            () = drained => Ok(Some(AppError::shutdown())),
-        }
+            () = drained => Ok(WorkEnd::Failed(AppError::shutdown())),
+        };
+        self.branches.assume_all_taken().await;
+        ended
     }
 
-    async fn serve_requests(&mut self, client: &mut Client) -> Result<Option<AppError>, ConnectionClosed> {
+    async fn serve_requests(&mut self, client: &mut Client) -> Result<WorkEnd, ConnectionClosed> {
         let mut has_expired = false;
         loop {
-            let expiry = async {
-                tokio::select! {
-                    () = sleep(self.txn.scope().remaining()) => {}
-                    () = self.released.cancelled() => {}
-                }
-            };
             let request = tokio::select! {
                 biased;
                 request = client.receive() => request?,
-                () = expiry, if !has_expired => {
+                () = self.txn.expired(), if !has_expired => {
                     has_expired = true;
                     self.locks.clear();
                     // The application may still prepare a branch, so `end` repeats this.
-                    drop(roll_back(self.branches.clone(), false));
+                    drop(self.branches.roll_back(false));
                     continue;
                 }
             };
-            if let Request::End { error } = request {
-                return Ok(error);
-            }
-            let Some(reply) = client.attend(self.handle(request)).await?.transpose() else {
-                return Err(client.reject("this request is not valid in a transaction").await);
+            let reply = match (request, self.initiator) {
+                (
+                    Request::End {
+                        error,
+                        branches,
+                        holds_connections,
+                    },
+                    _,
+                ) => {
+                    let reported = self.branches.on_reported(branches.unwrap_or_default()).await;
+                    return Ok(match (error, reported) {
+                        (Some(error), _) => WorkEnd::Failed(error),
+                        (None, Err(failure)) => WorkEnd::Rejected(failure),
+                        (None, Ok(())) => WorkEnd::Prepared {
+                            holds_connections: holds_connections == Some(true),
+                        },
+                    });
+                }
+                (Request::OnePhase { branches }, Some(txn)) => {
+                    let reported = self.branches.on_reported(branches).await;
+                    if reported.is_ok()
+                        && let Some(commit) = txn.close_for_one_phase()
+                    {
+                        return Ok(WorkEnd::OnePhase(commit));
+                    }
+                    reported.map(|()| Reply::Empty {})
+                }
+                (request, _) => match client.attend(self.handle(request)).await?.transpose() {
+                    Some(reply) => reply,
+                    None => return Err(client.reject("this request is not valid in a transaction").await),
+                },
             };
             client.send(reply).await?;
         }
     }
 
     /// Fails the calls and tries that are still open.
-    fn close(self) -> (Branches, BTreeMap<String, Lock>) {
+    fn close(self) -> (ScopeBranches, BTreeMap<String, Lock>) {
         (self.branches, self.locks)
     }
 
@@ -309,7 +331,10 @@ impl<'a> Work<'a> {
     /// Returns `None` for a request that does not belong in this scope.
     async fn handle(&mut self, request: Request) -> Result<Option<Reply>, Failure> {
         Ok(Some(match request {
-            Request::Branch { database } => self.begin_branch(database.as_deref()).await?,
+            Request::Branch { database } => {
+                let (_, database) = self.service.database(database.as_deref())?;
+                Reply::Branch(self.branches.begin(database).await?)
+            }
             Request::Call { method, target } => self.begin_call(&method, &target)?,
             Request::Result {
                 call,
@@ -348,27 +373,6 @@ impl<'a> Work<'a> {
             Request::Lock { name } => self.lock(name).await?,
             _ => return Ok(None),
         }))
-    }
-
-    async fn begin_branch(&mut self, name: Option<&str>) -> Result<Reply, Failure> {
-        let (name, database) = self.service.database(name)?;
-        if self
-            .branches
-            .iter()
-            .any(|(known, _)| Arc::ptr_eq(known, database))
-        {
-            return Err(Failure::invalid(format!(
-                "this scope has enlisted another connection to the database `{name}`; use that one, or name the other \
-                 database"
-            )));
-        }
-        let (branch, scripts) = database.begin_branch(self.txn, self.released.clone()).await?;
-        self.branches.push((database.clone(), branch));
-        Ok(Reply::Branch {
-            engine: database.scripts().engine(),
-            begin: scripts.begin,
-            end: scripts.end,
-        })
     }
 
     fn begin_call(&mut self, method: &str, target: &str) -> Result<Reply, Failure> {

@@ -149,6 +149,12 @@ impl SessionHandle {
         reply.delivered().is_ok()
     }
 
+    /// Returns the branches for which [`await_applied`](Self::await_applied) would wait.
+    #[cfg(feature = "agent")]
+    pub(crate) fn unapplied_branches(&self, gtid: Gtid) -> Vec<BranchId> {
+        self.shared.core().unapplied_branches(gtid).collect()
+    }
+
     /// Sends a request about leases, locks or values.
     pub(crate) async fn locks(
         &self,
@@ -315,6 +321,13 @@ impl SessionHandle {
         resource: ResourceId,
         decided: CancellationToken,
     ) -> WorkGuard {
+        let mut guard = self.watch_for_decision(branch, decided);
+        guard.timer = Some(self.recorder().time_branch(resource));
+        guard
+    }
+
+    /// Like [`branch_started`](Self::branch_started), but not counted in the metrics.
+    pub(crate) fn watch_for_decision(&self, branch: BranchId, decided: CancellationToken) -> WorkGuard {
         self.send(SessionCommand::Started {
             branch,
             cancelled: decided,
@@ -322,7 +335,7 @@ impl SessionHandle {
         WorkGuard {
             branch,
             commands: self.commands.clone(),
-            _timer: self.recorder().time_branch(resource),
+            timer: None,
         }
     }
 
@@ -466,7 +479,17 @@ impl Drop for SessionRequestGuard<'_> {
 pub(crate) struct WorkGuard {
     branch: BranchId,
     commands: mpsc::UnboundedSender<SessionCommand>,
-    _timer: Timer,
+    timer: Option<Timer>,
+}
+
+#[cfg(feature = "agent")]
+impl WorkGuard {
+    /// Records that the work began this long ago.
+    pub(crate) fn backdate(&mut self, age: Duration) {
+        if let Some(timer) = &mut self.timer {
+            timer.backdate(age);
+        }
+    }
 }
 
 impl Drop for WorkGuard {

@@ -9,8 +9,6 @@ use synod_proto::ids::{CallId, Gtid};
 use super::{Attached, BranchTransaction, Error, Scope};
 use crate::error::{is_repeated_by_proxies, is_retryable_http_status};
 use crate::resource::ResourceManager;
-#[cfg(feature = "agent")]
-use {super::IdleBranch, crate::resource::BranchContext, crate::session::WorkGuard};
 
 /// Adds work to a global transaction: branches on this service's databases, and calls to other services.
 ///
@@ -111,32 +109,6 @@ impl TransactionHandle {
         database: &Attached<R>,
     ) -> Result<BranchTransaction<R>, Error> {
         BranchTransaction::open(&self.scope, database, BranchMode::Shared).await
-    }
-
-    /// Begins a branch whose local transaction another process runs. `start` returns what stands for it in the scope.
-    #[cfg(feature = "agent")]
-    pub(crate) async fn begin_external<
-        R: ResourceManager,
-        T,
-        Fut: Future<Output = Result<(Box<dyn IdleBranch>, T), Error>>,
-    >(
-        &self,
-        database: &Attached<R>,
-        start: impl FnOnce(BranchContext, WorkGuard) -> Fut,
-    ) -> Result<T, Error> {
-        let (scope, resource) = (&self.scope, database.id());
-        let (pending, ..) = scope.begin_branch(database, BranchMode::Dedicated)?;
-        let started = match scope.admit(pending.id(), resource, database.participant()) {
-            Ok(context) => start(context, scope.work_started(pending.id(), resource)).await,
-            Err(error) => Err(error),
-        };
-        match started {
-            Ok((branch, value)) => {
-                pending.hand_over(branch);
-                Ok(value)
-            }
-            Err(error) => Err(pending.fail(error)),
-        }
     }
 
     /// Excludes a call to another service from the transaction. None of its work, including nested calls,

@@ -270,6 +270,15 @@ impl Transaction {
         Ok(committed)
     }
 
+    /// Like [`commit`](Self::commit), but leaves [`Committed::wait_until_visible`] to the caller.
+    #[cfg(feature = "agent")]
+    pub(crate) async fn commit_without_waiting(self) -> Result<Committed, Error> {
+        let span = self.scope().span();
+        let committed = self.decide().await.inspect_err(|error| span.fail(error))?;
+        span.succeed();
+        Ok(committed)
+    }
+
     /// Commits without waiting for any database. Must be called at most once.
     pub(super) async fn decide(&self) -> Result<Committed, Error> {
         let scope = self.scope();
@@ -486,7 +495,7 @@ impl Committed {
         self.is_visible
     }
 
-    pub(super) async fn wait_until_visible(mut self) -> Self {
+    pub(crate) async fn wait_until_visible(mut self) -> Self {
         let session = self.participant.session();
         self.is_visible =
             self.branch_count == 0 || session.await_applied(self.gtid, self.visibility_timeout).await;

@@ -17,6 +17,8 @@
 mod branch;
 mod database;
 mod error;
+#[cfg(feature = "agent")]
+mod external;
 mod handle;
 mod initiator;
 mod one_phase;

@@ -115,6 +115,15 @@ impl ReportRecorder {
         self.running.insert(call, span);
     }
 
+    /// Moves the start of a running span back.
+    #[cfg(feature = "agent")]
+    pub(super) fn backdate(&mut self, call: CallId, age: std::time::Duration) {
+        if let Some(span) = self.running.get_mut(&call) {
+            let age_us = u32::try_from(age.as_micros()).unwrap_or(u32::MAX);
+            span.start_us = span.start_us.saturating_sub(age_us);
+        }
+    }
+
     pub(super) fn finish(&mut self, call: CallId, error: Option<&str>) {
         self.finish_call(call, error, Timeline::default());
     }

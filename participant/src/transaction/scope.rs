@@ -82,7 +82,9 @@ pub(crate) struct Scope {
     pub(super) one_phase: OnceLock<OnePhaseId>,
     state: Mutex<ScopeState>,
     /// Cancelled by the session when the transaction is decided without this scope's branches.
-    decided: CancellationToken,
+    pub(super) decided: CancellationToken,
+    /// Cancelled when the scope expires.
+    pub(super) expired: CancellationToken,
     /// Cancelled when the scope expires while a guard is alive, which only cancelling the work can release.
     interrupted: CancellationToken,
     span: ScopeSpan,
@@ -166,6 +168,7 @@ impl Scope {
                 recorder: ReportRecorder::new(),
             }),
             decided: CancellationToken::new(),
+            expired: CancellationToken::new(),
             interrupted: CancellationToken::new(),
             span: ScopeSpan::default(),
         })
@@ -377,6 +380,7 @@ impl Scope {
         let cause = self.expiry_error(state.expiry.get_or_insert(expiry)).to_string();
         state.core.roll_back_all(&cause);
         state.idle.clear();
+        self.expired.cancel();
     }
 
     /// Runs the application's work, and cancels it if it holds a guard when the scope expires.
@@ -683,7 +687,7 @@ impl ScopeState {
         format!("{cause} ({branch})")
     }
 
-    fn watch<R: ResourceManager>(&mut self, id: BranchId, database: &Attached<R>) {
+    pub(super) fn watch<R: ResourceManager>(&mut self, id: BranchId, database: &Attached<R>) {
         if self.watched.iter().all(|known| known.id != id) {
             self.watched.push(WatchedBranch {
                 id,

@@ -44,6 +44,8 @@ pub struct TransactionScope {
     /// The incoming call; `None` at the initiator.
     incoming: Option<CallExecution>,
     branches: BTreeMap<(ResourceId, BranchContent), LocalBranch>,
+    /// The ids of branches that another process may have begun without saying so yet. See [`offer`](Self::offer).
+    offered: BTreeMap<ResourceId, BranchId>,
     /// Whether the work has finished, so that no call or branch can be added.
     is_closed: bool,
     /// A database that can commit in one phase.
@@ -131,6 +133,7 @@ impl TransactionScope {
             votes: VoteSet::new(cluster_id, gtid, deadline, seed),
             incoming: None,
             branches: BTreeMap::new(),
+            offered: BTreeMap::new(),
             is_closed: false,
             one_phase_resource: None,
         }
@@ -184,6 +187,19 @@ impl TransactionScope {
         }
     }
 
+    /// Chooses the id that the next dedicated branch on a database will have. That is not part of the transaction until
+    /// [`begin`](Self::begin), so if it is prepared without that, no commit record lists it (T5). Both ids must be
+    /// freshly random. Returns `None` without a coordinator, when not every branch could begin.
+    pub fn offer(&mut self, resource: ResourceId, call: CallId, execution: ExecutionId) -> Option<BranchId> {
+        if !self.votes.involves_coordinator() {
+            return None;
+        }
+        let (call, execution) = self.take_incoming_id().unwrap_or((call, execution));
+        let id = self.votes.gtid().branch(call, execution);
+        self.offered.insert(resource, id);
+        Some(id)
+    }
+
     /// Hands out the guard for a database, which must be returned with [`end`](Self::end),
     /// [`end_shared`](Self::end_shared) or [`roll_back`](Self::roll_back). If the scope already has a branch
     /// there, that branch is continued. `fresh` must return a freshly random id.
@@ -215,7 +231,13 @@ impl TransactionScope {
                 (id, BranchStart::New(id))
             }
             None if mode == BranchMode::Dedicated => {
-                let id = self.next_branch(fresh)?;
+                let id = match self.offered.remove(&resource) {
+                    Some(offered) => {
+                        self.votes.register(offered.call);
+                        offered
+                    }
+                    None => self.next_branch(fresh)?,
+                };
                 (id, BranchStart::New(id))
             }
             Some(_) | None => {
@@ -468,19 +490,24 @@ impl TransactionScope {
     /// of the call can never both commit. Every other branch counts as a separate call.
     fn next_branch(&mut self, fresh: impl FnOnce() -> ExecutionId) -> Result<BranchId, CallRejection> {
         let gtid = self.votes.gtid();
-        let (call, execution) = match &mut self.incoming {
-            Some(incoming) if !incoming.has_branch => {
-                incoming.has_branch = true;
-                self.votes.register(incoming.call);
-                (incoming.call, incoming.execution)
+        let (call, execution) = match self.take_incoming_id() {
+            Some((call, execution)) => {
+                self.votes.register(call);
+                (call, execution)
             }
-            _ => (self.votes.call()?, fresh()),
+            None => (self.votes.call()?, fresh()),
         };
         Ok(BranchId {
             gtid,
             call,
             execution,
         })
+    }
+
+    fn take_incoming_id(&mut self) -> Option<(CallId, ExecutionId)> {
+        let incoming = self.incoming.as_mut().filter(|incoming| !incoming.has_branch)?;
+        incoming.has_branch = true;
+        Some((incoming.call, incoming.execution))
     }
 
     fn select(&self, filter: impl Fn(&LocalBranch) -> bool) -> Vec<(BranchId, ResourceId)> {

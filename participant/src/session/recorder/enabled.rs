@@ -101,6 +101,11 @@ impl Timer {
             histogram: histogram.cloned(),
         }
     }
+
+    #[cfg(feature = "agent")]
+    pub(crate) fn backdate(&mut self, age: std::time::Duration) {
+        self.started_at -= age;
+    }
 }
 
 impl Drop for Timer {

@@ -45,7 +45,7 @@ pub(super) const READ_ONLY: u16 = 1290;
 const RECOVER_DENIED: u16 = 1401;
 
 /// Ends a script with error [`TOO_MANY_ROWS`] if the server is read-only.
-const REQUIRE_WRITABLE: &str = "DO IF(@@GLOBAL.read_only, (SELECT 1 UNION SELECT 2), 0)";
+pub(super) const REQUIRE_WRITABLE: &str = "DO IF(@@GLOBAL.read_only, (SELECT 1 UNION SELECT 2), 0)";
 const TOO_MANY_ROWS: u16 = 1242;
 
 /// MariaDB loses track of a branch that is finished while its connection closes, or after that was reset.
@@ -98,7 +98,11 @@ impl MySqlInner {
         };
         let finished = match pinned {
             Some(connection) => self.finish_pinned(branch, name, connection, command).await,
-            None => self.finish_detached(&name, command).await,
+            None if self.flavor.detaches_on_prepare() => self.finish_detached(&name, command).await,
+            None => self
+                .finish_with_proof(branch, &name, command)
+                .await
+                .then_some(Ok(())),
         };
         self.branches().remove(&branch);
         finished
@@ -158,6 +162,27 @@ impl MySqlInner {
         }
     }
 
+    /// Finishes a branch that an application has detached on MariaDB, whose OK on another connection proves nothing. Returns
+    /// whether the commit marker confirms it.
+    async fn finish_with_proof(&self, branch: BranchId, name: &BranchName, command: &str) -> bool {
+        let (isolation, marker_count) = match command {
+            "COMMIT" => ("READ COMMITTED", 1),
+            _ => ("READ UNCOMMITTED", 0),
+        };
+        let script = format!(
+            "XA {command} {}; SET TRANSACTION ISOLATION LEVEL {isolation}; {}",
+            xid(name),
+            self.sql_store.tables.sql(&select_marker_sql(&DIALECT, branch))
+        );
+        let Ok(mut connection) = self.sql_store.connections.acquire_reserved().await else {
+            return false;
+        };
+        let markers = with_timeout(connection.run_script(script)).await;
+        connection
+            .finish(markers)
+            .is_ok_and(|markers| markers.rows.len() == marker_count)
+    }
+
     /// Finishes a branch that is not pinned to this connection.
     async fn finish_on(
         &self,
@@ -192,13 +217,22 @@ impl MySqlInner {
         &self,
         connection: &mut PooledConnection<MySqlConnection>,
     ) -> Result<Vec<(BranchContext, BranchName, u64)>, ResourceError> {
+        // What a replica or a demoted primary lists must not be finished, and what it omits is not lost.
+        let checked = connection.check().await;
+        checked.inspect_err(|_| self.sql_store.connections.close_idle())?;
+        let mut listed = self.list_unchecked(connection).await?;
+        self.complete_one_phase_commits(connection, &mut listed).await?;
+        Ok(listed)
+    }
+
+    pub(super) async fn list_unchecked(
+        &self,
+        connection: &mut PooledConnection<MySqlConnection>,
+    ) -> Result<Vec<(BranchContext, BranchName, u64)>, ResourceError> {
         let identity = self.sql_store.identity();
         let Some(cluster_id) = identity.cluster_id else {
             return Ok(Vec::new());
         };
-        // What a replica or a demoted primary lists must not be finished, and what it omits is not lost.
-        let checked = connection.check().await;
-        checked.inspect_err(|_| self.sql_store.connections.close_idle())?;
         let result = xa_recover(connection).await?;
         let (mut listed, mut names) = (Vec::new(), Vec::new());
         for row in &result.rows {
@@ -225,7 +259,6 @@ impl MySqlInner {
             }
         }
         self.foreign.on_listed(&self.name, names.into_iter());
-        self.complete_one_phase_commits(connection, &mut listed).await?;
         listed.sort_by_key(|(context, _, _)| context.branch);
         Ok(listed)
     }

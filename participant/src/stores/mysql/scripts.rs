@@ -1,19 +1,22 @@
 //! The [agent's scripts](crate::stores::sql::scripts) on MySQL and MariaDB. Each string is one statement, because drivers
-//! reject several by default. They change the session, so the application closes its connection after any error.
+//! reject several by default. They change the session, so the application closes its connection if one fails.
 
-use synod_proto::ids::{BranchId, UnixMillis};
+use synod_proto::ids::{BranchId, Gtid, UnixMillis};
 
 use super::flavor::Flavor;
 use super::messages::DIALECT;
-use super::phase_two::UNKNOWN_XID;
+use super::phase_two::{PreparedBranch, REQUIRE_WRITABLE, UNKNOWN_XID};
 use super::transaction_sql::{
-    LOGIN_FINGERPRINT, TransactionSql, handler_xid, record_handler, server_fingerprint,
+    LOGIN_FINGERPRINT, TransactionSql, handler_xid, record_handler, require_writable_server,
+    server_fingerprint,
 };
-use super::{MySqlDatabase, error_number, termination};
+use super::{MySqlDatabase, error_number, termination, xid};
 use crate::inbox::Delivery;
 use crate::resource::{BranchContext, ResourceError};
 use crate::stores::sql::scripts::{Record, RecordSql, ScriptStore, Scripts};
-use crate::stores::sql::{BranchName, ConnectionOwner, DEDUP_TIME_COLUMNS, Enlistment, SqlValue};
+use crate::stores::sql::{
+    BranchName, ConnectionOwner, DEDUP_TIME_COLUMNS, Enlistment, SqlValue, read_markers,
+};
 
 fn name(text: &str) -> SqlValue {
     text.as_bytes().into()
@@ -28,6 +31,18 @@ fn handler_tag(row: &[SqlValue]) -> Option<u64> {
     u64::from_str_radix(name.strip_prefix("synod_")?, 16).ok()
 }
 
+/// A demoted primary must not finish a branch, and no server finishes a detached one while autocommit is off.
+pub(super) fn commit_script(name: &BranchName) -> Vec<String> {
+    vec![
+        format!(
+            "SET {}, @synod.autocommit = @@autocommit, autocommit = 1",
+            require_writable_server()
+        ),
+        format!("XA COMMIT {}", xid(name)),
+        "SET autocommit = @synod.autocommit".to_owned(),
+    ]
+}
+
 impl TransactionSql {
     pub(super) fn branch_scripts(
         &self,
@@ -39,7 +54,30 @@ impl TransactionSql {
         Scripts {
             begin: self.begin_branch(application, enlistment.left_ms, branch, name),
             end: [self.check_work(false), self.prepare(application, branch, name)].concat(),
+            rollback: self.rollback_script(application, &xid(name)),
         }
+    }
+
+    pub(super) fn one_phase_script(
+        &self,
+        enlistment: Enlistment,
+        marker: BranchId,
+        name: &BranchName,
+    ) -> Vec<String> {
+        let application = ConnectionOwner::Application(enlistment);
+        let mut script = self.check_work(false);
+        script.push(self.insert_marker(application, marker));
+        script.extend(self.commit_unprepared(application, &xid(name)));
+        script
+    }
+
+    /// `XA END` fails after a deadlock, but `XA ROLLBACK` then succeeds without it.
+    fn rollback_script(&self, application: ConnectionOwner, xid: &str) -> Vec<String> {
+        vec![
+            format!("XA END {xid}"),
+            format!("XA ROLLBACK {xid}"),
+            self.withdraw_deadline(application),
+        ]
     }
 
     pub(super) fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts {
@@ -69,12 +107,23 @@ impl TransactionSql {
         begin.extend([
             tables.sql(&format!("{insert} ON DUPLICATE KEY UPDATE {replaced}")),
             // Fails with error 1242. The agent then finds the reason in the row.
-            tables.sql(&format!("SELECT IF({condition}, 0, (SELECT 1 UNION SELECT 2))")),
+            tables.sql(&format!(
+                "SELECT IF({condition}, 0, (SELECT 1 UNION SELECT 2)) INTO @synod.unused"
+            )),
         ]);
         let mut end = self.check_work(false);
         end.extend(record_handler(tables.sql(&update)));
         end.extend(self.commit(application));
-        Scripts { begin, end }
+        let rollback = self.rollback_script(application, &handler_xid(enlistment.tag));
+        Scripts { begin, end, rollback }
+    }
+}
+
+impl MySqlDatabase {
+    fn branch_name(&self, enlistment: Enlistment, context: &BranchContext) -> BranchName {
+        let mut name = BranchName::new(self.inner.sql_store.identity().resource, context);
+        name.branch = format!("{}_{:x}", name.branch, enlistment.tag);
+        name
     }
 }
 
@@ -82,6 +131,10 @@ impl TransactionSql {
 impl ScriptStore for MySqlDatabase {
     fn engine(&self) -> &'static str {
         "mysql"
+    }
+
+    fn has_compound_statements(&self) -> bool {
+        self.inner.flavor == Flavor::MariaDb
     }
 
     async fn check_login(&self) -> Result<(), String> {
@@ -101,14 +154,53 @@ impl ScriptStore for MySqlDatabase {
         enlistment: Enlistment,
         context: &BranchContext,
     ) -> Result<Scripts, ResourceError> {
-        let store = &self.inner.sql_store;
-        store.admit(context)?;
-        let mut name = BranchName::new(store.identity().resource, context);
-        name.branch = format!("{}_{:x}", name.branch, enlistment.tag);
+        self.inner.sql_store.admit(context)?;
+        let name = self.branch_name(enlistment, context);
         Ok(self
             .inner
             .transaction_sql
             .branch_scripts(enlistment, context.branch, &name))
+    }
+
+    fn one_phase_script(
+        &self,
+        enlistment: Enlistment,
+        context: &BranchContext,
+        marker: BranchId,
+    ) -> Vec<String> {
+        let name = self.branch_name(enlistment, context);
+        self.inner
+            .transaction_sql
+            .one_phase_script(enlistment, marker, &name)
+    }
+
+    fn commit_script(&self, enlistment: Enlistment, context: &BranchContext) -> Option<Vec<String>> {
+        Some(commit_script(&self.branch_name(enlistment, context)))
+    }
+
+    async fn prepared_branches(&self) -> Result<Vec<BranchId>, ResourceError> {
+        let mut connection = self.inner.sql_store.connections.acquire_reserved().await?;
+        let listed = self.inner.list_unchecked(&mut connection).await?;
+        connection.recycle();
+        Ok(listed.into_iter().map(|(context, ..)| context.branch).collect())
+    }
+
+    fn remember_prepared(&self, enlistment: Enlistment, context: &BranchContext) {
+        self.inner.remember(PreparedBranch {
+            branch: context.branch,
+            name: self.branch_name(enlistment, context),
+            pinned: None,
+        });
+    }
+
+    /// A switchover waits only for what was written before the server became read-only.
+    async fn durable_markers(&self, gtids: &[Gtid]) -> Result<Vec<BranchId>, ResourceError> {
+        let check = self
+            .inner
+            .flavor
+            .finishes_while_read_only()
+            .then_some(REQUIRE_WRITABLE);
+        read_markers(&*self.inner.sql_store, gtids, check).await
     }
 
     fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts {

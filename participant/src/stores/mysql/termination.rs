@@ -15,7 +15,7 @@ use super::row_locks::END_TURN;
 use super::{MySqlInner, lock_waits, process_list};
 use crate::random::random_u64;
 use crate::stores::sql::{
-    QueryResult, SqlConnection as _, SqlValue, SystemTables, gtid_hex, termination_delay_ms,
+    ConnectionOwner, QueryResult, SqlConnection as _, SqlValue, SystemTables, gtid_hex, termination_delay_ms,
 };
 
 /// Takes the lock that identifies this connection.
@@ -43,12 +43,22 @@ const PROBES_PER_UNIT: u64 = 32;
 /// next transaction, and set the server's timeouts. Shorter global timeouts still apply.
 ///
 /// The locks are taken in an assignment, because the server sends a response for each statement of a script.
-pub(super) fn publish_deadline_sql(flavor: Flavor, left_ms: u64, branch: Option<BranchId>) -> String {
+pub(super) fn publish_deadline_sql(
+    flavor: Flavor,
+    owner: ConnectionOwner,
+    left_ms: u64,
+    branch: Option<BranchId>,
+) -> String {
+    let id_lock = match owner {
+        ConnectionOwner::Library(_) => "CONCAT('synod.connection.', @synod.id)".to_owned(),
+        // `SET` evaluates all its expressions first, so they cannot read the id that it assigns.
+        ConnectionOwner::Application(enlistment) => format!("'synod.connection.{}'", enlistment.tag),
+    };
     let delay = termination_delay_ms(left_ms).div_ceil(1000);
     let id = match flavor {
         Flavor::MySql => "CONNECTION_ID()",
         // On 11.8, `CONNECTION_ID()` returns 0 once the connection has detached a branch. A lock's holder is the real id.
-        Flavor::MariaDb => "IS_USED_LOCK(CONCAT('synod.connection.', @synod.id))",
+        Flavor::MariaDb => &format!("IS_USED_LOCK({id_lock})"),
     };
     let locks = DEADLINE_UNITS.map(|unit| {
         format!(
@@ -64,7 +74,7 @@ pub(super) fn publish_deadline_sql(flavor: Flavor, left_ms: u64, branch: Option<
     format!(
         "{}, @synod.gtid = _binary '{gtid}', net_write_timeout = CAST(LEAST(@@GLOBAL.net_write_timeout, {delay}) AS UNSIGNED), \
          @synod.unused = RELEASE_ALL_LOCKS(), \
-         @synod.unused = CONCAT_WS('', {HOLD_ID}, {}, GET_LOCK(CONCAT('synod.open.', {id}), 0){branch_lock})",
+         @synod.unused = CONCAT_WS('', GET_LOCK({id_lock}, 0), {}, GET_LOCK(CONCAT('synod.open.', {id}), 0){branch_lock})",
         flavor.set_idle_timeout_sql(delay),
         locks.join(", "),
     )

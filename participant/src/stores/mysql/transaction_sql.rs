@@ -1,8 +1,8 @@
 //! The SQL that begins and ends a local transaction around the application's work, for the library (T23) and for the
 //! agent (T24). The folder `snapshots` has the resulting scripts.
 //!
-//! An SDK sends the statements one at a time, because drivers reject several by default. The library joins them with
-//! [`script`].
+//! An SDK may have to send the statements one at a time, because drivers reject several by default. The library joins
+//! them with [`script`].
 
 use synod_proto::ids::BranchId;
 
@@ -10,7 +10,9 @@ use super::flavor::Flavor;
 use super::messages::DIALECT;
 use super::{termination, xid};
 use crate::stores::sql::ConnectionOwner::{self, Application, Library};
-use crate::stores::sql::{BranchName, SAVEPOINT, SystemTables, insert_marker_sql, release_sql};
+use crate::stores::sql::{
+    BranchName, SAVEPOINT, SystemTables, insert_marker_if_sql, insert_marker_sql, release_sql,
+};
 
 /// The messages by which the agent recognizes two failed checks, since all checks have the same error number.
 pub(crate) const READ_ONLY_SERVER: &str =
@@ -103,7 +105,7 @@ impl TransactionSql {
 
     /// Sets the timeouts, turns autocommit off, and publishes the deadline.
     fn set_up_session(&self, owner: ConnectionOwner, left_ms: u64, branch: Option<BranchId>) -> Vec<String> {
-        let deadline = termination::publish_deadline_sql(self.flavor, left_ms, branch);
+        let deadline = termination::publish_deadline_sql(self.flavor, owner, left_ms, branch);
         match owner {
             // The pool has checked the connection's server and settings, and has given it an id.
             Library(isolation) => vec![
@@ -130,13 +132,13 @@ impl TransactionSql {
                 assignments.push(format!("@synod.id = {}", enlistment.tag));
                 assignments.push("@synod.lock_timeout = @@innodb_lock_wait_timeout".to_owned());
                 assignments.push("@synod.autocommit = @@autocommit".to_owned());
-                vec![
-                    format!("SET {}", assignments.join(", ")),
-                    format!(
-                        "SET SESSION innodb_lock_wait_timeout = {}, {NO_AUTOCOMMIT}, {deadline}",
-                        self.lock_timeout_within(left_ms)
-                    ),
-                ]
+                assignments.push(format!("@synod.server = {}", enlistment.fingerprint[1]));
+                // If one of the checks fails, nothing is assigned.
+                vec![format!(
+                    "SET {}, innodb_lock_wait_timeout = {}, {NO_AUTOCOMMIT}, {deadline}",
+                    assignments.join(", "),
+                    self.lock_timeout_within(left_ms)
+                )]
             }
         }
     }
@@ -169,9 +171,19 @@ impl TransactionSql {
         statements
     }
 
+    pub(super) fn insert_marker(&self, owner: ConnectionOwner, marker: BranchId) -> String {
+        self.tables.sql(&match owner {
+            Library(_) => insert_marker_sql(&DIALECT, marker),
+            // In any other session, such as one that a driver has reopened, the marker would commit on its own.
+            Application(enlistment) => {
+                insert_marker_if_sql(&DIALECT, marker, &format!("@synod.id = {}", enlistment.tag))
+            }
+        })
+    }
+
     /// Inserts the commit marker and prepares a branch, after [`check_work`](Self::check_work).
     pub(super) fn prepare(&self, owner: ConnectionOwner, branch: BranchId, name: &BranchName) -> Vec<String> {
-        let marker = self.tables.sql(&insert_marker_sql(&DIALECT, branch));
+        let marker = self.insert_marker(owner, branch);
         let end = format!("XA END {}", xid(name));
         let prepare = format!("XA PREPARE {}", xid(name));
         let withdraw = self.withdraw_deadline(owner);
@@ -201,17 +213,13 @@ impl TransactionSql {
 
     /// Commits a handler's transaction, after [`check_work`](Self::check_work) and [`record_handler`].
     pub(super) fn commit(&self, owner: ConnectionOwner) -> Vec<String> {
-        let withdraw = self.withdraw_deadline(owner);
         match owner {
-            Library(_) => vec!["COMMIT".to_owned(), ALLOW_OTHER_WRITES.to_owned(), withdraw],
-            Application(enlistment) => {
-                let xid = handler_xid(enlistment.tag);
-                vec![
-                    format!("XA END {xid}"),
-                    format!("XA COMMIT {xid} ONE PHASE"),
-                    withdraw,
-                ]
-            }
+            Library(_) => vec![
+                "COMMIT".to_owned(),
+                ALLOW_OTHER_WRITES.to_owned(),
+                self.withdraw_deadline(owner),
+            ],
+            Application(enlistment) => self.commit_unprepared(owner, &handler_xid(enlistment.tag)),
         }
     }
 
@@ -227,7 +235,16 @@ impl TransactionSql {
         ]
     }
 
-    /// Rolls back a branch or a handler on a connection of the library. An SDK closes its connection instead.
+    /// Commits an XA transaction of the application in one phase.
+    pub(super) fn commit_unprepared(&self, owner: ConnectionOwner, xid: &str) -> Vec<String> {
+        vec![
+            format!("XA END {xid}"),
+            format!("XA COMMIT {xid} ONE PHASE"),
+            self.withdraw_deadline(owner),
+        ]
+    }
+
+    /// Rolls back a branch or a handler on a connection of the library.
     pub(super) fn rollback(&self, branch: Option<&BranchName>) -> String {
         let rollback = match branch {
             // `XA END` fails after a deadlock. The connection is then closed, which rolls back too.
@@ -238,12 +255,12 @@ impl TransactionSql {
     }
 
     /// After this statement, the connection is no longer terminated for its transaction.
-    fn withdraw_deadline(&self, owner: ConnectionOwner) -> String {
+    pub(super) fn withdraw_deadline(&self, owner: ConnectionOwner) -> String {
         match owner {
             Library(_) => termination::withdraw_sql(self.flavor),
             Application(_) => format!(
                 "SET SESSION innodb_lock_wait_timeout = @synod.lock_timeout, autocommit = @synod.autocommit, {}, \
-                 net_write_timeout = DEFAULT, @synod.gtid = _binary '', @synod.unused = RELEASE_ALL_LOCKS()",
+                 net_write_timeout = DEFAULT, @synod.id = NULL, @synod.gtid = _binary '', @synod.unused = RELEASE_ALL_LOCKS()",
                 self.flavor.clear_idle_timeout_sql()
             ),
         }
@@ -301,13 +318,20 @@ pub(super) fn handler_xid(tag: u64) -> String {
 }
 
 /// `XA START` succeeds on a read-only server, and an administrator's login could even write there.
-fn require_writable_server() -> String {
+pub(super) fn require_writable_server() -> String {
     require("NOT @@GLOBAL.read_only", READ_ONLY_SERVER)
 }
 
-/// No agent would look for a branch that is prepared in a copy of the database (T11).
+/// No agent would look for a branch that is prepared in a copy of the database (T11). A session computes the fingerprint
+/// only until it has passed this check.
 fn require_same_server(fingerprint: i64) -> String {
-    require(&format!("{} = {fingerprint}", server_fingerprint()), OTHER_SERVER)
+    require(
+        &format!(
+            "@synod.server <=> {fingerprint} OR {} = {fingerprint}",
+            server_fingerprint()
+        ),
+        OTHER_SERVER,
+    )
 }
 
 /// The agent could not kill the connection of another login (T24).
@@ -390,7 +414,14 @@ mod tests {
     fn agent_scripts(flavor: Flavor) -> String {
         let sql = sample(flavor);
         let branch = sql.branch_scripts(ENLISTMENT, branch(), &branch_name());
-        list_scripts(branch, |record| sql.handler_scripts(ENLISTMENT, record))
+        let one_phase = sql.one_phase_script(ENLISTMENT, self::branch(), &branch_name());
+        let phase_two = super::super::scripts::commit_script(&branch_name());
+        let listing = [
+            list_scripts(branch, |record| sql.handler_scripts(ENLISTMENT, record)),
+            list("A branch: phase 2", &[phase_two.join(";")]),
+            list("A branch: after the work, in one phase", &[one_phase.join(";")]),
+        ];
+        listing.concat()
     }
 
     fn library_scripts(flavor: Flavor) -> String {

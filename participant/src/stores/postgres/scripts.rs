@@ -1,11 +1,11 @@
-//! The [agent's scripts](crate::stores::sql::scripts) on PostgreSQL. Each is one string. Nothing outlives the transaction,
-//! so they also work behind a pooler in transaction mode.
+//! The [agent's scripts](crate::stores::sql::scripts) on PostgreSQL. Nothing outlives the transaction, so they
+//! also work behind a pooler in transaction mode.
 
-use synod_proto::ids::{BranchId, UnixMillis};
+use synod_proto::ids::{BranchId, Gtid, UnixMillis};
 
 use super::messages::DIALECT;
-use super::transaction_sql::{SERVER_FINGERPRINT, TransactionSql};
-use super::{PostgresDatabase, termination};
+use super::transaction_sql::{SERVER_FINGERPRINT, TransactionSql, gid};
+use super::{PgBranchPhase, PostgresDatabase, termination};
 use crate::inbox::Delivery;
 use crate::resource::{BranchContext, ResourceError};
 use crate::stores::sql::scripts::{Record, RecordSql, ScriptStore, Scripts};
@@ -23,6 +23,10 @@ fn name(text: &str) -> SqlValue {
     SqlValue::Text(escape_nul(text.to_owned()))
 }
 
+fn unterminated(sql: &str) -> String {
+    sql.trim().trim_end_matches(';').to_owned()
+}
+
 impl TransactionSql {
     pub(super) fn branch_scripts(
         &self,
@@ -32,10 +36,22 @@ impl TransactionSql {
     ) -> Scripts {
         let application = ConnectionOwner::Application(enlistment);
         let end_work = self.end_work(application, false, Some(branch));
+        // It has no name or literal that could contain a semicolon.
+        let begin = self.begin(application, enlistment.left_ms, Some(branch.gtid));
         Scripts {
-            begin: vec![self.begin(application, enlistment.left_ms, Some(branch.gtid))],
-            end: vec![format!("{end_work} {}", self.prepare(application, name))],
+            begin: begin.split_terminator(';').map(unterminated).collect(),
+            end: vec![
+                unterminated(&end_work),
+                unterminated(&self.prepare(application, name)),
+            ],
+            rollback: Vec::new(),
         }
+    }
+
+    pub(super) fn one_phase_script(&self, enlistment: Enlistment, marker: BranchId) -> Vec<String> {
+        let application = ConnectionOwner::Application(enlistment);
+        let end_work = self.end_work(application, false, Some(marker));
+        vec![unterminated(&end_work), unterminated(&self.commit(application))]
     }
 
     pub(super) fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts {
@@ -64,8 +80,18 @@ impl TransactionSql {
         let end_work = self.end_work(application, false, None);
         Scripts {
             begin: vec![format!("{begin} {lock}")],
-            end: vec![format!("{end_work} {update} {}", self.commit(application))],
+            end: vec![unterminated(&format!(
+                "{end_work} {update} {}",
+                self.commit(application)
+            ))],
+            rollback: Vec::new(),
         }
+    }
+}
+
+impl PostgresDatabase {
+    fn branch_name(&self, context: &BranchContext) -> BranchName {
+        BranchName::new(self.inner.sql_store.identity().resource, context)
     }
 }
 
@@ -91,13 +117,36 @@ impl ScriptStore for PostgresDatabase {
         enlistment: Enlistment,
         context: &BranchContext,
     ) -> Result<Scripts, ResourceError> {
-        let store = &self.inner.sql_store;
-        store.admit(context)?;
-        let name = BranchName::new(store.identity().resource, context);
+        self.inner.sql_store.admit(context)?;
+        let name = self.branch_name(context);
         Ok(self
             .inner
             .transaction_sql
             .branch_scripts(enlistment, context.branch, &name))
+    }
+
+    fn one_phase_script(&self, enlistment: Enlistment, _: &BranchContext, marker: BranchId) -> Vec<String> {
+        self.inner.transaction_sql.one_phase_script(enlistment, marker)
+    }
+
+    /// A shared role owns the branch, and `COMMIT PREPARED` cannot follow `SET ROLE` in one string.
+    fn commit_script(&self, _: Enlistment, context: &BranchContext) -> Option<Vec<String>> {
+        let commit = || vec![format!("COMMIT PREPARED '{}'", gid(&self.branch_name(context)))];
+        self.inner.options.role.is_none().then(commit)
+    }
+
+    async fn prepared_branches(&self) -> Result<Vec<BranchId>, ResourceError> {
+        let listed = self.inner.list().await?;
+        Ok(listed.into_iter().map(|listed| listed.context.branch).collect())
+    }
+
+    fn remember_prepared(&self, _: Enlistment, context: &BranchContext) {
+        let prepared = PgBranchPhase::Prepared(gid(&self.branch_name(context)));
+        self.inner.branches().insert(context.branch, prepared);
+    }
+
+    async fn durable_markers(&self, gtids: &[Gtid]) -> Result<Vec<BranchId>, ResourceError> {
+        self.inner.durable_markers(gtids).await
     }
 
     fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts {

@@ -359,7 +359,12 @@ mod tests {
     fn agent_scripts_on_postgres() {
         let sql = sample();
         let branch = sql.branch_scripts(ENLISTMENT, branch(), &branch_name());
-        assert_snapshot!(list_scripts(branch, |record| sql.handler_scripts(ENLISTMENT, record)));
+        let one_phase = sql.one_phase_script(ENLISTMENT, self::branch());
+        let listing = [
+            list_scripts(branch, |record| sql.handler_scripts(ENLISTMENT, record)),
+            list("A branch: after the work, in one phase", &[one_phase.join(";")]),
+        ];
+        assert_snapshot!(listing.concat());
     }
 
     #[test]

@@ -21,6 +21,19 @@ pub(in crate::stores) fn insert_marker_sql(dialect: &Dialect, branch: BranchId) 
     )
 }
 
+/// Like [`insert_marker_sql`], but fails with error 1048 unless the condition holds.
+#[cfg(feature = "mysql")]
+pub(in crate::stores) fn insert_marker_if_sql(
+    dialect: &Dialect,
+    branch: BranchId,
+    condition: &str,
+) -> String {
+    let insert = format!(
+        "INSERT INTO synod_branch (gtid, call_number, execution) VALUES (?, ?, IF({condition}, ?, NULL))"
+    );
+    dialect.fill(&insert, &values(branch))
+}
+
 /// Returns the query for a branch's commit marker.
 pub(in crate::stores) fn select_marker_sql(dialect: &Dialect, branch: BranchId) -> String {
     let select = "SELECT execution FROM synod_branch WHERE gtid = ? AND call_number = ? AND execution = ? AND NOT is_tombstone";
@@ -42,11 +55,21 @@ pub(in crate::stores) async fn committed(
     database: &dyn SystemDatabase,
     gtids: &[Gtid],
 ) -> Result<Vec<BranchId>, ResourceError> {
+    read_markers(database, gtids, None).await
+}
+
+/// Like [`committed`], and then runs `check` in the same transaction. That must return no row.
+pub(in crate::stores) async fn read_markers(
+    database: &dyn SystemDatabase,
+    gtids: &[Gtid],
+    check: Option<&str>,
+) -> Result<Vec<BranchId>, ResourceError> {
     if gtids.is_empty() {
         return Ok(Vec::new());
     }
-    let select = select_markers_sql(database.dialect(), gtids);
-    Ok(markers_in(&database.change(&[select]).await?))
+    let mut statements = vec![select_markers_sql(database.dialect(), gtids)];
+    statements.extend(check.map(str::to_owned));
+    Ok(markers_in(&database.change(&statements).await?))
 }
 
 /// Returns the query for the commit markers of at least one transaction.

@@ -35,9 +35,13 @@ mod work;
 
 pub(super) use barrier::{barrier_row, prune_barrier, state_name};
 pub(super) use branch_name::BranchName;
+#[cfg(feature = "postgres")]
+pub(super) use commit_marker::read_markers;
 pub(super) use commit_marker::{committed, forget, has_commit_marker};
 #[cfg(feature = "mysql")]
-pub(super) use commit_marker::{insert_marker_sql, markers_in, select_marker_sql, select_markers_sql};
+pub(super) use commit_marker::{
+    insert_marker_if_sql, insert_marker_sql, markers_in, select_marker_sql, select_markers_sql,
+};
 #[cfg(feature = "postgres")]
 pub(super) use connection::escape_nul;
 pub(crate) use connection::{QueryResult, SqlConnection, SqlValue};

@@ -49,8 +49,14 @@ pub(in crate::stores) fn list_scripts(branch: Scripts, handler: impl Fn(Record<'
         ("A message's handler", handler(Record::Message("shop", &delivery))),
         ("A barrier's try", handler(Record::Barrier("shop", step(), &row))),
     ] {
-        listing += &list(&format!("{kind}: before the work"), &scripts.begin);
-        listing += &list(&format!("{kind}: after the work"), &scripts.end);
+        listing += &list(&format!("{kind}: before the work"), &[scripts.begin.join(";")]);
+        listing += &list(&format!("{kind}: after the work"), &[scripts.end.join(";")]);
+        if let Some((first, rest)) = scripts.rollback.split_first() {
+            listing += &list(
+                &format!("{kind}: after a failure"),
+                &[first.clone(), rest.join(";")],
+            );
+        }
     }
     listing
 }

@@ -1,12 +1,12 @@
 //! The SQL that the [agent](crate::agent) hands out, and that an application runs on its own connection (T24).
 //!
-//! The application reads no result, so each check is a statement that fails. The agent does not rely on any of them having
-//! run: it looks for the prepared branch or the committed row itself.
+//! Each check is a statement that fails. The agent does not take the application's word that a script has run: it requires
+//! a receipt, or looks for the prepared branch or the committed row itself.
 
 use sqlx::Connection;
 use synod_participant_core::step::StepId;
 use synod_participant_core::step::barrier::StepState;
-use synod_proto::ids::UnixMillis;
+use synod_proto::ids::{BranchId, Gtid, UnixMillis};
 
 use super::{
     DEDUP_TIME_COLUMNS, Dialect, Enlistment, SqlConnection, SqlStore, SqlValue, Statement,
@@ -17,11 +17,14 @@ use crate::inbox::store::digest;
 use crate::resource::{BranchContext, ResourceError};
 use crate::steps::barrier_store::BarrierRow;
 
-/// The strings to run before and after the application's work, one at a time and until the first error.
-#[derive(Debug)]
+/// The strings to run before and after the application's work, until the first error. None ends with a semicolon.
+#[derive(Debug, serde::Serialize)]
 pub(crate) struct Scripts {
     pub(crate) begin: Vec<String>,
     pub(crate) end: Vec<String>,
+    /// Replaces `end` after a failure. Its first statement may fail. Empty if a plain `ROLLBACK` does.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) rollback: Vec<String>,
 }
 
 /// The row that commits with the work of a handler.
@@ -38,6 +41,11 @@ pub(crate) trait ScriptStore: Send + Sync {
     /// Returns `postgres` or `mysql`.
     fn engine(&self) -> &'static str;
 
+    /// Returns whether the server accepts a script as one compound statement.
+    fn has_compound_statements(&self) -> bool {
+        false
+    }
+
     /// Returns numbers for the login and the running server, which the application's connection must share. Otherwise it
     /// could prepare a branch in a copy of the database, where no agent looks (T11).
     async fn fingerprint(&self) -> Result<[i64; 2], ResourceError>;
@@ -51,6 +59,26 @@ pub(crate) trait ScriptStore: Send + Sync {
         enlistment: Enlistment,
         context: &BranchContext,
     ) -> Result<Scripts, ResourceError>;
+
+    /// Returns a replacement for a branch's `end` script, which inserts this commit marker and commits (T15).
+    fn one_phase_script(
+        &self,
+        enlistment: Enlistment,
+        context: &BranchContext,
+        marker: BranchId,
+    ) -> Vec<String>;
+
+    /// Returns the script with which the connection that has prepared a branch commits it, unless it would not be allowed to.
+    fn commit_script(&self, enlistment: Enlistment, context: &BranchContext) -> Option<Vec<String>>;
+
+    /// Lists the prepared branches, for a vote. Unlike recovery, it relies on the pool's periodic check of the server.
+    async fn prepared_branches(&self) -> Result<Vec<BranchId>, ResourceError>;
+
+    /// Records the name of a branch that the application has prepared, so that phase 2 need not look it up.
+    fn remember_prepared(&self, enlistment: Enlistment, context: &BranchContext);
+
+    /// Returns the commit markers of these transactions, once they would survive a failover as the agent's own commit would.
+    async fn durable_markers(&self, gtids: &[Gtid]) -> Result<Vec<BranchId>, ResourceError>;
 
     /// Returns the scripts of a handler's transaction. `begin` fails if another one has written the record, and `end`
     /// commits.

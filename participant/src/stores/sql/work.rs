@@ -24,7 +24,7 @@ use crate::resource::ResourceError;
 pub(in crate::stores) enum ConnectionOwner {
     /// The library may change the session at will, and reads the results of its statements.
     Library(Isolation),
-    /// An SDK runs the agent's scripts and ignores their results. The connection then returns to the application's pool,
+    /// An SDK runs the agent's scripts and cannot react to their results. The connection then returns to the application's pool,
     /// whose settings and isolation level the scripts must preserve.
     #[cfg_attr(
         not(feature = "agent"),

@@ -481,6 +481,13 @@ impl Session {
         }
     }
 
+    /// Returns a transaction's prepared branches whose outcome this process has yet to apply.
+    pub fn unapplied_branches(&self, gtid: Gtid) -> impl Iterator<Item = BranchId> {
+        let branches = self.branches.range(range_of(gtid));
+        let prepared = branches.filter(|(_, entry)| !matches!(entry, TrackedBranch::Working));
+        prepared.map(|(branch, _)| *branch)
+    }
+
     // ---- inquiries ----
 
     pub(super) fn on_branch_timer(&mut self, now: Now, branch: BranchId, effects: &mut Vec<SessionEffect>) {

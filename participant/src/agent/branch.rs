@@ -1,0 +1,184 @@
+//! The branches that an application runs in one scope.
+//!
+//! The reply that opens the scope *offers* a branch on each database, so that enlisting needs no request. An offer becomes part
+//! of the transaction when the SDK reports it, at the end of the work.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::database::{Database, ExternalBranch, TERMINATION_GRACE};
+use super::protocol::{BranchReports, Failure};
+use super::reply::ScriptSet;
+use super::service::Service;
+use crate::session::WorkGuard;
+use crate::transaction::TransactionHandle;
+
+/// Each offer costs a few kilobytes in every scope, so further databases need the request `branch`.
+const MAX_OFFERS: usize = 8;
+
+/// A rollback that takes longer is left to the periodic listing of prepared branches.
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Clone)]
+pub(super) struct ScopeBranch {
+    pub(super) database: Arc<dyn Database>,
+    pub(super) branch: Arc<ExternalBranch>,
+}
+
+pub(super) struct ScopeBranches {
+    txn: TransactionHandle,
+    opened_at: Instant,
+    /// By the name of their database.
+    offered: BTreeMap<String, (ScopeBranch, WorkGuard)>,
+    pub(super) begun: Vec<ScopeBranch>,
+}
+
+impl ScopeBranches {
+    pub(super) fn new(txn: &TransactionHandle) -> Self {
+        Self {
+            txn: txn.clone(),
+            opened_at: Instant::now(),
+            offered: BTreeMap::new(),
+            begun: Vec::new(),
+        }
+    }
+
+    /// Returns the scripts for each database. It waits for none, because the work may not need the one that is down.
+    pub(super) fn offer(&mut self, service: &Service) -> BTreeMap<String, Option<ScriptSet>> {
+        let mut offer = |database: &Arc<dyn Database>| {
+            if self.offered.len() == MAX_OFFERS {
+                return None;
+            }
+            let (branch, work) = database.offer_branch(&self.txn)?;
+            let offered = ScopeBranch {
+                database: database.clone(),
+                branch,
+            };
+            let scripts = offered.scripts().ok()?;
+            self.offered.insert(database.name(), (offered, work));
+            Some(scripts)
+        };
+        let databases = service.databases.iter();
+        databases
+            .map(|(name, database)| (name.clone(), offer(database)))
+            .collect()
+    }
+
+    /// Serves `branch`, which replaces the offer.
+    pub(super) async fn begin(&mut self, database: &Arc<dyn Database>) -> Result<ScriptSet, Failure> {
+        let name = database.name();
+        if self.find(&name).is_some() {
+            return Err(Failure::invalid(format!(
+                "this scope has enlisted another connection to the database `{name}`; use that one, or name the other \
+                 database"
+            )));
+        }
+        self.offered.remove(&name);
+        let begun = ScopeBranch {
+            database: database.clone(),
+            branch: database
+                .begin_branch(&self.txn, None, Some(Duration::ZERO))
+                .await?,
+        };
+        self.begun.push(begun.clone());
+        begun.scripts()
+    }
+
+    /// Adds the offers that the SDK has taken to the transaction, withdraws the others, and records the receipts.
+    pub(super) async fn on_reported(&mut self, reports: BranchReports) -> Result<(), Failure> {
+        let mut result = Ok(());
+        for (name, report) in reports {
+            let start = Duration::from_micros(report.start_us);
+            let age = self.opened_at.elapsed().saturating_sub(start);
+            result = result.and(self.accept_offer(&name, Some(age)).await);
+            match (self.find(&name), report.receipt) {
+                (Some(begun), Some(receipt)) => begun.branch.on_receipt(&receipt),
+                (Some(_), None) => {}
+                (None, _) => {
+                    let text =
+                        format!("the SDK reported a branch on `{name}`, but has got no scripts for it");
+                    result = result.and(Err(Failure::invalid(text)));
+                }
+            }
+        }
+        self.offered.clear();
+        result
+    }
+
+    /// Adds the remaining offers to the transaction. If the SDK has not reported, it may have taken any, and they need the abort.
+    pub(super) async fn assume_all_taken(&mut self) {
+        while let Some(name) = self.offered.keys().next().cloned() {
+            _ = self.accept_offer(&name, None).await;
+        }
+    }
+
+    /// Rolls back the branches that have not voted. That continues if the result is dropped. `has_ended` says that the
+    /// application has sent `end`, and so has finished with its connections.
+    pub(super) fn roll_back(&self, has_ended: bool) -> JoinHandle<Vec<()>> {
+        let offered = self.offered.values().map(|(offered, _)| offered);
+        let all = self.begun.iter().chain(offered).cloned();
+        tokio::spawn(join_all(all.map(|one| one.roll_back(has_ended))))
+    }
+
+    async fn accept_offer(&mut self, name: &str, age: Option<Duration>) -> Result<(), Failure> {
+        let Some((offered, work)) = self.offered.remove(name) else {
+            return Ok(());
+        };
+        drop(work);
+        self.begun.push(offered.clone());
+        let ScopeBranch { database, branch } = offered;
+        database.begin_branch(&self.txn, Some(branch), age).await?;
+        Ok(())
+    }
+
+    fn find(&self, name: &str) -> Option<&ScopeBranch> {
+        self.begun.iter().find(|begun| begun.database.name() == name)
+    }
+}
+
+impl ScopeBranch {
+    fn scripts(&self) -> Result<ScriptSet, Failure> {
+        let Self { database, branch } = self;
+        let scripts = database
+            .scripts()
+            .branch_scripts(branch.enlistment, &branch.context)?;
+        Ok(ScriptSet {
+            receipt: Some(branch.receipt_query()),
+            ..database.describe(scripts)
+        })
+    }
+
+    /// Ends the application's connection if the branch is still open on it.
+    pub(super) async fn terminate(self, has_ended: bool) {
+        if !has_ended {
+            sleep(TERMINATION_GRACE).await;
+        }
+        // After an error, the deadline that the transaction has published ends it.
+        _ = self
+            .database
+            .scripts()
+            .terminate(self.branch.enlistment.tag)
+            .await;
+    }
+
+    async fn roll_back(self, has_ended: bool) {
+        let id = self.branch.context.branch;
+        if !has_ended {
+            // A prepared branch has left its connection, and need not wait.
+            let grace = sleep(TERMINATION_GRACE);
+            let listed = timeout(TERMINATION_GRACE, self.database.prepared()).await;
+            if !matches!(listed, Ok(Ok(prepared)) if prepared.contains(&id)) {
+                grace.await;
+            }
+        }
+        let rolled_back = timeout(ROLLBACK_TIMEOUT, self.database.roll_back(&self.branch)).await;
+        if !matches!(rolled_back, Ok(Ok(()))) {
+            tracing::debug!(branch = %id, ?rolled_back, "cannot roll back; recovery will");
+        }
+    }
+}

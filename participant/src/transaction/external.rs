@@ -1,0 +1,70 @@
+//! Branches whose local transaction another process runs, as the application of an [agent](crate::agent) does.
+
+use std::time::Duration;
+
+use synod_participant_core::scope::BranchMode;
+use synod_proto::ids::{CallId, ExecutionId};
+
+use super::{Attached, Error, IdleBranch, TransactionHandle};
+use crate::random::random_u64;
+use crate::resource::{BranchContext, ResourceManager};
+use crate::session::WorkGuard;
+
+impl TransactionHandle {
+    /// Returns the context that [`begin_external`](Self::begin_external) will give the branch on a database. The branch is not
+    /// part of the transaction yet, but its lock waits are reported, and a decision without it expires the scope while the
+    /// guard lives. Drop that before the branch begins. Returns `None` if it might not be admitted.
+    pub(crate) fn offer_external<R: ResourceManager>(
+        &self,
+        database: &Attached<R>,
+    ) -> Option<(BranchContext, WorkGuard)> {
+        let (scope, resource) = (self.scope(), database.id());
+        let (call, execution) = (CallId(random_u64()), ExecutionId(random_u64()));
+        let id = scope.state().core.offer(resource, call, execution)?;
+        let context = scope.admit(id, resource, database.participant()).ok()?;
+
+        let mut state = scope.state();
+        state.watch(id, database);
+        scope.start_watchdog(&mut state);
+        let session = scope.participant().session();
+        Some((context, session.watch_for_decision(id, scope.decided.clone())))
+    }
+
+    /// Adds a branch to the transaction. `start` returns what stands for it in the scope. `age` is the time for which it has
+    /// already been working, or `None` if it may never have begun.
+    pub(crate) async fn begin_external<R: ResourceManager, T, Fut>(
+        &self,
+        database: &Attached<R>,
+        age: Option<Duration>,
+        start: impl FnOnce(BranchContext, WorkGuard) -> Fut,
+    ) -> Result<T, Error>
+    where
+        Fut: Future<Output = Result<(Box<dyn IdleBranch>, T), Error>>,
+    {
+        let (scope, resource) = (self.scope(), database.id());
+        let (pending, ..) = scope.begin_branch(database, BranchMode::Dedicated)?;
+        let id = pending.id();
+        match age {
+            Some(age) => scope.state().recorder.backdate(id.call, age),
+            None => scope.state().recorder.forget(id.call),
+        }
+        let starting = async {
+            let mut work = scope.work_started(id, resource);
+            work.backdate(age.unwrap_or_default());
+            start(scope.admit(id, resource, database.participant())?, work).await
+        };
+        match starting.await {
+            Ok((branch, value)) => {
+                pending.hand_over(branch);
+                Ok(value)
+            }
+            Err(error) => Err(pending.fail(error)),
+        }
+    }
+
+    /// Returns at the deadline, or when the transaction is decided without this scope's branches.
+    pub(crate) async fn expired(&self) {
+        let deadline = tokio::time::sleep(self.scope().remaining());
+        self.scope().expired.run_until_cancelled(deadline).await;
+    }
+}
