@@ -3,7 +3,7 @@
 use std::future::pending;
 use std::io;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use rand::seq::SliceRandom as _;
@@ -56,6 +56,8 @@ struct ProxyState {
     is_dropping_responses: bool,
     is_hiding_disconnects: bool,
     response_delay: Option<std::time::Duration>,
+    connection_count: AtomicUsize,
+    round_trip_count: AtomicUsize,
 }
 
 impl Proxy {
@@ -84,6 +86,16 @@ impl Proxy {
                 }
             }),
         }
+    }
+
+    /// Returns how many connections have been opened.
+    pub fn connection_count(&self) -> usize {
+        self.state.borrow().connection_count.load(Ordering::Relaxed)
+    }
+
+    /// Returns how often a server has begun to respond to a client's data. Requests that are sent together count as one.
+    pub fn round_trip_count(&self) -> usize {
+        self.state.borrow().round_trip_count.load(Ordering::Relaxed)
     }
 
     /// Sends new connections to the server at `url`. Existing connections stay where they are.
@@ -138,7 +150,8 @@ impl Proxy {
 
     /// Holds back each read from the server for at least this long.
     pub fn delay_responses(&self, delay: std::time::Duration) {
-        self.state.send_modify(|state| state.response_delay = Some(delay));
+        self.state
+            .send_modify(|state| state.response_delay = (!delay.is_zero()).then_some(delay));
     }
 
     /// Stops telling clients that the server has closed a connection, as if it had lost power.
@@ -211,6 +224,8 @@ async fn forward(
     let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
         (client.split(), server.split());
     let (discards_response, closes_at_response) = (AtomicBool::new(false), AtomicBool::new(false));
+    let awaits_response = AtomicBool::new(false);
+    state.borrow().connection_count.fetch_add(1, Ordering::Relaxed);
     let requests = async {
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
@@ -226,6 +241,7 @@ async fn forward(
             if request.is_empty() {
                 return to_server.shutdown().await;
             }
+            awaits_response.store(true, Ordering::Relaxed);
             let mut trigger = None;
             state.send_if_modified(|state| {
                 trigger = state.trigger.take_if(|(_, matches)| matches(request));
@@ -254,6 +270,9 @@ async fn forward(
                 Ok(0) => return to_client.shutdown().await,
                 count => count?,
             };
+            if awaits_response.swap(false, Ordering::Relaxed) {
+                state.borrow().round_trip_count.fetch_add(1, Ordering::Relaxed);
+            }
             let delay = state.borrow().response_delay;
             if let Some(delay) = delay {
                 tokio::time::sleep(delay).await;

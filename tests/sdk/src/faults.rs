@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use synod_processes::process::{Signal, send_signal};
+use synod_processes::proxy::RequestFault;
 use synod_processes::{assert_fastest_run_within, eventually};
 use tokio::time::sleep;
 
@@ -18,7 +19,7 @@ use crate::{Engine, World};
 /// Each point, with the instance that passes it: 0 initiates, and 1 joins.
 const POINTS: [(usize, Point); 9] = [
     (0, Reply("begin")),
-    (0, Reply("branch")),
+    (0, Request("try")),
     (0, Reply("try")),
     (1, Reply("join")),
     (1, Request("end")),
@@ -26,6 +27,17 @@ const POINTS: [(usize, Point); 9] = [
     (0, Request("result")),
     (0, Request("end")),
     (0, Reply("end")),
+];
+
+/// The points of a commit that the application runs, each with the transaction's number of branches. `None` is after the
+/// response, before the agent has read the commit markers.
+const COMMIT_POINTS: [(usize, Option<Point>); 6] = [
+    (2, Some(Reply("end"))),
+    (2, None),
+    (1, Some(Request("one_phase"))),
+    (1, Some(Reply("one_phase"))),
+    (1, Some(Request("finish"))),
+    (1, None),
 ];
 
 const DEADLINE_MS: u64 = 3000;
@@ -51,6 +63,13 @@ fn transfer(url: &str, id: &str) -> Value {
         { "call": url, "ops": [insert("b", id)] },
         { "publish": applied, "key": id.rsplit_once('-').unwrap().0, "database": "a" },
     ]);
+    json!({ "ops": ops, "deadline_ms": DEADLINE_MS, "max_attempts": 1 })
+}
+
+/// Writes its id, which starts with `1` or `2`, to that many databases. Its application runs the commit.
+fn local_transfer(id: &str) -> Value {
+    let mut ops = vec![insert("a", id)];
+    ops.extend(id.starts_with('2').then(|| insert("b", id)));
     json!({ "ops": ops, "deadline_ms": DEADLINE_MS, "max_attempts": 1 })
 }
 
@@ -114,16 +133,35 @@ impl World {
         .await;
     }
 
-    /// Checks that the ledgers agree with each other and with the outcomes, and that messages and steps have followed.
-    async fn verify(&self, outcomes: &Outcomes) {
-        let [a, b] = self.ledgers("t").await;
-        assert_eq!(a, b);
-        for (id, response) in outcomes {
-            match response["outcome"].as_str().unwrap() {
-                "unknown" | "in_doubt" => {}
-                outcome => assert_eq!(a.contains(id), outcome == "committed", "{id}: {response}"),
-            }
+    /// Checks that the ledgers agree with each other and with the outcomes.
+    async fn verify_outcomes(&self, outcomes: &Outcomes) {
+        for prefix in ["t", "2"] {
+            let [a, b] = self.ledgers(prefix).await;
+            assert_eq!(a, b);
         }
+        let [rows, _] = self.ledgers("").await;
+        for (id, response) in outcomes {
+            let response = match response["outcome"].as_str().unwrap() {
+                "unknown" => continue,
+                "in_doubt" => {
+                    &self
+                        .post(1, "resolve", &json!({ "gtid": response["gtid"] }))
+                        .await
+                }
+                _ => response,
+            };
+            assert_eq!(
+                rows.contains(id),
+                response["outcome"] == "committed",
+                "{id}: {response}"
+            );
+        }
+    }
+
+    /// Also checks that messages and steps have followed.
+    async fn verify(&self, outcomes: &Outcomes) {
+        self.verify_outcomes(outcomes).await;
+        let [a, _] = self.ledgers("t").await;
         let schema = if self.adapter.engine == Engine::Postgres {
             "synod."
         } else {
@@ -215,33 +253,98 @@ pub async fn check_each_point(world: &mut World, party: Party) {
         }
     }
     world.verify(&outcomes).await;
+    check_each_commit_point(world, party).await;
+}
+
+pub async fn check_each_commit_point(world: &mut World, party: Party) {
+    let mut outcomes = Outcomes::new();
+    for (branch_count, point) in COMMIT_POINTS {
+        for is_kill in [false, true] {
+            // On a busy machine, a transaction can miss its deadline, or be too slow for one phase.
+            for attempt in 1.. {
+                assert!(attempt < 20, "{point:?} was not reached: {outcomes:?}");
+                let id = format!("{branch_count}-{party:?}-{}", outcomes.len());
+                let (is_reached, response) = disrupt_commit(world, &id, point, party, is_kill).await;
+                outcomes.insert(id, response);
+                world.taps[0].disarm();
+                world.proxy.disarm();
+                world.recover().await;
+                if is_reached {
+                    break;
+                }
+            }
+        }
+    }
+    world.verify_outcomes(&outcomes).await;
+}
+
+/// Runs a [`local_transfer`]. Returns whether it has reached the point, and its response.
+async fn disrupt_commit(
+    world: &mut World,
+    id: &str,
+    point: Option<Point>,
+    party: Party,
+    is_kill: bool,
+) -> (bool, Value) {
+    let running = world.initiate(0, &local_transfer(id));
+    let Some(point) = point else {
+        let response = running.await;
+        world.disrupt(party, 0, is_kill, || {}).await;
+        return (true, response);
+    };
+    let reaching = async {
+        let tap = &world.taps[0];
+        if point == Request("finish") {
+            let allowed = tap.stop_at(Reply("one_phase")).await.unwrap();
+            world.proxy.arm(RequestFault::LoseResponse, |_| true);
+            _ = allowed.send(());
+        }
+        tap.stop_at(point).await.unwrap()
+    };
+    let mut running = tokio::spawn(running);
+    let held = tokio::select! {
+        held = reaching => held,
+        response = &mut running => return (false, response.unwrap()),
+    };
+    world.disrupt(party, 0, is_kill, || _ = held.send(())).await;
+    (true, running.await.unwrap())
 }
 
 pub async fn check_at_random(world: &mut World, fault_count: u32) {
     world.record_order().await;
     let [is_done, has_committed] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
-    let clients = Vec::from_iter((0..4).map(|client| {
-        let (http, is_done, has_committed, own, other) = (
-            world.http.clone(),
-            is_done.clone(),
-            has_committed.clone(),
-            world.url(client % 2),
-            world.url(1 - client % 2),
-        );
-        tokio::spawn(async move {
-            let mut outcomes = Outcomes::new();
-            while !is_done.load(Ordering::Relaxed) {
-                let id = format!("t{client}-{:05}", outcomes.len());
-                let request = http.post(format!("{own}/initiate")).json(&transfer(&other, &id));
-                let response = async { request.send().await?.json().await }.await;
-                let response: Value = response.unwrap_or_else(|_| json!({ "outcome": "unknown" }));
-                has_committed.fetch_or(response["outcome"] == "committed", Ordering::Relaxed);
-                outcomes.insert(id, response);
-                sleep(Duration::from_millis(100)).await;
-            }
-            outcomes
-        })
-    }));
+    let clients = Vec::from_iter(["t", "t", "t", "t", "1", "2"].into_iter().enumerate().map(
+        |(client, kind)| {
+            let (http, is_done, has_committed, own, other) = (
+                world.http.clone(),
+                is_done.clone(),
+                has_committed.clone(),
+                world.url(client % 2),
+                world.url(1 - client % 2),
+            );
+            tokio::spawn(async move {
+                let mut outcomes = Outcomes::new();
+                while !is_done.load(Ordering::Relaxed) {
+                    let id = format!("{kind}{client}-{:05}", outcomes.len());
+                    let body = if kind == "t" {
+                        transfer(&other, &id)
+                    } else {
+                        local_transfer(&id)
+                    };
+                    let request = http.post(format!("{own}/initiate")).json(&body);
+                    let response = async { request.send().await?.json().await }.await;
+                    let response: Value = response.unwrap_or_else(|_| json!({ "outcome": "unknown" }));
+                    has_committed.fetch_or(
+                        kind == "t" && response["outcome"] == "committed",
+                        Ordering::Relaxed,
+                    );
+                    outcomes.insert(id, response);
+                    sleep(Duration::from_millis(100)).await;
+                }
+                outcomes
+            })
+        },
+    ));
     for _ in 0..fault_count {
         sleep(Duration::from_millis(fastrand::u64(300..1200))).await;
         let party =

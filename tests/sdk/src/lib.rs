@@ -1,12 +1,14 @@
 //! The harness that every SDK passes: two instances of an *adapter* service, two agents, a cluster and real databases.
 //! `README.md` specifies the adapter.
 
+mod commits;
 pub mod faults;
 pub mod grpc;
 pub mod logins;
 pub mod outages;
 mod peer;
 pub mod relay;
+pub mod round_trips;
 pub mod rules;
 mod safety;
 pub mod sql;

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use synod_processes::eventually;
 
-use crate::rules::{insert, return_to_first_agent};
+use crate::rules::{insert, read_gtid, return_to_first_agent};
 use crate::safety::{new_id, refused_call, run};
 use crate::tap::Point;
 use crate::{Engine, World};
@@ -11,9 +11,8 @@ use crate::{Engine, World};
 /// Replaces the agent's scripts with ones that fail as on a former primary, and name their connection in the error.
 pub(crate) async fn check_failed_scripts(world: &World) {
     let is_postgres = world.adapter.engine == Engine::Postgres;
-    let (engine, sessions, cases) = match is_postgres {
+    let (sessions, cases) = match is_postgres {
         true => (
-            "postgres",
             "SELECT pid::text FROM pg_stat_activity",
             [
                 ("begin", "0A000", "retry"),
@@ -22,7 +21,6 @@ pub(crate) async fn check_failed_scripts(world: &World) {
             ],
         ),
         false => (
-            "mysql",
             "SELECT CAST(id AS CHAR) FROM information_schema.processlist",
             [
                 ("begin", "1836", "retry"),
@@ -32,7 +30,7 @@ pub(crate) async fn check_failed_scripts(world: &World) {
         ),
     };
     for (script, code, outcome) in cases {
-        let mut scripts = json!({ "engine": engine, "begin": ["SELECT 1"], "end": [] });
+        let mut scripts = json!({ "begin": ["SELECT 1"], "end": [] });
         scripts[script] = match is_postgres {
             true => json!([format!(
                 "DO $$ BEGIN RAISE SQLSTATE '{code}' USING MESSAGE = concat('session=', pg_backend_pid(), '='); END $$"
@@ -42,10 +40,14 @@ pub(crate) async fn check_failed_scripts(world: &World) {
                 format!("SIGNAL SQLSTATE '42000' SET MYSQL_ERRNO = {code}, MESSAGE_TEXT = @text"),
             ]),
         };
-        world.taps[0].reply_at(Point::Reply("branch"), scripts);
+        world.taps[0].replace_scripts(scripts);
         let message = world
-            .expect(outcome, json!([{ "sql": "SELECT 1", "database": "a" }]))
+            .expect(
+                outcome,
+                json!([read_gtid(), { "sql": "SELECT 1", "database": "a" }]),
+            )
             .await;
+        world.taps[0].disarm();
         // A pooler keeps its own connection to the server.
         if outcome == "retry" && world.pooler.is_none() {
             let (_, rest) = message.split_once("session=").expect(&message);
@@ -114,10 +116,14 @@ pub async fn check_end_of_drain(world: &mut World) {
     let id = new_id();
     let hold = world.peer.hold.write().await;
     // Only the second finds out through its database.
-    let running = [json!({ "sleep": 0 }), insert("a", &id)]
-        .map(|work| tokio::spawn(run(world, json!([work, { "note": id }]))));
-    let has_begun = async || (world.peer.count_notes(&id) == 2).then_some(());
-    eventually("both transactions have begun", has_begun).await;
+    let running = [
+        json!([{ "note": id }]),
+        json!([read_gtid(), insert("a", &id), { "note": id }]),
+        json!([insert("b", &id), { "note": id }]),
+    ];
+    let running = running.map(|ops| tokio::spawn(run(world, ops)));
+    let has_begun = async || (world.peer.count_notes(&id) == 3).then_some(());
+    eventually("the transactions have begun", has_begun).await;
     assert_eq!(world.agents[0].take().unwrap().terminate().await, Some(0));
     drop(hold);
 

@@ -8,9 +8,9 @@ use synod_processes::eventually;
 use synod_processes::process::Signal;
 
 use crate::tap::Point;
-use crate::{Adapter, Engine, World, outages, safety};
+use crate::{Adapter, Engine, World, commits, outages, round_trips, safety};
 
-pub const RULE_COUNT: u32 = 18;
+pub const RULE_COUNT: u32 = 20;
 
 pub(crate) fn insert(database: &str, id: &str) -> Value {
     json!({ "sql": format!("INSERT INTO ledger VALUES ('{id}')"), "database": database })
@@ -18,6 +18,11 @@ pub(crate) fn insert(database: &str, id: &str) -> Value {
 
 pub(crate) fn count(id: u32) -> Value {
     json!({ "sql": format!("UPDATE counters SET count = count + 1 WHERE id = {id}"), "database": "a" })
+}
+
+/// Makes a transaction commit in two phases, even if it has only one branch.
+pub(crate) fn read_gtid() -> Value {
+    json!({ "gtid": true })
 }
 
 /// Runs every case that needs no restart.
@@ -33,6 +38,7 @@ pub async fn check_all(world: &World) {
     messages_steps_and_locks_work(world).await;
     barrier_orders_the_phases(world).await;
     small_pool_meets_every_deadline(world).await;
+    round_trips::check(world).await;
 }
 
 /// Panics if the adapter breaks the rule.
@@ -120,7 +126,10 @@ pub async fn check_rule(world: &World, rule: u32) {
             ] {
                 world.taps[0].cut_at(point);
                 world
-                    .expect(outcome, json!([insert("a", &format!("{id}{outcome}"))]))
+                    .expect(
+                        outcome,
+                        json!([read_gtid(), insert("a", &format!("{id}{outcome}"))]),
+                    )
                     .await;
             }
             expect_rows([1, 0]).await;
@@ -145,6 +154,16 @@ pub async fn check_rule(world: &World, rule: u32) {
                 assert_eq!(local["outcome"], "committed", "{local}");
             }
             expect_rows([4, 0]).await;
+
+            // A rollback that a busy machine delays may still cost a connection.
+            eventually("failures leave their connections open", async || {
+                let before = world.proxy.connection_count();
+                for _ in 0..4 {
+                    world.expect("aborted", json!([count(1), fail])).await;
+                }
+                (world.proxy.connection_count() == before).then_some(())
+            })
+            .await;
         }
         10 => {
             let before = note_count("try");
@@ -160,6 +179,8 @@ pub async fn check_rule(world: &World, rule: u32) {
         }
         17 => outages::check_failed_scripts(world).await,
         18 => outages::check_statuses(world).await,
+        19 => commits::check_phase_two(world).await,
+        20 => commits::check_one_phase(world).await,
         _ => safety::check_rule(world, rule).await,
     }
 }
@@ -253,10 +274,19 @@ async fn misuse_fails_loudly(world: &World) {
         misuses.push(ignored("SELECT 1 / 0"));
     } else if world.adapter.engine == Engine::MariaDb {
         let unchecked = ignored("SET unique_checks = 0, foreign_key_checks = 0");
-        let message = world.expect("aborted", json!([count(0), unchecked])).await;
-        assert!(message.contains("silently undo"), "{message}");
+        for ops in [
+            json!([count(0), unchecked]),
+            json!([read_gtid(), count(0), unchecked]),
+        ] {
+            let message = world.expect("aborted", ops).await;
+            assert!(message.contains("silently undo"), "{message}");
+        }
     }
-    for (number, misuse) in misuses.into_iter().enumerate() {
+    // With its last write on `a`, a transaction commits in one phase.
+    let cases = misuses
+        .iter()
+        .flat_map(|misuse| [(misuse, "a", [3, 0]), (misuse, "b", [2, 1])]);
+    for (number, (misuse, last_database, counts)) in cases.enumerate() {
         let [prefix, first, second] = ["", "-1", "-2"].map(|suffix| format!("misuse-{number}{suffix}"));
         let later = ignored(&format!("INSERT INTO ledger VALUES ('{second}')"));
         let ops = json!([
@@ -264,11 +294,11 @@ async fn misuse_fails_loudly(world: &World) {
             misuse,
             later,
             ignored("COMMIT"),
-            insert("b", &first)
+            insert(last_database, &prefix)
         ]);
         let response = world.initiate(0, &json!({ "ops": ops, "max_attempts": 1 })).await;
         let expected = if response["outcome"] == "committed" {
-            [2, 1]
+            counts
         } else {
             [0, 0]
         };

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use synod_processes::eventually;
 
 use crate::World;
-use crate::rules::{insert, return_to_first_agent};
+use crate::rules::{insert, read_gtid, return_to_first_agent};
 use crate::tap::Point;
 
 /// Panics if the adapter breaks the rule.
@@ -269,7 +269,7 @@ async fn unmarked_route_rejects_a_transaction(world: &World) {
 async fn interrupted_commit_is_not_reported_as_aborted(world: &World) {
     let id = new_id();
     let reached = world.taps[0].stop_at(Point::Reply("end"));
-    let mut running = tokio::spawn(run(world, json!([insert("a", &id)])));
+    let mut running = tokio::spawn(run(world, json!([read_gtid(), insert("a", &id)])));
     let held = tokio::select! {
         held = reached => held.unwrap(),
         response = &mut running => panic!("the commit did not pass the tap: {response:?}"),
@@ -295,7 +295,7 @@ async fn commit_in_doubt_is_resolved_or_reported(world: &World) {
         tap.reply_at(Point::Reply("end"), error_reply("in_doubt", 500));
         let kind = if can_resolve { "in_doubt" } else { "failed" };
         tap.reply_at(Point::Request("resolve"), error_reply(kind, 500));
-        let body = json!({ "ops": [{ "note": id }, insert("a", &id)], "max_attempts": 5 });
+        let body = json!({ "ops": [{ "note": id }, read_gtid(), insert("a", &id)], "max_attempts": 5 });
         let response = world.initiate(0, &body).await;
         match can_resolve {
             true => assert_eq!(response["outcome"], "committed", "{response}"),
@@ -313,13 +313,13 @@ async fn result_says_whether_writes_are_visible(world: &World) {
             Point::Reply("end"),
             json!({ "visible": is_visible, "ran_step": false }),
         );
-        let response = run(world, json!([insert("a", &new_id())])).await;
+        let response = run(world, json!([read_gtid(), insert("a", &new_id())])).await;
         assert_eq!(response["outcome"], "committed", "{response}");
         assert_eq!(response["visible"], is_visible, "{response}");
     }
 
     let id = new_id();
-    let response = run(world, json!([insert("a", &id)])).await;
+    let response = run(world, json!([read_gtid(), insert("a", &id)])).await;
     let rows = world
         .query("a", &format!("SELECT id FROM ledger WHERE id = '{id}'"))
         .await;
@@ -366,7 +366,7 @@ fn call_peer(world: &World, route: &str) -> Value {
     json!({ "call": format!("{}/{route}", world.peer.url), "ops": [] })
 }
 
-fn error_reply(kind: &str, status: u16) -> Value {
+pub(crate) fn error_reply(kind: &str, status: u16) -> Value {
     json!({ "error": kind, "status": status, "message": "injected by the harness", "ran_step": false })
 }
 
@@ -376,7 +376,7 @@ pub(crate) fn run(world: &World, ops: Value) -> impl Future<Output = Value> + us
 }
 
 /// Asserts that the response reports a transaction in doubt, and returns the outcome to which its gtid resolves.
-async fn resolve(world: &World, response: &Value) -> Value {
+pub(crate) async fn resolve(world: &World, response: &Value) -> Value {
     assert_eq!(response["outcome"], "in_doubt", "{response}");
     let mut resolved = world
         .post(1, "resolve", &json!({ "gtid": response["gtid"] }))
@@ -385,6 +385,6 @@ async fn resolve(world: &World, response: &Value) -> Value {
 }
 
 /// Counts the rows of both ledgers whose id has this prefix.
-async fn row_count(world: &World, prefix: &str) -> usize {
+pub(crate) async fn row_count(world: &World, prefix: &str) -> usize {
     world.ledgers(prefix).await.iter().map(Vec::len).sum()
 }

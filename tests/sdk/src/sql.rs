@@ -1,5 +1,6 @@
 //! A connection to either kind of server.
 
+use serde_json::Value;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, MySqlConnection, PgConnection, Row as _, raw_sql};
 
 #[derive(Debug)]
@@ -34,5 +35,16 @@ impl Sql {
                 .map(|row| text(row.try_get_unchecked(0)))
                 .collect(),
         })
+    }
+}
+
+/// Joins the statements of one of the agent's scripts, and optionally the query for the receipt. `scripts` is the branch's set.
+pub fn join_script(scripts: &Value, statements: &Value, with_receipt: bool) -> String {
+    let statements = statements.as_array().unwrap().iter();
+    let receipt = scripts.get("receipt").filter(|_| with_receipt);
+    let joined = Vec::from_iter(statements.chain(receipt).map(|text| text.as_str().unwrap())).join(";");
+    match scripts["compound"] == true {
+        true => format!("BEGIN NOT ATOMIC {joined}; END"),
+        false => joined,
     }
 }

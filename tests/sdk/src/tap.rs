@@ -23,10 +23,18 @@ pub(crate) type Held = oneshot::Sender<()>;
 
 type Breakpoint = (Point, oneshot::Sender<Held>);
 
+#[derive(Clone, Debug)]
+pub(crate) struct Exchange {
+    pub(crate) request: Value,
+    pub(crate) reply: Value,
+}
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tap {
     breakpoint: Arc<Mutex<Option<Breakpoint>>>,
     replacements: Arc<Mutex<Vec<(Point, Value)>>>,
+    scripts: Arc<Mutex<Option<Value>>>,
+    latest_scope: Arc<Mutex<Vec<Exchange>>>,
     /// The values of `timeout_ms` in the requests `subscribe` and `barrier`.
     handler_timeouts: Arc<Mutex<BTreeSet<u64>>>,
 }
@@ -60,6 +68,16 @@ impl Tap {
         self.replacements.lock().unwrap().push((point, reply));
     }
 
+    /// Replaces these fields in the scripts of every branch on `a`, until the tap is disarmed.
+    pub(crate) fn replace_scripts(&self, fields: Value) {
+        *self.scripts.lock().unwrap() = Some(fields);
+    }
+
+    /// Returns what the agent has received and replied since the latest `begin`, including that.
+    pub(crate) fn latest_scope(&self) -> Vec<Exchange> {
+        self.latest_scope.lock().unwrap().clone()
+    }
+
     pub(crate) fn handler_timeouts(&self) -> BTreeSet<u64> {
         self.handler_timeouts.lock().unwrap().clone()
     }
@@ -67,6 +85,7 @@ impl Tap {
     pub(crate) fn disarm(&self) {
         self.replacements.lock().unwrap().clear();
         self.breakpoint.lock().unwrap().take();
+        self.scripts.lock().unwrap().take();
     }
 
     async fn forward(self, mut app: Wire, agent: PathBuf) -> io::Result<()> {
@@ -93,14 +112,42 @@ impl Tap {
                 app.write(&reply.to_string()).await?;
                 continue;
             }
-            let reply = tokio::select! {
+            let mut reply = tokio::select! {
                 biased;
                 reply = agent.request(&request) => reply?,
                 () = app.interrupted() => return Ok(()),
             };
+            if !is_worker && request["op"] != "hello" {
+                self.record(&request, &reply);
+                self.edit_scripts(&mut reply);
+            }
             self.pass(is_reply).await?;
             let reply = self.take_replacement(is_reply).unwrap_or(reply);
             app.write(&reply.to_string()).await?;
+        }
+    }
+
+    fn record(&self, request: &Value, reply: &Value) {
+        let mut exchanges = self.latest_scope.lock().unwrap();
+        if request["op"] == "begin" {
+            exchanges.clear();
+        }
+        exchanges.push(Exchange {
+            request: request.clone(),
+            reply: reply.clone(),
+        });
+    }
+
+    fn edit_scripts(&self, reply: &mut Value) {
+        let path = if reply["database"] == "a" {
+            ""
+        } else {
+            "/branches/a"
+        };
+        if let Some(Value::Object(scripts)) = reply.pointer_mut(path)
+            && let Some(Value::Object(fields)) = self.scripts.lock().unwrap().clone()
+        {
+            scripts.extend(fields);
         }
     }
 

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use synod_conformance::PrivateServer;
 use synod_processes::cluster::Cluster;
 use synod_processes::process::{ChildProcess, ReservedPort, command};
+use synod_processes::proxy::Proxy;
 use synod_processes::{eventually, wait_for_listener};
 use tempfile::TempDir;
 use tokio::process::Command;
@@ -50,6 +51,8 @@ pub struct World {
     pub server: PrivateServer,
     /// The URL of a connection pooler, through which the adapter reaches the server.
     pub pooler: Option<String>,
+    /// Between the adapter and its database `a`.
+    pub(crate) proxy: Proxy,
     logins: Logins,
     _peer_server: Option<PrivateServer>,
     /// For HTTP, and then for gRPC.
@@ -114,6 +117,7 @@ impl World {
             )
             .await,
             cluster,
+            proxy: Proxy::to(server.url()).await,
             server,
             pooler: None,
             logins,
@@ -156,7 +160,6 @@ impl World {
 
     pub async fn start_agent_with(&mut self, index: usize, variables: &[(&str, &str)]) {
         let mut agent = command("synod");
-        agent.envs(variables.iter().copied());
         agent
             .args([
                 "agent",
@@ -169,7 +172,8 @@ impl World {
         agent
             .env("SYNOD_DATABASES__A__URL", self.login_url(index, "a"))
             .env("SYNOD_DATABASES__B__URL", self.login_url(index, "b"))
-            .envs(self.logins.variable());
+            .envs(self.logins.variable())
+            .envs(variables.iter().copied());
         let agent = ChildProcess::start(&format!("agent-{index}"), agent, self.directory.path());
         self.agents[index].insert(agent).line("listening").await;
     }
@@ -182,6 +186,8 @@ impl World {
 
     pub async fn stop_apps(&mut self) {
         self.taps.iter().for_each(Tap::disarm);
+        self.proxy.disarm();
+        self.proxy.cut();
         for app in self.apps.iter_mut().filter_map(Option::take) {
             app.kill().await;
         }
@@ -210,8 +216,13 @@ impl World {
             .pooler
             .clone()
             .unwrap_or_else(|| self.server.url().to_owned());
-        let server = with_login(&server, self.logins.names()[1 - index]);
-        app.env("DATABASE_A", format!("{server}/a"))
+        self.proxy.move_to(&server);
+        let [server, proxy] =
+            [&server, &self.proxy.url].map(|url| with_login(url, self.logins.names()[1 - index]));
+        if self.adapter.engine == Engine::MySql && index == 0 {
+            app.env("MULTI_STATEMENTS", "1");
+        }
+        app.env("DATABASE_A", format!("{proxy}/a"))
             .env("DATABASE_B", format!("{server}/b"));
         app.env("INTEGRATION", self.adapter.integration)
             .env("LISTEN", self.ports[index].address())

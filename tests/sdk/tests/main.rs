@@ -13,11 +13,13 @@ use std::panic::AssertUnwindSafe;
 use futures::FutureExt as _;
 use synod_processes::process::command;
 use synod_sdk_tests::faults::{self, Party};
-use synod_sdk_tests::{Adapter, Engine, World, outages, rules};
+use synod_sdk_tests::{Adapter, Engine, World, outages, round_trips, rules};
 
 /// The ways in which `sdk_adapter` can be broken, each with the rule that it violates.
-const DEFECTS: [(u32, &str); 30] = [
+const DEFECTS: [(u32, &str); 38] = [
     (1, "flushes-elsewhere"),
+    (1, "takes-another-result"),
+    (1, "omits-branch"),
     (2, "prepares-after-error"),
     (3, "keeps-handle"),
     (4, "retries-any-error"),
@@ -47,6 +49,12 @@ const DEFECTS: [(u32, &str); 30] = [
     (17, "hides-enlisting"),
     (18, "invites-proxy"),
     (18, "trusts-lost-calls"),
+    (19, "holds-connections"),
+    (19, "reports-failed-phase-two"),
+    (20, "forgets-gtid-was-read"),
+    (20, "keeps-gtid"),
+    (20, "trusts-failed-commit"),
+    (20, "ignores-receipt"),
 ];
 
 fn adapter(engine: Engine) -> Adapter {
@@ -67,6 +75,7 @@ fn mysql() -> Engine {
 async fn t24_agent_serves_an_sdk_on_postgres() {
     let mut world = World::start(adapter(Engine::Postgres)).await;
     rules::check_all(&world).await;
+    round_trips::check_agent(&mut world).await;
     faults::check_rows_are_freed(&mut world).await;
     faults::check_rollout(&mut world).await;
     outages::check_end_of_drain(&mut world).await;
@@ -77,6 +86,7 @@ async fn t24_agent_serves_an_sdk_on_postgres() {
 async fn t24_agent_serves_an_sdk_on_mysql() {
     let mut world = World::start(adapter(mysql())).await;
     rules::check_all(&world).await;
+    round_trips::check_agent(&mut world).await;
     faults::check_rows_are_freed(&mut world).await;
 }
 
@@ -96,6 +106,15 @@ async fn t24_random_faults_leave_the_ledgers_equal_on_mysql() {
 #[ignore = "harness"]
 async fn t24_agent_can_fail_at_each_point() {
     faults::check_each_point(&mut World::start(adapter(Engine::Postgres)).await, Party::Agent).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL and MariaDB"]
+async fn t24_commit_by_the_application_survives_faults_on_mysql() {
+    let mut world = World::start(adapter(mysql())).await;
+    for party in [Party::Application, Party::Agent, Party::Database] {
+        faults::check_each_commit_point(&mut world, party).await;
+    }
 }
 
 #[tokio::test]

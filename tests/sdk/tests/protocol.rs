@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use synod_sdk_tests::sql::Sql;
+use synod_sdk_tests::sql::{Sql, join_script};
 use synod_sdk_tests::wire::Wire;
 use synod_sdk_tests::{Engine, World};
 use tokio::net::UnixStream;
@@ -70,7 +70,7 @@ async fn enlist_in(world: &World, opening: Value, url: &str, id: &str) -> (Wire,
         .request(&json!({ "op": "branch", "database": "a" }))
         .await
         .unwrap();
-    let script = |name: &str| scripts[name][0].as_str().unwrap().to_owned();
+    let script = |name: &str| join_script(&scripts, &scripts[name], false);
     sql.run(&format!(
         "BEGIN; {}; INSERT INTO ledger VALUES ('{id}')",
         script("begin")
@@ -125,6 +125,13 @@ async fn t24_agent_believes_no_client() {
     let (mut wire, mut sql, script) = enlist(&world, &url, "unprepared").await;
     assert_eq!(wire.request(&end).await.unwrap()["error"], "failed");
     sql.run(&script).await.unwrap_err();
+
+    // A wrong receipt rolls back even a branch that is prepared.
+    let (mut wire, mut sql, script) = enlist(&world, &url, "wrong-receipt").await;
+    sql.run(&script).await.unwrap();
+    let claim = json!({ "op": "end", "branches": { "a": { "receipt": "1" } } });
+    let reply = wire.request(&claim).await.unwrap();
+    assert!(reply["message"].to_string().contains("receipt"), "{reply}");
 
     // An overlong line ends only its own scope, whose prepared branch is rolled back.
     let (mut healthy, mut healthy_sql, healthy_script) = enlist(&world, &url, "healthy").await;

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use sqlx::{AssertSqlSafe, Executor as _};
+use sqlx::{AssertSqlSafe, Executor as _, Row as _};
 use synod::agent::{Agent, Client, DatabaseSettings, Running};
 use synod::inbox::{Delivery, Inbox};
 use synod::outbox::Sink as _;
 use synod::steps::StepId;
 use synod::{BoxError, Participant};
 use synod_processes::STEP_TIMEOUT;
+use synod_sdk_tests::sql::join_script;
 use synod_sdk_tests::wire::Wire;
 use tokio::net::UnixStream;
 use tokio_util::sync::CancellationToken;
@@ -52,11 +53,59 @@ impl AgentSubject {
         }
     }
 
+    /// The runs take turns on the three paths to a commit.
     pub(super) async fn run_branch(&self, run: &Run) -> Report {
         let mut wire = self.connect().await;
         request(&mut wire, &json!({ "op": "begin" })).await.unwrap();
-        let worked = self.work(&mut wire, run).await;
-        report(end(&mut wire, worked).await)
+        report(match run.id % 3 {
+            0 => {
+                let worked = self.work(&mut wire, run).await;
+                end(&mut wire, worked).await
+            }
+            turn => self.run_with_receipt(&mut wire, run, turn == 1).await,
+        })
+    }
+
+    /// Commits on the application's connection.
+    async fn run_with_receipt(
+        &self,
+        wire: &mut Wire,
+        run: &Run,
+        asks_for_one_phase: bool,
+    ) -> Result<(), BoxError> {
+        let (mut connection, scripts) = match self.begin_and_work(wire, run).await {
+            Ok(begun) => begun,
+            Err(error) => return end(wire, Err(error)).await,
+        };
+        let database = scripts["database"].as_str().unwrap();
+        let finish = json!({ "op": "finish" });
+        if asks_for_one_phase {
+            let reply = request(wire, &json!({ "op": "one_phase", "branches": {} })).await?;
+            if let Some(script) = reply.get("end") {
+                let receipt = read_receipt(&mut connection, &scripts, script).await;
+                drop(connection);
+                return match receipt {
+                    Ok(receipt) if reply["expected_receipt"] == receipt => Ok(()),
+                    _ => request(wire, &finish).await.map(drop),
+                };
+            }
+        }
+        let branches = match read_receipt(&mut connection, &scripts, &scripts["end"]).await {
+            Ok(receipt) => json!({ database: { "receipt": receipt } }),
+            Err(error) => return end(wire, Err(error)).await,
+        };
+        let reply = request(
+            wire,
+            &json!({ "op": "end", "branches": branches, "holds_connections": true }),
+        )
+        .await?;
+        if let Some(commit) = reply.get("commit") {
+            let script = join_script(&scripts, &commit[database], false);
+            if connection.execute(AssertSqlSafe(script)).await.is_err() {
+                request(wire, &finish).await?;
+            }
+        }
+        Ok(())
     }
 
     pub(super) async fn run_handler(&self, run: &Run) -> Report {
@@ -107,14 +156,35 @@ impl AgentSubject {
         wire
     }
 
-    /// Each run has a new connection, because a program's settings stay on the connections of an application.
     async fn work(&self, wire: &mut Wire, run: &Run) -> Result<(), BoxError> {
-        let scripts = request(wire, &json!({ "op": "branch" })).await?;
-        let mut connection = connect_as_sdk(&self.url).await?;
-        run_script(&mut connection, &scripts["begin"]).await?;
-        run.clone().execute_all(&mut connection).await?;
+        let (mut connection, scripts) = self.begin_and_work(wire, run).await?;
         run_script(&mut connection, &scripts["end"]).await
     }
+
+    /// Each run has a new connection, because a program's settings stay on the connections of an application.
+    async fn begin_and_work(&self, wire: &mut Wire, run: &Run) -> Result<(Connection, Value), BoxError> {
+        let scripts = request(wire, &json!({ "op": "branch" })).await?;
+        let mut connection = connect_as_sdk(&self.url).await?;
+        connection
+            .execute(AssertSqlSafe(join_script(&scripts, &scripts["begin"], false)))
+            .await?;
+        run.clone().execute_all(&mut connection).await?;
+        Ok((connection, scripts))
+    }
+}
+
+async fn read_receipt(
+    connection: &mut Connection,
+    scripts: &Value,
+    script: &Value,
+) -> Result<String, BoxError> {
+    let rows = connection
+        .fetch_all(AssertSqlSafe(join_script(scripts, script, true)))
+        .await?;
+    Ok(rows
+        .last()
+        .ok_or("the script returned no receipt")?
+        .try_get_unchecked(0)?)
 }
 
 async fn run_script(connection: &mut Connection, script: &Value) -> Result<(), BoxError> {

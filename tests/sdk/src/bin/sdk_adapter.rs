@@ -13,9 +13,9 @@ use axum::routing::post;
 use axum::{Json, Router};
 use base64::Engine as _;
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use serde_json::{Value, json};
-use synod_sdk_tests::sql::Sql;
+use synod_sdk_tests::sql::{Sql, join_script};
 use synod_sdk_tests::wire::Wire;
 use tokio::sync::{Mutex, Notify, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout};
@@ -26,6 +26,8 @@ type Result<T> = std::result::Result<T, Value>;
 static FIRST_AGENT: AtomicUsize = AtomicUsize::new(0);
 /// The connections of each pool that branches may take. One more is reserved for other work.
 static POOLS: [Semaphore; 2] = [const { Semaphore::const_new(2) }; 2];
+/// The connections that have run a branch and are clean, with their databases.
+static IDLE: Mutex<Vec<(String, Sql)>> = Mutex::const_new(Vec::new());
 static INTERRUPT: Notify = Notify::const_new();
 /// A connection that has outlived its scope, which only a broken adapter keeps.
 static LEAKED: Mutex<Option<Sql>> = Mutex::const_new(None);
@@ -78,6 +80,16 @@ async fn connect(database: &str) -> Result<Sql> {
         .map_err(sql_error)
 }
 
+async fn connect_for_branches(database: &str) -> Result<Sql> {
+    let mut sql = connect(database).await?;
+    if let Sql::Postgres(_) = sql {
+        sql.run("SET default_transaction_read_only = on")
+            .await
+            .map_err(sql_error)?;
+    }
+    Ok(sql)
+}
+
 /// Runs a statement on another connection of the pool, where it commits at once.
 async fn run_on_pool(database: &str, statement: &str) -> Result<()> {
     if has_defect("takes-last-connection") {
@@ -98,15 +110,76 @@ fn insert_sql(id: &str) -> String {
 
 struct Branch {
     sql: Sql,
-    end: Value,
+    scripts: Value,
+    /// Set while a statement runs, and after a script has failed.
+    is_broken: bool,
+    has_ended: bool,
     /// What an ORM would write at its last flush.
     unflushed: Vec<String>,
     _permit: Option<SemaphorePermit<'static>>,
 }
 
+impl Branch {
+    /// Returns the receipt, if that was asked for and the script can be joined.
+    async fn run_script(&mut self, statements: Value, with_receipt: bool) -> Result<Option<String>> {
+        self.is_broken = true;
+        let can_join =
+            self.is_postgres() || self.scripts["compound"] == true || var("MULTI_STATEMENTS").is_ok();
+        let mut receipt = None;
+        if can_join {
+            let script = join_script(&self.scripts, &statements, with_receipt);
+            receipt = self.sql.run(&script).await.map_err(sql_error)?.pop();
+        } else {
+            for statement in statements.as_array().unwrap() {
+                self.sql.run(text(statement)).await.map_err(sql_error)?;
+            }
+        }
+        if has_defect("takes-another-result") {
+            receipt = self.sql.run("SELECT 1").await.map_err(sql_error)?.pop();
+        }
+        self.is_broken = false;
+        Ok(receipt)
+    }
+
+    async fn release(mut self) {
+        if !self.has_ended && has_defect("leaks-transaction") {
+            *LEAKED.lock().await = Some(self.sql);
+            return;
+        }
+        if !self.has_ended && !self.is_broken {
+            let mut rollback = json!(["ROLLBACK"]);
+            if let Some([first, rest @ ..]) = self.scripts["rollback"].as_array().map(Vec::as_slice) {
+                _ = self.sql.run(text(first)).await;
+                rollback = rest.into();
+            }
+            _ = self.run_script(rollback, false).await;
+        }
+        if !self.is_broken {
+            IDLE.lock()
+                .await
+                .push((text(&self.scripts["database"]).to_owned(), self.sql));
+        }
+    }
+
+    fn is_postgres(&self) -> bool {
+        self.scripts["engine"] == "postgres"
+    }
+}
+
+async fn release(branches: &mut BTreeMap<String, Branch>) {
+    join_all(std::mem::take(branches).into_values().map(Branch::release)).await;
+}
+
 struct Scope {
     wire: Wire,
     opening: Value,
+    opened_at: Instant,
+    /// The field `branches` of `end`.
+    reports: BTreeMap<String, Value>,
+    /// Whether another party may know of the transaction.
+    is_known: bool,
+    /// Whether the transaction may have committed.
+    is_committing: bool,
     branches: BTreeMap<String, Branch>,
     hooks: Vec<String>,
     status: u16,
@@ -144,6 +217,10 @@ impl Scope {
         let mut scope = Self {
             wire,
             opening: Value::Null,
+            opened_at: Instant::now(),
+            reports: BTreeMap::new(),
+            is_known: false,
+            is_committing: false,
             branches: BTreeMap::new(),
             hooks: Vec::new(),
             status: 200,
@@ -170,6 +247,7 @@ impl Scope {
     async fn request(&mut self, request: &Value) -> Result<Value> {
         self.ran_step |=
             request["op"] == "try" || (request["op"] == "call" && !has_defect("trusts-lost-calls"));
+        self.is_known |= ["call", "try", "lock"].contains(&text(&request["op"]));
         let mut reply = exchange(&mut self.wire, request).await?;
         self.ran_step = reply["ran_step"].as_bool().unwrap_or(self.ran_step);
         reply["retryable"] = (reply["error"] == "retry").into();
@@ -188,44 +266,58 @@ impl Scope {
                 false => Some(POOLS[usize::from(database == "b")].acquire().await.unwrap()),
             };
             let timeout_ms = self.opening["timeout_ms"].clone();
-            let (sql, scripts) = self.begin(database).await.map_err(|mut error| {
+            let branch = self.begin(database, permit).await.map_err(|mut error| {
                 if !has_defect("hides-enlisting") {
                     error["enlist_timeout_ms"] = timeout_ms;
                 }
                 error
             })?;
-            let branch = Branch {
-                sql,
-                end: scripts["end"].clone(),
-                unflushed: Vec::new(),
-                _permit: permit,
-            };
             self.branches.insert(database.to_owned(), branch);
         }
         Ok(self.branches.get_mut(database).unwrap())
     }
 
-    /// Returns a connection that has run the `begin` script, and both scripts.
-    async fn begin(&mut self, database: &str) -> Result<(Sql, Value)> {
-        let scripts = self
-            .request(&json!({ "op": "branch", "database": database }))
-            .await?;
-        let mut sql = connect(database).await?;
-        if scripts["engine"] == "postgres" {
-            sql.run("SET default_transaction_read_only = on")
-                .await
-                .map_err(sql_error)?;
-            sql.run("BEGIN").await.map_err(sql_error)?;
+    /// Takes a connection, and runs the `begin` script.
+    async fn begin(&mut self, database: &str, permit: Option<SemaphorePermit<'static>>) -> Result<Branch> {
+        let idle = IDLE
+            .lock()
+            .await
+            .extract_if(.., |(name, _)| name == database)
+            .next();
+        let sql = match idle {
+            Some((_, sql)) => sql,
+            None => connect_for_branches(database).await?,
+        };
+        let start = self.opened_at.elapsed();
+        let mut scripts = self.opening["branches"][database].clone();
+        if scripts.is_null() || start > Duration::from_secs(1) {
+            scripts = self
+                .request(&json!({ "op": "branch", "database": database }))
+                .await?;
         }
-        for statement in scripts["begin"].as_array().unwrap() {
-            if let Err(error) = sql.run(text(statement)).await {
-                if has_defect("keeps-old-primary") {
-                    *LEAKED.lock().await = Some(sql);
-                }
-                return Err(sql_error(error));
+        self.reports
+            .insert(database.to_owned(), json!({ "start_us": start.as_micros() }));
+        let mut begin = scripts["begin"].take();
+        let mut branch = Branch {
+            sql,
+            scripts,
+            is_broken: false,
+            has_ended: false,
+            unflushed: Vec::new(),
+            _permit: permit,
+        };
+        if branch.is_postgres() {
+            begin.as_array_mut().unwrap().insert(0, "BEGIN".into());
+        }
+        if let Err(error) = branch.run_script(begin, false).await {
+            // The other connections probably lead to the same server.
+            IDLE.lock().await.clear();
+            if has_defect("keeps-old-primary") {
+                *LEAKED.lock().await = Some(branch.sql);
             }
+            return Err(error);
         }
-        Ok((sql, scripts))
+        Ok(branch)
     }
 
     fn work<'a>(&'a mut self, ops: &'a Value, attempt: u64) -> BoxFuture<'a, Result<()>> {
@@ -286,6 +378,8 @@ impl Scope {
             sleep(Duration::from_millis(ms.as_u64().unwrap())).await;
         } else if let Some(status) = is("status") {
             self.status = u16::try_from(status.as_u64().unwrap()).unwrap();
+        } else if is("gtid").is_some() {
+            self.is_known |= !has_defect("forgets-gtid-was-read");
         } else if is("keep").is_some() && has_defect("keeps-handle") {
             *LEAKED.lock().await = Some(connect(database).await?);
         } else if is("fail").is_some_and(|when| when == "permanent" || attempt == 1) {
@@ -308,7 +402,10 @@ impl Scope {
 
     async fn run_in_branch(&mut self, database: &str, statement: &str) -> Result<()> {
         let branch = self.enlist(database).await?;
-        branch.sql.run(statement).await.map(drop).map_err(sql_error)
+        branch.is_broken = true;
+        let result = branch.sql.run(statement).await;
+        branch.is_broken = false;
+        result.map(drop).map_err(sql_error)
     }
 
     async fn run_in_savepoint(&mut self, statement: &str, end: &str) -> Result<()> {
@@ -384,7 +481,7 @@ impl Scope {
         }
     }
 
-    async fn prepare(&mut self) -> Result<()> {
+    async fn flush(&mut self) -> Result<()> {
         if let Some(misuse) = self.misuse.take() {
             return Err(misuse);
         }
@@ -399,24 +496,133 @@ impl Scope {
                     false => branch.sql.run(&statement).await.map_err(sql_error)?,
                 };
             }
-            for statement in branch.end.as_array().unwrap() {
-                branch.sql.run(text(statement)).await.map_err(sql_error)?;
-            }
         }
         Ok(())
     }
 
-    /// Prepares if the work has succeeded, closes the connections, and returns the reply to `end`.
-    async fn end(&mut self, mut result: Result<()>) -> Result<Value> {
-        if result.is_ok() || has_defect("prepares-after-error") {
-            result = self.prepare().await;
+    async fn prepare(&mut self) -> Result<()> {
+        for (database, branch) in &mut self.branches {
+            let receipt = branch.run_script(branch.scripts["end"].clone(), true).await?;
+            branch.has_ended = true;
+            self.reports.get_mut(database).unwrap()["receipt"] = receipt.into();
         }
-        for (_, branch) in std::mem::take(&mut self.branches) {
-            if has_defect("leaks-transaction") && result.is_err() {
-                *LEAKED.lock().await = Some(branch.sql);
+        if has_defect("omits-branch") {
+            self.reports.remove("b");
+        }
+        Ok(())
+    }
+
+    /// Ends the scope of a callee or a handler, and returns the reply to `end`.
+    async fn end(&mut self, worked: Result<()>) -> Result<Value> {
+        let prepared = async {
+            worked?;
+            self.flush().await?;
+            self.prepare().await
+        };
+        let error = prepared.await.err();
+        self.send_end(error).await
+    }
+
+    async fn send_end(&mut self, error: Option<Value>) -> Result<Value> {
+        release(&mut self.branches).await;
+        let reports = std::mem::take(&mut self.reports);
+        let request = json!({ "op": "end", "error": error, "branches": reports });
+        match (self.request(&request).await, error) {
+            (Err(lost), Some(earlier)) if lost["is_lost"] == true && !earlier["error"].is_null() => {
+                Err(earlier)
             }
+            (reply, _) => reply,
         }
-        self.request(&json!({ "op": "end", "error": result.err() })).await
+    }
+
+    /// Ends the scope of an initiator. Returns whether its writes are visible.
+    async fn commit(&mut self, worked: Result<()>) -> Result<bool> {
+        let finishing = async {
+            if !has_defect("prepares-after-error") {
+                worked?;
+            }
+            self.flush().await?;
+            if self.branches.len() == 1 && !self.is_known {
+                let reply = self
+                    .request(&json!({ "op": "one_phase", "branches": self.reports }))
+                    .await?;
+                if !reply["id"].is_null() {
+                    return Ok(Some(reply));
+                }
+            }
+            self.prepare().await.map(|()| None)
+        };
+        let finished = finishing.await;
+        self.is_committing = finished.is_ok();
+        match finished {
+            Ok(Some(reply)) => self.commit_in_one_phase(&reply).await,
+            Ok(None) => self.commit_prepared().await,
+            Err(error) => Err(self.send_end(Some(error)).await.unwrap_err()),
+        }
+    }
+
+    async fn commit_in_one_phase(&mut self, reply: &Value) -> Result<bool> {
+        if !has_defect("keeps-gtid") {
+            self.opening["gtid"] = reply["id"].clone();
+        }
+        let (_, mut branch) = self.branches.pop_first().unwrap();
+        let receipt = branch.run_script(reply["end"].clone(), true).await;
+        let is_proven = match &receipt {
+            Ok(Some(receipt)) => reply["expected_receipt"] == *receipt || has_defect("ignores-receipt"),
+            Err(error) if has_defect("trusts-failed-commit") => {
+                return Err(json!({ "error": "retry", "message": error }));
+            }
+            _ => false,
+        };
+        branch.has_ended = true;
+        branch.is_broken = !is_proven && receipt != Ok(None);
+        branch.release().await;
+        if !is_proven {
+            self.request(&json!({ "op": "finish", "error": receipt.err() }))
+                .await?;
+        }
+        Ok(true)
+    }
+
+    async fn commit_prepared(&mut self) -> Result<bool> {
+        if self.reports.values().any(|report| report["receipt"].is_null()) {
+            return Ok(self.send_end(None).await?["visible"] == true);
+        }
+        let mut held = std::mem::take(&mut self.branches);
+        let end = json!({ "op": "end", "branches": self.reports, "holds_connections": true });
+        let reply = {
+            let mut ending = std::pin::pin!(self.request(&end));
+            let hold_ms = if has_defect("holds-connections") {
+                60_000
+            } else {
+                250
+            };
+            if let Ok(reply) = timeout(Duration::from_millis(hold_ms), &mut ending).await {
+                reply?
+            } else {
+                release(&mut held).await;
+                ending.await?
+            }
+        };
+        let Some(scripts) = reply.get("commit") else {
+            release(&mut held).await;
+            return Ok(reply["visible"] == true);
+        };
+        let commits = held
+            .iter_mut()
+            .map(|(database, branch)| branch.run_script(scripts[database].clone(), false));
+        let results = timeout(Duration::from_secs(1), join_all(commits))
+            .await
+            .unwrap_or_default();
+        release(&mut held).await;
+        if !results.is_empty() && results.iter().all(Result::is_ok) {
+            return Ok(true);
+        }
+        if has_defect("reports-failed-phase-two") {
+            return Err(failure("cannot commit"));
+        }
+        let finished = self.request(&json!({ "op": "finish" })).await;
+        Ok(finished.is_ok_and(|reply| reply["visible"] == true))
     }
 }
 
@@ -450,28 +656,27 @@ async fn resolve(gtid: &Value) -> Result<bool> {
 
 /// Runs the work once and commits it. Returns whether its writes are visible.
 async fn attempt(scope: &mut Scope, body: &Value) -> Result<bool> {
-    let gtid = scope.opening["gtid"].clone();
     let limit = Duration::from_millis(body["cancel_after_ms"].as_u64().unwrap_or(u64::MAX));
     let worked = timeout(limit, scope.work(&body["ops"], 0))
         .await
         .unwrap_or_else(|_| Err(failure("cancelled")));
-    let may_commit = worked.is_ok() && !has_defect("skips-resolve");
     let ended = tokio::select! {
         biased;
         () = INTERRUPT.notified() => return Err(match has_defect("reports-interruption") {
             true => failure("interrupted"),
-            false => in_doubt(&gtid),
+            false => in_doubt(&scope.opening["gtid"]),
         }),
-        ended = scope.end(worked) => ended,
+        ended = scope.commit(worked) => ended,
     };
+    let may_commit = scope.is_committing && !has_defect("skips-resolve");
     let is_visible = match ended {
         Err(error) if may_commit && (error["is_lost"] == true || error["error"] == "in_doubt") => {
-            if !resolve(&gtid).await? {
+            if !resolve(&scope.opening["gtid"]).await? {
                 return Err(lost("aborted"));
             }
             false
         }
-        ended => ended?["visible"] == true,
+        ended => ended?,
     };
     for event in std::mem::take(&mut scope.hooks) {
         if event.starts_with("write:") {
@@ -482,8 +687,8 @@ async fn attempt(scope: &mut Scope, body: &Value) -> Result<bool> {
     Ok(is_visible || has_defect("drops-visible"))
 }
 
-/// Makes as many attempts as the agent allows. Returns whether the writes are visible.
-async fn transact(body: &Value) -> Result<bool> {
+/// Makes as many attempts as the agent allows. Returns the response to `/initiate`.
+async fn transact(body: &Value) -> Result<Value> {
     let default_attempts = if has_defect("retries-by-default") { 3 } else { 1 };
     let max_attempts = body["max_attempts"].as_u64().unwrap_or(default_attempts);
     let patience = Duration::from_secs(if has_defect("never-repeats-begin") { 0 } else { 10 });
@@ -494,7 +699,11 @@ async fn transact(body: &Value) -> Result<bool> {
         let begin = json!({ "op": "begin", "deadline_ms": body["deadline_ms"] });
         let mut scope = Scope::open_within(patience, &begin).await?;
         let mut error = match attempt(&mut scope, body).await {
-            Ok(is_visible) => return Ok(is_visible),
+            Ok(is_visible) => {
+                return Ok(
+                    json!({ "outcome": "committed", "visible": is_visible, "gtid": scope.opening["gtid"] }),
+                );
+            }
             Err(error) => error,
         };
         attempts += 1;
@@ -524,7 +733,7 @@ async fn transact(body: &Value) -> Result<bool> {
 
 async fn initiate(Json(body): Json<Value>) -> Json<Value> {
     match transact(&body).await {
-        Ok(is_visible) => Json(json!({ "outcome": "committed", "visible": is_visible })),
+        Ok(response) => Json(response),
         Err(error) => outcome(Err(error)),
     }
 }
@@ -605,7 +814,8 @@ async fn barrier(body: &Value) -> Result<Value> {
         let scripts = scope
             .request(&json!({ "op": "output", "output": body["output"].to_string() }))
             .await;
-        worked = scripts.map(|scripts| scope.branches.get_mut("a").unwrap().end = scripts["end"].clone());
+        worked = scripts
+            .map(|scripts| scope.branches.get_mut("a").unwrap().scripts["end"] = scripts["end"].clone());
     }
     Ok(scope.end(worked).await?["output"].take())
 }
