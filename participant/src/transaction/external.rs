@@ -5,6 +5,7 @@ use std::time::Duration;
 use synod_participant_core::scope::BranchMode;
 use synod_proto::ids::{CallId, ExecutionId};
 
+use super::scope::Expiry;
 use super::{Attached, Error, IdleBranch, TransactionHandle};
 use crate::random::random_u64;
 use crate::resource::{BranchContext, ResourceManager};
@@ -62,9 +63,12 @@ impl TransactionHandle {
         }
     }
 
-    /// Returns at the deadline, or when the transaction is decided without this scope's branches.
+    /// Returns at the deadline, or when the transaction is decided without this scope's branches. None of them can vote
+    /// from then on, even if the wall clock goes back.
     pub(crate) async fn expired(&self) {
         let deadline = tokio::time::sleep(self.scope().remaining());
-        self.scope().expired.run_until_cancelled(deadline).await;
+        if self.scope().expired.run_until_cancelled(deadline).await.is_some() {
+            self.scope().expire(Expiry::Deadline);
+        }
     }
 }

@@ -143,9 +143,11 @@ async fn measure(world: &World, app: usize, work: &[Value]) -> RoundTrips {
     let response = running.await.unwrap();
     assert_eq!(response["outcome"], "committed", "{response}");
 
+    // Before MyBatis's `execute`, Connector/J asks whether the session is read-only, also without Synod.
+    let work_count = 1 + usize::from(world.adapter.integration == "mybatis-mysql");
     let exchanges = world.taps[app].latest_scope();
     RoundTrips {
-        before_work: after_work - at_start - 1,
+        before_work: (after_work - at_start).saturating_sub(work_count),
         after_work: world.proxy.round_trip_count() - after_work
             + exchanges.iter().map(agent_round_trips).sum::<usize>(),
         to_agent: exchanges.len(),

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use synod_processes::eventually;
 use synod_sdk_tests::sql::{Sql, join_script};
 use synod_sdk_tests::wire::Wire;
 use synod_sdk_tests::{Engine, World};
@@ -170,6 +171,62 @@ async fn t24_agent_believes_no_client() {
         assert_eq!(job["message"]["attempt"], attempt);
         worker.request(&end).await.unwrap();
     }
+}
+
+/// Returns the reply to `one_phase` for a branch that has inserted this id, and its joined script.
+async fn ask_for_one_phase(world: &World, deadline_ms: u64, id: &str) -> (Wire, Sql, Value, String) {
+    // On a busy machine, the agent may report the transaction as running first.
+    eventually("the agent allows a one-phase commit", async || {
+        let begin = json!({ "op": "begin", "deadline_ms": deadline_ms });
+        let (mut wire, sql, _) = enlist_in(world, begin, &world.login_url(0, "a"), id).await;
+        let reply = wire
+            .request(&json!({ "op": "one_phase", "branches": {} }))
+            .await
+            .unwrap();
+        let script = join_script(&reply, reply.get("end")?, false);
+        Some((wire, sql, reply, script))
+    })
+    .await
+}
+
+#[tokio::test]
+#[ignore = "harness"]
+async fn t15_agent_enforces_the_deadline_of_a_one_phase_commit_and_needs_no_coordinator() {
+    let mut world = World::without_apps(adapter(Engine::Postgres)).await;
+    let (mut wire, mut sql, _, script) = ask_for_one_phase(&world, 4000, "paused").await;
+    // This waits for the row's lock.
+    world.query("a", "INSERT INTO ledger VALUES ('paused')").await;
+    sql.run(&script).await.unwrap_err();
+    let reply = wire.request(&json!({ "op": "finish" })).await.unwrap();
+    assert_eq!(reply["reason"], "deadline", "{reply}");
+
+    for replica in 1..=3 {
+        world.cluster.kill(replica).await;
+    }
+    eventually("the agent rejects calls", async || {
+        let mut wire = Wire::connect(&world.socket(0)).await.unwrap();
+        wire.request(&json!({ "op": "begin" })).await.unwrap();
+        let call = json!({ "op": "call", "method": "POST", "target": "http://stock/" });
+        (wire.request(&call).await.unwrap()["error"] == "retry").then_some(())
+    })
+    .await;
+    let (_wire, mut sql, reply, script) = ask_for_one_phase(&world, 30_000, "alone").await;
+    sql.run(&script).await.unwrap();
+    let mut other = Wire::connect(&world.socket(1)).await.unwrap();
+    let resolved = other
+        .request(&json!({ "op": "resolve", "gtid": reply["id"] }))
+        .await
+        .unwrap();
+    assert_eq!(resolved["outcome"], "committed", "{resolved}");
+
+    // A branch that needs two phases does not wait for the coordinator with its rows locked.
+    let (mut wire, mut sql, script) = enlist(&world, &world.login_url(0, "a"), "prepared").await;
+    sql.run(&script).await.unwrap();
+    assert_eq!(
+        wire.request(&json!({ "op": "end" })).await.unwrap()["error"],
+        "retry"
+    );
+    assert_eq!(world.ledgers("").await[0], ["alone", "paused"]);
 }
 
 /// With a binary log, a crash leaves a one-phase commit in this state; see `findings`.

@@ -705,3 +705,18 @@ fn t15_without_a_coordinator_a_branch_commits_in_one_phase_or_not_at_all() {
         assert_eq!(scope.abort(None), None);
     }
 }
+
+#[test]
+fn t24_offered_branch_counts_only_once_it_has_begun() {
+    for mut scope in [initiator(), handler()] {
+        let unused = scope.offer(ORDERS, CallId(11), FRESH).unwrap();
+        let offered = scope.offer(STOCK, CallId(12), FRESH).unwrap();
+        assert_ne!(unused.call, offered.call);
+        assert!(scope.votes.is_trivial());
+
+        assert_eq!(in_use(&mut scope, STOCK), offered);
+        assert!(scope.end(offered));
+        let prepared = Vec::from_iter(scope.close(NOW).iter().map(PendingPrepare::branch));
+        assert_eq!(prepared, [offered]);
+    }
+}

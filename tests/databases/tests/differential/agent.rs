@@ -53,17 +53,24 @@ impl AgentSubject {
         }
     }
 
-    /// The runs take turns on the three paths to a commit.
+    /// Every other run has no receipt, as if its driver could not join statements.
     pub(super) async fn run_branch(&self, run: &Run) -> Report {
+        let mut wire = self.begin().await;
+        if run.id.is_multiple_of(2) {
+            return report(self.run_with_receipt(&mut wire, run, false).await);
+        }
+        let worked = self.work(&mut wire, run).await;
+        report(end(&mut wire, worked).await)
+    }
+
+    pub(super) async fn run_in_one_phase(&self, run: &Run) -> Report {
+        report(self.run_with_receipt(&mut self.begin().await, run, true).await)
+    }
+
+    async fn begin(&self) -> Wire {
         let mut wire = self.connect().await;
         request(&mut wire, &json!({ "op": "begin" })).await.unwrap();
-        report(match run.id % 3 {
-            0 => {
-                let worked = self.work(&mut wire, run).await;
-                end(&mut wire, worked).await
-            }
-            turn => self.run_with_receipt(&mut wire, run, turn == 1).await,
-        })
+        wire
     }
 
     /// Commits on the application's connection.

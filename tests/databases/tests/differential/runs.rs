@@ -312,7 +312,7 @@ program.second_guard_at < program.steps.len()
             }
         }
         plain.retain(|(_, run)| run.program.poll_count.is_none());
-        for mode in [Mode::Branch, Mode::Inbox, Mode::Barrier] {
+        for mode in [Mode::Branch, Mode::OnePhaseBranch, Mode::Inbox, Mode::Barrier] {
             if !plain.is_empty() {
                 self.check_agent(seed, mode, &plain).await;
             }
@@ -326,7 +326,8 @@ program.second_guard_at < program.steps.len()
         let agent = &self.agent;
         let reports = match mode {
             Mode::Branch => join_all(runs.iter().map(|run| agent.run_branch(run))).await,
-            Mode::OnePhaseBranch | Mode::SharedBranch => unreachable!("only for the library"),
+            Mode::OnePhaseBranch => join_all(runs.iter().map(|run| agent.run_in_one_phase(run))).await,
+            Mode::SharedBranch => unreachable!("the agent has no shared branches"),
             // One at a time, because any worker could get any message.
             Mode::Inbox => {
                 stream::iter(&runs)

@@ -40,6 +40,10 @@ async fn commit_blocked_by_standby_is_eventually_applied() {
         run(&mut admin, &set).await.unwrap();
         run(&mut admin, "SELECT pg_reload_conf()").await.unwrap();
     };
+    let hasty = shop.prepared("INSERT INTO items VALUES ('washer', 1)").await;
+    let mut application = connect(&shop.url).await;
+    let gid = sqlx::query_scalar("SELECT gid FROM pg_prepared_xacts").fetch_one(&mut application);
+    let gid: String = gid.await.unwrap();
     let in_doubt = shop.prepared(SELL).await;
     standby("nobody").await;
     tokio::time::sleep(Duration::from_millis(200)).await;
@@ -50,7 +54,20 @@ async fn commit_blocked_by_standby_is_eventually_applied() {
         .commit(&in_doubt)
         .await
         .expect_err("the branch is busy");
+
+    // T8: a marker is no proof either, if its commit has not waited for the standby.
+    run(&mut application, "SET synchronous_commit = off")
+        .await
+        .unwrap();
+    run(&mut application, &format!("COMMIT PREPARED '{gid}'"))
+        .await
+        .unwrap();
+    let waits = tokio::time::timeout(Duration::from_millis(300), shop.store.commit(&hasty)).await;
+    waits.expect_err("the standby does not have the marker");
+
     standby("").await;
+    let effect = retry_until_ok(async || shop.store.commit(&hasty).await).await;
+    assert_eq!(effect, FinishResult::AlreadyApplied);
     let effect = retry_until_ok(async || shop.store.commit(&in_doubt).await).await;
     assert_eq!(effect, FinishResult::AlreadyApplied);
     assert_eq!(shop.count_of("bolt").await, "2");
