@@ -25,6 +25,7 @@ sdk_tests! {
     drizzle: Postgres "drizzle" [Application],
     prisma: Postgres "prisma" [Database],
     mysql2: MariaDb "mysql2" [Leader],
+    mysql2_mysql: MySql "mysql2",
 }
 
 #[tokio::test]

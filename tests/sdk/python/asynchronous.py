@@ -126,6 +126,8 @@ async def perform(op, attempt, hooks):
             await call(url, ops, op.get("discard"))
         case {"step": input}:
             await payment(input)
+        case {"gtid": True}:
+            assert synod.AsyncTransaction.current().gtid
         case {"lock": name}:
             await synod.AsyncTransaction.current().lock(name)
         case {"note": name}:
@@ -217,7 +219,7 @@ async def run_transaction(body):
     # psycopg has no hooks of its own.
     for name in hooks:
         await run_hook(name)
-    return {"visible": txn.visible}
+    return {"visible": txn.visible, "gtid": txn.gtid}
 
 
 async def run_hook(name):

@@ -203,6 +203,8 @@ def perform(op, attempt, hooks):
             call(url, ops, op.get("discard"))
         case {"step": input}:
             payment(input)
+        case {"gtid": True}:
+            assert synod.Transaction.current().gtid
         case {"lock": name}:
             synod.Transaction.current().lock(name)
         case {"note": event}:
@@ -297,7 +299,7 @@ def run_transaction(body):
     # psycopg has no hooks of its own.
     for name in hooks:
         run_hook(name)
-    return {"visible": txn.visible}
+    return {"visible": txn.visible, "gtid": txn.gtid}
 
 
 def run_hook(name):

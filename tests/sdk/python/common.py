@@ -4,7 +4,8 @@ import os
 from typing import Any
 
 import synod
-from sqlalchemy import String
+from pymysql.constants import CLIENT
+from sqlalchemy import URL, String, make_url
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 INTEGRATION = os.environ["INTEGRATION"]
@@ -22,10 +23,14 @@ class Entry(Base):
     id: Mapped[str] = mapped_column(String(100), primary_key=True)
 
 
-def sqlalchemy_url(database: str) -> str:
+def sqlalchemy_url(database: str) -> URL:
     driver = INTEGRATION.removeprefix("sqlalchemy-")
     dialect = "mysql" if "mysql" in driver else "postgresql"
-    return f"{dialect}+{driver}://{URLS[database].partition('://')[2]}"
+    url = make_url(URLS[database]).set(drivername=f"{dialect}+{driver}")
+    # aiomysql always enables them.
+    if driver == "pymysql" and "MULTI_STATEMENTS" in os.environ:
+        return url.update_query_dict({"client_flag": str(CLIENT.MULTI_STATEMENTS)})
+    return url
 
 
 def options(body: dict[str, Any]) -> dict[str, Any]:

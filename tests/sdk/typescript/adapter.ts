@@ -115,7 +115,8 @@ async function withPrisma(url: string, database: Name): Promise<Database> {
 async function withMysql2(uri: string, database: Name): Promise<Database> {
   const { createPool } = await import('mysql2/promise');
   const { publish, register } = await import('synod-sdk/mysql2');
-  const pool = register(createPool({ uri, connectionLimit: 3 }), { database });
+  const multipleStatements = 'MULTI_STATEMENTS' in process.env;
+  const pool = register(createPool({ uri, connectionLimit: 3, multipleStatements }), { database });
   const toHandle = (connection: import('mysql2/promise').Connection): Handle => ({
     execute: (sql) => connection.query(sql),
     save: (id) => connection.execute('INSERT INTO ledger VALUES (?)', [id]),
@@ -176,6 +177,7 @@ async function perform(scope: Scope, op: Op, attempt: number): Promise<unknown> 
   if (op.foreign) return sleep(0).then(() => initiator.transaction((own) => work(own, op.foreign as Op[])));
   if (op.call) return call(txn, op);
   if (op.step) return payment(txn, String(op.step));
+  if (op.gtid) return txn.gtid;
   if (op.lock) return txn.lock(String(op.lock));
   if (op.note) return note(op.note);
   if (op.sleep) return sleep(Number(op.sleep));
@@ -232,13 +234,13 @@ const routes: Record<string, (body: Body) => Promise<object | undefined>> = {
     latestRequest = new AbortController();
     const signal = cancel_after_ms ? AbortSignal.timeout(cancel_after_ms) : latestRequest.signal;
     const options = { deadlineMs: deadline_ms, maxAttempts: max_attempts, signal };
-    const { visible } = await initiator.transaction((txn) => work(txn, ops), options);
+    const { visible, gtid } = await initiator.transaction((txn) => work(txn, ops), options);
     // None of these libraries has after-commit hooks.
     for (const { hook } of ops) {
       if (String(hook).startsWith('write:')) await databases.a.root.save(String(hook));
       if (hook) await note(hook);
     }
-    return { visible };
+    return { visible, gtid };
   },
   async '/interrupt'() {
     latestRequest.abort();

@@ -17,6 +17,7 @@ import {
   outside,
   Synod,
   type Transaction,
+  type TransactionOptions,
 } from 'synod-sdk';
 import { join, middleware } from 'synod-sdk/http';
 import * as withMysql from 'synod-sdk/mysql2';
@@ -34,9 +35,19 @@ interface Subject {
   publishOnUnregistered(): Promise<void>;
 }
 
+/** Reads each gtid, so that a single branch is prepared too. */
+class TwoPhaseSynod extends Synod {
+  override transaction<T>(work: (txn: Transaction) => T | PromiseLike<T>, options?: TransactionOptions) {
+    return super.transaction((txn) => {
+      assert.ok(txn.gtid);
+      return work(txn);
+    }, options);
+  }
+}
+
 const { POSTGRES_URL = '', MYSQL_URL = '' } = process.env;
 const agent = await startDevAgent(`pg=${POSTGRES_URL}`, `mysql2=${MYSQL_URL}`);
-const synod = new Synod();
+const synod = new TwoPhaseSynod();
 const pgPool = withPg.register(new pg.Pool({ connectionString: POSTGRES_URL, max: 3 }), { database: 'pg' });
 const mysqlPool = withMysql.register(mysql.createPool({ uri: MYSQL_URL, connectionLimit: 3 }), {
   database: 'mysql2',

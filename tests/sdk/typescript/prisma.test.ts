@@ -94,6 +94,8 @@ test('nothing that Prisma does in a transaction survives its abort', async (t) =
     await assert.rejects(tx.$transaction([tx.ledger.create(row), tx.$executeRaw`SELECT 1 / 0`]), /division/);
     // The pool's own handle is the same branch.
     assert.equal((await (await txn.enlist(pool)).query('SELECT FROM ledger')).rowCount, 1);
+    // Reading the gtid makes the branch prepare.
+    assert.ok(txn.gtid);
   });
   assert.deepEqual(await prisma.ledger.findMany(), [{ id: '; commit' }]);
 });

@@ -7,7 +7,7 @@ import uuid
 import psycopg
 import pytest
 from psycopg_pool import ConnectionPool
-from support import registered_engine
+from support import AgentProxy, registered_engine
 
 import synod.psycopg
 
@@ -34,6 +34,25 @@ def forget_misplaced_marks():
     """A misplaced `join` would fail the startup of every later application in this process."""
     yield
     synod._marks._unrouted.clear()
+
+
+@pytest.fixture(autouse=True)
+def phases(request, monkeypatch):
+    """Make a single branch prepare too, unless the test is marked with `in_one_phase` or `in_both_ways`."""
+
+    async def decline(scope):
+        pass
+
+    count = getattr(request, "param", 2)
+    if count == 2:
+        monkeypatch.setattr("synod._scope.Scope._request_one_phase", decline)
+    return count
+
+
+@pytest.fixture
+def proxy(synod_agent):
+    with AgentProxy(synod_agent) as proxy:
+        yield proxy
 
 
 @pytest.fixture

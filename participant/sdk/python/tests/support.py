@@ -1,8 +1,12 @@
 import contextlib
+import json
 import socket
+import socketserver
 import threading
+from urllib.parse import urlsplit
 
 import httpx
+import pytest
 import uvicorn
 from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -17,6 +21,10 @@ UNENLISTED = "enlist.*outside"
 DEBIT = "UPDATE accounts SET balance = balance - 10 WHERE id = 1"
 OPEN_ACCOUNT = "INSERT INTO accounts (balance) VALUES (5)"
 RAW_TRANSACTIONS = [["BEGIN", DEBIT], ["ROLLBACK AND CHAIN", DEBIT, "COMMIT"]]
+FAILING = "SELECT * FROM no_such_table"
+
+in_one_phase = pytest.mark.parametrize("phases", [1], indirect=True)
+in_both_ways = pytest.mark.parametrize("phases", [1, 2], indirect=True)
 
 
 class Base(DeclarativeBase):
@@ -32,6 +40,39 @@ class Account(Base):
 
 class Abort(Exception):
     pass
+
+
+class AgentProxy(socketserver.ThreadingTCPServer):
+    """Records the requests to an agent. A function in `on_reply` may change or delay the replies to its `op`."""
+
+    daemon_threads = True
+
+    def __init__(self, address):
+        super().__init__(("127.0.0.1", 0), None)
+        self.agent = urlsplit(address)
+        self.address = f"tcp://{self.agent.username}@127.0.0.1:{self.server_address[1]}"
+        self.ops = []
+        self.replies = {}
+        self.on_reply = {}
+        threading.Thread(target=self.serve_forever, args=[0.02], daemon=True).start()
+
+    def replace_commit(self, sql):
+        self.on_reply["end"] = lambda reply: reply.update(commit={name: [sql] for name in reply["commit"]})
+
+    def finish_request(self, application, _):
+        with socket.create_connection((self.agent.hostname, self.agent.port)) as agent, agent.makefile() as lines:
+            for request in application.makefile("rb"):
+                op = json.loads(request)["op"]
+                self.ops.append(op)
+                agent.sendall(request)
+                reply = self.replies[op] = json.loads(lines.readline())
+                if op in self.on_reply:
+                    self.on_reply[op](reply)
+                application.sendall(json.dumps(reply).encode() + b"\n")
+
+    def server_close(self):
+        self.shutdown()
+        super().server_close()
 
 
 def registered_engine(url, driver="postgresql+psycopg"):

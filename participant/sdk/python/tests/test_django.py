@@ -8,13 +8,13 @@ import django
 import pytest
 from django.conf import settings
 from django.core.asgi import get_asgi_application
-from django.db import connection, models, transaction
+from django.db import ProgrammingError, connection, models, transaction
 from django.http import HttpResponse
 from django.test import override_settings
 from django.urls import include, path
 from django.utils.decorators import method_decorator
 from django.views import View
-from support import DEBIT, OPEN_ACCOUNT, RAW_TRANSACTIONS, Abort, call_unavailable_service, serve
+from support import FAILING, in_both_ways, in_one_phase, DEBIT, OPEN_ACCOUNT, RAW_TRANSACTIONS, Abort, call_unavailable_service, serve
 
 import synod.django
 
@@ -69,6 +69,7 @@ def execute(sql):
 
 
 @pytest.mark.parametrize("first_use", ["atomic", "copy", "earlier cursor", "on_commit", "select_for_update"])
+@in_both_ways
 def test_any_first_use_joins(client, wallets, balances, first_use):
     def work(earlier_cursor):
         match first_use:
@@ -93,6 +94,7 @@ def test_any_first_use_joins(client, wallets, balances, first_use):
     assert balances() == [100, 5]
 
 
+@in_both_ways
 def test_message_of_an_aborted_transaction_is_not_delivered(client):
     received = queue.Queue()
     client.consumer("django")(lambda message: received.put(message.body))
@@ -305,3 +307,32 @@ def test_earlier_cursor_enlists_for_copy_and_stream(client, balances, debug):
             list(cursor.stream(f"{DEBIT} RETURNING id"))
             raise Abort
     assert balances() == [100]
+
+
+@in_both_ways
+@pytest.mark.parametrize("mistake", [lambda: transaction.set_rollback(True), lambda: connection.close()])
+def test_broken_atomic_block_does_not_commit(client, balances, mistake):
+    with pytest.raises(ProgrammingError), client.transaction():
+        execute(DEBIT)
+        mistake()
+    assert balances() == [100]
+
+
+@in_one_phase
+@pytest.mark.parametrize("commits", [False, True])
+def test_objects_and_hooks_follow_the_outcome_of_a_failed_script(proxy, wallets, balances, commits):
+    proxy.on_reply["one_phase"] = lambda reply: reply["end"].insert(len(reply["end"]) if commits else 0, FAILING)
+    outcome = contextlib.nullcontext() if commits else pytest.raises(ProgrammingError)
+    with outcome, synod.Client(proxy.address).transaction():
+        wallet = wallets.create(balance=5)
+        transaction.on_commit(lambda: execute(DEBIT))
+    assert (wallet.pk, balances()) == ((2, [90, 5]) if commits else (None, [100]))
+
+
+@pytest.mark.parametrize("sql", [FAILING, "SELECT pg_sleep(100)"])
+def test_hooks_run_after_a_failed_phase_two(proxy, wallets, balances, sql):
+    proxy.replace_commit(sql)
+    with synod.Client(proxy.address).transaction():
+        wallet = wallets.create(balance=5)
+        transaction.on_commit(lambda: execute(DEBIT))
+    assert (proxy.ops[-1], wallet.pk, balances()) == ("finish", 2, [90, 5])

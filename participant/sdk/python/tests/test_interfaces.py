@@ -8,7 +8,7 @@ import synod
 import synod.integration
 
 ROOT = Path(synod.__file__).parent
-PUBLIC_NAMES = {"synod": [*synod.__all__, "asgi", "wsgi"], "synod.integration": synod.integration.__all__}
+PUBLIC_NAMES = {"synod": [*synod.__all__, "asgi", "libpq", "wsgi"], "synod.integration": synod.integration.__all__}
 INTEGRATIONS = [path for path in ROOT.glob("[a-z]*.py") if path.stem != "integration"] + [*ROOT.glob("*/*.py")]
 
 

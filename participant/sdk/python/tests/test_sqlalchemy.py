@@ -18,6 +18,7 @@ from support import (
     Abort,
     Account,
     call_unavailable_service,
+    in_both_ways,
     registered_engine,
 )
 
@@ -83,6 +84,7 @@ def test_tenant_never_gets_the_session_of_another(client, engine):
 
 
 @pytest.mark.parametrize("commits", [True, False])
+@in_both_ways
 def test_helpers_commit_only_flushes(client, engine, balances, commits):
     class OwnSession(Session):
         pass
@@ -184,6 +186,7 @@ def test_inserted_object_looks_new_after_an_abort(client, engine, balances, meth
     assert inspect(account).transient
 
 
+@in_both_ways
 def test_updated_object_is_readable_after_the_commit(client, engine, balances):
     with client.transaction():
         account = enlist(engine).get(Account, 1)
@@ -192,6 +195,7 @@ def test_updated_object_is_readable_after_the_commit(client, engine, balances):
 
 
 @pytest.mark.parametrize("driver", ["postgresql+asyncpg", "postgresql+psycopg_async"])
+@in_both_ways
 def test_async_session_suits_existing_helpers(synod_database_url, balances, driver):
     class OwnSession(AsyncSession):
         pass
@@ -274,3 +278,17 @@ def test_pool_that_blocks_past_the_timeout_costs_a_message_no_attempt(client, en
         while not (recorded := admin.execute(failure).fetchone()):
             time.sleep(0.1)
     assert recorded == (0,)
+
+
+@in_both_ways
+def test_deferred_constraint_raises_sqlalchemys_error(client, engine, balances):
+    with pytest.raises(IntegrityError), client.transaction():
+        enlist(engine).execute(text("ALTER TABLE accounts ADD UNIQUE (balance) INITIALLY DEFERRED"))
+        enlist(engine).add(Account(balance=100))
+    assert balances() == [100]
+
+
+def test_second_pool_for_the_same_database_is_rejected(client, engine, pool):
+    with pytest.raises(synod.SynodError, match="enlisted another"), client.transaction():
+        enlist(engine)
+        synod.psycopg.enlist(pool)

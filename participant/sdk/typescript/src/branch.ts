@@ -5,11 +5,11 @@ import { ambient, withoutScope } from './ambient.ts';
 import type { Branch, BranchConnection, Engine, RegisteredPool } from './database.ts';
 import { DeadlineExceededError, UsageError } from './errors.ts';
 import type { ScopeState } from './scope.ts';
+import { ScriptRunner, within } from './scripts.ts';
 
-interface Scripts {
-  engine: Engine;
-  begin: string[];
-  end: string[];
+interface HeldConnection {
+  readonly connection: BranchConnection<object>;
+  readonly runner: ScriptRunner;
 }
 
 interface Savepoint {
@@ -44,18 +44,22 @@ function idOf(object: object | undefined): number | undefined {
 }
 
 export class BranchState implements Branch {
-  endScript: string[] = [];
+  /** The agent's name for the database. */
+  database = '';
+  /** Replaces the `end` script. */
+  endScript: string[] | undefined;
+  receipt: string | undefined;
   /** Why the branch could not begin, and how much time it had. */
   beginFailure: { error: unknown; timeoutMs: number } | undefined;
   readonly #scope: ScopeState;
   readonly #pool: RegisteredPool;
   readonly #closed = Promise.withResolvers<void>();
-  #connection: BranchConnection<object> | undefined;
+  /** Unset while a script runs, since its caller then closes the connection after an error. */
+  #held: HeldConnection | undefined;
+  #runningCount = 0;
   /** The savepoints that exist on the server, oldest first. */
   readonly #savepoints: Savepoint[] = [];
   #savepointCount = 0;
-  /** Stays set if a script fails. The connection may then lead to a former primary. */
-  #isInScript = false;
 
   constructor(scope: ScopeState, pool: RegisteredPool) {
     this.#scope = scope;
@@ -77,6 +81,7 @@ export class BranchState implements Branch {
     const isConsumer = this.#scope.kind === 'consumer';
     if (!isConsumer) await this.#pool.acquireSlot(this.#scope);
     let connection: BranchConnection<object> | undefined;
+    let runner: ScriptRunner | undefined;
     const timeoutMs = this.#scope.remainingMs;
     const aborted = Promise.withResolvers<never>();
     aborted.promise.catch(() => {});
@@ -89,52 +94,72 @@ export class BranchState implements Branch {
     try {
       if (isConsumer) await this.#pool.acquireSlot(this.#scope);
       connection = await driver.connect(this);
-      const scripts = await this.#scope.request<Scripts>({ op: 'branch', database });
+      const scripts = await this.#scope.takeScripts(database);
+      this.database = scripts.database;
       if (scripts.engine !== driver.engine) {
         this.reject(
           `the pool is for ${driver.engine}, but the agent's database is ${scripts.engine}; check both URLs`,
         );
       }
-      this.#isInScript = true;
-      // A server that has gone silent would otherwise keep the connection and its slot.
-      await Promise.race([connection.begin(scripts.begin), aborted.promise]);
-      this.#isInScript = false;
       this.#scope.checkOpen();
-      this.endScript = scripts.end;
-      this.#connection = connection;
+      runner = new ScriptRunner(connection, scripts);
+      // A server that has gone silent would otherwise keep the connection and its slot.
+      await Promise.race([runner.begin(), aborted.promise]);
+      this.#scope.checkOpen();
+      this.#held = { connection, runner };
       return connection.handle;
     } catch (error) {
       if (this.#scope.isOpen) this.beginFailure = { error, timeoutMs };
-      await this.#close(connection, true);
+      await this.#leavePool(runner ? runner.close({ isBusy: false }) : connection?.close(false));
       throw error;
     } finally {
       this.signal.removeEventListener('abort', onAbort);
     }
   }
 
-  /** Runs the `end` script, and gives up the connection. */
+  /** Runs the `end` script. An initiator's branch with a receipt keeps its connection for `commit`. */
   async end(): Promise<void> {
-    const connection = this.#takeConnection();
-    this.#isInScript = true;
+    const held = this.#takeConnection();
+    if (!held) return;
     try {
-      for (const sql of this.endScript) await connection?.execute(sql);
-      this.#isInScript = false;
+      this.receipt = await held.runner.end(this.endScript);
+      if (this.receipt && this.#scope.kind === 'initiator' && !this.signal.aborted) this.#held = held;
     } finally {
-      await this.#close(connection, false);
+      if (!this.#held) await this.#close(held);
     }
   }
 
-  /** Has no effect during `begin` or `end`, which close the connection themselves. */
-  async rollBack({ wasInterrupted }: { wasInterrupted: boolean }): Promise<void> {
-    const connection = this.#takeConnection();
-    if (!connection) return;
-    if (wasInterrupted) {
+  /** Runs phase 2 if the connection is still held, and gives that up. Returns whether the branch has committed. */
+  async commit(script: string[]): Promise<boolean> {
+    const held = this.#takeConnection();
+    if (!held) return false;
+    const hasCommitted = await held.runner.commit(script);
+    await this.#close(held);
+    return hasCommitted;
+  }
+
+  /** Runs the script that commits, and returns its receipt. An error leaves the outcome unknown. */
+  async commitInOnePhase(script: string[]): Promise<string | undefined> {
+    const held = this.#takeConnection();
+    if (!held) return undefined;
+    try {
+      return await within(this.#scope.remainingMs, held.runner.end(script));
+    } finally {
+      await this.#close(held);
+    }
+  }
+
+  /** Gives up the connection, and rolls the branch back unless it is prepared. Has no effect during a script. */
+  async release({ wasInterrupted } = { wasInterrupted: false }): Promise<void> {
+    const held = this.#takeConnection();
+    if (!held) return;
+    if (wasInterrupted && !this.receipt) {
       // Work in `outside` may be waiting for this branch's locks, and would commit as soon as they are released.
       for (const id of this.#pool.takeOutsideConnections(this.#scope)) {
-        await connection.execute(cancelSql(this.#pool.driver.engine, id)).catch(() => {});
+        await held.connection.execute(cancelSql(this.#pool.driver.engine, id)).catch(() => {});
       }
     }
-    await this.#close(connection, true);
+    await this.#close(held);
   }
 
   async statement<T>(sql: string, send: () => Promise<T>): Promise<T> {
@@ -146,7 +171,12 @@ export class BranchState implements Branch {
           'use `txn.savepoint` for a local transaction, or `outside` to commit alone',
       );
     }
-    return this.#scope.track(() => withoutScope(send));
+    this.#runningCount++;
+    try {
+      return await this.#scope.track(() => withoutScope(send));
+    } finally {
+      this.#runningCount--;
+    }
   }
 
   track<T>(operation: () => PromiseLike<T>): Promise<T> {
@@ -221,18 +251,21 @@ export class BranchState implements Branch {
 
   async #execute(sql: string): Promise<void> {
     this.#scope.checkOpen();
-    await withoutScope(() => this.#connection?.execute(sql));
+    await withoutScope(() => this.#held?.connection.execute(sql));
   }
 
-  #takeConnection(): BranchConnection<object> | undefined {
-    const connection = this.#connection;
-    this.#connection = undefined;
-    return connection;
+  #takeConnection(): HeldConnection | undefined {
+    const held = this.#held;
+    this.#held = undefined;
+    return held;
   }
 
-  async #close(connection: BranchConnection<object> | undefined, hasFailed: boolean): Promise<void> {
-    if (this.#isInScript) connection?.destroy();
-    else await connection?.close(hasFailed).catch(this.#scope.agent.onError);
+  #close({ runner }: HeldConnection): Promise<void> {
+    return this.#leavePool(runner.close({ isBusy: this.#runningCount > 0 }));
+  }
+
+  async #leavePool(closing: Promise<void> | undefined): Promise<void> {
+    await closing?.catch(this.#scope.agent.onError);
     this.#pool.takeOutsideConnections(this.#scope);
     this.#pool.releaseSlot(this.#scope);
     this.#closed.resolve();

@@ -39,11 +39,16 @@ export type Guard = (connectionId?: number) => void;
 export interface BranchConnection<Handle> {
   /** What the application works with. It passes each statement through `Branch.statement`. */
   readonly handle: Handle;
-  /** Runs the agent's `begin` script, on PostgreSQL after `BEGIN`. */
-  begin(script: string[]): Promise<void>;
-  /** Runs SQL without parameters. Fails instead if the transaction has ended unexpectedly. */
-  execute(sql: string): Promise<unknown>;
-  /** Returns the connection to its pool without an open transaction, or destroys it. */
+  /** Whether `run` and `execute` accept several statements in one string. */
+  readonly allowsMultiStatements: boolean;
+  /** Runs SQL without parameters, and reads all of its results. Returns the value in the last row, if there is one. */
+  run(sql: string): Promise<string | undefined>;
+  /** Like `run`, inside the transaction. Fails instead if that has ended unexpectedly. */
+  execute(sql: string): Promise<string | undefined>;
+  /**
+   * Returns the connection to its pool without an open transaction, or destroys it. On MySQL and MariaDB, a branch that
+   * has failed is rolled back already.
+   */
   close(hasFailed: boolean): Promise<void>;
   /** Called instead of `close` after a script has failed. Removes the connection from its pool without waiting for the server. */
   destroy(): void;

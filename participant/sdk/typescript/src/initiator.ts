@@ -12,7 +12,7 @@ import {
   RetryableError,
   UsageError,
 } from './errors.ts';
-import { endGraceMs, type Opening, ScopeState } from './scope.ts';
+import { type Ending, endGraceMs, type OnePhase, type Opening, ScopeState, type Thrown } from './scope.ts';
 import { Transaction } from './transaction.ts';
 
 /** How long `begin` and `retry` are repeated while no agent can serve them. */
@@ -41,6 +41,7 @@ export interface TransactionOptions {
 export interface Committed<T> {
   /** What the work has returned. */
   readonly value: T;
+  /** After a one-phase commit, this is an id that only the database's agents can resolve. */
   readonly gtid: string;
   /** Whether this service's writes are known to be readable already. If not, they will be shortly. */
   readonly visible: boolean;
@@ -108,17 +109,56 @@ async function attempt<T>(scope: ScopeState, work: Work<T>, signal?: AbortSignal
   try {
     value = await scope.run(() => work(new Transaction(scope)), signal);
   } catch (error) {
+    const ending = scope.onePhase ? scope.finish({ error }) : scope.end({ error });
     // Without its agent, the transaction aborts too.
-    throw chooseError(await scope.end({ error }).catch(() => ({})), error);
+    throw chooseError(await ending.catch(() => ({})), error);
   }
-  const { gtid } = scope;
-  const reply = await scope.end().catch(() => undefined);
-  if (!reply || reply.error === 'in_doubt') {
-    if (await resolve(scope.agent, gtid)) return { value, gtid, visible: false };
-    throw new RetryableError(`${gtid} aborted, because its commit got no response`);
+  const visible = await (scope.onePhase ? commitInOnePhase(scope, scope.onePhase) : commit(scope));
+  return { value, gtid: scope.id, visible };
+}
+
+type EndReply = Ending & Partial<Failure>;
+
+const inDoubt = (): EndReply => ({ error: 'in_doubt' });
+
+/** Requests the commit, and runs phase 2 if the agent says so. Returns whether the writes are visible. */
+async function commit(scope: ScopeState): Promise<boolean> {
+  const reply = await scope.end().catch(inDoubt);
+  if (!reply.commit) {
+    await scope.releaseBranches();
+    return checkOutcome(scope, reply);
   }
-  if (reply.error) throw fromReply(reply as Failure);
-  return { value, gtid, visible: reply.visible === true };
+  if (await scope.commitBranches(reply.commit)) {
+    scope.releaseChannel();
+    return true;
+  }
+  return (await scope.finish().catch(inDoubt)).visible === true;
+}
+
+/** Like `commit`. Without the expected receipt, only the agent can tell whether the script has committed. */
+async function commitInOnePhase(scope: ScopeState, plan: OnePhase): Promise<boolean> {
+  let failure: Thrown | undefined;
+  try {
+    if ((await scope.commitInOnePhase(plan.end)) === String(plan.expected_receipt)) {
+      scope.releaseChannel();
+      return true;
+    }
+  } catch (error) {
+    failure = { error };
+  }
+  return checkOutcome(scope, await scope.finish(failure).catch(inDoubt), failure);
+}
+
+/** Throws unless the transaction has committed. Returns whether its writes are visible. */
+async function checkOutcome(scope: ScopeState, reply: EndReply, failure?: Thrown): Promise<boolean> {
+  if (!reply.error) return reply.visible === true;
+  if (reply.error !== 'in_doubt')
+    throw failure ? chooseError(reply, failure.error) : fromReply(reply as Failure);
+  if (await resolve(scope.agent, scope.id)) return false;
+  throw new RetryableError(
+    `${scope.id} aborted, because its commit got no response`,
+    failure && { cause: failure.error },
+  );
 }
 
 export async function resolve(agent: Agent, gtid: string): Promise<boolean> {

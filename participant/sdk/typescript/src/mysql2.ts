@@ -2,7 +2,7 @@
 
 import { AsyncResource } from 'node:async_hooks';
 import type { PoolConnection as CoreConnection, Pool as CorePool } from 'mysql2';
-import type { Pool, PoolConnection } from 'mysql2/promise';
+import type { Pool, PoolConnection, TypeCast } from 'mysql2/promise';
 import {
   type Branch,
   type BranchConnection,
@@ -113,11 +113,21 @@ class EnlistedConnection {
   release(): void {}
 }
 
+/** The capability that the options `multipleStatements` and `flags` control. */
+const clientMultiStatements = 1 << 16;
+
+/** Overrides the pool's own options for the format of rows. */
+const rowsOfStrings = {
+  rowsAsArray: true,
+  nestTables: false,
+  typeCast: ((field) => field.string()) satisfies TypeCast,
+};
+
 function openBranch(branch: Branch, connection: PoolConnection): BranchConnection<PoolConnection> {
   // mysql2 never settles the statements of a connection that is destroyed, so their callers would wait forever.
   const pending = new Set<(reason: unknown) => void>();
-  const untilClosed = (statement: Promise<unknown>) =>
-    new Promise((resolve, reject) => {
+  const untilClosed = <T>(statement: Promise<T>) =>
+    new Promise<T>((resolve, reject) => {
       pending.add(reject);
       void statement.then(resolve, reject).then(() => pending.delete(reject));
     });
@@ -142,14 +152,18 @@ function openBranch(branch: Branch, connection: PoolConnection): BranchConnectio
     connection.destroy();
     for (const reject of pending) reject(branch.signal.reason);
   };
+  const run = async (sql: string) => {
+    const [results] = await untilClosed(connection.query({ sql, ...rowsOfStrings }));
+    // Several statements add one level of arrays. A result without rows is an object.
+    const values: unknown[] = [results].flat(3);
+    return values.findLast((value) => typeof value === 'string');
+  };
   return {
     handle: handle as unknown as PoolConnection,
-    async begin(script) {
-      for (const sql of script) await connection.query(sql);
-    },
-    execute: (sql) => untilClosed(connection.query(sql)),
-    // After a failure, the scripts have changed the session, and an XA transaction rejects ROLLBACK.
-    close: async (hasFailed) => (hasFailed ? destroy() : connection.release()),
+    allowsMultiStatements: (Object(connection.config).clientFlags & clientMultiStatements) !== 0,
+    run,
+    execute: run,
+    close: async () => connection.release(),
     destroy,
   };
 }

@@ -1,7 +1,7 @@
 /** The integration for node-postgres, and so for Drizzle: `drizzle(await txn.enlist(pool))`. */
 
 import { AsyncLocalStorage, AsyncResource } from 'node:async_hooks';
-import type { Pool, PoolClient } from 'pg';
+import type { Pool, PoolClient, QueryResult } from 'pg';
 import {
   type Branch,
   type BranchConnection,
@@ -164,14 +164,14 @@ function openBranch(branch: Branch, client: PoolClient): BranchConnection<PoolCl
     return branch.statement(String(Object(args[0]).text ?? args[0]), () => inTurn(send));
   };
 
+  const run = (sql: string) => client.query(sql).then(lastValue);
   const { escapeIdentifier, escapeLiteral } = client;
   const handle = Object.assign(new EnlistedClient(), { query, escapeIdentifier, escapeLiteral });
   return {
     handle: handle as unknown as PoolClient,
-    async begin(script) {
-      await client.query(['BEGIN', ...script].join(';'));
-    },
-    execute: (sql) => inTurn(() => client.query(sql)),
+    allowsMultiStatements: true,
+    run,
+    execute: (sql) => inTurn(() => run(sql)),
     destroy: () => client.release(true),
     async close(hasFailed) {
       let isClean = true;
@@ -185,4 +185,10 @@ function openBranch(branch: Branch, client: PoolClient): BranchConnection<PoolCl
       if (isClean) client.off('error', ignore);
     },
   };
+}
+
+/** pg returns a list of results only for several statements. */
+function lastValue(results: QueryResult | QueryResult[]): string | undefined {
+  const row = (Array.isArray(results) ? results.at(-1) : results)?.rows.at(-1);
+  return row && String(Object.values(row)[0]);
 }

@@ -6,7 +6,8 @@ import { type Agent, type Channel, type Request, timeoutMs } from './agent.ts';
 import { ambient, surroundingScope, withoutScope } from './ambient.ts';
 import { BranchState } from './branch.ts';
 import { type Enlistable, type RegisteredPool, registrationOf } from './database.ts';
-import { DeadlineExceededError, describe, UsageError } from './errors.ts';
+import { DeadlineExceededError, describe, RetryableError, UsageError } from './errors.ts';
+import type { Scripts } from './scripts.ts';
 
 /** After the deadline, the agent may still wait 15 s for an outcome. */
 export const endGraceMs = 20_000;
@@ -14,12 +15,29 @@ export const endGraceMs = 20_000;
 /** A rollback waits for a running statement. After this long, the agent terminates the connection instead. */
 const rollbackWaitMs = 500;
 
+/** How long the scripts in the reply to `begin` or `join` can be used, since their timeouts are relative. */
+const offerLifetimeMs = 1_000;
+
+/** How long an initiator keeps its connections while it waits for the outcome. */
+const holdTimeoutMs = 250;
+
+/** The requests through which others learn of a transaction. */
+const revealingOps = ['call', 'try', 'lock'];
+
 export interface Opening {
   gtid?: string;
   timeout_ms: number;
+  branches?: Record<string, Scripts | null>;
 }
 
-interface Ending {
+export interface OnePhase {
+  id: string;
+  end: string[];
+  expected_receipt: string;
+}
+
+export interface Ending {
+  commit?: Record<string, string[]>;
   visible?: boolean;
   ran_step?: boolean;
   headers?: Record<string, string>;
@@ -97,13 +115,22 @@ export class ScopeState {
   ranStep = false;
   /** Whether the work has returned, or has been given up. */
   hasEnded = false;
+  /** The agent's reply to `one_phase`, if it has agreed. */
+  onePhase: OnePhase | undefined;
+  /** False once anything but the agent may know of the transaction. */
+  #allowsOnePhase: boolean;
+  readonly #offers: Record<string, Scripts | null>;
+  /** When each database's scripts were taken, in microseconds since the scope was opened. */
+  readonly #startTimes = new Map<string, number>();
   readonly #channel: Channel;
+  readonly #openedAt = performance.now();
   readonly #deadline: number;
   readonly #controller = new AbortController();
   /** With the drivers' handles. */
   readonly #branches = new Map<RegisteredPool, Enlisted>();
   /** By the pool or library that the application has enlisted. Several may share a branch. */
   readonly #targets = new Map<object, Enlisted>();
+  #holdsConnections = false;
   #runningCount = 0;
   #failure: Thrown | undefined;
 
@@ -112,8 +139,20 @@ export class ScopeState {
     this.kind = kind;
     this.gtid = opening.gtid ?? '';
     this.#channel = channel;
-    this.#deadline = performance.now() + opening.timeout_ms;
+    this.#deadline = this.#openedAt + opening.timeout_ms;
+    this.#offers = opening.branches ?? {};
+    this.#allowsOnePhase = kind === 'initiator' && opening.branches !== undefined;
     setMaxListeners(0, this.signal);
+  }
+
+  /** The id that results and errors show, and that `resolve` takes. */
+  get id(): string {
+    return this.onePhase?.id ?? this.gtid;
+  }
+
+  revealId(): string {
+    this.#allowsOnePhase = false;
+    return this.id;
   }
 
   /** Aborts when the scope is rolled back. */
@@ -172,7 +211,23 @@ export class ScopeState {
 
   async request<T>(request: Request): Promise<T> {
     this.checkOpen();
+    if (revealingOps.includes(request.op)) this.#allowsOnePhase = false;
     return this.#channel.request<T>(request, this.remainingMs + timeoutMs);
+  }
+
+  /** Returns the scripts for a new branch, which must start them at once. */
+  async takeScripts(database: string | undefined): Promise<Scripts> {
+    this.checkOpen();
+    const scripts = this.#offerFor(database) ?? (await this.request<Scripts>({ op: 'branch', database }));
+    scripts.database ??= database ?? '';
+    if (this.#startTimes.has(scripts.database)) {
+      throw new UsageError(
+        `this scope has enlisted another pool for the database \`${scripts.database}\`; use that one, ` +
+          'or register this pool with the name of its own database',
+      );
+    }
+    this.#startTimes.set(scripts.database, Math.round(1_000 * (performance.now() - this.#openedAt)));
+    return scripts;
   }
 
   enlist(target: object): Enlisted {
@@ -199,6 +254,8 @@ export class ScopeState {
   /**
    * Runs the application's work, and then each branch's `end` script. After an error, it rolls all branches back. At the
    * deadline or the signal, it does not wait for the work, whose handles then reject statements.
+   *
+   * An initiator's branches may keep their connections for the commit. With `onePhase`, the script has yet to run.
    */
   async run<T>(work: () => T | PromiseLike<T>, signal?: AbortSignal): Promise<T> {
     const expire = () =>
@@ -215,16 +272,15 @@ export class ScopeState {
       const value = await Promise.race([aborted, this.#enter(work)]);
       this.#checkFinished();
       this.hasEnded = true;
-      await Promise.race([aborted, withoutScope(() => this.#endBranches())]);
+      if (this.#allowsOnePhase && this.#branches.size === 1) await this.#requestOnePhase(aborted);
+      if (!this.onePhase) await Promise.race([aborted, this.#endBranches()]);
       return value;
     } catch (thrown) {
       // An ORM may have wrapped a guard's error, whose message names the remedy.
       const error = this.#failure?.error instanceof UsageError ? this.#failure.error : thrown;
       const wasInterrupted = this.signal.aborted;
       this.#abort(error);
-      const rollbacks = [...this.#branches.values()].map(({ branch }) =>
-        withoutScope(() => branch.rollBack({ wasInterrupted })),
-      );
+      const rollbacks = this.#eachBranch((branch) => branch.release({ wasInterrupted }));
       await Promise.race([Promise.all(rollbacks), sleep(rollbackWaitMs, 0, { ref: false })]);
       throw error;
     } finally {
@@ -238,12 +294,95 @@ export class ScopeState {
   /** Reports the result to the agent, and returns its reply, which may be an error. */
   async end(failure?: Thrown) {
     const waitMs = failure ? 2 * timeoutMs : this.remainingMs + endGraceMs;
-    const request = { op: 'end', error: failure && this.#describe(failure.error) };
+    const isGlobal = this.kind === 'initiator' || this.kind === 'callee';
+    const request = {
+      op: 'end',
+      error: failure && this.#describe(failure.error),
+      branches: isGlobal ? this.#describeBranches() : undefined,
+    };
+    if (failure || !this.#holdsConnections) return this.#conclude(request, waitMs);
+    const timer = setTimeout(() => this.releaseBranches(), holdTimeoutMs);
+    try {
+      return await this.#conclude({ ...request, holds_connections: true }, waitMs);
+    } finally {
+      clearTimeout(timer);
+    }
+  }
+
+  /** Leaves a commit to the agent, and returns its reply, which may be an error. */
+  finish(failure?: Thrown) {
+    const request = { op: 'finish', error: failure && describe(failure.error) };
+    return this.#conclude(request, this.remainingMs + endGraceMs);
+  }
+
+  /** Runs phase 2 on the connections that are still held. Returns whether that has committed every branch. */
+  async commitBranches(scripts: Record<string, string[]>): Promise<boolean> {
+    const commits = this.#eachBranch((branch) => {
+      const script = scripts[branch.database];
+      return script ? branch.commit(script) : branch.release().then(() => true);
+    });
+    return (await Promise.all(commits)).every(Boolean);
+  }
+
+  /** Runs the script that commits the only branch, and returns its receipt. An error leaves the outcome unknown. */
+  async commitInOnePhase(script: string[]): Promise<string | undefined> {
+    return this.#eachBranch((branch) => branch.commitInOnePhase(script))[0];
+  }
+
+  /** Returns the connections of prepared branches to their pools. */
+  async releaseBranches(): Promise<void> {
+    await Promise.all(this.#eachBranch((branch) => branch.release()));
+  }
+
+  releaseChannel(): void {
+    this.agent.release(this.#channel);
+  }
+
+  async #conclude(request: Request, waitMs: number) {
     const reply = await this.#channel.exchange<Ending>(request, waitMs);
     this.ranStep = reply.ran_step ?? this.ranStep;
     const isWorker = this.kind === 'consumer' || this.kind === 'step';
-    if (!isWorker) this.agent.release(this.#channel);
+    if (!isWorker && !reply.commit) this.releaseChannel();
     return reply;
+  }
+
+  #offerFor(database: string | undefined): Scripts | null | undefined {
+    if (performance.now() - this.#openedAt > offerLifetimeMs) return undefined;
+    if (database !== undefined) return this.#offers[database];
+    const offers = Object.values(this.#offers);
+    return offers.length === 1 ? offers[0] : undefined;
+  }
+
+  async #requestOnePhase(aborted: Promise<never>): Promise<void> {
+    const request = { op: 'one_phase', branches: this.#describeBranches() };
+    const replying = this.#channel.request<Partial<OnePhase>>(request, this.remainingMs + timeoutMs);
+    try {
+      const reply = await Promise.race([aborted, replying]);
+      if (reply.id) this.onePhase = reply as OnePhase;
+    } catch (error) {
+      // The next request would depend on the reply.
+      if (this.signal.aborted) this.#channel.close();
+      throw error;
+    }
+    if (this.onePhase && !this.#allowsOnePhase) {
+      // The coordinator would report that gtid as aborted, so the transaction must abort.
+      throw new RetryableError('other code read the gtid during the commit; read it in the work');
+    }
+  }
+
+  #eachBranch<T>(action: (branch: BranchState) => T): T[] {
+    return withoutScope(() => [...this.#branches.values()].map(({ branch }) => action(branch)));
+  }
+
+  /** Lists each branch whose scripts were taken, even if they have failed. */
+  #describeBranches() {
+    const receipts = new Map(this.#eachBranch(({ database, receipt }) => [database, receipt] as const));
+    return Object.fromEntries(
+      [...this.#startTimes].map(([database, start_us]) => [
+        database,
+        { start_us, receipt: receipts.get(database) },
+      ]),
+    );
   }
 
   /** Prefers the error of a branch that could not begin, which the work may have wrapped or replaced. */
@@ -289,8 +428,11 @@ export class ScopeState {
 
   async #endBranches(): Promise<void> {
     // The agent must not roll back before every prepare has ended.
-    const results = await Promise.allSettled([...this.#branches.values()].map(({ branch }) => branch.end()));
+    const results = await Promise.allSettled(this.#eachBranch((branch) => branch.end()));
     const failed = results.find((result) => result.status === 'rejected');
     if (failed) throw failed.reason;
+    const receipts = this.#eachBranch((branch) => branch.receipt);
+    this.#holdsConnections = this.kind === 'initiator' && receipts.length > 0 && receipts.every(Boolean);
+    if (!this.#holdsConnections) await this.releaseBranches();
   }
 }

@@ -25,9 +25,12 @@ export class Transaction extends Scope {
   /** The ids of the finished calls, by their response or error. One signal's reason can fail several. */
   readonly #callIds = new Map<unknown, string[]>();
 
-  /** The global transaction id, which is the same in all services. */
+  /**
+   * The global transaction id, which is the same in all services. Reading it before the commit rules out a one-phase
+   * commit. Afterwards it equals the result's.
+   */
   get gtid(): string {
-    return stateOf(this).gtid;
+    return stateOf(this).revealId();
   }
 
   /**

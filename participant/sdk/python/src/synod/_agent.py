@@ -11,13 +11,16 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from ._errors import InDoubtError, RetryableError, UsageError, from_reply
-from ._io import Endpoint, Runtime, Stream
+from ._io import Action, Endpoint, Runtime, Stream
 
 VERSION = 1
 DEFAULT_ADDRESS = "unix:///run/synod/agent.sock"
 
 # For connecting, and for a request that the agent answers from memory.
 TIMEOUT = 5.0
+
+# How long an initiator keeps its database connections while it waits for the outcome.
+HOLD_TIMEOUT = 0.25
 
 MAX_IDLE_CHANNELS = 32
 
@@ -32,11 +35,12 @@ class Channel:
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
 
-    async def exchange(self, op: str, timeout: float, /, **fields: Any) -> Reply:
-        """Return the reply, even if it is an error."""
+    async def exchange(self, op: str, timeout: float, on_delay: Action | None = None, /, **fields: Any) -> Reply:
+        """Return the reply, even if it is an error. If it takes longer than `HOLD_TIMEOUT`, first run `on_delay`."""
         request = json.dumps({"op": op, **fields}).encode() + b"\n"
         try:
-            reply: Reply = json.loads(await self.stream.exchange(request, timeout) or _closed())
+            self.stream.send(request, timeout)
+            reply: Reply = json.loads(await self._receive(timeout, on_delay) or _closed())
         except BaseException as error:
             # A late reply would be taken for that of the next request.
             self.stream.close()
@@ -52,6 +56,14 @@ class Channel:
         if "error" in reply:
             raise from_reply(reply)
         return reply
+
+    async def _receive(self, timeout: float, on_delay: Action | None) -> bytes:
+        if on_delay:
+            try:
+                return await self.stream.receive(HOLD_TIMEOUT)
+            except TimeoutError:
+                await on_delay()
+        return await self.stream.receive(timeout)
 
 
 def to_milliseconds(seconds: float | None) -> int | None:

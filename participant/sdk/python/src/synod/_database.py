@@ -37,13 +37,16 @@ _BEGINS_TRANSACTION = re.compile(
 class Branch(abc.ABC):
     """A scope's local transaction, on a connection from the application's pool.
 
-    The scope calls `run` with the agent's begin script, and lets the application work. It then calls `flush`,
-    `finish`, `run` with the end script, `close` and `settle`. After an error, it skips to `close`.
+    The scope calls `begin` and `run` with the agent's begin script, and lets the application work. It then calls
+    `flush`, `finish`, `run` with the end script and possibly the commit script, `close` and `settle`. After an error,
+    it skips to `close`; on MySQL and MariaDB, it first calls `run` with the rollback script.
     For a blocking library, the coroutines block and never suspend.
     """
 
     def __init__(self, engine: EngineName) -> None:
         self.engine = engine
+        self.allows_multi_statements = engine == "postgres"
+        """Whether `run` accepts several statements in one string."""
         self.must_destroy = False
         """Set after a script has failed. The connection may lead to a former primary, so `close` must destroy it."""
         self.__scope = require()
@@ -51,8 +54,19 @@ class Branch(abc.ABC):
         self.__savepoints: list[int | None] = []
 
     @abc.abstractmethod
-    async def run(self, sql: str) -> None:
-        """Run a script without parameters. See "Scripts" in the agent protocol."""
+    async def begin(self) -> list[str]:
+        """Return the statements to send before the begin script: on PostgreSQL, `BEGIN` with the isolation level."""
+
+    @abc.abstractmethod
+    async def run(self, sql: str, *, timeout: float | None) -> str | None:
+        """Run SQL without parameters, and without beginning a transaction. See "Scripts" in the agent protocol.
+
+        Read all results, and return the value in the last row, if there is one. Raise after `timeout` seconds.
+        """
+
+    def receipt_statement(self, query: str) -> str:
+        """Override this if the driver discards a script's rows, to pass the query's value to `run` in another way."""
+        return query
 
     async def flush(self) -> None:  # noqa: B027
         """Send an ORM's pending changes. The work may continue afterwards."""
@@ -63,7 +77,10 @@ class Branch(abc.ABC):
 
     @abc.abstractmethod
     async def close(self, *, failed: bool) -> None:
-        """Return the connection to its pool without an open transaction, or destroy it."""
+        """Return the connection to its pool without an open transaction, or destroy it.
+
+        Unless the branch has `failed`, it may commit, even if its connection must be destroyed.
+        """
 
     def settle(self, *, aborted: bool) -> None:  # noqa: B027
         """Update an ORM's objects to match the outcome, without I/O. Called only after `close(failed=False)`."""

@@ -8,9 +8,10 @@ from typing import Any, TypeVar
 
 from ._agent import TIMEOUT, Agent, AgentLostError, Channel, Reply, to_milliseconds
 from ._context import in_scope, in_transaction, incoming, require
+from ._enlistment import logger
 from ._errors import AbortedError, InDoubtError, RetryableError, SynodError, UsageError, after_step, from_reply
 from ._io import Asyncio
-from ._scope import END_GRACE, Scope, logger
+from ._scope import END_GRACE, Scope, choose_error
 from ._tracing import trace_headers
 
 T = TypeVar("T")
@@ -155,41 +156,78 @@ def _as_aborted(error: BaseException) -> BaseException:
 async def _commit(scope: Scope) -> None:
     """Commit a prepared scope. A signal handler or a cancellation can raise any exception at any point of this."""
     try:
-        abort = await _decide(scope)
+        try:
+            abort = await (_commit_in_one_phase(scope, scope.one_phase) if scope.one_phase else _decide(scope))
+            scope.has_committed = abort is None
+        finally:
+            scope.disconnect()
+            await scope.close_branches()
         if abort is None:
             if not scope.is_visible:
-                logger.warning("%s has committed, but its writes may not be readable yet", scope.gtid)
+                logger.warning("%s has committed, but its writes may not be readable yet", scope.id)
             await scope.after_commit()
             return
     except BaseException as error:
-        scope.settle(aborted=True)
+        scope.settle(aborted=not scope.has_committed)
         if isinstance(error, InDoubtError):
             raise
-        in_doubt = InDoubtError(f"{scope.gtid} may have committed: {error!r} interrupted its commit", scope.gtid)
+        in_doubt = InDoubtError(f"{scope.id} may have committed: {error!r} interrupted its commit", scope.id)
         if isinstance(error, Exception):
             raise in_doubt from error
         # A cancellation or an exit must keep its type, and often ends up unreported.
         logger.warning("%s", in_doubt)
-        vars(error)["gtid"] = scope.gtid
+        vars(error)["gtid"] = scope.id
         raise error from in_doubt
     scope.settle(aborted=True)
     raise abort
 
 
-async def _decide(scope: Scope) -> AbortedError | None:
-    """Request the commit. Return the cause if the transaction has aborted instead."""
+async def _decide(scope: Scope) -> BaseException | None:
+    """Request the commit, and run phase 2 if the agent says so. Return the cause if the transaction has aborted."""
+    reply = await _or_in_doubt(scope.end())
+    if "commit" not in reply:
+        return await _outcome(scope, reply, None)
+    scope.has_committed = True
+    if await scope.commit_branches(reply["commit"]):
+        scope.is_visible = True
+        scope.release_channel()
+    else:
+        scope.is_visible = (await _or_in_doubt(scope.finish())).get("visible", False)
+    return None
+
+
+async def _commit_in_one_phase(scope: Scope, plan: Reply) -> BaseException | None:
+    """Like `_decide`. Without the expected receipt, only the agent can tell whether the script has committed."""
     try:
-        reply = await scope.end()
+        receipt = await scope.commit_in_one_phase(plan["end"])
+    except Exception as error:
+        return await _outcome(scope, await _or_in_doubt(scope.finish(error)), error)
+    if receipt != str(plan["expected_receipt"]):
+        return await _outcome(scope, await _or_in_doubt(scope.finish()), None)
+    scope.is_visible = True
+    scope.release_channel()
+    return None
+
+
+async def _or_in_doubt(request: Awaitable[Reply]) -> Reply:
+    try:
+        return await request
     except AgentLostError:
-        reply = {"error": "in_doubt"}
+        return {"error": "in_doubt"}
+
+
+async def _outcome(scope: Scope, reply: Reply, script_error: Exception | None) -> BaseException | None:
     if "error" not in reply:
         scope.is_visible = reply["visible"]
         return None
     if reply["error"] != "in_doubt":
-        return from_reply(reply)
-    if await resolve(scope.agent, scope.gtid):
+        return from_reply(reply) if script_error is None else choose_error(reply, script_error)
+    await scope.close_branches()
+    if await resolve(scope.agent, scope.id):
         return None
-    return RetryableError(f"{scope.gtid} aborted, because its commit got no response")
+    aborted = RetryableError(f"{scope.id} aborted, because its commit got no response")
+    aborted.__cause__ = script_error
+    return aborted
 
 
 async def resolve(agent: Agent, gtid: str) -> bool:

@@ -13,15 +13,16 @@ import ssl
 import threading
 import time
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar, cast
 
 from ._errors import UsageError
 
 T = TypeVar("T")
+R = TypeVar("R")
 Action = Callable[[], Coroutine[Any, Any, None]]
 
 # A message of 512 KiB as base64, or a script with it in hexadecimal.
@@ -41,8 +42,10 @@ class Endpoint:
 
 
 class Stream(Protocol):
-    async def exchange(self, line: bytes, timeout: float) -> bytes:
-        """Send a line and return the next, or what was read before the end of the stream."""
+    def send(self, line: bytes, timeout: float) -> None: ...
+
+    async def receive(self, timeout: float) -> bytes:
+        """Return the next line, or what was read before the end of the stream. A `TimeoutError` loses no data."""
 
     def is_usable(self) -> bool: ...
 
@@ -59,6 +62,9 @@ class Runtime(Protocol):
 
     def schedule(self, seconds: float, action: Action) -> Callable[[], object]:
         """Run `action` after a delay, even if the caller is blocked. Return a function that cancels the wait."""
+
+    async def run_each(self, action: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
+        """Run an action for each item, concurrently if that needs no threads. None is running when this raises."""
 
     def new_lock(self) -> AbstractAsyncContextManager[Any]: ...
 
@@ -122,6 +128,9 @@ class Blocking:
         timer.start()
         return timer.cancel
 
+    async def run_each(self, action: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
+        return [await action(item) for item in items]
+
     def new_lock(self) -> AbstractAsyncContextManager[Any]:
         return _ThreadLock()
 
@@ -160,13 +169,20 @@ class Asyncio:
     def schedule(self, seconds: float, action: Action) -> Callable[[], object]:
         return asyncio.get_running_loop().call_later(seconds, lambda: self._spawn(action())).cancel
 
+    async def run_each(self, action: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
+        if len(items) == 1:
+            return [await action(items[0])]
+        results = await asyncio.gather(*map(action, items), return_exceptions=True)
+        for result in results:
+            if isinstance(result, BaseException):
+                raise result
+        return cast(list[R], results)
+
     def new_lock(self) -> AbstractAsyncContextManager[Any]:
         return asyncio.Lock()
 
-    @contextlib.asynccontextmanager
-    async def limit(self, seconds: float) -> AsyncIterator[None]:
-        async with asyncio.timeout(seconds):
-            yield
+    def limit(self, seconds: float) -> AbstractAsyncContextManager[Any]:
+        return asyncio.timeout(seconds)
 
     async def clean_up(self, cleanup: Coroutine[Any, Any, None]) -> None:
         await asyncio.wait([self._spawn(cleanup)], timeout=CLEANUP_WAIT)
@@ -209,18 +225,23 @@ class _ThreadLock:
 class _SocketStream:
     def __init__(self, sock: socket.socket) -> None:
         self._socket = sock
+        self._received = bytearray()
         _sockets.add(sock)
 
-    async def exchange(self, line: bytes, timeout: float) -> bytes:
+    def send(self, line: bytes, timeout: float) -> None:
         self._socket.settimeout(timeout)
         # An agent that has shut down may have sent its reply in advance.
         with contextlib.suppress(ConnectionError, ssl.SSLEOFError):
             self._socket.sendall(line)
-        received = bytearray()
+
+    async def receive(self, timeout: float) -> bytes:
+        self._socket.settimeout(timeout)
+        received = self._received
         while not received.endswith(b"\n") and len(received) < MAX_LINE_BYTES:
             if not (chunk := self._socket.recv(1 << 16)):
                 break
             received += chunk
+        self._received = bytearray()
         return bytes(received)
 
     def is_usable(self) -> bool:
@@ -238,10 +259,12 @@ class _AsyncioStream:
         self._reader, self._writer = reader, writer
         self._loop, self._pid = asyncio.get_running_loop(), os.getpid()
 
-    async def exchange(self, line: bytes, timeout: float) -> bytes:
+    def send(self, line: bytes, timeout: float) -> None:
         # uvloop raises an error on a closed transport, although the agent may have sent its reply in advance.
         if not self._writer.is_closing():
             self._writer.write(line)
+
+    async def receive(self, timeout: float) -> bytes:
         async with asyncio.timeout(timeout):
             return await self._reader.readline()
 

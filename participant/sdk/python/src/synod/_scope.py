@@ -1,52 +1,29 @@
 """One attempt of a transaction, one incoming call, or one run of a handler."""
 
 import contextlib
-import logging
 import threading
 import time
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from dataclasses import dataclass, field
 from typing import Any, Literal, NoReturn
 
 from ._agent import TIMEOUT, Agent, AgentLostError, Channel, Reply, to_milliseconds
 from ._context import Membership, is_managing_branch, membership, setting, suspended
 from ._database import Branch, Database, Hook, outside, registered_databases
-from ._errors import DeadlineExceededError, UsageError, describe, from_reply
-from ._io import Asyncio
+from ._enlistment import Enlistment, logger
+from ._errors import DeadlineExceededError, RetryableError, UsageError, describe, from_reply
+from ._io import Action, Asyncio
 from ._slots import Slot, Slots
-
-logger = logging.getLogger("synod")
 
 # After the deadline, the agent may still wait 15 s for an outcome.
 END_GRACE = 20.0
+# How long the scripts in the reply to `begin` or `join` can be used, since their timeouts are relative.
+OFFER_LIFETIME = 1.0
+# How long phase 2 may take before it is left to the agent.
+COMMIT_TIMEOUT = 1.0
 
 Kind = Literal["initiator", "callee", "consumer", "step", "barrier"]
 Connect = Callable[[float], Awaitable[Branch]]
-
-
-@dataclass
-class _Enlistment:
-    branch: Branch
-    slot: Slot | None
-    end_script: list[str] = field(default_factory=list)
-
-    async def run(self, script: list[str]) -> None:
-        with setting(is_managing_branch, True):
-            try:
-                for sql in script:
-                    await self.branch.run(sql)
-            except BaseException:
-                self.branch.must_destroy = True
-                raise
-
-    async def close(self, *, failed: bool) -> None:
-        try:
-            with setting(is_managing_branch, True):
-                await self.branch.close(failed=failed)
-        finally:
-            if self.slot:
-                self.slot.release()
 
 
 class Scope:
@@ -57,9 +34,12 @@ class Scope:
         self.channel = channel
         self.kind = kind
         self.gtid: str = opening.get("gtid", "")
+        # The agent's reply to `one_phase`, if it has agreed.
+        self.one_phase: Reply | None = None
         self.is_async = isinstance(agent.runtime, Asyncio)
         self.thread = threading.current_thread()
         self.is_open = True
+        self.has_committed = False
         self.is_visible = False
         # Whether a step may have run. Until the reply to `end` says otherwise, each call counts as one.
         self.ran_step = False
@@ -76,16 +56,34 @@ class Scope:
         if parent := suspended.get():
             self._ancestors.update([parent.scope, *parent.scope._ancestors])
         self._handler_database = handler_database
-        self._deadline: float = time.monotonic() + opening["timeout_ms"] / 1000
+        self._opened_at = time.monotonic()
+        self._deadline: float = self._opened_at + opening["timeout_ms"] / 1000
+        self._owns_channel = True
+        self._offers: dict[str, Reply | None] = opening.get("branches", {})
+        # False once anything but the agent may know of the transaction.
+        self._allows_one_phase = kind == "initiator" and "branches" in opening
+        # The field `branches` of `end`. It has each database whose scripts were taken, even if they have failed.
+        self._branch_reports: dict[str, dict[str, Any]] = {}
         # The first error that prevents the commit even if the work returns normally.
         self._failure: BaseException | None = None
         # Describes why a branch could not begin. The work may wrap or replace that error.
         self._enlist_failure: dict[str, Any] | None = None
-        self._enlisted: dict[Database[Any], _Enlistment] = {}
-        self._prepared: list[Branch] = []
+        # The branches that hold a connection.
+        self._enlisted: dict[Database[Any], Enlistment] = {}
+        self._unsettled: list[Enlistment] = []
         self._hooks: list[Hook] = []
         self._request_lock = agent.runtime.new_lock()
         self._enlist_lock = agent.runtime.new_lock()
+
+    @property
+    def id(self) -> str:
+        """The id that results and errors show, and that `resolve` takes."""
+        return self.one_phase["id"] if self.one_phase else self.gtid
+
+    def reveal_id(self) -> str:
+        # `_request_one_phase` accesses the two in the opposite order, so that no thread gets the gtid unnoticed.
+        self._allows_one_phase = False
+        return self.id
 
     @property
     def remaining(self) -> float:
@@ -140,6 +138,8 @@ class Scope:
         return ticket
 
     async def request(self, op: str, /, **fields: Any) -> Reply:
+        if op in ("call", "try", "lock"):
+            self._allows_one_phase = False
         async with self._request_lock:
             self.check_open()
             return await self.channel.request(op, self.remaining + TIMEOUT, **fields)
@@ -211,27 +211,44 @@ class Scope:
             message = "the deadline expired while other branches held the pool's connections"
             raise DeadlineExceededError(message) from None
 
-    async def _connect(self, slot: Slot | None, connect: Connect) -> _Enlistment:
+    async def _connect(self, slot: Slot | None, connect: Connect) -> Enlistment:
         try:
             with setting(is_managing_branch, True):
-                return _Enlistment(await connect(self.remaining), slot)
+                return Enlistment(await connect(self.remaining), slot)
         except BaseException:
             if slot:
                 slot.release()
             raise
 
-    async def _begin(self, database: Database[Any], enlistment: _Enlistment) -> None:
+    async def _begin(self, database: Database[Any], enlistment: Enlistment) -> None:
         try:
-            scripts = await self.request("branch", database=database.name)
+            scripts = self._offer_for(database) or await self.request("branch", database=database.name)
+            self.check_open()
+            enlistment.database = scripts.get("database", database.name or "")
+            self._record_branch(enlistment.database)
             if scripts["engine"] != enlistment.branch.engine:
                 raise UsageError(f"the connection is to {enlistment.branch.engine}, the agent's to {scripts['engine']}")
-            await enlistment.run(scripts["begin"])
+            await enlistment.begin(scripts)
             self.check_open()
         except BaseException:
-            await self.agent.runtime.clean_up(_roll_back_quietly([enlistment]))
+            await self.agent.runtime.clean_up(enlistment.close())
             raise
-        enlistment.end_script = scripts["end"]
         self._enlisted[database] = enlistment
+
+    def _offer_for(self, database: Database[Any]) -> Reply | None:
+        if time.monotonic() - self._opened_at > OFFER_LIFETIME:
+            return None
+        if database.name is not None:
+            return self._offers.get(database.name)
+        return next(iter(self._offers.values())) if len(self._offers) == 1 else None
+
+    def _record_branch(self, name: str) -> None:
+        if name in self._branch_reports:
+            raise UsageError(
+                f"this scope has enlisted another pool for the database `{name}`; use that one, "
+                "or register this pool with the name of its own database"
+            )
+        self._branch_reports[name] = {"start_us": round((time.monotonic() - self._opened_at) * 1_000_000)}
 
     @contextlib.asynccontextmanager
     async def activate(self) -> AsyncIterator[None]:
@@ -241,7 +258,7 @@ class Scope:
                 async with self.agent.runtime.limit(self.remaining):
                     yield
         except BaseException as error:
-            await self._roll_back()
+            await self.close_branches()
             if isinstance(error, TimeoutError) and self.is_expired:
                 raise DeadlineExceededError("the deadline expired before the work finished") from error
             raise
@@ -259,18 +276,59 @@ class Scope:
             raise
 
     async def prepare(self, *, output: str | None = None) -> None:
-        """Run each branch's end script, or roll all back. `output` is the result of a barrier's try."""
+        """Run each branch's end script, or roll all back. `output` is the result of a barrier's try.
+
+        An initiator's branches may keep their connections for the commit. With `one_phase`, the script has yet to run.
+        """
         try:
             async with self.activate():
                 await self._finish_work(output)
-                for database, enlistment in list(self._enlisted.items()):
-                    await enlistment.run(enlistment.end_script)
-                    del self._enlisted[database]
-                    self._prepared.append(enlistment.branch)
-                    await enlistment.close(failed=False)
+                self._unsettled = list(self._enlisted.values())
+                if self._allows_one_phase and len(self._enlisted) == 1:
+                    await self._request_one_phase()
+                if self.one_phase:
+                    return
+                await self.agent.runtime.run_each(self._end_branch, self._unsettled)
+            if self.kind != "initiator" or not all(enlistment.receipt for enlistment in self._unsettled):
+                await self.close_branches()
         except BaseException:
             self.settle(aborted=True)
             raise
+
+    async def _request_one_phase(self) -> None:
+        async with self._request_lock:
+            reply = await self.channel.request("one_phase", self.remaining + TIMEOUT, branches=self._branch_reports)
+        if "id" not in reply:
+            return
+        self.one_phase = reply
+        if not self._allows_one_phase:
+            # The coordinator would report that gtid as aborted, so the transaction must abort.
+            raise RetryableError("another task or thread read the gtid during the commit; read it in the work")
+
+    async def _end_branch(self, enlistment: Enlistment) -> None:
+        await enlistment.end()
+        if enlistment.receipt:
+            self._branch_reports[enlistment.database]["receipt"] = enlistment.receipt
+
+    async def commit_in_one_phase(self, script: list[str]) -> str | None:
+        """Run the script that commits the only branch, and return its receipt. An error leaves the outcome unknown."""
+        [enlistment] = self._enlisted.values()
+        enlistment.end_script = script
+        enlistment.branch.must_destroy = True
+        enlistment.has_ended = True
+        async with self.activate():
+            await enlistment.end()
+        return enlistment.receipt
+
+    async def commit_branches(self, scripts: dict[str, list[str]]) -> bool:
+        """Run phase 2 on the connections that are still held. Return whether that has committed every branch."""
+        held = {enlistment.database: enlistment for enlistment in self._enlisted.values()}
+        ends_at = time.monotonic() + COMMIT_TIMEOUT
+
+        async def commit(name: str) -> bool:
+            return name in held and await held[name].commit(scripts[name], ends_at)
+
+        return all(await self.agent.runtime.run_each(commit, list(scripts)))
 
     async def _finish_work(self, output: str | None) -> None:
         self.check_open()
@@ -321,9 +379,11 @@ class Scope:
 
     def settle(self, *, aborted: bool) -> None:
         """Update the ORM's objects. Errors are only logged, because the caller would take them for the outcome."""
-        while self._prepared:
+        while self._unsettled:
+            enlistment = self._unsettled.pop()
             try:
-                self._prepared.pop().settle(aborted=aborted)
+                if enlistment.has_ended:
+                    enlistment.branch.settle(aborted=aborted)
             except Exception:
                 logger.exception("cannot update the ORM's objects after the transaction")
 
@@ -341,42 +401,67 @@ class Scope:
         """Report the result to the agent, and return its reply, which may be an error."""
         self.is_open = False
         timeout = self.remaining + END_GRACE if error is None else TIMEOUT * 2
-        described = None if error is None else self._enlist_failure or describe(error)
+        fields: dict[str, Any] = {"error": None if error is None else self._enlist_failure or describe(error)}
+        if self.kind in ("initiator", "callee"):
+            fields["branches"] = self._branch_reports
+        if self.kind == "initiator" and self._enlisted:
+            return await self._conclude("end", timeout, self.close_branches, holds_connections=True, **fields)
+        return await self._conclude("end", timeout, None, **fields)
+
+    async def finish(self, error: BaseException | None = None) -> Reply:
+        """Leave a commit to the agent, and return its reply, which may be an error."""
+        await self.close_branches()
+        timeout = self.remaining + END_GRACE
+        return await self._conclude("finish", timeout, None, error=None if error is None else describe(error))
+
+    async def _conclude(self, op: str, timeout: float, on_delay: Action | None, /, **fields: Any) -> Reply:
         try:
             async with self._request_lock:
-                reply = await self.channel.exchange("end", timeout, error=described)
+                reply = await self.channel.exchange(op, timeout, on_delay, **fields)
         except BaseException:
-            self.channel.stream.close()
+            self.disconnect()
             raise
         self.ran_step = reply.get("ran_step", self.ran_step)
-        if self.kind not in ("consumer", "step"):
-            self.agent.release(self.channel)
+        if self.kind not in ("consumer", "step") and "commit" not in reply:
+            self.release_channel()
         return reply
+
+    def release_channel(self) -> None:
+        self._owns_channel = False
+        self.agent.release(self.channel)
+
+    def disconnect(self) -> None:
+        if self._owns_channel:
+            self.channel.stream.close()
 
     async def fail(self, error: BaseException) -> BaseException:
         """End the scope with an error, and return the one to raise."""
+        await self.close_branches()
+        self.settle(aborted=True)
         if not isinstance(error, Exception):
             # The agent aborts, and a cancelled task need not wait for that.
-            self.channel.stream.close()
+            self.disconnect()
             return error
         try:
-            return choose_error(await self.end(error), error)
+            return choose_error(await (self.finish(error) if self.one_phase else self.end(error)), error)
         except AgentLostError:
             return error
 
-    async def _roll_back(self) -> None:
+    async def close_branches(self) -> None:
+        """Give up all connections, and roll back the branches that have not ended."""
         self.is_open = False
-        enlistments = list(self._enlisted.values())
-        self._enlisted.clear()
-        await self.agent.runtime.clean_up(_roll_back_quietly(enlistments))
+        if enlistments := list(self._enlisted.values()):
+            self._enlisted.clear()
+            await self.agent.runtime.clean_up(_close_all(enlistments))
 
 
-async def _roll_back_quietly(enlistments: list[_Enlistment]) -> None:
-    for enlistment in enlistments:
-        try:
-            await enlistment.close(failed=True)
-        except Exception:
-            logger.debug("cannot roll back; the agent will", exc_info=True)
+async def _close_all(enlistments: list[Enlistment]) -> None:
+    first, *rest = enlistments
+    try:
+        await first.close()
+    finally:
+        if rest:
+            await _close_all(rest)
 
 
 def choose_error(reply: Reply, error: BaseException) -> BaseException:

@@ -79,8 +79,12 @@ class _BaseTransaction:
 
     @property
     def gtid(self) -> str:
-        """The global transaction id, which is the same in all services."""
-        return self._scope.gtid
+        """The global transaction id, which is the same in all services.
+
+        Reading it before the commit rules out a one-phase commit. After such a commit, it is an id that only the
+        database's agents can resolve.
+        """
+        return self._scope.reveal_id()
 
     @property
     def visible(self) -> bool:

@@ -8,8 +8,9 @@ from datetime import UTC, datetime
 from typing import Any
 
 from ._agent import Agent, Channel, Reply, to_milliseconds
+from ._enlistment import logger
 from ._errors import SynodError
-from ._scope import Kind, Scope, logger
+from ._scope import Kind, Scope
 from ._tracing import continue_trace
 
 # The agent replies to `next` after 5 s at the latest.

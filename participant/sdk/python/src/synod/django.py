@@ -246,7 +246,7 @@ class _DjangoBranch(Branch):
         except BaseException:
             connection.close()
             raise
-        # The agent's script makes its own transaction writable. One that follows a stray ROLLBACK stays read-only.
+        # The driver begins a transaction of its own only after a stray ROLLBACK. That one must not write.
         self._driver = connection.connection
         self._was_read_only = self._driver.read_only
         self._driver.read_only = True
@@ -260,10 +260,20 @@ class _DjangoBranch(Branch):
         state = instance._state
         self._identities.append(_Identity(weakref.ref(instance), instance.pk, state.adding, state.db))
 
-    async def run(self, sql: str) -> None:
-        # Unlike the driver's cursor, Django's refuses to run after `set_rollback` or an ignored error.
-        with self._connection.cursor() as cursor:
-            cursor.execute(sql)
+    async def begin(self) -> list[str]:
+        # The import needs psycopg 3, whose absence `register` explains.
+        from . import libpq
+
+        return libpq.begin_statements(self._driver)
+
+    async def run(self, sql: str, *, timeout: float | None) -> str | None:
+        from . import libpq
+
+        # These raise if the work has closed the connection, called `set_rollback` or ignored an error.
+        self._connection.ensure_connection()
+        self._connection.validate_no_broken_transaction()
+        with self._connection.wrap_database_errors:
+            return await libpq.run_script(self._driver, sql, timeout)
 
     async def finish(self) -> list[Hook]:
         if self._connection.savepoint_ids:
@@ -276,6 +286,10 @@ class _DjangoBranch(Branch):
         connection = self._connection
         del connection.create_cursor, connection._synod_branch
         try:
+            if self.must_destroy and connection.connection is self._driver:
+                # A pool would take back an open connection. Closing it inside `atomic` keeps Django from reconnecting.
+                self._driver.close()
+                connection.close()
             self._close_cursors()
             # This also leaves the blocks that the application has left open.
             for block in reversed(connection.atomic_blocks.copy()):
@@ -284,10 +298,6 @@ class _DjangoBranch(Branch):
         finally:
             with contextlib.suppress(connection.Database.Error):
                 self._driver.read_only = self._was_read_only
-            if self.must_destroy:
-                # A pool would take back an open connection.
-                self._driver.close()
-                connection.close()
             if failed:
                 self.settle(aborted=True)
             # Django does this at the end of a request. A worker has none, and other branches may be waiting.

@@ -12,7 +12,7 @@ from psycopg import AsyncConnection, Connection
 from psycopg.pq import TransactionStatus
 from psycopg_pool import AsyncConnectionPool, ConnectionPool
 
-from . import UsageError
+from . import UsageError, libpq
 from .integration import (
     Branch,
     Database,
@@ -150,15 +150,18 @@ class _PsycopgBranch(Branch):
         conn._synod_branch = branch
         branch._original_modes = (conn.autocommit, conn.read_only)
         try:
-            # The agent's script makes its own transaction writable. One that follows a stray ROLLBACK stays read-only.
+            # The driver begins a transaction of its own only after a stray ROLLBACK. That one must not write.
             await branch._set_modes(autocommit=False, read_only=True)
         except BaseException:
             await branch.close(failed=True)
             raise
         return branch
 
-    async def run(self, sql: str) -> None:
-        await _maybe_await(self.conn.execute(sql, prepare=False))
+    async def begin(self) -> list[str]:
+        return libpq.begin_statements(self.conn)
+
+    async def run(self, sql: str, *, timeout: float | None) -> str | None:
+        return await libpq.run_script(self.conn, sql, timeout)
 
     async def finish(self) -> list[Hook]:
         await self._close_cursors()
@@ -173,7 +176,7 @@ class _PsycopgBranch(Branch):
             if failed:
                 await _maybe_await(self.conn.rollback())
             await self._set_modes(*self._original_modes)
-            is_clean = self.conn.info.transaction_status == TransactionStatus.IDLE and not self.is_shared
+            is_clean = self.conn.pgconn.transaction_status == TransactionStatus.IDLE and not self.is_shared
         finally:
             if not is_clean:
                 await _maybe_await(self.conn.close())

@@ -8,7 +8,8 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from .. import UsageError
 from ..integration import PublishOptions, publish_statement, reject_in_scope, require_version, run_blocking
-from ._branch import SessionBranch, branch_of, engine_name
+from ._branch import SessionBranch, branch_of
+from ._drivers import engine_name
 from ._engine import RegisteredEngine, database_of
 
 # SQLAlchemy's asyncio extension needs greenlet, which is optional.

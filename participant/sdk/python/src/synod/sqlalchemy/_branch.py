@@ -6,31 +6,19 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Self, TypeVar, cast
 
-from sqlalchemy import Connection, Dialect, event
+from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.exc import ObjectDeletedError
 
 from .. import UsageError
-from ..integration import Branch, EngineName, Hook, check_object_saved
+from ..integration import Branch, Hook, check_object_saved
+from ._drivers import Driver, driver_for, engine_name
 
 T = TypeVar("T")
-
-_POSTGRES_DRIVERS = ("psycopg", "asyncpg")
-# MySQL Connector/Python is absent because it reads each reply one statement late after a CALL that returns rows.
-_MYSQL_DRIVERS = ("pymysql", "mysqldb", "aiomysql", "asyncmy")
 
 _WRITES_NOTHING = re.compile(r"[\s(]*(SELECT|SHOW|SET|SAVEPOINT|RELEASE|ROLLBACK)\b", re.IGNORECASE)
 
 _ENDED = "the work ended the transaction of its enlisted session; to undo only a part of it, use `begin_nested`"
-
-
-def engine_name(dialect: Dialect) -> EngineName:
-    if dialect.name in ("mysql", "mariadb") and dialect.driver in _MYSQL_DRIVERS:
-        return "mysql"
-    if dialect.name == "postgresql" and dialect.driver in _POSTGRES_DRIVERS:
-        return "postgres"
-    drivers = ", ".join(_POSTGRES_DRIVERS + _MYSQL_DRIVERS)
-    raise UsageError(f"{dialect.name}+{dialect.driver} is not supported; use one of the drivers {drivers}")
 
 
 def branch_of(connection: object) -> "SessionBranch | None":
@@ -43,6 +31,7 @@ def pending_objects(session: Session) -> list[object]:
 
 class SessionBranch(Branch):
     _connection: Connection
+    _driver: Driver
     _session: Session
     _root: SessionTransaction
 
@@ -56,7 +45,6 @@ class SessionBranch(Branch):
         self.has_uncommitted_writes = False
         self.is_finishing = False
         self._has_begun = False
-        self._is_prepared = False
         self._after_commit: Any = ()
 
     @classmethod
@@ -67,6 +55,8 @@ class SessionBranch(Branch):
         branch._connection = connection.sync_connection if is_async else connection
         vars(branch._connection)["_synod_branch"] = branch
         try:
+            branch._driver = driver_for(branch._connection)
+            branch.allows_multi_statements = branch._driver.allows_multi_statements
             branch.handle = factory(bind=connection, join_transaction_mode="rollback_only", close_resets_only=False)
             branch._session = branch.handle.sync_session if is_async else branch.handle
         except BaseException:
@@ -74,8 +64,19 @@ class SessionBranch(Branch):
             raise
         return branch
 
-    async def run(self, sql: str) -> None:
-        await self._call(self._run, sql)
+    async def begin(self) -> list[str]:
+        return await self._call(self._begin)
+
+    async def run(self, sql: str, *, timeout: float | None) -> str | None:
+        if timeout is not None:
+            return await self._call(self._driver.run_within, sql, timeout)
+        value = await self._call(self._driver.run, sql)
+        self.has_uncommitted_writes = False
+        self._has_begun = True
+        return value
+
+    def receipt_statement(self, query: str) -> str:
+        return self._driver.receipt_statement(query)
 
     async def flush(self) -> None:
         await self._call(self._flush)
@@ -105,35 +106,25 @@ class SessionBranch(Branch):
 
         return await greenlet_spawn(function, *args)
 
-    def _run(self, sql: str) -> None:
-        connection = self._connection
-        if not self._has_begun:
-            self._begin_connection()
-            self._begin_session()
-            self._has_begun = True
-        if connection.dialect.driver == "asyncpg":
-            # SQLAlchemy would prepare the script as one statement.
-            cast(Any, connection.connection.dbapi_connection).run_async(lambda driver: driver.execute(sql))
-        else:
-            connection.exec_driver_sql(sql, execution_options={"no_parameters": True}).close()
-        self.has_uncommitted_writes = False
+    def _begin(self) -> list[str]:
+        self._begin_connection()
+        self._begin_session()
+        return self._driver.begin()
 
     def _begin_connection(self) -> None:
         connection = self._connection
-        if self.engine == "postgres":
-            if cast(Any, connection.connection.dbapi_connection).autocommit:
-                raise UsageError("an engine with the isolation level AUTOCOMMIT has no transaction to enlist")
-            # The agent's script makes its own transaction writable. One that follows a stray ROLLBACK stays read-only.
+        if self.engine == "postgres" and cast(Any, connection.connection.dbapi_connection).autocommit:
+            raise UsageError("an engine with the isolation level AUTOCOMMIT has no transaction to enlist")
+        if connection.dialect.driver == "psycopg":
+            # After a stray ROLLBACK, the driver begins a transaction of its own. That one must not write.
             connection.execution_options(postgresql_readonly=True)
         connection.begin()
         if connection.dialect.driver == "asyncpg":
-            # SQLAlchemy sends BEGIN with its first statement, and does not repeat it after a stray ROLLBACK.
-            connection.exec_driver_sql("SET TRANSACTION READ WRITE")
+            # After a stray ROLLBACK, each statement would commit on its own.
             event.listen(connection, "before_cursor_execute", self._check_asyncpg)
         event.listen(connection, "after_cursor_execute", self._after_statement)
         event.listen(connection, "begin", self._reject_end)
         event.listen(connection, "commit", self._reject_end)
-        event.listen(connection, "rollback", self._on_rollback)
         event.listen(connection, "savepoint", lambda *_: self.on_savepoint_begin())
         event.listen(connection, "release_savepoint", lambda *_: self.on_savepoint_end(rolled_back=False))
         event.listen(connection, "rollback_savepoint", lambda *_: self.on_savepoint_end(rolled_back=True))
@@ -176,19 +167,19 @@ class SessionBranch(Branch):
         self._root._prepare_impl()
 
     def _close(self, failed: bool) -> None:
-        self._is_prepared = not failed
         with self._connection:
-            if not failed:
-                return
             try:
-                # The scripts have changed the settings of a MySQL connection, and an XA transaction rejects ROLLBACK.
-                if self.engine == "mysql" or self.must_destroy:
+                # The rollback script has removed the savepoints that SQLAlchemy would still roll back to.
+                has_lost_savepoints = self.engine == "mysql" and self.has_open_savepoint
+                if self.must_destroy or has_lost_savepoints:
                     self._connection.invalidate()
+                self._driver.is_released = True
                 # An inner savepoint must go first, or the objects that were inserted in it would still look saved.
                 while savepoint := self._session.get_nested_transaction():
                     savepoint.rollback()
             finally:
-                self._roll_back_session()
+                if failed:
+                    self._roll_back_session()
 
     def _roll_back_session(self) -> None:
         try:
@@ -223,10 +214,6 @@ class SessionBranch(Branch):
         elif not session.in_nested_transaction():
             self.reject("the work committed the root transaction of its enlisted session; leave that to the scope")
 
-    def _on_rollback(self, connection: Connection) -> None:
-        if self.engine == "mysql" and not self._is_prepared:
-            connection.invalidate()
-
     def _reject_end(self, connection: Connection) -> None:
         # After an error in a listener, SQLAlchemy would return the connection to its pool without a rollback.
         connection.invalidate()
@@ -238,7 +225,7 @@ class SessionBranch(Branch):
             self.reject("an enlisted session may use only its own connection; do not override `get_bind`")
 
     def _check_asyncpg(self, connection: Connection, *_: object) -> None:
-        if not cast(Any, connection.connection.driver_connection).is_in_transaction():
+        if self._has_begun and not cast(Any, connection.connection.driver_connection).is_in_transaction():
             self.reject(_ENDED)
 
 

@@ -12,7 +12,8 @@ from sqlalchemy.orm import InstanceState, Mapper, Session, object_session
 
 from .. import SynodError, UsageError, in_scope
 from ..integration import Database, current_owner, on_object_created, reject_in_scope
-from ._branch import SessionBranch, branch_of, engine_name, pending_objects
+from ._branch import SessionBranch, branch_of, pending_objects
+from ._drivers import engine_name, intercept_driver
 
 # The sessions that each request, task or thread has used. No guard sees a change that was made to an object before
 # the scope and is still unflushed, so the scope inspects these sessions at its end.
@@ -29,6 +30,7 @@ class RegisteredEngine(Database[SessionBranch]):
 
     def install(self) -> None:
         _listen_to_orm()
+        intercept_driver(self._engine)
         self._guard_pool(self._engine)
         event.listen(self._engine, "engine_disposed", self._guard_pool)
         event.listen(self._engine, "before_cursor_execute", self._before_statement)

@@ -1,0 +1,255 @@
+"""Runs the agent's scripts on the driver below SQLAlchemy, which cannot read the results of several statements."""
+
+import abc
+import asyncio
+import contextlib
+import inspect
+import threading
+from collections.abc import Coroutine
+from concurrent.futures import Future
+from typing import Any, TypeVar
+
+from sqlalchemy import Connection, Dialect, Engine, event
+from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
+
+from .. import UsageError
+from ..integration import EngineName, run_blocking
+
+T = TypeVar("T")
+
+_POSTGRES_DRIVERS = ("psycopg", "asyncpg")
+# MySQL Connector/Python is absent because it reads each reply one statement late after a CALL that returns rows.
+_MYSQL_DRIVERS = ("pymysql", "mysqldb", "aiomysql", "asyncmy")
+
+_CLIENT_MULTI_STATEMENTS = 1 << 16
+_RECEIPT_PREFIX = "synod receipt "
+
+# The key of the `Driver` in the `info` of an enlisted connection.
+_DRIVER_KEY = "synod_driver"
+# An execution option: the function to call in place of the cursor's `execute`.
+_EXECUTE_OPTION = "synod_execute"
+
+
+def engine_name(dialect: Dialect) -> EngineName:
+    if dialect.name in ("mysql", "mariadb") and dialect.driver in _MYSQL_DRIVERS:
+        return "mysql"
+    if dialect.name == "postgresql" and dialect.driver in _POSTGRES_DRIVERS:
+        return "postgres"
+    drivers = ", ".join(_POSTGRES_DRIVERS + _MYSQL_DRIVERS)
+    raise UsageError(f"{dialect.name}+{dialect.driver} is not supported; use one of the drivers {drivers}")
+
+
+def driver_for(connection: Connection) -> "Driver":
+    if engine_name(connection.dialect) == "mysql":
+        return _MySql(connection)
+    return _Asyncpg(connection) if connection.dialect.driver == "asyncpg" else _Psycopg(connection)
+
+
+def intercept_driver(engine: Engine) -> None:
+    """Pass an engine's scripts, rollbacks and checkins to the `Driver` of their connection, if it is enlisted."""
+    do_rollback = engine.dialect.do_rollback
+    do_execute = engine.dialect.do_execute_no_params
+
+    def roll_back(pooled: PoolProxiedConnection) -> None:
+        if driver := pooled.info.get(_DRIVER_KEY):
+            driver.roll_back()
+        else:
+            do_rollback(pooled)
+
+    def execute(cursor: Any, statement: str, context: Any = None) -> None:
+        if context and _EXECUTE_OPTION in context.execution_options:
+            context.execution_options[_EXECUTE_OPTION]()
+        else:
+            do_execute(cursor, statement, context)
+
+    def on_checkin(dbapi_connection: object, entry: ConnectionPoolEntry) -> None:
+        driver = entry.info.pop(_DRIVER_KEY, None)
+        if driver and not driver.reset():
+            entry.invalidate()
+
+    vars(engine.dialect).update(do_rollback=roll_back, do_execute_no_params=execute)
+    event.listen(engine, "checkin", on_checkin)
+
+
+class Driver(abc.ABC):
+    """The driver's side of an enlisted connection. With asyncio, its methods must be called in a greenlet."""
+
+    allows_multi_statements = True
+
+    def __init__(self, connection: Connection) -> None:
+        # Set when the branch gives up the connection, as opposed to the application closing it.
+        self.is_released = False
+        self._connection = connection
+        self._pooled = connection.connection
+        self._dbapi: Any = self._pooled.dbapi_connection
+        self._native: Any = self._pooled.driver_connection
+
+    def begin(self) -> list[str]:
+        """Take over the connection's transaction; see `Branch.begin`."""
+        self._pooled.info[_DRIVER_KEY] = self
+        return self._begin()
+
+    def run(self, sql: str) -> str | None:
+        """Run a script as a statement of SQLAlchemy, which logs it, wraps its errors and handles a disconnect."""
+        values: list[str | None] = []
+
+        def execute() -> None:
+            values.append(self._complete(self._execute(sql, None)))
+
+        options = {"no_parameters": True, "stream_results": False, _EXECUTE_OPTION: execute}
+        self._connection.exec_driver_sql(sql, execution_options=options).close()
+        if not values:
+            raise UsageError("a `do_execute_no_params` listener has taken over a script; let it call the dialect")
+        return values[-1]
+
+    def run_within(self, sql: str, timeout: float) -> str | None:
+        """Run a script whose errors the application does not see, whatever the state of SQLAlchemy's transaction."""
+        if not self._pooled.is_valid:
+            raise UsageError("the enlisted connection has been closed")
+        return self._complete(self._execute(sql, timeout))
+
+    def receipt_statement(self, query: str) -> str:
+        return query
+
+    def roll_back(self) -> None:
+        self._dbapi.rollback()
+
+    def reset(self) -> bool:
+        """Undo `begin` as the connection returns to its pool. Return whether it can be reused."""
+        return True
+
+    @abc.abstractmethod
+    def _begin(self) -> list[str]: ...
+
+    @abc.abstractmethod
+    async def _execute(self, sql: str, timeout: float | None) -> str | None: ...
+
+    def _complete(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        if self._connection.dialect.is_async:
+            return self._dbapi.run_async(lambda _: coroutine)  # type: ignore[no-any-return]
+        return run_blocking(coroutine)
+
+
+class _Psycopg(Driver):
+    def _begin(self) -> list[str]:
+        from .. import libpq
+
+        return libpq.begin_statements(self._native)
+
+    async def _execute(self, sql: str, timeout: float | None) -> str | None:
+        from .. import libpq
+
+        return await libpq.run_script(self._native, sql, timeout)
+
+
+class _Asyncpg(Driver):
+    def receipt_statement(self, query: str) -> str:
+        """asyncpg discards the rows of a script, but passes on its messages. The server always sends an INFO."""
+        return f"DO $$ BEGIN RAISE INFO '{_RECEIPT_PREFIX}%', ({query}); END $$"
+
+    def roll_back(self) -> None:
+        super().roll_back()
+        if self._native.is_in_transaction():
+            self._complete(self._execute("ROLLBACK", None))
+
+    def reset(self) -> bool:
+        self._dbapi.autocommit = False
+        return not self._native.is_in_transaction()
+
+    def _begin(self) -> list[str]:
+        # A listener of the application may have run a statement already.
+        if self._native.is_in_transaction():
+            return []
+        level = self._dbapi.isolation_level
+        # This keeps SQLAlchemy from sending a BEGIN and a ROLLBACK of its own.
+        self._dbapi.autocommit = True
+        return [f"BEGIN ISOLATION LEVEL {level.replace('_', ' ')}" if level else "BEGIN"]
+
+    async def _execute(self, sql: str, timeout: float | None) -> str | None:
+        receipt = None
+
+        def on_message(_: object, logged: Any) -> None:
+            nonlocal receipt
+            if logged.message.startswith(_RECEIPT_PREFIX):
+                receipt = logged.message.removeprefix(_RECEIPT_PREFIX)
+
+        try:
+            self._native.add_log_listener(on_message)
+            await self._native.execute(sql, timeout=timeout)
+        except (asyncio.CancelledError, TimeoutError):
+            # SQLAlchemy would wait for the server to close the connection.
+            self._native.terminate()
+            raise
+        except Exception as error:
+            if self._native.is_closed():
+                # SQLAlchemy recognizes a disconnect only in its own classes.
+                raise self._connection.dialect.loaded_dbapi.InterfaceError(str(error)) from error
+            raise
+        finally:
+            self._native.remove_log_listener(on_message)
+        return receipt
+
+
+class _MySql(Driver):
+    def __init__(self, connection: Connection) -> None:
+        super().__init__(connection)
+        # The second name is asyncmy's.
+        flags = getattr(self._native, "client_flag", 0) or getattr(self._native, "_client_flag", 0)
+        self.allows_multi_statements = bool(flags & _CLIENT_MULTI_STATEMENTS)
+
+    def roll_back(self) -> None:
+        """Send nothing. An XA transaction rejects ROLLBACK, and the scripts that end one leave nothing to roll back."""
+
+    def reset(self) -> bool:
+        return self.is_released
+
+    def _begin(self) -> list[str]:
+        return []
+
+    async def _execute(self, sql: str, timeout: float | None) -> str | None:
+        if timeout is None:
+            return await self._read_all_results(sql)
+        if not self._connection.dialect.is_async:
+            return self._execute_in_thread(sql, timeout)
+        async with asyncio.timeout(timeout):
+            return await self._read_all_results(sql)
+
+    async def _read_all_results(self, sql: str) -> str | None:
+        cursor = await _maybe_await(self._native.cursor())
+        await _maybe_await(cursor.execute(sql))
+        rows: Any = ()
+        while True:
+            if cursor.description:
+                rows = await _maybe_await(cursor.fetchall())
+            if not await _maybe_await(cursor.nextset()):
+                break
+        await _maybe_await(cursor.close())
+        return str(rows[-1][0]) if rows else None
+
+    def _execute_in_thread(self, sql: str, timeout: float) -> str | None:
+        """A blocking driver cannot be interrupted. After the timeout, the thread keeps the connection to close it."""
+        result: Future[str | None] = Future()
+
+        def execute() -> None:
+            try:
+                result.set_result(run_blocking(self._read_all_results(sql)))
+            except BaseException as error:
+                result.set_exception(error)
+
+        def close(_: object) -> None:
+            with contextlib.suppress(Exception):
+                self._native.close()
+
+        try:
+            threading.Thread(target=execute, name="synod", daemon=True).start()
+            return result.result(timeout)
+        finally:
+            if not result.done():
+                # Invalidating a detached connection does not close it, which would wait for the thread.
+                self._pooled.detach()
+                self._connection.invalidate()
+                result.add_done_callback(close)
+
+
+async def _maybe_await(result: Any) -> Any:
+    return await result if inspect.isawaitable(result) else result
