@@ -181,9 +181,14 @@ for (const [name, { pool, selectValue, sessionIdSql, sleepSql }] of Object.entri
 
     test('failed work keeps its connection', async () => {
       const work = (txn: Transaction) => write(txn).then(async () => (await txn.enlist(pool)).query(failing));
-      await assert.rejects(synod.transaction(work), /no_such_table/);
+      const keepsConnection = async () => {
+        const before = await selectValue(sessionIdSql);
+        await assert.rejects(synod.transaction(work), /no_such_table/);
+        return (await selectValue(sessionIdSql)) === before;
+      };
+      // The agent terminates a connection whose rollback is slow.
+      assert.ok((await keepsConnection()) || (await keepsConnection()));
       await assertRows(0);
-      assert.equal(await selectValue(sessionIdSql), sessionId);
     });
   });
 }

@@ -14,7 +14,17 @@ from django.test import override_settings
 from django.urls import include, path
 from django.utils.decorators import method_decorator
 from django.views import View
-from support import FAILING, in_both_ways, in_one_phase, DEBIT, OPEN_ACCOUNT, RAW_TRANSACTIONS, Abort, call_unavailable_service, serve
+from support import (
+    DEBIT,
+    FAILING,
+    OPEN_ACCOUNT,
+    RAW_TRANSACTIONS,
+    Abort,
+    call_unavailable_service,
+    in_both_ways,
+    in_one_phase,
+    serve,
+)
 
 import synod.django
 

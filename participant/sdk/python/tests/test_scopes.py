@@ -14,7 +14,7 @@ import httpx
 import psycopg
 import pytest
 from psycopg_pool import AsyncConnectionPool, ConnectionPool
-from support import in_both_ways, in_one_phase, DEBIT, OPEN_ACCOUNT, RAW_TRANSACTIONS, UNENLISTED, Abort
+from support import DEBIT, OPEN_ACCOUNT, RAW_TRANSACTIONS, UNENLISTED, Abort, in_both_ways, in_one_phase
 
 import synod.httpx
 from synod.psycopg import async_enlist, enlist, register

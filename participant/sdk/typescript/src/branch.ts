@@ -5,7 +5,7 @@ import { ambient, withoutScope } from './ambient.ts';
 import type { Branch, BranchConnection, Engine, RegisteredPool } from './database.ts';
 import { DeadlineExceededError, UsageError } from './errors.ts';
 import type { ScopeState } from './scope.ts';
-import { ScriptRunner, within } from './scripts.ts';
+import { type OnePhase, ScriptRunner } from './scripts.ts';
 
 interface HeldConnection {
   readonly connection: BranchConnection<object>;
@@ -138,12 +138,11 @@ export class BranchState implements Branch {
     return hasCommitted;
   }
 
-  /** Runs the script that commits, and returns its receipt. An error leaves the outcome unknown. */
-  async commitInOnePhase(script: string[]): Promise<string | undefined> {
+  async commitInOnePhase(plan: OnePhase): Promise<boolean> {
     const held = this.#takeConnection();
-    if (!held) return undefined;
+    if (!held) return false;
     try {
-      return await within(this.#scope.remainingMs, held.runner.end(script));
+      return await held.runner.commitInOnePhase(plan, this.#scope.remainingMs);
     } finally {
       await this.#close(held);
     }

@@ -12,7 +12,8 @@ import {
   RetryableError,
   UsageError,
 } from './errors.ts';
-import { type Ending, endGraceMs, type OnePhase, type Opening, ScopeState, type Thrown } from './scope.ts';
+import { type Ending, endGraceMs, type Opening, ScopeState, type Thrown } from './scope.ts';
+import type { OnePhase } from './scripts.ts';
 import { Transaction } from './transaction.ts';
 
 /** How long `begin` and `retry` are repeated while no agent can serve them. */
@@ -139,7 +140,7 @@ async function commit(scope: ScopeState): Promise<boolean> {
 async function commitInOnePhase(scope: ScopeState, plan: OnePhase): Promise<boolean> {
   let failure: Thrown | undefined;
   try {
-    if ((await scope.commitInOnePhase(plan.end)) === String(plan.expected_receipt)) {
+    if (await scope.commitInOnePhase(plan)) {
       scope.releaseChannel();
       return true;
     }

@@ -7,7 +7,7 @@ import { ambient, surroundingScope, withoutScope } from './ambient.ts';
 import { BranchState } from './branch.ts';
 import { type Enlistable, type RegisteredPool, registrationOf } from './database.ts';
 import { DeadlineExceededError, describe, RetryableError, UsageError } from './errors.ts';
-import type { Scripts } from './scripts.ts';
+import type { OnePhase, Scripts } from './scripts.ts';
 
 /** After the deadline, the agent may still wait 15 s for an outcome. */
 export const endGraceMs = 20_000;
@@ -28,12 +28,6 @@ export interface Opening {
   gtid?: string;
   timeout_ms: number;
   branches?: Record<string, Scripts | null>;
-}
-
-export interface OnePhase {
-  id: string;
-  end: string[];
-  expected_receipt: string;
 }
 
 export interface Ending {
@@ -324,9 +318,9 @@ export class ScopeState {
     return (await Promise.all(commits)).every(Boolean);
   }
 
-  /** Runs the script that commits the only branch, and returns its receipt. An error leaves the outcome unknown. */
-  async commitInOnePhase(script: string[]): Promise<string | undefined> {
-    return this.#eachBranch((branch) => branch.commitInOnePhase(script))[0];
+  /** Commits the only branch, and returns whether a receipt proves that. */
+  async commitInOnePhase(plan: OnePhase): Promise<boolean> {
+    return this.#eachBranch((branch) => branch.commitInOnePhase(plan))[0] ?? false;
   }
 
   /** Returns the connections of prepared branches to their pools. */

@@ -19,11 +19,17 @@ export interface Scripts {
   compound?: boolean;
 }
 
+export interface OnePhase {
+  id: string;
+  end: string[];
+  expected_receipt: string;
+}
+
 export class ScriptRunner {
   readonly #connection: BranchConnection<object>;
   readonly #scripts: Scripts;
-  /** Stays set if a script fails. The connection may then lead to a former primary. */
-  #isInScript = false;
+  /** Set during a script, and after one has failed. The connection may then lead to a former primary. */
+  #mustDestroy = false;
   #hasEnded = false;
 
   constructor(connection: BranchConnection<object>, scripts: Scripts) {
@@ -44,6 +50,13 @@ export class ScriptRunner {
     return query ? value : undefined;
   }
 
+  /** Returns whether a receipt proves the commit. Otherwise, and after an error, the outcome is unknown. */
+  async commitInOnePhase(plan: OnePhase, limitMs: number): Promise<boolean> {
+    const isProven = (await within(limitMs, this.end(plan.end))) === String(plan.expected_receipt);
+    this.#mustDestroy = this.#joinsStatements && !isProven;
+    return isProven;
+  }
+
   /** Runs phase 2, and returns whether it has succeeded. */
   async commit(script: string[]): Promise<boolean> {
     try {
@@ -52,14 +65,14 @@ export class ScriptRunner {
     } catch (error) {
       const described = describe(error);
       const isRejection = 'code' in described && !disconnects.test(described.code);
-      if (this.#scripts.engine === 'postgres' && isRejection) this.#isInScript = false;
+      if (this.#scripts.engine === 'postgres' && isRejection) this.#mustDestroy = false;
       return false;
     }
   }
 
   /** Gives up the connection, and rolls the branch back unless it has ended. */
   async close({ isBusy }: { isBusy: boolean }): Promise<void> {
-    let isReusable = !this.#isInScript;
+    let isReusable = !this.#mustDestroy;
     if (isReusable && this.#scripts.engine === 'mysql' && !this.#hasEnded) {
       isReusable = !isBusy && (await within(finishTimeoutMs, this.#rollBackXa()).catch(() => false));
     }
@@ -83,9 +96,9 @@ export class ScriptRunner {
   /** Runs a script, in one round trip if possible. Returns the value of its last row. */
   async #run(method: 'run' | 'execute', script: string[]): Promise<string | undefined> {
     let value: string | undefined;
-    this.#isInScript = true;
+    this.#mustDestroy = true;
     for (const sql of this.#join(script)) value = await this.#connection[method](sql);
-    this.#isInScript = false;
+    this.#mustDestroy = false;
     return value;
   }
 
@@ -97,7 +110,7 @@ export class ScriptRunner {
 }
 
 /** Stops waiting for a script after `limitMs`. */
-export function within<T>(limitMs: number, running: Promise<T>): Promise<T> {
+function within<T>(limitMs: number, running: Promise<T>): Promise<T> {
   return new Promise((resolve, reject) => {
     const expire = () => reject(new DeadlineExceededError('the database did not respond in time'));
     const timer = setTimeout(expire, limitMs);

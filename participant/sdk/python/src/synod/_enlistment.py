@@ -14,7 +14,7 @@ from ._slots import Slot
 logger = logging.getLogger("synod")
 
 # After this many seconds, a connection that has not rolled back is closed instead.
-ROLLBACK_TIMEOUT = 1.0
+ROLLBACK_TIMEOUT = 5.0
 
 # The classes of SQLSTATE with which PostgreSQL may end a session.
 _DISCONNECTS = ("08", "57")
@@ -47,6 +47,16 @@ class Enlistment:
         else:
             await self._run(self.end_script)
         self.has_ended = True
+
+    async def commit_in_one_phase(self, plan: Reply) -> bool:
+        """Return whether a receipt proves the commit. Otherwise, and after an error, the outcome is unknown."""
+        self.end_script = plan["end"]
+        self.branch.must_destroy = True
+        self.has_ended = True
+        await self.end()
+        is_proven = self.receipt == str(plan["expected_receipt"])
+        self.branch.must_destroy = self._joins_statements and not is_proven
+        return is_proven
 
     async def commit(self, script: list[str], ends_at: float) -> bool:
         """Run phase 2, and return whether it has succeeded."""

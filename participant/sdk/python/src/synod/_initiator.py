@@ -199,10 +199,10 @@ async def _decide(scope: Scope) -> BaseException | None:
 async def _commit_in_one_phase(scope: Scope, plan: Reply) -> BaseException | None:
     """Like `_decide`. Without the expected receipt, only the agent can tell whether the script has committed."""
     try:
-        receipt = await scope.commit_in_one_phase(plan["end"])
+        is_proven = await scope.commit_in_one_phase(plan)
     except Exception as error:
         return await _outcome(scope, await _or_in_doubt(scope.finish(error)), error)
-    if receipt != str(plan["expected_receipt"]):
+    if not is_proven:
         return await _outcome(scope, await _or_in_doubt(scope.finish()), None)
     scope.is_visible = True
     scope.release_channel()

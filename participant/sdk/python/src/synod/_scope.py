@@ -310,15 +310,10 @@ class Scope:
         if enlistment.receipt:
             self._branch_reports[enlistment.database]["receipt"] = enlistment.receipt
 
-    async def commit_in_one_phase(self, script: list[str]) -> str | None:
-        """Run the script that commits the only branch, and return its receipt. An error leaves the outcome unknown."""
+    async def commit_in_one_phase(self, plan: Reply) -> bool:
         [enlistment] = self._enlisted.values()
-        enlistment.end_script = script
-        enlistment.branch.must_destroy = True
-        enlistment.has_ended = True
         async with self.activate():
-            await enlistment.end()
-        return enlistment.receipt
+            return await enlistment.commit_in_one_phase(plan)
 
     async def commit_branches(self, scripts: dict[str, list[str]]) -> bool:
         """Run phase 2 on the connections that are still held. Return whether that has committed every branch."""

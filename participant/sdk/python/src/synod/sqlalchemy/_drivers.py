@@ -51,7 +51,12 @@ def intercept_driver(engine: Engine) -> None:
     do_execute = engine.dialect.do_execute_no_params
 
     def roll_back(pooled: PoolProxiedConnection) -> None:
-        if driver := pooled.info.get(_DRIVER_KEY):
+        try:
+            driver = pooled.info.get(_DRIVER_KEY)
+        except NotImplementedError:
+            # The engine is initializing its first connection.
+            driver = None
+        if driver:
             driver.roll_back()
         else:
             do_rollback(pooled)
