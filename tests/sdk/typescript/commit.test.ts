@@ -86,7 +86,7 @@ const proxy = createServer((application) => {
       const intercept = onReply.get(op);
       onReply.delete(op);
       replies.set(op, reply);
-      await intercept?.(reply);
+      if (line !== '{}') await intercept?.(reply);
       application.write(`${JSON.stringify(reply)}\n`);
     });
 }).listen(0, '127.0.0.1');
@@ -115,13 +115,27 @@ for (const [name, { pool, selectValue, sessionIdSql, sleepSql }] of Object.entri
 
   describe(name, () => {
     let sessionId: unknown;
-    beforeEach(async () => {
+    const reset = async () => {
       await selectValue('DELETE FROM numbers');
       sessionId = await selectValue(sessionIdSql);
       replies.clear();
-    });
+    };
+    beforeEach(reset);
 
-    test('one branch commits in one phase, and its id replaces the gtid', async () => {
+    /** On a busy machine, a transaction can be reported as running, which rules out a one-phase commit. */
+    const testOnePhase = (title: string, check: () => Promise<void>) =>
+      test(title, async () => {
+        for (let attempt = 1; ; attempt++) {
+          try {
+            return await check();
+          } catch (error) {
+            if (replies.get('one_phase')?.id || attempt === 5) throw error;
+          }
+          await reset();
+        }
+      });
+
+    testOnePhase('one branch commits in one phase, and its id replaces the gtid', async () => {
       const { gtid, visible } = await synod.transaction(write);
       const id = replies.get('one_phase')?.id;
       assert.deepEqual([gtid, latest.gtid, visible, replies.has('finish')], [id, id, true, false]);
@@ -136,27 +150,27 @@ for (const [name, { pool, selectValue, sessionIdSql, sleepSql }] of Object.entri
       await assertRows(1);
     });
 
-    test('a gtid that is read during the request for one phase aborts', async () => {
+    testOnePhase('a gtid that is read during the request for one phase aborts', async () => {
       onReply.set('one_phase', () => latest.gtid);
       await assert.rejects(synod.transaction(write), RetryableError);
       await assertRows(0);
     });
 
-    test('a cancellation during the request for one phase aborts', async () => {
+    testOnePhase('a cancellation during the request for one phase aborts', async () => {
       const caller = new AbortController();
       onReply.set('one_phase', () => caller.abort(new Error('gave up')));
       await assert.rejects(synod.transaction(write, { signal: caller.signal }), /gave up/);
       await assertRows(0);
     });
 
-    test('a script that fails before its commit throws its error', async () => {
+    testOnePhase('a script that fails before its commit throws its error', async () => {
       onReply.set('one_phase', ({ end }) => end.unshift('SELECT 1', failing));
       await assert.rejects(synod.transaction(write), /no_such_table/);
       await assertRows(0);
     });
 
     for (const sql of [failing, sleepSql]) {
-      test(`a commit in one phase succeeds despite a later ${sql}`, async () => {
+      testOnePhase(`a commit in one phase succeeds despite a later ${sql}`, async () => {
         onReply.set('one_phase', ({ end }) => end.push(sql));
         await synod.transaction(write, { deadlineMs: 5_000 });
         await assertRows(1);

@@ -66,7 +66,7 @@ class AgentProxy(socketserver.ThreadingTCPServer):
                 self.ops.append(op)
                 agent.sendall(request)
                 reply = self.replies[op] = json.loads(lines.readline())
-                if op in self.on_reply:
+                if reply and op in self.on_reply:
                     self.on_reply[op](reply)
                 application.sendall(json.dumps(reply).encode() + b"\n")
 

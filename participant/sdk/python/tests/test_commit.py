@@ -206,6 +206,7 @@ def test_failed_work_keeps_its_connection(service, failure):
 
 
 @in_both_ways
+@pytest.mark.filterwarnings("ignore:transaction already deassociated")
 @pytest.mark.parametrize("method", ["close", "rollback"])
 def test_work_that_ends_its_connections_transaction_does_not_pass_it_on(service, method):
     def work(db):

@@ -40,9 +40,8 @@ def engine_name(dialect: Dialect) -> EngineName:
 
 
 def driver_for(connection: Connection) -> "Driver":
-    if engine_name(connection.dialect) == "mysql":
-        return _MySql(connection)
-    return _Asyncpg(connection) if connection.dialect.driver == "asyncpg" else _Psycopg(connection)
+    classes: dict[str, type[Driver]] = {"psycopg": _Psycopg, "asyncpg": _Asyncpg, "aiomysql": _Aiomysql}
+    return classes.get(connection.dialect.driver, _MySql)(connection)
 
 
 def intercept_driver(engine: Engine) -> None:
@@ -254,6 +253,19 @@ class _MySql(Driver):
                 self._pooled.detach()
                 self._connection.invalidate()
                 result.add_done_callback(close)
+
+
+class _Aiomysql(_MySql):
+    async def _read_all_results(self, sql: str) -> str | None:
+        async def skip() -> None:
+            pass
+
+        # The prepare causes a harmless warning on MariaDB, which the cursor would fetch in another round trip.
+        self._native.show_warnings = skip
+        try:
+            return await super()._read_all_results(sql)
+        finally:
+            del self._native.show_warnings
 
 
 async def _maybe_await(result: Any) -> Any:
