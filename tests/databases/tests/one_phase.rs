@@ -257,7 +257,7 @@ async fn t15_log_never_answers_for_a_one_phase_commit() {
     })
     .await;
     let original = gtid.original();
-    assert_eq!(cluster.outcome(original).await, TransactionStatus::Undecided);
+    assert_eq!(participant.outcome(original).await.unwrap(), TransactionStatus::Undecided);
     let shown = ["Committed in one phase", "o-17"];
     console.wait_for_page("/transactions", &shown).await;
 
