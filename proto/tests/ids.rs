@@ -2,8 +2,8 @@
 
 use crate::strategies::{cluster_id, gtid, resource};
 use proptest::prelude::*;
-use synod_proto::ids::{OnePhaseId, 
-    CallId, ClusterId, ClusterName, ExecutionId, Gtid, Incarnation, ResourceId, UnixMillis,
+use synod_proto::ids::{
+    CallId, ClusterId, ClusterName, ExecutionId, Gtid, Incarnation, OnePhaseId, ResourceId, UnixMillis,
 };
 
 /// The largest timestamp that fits the 48 bits of a UUIDv7 (RFC 9562, section 5.7), in the year 10889.

@@ -4,7 +4,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use synod::resource::OnePhaseOutcome::{Aborted, Committed, Unknown};
-use synod::resource::{BranchContext, OnePhaseOutcome, OnePhaseResult, ResourceError, ResourceManager, Watermark};
+use synod::resource::{
+    BranchContext, OnePhaseOutcome, OnePhaseResult, ResourceError, ResourceManager, Watermark,
+};
 use synod::testing::Coordinator;
 use synod::{Attached, Error, OnePhaseId, Participant, Transaction, TransactionStatus, is_retryable};
 use synod_conformance::PrivateServer;
@@ -41,12 +43,18 @@ impl ProxiedShop {
                      INSERT INTO items VALUES ('bolt', 0), ('gate', -1)";
         query(&url, [items]).await.unwrap();
         let proxy = Proxy::to(&url).await;
-        let store = Options::default().lock_timeout(LONG_TIMEOUT).open(&proxy.url).await.unwrap();
+        let store = Options::default()
+            .lock_timeout(LONG_TIMEOUT)
+            .open(&proxy.url)
+            .await
+            .unwrap();
         Self { url, store, proxy }
     }
 
     pub(super) async fn sold_count(&self) -> u32 {
-        let [count] = query(&self.url, ["SELECT -count FROM items WHERE name = 'bolt'"]).await.unwrap();
+        let [count] = query(&self.url, ["SELECT -count FROM items WHERE name = 'bolt'"])
+            .await
+            .unwrap();
         count[0].parse().unwrap()
     }
 
@@ -97,7 +105,9 @@ impl ProxiedShop {
         database: &Attached<Store>,
         fault: RequestFault,
     ) -> Result<synod::Committed, Error> {
-        self.proxy.arm(fault, |request| String::from_utf8_lossy(request).contains(ONE_PHASE));
+        self.proxy.arm(fault, |request| {
+            String::from_utf8_lossy(request).contains(ONE_PHASE)
+        });
         eventually("a commit takes one phase", async || {
             query(&self.url, ["UPDATE items SET count = 0"]).await.unwrap();
             let result = sell(participant, database).await.commit().await;
@@ -118,23 +128,33 @@ pub(super) async fn sell(participant: &Participant, database: &Attached<Store>) 
 /// Runs a command, and returns its exit code and everything that it has printed.
 async fn output_of(command: tokio::process::Command) -> (Option<i32>, String) {
     let output = process::run(command).await;
-    (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    (
+        output.status.code(),
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap(),
+    )
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn e7_t15_commit_returns_the_outcome_after_a_lost_request_or_reply() {
-    let (shop, coordinator) = (ProxiedShop::new(&SERVER).await, Coordinator::start().await.unwrap());
+    let (shop, coordinator) = (
+        ProxiedShop::new(&SERVER).await,
+        Coordinator::start().await.unwrap(),
+    );
     let builder = Participant::builder().coordinators([coordinator.address()]);
     let participant = builder.outcome_timeout(LONG_TIMEOUT).connect().await.unwrap();
     let database = participant.attach(shop.store.clone()).await.unwrap();
 
-    let lost = shop.sell_with_fault(&participant, &database, RequestFault::LoseRequest).await;
+    let lost = shop
+        .sell_with_fault(&participant, &database, RequestFault::LoseRequest)
+        .await;
     assert!(lost.as_ref().is_err_and(is_retryable), "{lost:?}");
     assert_eq!(shop.sold_count().await, 0);
 
     // MySQL responds to each statement, so the connection may end before the commit.
     eventually("a commit succeeds without its reply", async || {
-        let result = shop.sell_with_fault(&participant, &database, RequestFault::LoseResponse).await;
+        let result = shop
+            .sell_with_fault(&participant, &database, RequestFault::LoseResponse)
+            .await;
         assert_eq!(shop.sold_count().await, u32::from(result.is_ok()), "{result:?}");
         result.ok()
     })
@@ -189,7 +209,9 @@ async fn t15_running_commit_is_in_doubt_then_committed_and_unknown_once_pruned()
     let shop = ProxiedShop::new(&SERVER).await;
     let mut gate = connect(&shop.url).await;
     run(&mut gate, GATE_COMMITS).await.unwrap();
-    run(&mut gate, "BEGIN; DELETE FROM items WHERE name = 'gate'").await.unwrap();
+    run(&mut gate, "BEGIN; DELETE FROM items WHERE name = 'gate'")
+        .await
+        .unwrap();
     let sale = shop.begin_sale().await;
     let id = sale.id;
     let resolving = async {
@@ -218,7 +240,9 @@ async fn t15_commit_that_is_blocked_at_the_deadline_aborts() {
     let shop = ProxiedShop::new(&SERVER).await;
     let mut gate = connect(&shop.url).await;
     run(&mut gate, GATE_COMMITS).await.unwrap();
-    run(&mut gate, "BEGIN; DELETE FROM items WHERE name = 'gate'").await.unwrap();
+    run(&mut gate, "BEGIN; DELETE FROM items WHERE name = 'gate'")
+        .await
+        .unwrap();
     let sale = shop.begin_sale_within(Duration::from_secs(1)).await;
     let id = sale.id;
     shop.commit(sale).await.unwrap_err();
@@ -257,7 +281,10 @@ async fn t15_log_never_answers_for_a_one_phase_commit() {
     })
     .await;
     let original = gtid.original();
-    assert_eq!(participant.outcome(original).await.unwrap(), TransactionStatus::Undecided);
+    assert_eq!(
+        participant.outcome(original).await.unwrap(),
+        TransactionStatus::Undecided
+    );
     let shown = ["Committed in one phase", "o-17"];
     console.wait_for_page("/transactions", &shown).await;
 
@@ -270,18 +297,35 @@ async fn t15_log_never_answers_for_a_one_phase_commit() {
         action: Some(v1::resolve_request::Action::Abort(v1::Empty {})),
     };
     let rejection = admin.resolve(abort(gtid)).await.unwrap_err();
-    assert!(rejection.message().contains("synod database resolve"), "{rejection}");
+    assert!(
+        rejection.message().contains("synod database resolve"),
+        "{rejection}"
+    );
     // An operator can take the original form from a service's log output.
     admin.resolve(abort(original)).await.unwrap();
 
-    for id in [original.to_string(), gtid.to_string(), OnePhaseId::new(gtid, database.id()).to_string()] {
+    for id in [
+        original.to_string(),
+        gtid.to_string(),
+        OnePhaseId::new(gtid, database.id()).to_string(),
+    ] {
         let (code, text) = output_of(cluster.cli_command(None, &["txn", "get", &id])).await;
-        assert!(code == Some(0) && text.contains(": committed in one phase"), "{text}");
+        assert!(
+            code == Some(0) && text.contains(": committed in one phase"),
+            "{text}"
+        );
         assert!(!text.contains("abort"), "{text}");
-        let resolve = ["txn", "resolve", &id, "--abort", "--author", "ada", "--reason", "stuck"];
+        let resolve = [
+            "txn", "resolve", &id, "--abort", "--author", "ada", "--reason", "stuck",
+        ];
         let (code, text) = output_of(cluster.cli_command(None, &resolve)).await;
-        assert!(code == Some(1) && text.contains("synod database resolve"), "{text}");
-        let page = console.wait_for_page(&format!("/transactions/{id}"), &shown).await;
+        assert!(
+            code == Some(1) && text.contains("synod database resolve"),
+            "{text}"
+        );
+        let page = console
+            .wait_for_page(&format!("/transactions/{id}"), &shown)
+            .await;
         assert!(!page.contains("stuck"), "{page}");
     }
 }
@@ -295,7 +339,10 @@ async fn t15_only_a_one_phase_commit_works_during_a_coordinator_outage() {
     let database = participant.attach(shop.store.clone()).await.unwrap();
     let second = participant.attach(other.store.clone()).await.unwrap();
     drop(coordinator);
-    eventually("the outage begins", async || (!participant.is_ready()).then_some(())).await;
+    eventually("the outage begins", async || {
+        (!participant.is_ready()).then_some(())
+    })
+    .await;
 
     let is_unavailable = |result: Result<(), Error>| matches!(result, Err(Error::Unavailable(_)));
     let txn = sell(&participant, &database).await;
@@ -306,6 +353,13 @@ async fn t15_only_a_one_phase_commit_works_during_a_coordinator_outage() {
     sell(&participant, &database).await.abort("no").await.unwrap();
     assert_eq!(database.in_doubt().await.unwrap(), []);
 
-    assert!(sell(&participant, &database).await.commit().await.unwrap().is_visible());
+    assert!(
+        sell(&participant, &database)
+            .await
+            .commit()
+            .await
+            .unwrap()
+            .is_visible()
+    );
     assert_eq!(shop.sold_count().await, 1);
 }

@@ -31,7 +31,10 @@ async fn check_markers<S: ResourceManager>(
     });
     sql(
         url,
-        &format!("INSERT INTO {table} (gtid, call_number, execution) VALUES {}", Vec::from_iter(rows).join(", ")),
+        &format!(
+            "INSERT INTO {table} (gtid, call_number, execution) VALUES {}",
+            Vec::from_iter(rows).join(", ")
+        ),
     )
     .await;
 

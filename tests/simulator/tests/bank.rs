@@ -32,10 +32,12 @@ fn run_seeds(seed_count: u64, adapt: impl Fn(&mut RunSpec)) -> BTreeMap<&'static
         spec.sizes = WorkloadSizes::draw(seed);
         spec.limits.max_outcomes = Limits::default().max_outcomes;
         spec.setup.client_network.loss_ppm = 0;
-spec.sizes.has_one_phase = false;
-adapt(&mut spec);
-let mut bank = BankWorkload::new(seed, spec.sizes.bank);
-if spec.sizes.has_one_phase { bank.enable_one_phase(); }
+        spec.sizes.has_one_phase = false;
+        adapt(&mut spec);
+        let mut bank = BankWorkload::new(seed, spec.sizes.bank);
+        if spec.sizes.has_one_phase {
+            bank.enable_one_phase();
+        }
         let history = bank.history();
         let (result, _world) = simulate_with(&spec, vec![Box::new(bank)]);
         result.unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));

@@ -158,9 +158,18 @@ fn progress_keeps_its_labels_when_another_leader_aborts() {
 
 #[test]
 fn t15_one_phase_commit_outranks_a_logged_abort_unless_another_service_has_reported() {
-    let one_phase = HistoryRecord { is_one_phase: true, ..commit(1, &[]) };
-    let by_operator = HistoryRecord { report: None, ..abort(1, &[]) };
-    let by_initiator = HistoryRecord { reporter: Some("initiator".parse().unwrap()), ..abort(1, &[]) };
+    let one_phase = HistoryRecord {
+        is_one_phase: true,
+        ..commit(1, &[])
+    };
+    let by_operator = HistoryRecord {
+        report: None,
+        ..abort(1, &[])
+    };
+    let by_initiator = HistoryRecord {
+        reporter: Some("initiator".parse().unwrap()),
+        ..abort(1, &[])
+    };
     for (other, is_committed) in [(by_operator, true), (by_initiator, false)] {
         for records in [[&one_phase, &other], [&other, &one_phase]] {
             let store = HistoryStore::in_memory();

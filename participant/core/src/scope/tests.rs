@@ -677,13 +677,18 @@ fn t15_one_phase_needs_a_single_finished_branch_that_is_unknown_elsewhere() {
         |scope| _ = scope.call().map(|call| scope.discard(call)),
         |scope| _ = try_begin(scope, ORDERS, Dedicated),
         |scope| scope.roll_back_all("expired"),
-        |scope| { let (name, token) = ("stock".parse().unwrap(), FencingToken(1));
-assert!(scope.votes.require([RequiredLock { name, token }].into_iter())); },
+        |scope| {
+            let (name, token) = ("stock".parse().unwrap(), FencingToken(1));
+            assert!(scope.votes.require([RequiredLock { name, token }].into_iter()));
+        },
     ];
     for (index, add_obstacle) in obstacles.iter().enumerate() {
         let mut scope = with_sql_branch(initiator());
         add_obstacle(&mut scope);
-        assert!(scope.close_for_one_phase(NOW).is_none() && !scope.is_closed(), "{index}");
+        assert!(
+            scope.close_for_one_phase(NOW).is_none() && !scope.is_closed(),
+            "{index}"
+        );
     }
     assert_eq!(with_sql_branch(initiator()).close_for_one_phase(DEADLINE), None);
     assert_eq!(with_sql_branch(handler()).close_for_one_phase(NOW), None);
@@ -701,7 +706,10 @@ fn t15_without_a_coordinator_a_branch_commits_in_one_phase_or_not_at_all() {
     assert_eq!(scope.close_for_one_phase(NOW), None);
     for mut scope in [scope, offline()] {
         assert_eq!(close_and_vote(&mut scope, NOW), []);
-        assert_eq!(scope.votes.submit_commit(), Err(CommitRejection::Incomplete(rejection)));
+        assert_eq!(
+            scope.votes.submit_commit(),
+            Err(CommitRejection::Incomplete(rejection))
+        );
         assert_eq!(scope.abort(None), None);
     }
 }

@@ -21,8 +21,8 @@ impl PostgresInner {
         let branch = context.branch;
         // The check takes its own round trip, because a commit cannot be undone if its response fails the check.
         let end_work = tx.end_work_sql();
-let leave_role = self.transaction_sql.leave_work_role();
-let deferred_checks = self.transaction_sql.run_deferred_checks();
+        let leave_role = self.transaction_sql.leave_work_role();
+        let deferred_checks = self.transaction_sql.run_deferred_checks();
         let checking = async {
             tx.pooled().flush().await?;
             let check = |_: &_, nonce| format!("{end_work} {leave_role} SELECT {deferred_checks}, {nonce}");

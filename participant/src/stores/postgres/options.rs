@@ -203,7 +203,10 @@ impl PostgresOptions {
         let connections = ConnectionPool::new(
             connector(),
             session_sql_with(
-                &format!("ROLLBACK; {}", transaction_sql::set_up_session(&deadline_settings)),
+                &format!(
+                    "ROLLBACK; {}",
+                    transaction_sql::set_up_session(&deadline_settings)
+                ),
                 transaction::BASE_DEPTH,
                 self.role.as_deref(),
             ),

@@ -41,7 +41,11 @@ impl PostgresInner {
         let mut connection = tx.into_connection();
         let prepare = |connection: &PooledConnection<_>, nonce| {
             let marker = sql.insert_marker(branch, connection.has_marker_statement, nonce);
-            format!("{end_work} {} {confirm} {marker} {}", sql.leave_work_role(), sql.prepare(owner, &name))
+            format!(
+                "{end_work} {} {confirm} {marker} {}",
+                sql.leave_work_role(),
+                sql.prepare(owner, &name)
+            )
         };
         let Err(error) = connection.run_after_work_with(prepare).await else {
             connection.has_marker_statement = true;

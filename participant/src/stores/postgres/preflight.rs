@@ -94,7 +94,9 @@ async fn check_server(
     let text = "SELECT current_setting('server_version_num')::bigint, current_setting('max_prepared_transactions')::bigint, \
                 (current_setting('fsync') = 'on')::int::bigint, pg_is_in_recovery()::int::bigint, current_setting('server_version'), \
                 current_setting('server_encoding'), (current_setting('synchronous_commit') = 'off')::int::bigint, quote_ident(session_user)";
-    let result = connection.run_script(format!("{text}, {IS_SERVER_READ_ONLY}, {expression}")).await?;
+    let result = connection
+        .run_script(format!("{text}, {IS_SERVER_READ_ONLY}, {expression}"))
+        .await?;
     let row = result.rows.first().map(Vec::as_slice);
     let Some(
         [

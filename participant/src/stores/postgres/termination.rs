@@ -116,7 +116,10 @@ impl DeadlineSettings {
     /// Like [`sql`](Self::sql), for a connection that goes by another name.
     pub(super) fn sql_with_name(&self, left_ms: u64, gtid: Option<Gtid>, name: &str) -> String {
         let delay_ms = termination_delay_ms(left_ms);
-        let mut text = format!("SET LOCAL application_name = '{}'", published_name(left_ms, gtid, name));
+        let mut text = format!(
+            "SET LOCAL application_name = '{}'",
+            published_name(left_ms, gtid, name)
+        );
         for (timeout, configured_ms) in &self.timeouts {
             if *configured_ms == 0 {
                 let _ = write!(text, "; SET LOCAL {timeout} = {delay_ms}");
@@ -137,7 +140,11 @@ impl DeadlineSettings {
             let set = |value| format!("set_config('{timeout}', {value}, true)");
             match configured_ms {
                 0 => set(delay_ms),
-                _ => format!("CASE WHEN {configured_ms} > {delay_ms}::bigint THEN concat({}, {}) END", set("'0'"), set(delay_ms)),
+                _ => format!(
+                    "CASE WHEN {configured_ms} > {delay_ms}::bigint THEN concat({}, {}) END",
+                    set("'0'"),
+                    set(delay_ms)
+                ),
             }
         });
         Vec::from_iter(expressions).join(", ")

@@ -8,7 +8,9 @@ use synod_proto::ids::{BranchId, Gtid};
 use super::role;
 use super::termination::{DeadlineSettings, published_name};
 use crate::stores::sql::ConnectionOwner::{self, Application, Library};
-use crate::stores::sql::{BranchName, Isolation, SAVEPOINT, SystemTables, gtid_hex, release_sql, termination_delay_ms};
+use crate::stores::sql::{
+    BranchName, Isolation, SAVEPOINT, SystemTables, gtid_hex, release_sql, termination_delay_ms,
+};
 
 /// Keeps a connection of the library read-only outside its transactions, so that if the work rolls one back, further writes
 /// fail. A startup parameter would hide that the server itself has become read-only, and poolers reject it.
@@ -90,7 +92,11 @@ impl TransactionSql {
     /// Returns whether the server is read-only.
     fn begin_on_own_connection(&self, isolation: Isolation, left_ms: u64, gtid: Option<Gtid>) -> String {
         // Without the commit, a `ROLLBACK` by the work would return to the shared role.
-        let leave_role = if self.role.is_some() { "RESET ROLE; COMMIT AND CHAIN;" } else { "" };
+        let leave_role = if self.role.is_some() {
+            "RESET ROLE; COMMIT AND CHAIN;"
+        } else {
+            ""
+        };
         format!(
             "BEGIN ISOLATION LEVEL {}, READ WRITE; {leave_role} EXECUTE synod_begin ('{}', '{}', '{}'); {}",
             isolation.sql(),
@@ -178,7 +184,8 @@ impl TransactionSql {
                 let table = self.tables.sql("synod_branch");
                 format!(
                     "PREPARE synod_marker AS INSERT INTO {table} VALUES ($1, $2, $3) RETURNING {}, \
-                     set_config('synchronous_commit', NULL, false), $4::bigint; ", self.run_deferred_checks()
+                     set_config('synchronous_commit', NULL, false), $4::bigint; ",
+                    self.run_deferred_checks()
                 )
             }
         };
@@ -259,7 +266,8 @@ impl TransactionSql {
 pub(super) fn set_up_session(deadline_settings: &DeadlineSettings) -> String {
     let timeouts = deadline_settings.set_timeouts("$3");
     let has_other_role = "(current_user <> %1$L OR session_user <> %2$L)";
-    let reset_role = "concat(set_config('session_authorization', NULL, false), set_config('role', NULL, false))";
+    let reset_role =
+        "concat(set_config('session_authorization', NULL, false), set_config('role', NULL, false))";
     format!(
         "{FORBID_OTHER_WRITES} PREPARE synod_begin (text, text, text) AS SELECT {IS_SERVER_READ_ONLY}, \
          concat(set_config('lock_timeout', $1, true), set_config('application_name', $2, true), {timeouts}); \

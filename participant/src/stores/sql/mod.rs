@@ -75,9 +75,9 @@ pub(super) use termination::termination_delay_ms;
 pub(super) use url::{Driver, Parameters, TARGET_SESSION_ATTRS, TlsLevel};
 #[cfg(feature = "agent")]
 pub(crate) use work::Enlistment;
+pub(super) use work::{ConnectionOwner, SAVEPOINT, release_sql, work_error};
 #[cfg(feature = "postgres")]
 pub(super) use work::{error_code, is_deallocated};
-pub(super) use work::{ConnectionOwner, SAVEPOINT, release_sql, work_error};
 
 use synod_proto::environment::WallClock;
 use synod_proto::ids::{Gtid, UnixMillis};

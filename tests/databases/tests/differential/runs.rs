@@ -260,10 +260,18 @@ impl Subject {
         for program in &programs {
             plain.push(self.run_plain(program.clone()).await);
         }
-        for mode in [Mode::Branch, Mode::OnePhaseBranch, Mode::SharedBranch, Mode::Inbox, Mode::Barrier] {
+        for mode in [
+            Mode::Branch,
+            Mode::OnePhaseBranch,
+            Mode::SharedBranch,
+            Mode::Inbox,
+            Mode::Barrier,
+        ] {
             let runs = self.new_runs(&programs).await;
             let reports = match mode {
-                Mode::Branch | Mode::OnePhaseBranch => join_all(runs.iter().map(|run| self.run_branch(run.clone(), mode))).await,
+                Mode::Branch | Mode::OnePhaseBranch => {
+                    join_all(runs.iter().map(|run| self.run_branch(run.clone(), mode))).await
+                }
                 Mode::SharedBranch => join_all(runs.chunks(2).map(|pair| self.run_shared(pair)))
                     .await
                     .concat(),
@@ -275,7 +283,7 @@ impl Subject {
                 let (program, (rows, run)) = (&programs[index], &plain[index]);
                 let is_savepoint_misused = match mode {
                     Mode::Branch | Mode::OnePhaseBranch => {
-program.second_guard_at < program.steps.len()
+                        program.second_guard_at < program.steps.len()
                             && program.has(|action| matches!(action, Action::Savepoint(_)))
                     }
                     Mode::SharedBranch => run.has_missed_savepoint,
@@ -435,8 +443,11 @@ program.second_guard_at < program.steps.len()
     }
 
     async fn run_branch(&self, mut run: Run, mode: Mode) -> Report {
-let txn = match mode { Mode::OnePhaseBranch => self.begin(), _ => crate::in_two_phases(self.begin()) };
-let at = run.program.second_guard_at;
+        let txn = match mode {
+            Mode::OnePhaseBranch => self.begin(),
+            _ => crate::in_two_phases(self.begin()),
+        };
+        let at = run.program.second_guard_at;
         let committing = async {
             let guard_count = 1 + usize::from(at < run.program.steps.len());
             for steps in [0..at, at..usize::MAX].into_iter().take(guard_count) {

@@ -13,12 +13,18 @@ use crate::query;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn t15_error_at_the_commit_reaches_the_caller() {
-    let (shop, coordinator) = (ProxiedShop::new(&SERVER).await, Coordinator::start().await.unwrap());
+    let (shop, coordinator) = (
+        ProxiedShop::new(&SERVER).await,
+        Coordinator::start().await.unwrap(),
+    );
     query(&shop.url, [DEFERRED_UNIQUE_COUNT]).await.unwrap();
     let participant = coordinator.participant().await.unwrap();
     let database = participant.attach(shop.store.clone()).await.unwrap();
     let error = sell(&participant, &database).await.commit().await.unwrap_err();
-    assert!(matches!(error, Error::Resource { .. }) && !is_retryable(&error), "{error}");
+    assert!(
+        matches!(error, Error::Resource { .. }) && !is_retryable(&error),
+        "{error}"
+    );
     assert_eq!(shop.sold_count().await, 0);
 }
 
@@ -45,8 +51,11 @@ async fn t15_resolution_waits_for_the_synchronous_standby() {
     let sale = shop.begin_sale().await;
     let id = sale.id;
     shop.commit(sale).await.unwrap();
-    server.start_with(&[("synchronous_standby_names", "absent")]).unwrap();
-    let waiting = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query LIKE '%is_tombstone%'";
+    server
+        .start_with(&[("synchronous_standby_names", "absent")])
+        .unwrap();
+    let waiting =
+        "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query LIKE '%is_tombstone%'";
     tokio::select! {
         outcome = shop.resolve(id) => panic!("{outcome:?} without a standby"),
         _ = eventually("the resolution waits", async || query(&shop.url, [waiting]).await.ok()?[0].pop()) => {}
@@ -65,6 +74,9 @@ async fn t15_tombstone_is_pruned_once_its_transaction_has_ended() {
     let id = sale.id;
     assert_eq!((shop.resolve(id).await, shop.prune_all().await), (Aborted, 0));
     drop(sale);
-    eventually("the tombstone is pruned", async || (shop.prune_all().await == 1).then_some(())).await;
+    eventually("the tombstone is pruned", async || {
+        (shop.prune_all().await == 1).then_some(())
+    })
+    .await;
     assert_eq!(shop.resolve(id).await, Unknown);
 }

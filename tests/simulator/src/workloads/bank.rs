@@ -9,9 +9,9 @@ use super::{Workload, messages, steps};
 use crate::actors::ActorId;
 use crate::actors::operator::OperatorActor;
 use crate::actors::service::{
-    ACCOUNT_COUNT, ACCOUNTS, BALANCE, BankHistory, JOURNAL, Leg, LegKind, MAX_HEALTHY_DISK_US, OnePhaseHistory, ServiceFault,
-    ServiceSetup, SharedBankHistory, SharedMessageHistory, SharedStepHistory, SimService, StoreProfile,
-    journal_row,
+    ACCOUNT_COUNT, ACCOUNTS, BALANCE, BankHistory, JOURNAL, Leg, LegKind, MAX_HEALTHY_DISK_US,
+    OnePhaseHistory, ServiceFault, ServiceSetup, SharedBankHistory, SharedMessageHistory, SharedStepHistory,
+    SimService, StoreProfile, journal_row,
 };
 use crate::checkers::{CheckKind, Violation, require};
 use crate::faults::{self, Fault};

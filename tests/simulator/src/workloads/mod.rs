@@ -93,7 +93,7 @@ impl WorkloadSizes {
             bank: bank::draw_size(seed),
             has_messages: messages::are_drawn(seed),
             has_steps: messages::are_drawn(seed) && steps::are_drawn(seed),
-has_one_phase: bank::is_one_phase_drawn(seed),
+            has_one_phase: bank::is_one_phase_drawn(seed),
             locks: locks::draw_size(seed),
             instances: instances::draw_size(seed),
             has_intruder: authorization::is_drawn(seed),
@@ -105,7 +105,9 @@ has_one_phase: bank::is_one_phase_drawn(seed),
 pub fn for_run(draw: &RunSpec) -> Vec<Box<dyn Workload>> {
     let (seed, sizes) = (draw.setup.seed, draw.sizes);
     let mut bank = bank::BankWorkload::new(seed, sizes.bank);
-if sizes.has_one_phase { bank.enable_one_phase(); }
+    if sizes.has_one_phase {
+        bank.enable_one_phase();
+    }
     let first_of_bank = draw.participant_count + draw.initiator_count;
     let messages = sizes
         .has_messages
@@ -140,7 +142,7 @@ if sizes.has_one_phase { bank.enable_one_phase(); }
 pub fn required() -> impl Iterator<Item = CoveragePoint> {
     let groups = [
         ("bank", bank::REQUIRED),
-("bank", bank::REQUIRED_OF_ONE_PHASE),
+        ("bank", bank::REQUIRED_OF_ONE_PHASE),
         ("messages", messages::REQUIRED),
         ("steps", steps::REQUIRED),
         ("locks", locks::REQUIRED),

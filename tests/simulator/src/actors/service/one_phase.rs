@@ -61,7 +61,9 @@ impl OnePhaseHistory {
                 OnePhaseOutcome::Aborted => state == CommitState::RolledBack,
                 OnePhaseOutcome::Unknown => Some(id.gtid()) <= self.pruned_up_to,
             };
-            require(is_valid, || format!("T15: {id} was resolved as {outcome:?}, but is {state:?}"))
+            require(is_valid, || {
+                format!("T15: {id} was resolved as {outcome:?}, but is {state:?}")
+            })
         })
     }
 
@@ -124,7 +126,10 @@ async fn transact(state: &Rc<ProcessState>, setup: &ServiceSetup) {
     };
     let gtid = new_gtid(state);
     let scope = SimScope::begun(state, cluster_id, gtid, gtid.began_at().plus(2_000));
-    scope.part.borrow_mut().allow_one_phase(state.own_store().resource);
+    scope
+        .part
+        .borrow_mut()
+        .allow_one_phase(state.own_store().resource);
     match SimBranchGuard::begin(&scope, BranchMode::Dedicated).await {
         Ok(guard) => guard.end(),
         Err(_) => return scope.abort_in_background(),
@@ -155,7 +160,10 @@ async fn make_known(scope: &Rc<SimScope>, setup: &ServiceSetup) {
         1 => _ = scope.part.borrow_mut().votes.mark_reported(),
         _ => {
             let work = CallWork {
-                leg: Leg { number: 0, kind: LegKind::Lock { account: 0 } },
+                leg: Leg {
+                    number: 0,
+                    kind: LegKind::Lock { account: 0 },
+                },
                 nested_calls: Vec::new(),
                 fails: false,
                 is_shared: false,
@@ -191,5 +199,12 @@ fn resolve(state: &ProcessState, id: OnePhaseId) {
 }
 
 fn with_history<T>(state: &ProcessState, use_it: impl FnOnce(&mut OnePhaseHistory) -> T) -> T {
-    use_it(state.history.borrow_mut().one_phase.as_mut().expect("one-phase commits are enabled"))
+    use_it(
+        state
+            .history
+            .borrow_mut()
+            .one_phase
+            .as_mut()
+            .expect("one-phase commits are enabled"),
+    )
 }

@@ -486,7 +486,7 @@ pub(super) fn begin(service: &SimService) {
             let (one, setup) = (state.clone(), setup.clone());
             state.spawn(async move {
                 transact(&one, &setup).await;
-one_phase::transact_some(&one, &setup).await;
+                one_phase::transact_some(&one, &setup).await;
                 one.active_count.set(one.active_count.get() - 1);
             });
         }
