@@ -10,6 +10,7 @@ use synod::resource::{
 use synod::testing::Coordinator;
 use synod::{Attached, Error, OnePhaseId, Participant, Transaction, TransactionStatus, is_retryable};
 use synod_conformance::PrivateServer;
+use synod_processes::cluster::Cluster;
 use synod_processes::console::ConsoleProcess;
 use synod_processes::proxy::{Proxy, RequestFault};
 use synod_processes::{eventually, process};
@@ -266,7 +267,12 @@ async fn t15_read_only_server_resolves_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn t15_log_never_answers_for_a_one_phase_commit() {
     let shop = ProxiedShop::new(&SERVER).await;
-    let (_directory, cluster, participant) = crate::messages::coordinator("one-phase").await;
+    let directory = tempfile::tempdir().unwrap();
+    // The CLI reads the history, which a change of leader clears.
+    let mut cluster = Cluster::new("one-phase", directory.path()).with_stable_leader();
+    cluster.start_all().await;
+    cluster.leader().await;
+    let participant = cluster.participant().await;
     let console = ConsoleProcess::start(&cluster, None, &[]).await;
     let database = participant.attach(shop.store.clone()).await.unwrap();
     let gtid = eventually("a commit takes one phase", async || {
