@@ -243,3 +243,26 @@ def test_connection_that_was_lost_in_the_pool_is_a_retryable_error(service):
     with pytest.raises(synod.RetryableError):
         service.transact(service.save)
     service.transact(service.save)
+
+
+@in_both_ways
+@pytest.mark.parametrize("service", [*POSTGRES[1:], "mysql+aiomysql"], indirect=True)
+def test_cancelled_commit_leaves_a_working_pool(service, phases):
+    loop = service.runner.get_loop()
+    sleep = "SELECT pg_sleep(100)" if service.is_postgres else "SELECT sleep(100)"
+    tasks = []
+
+    def work(db):
+        tasks.append(asyncio.current_task())
+        service.save(db)
+
+    def stall(reply):
+        for script in [reply["end"]] if phases == 1 else reply["commit"].values():
+            script.insert(0, sleep)
+        loop.call_soon_threadsafe(loop.call_later, 0.3, tasks[0].cancel)
+
+    service.proxy.on_reply["one_phase" if phases == 1 else "end"] = stall
+    with contextlib.suppress(asyncio.CancelledError):
+        service.transact(work)
+    service.proxy.on_reply.clear()
+    service.transact(lambda db: db.add(Item(id=2)))

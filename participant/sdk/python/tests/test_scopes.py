@@ -331,7 +331,7 @@ def test_block_is_rejected_as_a_decorator(client):
 
 
 @pytest.mark.parametrize("uses_cursor", [False, True])
-@pytest.mark.parametrize("statements", RAW_TRANSACTIONS)
+@pytest.mark.parametrize("statements", [*RAW_TRANSACTIONS, ["ROLLBACK", DEBIT, "COMMIT"]])
 def test_raw_transaction_fails_the_scope(client, pool, balances, statements, uses_cursor):
     with pytest.raises(synod.UsageError, match="with SQL"), client.transaction():
         target = enlist(pool).cursor() if uses_cursor else enlist(pool)

@@ -133,7 +133,9 @@ class Agent:
             except (OSError, AgentLostError) as error:
                 problems.append(f"{endpoint.path or f'{endpoint.host}:{endpoint.port}'}: {error!r}")
             else:
-                self._failure_count = number
+                # Another thread or task may have changed the count in the meantime.
+                if number != first:
+                    self._failure_count = number
                 return channel
         raise AgentLostError(f"cannot reach the agent; check SYNOD_AGENT ({'; '.join(problems)})")
 

@@ -26,6 +26,10 @@ class Slots:
         slot = Slot(self, depth)
         try:
             with self._lock:
+                if not self._waiting and len(self._held) < self._max_connections - 1:
+                    self._held.add(slot)
+                    return slot
+                slot.granted = Future()
                 self._waiting.append(slot)
                 self._grant()
             if not slot.granted.done():
@@ -57,10 +61,12 @@ class Slots:
 
 
 class Slot:
+    # Only for a slot that has been queued.
+    granted: Future[None]
+
     def __init__(self, slots: Slots, depth: int) -> None:
         self._slots = slots
         self.depth = depth
-        self.granted: Future[None] = Future()
 
     def release(self) -> None:
         self._slots.release(self)

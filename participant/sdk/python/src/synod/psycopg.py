@@ -12,7 +12,7 @@ from psycopg import AsyncConnection, Connection
 from psycopg.pq import TransactionStatus
 from psycopg_pool import AsyncConnectionPool, ConnectionPool
 
-from . import UsageError, libpq
+from . import UsageError, in_scope, libpq
 from .integration import (
     Branch,
     Database,
@@ -140,7 +140,7 @@ class _PsycopgBranch(Branch):
         self.cursors: weakref.WeakSet[Any] = weakref.WeakSet()
         self.handle = _AsyncHandle(self) if isinstance(pool, AsyncConnectionPool) else _BlockingHandle(self)
         self._pool = pool
-        self._original_modes: tuple[bool, bool | None] = (False, None)
+        self._had_autocommit = False
 
     @classmethod
     async def open(cls, pool: Any, timeout: float) -> Self:
@@ -148,10 +148,9 @@ class _PsycopgBranch(Branch):
         conn = branch.conn = await _maybe_await(pool.getconn(min(timeout, pool.timeout)))
         conn.wait = branch._wait
         conn._synod_branch = branch
-        branch._original_modes = (conn.autocommit, conn.read_only)
+        branch._had_autocommit = conn.autocommit
         try:
-            # The driver begins a transaction of its own only after a stray ROLLBACK. That one must not write.
-            await branch._set_modes(autocommit=False, read_only=True)
+            await branch._set_autocommit(False)
         except BaseException:
             await branch.close(failed=True)
             raise
@@ -175,7 +174,7 @@ class _PsycopgBranch(Branch):
             await self._close_cursors()
             if failed:
                 await _maybe_await(self.conn.rollback())
-            await self._set_modes(*self._original_modes)
+            await self._set_autocommit(self._had_autocommit)
             is_clean = self.conn.pgconn.transaction_status == TransactionStatus.IDLE and not self.is_shared
         finally:
             if not is_clean:
@@ -204,15 +203,18 @@ class _PsycopgBranch(Branch):
 
     def _wait(self, *args: Any, **kwargs: Any) -> Any:
         self.check_statement()
+        # After a stray ROLLBACK, the driver would begin a transaction that the work could commit.
+        if self.conn.pgconn.transaction_status == TransactionStatus.IDLE and in_scope():
+            self.reject("the work ended its local transaction with SQL; use `with conn.transaction():`")
         return type(self.conn).wait(self.conn, *args, **kwargs)
 
     async def _close_cursors(self) -> None:
         for cursor in list(self.cursors):
             await _maybe_await(cursor.close())
 
-    async def _set_modes(self, autocommit: bool, read_only: bool | None) -> None:
-        await _maybe_await(self.conn.set_autocommit(autocommit))
-        await _maybe_await(self.conn.set_read_only(read_only))
+    async def _set_autocommit(self, value: bool) -> None:
+        if self.conn.autocommit != value:
+            await _maybe_await(self.conn.set_autocommit(value))
 
 
 @functools.cache

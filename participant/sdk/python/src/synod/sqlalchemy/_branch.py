@@ -225,7 +225,8 @@ class SessionBranch(Branch):
             self.reject("an enlisted session may use only its own connection; do not override `get_bind`")
 
     def _check_asyncpg(self, connection: Connection, *_: object) -> None:
-        if self._has_begun and not cast(Any, connection.connection.driver_connection).is_in_transaction():
+        native: Any = connection.connection.driver_connection
+        if self._has_begun and not native.is_closed() and not native.is_in_transaction():
             self.reject(_ENDED)
 
 

@@ -153,16 +153,21 @@ class _Asyncpg(Driver):
 
     def roll_back(self) -> None:
         super().roll_back()
-        if self._native.is_in_transaction():
+        if self._is_in_transaction:
             self._complete(self._execute("ROLLBACK", None))
 
     def reset(self) -> bool:
         self._dbapi.autocommit = False
-        return not self._native.is_in_transaction()
+        return not self._native.is_closed() and not self._is_in_transaction
+
+    @property
+    def _is_in_transaction(self) -> bool:
+        # A closed connection has no state to ask for.
+        return not self._native.is_closed() and self._native.is_in_transaction()
 
     def _begin(self) -> list[str]:
         # A listener of the application may have run a statement already.
-        if self._native.is_in_transaction():
+        if self._is_in_transaction:
             return []
         level = self._dbapi.isolation_level
         # This keeps SQLAlchemy from sending a BEGIN and a ROLLBACK of its own.
