@@ -39,6 +39,7 @@ type request map[string]any
 
 // reply has the fields of every reply.
 type reply struct {
+	branchScripts
 	Error, Message, Reason                       string
 	Status                                       int
 	Nonce, Proof, GTID, Call, ID, Token, Outcome string
@@ -47,8 +48,9 @@ type reply struct {
 	RanStep                                      *bool  `json:"ran_step"`
 	DelayMS                                      *int64 `json:"delay_ms"`
 	Visible                                      bool
-	Engine                                       Engine
-	Begin, End                                   []string
+	Branches                                     map[string]*branchScripts
+	Commit                                       map[string][]string
+	ExpectedReceipt                              string `json:"expected_receipt"`
 	Headers                                      map[string]string
 	Output                                       *string
 	Delivery                                     *delivery `json:"-"`

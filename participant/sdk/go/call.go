@@ -24,8 +24,8 @@ type Response struct {
 	Votes string
 }
 
-// Call makes a call in the context's transaction. The integration of an HTTP or RPC client uses it whenever [GTID] is not
-// empty. method is the HTTP method, and target names the callee in errors.
+// Call makes a call in the context's transaction. The integration of an HTTP or RPC client uses it whenever
+// [InTransaction] is true. method is the HTTP method, and target names the callee in errors.
 //
 // send must add the headers to its request, follow no redirect, and read the whole body. Its error prevents the commit,
 // and should wrap [ErrRetryable] after an outage.
@@ -36,6 +36,7 @@ func Call(
 	if err != nil {
 		return err
 	}
+	s.disclose()
 	// The call's own context must not interrupt the agent, or the call could not be discarded.
 	call, err := s.request(s.ctx, request{"op": "call", "method": method, "target": target})
 	if err != nil {

@@ -12,10 +12,18 @@ import (
 // both in and out of scopes can use it to decide whether to enlist.
 func InScope(ctx context.Context) bool { return scopeOf(ctx) != nil }
 
+// InTransaction reports whether ctx belongs to a global transaction, even one that has ended.
+func InTransaction(ctx context.Context) bool {
+	s := scopeOf(ctx)
+	return s != nil && s.gtid != ""
+}
+
 // GTID returns the id of the context's global transaction, which is the same in all services, or "" without one.
+//
+// A transaction whose work calls GTID always commits in two phases. If the id is needed only afterwards, use [Result].
 func GTID(ctx context.Context) string {
 	if s := scopeOf(ctx); s != nil {
-		return s.gtid
+		return s.disclose()
 	}
 	return ""
 }

@@ -110,8 +110,9 @@ var (
 		"wait for the scope's goroutines, or give independent work context.WithoutCancel(synod.Outside(ctx))")
 	errStillRunning = misuse("the work returned while a nested Transact or a statement was still running; " +
 		"wait for the goroutines that it starts")
-	errNoScope = misuse("the context has no transaction; use that of Transact, a route that joins, a consumer or a barrier")
-	errPanic   = errors.New("the work panicked")
+	errNoScope      = misuse("the context has no transaction; use that of Transact, a route that joins, a consumer or a barrier")
+	errWrongReceipt = errors.New("the commit returned the result of another statement; check the driver and any proxy")
+	errPanic        = errors.New("the work panicked")
 )
 
 // appError is an error as the agent takes it. The agent classifies a database's codes.

@@ -190,11 +190,10 @@ func (c *Client) handleJobs(ctx context.Context, ch *channel, sub subscription) 
 		}
 		s := c.newScope(context.WithoutCancel(ctx), kind, ch, job)
 		handle := func(ctx context.Context) error { return sub.handle(ctx, job) }
-		failure := s.finishBranches(protect(func() error { return s.perform(handle) }))
+		_, failure, _ := s.conclude(protect(func() error { return s.perform(handle) }))
 		if failure != nil {
 			c.config.Logger.WarnContext(ctx, "a handler failed", sub.kind, sub.name, "error", failure)
 		}
-		s.end(failure)
 	}
 	return nil
 }

@@ -3,8 +3,6 @@ package synod
 import (
 	"cmp"
 	"context"
-	"errors"
-	"fmt"
 	"math"
 	"slices"
 	"sync"
@@ -34,6 +32,8 @@ type Pool struct {
 	// Classify recognizes the driver's errors with [errors.As] or [errors.Is], and returns the zero value for others. It is
 	// optional: Synod itself knows network errors, driver.ErrBadConn, and errors with a method `SQLState() string`.
 	Classify func(err error) ErrorClass
+	// DefersBegin lets Synod delay a branch's begin script until its first statement; see [Guard.RunWithBegin].
+	DefersBegin bool
 
 	mu sync.Mutex
 	// The scopes that hold a slot, which is the right to one connection.
@@ -58,15 +58,18 @@ type ErrorClass struct {
 // Branch is a local transaction on a connection from the application's pool. Synod never calls its methods concurrently
 // with each other, or with a function that was passed to its [Guard]. participant/sdk/protocol.md specifies the scripts.
 type Branch interface {
-	// Begin starts the local transaction and runs the begin script. The end script is given for drivers that need it early.
-	Begin(ctx context.Context, begin, end []string) error
+	// Begin starts the local transaction and runs the begin script.
+	Begin(ctx context.Context, scripts Scripts) error
 	// Exec runs a statement that creates, releases or rolls back a savepoint.
 	Exec(ctx context.Context, statement string) error
-	// End runs the end script, which a barrier may have replaced since Begin.
-	End(ctx context.Context, script []string) error
-	// Close returns the connection to its pool without an open transaction, or destroys it. failure is nil after a
-	// successful End. Otherwise, Close reports whether the loss of this connection was the cause. If Begin or End has
-	// failed, the connection may lead to a former primary, and must be destroyed.
+	// End runs the end script. If receiptQuery is not empty and can be sent in one string with the script, End returns
+	// its value as a decimal number. Otherwise it does not send the query, and returns "".
+	End(ctx context.Context, script []string, receiptQuery string) (receipt string, err error)
+	// Commit runs the script of phase 2, outside any transaction. It is called only after End has returned a receipt.
+	Commit(ctx context.Context, script []string) error
+	// Close returns the connection to its pool without an open transaction, or destroys it. It reports whether the loss
+	// of this connection has caused the failure, if there is one. It must destroy the connection if a failure follows End,
+	// or if any script has failed, since it may lead to a former primary. PostgreSQL's rejection of Commit is harmless.
 	Close(ctx context.Context, failure error) (wasLost bool)
 }
 
@@ -120,6 +123,10 @@ func (p *Pool) Enlist(ctx context.Context) (Branch, error) {
 	defer s.leave()
 	s.enlisting.Lock()
 	defer s.enlisting.Unlock()
+	// The scope may have failed or ended during the wait.
+	if err := s.checkOpen(); err != nil {
+		return nil, err
+	}
 	for _, known := range s.branches {
 		if known.pool == p {
 			return known.branch, nil
@@ -174,14 +181,7 @@ func (p *Pool) beginBranch(ctx context.Context, s *scope) (*enlistment, error) {
 	}
 	timeout := time.Until(s.deadline)
 	if err := p.connectAndBegin(ctx, e); err != nil {
-		if cause := context.Cause(s.ctx); cause == nil || cause == errDeadline {
-			described := s.describe(err)
-			described.EnlistTimeoutMS = max(timeout.Milliseconds(), 1)
-			// Without a server's own error, no host has responded or matched target_session_attrs.
-			isUnreachable := described.Code == "" && !errors.As(err, new(*Error)) && ctx.Err() == nil
-			described.Retryable = described.Retryable || isUnreachable
-			s.enlistFailure.CompareAndSwap(nil, described)
-		}
+		s.failToEnlist(ctx, err, timeout)
 		return nil, err
 	}
 	return e, nil
@@ -194,19 +194,19 @@ func (p *Pool) connectAndBegin(ctx context.Context, e *enlistment) error {
 		p.releaseSlot(s)
 		return err
 	}
-	scripts, err := s.request(ctx, withDatabase(p.Database, request{"op": "branch"}))
+	wereOffered, err := e.takeScripts(ctx)
 	if err != nil {
 		return rollBack(err, e)
 	}
-	if scripts.Engine != p.Engine {
-		problem := fmt.Sprintf("the pool is for %s, but the agent's database is %s; "+
-			"check the database name with which the pool is registered", p.Engine, scripts.Engine)
-		return rollBack(misuse(problem), e)
+	// Only offered scripts can be replaced if the first statement comes late.
+	if p.DefersBegin && wereOffered {
+		e.isDeferred.Store(true)
+		BeforeEnd(s.ctx, e.beginIfUnused)
+		return nil
 	}
-	if err := e.branch.Begin(ctx, scripts.Begin, scripts.End); err != nil {
+	if err := e.branch.Begin(ctx, e.scripts.Scripts); err != nil {
 		return rollBack(err, e)
 	}
-	e.endScript = scripts.End
 	return nil
 }
 

@@ -5,19 +5,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/http"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 )
 
-const (
-	// A rollback waits for a running statement. After this long, the agent terminates the connection instead.
-	rollbackWait = 500 * time.Millisecond
-	// How long a cancelled caller waits for the agent's rollback. Closing the channel aborts too.
-	cancelWait = 2 * time.Second
-)
+// A rollback waits for a running statement. After this long, the agent terminates the connection instead.
+const rollbackWait = 500 * time.Millisecond
 
 type scopeKind int
 
@@ -38,7 +33,10 @@ type scope struct {
 	gtid string
 	// The binding of the context from which the scope was opened.
 	origin   binding
+	openedAt time.Time
 	deadline time.Time
+	// The scripts that came with the opening reply, by database.
+	offers map[string]*branchScripts
 	// Whether a step may have run. Until the reply to `end` says otherwise, each call counts as one.
 	ranStep atomic.Bool
 	// Why a branch could not begin, if that was the first failure.
@@ -59,21 +57,36 @@ type scope struct {
 	beforeEnd    []func() error
 	afterAbort   []func()
 
-	requesting sync.Mutex
-	channel    *channel
+	// Held while the agent is asked for a one-phase commit, so that the gtid cannot be disclosed meanwhile.
+	identity sync.Mutex
+	// The id that the application sees: the gtid, until a one-phase commit replaces it.
+	publicID string
+	// The gtid may be known elsewhere, so the outcome must be in the replicated log.
+	isDisclosed bool
+
+	requesting     sync.Mutex
+	channel        *channel
+	hasLostChannel bool
 
 	enlisting sync.Mutex
 	branches  []*enlistment
+	// By database. It includes a branch that could not begin.
+	reports map[string]*branchReport
 }
 
 func (c *Client) newScope(ctx context.Context, kind scopeKind, ch *channel, opening reply) *scope {
 	timeout := time.Duration(opening.TimeoutMS) * time.Millisecond
+	now := time.Now()
 	s := &scope{
 		client:   c,
 		kind:     kind,
 		gtid:     opening.GTID,
 		origin:   bindingOf(ctx),
-		deadline: time.Now().Add(timeout),
+		openedAt: now,
+		deadline: now.Add(timeout),
+		offers:   opening.Branches,
+		publicID: opening.GTID,
+		reports:  map[string]*branchReport{},
 		channel:  ch,
 	}
 	ctx, stopDeadline := context.WithDeadlineCause(withBinding(ctx, binding{scope: s}), s.deadline, errDeadline)
@@ -92,12 +105,12 @@ func (c *Client) newScope(ctx context.Context, kind scopeKind, ch *channel, open
 	return s
 }
 
-// run runs the application's work and ends the scope, also after a panic. It returns the reply to `end`.
+// run runs the application's work and ends the scope, also after a panic. It returns the agent's last reply.
 func (s *scope) run(work func(context.Context) error) (ending reply, err error) {
 	err = errPanic
 	defer func() {
-		failure := s.finishBranches(err)
-		ending, err = s.end(failure)
+		var failure error
+		ending, failure, err = s.conclude(err)
 		// A consumer or barrier without a failure has committed already, whatever the agent replies.
 		agentHasAborted := s.gtid != "" && err != nil && !errors.Is(err, ErrInDoubt)
 		hooks := s.takeAbortHooks()
@@ -133,10 +146,7 @@ func (s *scope) perform(work func(context.Context) error) error {
 	if err := work(s.ctx); err != nil {
 		return err
 	}
-	s.mu.Lock()
-	hooks := s.beforeEnd
-	s.mu.Unlock()
-	for _, hook := range hooks {
+	for hook := s.takeEndHook(); hook != nil; hook = s.takeEndHook() {
 		if err := hook(); err != nil {
 			return err
 		}
@@ -144,29 +154,14 @@ func (s *scope) perform(work func(context.Context) error) error {
 	return nil
 }
 
-// finishBranches takes the work's result. It runs each branch's `end` script, or rolls all back and returns why.
-func (s *scope) finishBranches(err error) error {
-	defer s.stopTimers()
-	err = s.stopWork(err)
-	s.enlisting.Lock()
-	defer s.enlisting.Unlock()
-	if err != nil {
-		return rollBack(err, s.branches...)
+// takeEndHook removes and returns the oldest function of [BeforeEnd], if any. One that enlists a pool may add another.
+func (s *scope) takeEndHook() (hook func() error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if len(s.beforeEnd) > 0 {
+		hook, s.beforeEnd = s.beforeEnd[0], s.beforeEnd[1:]
 	}
-	needsBranch := s.kind == consumerScope || s.kind == barrierScope
-	if needsBranch && len(s.branches) == 0 {
-		return misuse("the handler returned without enlisting its database; " +
-			"enlist it even if there is nothing to write, because that records that the handler has run")
-	}
-	// Wait for all of them, because the agent must not roll back while a prepare is running.
-	results := make(chan error, len(s.branches))
-	for _, branch := range s.branches {
-		go func() { results <- branch.finish() }()
-	}
-	for range s.branches {
-		err = cmp.Or(err, <-results)
-	}
-	return err
+	return hook
 }
 
 // stopWork makes the scope reject further work. It takes the work's result, and returns the scope's failure, if any.
@@ -214,61 +209,28 @@ func (s *scope) reportStall() (stop func()) {
 	}
 }
 
-// end reports the result to the agent, and returns its reply with the error for the application.
-func (s *scope) end(failure error) (reply, error) {
-	wait := max(time.Until(s.deadline), 0) + endGrace
-	if errors.Is(failure, context.Canceled) || errors.Is(failure, context.DeadlineExceeded) {
-		wait = cancelWait
-	} else if failure != nil {
-		wait = 2 * agentTimeout
+// failToEnlist records why a branch could not begin, unless the scope has failed before. timeout is the time that it had.
+func (s *scope) failToEnlist(ctx context.Context, err error, timeout time.Duration) {
+	if cause := context.Cause(s.ctx); cause != nil && cause != errDeadline {
+		return
 	}
-	described := cmp.Or(s.enlistFailure.Load(), s.describe(failure))
-	// The application's context must not interrupt this request, or the outcome would be unknown.
-	s.requesting.Lock()
-	r, err := s.channel.request(context.Background(), request{"op": "end", "error": described}, wait)
-	s.requesting.Unlock()
-	if r.RanStep != nil {
-		s.ranStep.Store(*r.RanStep)
-	}
-	belongsToWorker := s.kind == consumerScope || s.kind == stepScope
-	if !belongsToWorker && !isLost(err) {
-		s.client.release(s.channel)
-	}
-
-	var reported *Error
-	switch {
-	case !errors.As(err, &reported):
-		// A barrier succeeds despite a failure if a concurrent duplicate has done the work.
-		return r, err
-	case failure != nil:
-		return r, s.explain(failure, reported)
-	case s.kind == initiatorScope && (reported.isLost || reported.Kind == ErrInDoubt):
-		if committed, err := s.client.Resolve(context.Background(), s.gtid); committed || err != nil {
-			return r, err
-		}
-		return r, retryable(s.gtid + " aborted, because its commit got no response")
-	}
-	return r, reported
+	described := s.describe(err)
+	described.EnlistTimeoutMS = max(timeout.Milliseconds(), 1)
+	// Without a server's own error, no host has responded or matched target_session_attrs.
+	isUnreachable := described.Code == "" && !errors.As(err, new(*Error)) && ctx.Err() == nil
+	described.Retryable = described.Retryable || isUnreachable
+	s.enlistFailure.CompareAndSwap(nil, described)
 }
 
-// explain returns the application's own failure, wrapped in the agent's error if that adds information.
-func (s *scope) explain(failure error, reported *Error) error {
-	if errors.Is(failure, ErrInDoubt) {
-		// The failure is not wrapped, because the caller would take the other transaction's outcome for this one's.
-		message := "aborted, because an independent transaction is in doubt: " + failure.Error()
-		return &Error{Kind: ErrAborted, Status: http.StatusInternalServerError, Message: message}
-	}
-	isFinal := errors.Is(failure, ErrUsage) || errors.Is(failure, ErrPermanent)
-	mayRetry := reported.Kind == ErrRetryable && !isFinal
-	if reported.isLost {
-		mayRetry = s.describe(failure).Retryable
-	}
-	if !mayRetry && reported.Reason == "" {
-		return failure
-	}
-	reported.cause = failure
-	return reported
+// disclose returns the transaction's id, and rules out a one-phase commit unless that has begun.
+func (s *scope) disclose() string {
+	s.identity.Lock()
+	defer s.identity.Unlock()
+	s.isDisclosed = true
+	return s.publicID
 }
+
+func (s *scope) remaining() time.Duration { return max(time.Until(s.deadline), 0) }
 
 // request sends a request in the open scope. If ctx interrupts it, the scope cannot commit.
 func (s *scope) request(ctx context.Context, req request) (reply, error) {

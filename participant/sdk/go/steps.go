@@ -79,6 +79,7 @@ func (step Step[Input, Output]) try(ctx context.Context, c *Client, input Input)
 		return output, err
 	}
 	ctx = cancelWith(ctx, s.ctx)
+	s.disclose()
 	s.ranStep.Store(true)
 	intent, err := s.request(ctx, withDatabase(step.Database, request{"op": "try", "step": step.Name, "input": encoded}))
 	if err != nil {
@@ -175,7 +176,7 @@ func setOutput[Output any](s *scope, output Output) error {
 		return err
 	}
 	r, err := s.request(s.ctx, request{"op": "output", "output": encoded})
-	s.branches[0].endScript = r.End
+	s.branches[0].scripts.End = r.End
 	return err
 }
 

@@ -34,6 +34,7 @@ type Options struct {
 
 // Result describes a transaction that has committed.
 type Result struct {
+	// GTID is the transaction's id. After a one-phase commit, only an agent of its database can resolve it.
 	GTID string
 	// Visible is false if some of the transaction's writes may not be readable yet. They are durable in either case.
 	Visible bool
@@ -47,6 +48,7 @@ type Result struct {
 //
 // If ctx has a transaction already, work becomes part of it, and its result is not yet committed or visible. The outer
 // transaction aborts if work fails, or is still running when the outer work returns. Use [Outside] for an independent one.
+// The nested result has the [GTID], so the outer transaction commits in two phases.
 func (c *Client) Transact(ctx context.Context, work func(ctx context.Context) error) (Result, error) {
 	return c.TransactWith(ctx, Options{}, work)
 }
@@ -93,6 +95,7 @@ func Lock(ctx context.Context, name string) (token uint64, err error) {
 	if err != nil {
 		return 0, err
 	}
+	s.disclose()
 	r, err := s.request(cancelWith(ctx, s.ctx), request{"op": "lock", "name": name})
 	if err != nil {
 		return 0, err
@@ -119,7 +122,7 @@ func (txn *initiator) run(ctx context.Context, work func(context.Context) error)
 		}
 		ending, err := s.run(work)
 		if err == nil {
-			return Result{GTID: s.gtid, Visible: ending.Visible}, nil
+			return Result{GTID: s.publicID, Visible: ending.Visible}, nil
 		}
 		txn.attempts++
 		txn.previous = s.gtid
@@ -129,7 +132,7 @@ func (txn *initiator) run(ctx context.Context, work func(context.Context) error)
 		if !mayRetry {
 			return Result{}, err
 		}
-		txn.client.config.Logger.DebugContext(ctx, "retrying a transaction", "gtid", s.gtid, "error", err)
+		txn.client.config.Logger.DebugContext(ctx, "retrying a transaction", "gtid", s.publicID, "error", err)
 		if !sleep(ctx, delay) {
 			return Result{}, errors.Join(err, context.Cause(ctx))
 		}

@@ -37,14 +37,17 @@ func TestMain(m *testing.M) {
 type fixture struct {
 	*testing.T
 	client *synod.Client
+	driver string
 	engine synod.Engine
+	// Otherwise the work reads its gtid, and so commits in two phases.
+	allowsOnePhase bool
 	// A registered pool of 2. Its next borrower gets the connection that was returned last.
 	pool         *sql.DB
 	unregistered *sql.DB
 }
 
 func newFixture(t *testing.T, driver string) fixture {
-	f := fixture{T: t, client: synod.New(synod.Config{Agent: agent}), engine: synod.Postgres}
+	f := fixture{T: t, client: synod.New(synod.Config{Agent: agent}), driver: driver, engine: synod.Postgres}
 	if driver == "mysql" {
 		f.engine = synod.MySQL
 	}
@@ -63,6 +66,11 @@ func newFixture(t *testing.T, driver string) fixture {
 func withEachDriver(t *testing.T, check func(fixture)) {
 	for _, driver := range []string{"pgx", "postgres", "mysql"} {
 		t.Run(driver, func(t *testing.T) { check(newFixture(t, driver)) })
+		t.Run(driver+" in one phase", func(t *testing.T) {
+			f := newFixture(t, driver)
+			f.allowsOnePhase = true
+			check(f)
+		})
 	}
 }
 
@@ -71,6 +79,7 @@ type sqlWork func(ctx context.Context, db *sql.DB) error
 // enlisted returns work that passes the enlisted handle on.
 func (f fixture) enlisted(work sqlWork) func(context.Context) error {
 	return func(ctx context.Context) error {
+		f.choosePhases(ctx)
 		db, err := synodsql.Enlist(ctx, f.pool)
 		if err != nil {
 			return err
@@ -82,7 +91,16 @@ func (f fixture) enlisted(work sqlWork) func(context.Context) error {
 func (f fixture) transact(work sqlWork) error { return f.run(f.enlisted(work)) }
 
 func (f fixture) run(work func(context.Context) error) error {
-	return errorOf(f.client.Transact(f.Context(), work))
+	return errorOf(f.client.Transact(f.Context(), func(ctx context.Context) error {
+		f.choosePhases(ctx)
+		return work(ctx)
+	}))
+}
+
+func (f fixture) choosePhases(ctx context.Context) {
+	if !f.allowsOnePhase {
+		synod.GTID(ctx)
+	}
 }
 
 // expectRows compares and empties the table. It also checks that a local write on the pool takes effect.

@@ -68,7 +68,7 @@ func rejectStream(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, streamer grpc.Streamer,
 	options ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	if synod.GTID(ctx) != "" {
+	if synod.InTransaction(ctx) {
 		return nil, errStream
 	}
 	return streamer(ctx, desc, conn, method, options...)
@@ -78,7 +78,7 @@ func call(
 	ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker,
 	options ...grpc.CallOption,
 ) error {
-	if synod.GTID(ctx) == "" {
+	if !synod.InTransaction(ctx) {
 		return invoke(ctx, method, req, reply, conn, options...)
 	}
 	var failure error

@@ -32,7 +32,7 @@ var errRedirect = &synod.Error{
 }
 
 func (t transport) RoundTrip(req *http.Request) (*http.Response, error) {
-	if synod.GTID(req.Context()) == "" {
+	if !synod.InTransaction(req.Context()) {
 		return t.base.RoundTrip(req)
 	}
 	isSent := false

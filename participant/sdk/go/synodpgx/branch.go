@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"strings"
+	"sync/atomic"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -15,31 +16,52 @@ import (
 
 // branch implements [synod.Branch].
 type branch struct {
-	pool  *poolGuard
-	guard *synod.Guard
-	conn  *pgxpool.Conn
-	tx    pgx.Tx
-	// The script that the Commit of tx sends.
-	commitQuery     string
+	pool     *poolGuard
+	guard    *synod.Guard
+	borrowed *pgxpool.Conn
+	conn     *pgx.Conn
+	// Whether the begin script has succeeded.
+	hasBegun        atomic.Bool
+	hasSentEnd      bool
 	hasScriptFailed bool
+	// Nil unless the work has asked for large objects, which pgx offers only on a Tx of its own.
+	largeObjectTx pgx.Tx
 }
 
+// These make pgx create and close a Tx with empty queries, which leave the connection's transaction as it is.
+var inertTx = pgx.TxOptions{BeginQuery: ";", CommitQuery: ";"}
+
 func (g *poolGuard) connectBranch(ctx context.Context, guard *synod.Guard) (synod.Branch, error) {
-	conn, err := g.pool.Acquire(ctx)
+	borrowed, err := g.pool.Acquire(ctx)
 	if err != nil {
 		return nil, err
 	}
-	b := &branch{pool: g, guard: guard, conn: conn}
-	g.branches.Store(conn.Conn(), b)
+	if err := g.ensureClosedTx(ctx, borrowed.Conn()); err != nil {
+		borrowed.Release()
+		return nil, err
+	}
+	b := &branch{pool: g, guard: guard, borrowed: borrowed, conn: borrowed.Conn()}
+	g.branches.Store(b.conn, b)
 	return b, nil
 }
 
-func (b *branch) Begin(ctx context.Context, begin, end []string) (err error) {
-	b.commitQuery = strings.Join(end, ";")
-	options := pgx.TxOptions{BeginQuery: "BEGIN;" + strings.Join(begin, ";"), CommitQuery: b.commitQuery}
-	b.tx, err = b.conn.BeginTx(b.admitted(ctx), options)
-	b.hasScriptFailed = err != nil
+func (g *poolGuard) ensureClosedTx(ctx context.Context, conn *pgx.Conn) error {
+	if g.closedTx.Load() != nil {
+		return nil
+	}
+	tx, err := conn.BeginTx(ctx, inertTx)
+	if err != nil {
+		return err
+	}
+	err = tx.Commit(ctx)
+	g.closedTx.Store(&tx)
 	return err
+}
+
+func (b *branch) Begin(ctx context.Context, scripts synod.Scripts) error {
+	_, err := b.runScript(ctx, "BEGIN;"+strings.Join(scripts.Begin, ";"))
+	b.hasBegun.Store(err == nil)
+	return b.checkScript(err)
 }
 
 func (b *branch) Exec(ctx context.Context, statement string) error {
@@ -50,39 +72,62 @@ func (b *branch) Exec(ctx context.Context, statement string) error {
 	return err
 }
 
-func (b *branch) End(ctx context.Context, script []string) (err error) {
+func (b *branch) End(ctx context.Context, script []string, receiptQuery string) (string, error) {
 	if err := b.checkReady(); err != nil {
-		return err
+		return "", err
 	}
-	defer func() { b.hasScriptFailed = err != nil }()
-	ctx = b.admitted(ctx)
-	query := strings.Join(script, ";")
-	if query == b.commitQuery {
-		return b.tx.Commit(ctx)
+	b.hasSentEnd = true
+	last, err := b.runScript(ctx, strings.Join(script, ";")+";"+receiptQuery)
+	if err != nil || receiptQuery == "" {
+		return "", err
 	}
-	// A barrier has replaced the script. A commit with a cancelled context sends nothing, but closes pgx's own Tx.
-	_, err = b.conn.Exec(ctx, query)
-	ctx, cancel := context.WithCancel(ctx)
-	cancel()
-	b.tx.Commit(ctx)
+	if len(last.Rows) == 0 {
+		return "", errors.New("synodpgx: the end script returned no receipt; check any proxy")
+	}
+	return string(last.Rows[0][0]), nil
+}
+
+func (b *branch) Commit(ctx context.Context, script []string) error {
+	// pgx itself closes the connection after any error but the server's rejection.
+	_, err := b.runScript(ctx, strings.Join(script, ";"))
 	return err
 }
 
 func (b *branch) Close(ctx context.Context, failure error) (wasLost bool) {
 	// The pool destroys a connection unless the server has reported it idle.
-	defer b.conn.Release()
-	defer b.pool.branches.Delete(b.conn.Conn())
-	if failure == nil {
-		return false
+	defer b.borrowed.Release()
+	defer b.pool.branches.Delete(b.conn)
+	wasLost = b.conn.IsClosed() && isConnectionError(failure)
+	if failure != nil && b.conn.PgConn().TxStatus() != 'I' {
+		_, err := b.runScript(ctx, "ROLLBACK")
+		b.checkScript(err)
 	}
-	wasLost = b.conn.Conn().IsClosed() && isConnectionError(failure)
-	if b.tx != nil {
-		b.tx.Rollback(b.admitted(ctx))
+	if b.largeObjectTx != nil {
+		b.largeObjectTx.Commit(b.admitted(ctx))
 	}
-	if b.hasScriptFailed {
-		b.conn.Conn().Close(ctx)
+	if b.hasScriptFailed || b.hasSentEnd && failure != nil {
+		b.conn.Close(ctx)
 	}
 	return wasLost
+}
+
+// runScript returns the result of a script's last statement, which the methods of a pgx.Conn discard.
+func (b *branch) runScript(ctx context.Context, script string) (last pgconn.Result, err error) {
+	ctx = b.pool.Tracer.TraceQueryStart(ctx, b.conn, pgx.TraceQueryStartData{SQL: script})
+	results, err := b.conn.PgConn().Exec(ctx, script).ReadAll()
+	if len(results) > 0 {
+		last = *results[len(results)-1]
+	}
+	b.pool.Tracer.TraceQueryEnd(ctx, b.conn, pgx.TraceQueryEndData{CommandTag: last.CommandTag, Err: err})
+	return last, err
+}
+
+// checkScript returns a script's result. After an error, it keeps the connection out of the pool.
+func (b *branch) checkScript(err error) error {
+	if err != nil {
+		b.hasScriptFailed = true
+	}
+	return err
 }
 
 // run sends one of the application's statements. guard is that of the branch, or of a local transaction.
@@ -96,7 +141,7 @@ func (b *branch) run(ctx context.Context, guard *synod.Guard, sql string, send f
 }
 
 func (b *branch) checkReady() error {
-	switch conn := b.conn.Conn().PgConn(); {
+	switch conn := b.conn.PgConn(); {
 	case conn.IsBusy():
 		return b.guard.Reject("the results of a query or batch are still open; close them before continuing")
 	case conn.TxStatus() == 'I':
@@ -107,7 +152,7 @@ func (b *branch) checkReady() error {
 }
 
 func (b *branch) admitted(ctx context.Context) context.Context {
-	return context.WithValue(ctx, admittedKey{}, b.conn.Conn())
+	return context.WithValue(ctx, admittedKey{}, b.conn)
 }
 
 // isConnectionError reports whether err is what pgx returns when it loses a connection, or finds it closed.

@@ -3,6 +3,7 @@ package synodpgx
 import (
 	"context"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -26,6 +27,12 @@ type poolGuard struct {
 	registration *synod.Pool
 	// Maps each enlisted *pgx.Conn to its *branch.
 	branches sync.Map
+	// A Tx that rejects everything. It is set before the first branch exists.
+	closedTx atomic.Pointer[pgx.Tx]
+	// The limit of each connection's prepared first statements.
+	maxPrepared int
+	// The names of prepared statements that look like SQL, such as "select user".
+	ambiguousNames sync.Map
 }
 
 func (g *poolGuard) TraceAcquireStart(
@@ -44,6 +51,13 @@ func (g *poolGuard) TraceBatchStart(ctx context.Context, conn *pgx.Conn, data pg
 
 func (g *poolGuard) TraceCopyFromStart(ctx context.Context, conn *pgx.Conn, data pgx.TraceCopyFromStartData) context.Context {
 	return g.admit(g.Tracer.TraceCopyFromStart(ctx, conn, data), conn, "")
+}
+
+func (g *poolGuard) TracePrepareStart(ctx context.Context, conn *pgx.Conn, data pgx.TracePrepareStartData) context.Context {
+	if data.Name != data.SQL && ordinaryStatement.MatchString(data.Name) {
+		g.ambiguousNames.Store(data.Name, true)
+	}
+	return g.Tracer.TracePrepareStart(ctx, conn, data)
 }
 
 func (g *poolGuard) TraceQueryEnd(ctx context.Context, conn *pgx.Conn, data pgx.TraceQueryEndData) {

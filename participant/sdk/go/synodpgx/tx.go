@@ -13,6 +13,7 @@ import (
 
 // enlistedTx is a branch, or a local transaction in it. They differ only in their guard.
 type enlistedTx struct {
+	// A closed one. It only keeps this package compiling when pgx adds a method.
 	pgx.Tx
 	branch *branch
 	guard  *synod.Guard
@@ -30,16 +31,24 @@ func (tx *enlistedTx) Commit(context.Context) error   { return translate(tx.guar
 func (tx *enlistedTx) Rollback(context.Context) error { return translate(tx.guard.Rollback()) }
 
 func (tx *enlistedTx) Exec(ctx context.Context, query string, args ...any) (tag pgconn.CommandTag, err error) {
+	if tx.branch.canPipeline(query, args) {
+		first := &firstStatement{branch: tx.branch, sql: query, args: args, skipsPrepare: len(args) == 0}
+		return first.exec(ctx, tx.guard)
+	}
 	err = tx.run(ctx, query, func(ctx context.Context) (err error) {
-		tag, err = tx.Tx.Exec(ctx, query, args...)
+		tag, err = tx.branch.conn.Exec(ctx, query, args...)
 		return err
 	})
 	return tag, err
 }
 
 func (tx *enlistedTx) Query(ctx context.Context, query string, args ...any) (rows pgx.Rows, err error) {
+	if tx.branch.canPipeline(query, args) {
+		first := &firstStatement{branch: tx.branch, sql: query, args: args}
+		return first.query(ctx, tx.guard)
+	}
 	err = tx.run(ctx, query, func(ctx context.Context) (err error) {
-		rows, err = tx.Tx.Query(ctx, query, args...)
+		rows, err = tx.branch.conn.Query(ctx, query, args...)
 		return err
 	})
 	if rows == nil {
@@ -50,8 +59,12 @@ func (tx *enlistedTx) Query(ctx context.Context, query string, args ...any) (row
 }
 
 func (tx *enlistedTx) QueryRow(ctx context.Context, query string, args ...any) (row pgx.Row) {
+	if tx.branch.canPipeline(query, args) {
+		rows, _ := tx.Query(ctx, query, args...)
+		return firstRow{rows}
+	}
 	err := tx.run(ctx, query, func(ctx context.Context) error {
-		row = tx.Tx.QueryRow(ctx, query, args...)
+		row = tx.branch.conn.QueryRow(ctx, query, args...)
 		return nil
 	})
 	if err != nil {
@@ -62,7 +75,7 @@ func (tx *enlistedTx) QueryRow(ctx context.Context, query string, args ...any) (
 
 func (tx *enlistedTx) SendBatch(ctx context.Context, batch *pgx.Batch) (results pgx.BatchResults) {
 	err := tx.run(ctx, "", func(ctx context.Context) error {
-		results = tx.Tx.SendBatch(ctx, batch)
+		results = tx.branch.conn.SendBatch(ctx, batch)
 		return nil
 	})
 	if err != nil {
@@ -75,7 +88,7 @@ func (tx *enlistedTx) CopyFrom(
 	ctx context.Context, table pgx.Identifier, columns []string, rows pgx.CopyFromSource,
 ) (count int64, err error) {
 	err = tx.run(ctx, "", func(ctx context.Context) (err error) {
-		count, err = tx.Tx.CopyFrom(ctx, table, columns, rows)
+		count, err = tx.branch.conn.CopyFrom(ctx, table, columns, rows)
 		return err
 	})
 	return count, err
@@ -83,10 +96,33 @@ func (tx *enlistedTx) CopyFrom(
 
 func (tx *enlistedTx) Prepare(ctx context.Context, name, query string) (prepared *pgconn.StatementDescription, err error) {
 	err = tx.run(ctx, "", func(ctx context.Context) (err error) {
-		prepared, err = tx.Tx.Prepare(ctx, name, query)
+		prepared, err = tx.branch.conn.Prepare(ctx, name, query)
 		return err
 	})
 	return prepared, err
+}
+
+// Conn begins the branch or closes the connection, because a statement on its PgConn would otherwise commit on its own.
+func (tx *enlistedTx) Conn() *pgx.Conn {
+	b := tx.branch
+	if !b.hasBegun.Load() && tx.run(context.Background(), "", func(context.Context) error { return nil }) != nil {
+		b.guard.Cleanup(func() error { return b.conn.Close(context.Background()) })
+	}
+	return b.conn
+}
+
+func (tx *enlistedTx) LargeObjects() pgx.LargeObjects {
+	b := tx.branch
+	err := b.run(context.Background(), b.guard, "", func(ctx context.Context) (err error) {
+		if b.largeObjectTx == nil {
+			b.largeObjectTx, err = b.conn.BeginTx(ctx, inertTx)
+		}
+		return err
+	})
+	if b.guard.Fail(err) != nil {
+		return tx.Tx.LargeObjects()
+	}
+	return b.largeObjectTx.LargeObjects()
 }
 
 func (tx *enlistedTx) run(ctx context.Context, query string, send func(context.Context) error) error {

@@ -25,6 +25,11 @@ type branch struct {
 	addHook sync.Once
 	// The prepared statements that are open. The guard protects them.
 	statements map[*statement]struct{}
+	// Empty until Begin.
+	scripts synod.Scripts
+	// Whether a script is sent as one string.
+	joinsScripts bool
+	hasSentEnd   bool
 
 	mu       sync.Mutex
 	localTxs []*localTx
@@ -48,11 +53,13 @@ func (p *pool) connectBranch(ctx context.Context, guard *synod.Guard) (synod.Bra
 	return b, nil
 }
 
-func (b *branch) Begin(ctx context.Context, begin, _ []string) error {
-	if b.isPostgres() {
-		begin = []string{"BEGIN;" + strings.Join(begin, ";")}
+func (b *branch) Begin(ctx context.Context, scripts synod.Scripts) error {
+	b.scripts = scripts
+	if !b.isPostgres() {
+		return b.checkScript(b.beginOnMySQL(ctx, scripts))
 	}
-	return b.runScript(ctx, begin)
+	b.joinsScripts = true
+	return b.checkScript(b.runScript(ctx, append([]string{"BEGIN"}, scripts.Begin...)))
 }
 
 func (b *branch) Exec(ctx context.Context, statement string) error {
@@ -60,27 +67,48 @@ func (b *branch) Exec(ctx context.Context, statement string) error {
 	return err
 }
 
-func (b *branch) End(ctx context.Context, script []string) error {
+func (b *branch) End(ctx context.Context, script []string, receiptQuery string) (string, error) {
 	if err := b.closeStatements(); err != nil {
+		return "", err
+	}
+	b.hasSentEnd = true
+	return b.runWithReceipt(ctx, script, receiptQuery)
+}
+
+func (b *branch) Commit(ctx context.Context, script []string) error {
+	err := b.runScript(ctx, script)
+	var rejection interface{ SQLState() string }
+	if b.isPostgres() && errors.As(err, &rejection) {
 		return err
 	}
-	return b.runScript(ctx, script)
+	return b.checkScript(err)
 }
 
 func (b *branch) Close(ctx context.Context, failure error) (wasLost bool) {
 	defer b.pool.retire(b.handle)
 	defer b.borrowed.Close()
-	if failure == nil {
+	hasBegun := b.scripts.Begin != nil
+	if failure == nil || !hasBegun {
 		return false
 	}
-	if !b.isPostgres() {
-		// The begin script has changed the session, and an XA transaction rejects ROLLBACK.
-		b.conn.isBroken = true
-		return false
-	}
-	b.conn.isBroken = b.conn.isBroken || b.Exec(ctx, "ROLLBACK") != nil || b.closeStatements() != nil
+	isSuspect := b.conn.isBroken || b.hasSentEnd
+	b.conn.isBroken = isSuspect || !b.rollBack(ctx) || b.closeStatements() != nil
 	// pgx reports a lost connection with this error, but so does a decoder for truncated input.
-	return b.conn.isBroken && errors.Is(failure, io.ErrUnexpectedEOF)
+	return b.isPostgres() && b.conn.isBroken && errors.Is(failure, io.ErrUnexpectedEOF)
+}
+
+// rollBack reports whether the server has confirmed that the connection is clean.
+func (b *branch) rollBack(ctx context.Context) bool {
+	if b.isPostgres() {
+		return b.Exec(ctx, "ROLLBACK") == nil
+	}
+	script := b.scripts.Rollback
+	if len(script) < 2 {
+		return false
+	}
+	// This fails if the server has ended the branch itself, as after a deadlock.
+	_ = b.Exec(ctx, script[0])
+	return b.runScript(ctx, script[1:]) == nil
 }
 
 const controlWords = "abort|commit|end|prepare|rollback"
@@ -136,14 +164,12 @@ func (b *branch) checkInTransaction(ctx context.Context) error {
 
 func (b *branch) isPostgres() bool { return b.pool.registration.Engine == synod.Postgres }
 
-func (b *branch) runScript(ctx context.Context, script []string) error {
-	for _, statement := range script {
-		if err := b.Exec(ctx, statement); err != nil {
-			b.conn.isBroken = true
-			return err
-		}
+// checkScript returns a script's result. After an error, it keeps the connection out of the pool.
+func (b *branch) checkScript(err error) error {
+	if err != nil {
+		b.conn.isBroken = true
 	}
-	return nil
+	return err
 }
 
 func (b *branch) closeStatements() (err error) {

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"sync"
+	"sync/atomic"
 
 	"synod.example/synod"
 )
@@ -25,6 +26,8 @@ type pool struct {
 	driver.Connector
 	db           *sql.DB
 	registration *synod.Pool
+	// Nil until a branch has begun on MySQL.
+	allowsMultiStatements atomic.Pointer[bool]
 
 	mu      sync.Mutex
 	retired []*sql.DB

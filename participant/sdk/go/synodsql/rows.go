@@ -14,12 +14,8 @@ import (
 // error that follows the first rows is reported even if the application reads no further.
 func buffered(send queryFunc) queryFunc {
 	return func(ctx context.Context) (driver.Rows, error) {
-		source, err := send(ctx)
+		sets, err := readAll(ctx, send)
 		if err != nil {
-			return nil, err
-		}
-		sets, err := readResultSets(source)
-		if err := cmp.Or(err, source.Close()); err != nil {
 			return nil, err
 		}
 		return &bufferedRows{resultSet: sets[0], following: sets[1:]}, nil
@@ -84,6 +80,15 @@ func (r *bufferedRows) ColumnTypeNullable(index int) (nullable, ok bool) {
 
 func (r *bufferedRows) ColumnTypePrecisionScale(index int) (precision, scale int64, ok bool) {
 	return r.types[index].precision, r.types[index].scale, r.types[index].hasPrecision
+}
+
+func readAll(ctx context.Context, send queryFunc) ([]resultSet, error) {
+	source, err := send(ctx)
+	if err != nil {
+		return nil, err
+	}
+	sets, err := readResultSets(source)
+	return sets, cmp.Or(err, source.Close())
 }
 
 func readResultSets(source driver.Rows) ([]resultSet, error) {

@@ -9,7 +9,6 @@ import (
 	"database/sql/driver"
 	"fmt"
 	"reflect"
-	"slices"
 
 	"synod.example/synod"
 )
@@ -23,7 +22,12 @@ type Dialect struct {
 // Postgres describes pgx and lib/pq.
 var Postgres = Dialect{Engine: synod.Postgres}
 
-var postgresPackages = []string{"github.com/jackc/pgx/v5/stdlib", "github.com/lib/pq"}
+const (
+	pgxPackage = "github.com/jackc/pgx/v5/stdlib"
+	pqPackage  = "github.com/lib/pq"
+)
+
+func packageOf(value any) string { return reflect.Indirect(reflect.ValueOf(value)).Type().PkgPath() }
 
 // Register replaces [sql.Open] for pgx and lib/pq. It returns a pool that can be enlisted, and that rejects statements
 // whose context belongs to a scope. If the pool gets a limit, that must be at least 2. database is at most one name: that
@@ -36,7 +40,7 @@ func Register(driverName, dataSourceName string, database ...string) (*sql.DB, e
 	}
 	defer probe.Close()
 	base := probe.Driver()
-	if !slices.Contains(postgresPackages, reflect.Indirect(reflect.ValueOf(base)).Type().PkgPath()) {
+	if name := packageOf(base); name != pgxPackage && name != pqPackage {
 		return nil, fmt.Errorf("synodsql: the driver %q is a %T, and not pgx 5 or lib/pq; use synodmysql.Register for "+
 			"MySQL, or name the driver behind a wrapper with RegisterConnector", driverName, base)
 	}

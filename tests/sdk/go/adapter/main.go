@@ -150,7 +150,11 @@ func route(ctx context.Context, path string, b body, response map[string]any) (e
 	pool := databases["a"].pool
 	switch path {
 	case "/initiate":
-		response["visible"], err = initiate(ctx, b)
+		result, err := initiate(ctx, b)
+		if err == nil {
+			response["visible"], response["gtid"] = result.Visible, result.GTID
+		}
+		return err
 	case "/interrupt":
 		(*interrupt.Load())()
 	case "/resolve":
@@ -179,7 +183,7 @@ func route(ctx context.Context, path string, b body, response map[string]any) (e
 	return err
 }
 
-func initiate(ctx context.Context, b body) (visible bool, err error) {
+func initiate(ctx context.Context, b body) (synod.Result, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	interrupt.Store(&cancel)
@@ -194,7 +198,7 @@ func initiate(ctx context.Context, b body) (visible bool, err error) {
 			err = cmp.Or(writeIfAsked(ctx, "", op.Hook), note(op.Hook, ""))
 		}
 	}
-	return result.Visible, err
+	return result, err
 }
 
 func decode[T any](reader io.Reader) (value T) {

@@ -30,7 +30,7 @@ type operation struct {
 	Spawn, Foreign                     []operation
 	Sleep                              int
 	Status                             *int
-	Ignore, Discard                    bool
+	Ignore, Discard, GTID              bool
 }
 
 func work(ctx context.Context, ops []operation, attempt int) error {
@@ -67,6 +67,8 @@ func perform(ctx context.Context, op operation, attempt int) error {
 		return errorOf(payment(ctx, op.Step))
 	case op.Lock != "":
 		return errorOf(synod.Lock(ctx, op.Lock))
+	case op.GTID:
+		synod.GTID(ctx)
 	case op.Note != "":
 		return note(op.Note, "")
 	case op.Sleep != 0:

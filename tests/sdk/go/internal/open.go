@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"fmt"
 	"net/url"
+	"os"
 	"strings"
 
 	_ "github.com/jackc/pgx/v5/stdlib"
@@ -42,7 +43,11 @@ func DSN(address string) string {
 		return address + "?sslmode=disable"
 	}
 	target := Must(url.Parse(address))
-	return fmt.Sprintf("%s@tcp(%s)%s?%s", target.User, target.Host, target.Path, target.RawQuery)
+	parameters := target.Query()
+	if _, isSet := os.LookupEnv("MULTI_STATEMENTS"); isSet {
+		parameters.Set("multiStatements", "true")
+	}
+	return fmt.Sprintf("%s@tcp(%s)%s?%s", target.User, target.Host, target.Path, parameters.Encode())
 }
 
 // Register returns a registered pool for the agent's kind of URL. driver is only for PostgreSQL.
