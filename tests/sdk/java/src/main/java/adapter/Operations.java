@@ -2,6 +2,7 @@ package adapter;
 
 import com.zaxxer.hikari.HikariDataSource;
 import example.synod.AbortedException;
+import example.synod.Committed;
 import example.synod.Event;
 import example.synod.InDoubtException;
 import example.synod.RetryableException;
@@ -57,6 +58,7 @@ public abstract class Operations implements Step<String, Void> {
         pool.setUsername(login[0]);
         pool.setPassword(login[1]);
         pool.setMaximumPoolSize(size);
+        if (System.getenv("MULTI_STATEMENTS") != null) pool.addDataSourceProperty("allowMultiQueries", "true");
         return pool;
     }
 
@@ -64,8 +66,7 @@ public abstract class Operations implements Step<String, Void> {
         return pool(INTEGRATION[1], System.getenv("DATABASE_" + name.toUpperCase(Locale.ROOT)), 3);
     }
 
-    /** Returns whether the writes are visible. */
-    protected abstract boolean initiate(JsonNode ops, TransactionOptions options) throws Exception;
+    protected abstract Committed<?> initiate(JsonNode ops, TransactionOptions options) throws Exception;
 
     protected abstract Connection connection(String database) throws SQLException;
 
@@ -147,7 +148,9 @@ public abstract class Operations implements Step<String, Void> {
         switch (route) {
             case "initiate" -> {
                 latestInitiator = Thread.currentThread();
-                response.put("visible", initiate(body.path("ops"), options(body)));
+                Committed<?> result = initiate(body.path("ops"), options(body));
+                response.put("visible", result.visible());
+                response.put("gtid", result.gtid());
             }
             case "interrupt" -> latestInitiator.interrupt();
             case "resolve" ->
@@ -223,6 +226,7 @@ public abstract class Operations implements Step<String, Void> {
         if (op.has("lock")) {
             Transaction.current().orElseThrow().lock(op.path("lock").asString());
         }
+        if (op.has("gtid")) Transaction.current().orElseThrow().gtid();
         if (op.has("note")) note(op.path("note").asString(), "");
         if (op.has("sleep")) Thread.sleep(op.path("sleep").asLong());
         if (op.has("fail") && (attempt == 1 || op.path("fail").asString().equals("permanent"))) {

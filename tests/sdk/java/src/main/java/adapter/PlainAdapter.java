@@ -3,6 +3,7 @@ package adapter;
 import com.google.protobuf.StringValue;
 import com.sun.net.httpserver.HttpExchange;
 import com.sun.net.httpserver.HttpServer;
+import example.synod.Committed;
 import example.synod.IncomingCall;
 import example.synod.OutgoingCall;
 import example.synod.RegisteredPool;
@@ -107,13 +108,13 @@ public final class PlainAdapter extends Operations {
     }
 
     @Override
-    protected boolean initiate(JsonNode ops, TransactionOptions options) throws Exception {
-        boolean isVisible = synod.transaction(options, () -> work(ops, 0)).visible();
+    protected Committed<?> initiate(JsonNode ops, TransactionOptions options) throws Exception {
+        Committed<?> result = synod.transaction(options, () -> work(ops, 0));
         // JDBC has no after-commit hooks.
         for (JsonNode op : ops) {
             if (op.has("hook")) runHook(op.path("hook").asString());
         }
-        return isVisible;
+        return result;
     }
 
     @Override

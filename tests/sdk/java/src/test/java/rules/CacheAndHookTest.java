@@ -122,6 +122,7 @@ class CacheAndHookTest {
         @Transactional
         @CachePut(cacheNames = "prices", key = "#result.missing")
         public int updateWithFailingAdvice(int cents) {
+            Databases.requireTwoPhases();
             return update(cents);
         }
     }
@@ -162,6 +163,7 @@ class CacheAndHookTest {
         for (IntConsumer update : updates()) {
             int before = prices.get();
             synod.transaction(() -> {
+                Databases.requireTwoPhases();
                 update.accept(before + 1);
                 assertThat(CompletableFuture.supplyAsync(prices::get).join()).isEqualTo(before);
                 return null;

@@ -2,6 +2,7 @@ package rules;
 
 import adapter.Operations;
 import com.zaxxer.hikari.HikariDataSource;
+import example.synod.Transaction;
 import org.springframework.jdbc.core.JdbcTemplate;
 
 /** The servers are those of {@code tests/integration/tests/sdk-java.rs}. */
@@ -16,6 +17,11 @@ final class Databases {
             new JdbcTemplate(pool).execute("CREATE DATABASE " + name);
         }
         return url + "/" + name;
+    }
+
+    /** Keeps the thread's transaction, if it has one, from committing in one phase. */
+    static void requireTwoPhases() {
+        Transaction.current().ifPresent(Transaction::gtid);
     }
 
     static HikariDataSource pool(String url) {

@@ -174,6 +174,7 @@ class JdbcTest {
     }
 
     private static Void stream(RegisteredPool pool, String sql, String closed) throws SQLException {
+        Databases.requireTwoPhases();
         PreparedStatement statement = pool.enlist().prepareStatement(sql);
         statement.setFetchSize(Integer.MIN_VALUE);
         statement.execute();
@@ -393,6 +394,7 @@ class JdbcTest {
     }
 
     private static int write(Connection connection, String name) throws SQLException {
+        Databases.requireTwoPhases();
         try (Statement statement = connection.createStatement()) {
             return statement.executeUpdate("INSERT INTO log VALUES ('" + name + "')");
         }

@@ -74,6 +74,7 @@ class RouterTest {
 
         @SynodTransactional
         public void global(Runnable work) {
+            Databases.requireTwoPhases();
             work.run();
         }
 

@@ -48,6 +48,7 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.function.Executable;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.EnumSource;
+import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.beans.factory.annotation.Qualifier;
 import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
@@ -91,6 +92,9 @@ import org.springframework.transaction.support.TransactionTemplate;
             "spring.jpa.properties.hibernate.javax.cache.missing_cache_strategy=create"
         })
 abstract class SpringRules {
+    /** How the transactions of {@link Service} commit. */
+    static volatile int phaseCount;
+
     static final List<String> EVENTS = new CopyOnWriteArrayList<>();
     static ApplicationEventPublisher publisher;
 
@@ -172,12 +176,14 @@ abstract class SpringRules {
         @SynodTransactional(labels = "kind=#work.class.simpleName")
         @Transactional
         void global(Executable work) throws Throwable {
+            if (phaseCount == 2) Databases.requireTwoPhases();
             work.execute();
         }
 
         @SynodTransactional(maxAttempts = 3)
         @Transactional
         void retrying(Executable work) throws Throwable {
+            if (phaseCount == 2) Databases.requireTwoPhases();
             work.execute();
         }
 
@@ -190,12 +196,14 @@ abstract class SpringRules {
         @SynodTransactional
         @Transactional(isolation = Isolation.SERIALIZABLE, timeout = 1)
         void strict(Executable work) throws Throwable {
+            if (phaseCount == 2) Databases.requireTwoPhases();
             work.execute();
         }
 
         @SynodTransactional
         @Transactional(propagation = Propagation.REQUIRES_NEW)
         void anotherGlobal(Executable work) throws Throwable {
+            if (phaseCount == 2) Databases.requireTwoPhases();
             work.execute();
         }
 
@@ -212,6 +220,7 @@ abstract class SpringRules {
         @SynodTransactional
         @Transactional(noRollbackFor = FileNotFoundException.class)
         void lenient(Executable work) throws Throwable {
+            if (phaseCount == 2) Databases.requireTwoPhases();
             work.execute();
         }
 
@@ -253,6 +262,7 @@ abstract class SpringRules {
     void reset(@Autowired ApplicationEventPublisher events) {
         jdbc.execute("CREATE TABLE IF NOT EXISTS log (name VARCHAR(50) PRIMARY KEY)");
         jdbc.execute("DELETE FROM log");
+        phaseCount = 2;
         publisher = events;
         EVENTS.clear();
     }
@@ -292,8 +302,10 @@ abstract class SpringRules {
                 .toList();
     }
 
-    @Test
-    void lastFlushAuditRowsCacheAndListenersFollowTheOutcome() throws Throwable {
+    @ParameterizedTest
+    @ValueSource(ints = {1, 2})
+    void lastFlushAuditRowsCacheAndListenersFollowTheOutcome(int phases) throws Throwable {
+        phaseCount = phases;
         long id = newAccount();
         long other = newAccount();
         Executable work = () -> {
@@ -400,8 +412,10 @@ abstract class SpringRules {
         assertThat(List.of(state(id), state(separate.id))).containsOnly(List.of(0, 0, 1));
     }
 
-    @Test
-    void entityThatAnAfterCommitCallbackSavesIsCommitted() throws Throwable {
+    @ParameterizedTest
+    @ValueSource(ints = {1, 2})
+    void entityThatAnAfterCommitCallbackSavesIsCommitted(int phases) throws Throwable {
+        phaseCount = phases;
         Account account = new Account();
         var callback = new TransactionSynchronization() {
             @Override
@@ -426,8 +440,10 @@ abstract class SpringRules {
         assertThat(log()).isEmpty();
     }
 
-    @Test
-    void entitiesLookUnsavedAfterAnAbort() throws Throwable {
+    @ParameterizedTest
+    @ValueSource(ints = {1, 2})
+    void entitiesLookUnsavedAfterAnAbort(int phases) throws Throwable {
+        phaseCount = phases;
         long id = newAccount();
         Account persisted = new Account();
         Map<String, Account> others = new HashMap<>();
@@ -508,8 +524,10 @@ abstract class SpringRules {
         assertThat(log()).containsExactly("one", "two");
     }
 
-    @Test
-    void afterCommitCallbackCanStillLoadAndCannotClaimAnAbort() throws Throwable {
+    @ParameterizedTest
+    @ValueSource(ints = {1, 2})
+    void afterCommitCallbackCanStillLoadAndCannotClaimAnAbort(int phases) throws Throwable {
+        phaseCount = phases;
         long id = newAccount();
         factory.getCache().evictAll();
         assertThatThrownBy(() -> service.global(() -> {
@@ -540,8 +558,10 @@ abstract class SpringRules {
 
     abstract String isEnlistedSql();
 
-    @Test
-    void isolationAndTimeoutApplyAndLeaveThePoolUnchanged() throws Throwable {
+    @ParameterizedTest
+    @ValueSource(ints = {1, 2})
+    void isolationAndTimeoutApplyAndLeaveThePoolUnchanged(int phases) throws Throwable {
+        phaseCount = phases;
         String usual = jdbc.queryForObject(isolationSql(), String.class);
         assertThatThrownBy(() -> service.strict(() -> {
                     assertThat(jdbc.queryForObject(isolationSql(), String.class))

@@ -1,6 +1,7 @@
 package adapter.spring;
 
 import adapter.Operations;
+import example.synod.Committed;
 import example.synod.Event;
 import example.synod.IncomingCall;
 import example.synod.Message;
@@ -184,15 +185,19 @@ public class SpringAdapter {
 
         /** An annotation has fixed options. */
         @Override
-        protected boolean initiate(JsonNode ops, TransactionOptions options) throws Exception {
+        protected Committed<?> initiate(JsonNode ops, TransactionOptions options) throws Exception {
             Transactions transactions = beans.getBean(Transactions.class);
             if (options.equals(TransactionOptions.DEFAULTS)) {
-                return transactions.once(ops).visible();
+                return resultOf(transactions.once(ops));
             }
             if (options.equals(TransactionOptions.DEFAULTS.withMaxAttempts(20))) {
-                return transactions.untilCommitted(ops).visible();
+                return resultOf(transactions.untilCommitted(ops));
             }
-            return synod.transaction(options, () -> transactions.local(ops)).visible();
+            return synod.transaction(options, () -> transactions.local(ops));
+        }
+
+        private static Committed<?> resultOf(Transaction committed) {
+            return new Committed<>(null, committed.gtid(), committed.visible());
         }
 
         @Override

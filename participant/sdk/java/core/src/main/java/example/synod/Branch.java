@@ -19,30 +19,37 @@ final class Branch {
      * destroyed.
      */
     private static final int ROLLBACK_WAIT_MS = 500;
+    /** How long phase 2 may take before it is left to the agent. */
+    private static final int COMMIT_WAIT_MS = 1_000;
 
     private enum State {
         IDLE,
         READ_ONLY,
-        ENLISTED
+        ENLISTED,
+        /** The end script has succeeded. */
+        ENDED
     }
 
+    final RegisteredPool pool;
     private final Scope scope;
-    private final RegisteredPool pool;
     /** Closed before the {@code end} script, because an open result would block it. */
     private final List<Statement> statements = new ArrayList<>();
 
     /** The number of statements that may have written, through any handle. */
     long statementCount;
+    /** The proof that the end script has run, or null. */
+    String receipt;
 
     private boolean holdsSlot;
     private Connection connection;
     private SchemaSelector schemas;
     private State state = State.IDLE;
-    private boolean isPostgres;
-    /** The connection may then lead to a former primary. */
-    private boolean hasScriptFailed;
+    /** Null until the branch is enlisted. */
+    private ScriptRunner runner;
 
-    private JsonNode endScript;
+    /** The latest reply that has an end script. */
+    private JsonNode endReply;
+
     private int isolation = DEFAULT_ISOLATION;
     // The connection's original settings, which are restored when it returns to the pool.
     private boolean autoCommit;
@@ -66,6 +73,10 @@ final class Branch {
 
     boolean holdsConnection() {
         return connection != null;
+    }
+
+    boolean isEnlisted() {
+        return runner != null;
     }
 
     private Connection acquire() throws SQLException {
@@ -120,17 +131,17 @@ final class Branch {
         try {
             endReadOnly();
             setIsolation(level);
-            JsonNode scripts = scope.request(new Request("branch").with("database", pool.database));
-            isPostgres = scripts.path("engine").asString().equals("postgres");
-            endScript = scripts.path("end");
+            JsonNode scripts = scope.enlistments.takeScripts(this, pool.database);
+            runner = new ScriptRunner(connection, scripts);
+            endReply = scripts;
             state = State.ENLISTED;
-            if (isPostgres) {
+            if (runner.isPostgres) {
                 // The script overrides this, but nothing can be written after a stray ROLLBACK.
                 readOnly = connection.isReadOnly();
                 connection.setAutoCommit(false);
                 connection.setReadOnly(true);
             }
-            run(scripts.path("begin"));
+            runner.begin(pool);
             return connection;
         } catch (SQLException | RuntimeException error) {
             scope.failToEnlist(error, timeoutMs);
@@ -158,7 +169,7 @@ final class Branch {
             schemas.onRollback();
             state = State.IDLE;
         }
-        return state != State.ENLISTED;
+        return !isEnlisted();
     }
 
     void select(SchemaSelector.Selection selection) throws SQLException {
@@ -194,29 +205,44 @@ final class Branch {
         statements.add(statement);
     }
 
-    void setOutput(String output) {
-        endScript = scope.request(new Request("output").with("output", output)).path("end");
+    /** Takes the end script from the reply to {@code output} or {@code one_phase}. */
+    void replaceEndScript(JsonNode reply) {
+        endReply = reply;
     }
 
-    void end() throws SQLException {
+    /** Closes the work's statements, and releases a connection that was only read. */
+    void finishWork() throws SQLException {
         for (Statement statement : statements) {
             drain(statement);
             statement.close();
         }
-        if (state == State.ENLISTED) {
-            borrow();
-            run(endScript);
-        }
-        release(state != State.ENLISTED);
+        statements.clear();
+        if (!isEnlisted()) release();
     }
 
-    /** Returns the connection to its pool without an open transaction, or destroys it. */
-    void release(boolean rollsBack) {
-        // On MySQL, the scripts have changed the session, and an XA transaction rejects ROLLBACK.
-        boolean abandonsXaTransaction = rollsBack && state == State.ENLISTED && !isPostgres;
+    void end() throws SQLException {
+        borrow();
+        receipt = runner.end(endReply);
+        state = State.ENDED;
+    }
+
+    /** Runs phase 2 with this database's script. */
+    void commit(JsonNode scripts) throws SQLException {
+        connection.setNetworkTimeout(Runnable::run, COMMIT_WAIT_MS);
+        if (runner.isPostgres) {
+            // Without an open transaction, these send nothing.
+            connection.setReadOnly(readOnly);
+            connection.setAutoCommit(true);
+        }
+        runner.commit(scripts.required(runner.database));
+    }
+
+    /** Returns the connection to its pool after rolling back any open transaction, or destroys it. */
+    void release() {
         try (Connection released = connection) {
             if (released == null) return;
-            if (abandonsXaTransaction || hasScriptFailed || !restore(rollsBack)) pool.adapter.destroy(released);
+            boolean hasScriptFailed = isEnlisted() && runner.hasFailed();
+            if (hasScriptFailed || !restore()) pool.adapter.destroy(released);
         } catch (SQLException | RuntimeException error) {
             Synod.LOG.log(Level.DEBUG, "cannot close a connection", error);
         } finally {
@@ -226,12 +252,11 @@ final class Branch {
         }
     }
 
-    private boolean restore(boolean rollsBack) {
+    private boolean restore() {
         try {
             connection.setNetworkTimeout(Runnable::run, ROLLBACK_WAIT_MS);
-            for (Statement statement : statements) statement.close();
-            if (rollsBack && !connection.getAutoCommit()) connection.rollback();
-            if (state == State.ENLISTED && isPostgres) connection.setReadOnly(readOnly);
+            if (state != State.ENDED && !rollBack()) return false;
+            if (isEnlisted() && runner.isPostgres) connection.setReadOnly(readOnly);
             if (connection.getAutoCommit() != autoCommit) connection.setAutoCommit(autoCommit);
             schemas.restore();
             if (isolation != poolIsolation) connection.setTransactionIsolation(poolIsolation);
@@ -240,6 +265,19 @@ final class Branch {
         } catch (SQLException | RuntimeException error) {
             return false;
         }
+    }
+
+    /** Returns whether the connection is known to have no transaction afterwards. */
+    private boolean rollBack() throws SQLException {
+        boolean isXaTransaction = isEnlisted() && !runner.isPostgres;
+        for (Statement statement : statements) {
+            // A streaming query may still be running, and closing it would read all its rows.
+            if (isXaTransaction && !statement.isClosed() && statement.getFetchSize() != 0) return false;
+            statement.close();
+        }
+        if (isXaTransaction) return runner.rollBack();
+        if (!connection.getAutoCommit()) connection.rollback();
+        return true;
     }
 
     private void setIsolation(int level) throws SQLException {
@@ -258,16 +296,5 @@ final class Branch {
         if (level <= isolation) return connection;
         throw scope.reject("the transaction has begun on this database at a weaker isolation level; "
                 + "set it before the first statement");
-    }
-
-    /** Runs the statements one by one. In a batch, MySQL's drivers would continue after an error. */
-    private void run(JsonNode script) throws SQLException {
-        try (Statement statement = connection.createStatement()) {
-            statement.setEscapeProcessing(false);
-            for (JsonNode sql : script) statement.execute(sql.asString());
-        } catch (SQLException error) {
-            hasScriptFailed = true;
-            throw error;
-        }
     }
 }

@@ -155,7 +155,7 @@ final class Channel {
                 .anyMatch(ConnectException.class::isInstance);
     }
 
-    private static boolean isConnectionError(SQLException error) {
+    static boolean isConnectionError(SQLException error) {
         // MariaDB's driver also uses this type for errors of the server, which have a code.
         boolean isTransient = error instanceof SQLTransientConnectionException && error.getErrorCode() <= 0;
         boolean hasConnectionState = String.valueOf(error.getSQLState()).startsWith("08");

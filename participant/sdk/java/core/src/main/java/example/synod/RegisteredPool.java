@@ -34,6 +34,8 @@ public final class RegisteredPool implements DataSource, Closeable {
     final String database;
     /** One fewer than the pool has connections. Otherwise all branches could wait for a second one, and deadlock. */
     final Semaphore branchSlots;
+    /** Whether the user has enabled multi-statement strings on MySQL. Null until the first branch has probed that. */
+    volatile Boolean allowsMultiStatements;
 
     private volatile boolean hasCheckedDriver;
 

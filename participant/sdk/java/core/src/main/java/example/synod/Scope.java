@@ -50,7 +50,10 @@ public final class Scope {
     /** The id of each failed call, by its exception. */
     final Map<Throwable, String> failedCalls = Collections.synchronizedMap(new IdentityHashMap<>());
 
-    String gtid;
+    /** The id that the application sees. A one-phase commit replaces it. */
+    volatile String gtid;
+
+    Enlistments enlistments;
     /** Set during {@link Synod#outside}, whose work must not reach this scope's branches. */
     boolean isOutside;
 
@@ -58,7 +61,7 @@ public final class Scope {
 
     /** Whether a step may have run. Until the reply to {@code end} says otherwise, each call counts as one. */
     volatile boolean ranStep;
-    /** The agent's reply to {@code end}. */
+    /** The agent's reply to {@code end}, or to the {@code finish} of a one-phase commit. */
     JsonNode ending = MissingNode.getInstance();
 
     Outcome outcome = Outcome.ABORTED;
@@ -77,7 +80,15 @@ public final class Scope {
      * Serializes the requests and the end of the scope. Another thread may report a call's result, or fail the scope.
      */
     private final ReentrantLock requesting = new ReentrantLock();
+    /** Held while the agent is asked for a one-phase commit, so that the gtid cannot be disclosed meanwhile. */
+    private final ReentrantLock identity = new ReentrantLock();
 
+    /** The gtid may be known elsewhere, so the outcome must be in the replicated log. */
+    private boolean isDisclosed;
+
+    private boolean isOnePhase;
+    private List<Branch> enlisted = List.of();
+    private volatile boolean isVisible;
     private Channel channel;
     private Throwable expectedAfterCommit;
     private long deadlineNs;
@@ -136,7 +147,7 @@ public final class Scope {
         } finally {
             requesting.unlock();
         }
-        if (Thread.currentThread() == owner) branches.values().forEach(branch -> branch.release(true));
+        if (Thread.currentThread() == owner) branches.values().forEach(Branch::release);
     }
 
     /**
@@ -201,6 +212,7 @@ public final class Scope {
     void enter(Channel channel, JsonNode opening) {
         this.channel = channel;
         gtid = opening.path("gtid").asString(null);
+        enlistments = new Enlistments(this, opening);
         deadlineNs = System.nanoTime() + opening.path("timeout_ms").asLong(0) * 1_000_000;
         if (kind != Kind.STEP) ThreadState.get().current = this;
     }
@@ -259,7 +271,18 @@ public final class Scope {
     }
 
     boolean isVisible() {
-        return ending.path("visible").asBoolean(false);
+        return isVisible;
+    }
+
+    /** Returns the transaction's id, and rules out a one-phase commit unless that has begun. */
+    String disclose() {
+        identity.lock();
+        try {
+            isDisclosed = true;
+            return gtid;
+        } finally {
+            identity.unlock();
+        }
     }
 
     /** Returns whether the attempt has aborted, and the agent has not ruled out that another may succeed. */
@@ -417,7 +440,7 @@ public final class Scope {
         requesting.lock();
         try {
             hasEnded = true;
-            failure = report();
+            failure = isOnePhase ? concludeOnePhase() : report();
             if (ranStep && failure instanceof SynodException own) own.afterStep();
         } finally {
             requesting.unlock();
@@ -430,9 +453,53 @@ public final class Scope {
                     + "remove the local transaction, since Synod commits when the work returns");
         }
         if (recorder != null) branchOf(recorder).enlist(Branch.DEFAULT_ISOLATION);
-        if (output != null) branchOf(recorder).setOutput(output);
+        if (output != null) branchOf(recorder).replaceEndScript(request(new Request("output").with("output", output)));
         checkOpen();
-        for (Branch branch : branches.values()) branch.end();
+        for (Branch branch : branches.values()) branch.finishWork();
+        enlisted = branches.values().stream().filter(Branch::isEnlisted).toList();
+        if (kind == Kind.INITIATOR && enlistments.allowOnePhase()) askForOnePhase();
+        if (remainingMs() < 0) throw expiry(null);
+        new EndingBranches(enlisted).runEndScripts();
+    }
+
+    /** If the agent agrees, the scope has ended, and its branch's end script commits. */
+    private void askForOnePhase() {
+        requesting.lock();
+        identity.lock();
+        try {
+            if (isDisclosed) return;
+            JsonNode reply = request(new Request("one_phase").with("branches", enlistments.report()));
+            if (!reply.hasNonNull("id")) return;
+            hasEnded = true;
+            isOnePhase = true;
+            gtid = reply.path("id").asString();
+            enlisted.get(0).replaceEndScript(reply);
+        } finally {
+            identity.unlock();
+            requesting.unlock();
+        }
+    }
+
+    /** Like {@link #report}, after a one-phase script. Even one that has failed may have committed. */
+    private Throwable concludeOnePhase() {
+        Branch branch = enlisted.get(0);
+        branch.release();
+        boolean hasExpired = remainingMs() < 0;
+        boolean hasReceipt = branch.receipt != null;
+        if (!hasReceipt) {
+            try {
+                ending = channel.exchange(
+                        new Request("finish").with("error", Channel.describe(failure)), outcomeWaitMs());
+            } catch (RuntimeException | Error interruption) {
+                channel.close();
+                return resolve();
+            }
+        }
+        synod.agent.release(channel);
+        isVisible = hasReceipt || ending.path("visible").asBoolean(false);
+        String error = ending.path("error").asString("");
+        boolean hasAborted = !error.isEmpty() && !error.equals("in_doubt");
+        return hasAborted && failure != null ? concludeFailure(error, hasExpired) : concludeSuccess(error);
     }
 
     /**
@@ -441,18 +508,50 @@ public final class Scope {
     private Throwable report() {
         boolean hasExpired = remainingMs() < 0;
         try {
-            long waitMs = failure == null ? Math.max(remainingMs(), 0) + Channel.END_GRACE_MS : 2 * Channel.TIMEOUT_MS;
-            Map<String, Object> described = enlistFailure != null ? enlistFailure : Channel.describe(failure);
-            ending = channel.exchange(new Request("end").with("error", described), waitMs);
+            sendEnd();
         } catch (RuntimeException | Error interruption) {
             channel.close();
             return concludeWithoutReply(interruption);
         }
         boolean belongsToWorker = kind == Kind.CONSUMER || kind == Kind.STEP;
-        if (!belongsToWorker) synod.agent.release(channel);
+        if (ending.hasNonNull("commit") && !isVisible) finishPhaseTwo();
+        else if (!belongsToWorker) synod.agent.release(channel);
         ranStep = ending.path("ran_step").asBoolean(ranStep);
         String error = ending.path("error").asString("");
         return failure == null ? concludeSuccess(error) : concludeFailure(error, hasExpired);
+    }
+
+    /** Sends {@code end}, and runs phase 2 if the reply leaves that to the branches' connections. */
+    private void sendEnd() {
+        EndingBranches prepared = new EndingBranches(enlisted);
+        try {
+            Request request = new Request("end")
+                    .with("branches", enlistments.report())
+                    .with("error", enlistFailure != null ? enlistFailure : Channel.describe(failure));
+            if (failure == null && kind == Kind.INITIATOR && prepared.hold()) request.with("holds_connections", true);
+            else prepared.release();
+            ending = channel.exchange(request, failure == null ? outcomeWaitMs() : 2 * Channel.TIMEOUT_MS);
+            isVisible = ending.hasNonNull("commit")
+                    ? prepared.commit(ending.get("commit"))
+                    : ending.path("visible").asBoolean(false);
+        } finally {
+            prepared.release();
+        }
+    }
+
+    /** The transaction has committed, so an error only leaves the visibility unknown. */
+    private void finishPhaseTwo() {
+        try {
+            JsonNode reply = channel.request(new Request("finish"), 2 * Channel.TIMEOUT_MS);
+            isVisible = reply.path("visible").asBoolean(false);
+            synod.agent.release(channel);
+        } catch (RuntimeException | Error interruption) {
+            channel.close();
+        }
+    }
+
+    private long outcomeWaitMs() {
+        return Math.max(remainingMs(), 0) + Channel.END_GRACE_MS;
     }
 
     private Throwable concludeWithoutReply(Throwable interruption) {

@@ -296,6 +296,7 @@ public final class Synod implements AutoCloseable {
                 // The try gets the same input as the confirm or cancel, so that the loss of a field shows at once.
                 I decoded = json.readValue(stored, inputType);
                 scope.ranStep = true;
+                scope.disclose();
                 JsonNode intent = scope.request(new Request("try")
                         .with("database", database)
                         .with("step", name)

@@ -24,9 +24,12 @@ public final class Transaction {
                 .map(Transaction::new);
     }
 
-    /** Returns the global transaction id, which is the same in all services. */
+    /**
+     * Returns the global transaction id, which is the same in all services. A transaction whose work calls this always
+     * commits in two phases. After the commit, it returns {@link Committed#gtid}.
+     */
     public String gtid() {
-        return scope.gtid;
+        return scope.disclose();
     }
 
     /**
@@ -39,6 +42,7 @@ public final class Transaction {
 
     /** Waits for a lock, and returns its fencing token. The transaction commits only while its initiator holds it. */
     public long lock(String name) {
+        scope.disclose();
         return scope.request(new Request("lock").with("name", name))
                 .path("token")
                 .asLong();
@@ -70,6 +74,7 @@ public final class Transaction {
 
     /** Begins a call to a service that joins. The target describes it in error messages. */
     public OutgoingCall beginCall(String method, String target) {
+        scope.disclose();
         return new OutgoingCall(
                 scope, scope.request(new Request("call").with("method", method).with("target", target)));
     }

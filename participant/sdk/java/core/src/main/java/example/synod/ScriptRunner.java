@@ -1,0 +1,143 @@
+package example.synod;
+
+import java.sql.Connection;
+import java.sql.ResultSet;
+import java.sql.SQLException;
+import java.sql.Statement;
+import java.util.ArrayList;
+import java.util.List;
+import tools.jackson.databind.JsonNode;
+
+/** Runs the agent's scripts on a connection, each in one round trip if the driver allows that. */
+final class ScriptRunner {
+    final String database;
+    final boolean isPostgres;
+
+    private final Connection connection;
+    private final JsonNode scripts;
+    private final boolean isCompound;
+    private boolean joinsStatements = true;
+    private boolean hasFailed;
+
+    ScriptRunner(Connection connection, JsonNode scripts) {
+        this.connection = connection;
+        this.scripts = scripts;
+        this.database = scripts.path("database").asString(null);
+        this.isPostgres = scripts.path("engine").asString().equals("postgres");
+        this.isCompound = scripts.path("compound").asBoolean(false);
+    }
+
+    /** Returns whether the connection must be destroyed, since it may lead to a former primary. */
+    boolean hasFailed() {
+        return hasFailed;
+    }
+
+    void begin(RegisteredPool pool) throws SQLException {
+        if (!isPostgres && !isCompound) {
+            Boolean known = pool.allowsMultiStatements;
+            joinsStatements = known == null ? isAccepted("DO 0; DO 0") : known;
+            pool.allowsMultiStatements = joinsStatements;
+        }
+        run(statementsOf(scripts.path("begin")));
+    }
+
+    /** Runs the end script from a reply, and returns the receipt, or null if the script cannot have one. */
+    String end(JsonNode reply) throws SQLException {
+        List<String> statements = statementsOf(reply.path("end"));
+        boolean hasReceipt = joinsStatements && scripts.hasNonNull("receipt");
+        if (hasReceipt) statements.add(scripts.get("receipt").asString());
+        String lastValue = run(statements);
+        if (!hasReceipt) return null;
+
+        // In two-phase commit, only the agent knows the value.
+        String expected = reply.path("expected_receipt").asString(lastValue);
+        hasFailed = lastValue == null || !lastValue.equals(expected);
+        if (hasFailed)
+            throw new SQLException(
+                    "the end script returned the result of another statement; check the driver and any proxy");
+        return lastValue;
+    }
+
+    void commit(JsonNode script) throws SQLException {
+        try {
+            run(statementsOf(script));
+        } catch (SQLException error) {
+            // PostgreSQL rejects the statement if the agent was faster, which leaves the connection clean.
+            hasFailed = !isPostgres || Channel.isConnectionError(error);
+            throw error;
+        }
+    }
+
+    /** Undoes the begin script and the work on MySQL. Returns false if the agent has no script for that. */
+    boolean rollBack() throws SQLException {
+        List<String> statements = statementsOf(scripts.path("rollback"));
+        if (statements.size() < 2) return false;
+        // The server rejects this if it has ended the branch itself, as after a deadlock.
+        isAccepted(statements.remove(0));
+        run(statements);
+        return true;
+    }
+
+    /** Runs a statement that the server may reject. Only the loss of the connection is an error. */
+    private boolean isAccepted(String sql) throws SQLException {
+        try {
+            execute(sql);
+            return true;
+        } catch (SQLException error) {
+            hasFailed = Channel.isConnectionError(error);
+            if (hasFailed) throw error;
+            return false;
+        }
+    }
+
+    /** Returns the value of the last row. It uses no batch, in which MySQL's drivers would continue after an error. */
+    private String run(List<String> statements) throws SQLException {
+        // This remains set after any kind of exception.
+        hasFailed = true;
+        String lastValue = null;
+        for (String sql : joinsStatements ? List.of(join(statements)) : statements) lastValue = execute(sql);
+        hasFailed = false;
+        return lastValue;
+    }
+
+    private String join(List<String> statements) {
+        String joined = String.join(";", statements);
+        if (isPostgres || statements.size() == 1) return joined;
+        if (isCompound) return "BEGIN NOT ATOMIC " + joined + "; END";
+        return startsWithWrite(joined) ? "DO 0;" + joined : joined;
+    }
+
+    /** Before {@code execute} sends such a string, MySQL's driver asks the server whether the session is read-only. */
+    private static boolean startsWithWrite(String sql) {
+        return sql.startsWith("INSERT") || sql.startsWith("UPDATE");
+    }
+
+    /** Reads all results, since any of them may be an error. */
+    private String execute(String sql) throws SQLException {
+        try (Statement statement = connection.createStatement()) {
+            statement.setEscapeProcessing(false);
+            if (!joinsStatements && startsWithWrite(sql)) {
+                statement.executeUpdate(sql);
+                return null;
+            }
+            // A pool's default would make the driver use a cursor.
+            statement.setFetchSize(0);
+            String lastValue = null;
+            boolean hasRows = statement.execute(sql);
+            while (hasRows || statement.getUpdateCount() != -1) {
+                if (hasRows) {
+                    ResultSet rows = statement.getResultSet();
+                    while (rows.next()) lastValue = rows.getString(1);
+                }
+                hasRows = statement.getMoreResults();
+            }
+            return lastValue;
+        }
+    }
+
+    private static List<String> statementsOf(JsonNode script) {
+        List<String> statements = new ArrayList<>();
+        for (JsonNode sql : script) statements.add(sql.asString());
+        return statements;
+    }
+}
