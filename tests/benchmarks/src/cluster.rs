@@ -30,7 +30,7 @@ pub(crate) struct ComparisonPaths {
     pub(crate) synod: PathBuf,
     /// Path of the `synod` binary of an older build.
     #[arg(long)]
-    older: Option<PathBuf>,
+    pub(crate) older: Option<PathBuf>,
     /// Path of the `etcd` binary.
     #[arg(long, default_value = "etcd")]
     etcd: PathBuf,

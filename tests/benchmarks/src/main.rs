@@ -12,6 +12,7 @@
 mod cluster;
 mod console;
 mod databases;
+mod delay;
 mod etcd;
 mod initiator_kill;
 mod locks;

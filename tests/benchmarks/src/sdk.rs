@@ -1,152 +1,257 @@
-//! Benchmarks purchases across two database servers through each SDK, beside bare two-phase commit with the same driver.
+//! Benchmarks purchases through each SDK, beside bare two-phase commit and a local transaction with the same driver.
 //!
-//! A load generator reads `bare` or `synod` from its input, runs 16 customers for a second, and prints its purchases and
-//! the seconds that they took. The consumer reads a number of workers, has them apply a backlog with a 100 ms handler, and
-//! prints the messages and the seconds.
+//! For each round, a load generator reads `VARIANT CUSTOMERS MILLISECONDS` from its input, and prints its purchases and the
+//! seconds that they took. The variants are `bare` and `synod` on two servers, and `local` and `one-database` on the first.
+//! `SERVER` names their kind. A basic generator reads only `bare` or `synod`, and runs 16 customers for a second on PostgreSQL.
+//!
+//! The consumer reads a number of workers, has them apply a backlog with a 100 ms handler, and prints the messages and the
+//! seconds.
 
 use crate::ComparisonError;
 use crate::cluster::{BenchCluster, ComparisonPaths, System, cpu_of, cpu_with_children, memory_of};
+use crate::delay::delayed_url;
 use crate::purchases::engine::Engine;
 use crate::results::Spread;
-use serde_json::{Value, json};
+use crate::shop::CUSTOMER_COUNT;
+use serde_json::{Map, Value};
+use std::path::Path;
 use std::process::Stdio;
+use std::time::Duration;
 use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::PostgresDatabase;
+use synod_conformance::PrivateServer;
 use synod_processes::process::ChildProcess;
+use tempfile::TempDir;
 use tokio::process::Command;
 
-const ROUND_COUNT: usize = 21;
 const CONSUMER_ROUND_COUNT: usize = 5;
+const ROUND_TRIP_DELAY: Duration = Duration::from_millis(1);
 
-/// Rounds for the JIT compiler and the pools.
-const WARM_UP_COUNT: usize = 15;
+const TWO_DATABASES: Workload = Workload {
+    title: "two databases",
+    baseline: "bare",
+    variant: "synod",
+    customer_count: CUSTOMER_COUNT,
+    round_ms: 1000,
+};
+const ONE_DATABASE: Workload = Workload {
+    title: "one database",
+    baseline: "local",
+    variant: "one-database",
+    customer_count: CUSTOMER_COUNT,
+    round_ms: 400,
+};
+const LATENCY: Workload = Workload {
+    title: "one in flight, 1 ms per round trip",
+    customer_count: 1,
+    round_ms: 250,
+    ..TWO_DATABASES
+};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct SdkArgs {
     #[command(flatten)]
     paths: ComparisonPaths,
     /// A language, and the shell command of its load generator
-    #[arg(long = "load", num_args = 2, value_names = ["NAME", "COMMAND"])]
+    #[arg(long = "load", num_args = 2, value_names = ["LANGUAGE", "COMMAND"])]
     loads: Vec<String>,
-    /// The same, on MariaDB
-    #[arg(long = "mariadb-load", num_args = 2, value_names = ["NAME", "COMMAND"])]
-    mariadb_loads: Vec<String>,
+    /// The same, with the SDK of the older build
+    #[arg(long = "older-load", num_args = 2, value_names = ["LANGUAGE", "COMMAND"], requires = "older")]
+    older_loads: Vec<String>,
+    /// The same, for a basic generator
+    #[arg(long = "basic-load", num_args = 2, value_names = ["LANGUAGE", "COMMAND"])]
+    basic_loads: Vec<String>,
     /// The shell command of the consumer
     #[arg(long, value_name = "COMMAND")]
     consumer: Option<String>,
+    /// The database servers
+    #[arg(
+        long = "server",
+        value_delimiter = ',',
+        default_value = "postgres,mysql,mariadb"
+    )]
+    servers: Vec<ServerKind>,
+    /// The number of measured rounds
+    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u8).range(1..))]
+    rounds: u8,
     /// Print one line of JSON at the end
     #[arg(long)]
     json: bool,
 }
 
-const COLUMNS: &str = "per second | CPU µs: application | agent | databases";
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum ServerKind {
+    Postgres,
+    Mysql,
+    Mariadb,
+}
+
+/// A variant that runs through Synod, and the baseline with which it is compared.
+struct Workload {
+    title: &'static str,
+    baseline: &'static str,
+    variant: &'static str,
+    customer_count: i32,
+    round_ms: u32,
+}
+
+/// A `synod` binary, and a cluster that runs it.
+struct Build<'a> {
+    binary: &'a Path,
+    cluster: BenchCluster,
+}
+
+/// An agent with a database of its own on each of the two servers.
+struct Deployment {
+    agent: ChildProcess,
+    variables: Vec<(String, String)>,
+    server_ids: Vec<u32>,
+    _directory: TempDir,
+}
+
+/// A running load generator.
+struct Generator<'a> {
+    process: ChildProcess,
+    deployment: &'a Deployment,
+    is_basic: bool,
+}
+
+/// The result of one variant in one round. CPU times are per purchase.
+#[derive(Clone, Copy)]
+struct RoundResult {
+    per_second: f64,
+    application_us: f64,
+    agent_us: f64,
+    databases_us: f64,
+}
+
+/// Each variant's results, by round.
+#[derive(Default)]
+struct Rounds {
+    baseline: Vec<RoundResult>,
+    current: Vec<RoundResult>,
+    older: Vec<RoundResult>,
+}
+
+/// Reports the results of one language on one kind of server.
+struct SdkReport<'a> {
+    language: &'a str,
+    kind: ServerKind,
+    summary: &'a mut Map<String, Value>,
+}
 
 pub(crate) async fn compare(args: &SdkArgs) -> Result<(), ComparisonError> {
-    let (cluster, mut summary) = (BenchCluster::start(&args.paths, System::Synod).await?, json!({}));
-    measure::<PostgresDatabase>(
-        args,
-        &cluster,
-        &args.loads,
-        args.consumer.as_deref(),
-        &mut summary,
-    )
-    .await?;
-    println!("The idle agent uses {} MB.\n", summary["agent_idle_mb"]);
-    measure::<MySqlDatabase>(args, &cluster, &args.mariadb_loads, None, &mut summary).await?;
+    let current = Build {
+        binary: &args.paths.synod,
+        cluster: BenchCluster::start(&args.paths, System::Synod).await?,
+    };
+    let mut older = None;
+    if let Some(binary) = &args.paths.older {
+        let cluster = BenchCluster::start(&args.paths, System::Older).await?;
+        older = Some(Build { binary, cluster });
+    }
+    let mut summary = Map::new();
+    for &kind in &args.servers {
+        if kind == ServerKind::Postgres || !args.loads.is_empty() {
+            measure(args, kind, &current, older.as_ref(), &mut summary).await?;
+        }
+    }
     if args.json {
-        println!("{summary}");
+        println!("{}", Value::from(summary));
     }
     Ok(())
 }
 
-async fn measure<E: Engine>(
+async fn measure(
     args: &SdkArgs,
-    cluster: &BenchCluster,
-    loads: &[String],
-    consumer: Option<&str>,
-    summary: &mut Value,
+    kind: ServerKind,
+    current: &Build<'_>,
+    older: Option<&Build<'_>>,
+    summary: &mut Map<String, Value>,
 ) -> Result<(), ComparisonError> {
-    let directory = tempfile::tempdir()?;
-    let (servers, socket) = (
-        [E::start_server()?, E::start_server()?],
-        directory.path().join("agent"),
-    );
-    let mut variables = vec![("SYNOD_AGENT".to_owned(), format!("unix://{}", socket.display()))];
-    let mut server_ids = Vec::new();
-    for ((server, name), tables) in servers.iter().zip(["SALES", "WAREHOUSE"]).zip(E::tables()) {
-        let url = server.create_database("shop")?;
-        let mut connection = E::connect(&url).await?;
-        E::run(&mut connection, tables).await?;
-        server_ids.push(E::process_id(&mut connection).await?);
-        variables.push((format!("SYNOD_DATABASES__{name}__URL"), url));
+    let servers = [kind.start()?, kind.start()?];
+    let direct = Deployment::start(current, kind, &servers, "shop", None).await?;
+    if kind == ServerKind::Postgres {
+        measure_basics(args, &direct, summary).await?;
     }
-    let mut agent = Command::new(&args.paths.synod);
-    agent
-        .args([
-            "agent",
-            "--name=shop",
-            "--log=warn",
-            "--endpoints",
-            &Vec::from_iter(cluster.urls()).join(","),
-            "--listen",
-        ])
-        .arg(&socket);
-    agent.envs(variables.clone()).kill_on_drop(true);
-    let mut agent = ChildProcess::spawn("agent", agent);
-    agent.line("listening").await;
-    if summary["agent_idle_mb"].is_null() {
-        summary["agent_idle_mb"] = (memory_of(agent.id())? as f64 / 1e6).into();
-    }
-
-    let spawn = |name: &str, script: &str| {
-        let mut shell = Command::new("sh");
-        shell
-            .args(["-c", &format!("exec {script}")])
-            .envs(variables.clone())
-            .stdin(Stdio::piped())
-            .kill_on_drop(true);
-        ChildProcess::spawn(name, shell)
+    let older = match older {
+        Some(build) => Some(Deployment::start(build, kind, &servers, "older", None).await?),
+        None => None,
     };
-    for [name, script] in loads.as_chunks().0 {
-        let mut load = spawn(name, script);
-        let processes = [load.id(), agent.id()];
-        let usage = || {
-            let databases = cpu_with_children(server_ids[0])? + cpu_with_children(server_ids[1])?;
-            Ok::<_, ComparisonError>([cpu_of(processes[0])?, cpu_of(processes[1])?, databases])
+    for [language, command] in args.loads.as_chunks().0 {
+        let mut report = SdkReport {
+            language,
+            kind,
+            summary,
         };
-        let mut rounds = [[[0.0; 4]; 2]; WARM_UP_COUNT + ROUND_COUNT];
-        for (number, round) in rounds.iter_mut().enumerate() {
-            for variant in [number % 2, 1 - number % 2] {
-                let before = usage()?;
-                load.write_line(["bare", "synod"][variant]).await;
-                let ((count, seconds), after): ((f64, f64), _) =
-                    (serde_json::from_str(&load.line("").await)?, usage()?);
-                let cpu_us = |of: usize| after[of].saturating_sub(before[of]).as_secs_f64() * 1e6 / count;
-                round[variant] = [count / seconds, cpu_us(0), cpu_us(1), cpu_us(2)];
-            }
+        let mut generators = vec![direct.generator(language, command)];
+        let older_load = args
+            .older_loads
+            .as_chunks()
+            .0
+            .iter()
+            .find(|[name, _]| name == language);
+        if let (Some(older), Some([_, command])) = (&older, older_load) {
+            generators.push(older.generator(language, command));
         }
-        let spread = |metric: &dyn Fn(&[[f64; 4]; 2]) -> f64| {
-            Spread::of(rounds[WARM_UP_COUNT..].iter().map(metric)).expect("a round ran")
-        };
-        println!("| {name} | {COLUMNS} |\n|---|--:|--:|--:|--:|");
-        for (variant, title) in ["bare", "Synod"].into_iter().enumerate() {
-            println!(
-                "| {title} | {} |",
-                [0, 1, 2, 3]
-                    .map(|of| spread(&|round| round[variant][of]).to_string())
-                    .join(" | ")
-            );
-        }
-        let [rate, databases] = [0, 3].map(|of| spread(&|round| round[1][of] / round[0][of]));
-        println!("| ratio | {rate} | | | {databases} |\n");
-        summary[format!("{name}_ratio_16")] = rate.median.into();
-        summary[format!("{name}_database_cpu_ratio")] = databases.median.into();
-        summary[format!("{name}_agent_cpu_us")] = spread(&|round| round[1][2]).median.into();
+        TWO_DATABASES
+            .run(&mut generators, warm_up_rounds(language))
+            .await?;
+        report.add_two_databases(&TWO_DATABASES.run(&mut generators, args.rounds).await?);
+        ONE_DATABASE
+            .run(&mut generators, warm_up_rounds(language) / 2)
+            .await?;
+        report.add_one_database(&ONE_DATABASE.run(&mut generators, args.rounds).await?);
     }
-    if let Some(script) = consumer {
-        let speedup = measure_consumer(spawn("consumer", script)).await?;
+    drop((direct, older));
+
+    let distant = Deployment::start(current, kind, &servers, "distant", Some(ROUND_TRIP_DELAY)).await?;
+    for [language, command] in args.loads.as_chunks().0 {
+        let mut report = SdkReport {
+            language,
+            kind,
+            summary,
+        };
+        let mut generators = [distant.generator(language, command)];
+        // One customer would take too long to warm it up.
+        TWO_DATABASES
+            .run(&mut generators, warm_up_rounds(language) / 2)
+            .await?;
+        report.add_latency(&LATENCY.run(&mut generators, args.rounds).await?);
+    }
+    Ok(())
+}
+
+/// Measures the idle agent, the basic generators and the consumer, which run only on PostgreSQL.
+async fn measure_basics(
+    args: &SdkArgs,
+    deployment: &Deployment,
+    summary: &mut Map<String, Value>,
+) -> Result<(), ComparisonError> {
+    let idle_mb = memory_of(deployment.agent.id())? as f64 / 1e6;
+    println!("The idle agent uses {idle_mb:.1} MB.\n");
+    summary.insert("agent_idle_mb".to_owned(), idle_mb.into());
+
+    for [language, command] in args.basic_loads.as_chunks().0 {
+        let kind = ServerKind::Postgres;
+        let mut report = SdkReport {
+            language,
+            kind,
+            summary,
+        };
+        let mut generators = [Generator {
+            is_basic: true,
+            ..deployment.generator(language, command)
+        }];
+        TWO_DATABASES
+            .run(&mut generators, warm_up_rounds(language))
+            .await?;
+        report.add_two_databases(&TWO_DATABASES.run(&mut generators, args.rounds).await?);
+    }
+    if let Some(command) = &args.consumer {
+        let speedup = measure_consumer(deployment.spawn("consumer", command)).await?;
         println!("16 workers apply {speedup} times as many messages per second as one.\n");
-        summary["consumer_speedup_16"] = speedup.median.into();
+        summary.insert("consumer_speedup_16".to_owned(), speedup.median.into());
     }
     Ok(())
 }
@@ -162,4 +267,248 @@ async fn measure_consumer(mut consumer: ChildProcess) -> Result<Spread, Comparis
         }
     }
     Ok(Spread::of(rounds.iter().map(|[one, sixteen]| sixteen / one)).expect("a round ran"))
+}
+
+/// Returns the number of rounds that fill the pools, and give a JIT compiler its time.
+fn warm_up_rounds(language: &str) -> u8 {
+    match language {
+        "java" => 14,
+        "typescript" => 6,
+        _ => 2,
+    }
+}
+
+impl ServerKind {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Postgres => "postgres",
+            Self::Mysql => "mysql",
+            Self::Mariadb => "mariadb",
+        }
+    }
+
+    fn start(self) -> std::io::Result<PrivateServer> {
+        match self {
+            Self::Postgres => PrivateServer::postgres(),
+            Self::Mysql => PrivateServer::mysql(),
+            Self::Mariadb => PrivateServer::mariadb(),
+        }
+    }
+}
+
+impl Deployment {
+    /// With a delay, both the agent and the generators reach the servers through a proxy.
+    async fn start(
+        build: &Build<'_>,
+        kind: ServerKind,
+        servers: &[PrivateServer; 2],
+        name: &str,
+        delay: Option<Duration>,
+    ) -> Result<Self, ComparisonError> {
+        let directory = tempfile::tempdir()?;
+        let socket = directory.path().join("agent");
+        let mut variables = vec![
+            ("SYNOD_AGENT".to_owned(), format!("unix://{}", socket.display())),
+            ("SERVER".to_owned(), kind.name().to_owned()),
+        ];
+        let mut server_ids = Vec::new();
+        for (index, database) in ["SALES", "WAREHOUSE"].into_iter().enumerate() {
+            let mut url = servers[index].create_database(name)?;
+            server_ids.push(match kind {
+                ServerKind::Postgres => create_tables::<PostgresDatabase>(&url, index).await?,
+                ServerKind::Mysql | ServerKind::Mariadb => {
+                    create_tables::<MySqlDatabase>(&url, index).await?
+                }
+            });
+            if let Some(delay) = delay {
+                url = delayed_url(&url, delay)?;
+            }
+            variables.push((format!("SYNOD_DATABASES__{database}__URL"), url));
+        }
+
+        let endpoints = Vec::from_iter(build.cluster.urls()).join(",");
+        let mut agent = Command::new(build.binary);
+        agent
+            .args(["agent", "--log=warn", "--endpoints", &endpoints, "--listen"])
+            .arg(&socket);
+        // An older build has no flag for the name.
+        agent
+            .env("SYNOD_NAME", name)
+            .envs(variables.clone())
+            .kill_on_drop(true);
+        let mut agent = ChildProcess::spawn("agent", agent);
+        agent.line("listening").await;
+        Ok(Self {
+            agent,
+            variables,
+            server_ids,
+            _directory: directory,
+        })
+    }
+
+    fn generator(&self, language: &str, command: &str) -> Generator<'_> {
+        Generator {
+            process: self.spawn(language, command),
+            deployment: self,
+            is_basic: false,
+        }
+    }
+
+    fn spawn(&self, name: &str, command: &str) -> ChildProcess {
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-c", &format!("exec {command}")])
+            .envs(self.variables.clone())
+            .stdin(Stdio::piped())
+            .kill_on_drop(true);
+        ChildProcess::spawn(name, shell)
+    }
+}
+
+/// Creates the tables of the first or second server, and returns its process id.
+async fn create_tables<E: Engine>(url: &str, index: usize) -> Result<u32, ComparisonError> {
+    let mut connection = E::connect(url).await?;
+    E::run(&mut connection, E::tables()[index].clone()).await?;
+    E::process_id(&mut connection).await
+}
+
+impl Workload {
+    /// Runs the variants in a rotating order. The first generator has the current SDK, and a second one the older SDK.
+    async fn run(
+        &self,
+        generators: &mut [Generator<'_>],
+        round_count: u8,
+    ) -> Result<Rounds, ComparisonError> {
+        let mut rounds = Rounds::default();
+        let mut turns = vec![
+            (0, self.baseline, &mut rounds.baseline),
+            (0, self.variant, &mut rounds.current),
+        ];
+        if generators.len() > 1 {
+            turns.push((1, self.variant, &mut rounds.older));
+        }
+        for _ in 0..round_count {
+            for (generator, variant, results) in &mut turns {
+                results.push(generators[*generator].run_round(self, variant).await?);
+            }
+            turns.rotate_left(1);
+        }
+        Ok(rounds)
+    }
+}
+
+impl Generator<'_> {
+    async fn run_round(
+        &mut self,
+        workload: &Workload,
+        variant: &str,
+    ) -> Result<RoundResult, ComparisonError> {
+        let request = match self.is_basic {
+            true => variant.to_owned(),
+            false => format!("{variant} {} {}", workload.customer_count, workload.round_ms),
+        };
+        let before = self.cpu_times()?;
+        self.process.write_line(&request).await;
+        let (count, seconds): (f64, f64) = serde_json::from_str(&self.process.line("").await)?;
+        let after = self.cpu_times()?;
+        let [application_us, agent_us, databases_us] = std::array::from_fn(|index| {
+            after[index].saturating_sub(before[index]).as_secs_f64() * 1e6 / count
+        });
+        Ok(RoundResult {
+            per_second: count / seconds,
+            application_us,
+            agent_us,
+            databases_us,
+        })
+    }
+
+    /// Returns the CPU time of the application, of the agent, and of both servers.
+    fn cpu_times(&self) -> Result<[Duration; 3], ComparisonError> {
+        let servers = self.deployment.server_ids.iter().copied();
+        Ok([
+            cpu_of(self.process.id())?,
+            cpu_of(self.deployment.agent.id())?,
+            servers.map(cpu_with_children).sum::<Result<_, _>>()?,
+        ])
+    }
+}
+
+impl Rounds {
+    /// Returns a metric of the current build relative to the same round of another variant, if that has run.
+    fn ratio(&self, other: &[RoundResult], metric: fn(&RoundResult) -> f64) -> Option<Spread> {
+        let pairs = self.current.iter().zip(other);
+        Spread::of(pairs.map(|(current, other)| metric(current) / metric(other)))
+    }
+
+    fn throughput_ratio(&self, other: &[RoundResult]) -> Option<Spread> {
+        self.ratio(other, |result| result.per_second)
+    }
+}
+
+impl SdkReport<'_> {
+    fn add_two_databases(&mut self, rounds: &Rounds) {
+        let database_cpu = rounds.ratio(&rounds.baseline, |result| result.databases_us);
+        let agent_cpu = Spread::of(rounds.current.iter().map(|result| result.agent_us));
+        self.print_table(&TWO_DATABASES, rounds);
+        self.add([
+            ("ratio_16", rounds.throughput_ratio(&rounds.baseline)),
+            ("ratio_older_16", rounds.throughput_ratio(&rounds.older)),
+            ("database_cpu_ratio", database_cpu),
+            ("agent_cpu_us", agent_cpu),
+        ]);
+    }
+
+    fn add_one_database(&mut self, rounds: &Rounds) {
+        self.print_table(&ONE_DATABASE, rounds);
+        self.add([
+            ("local_ratio_16", rounds.throughput_ratio(&rounds.baseline)),
+            ("local_ratio_older_16", rounds.throughput_ratio(&rounds.older)),
+        ]);
+    }
+
+    fn add_latency(&mut self, rounds: &Rounds) {
+        let latency_ms = |result: &RoundResult| 1e3 / result.per_second;
+        self.print_table(&LATENCY, rounds);
+        self.add([
+            ("latency_ratio", rounds.ratio(&rounds.baseline, latency_ms)),
+            ("latency_ms", Spread::of(rounds.current.iter().map(latency_ms))),
+        ]);
+    }
+
+    fn add(&mut self, figures: impl IntoIterator<Item = (&'static str, Option<Spread>)>) {
+        for (stem, figure) in figures {
+            let key = match self.kind {
+                ServerKind::Postgres => format!("{}_{stem}", self.language),
+                kind => format!("{}_{stem}_{}", self.language, kind.name()),
+            };
+            if let Some(figure) = &figure {
+                println!("- {key}: {figure}");
+            }
+            self.summary
+                .insert(key, figure.map(|figure| figure.median).into());
+        }
+        println!();
+    }
+
+    fn print_table(&self, workload: &Workload, rounds: &Rounds) {
+        let title = format!("{} on {}, {}", self.language, self.kind.name(), workload.title);
+        println!("| {title} | per second | CPU µs: application | agent | databases |\n|---|--:|--:|--:|--:|");
+        let columns: [fn(&RoundResult) -> f64; 4] = [
+            |result| result.per_second,
+            |result| result.application_us,
+            |result| result.agent_us,
+            |result| result.databases_us,
+        ];
+        for (name, results) in [
+            (workload.baseline, &rounds.baseline),
+            ("Synod", &rounds.current),
+            ("older Synod", &rounds.older),
+        ] {
+            let cells = columns.map(|column| Spread::of(results.iter().map(column)));
+            if let [Some(rate), Some(application), Some(agent), Some(databases)] = cells {
+                println!("| {name} | {rate} | {application} | {agent} | {databases} |");
+            }
+        }
+        println!();
+    }
 }

@@ -106,14 +106,13 @@ impl Engine for MySqlDatabase {
     }
 
     fn tables() -> [String; 2] {
-        let rows = format!("SELECT seq FROM seq_0_to_{}", ROW_COUNT - 1);
+        // MySQL has no sequence tables.
+        let numbers = Vec::from_iter(0..ROW_COUNT);
+        let rows = format!("JSON_TABLE('{numbers:?}', '$[*]' COLUMNS (seq INT PATH '$'))");
         PostgresDatabase::tables().map(|script| {
             let series = format!("SELECT generate_series(0, {ROW_COUNT} - 1)");
             let script = script.replace("BIGSERIAL", "BIGINT AUTO_INCREMENT");
-            format!(
-                "{} FROM ({rows}) AS numbers",
-                script.replace(&series, "SELECT seq")
-            )
+            format!("{} FROM {rows} AS numbers", script.replace(&series, "SELECT seq"))
         })
     }
 

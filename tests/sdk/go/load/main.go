@@ -1,78 +1,102 @@
-// The load generator of `./tests/compare --sdk`; see tests/benchmarks/src/sdk.rs. It uses pgx, or database/sql for MariaDB.
+// The load generator of `./tests/compare --sdk`; see tests/benchmarks/src/sdk.rs. It uses pgx, or database/sql for MySQL and
+// MariaDB. With `--older`, it is also built with that commit's SDK; see tests/benchmarks/unregistered-pools.sed.
 package main
 
 import (
-	"bufio"
 	"context"
+	"database/sql"
 	"fmt"
+	"io"
+	"net/url"
 	"os"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/jackc/pgx/v5/pgxpool"
+
 	"synod-tests/internal"
 	"synod.example/synod"
+	"synod.example/synod/synodmysql"
 	"synod.example/synod/synodpgx"
 	"synod.example/synod/synodsql"
 )
 
-type execute func(sql string, args ...any)
+const (
+	// A connection per customer, and the one that branches do not take.
+	poolSize = 17
+	// The default deadline of a transaction.
+	timeout = 30 * time.Second
+)
+
+type execute func(query string, args ...any)
 
 type database struct {
 	statements []string
-	borrow     func(ctx context.Context) (run execute, release func())
-	enlist     func(ctx context.Context) execute
+	// This pool is not registered, so the baselines do not pay for its guard.
+	borrow func(ctx context.Context) (run execute, release func())
+	enlist func(ctx context.Context) execute
 }
 
 var (
-	isPostgres = strings.HasPrefix(os.Getenv("SYNOD_DATABASES__SALES__URL"), "postgres")
-	databases  = []database{
+	server    = os.Getenv("SERVER")
+	databases = []database{
 		open("sales", "INSERT INTO orders (customer, item) VALUES ($1, 0)", "UPDATE customers SET spent = spent + 5 WHERE id = $1"),
 		open("warehouse", "INSERT INTO movements (customer, item) VALUES ($1, 0)", "UPDATE stock SET quantity = quantity - 1 WHERE item = $1"),
 	}
 	client        = synod.New(synod.Config{})
 	purchaseCount atomic.Int64
+
+	variants = map[string]func(customer int){
+		"bare":         bare,
+		"synod":        func(customer int) { throughSynod(databases, customer) },
+		"local":        local,
+		"one-database": func(customer int) { throughSynod(databases[:1], customer) },
+	}
 )
 
-// Each pool has a connection per customer, and the one that branches do not take.
-func open(name string, statements ...string) database {
-	url := os.Getenv("SYNOD_DATABASES__" + strings.ToUpper(name) + "__URL")
-	if isPostgres {
-		pool := internal.Must(synodpgx.Register(context.Background(), url+"?pool_max_conns=17", name))
-		return database{statements, func(ctx context.Context) (execute, func()) {
-			conn := internal.Must(pool.Acquire(ctx))
-			return func(sql string, args ...any) { internal.Must(conn.Exec(ctx, sql, args...)) }, conn.Release
-		}, func(ctx context.Context) execute {
-			tx := internal.Must(synodpgx.Enlist(ctx, pool))
-			return func(sql string, args ...any) { internal.Must(tx.Exec(ctx, sql, args...)) }
-		}}
+func main() {
+	for {
+		var variant string
+		var customerCount, durationMS int
+		if _, err := fmt.Scanln(&variant, &customerCount, &durationMS); err == io.EOF {
+			return
+		} else if err != nil {
+			panic(err)
+		}
+		buy := variants[variant]
+		beganAt := time.Now()
+		var count atomic.Int64
+		var customers sync.WaitGroup
+		for customer := range customerCount {
+			customers.Go(func() {
+				for ; time.Since(beganAt) < time.Duration(durationMS)*time.Millisecond; count.Add(1) {
+					buy(customer)
+				}
+			})
+		}
+		customers.Wait()
+		fmt.Printf("[%d, %f]\n", count.Load(), time.Since(beganAt).Seconds())
 	}
-	for index, sql := range statements {
-		statements[index] = strings.ReplaceAll(sql, "$1", "?")
-	}
-	db := internal.Register("", url+"?interpolateParams=true", name, 17)
-	return database{statements, func(ctx context.Context) (execute, func()) {
-		conn := internal.Must(db.Conn(ctx))
-		return func(sql string, args ...any) { internal.Must(conn.ExecContext(ctx, sql, args...)) }, func() { conn.Close() }
-	}, func(ctx context.Context) execute {
-		tx := internal.Must(synodsql.Enlist(ctx, db))
-		return func(sql string, args ...any) { internal.Must(tx.ExecContext(ctx, sql, args...)) }
-	}}
 }
 
-func (db database) buy(run execute, customer int) {
-	for _, sql := range db.statements {
-		run(sql, customer)
+func throughSynod(enlisted []database, customer int) {
+	work := func(ctx context.Context) error {
+		for _, db := range enlisted {
+			db.buy(db.enlist(ctx), customer)
+		}
+		return nil
 	}
+	internal.Must(client.TransactWith(context.Background(), synod.Options{MaxAttempts: 20}, work))
 }
 
 func bare(customer int) {
-	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	name := fmt.Sprintf("'go-%d'", purchaseCount.Add(1))
 	begin, phases := "BEGIN", [][]string{{"PREPARE TRANSACTION " + name}, {"COMMIT PREPARED " + name}}
-	if !isPostgres {
+	if server != "postgres" {
 		begin, phases = "XA START "+name, [][]string{{"XA END " + name, "XA PREPARE " + name}, {"XA COMMIT " + name}}
 	}
 	var branches []execute
@@ -87,8 +111,8 @@ func bare(customer int) {
 		var running sync.WaitGroup
 		for _, run := range branches {
 			running.Go(func() {
-				for _, sql := range phase {
-					run(sql)
+				for _, query := range phase {
+					run(query)
 				}
 			})
 		}
@@ -96,28 +120,59 @@ func bare(customer int) {
 	}
 }
 
-func throughSynod(customer int) {
-	internal.Must(client.TransactWith(context.Background(), synod.Options{MaxAttempts: 20}, func(ctx context.Context) error {
-		for _, db := range databases {
-			db.buy(db.enlist(ctx), customer)
-		}
-		return nil
-	}))
+func local(customer int) {
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
+	defer cancel()
+	run, release := databases[0].borrow(ctx)
+	defer release()
+	run("BEGIN")
+	databases[0].buy(run, customer)
+	run("COMMIT")
 }
 
-func main() {
-	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
-		buy, beganAt := map[string]func(int){"bare": bare, "synod": throughSynod}[lines.Text()], time.Now()
-		var count atomic.Int64
-		var customers sync.WaitGroup
-		for customer := range 16 {
-			customers.Go(func() {
-				for ; time.Since(beganAt) < time.Second; count.Add(1) {
-					buy(customer)
-				}
-			})
-		}
-		customers.Wait()
-		fmt.Printf("[%d, %f]\n", count.Load(), time.Since(beganAt).Seconds())
+func (db database) buy(run execute, customer int) {
+	for _, query := range db.statements {
+		run(query, customer)
 	}
+}
+
+func open(name string, statements ...string) database {
+	address := os.Getenv("SYNOD_DATABASES__" + strings.ToUpper(name) + "__URL")
+	if server == "postgres" {
+		return openPostgres(name, fmt.Sprint(address, "?pool_max_conns=", poolSize), statements)
+	}
+	for index, query := range statements {
+		statements[index] = strings.ReplaceAll(query, "$1", "?")
+	}
+	target := internal.Must(url.Parse(address))
+	const dsn = "%s@tcp(%s)%s?interpolateParams=true&multiStatements=%t"
+	return openMySQL(name, fmt.Sprintf(dsn, target.User, target.Host, target.Path, server == "mysql"), statements)
+}
+
+func openPostgres(name, address string, statements []string) database {
+	plain := internal.Must(pgxpool.New(context.Background(), address))
+	registered := internal.Must(synodpgx.Register(context.Background(), address, name))
+	return database{statements, func(ctx context.Context) (execute, func()) {
+		conn := internal.Must(plain.Acquire(ctx))
+		return func(query string, args ...any) { internal.Must(conn.Exec(ctx, query, args...)) }, conn.Release
+	}, func(ctx context.Context) execute {
+		tx := internal.Must(synodpgx.Enlist(ctx, registered))
+		return func(query string, args ...any) { internal.Must(tx.Exec(ctx, query, args...)) }
+	}}
+}
+
+func openMySQL(name, dsn string, statements []string) database {
+	plain := internal.Must(sql.Open("mysql", dsn))
+	registered := internal.Must(synodmysql.Register(dsn, name))
+	for _, pool := range []*sql.DB{plain, registered} {
+		pool.SetMaxOpenConns(poolSize)
+		pool.SetMaxIdleConns(poolSize)
+	}
+	return database{statements, func(ctx context.Context) (execute, func()) {
+		conn := internal.Must(plain.Conn(ctx))
+		return func(query string, args ...any) { internal.Must(conn.ExecContext(ctx, query, args...)) }, func() { conn.Close() }
+	}, func(ctx context.Context) execute {
+		tx := internal.Must(synodsql.Enlist(ctx, registered))
+		return func(query string, args ...any) { internal.Must(tx.ExecContext(ctx, query, args...)) }
+	}}
 }

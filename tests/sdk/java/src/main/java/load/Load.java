@@ -1,9 +1,10 @@
 package load;
 
-import adapter.Operations;
+import com.zaxxer.hikari.HikariDataSource;
 import example.synod.RegisteredPool;
 import example.synod.Synod;
 import example.synod.TransactionOptions;
+import java.net.URI;
 import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.SQLException;
@@ -17,91 +18,141 @@ import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.stream.IntStream;
+import javax.sql.DataSource;
 
-/** The load generator of {@code ./tests/compare --sdk}; see {@code tests/benchmarks/src/sdk.rs}. */
+/**
+ * The load generator of {@code ./tests/compare --sdk}; see {@code tests/benchmarks/src/sdk.rs}. With {@code --older}, it
+ * is also built with that commit's SDK; see {@code tests/benchmarks/unregistered-pools.sed}.
+ */
 public final class Load {
-    private static final boolean IS_POSTGRES =
-            System.getenv("SYNOD_DATABASES__SALES__URL").startsWith("postgres");
-    private static final RegisteredPool SALES = open("sales");
-    private static final RegisteredPool WAREHOUSE = open("warehouse");
+    private static final String SERVER = System.getenv("SERVER");
+    private static final boolean IS_POSTGRES = SERVER.equals("postgres");
+    private static final Database SALES = open(
+            "sales",
+            "INSERT INTO orders (customer, item) VALUES (?, 0)",
+            "UPDATE customers SET spent = spent + 5 WHERE id = ?");
+    private static final Database WAREHOUSE = open(
+            "warehouse",
+            "INSERT INTO movements (customer, item) VALUES (?, 0)",
+            "UPDATE stock SET quantity = quantity - 1 WHERE item = ?");
     private static final Synod SYNOD = Synod.builder().build();
     private static final AtomicLong PURCHASE_COUNT = new AtomicLong();
+    private static final ExecutorService THREADS = Executors.newCachedThreadPool();
+
+    /** The baselines use the plain pool, so they do not pay for the registered one's guard. */
+    private record Database(DataSource plain, RegisteredPool registered, List<String> statements) {
+        void buy(Connection connection, int customer) throws SQLException {
+            for (String sql : statements) {
+                try (PreparedStatement statement = connection.prepareStatement(sql)) {
+                    statement.setInt(1, customer);
+                    statement.executeUpdate();
+                }
+            }
+        }
+    }
+
+    private interface Purchase {
+        void run(int customer) throws Exception;
+    }
+
+    private interface Phase {
+        void run(Connection connection) throws SQLException;
+    }
 
     public static void main(String[] arguments) throws Exception {
         var results = System.out;
         System.setOut(System.err);
         ((ch.qos.logback.classic.Logger) org.slf4j.LoggerFactory.getLogger("ROOT"))
                 .setLevel(ch.qos.logback.classic.Level.WARN);
-        ExecutorService threads = Executors.newFixedThreadPool(16);
-        for (Scanner input = new Scanner(System.in); input.hasNextLine(); ) {
-            boolean isBare = input.nextLine().equals("bare");
-            long beganAt = System.nanoTime();
-            List<Callable<Integer>> customers = IntStream.range(0, 16)
-                    .<Callable<Integer>>mapToObj(customer -> () -> {
-                        int count = 0;
-                        for (; System.nanoTime() - beganAt < 1e9; count++) {
-                            if (isBare) bare(customer);
-                            else throughSynod(customer);
-                        }
-                        return count;
-                    })
-                    .toList();
-            int total = 0;
-            for (Future<Integer> count : threads.invokeAll(customers)) total += count.get();
-            results.println(List.of(total, (System.nanoTime() - beganAt) / 1e9));
+        try (Scanner input = new Scanner(System.in)) {
+            while (input.hasNext()) results.println(runRound(input.next(), input.nextInt(), input.nextInt()));
+        } finally {
+            THREADS.shutdown();
         }
-        threads.shutdown();
     }
 
-    private static RegisteredPool open(String name) {
-        String url = System.getenv("SYNOD_DATABASES__" + name.toUpperCase(Locale.ROOT) + "__URL");
+    private static List<Number> runRound(String variant, int customerCount, int durationMs) throws Exception {
+        Purchase purchase = switch (variant) {
+            // A second thread shortens a lone purchase, but would only cost CPU time at full load.
+            case "bare" -> customer -> bare(customer, customerCount == 1);
+            case "synod" -> customer -> throughSynod(List.of(SALES, WAREHOUSE), customer);
+            case "local" -> Load::local;
+            case "one-database" -> customer -> throughSynod(List.of(SALES), customer);
+            default -> throw new IllegalArgumentException(variant);
+        };
+        long beganAt = System.nanoTime();
+        List<Callable<Integer>> customers = IntStream.range(0, customerCount)
+                .<Callable<Integer>>mapToObj(customer -> () -> {
+                    int count = 0;
+                    for (; System.nanoTime() - beganAt < durationMs * 1e6; count++) purchase.run(customer);
+                    return count;
+                })
+                .toList();
+        int total = 0;
+        for (Future<Integer> count : THREADS.invokeAll(customers)) total += count.get();
+        return List.of(total, (System.nanoTime() - beganAt) / 1e9);
+    }
+
+    private static Database open(String name, String... statements) {
+        URI url = URI.create(System.getenv("SYNOD_DATABASES__" + name.toUpperCase(Locale.ROOT) + "__URL"));
+        String driver = IS_POSTGRES ? "postgresql" : SERVER;
+        HikariDataSource pool = new HikariDataSource();
+        pool.setJdbcUrl("jdbc:" + driver + "://" + url.getHost() + ":" + url.getPort() + url.getPath());
+        pool.setUsername(url.getUserInfo());
+        if (SERVER.equals("mysql")) pool.addDataSourceProperty("allowMultiQueries", "true");
         // One connection for each customer, and the one that branches leave free.
-        return Synod.register(Operations.pool(IS_POSTGRES ? "postgresql" : "mariadb", url, 17), name);
+        pool.setMaximumPoolSize(17);
+        return new Database(pool, Synod.register(pool, name), List.of(statements));
     }
 
-    private static void throughSynod(int customer) throws SQLException {
+    private static void throughSynod(List<Database> databases, int customer) throws SQLException {
         SYNOD.transaction(TransactionOptions.DEFAULTS.withMaxAttempts(20), () -> {
-            try (Connection sales = SALES.enlist();
-                    Connection warehouse = WAREHOUSE.enlist()) {
-                buy(sales, warehouse, customer);
-                return null;
+            for (Database database : databases) {
+                try (Connection connection = database.registered.enlist()) {
+                    database.buy(connection, customer);
+                }
             }
+            return null;
         });
     }
 
-    /** As the drivers' XAResource does it. */
-    private static void bare(int customer) throws SQLException {
+    /** Sends the same statements as the drivers' XAResource. */
+    private static void bare(int customer, boolean isParallel) throws Exception {
         String name = "'java-" + PURCHASE_COUNT.incrementAndGet() + "'";
-        try (Connection sales = SALES.getConnection();
-                Connection warehouse = WAREHOUSE.getConnection()) {
-            List<Connection> both = List.of(sales, warehouse);
-            for (Connection connection : both) {
+        Phase prepare = connection -> {
+            if (!IS_POSTGRES) run(connection, "XA END " + name);
+            run(connection, (IS_POSTGRES ? "PREPARE TRANSACTION " : "XA PREPARE ") + name);
+            if (IS_POSTGRES) connection.setAutoCommit(true);
+        };
+        Phase commit = connection -> run(connection, (IS_POSTGRES ? "COMMIT PREPARED " : "XA COMMIT ") + name);
+        try (Connection sales = SALES.plain.getConnection();
+                Connection warehouse = WAREHOUSE.plain.getConnection()) {
+            for (Connection connection : List.of(sales, warehouse)) {
                 if (IS_POSTGRES) connection.setAutoCommit(false);
                 else run(connection, "XA START " + name);
             }
-            buy(sales, warehouse, customer);
-            for (Connection connection : both) {
-                if (!IS_POSTGRES) run(connection, "XA END " + name);
-                run(connection, (IS_POSTGRES ? "PREPARE TRANSACTION " : "XA PREPARE ") + name);
-                connection.setAutoCommit(true);
-            }
-            for (Connection connection : both) {
-                run(connection, (IS_POSTGRES ? "COMMIT PREPARED " : "XA COMMIT ") + name);
+            SALES.buy(sales, customer);
+            WAREHOUSE.buy(warehouse, customer);
+            for (Phase phase : List.of(prepare, commit)) {
+                Callable<?> other = () -> {
+                    phase.run(warehouse);
+                    return null;
+                };
+                if (isParallel) other = THREADS.submit(other)::get;
+                phase.run(sales);
+                other.call();
             }
         }
     }
 
-    private static void buy(Connection sales, Connection warehouse, int customer) throws SQLException {
-        update(sales, "INSERT INTO orders (customer, item) VALUES (?, 0)", customer);
-        update(sales, "UPDATE customers SET spent = spent + 5 WHERE id = ?", customer);
-        update(warehouse, "INSERT INTO movements (customer, item) VALUES (?, 0)", customer);
-        update(warehouse, "UPDATE stock SET quantity = quantity - 1 WHERE item = ?", customer);
-    }
-
-    private static void update(Connection connection, String sql, int customer) throws SQLException {
-        try (PreparedStatement statement = connection.prepareStatement(sql)) {
-            statement.setInt(1, customer);
-            statement.execute();
+    private static void local(int customer) throws SQLException {
+        try (Connection sales = SALES.plain.getConnection()) {
+            // On MySQL, restoring the autocommit mode would take another round trip.
+            if (IS_POSTGRES) sales.setAutoCommit(false);
+            else run(sales, "BEGIN");
+            SALES.buy(sales, customer);
+            if (IS_POSTGRES) sales.commit();
+            else run(sales, "COMMIT");
         }
     }
 

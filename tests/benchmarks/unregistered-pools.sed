@@ -1,0 +1,15 @@
+# Ports the load generators to the SDKs from before pools were registered, for `./tests/compare --sdk --older`.
+
+# Go
+/"synod.example\/synod\/synodmysql"/d
+s/"synod.example\//"/
+s/registered := .*/registered := plain/
+s/Enlist(ctx, registered)/Enlist(ctx, registered, name)/
+s/client.TransactWith(.*)/0, client.Transact(context.Background(), work))/
+
+# Java
+s/import example.synod/import synod/
+s/RegisteredPool/EnlistingDataSource/
+s/Synod.register(/new EnlistingDataSource(/
+s/registered.enlist()/registered.getConnection()/
+s/TransactionOptions.DEFAULTS.withMaxAttempts(20), //
