@@ -65,7 +65,7 @@ func TestGORMModelStaysSavedIfTheReplyToItsCommitIsLost(t *testing.T) {
 		Name string
 	}
 	withEachDriver(t, func(f fixture) {
-		f.expectSuccess(internal.OpenGORM(f.pool, f.engine, gorm.Config{}).AutoMigrate(&receipt{}))
+		internal.Must(f.pool.Exec("CREATE TABLE IF NOT EXISTS receipts (id SERIAL PRIMARY KEY, name TEXT)"))
 		for _, cancels := range []bool{false, true} {
 			ctx, cancel := context.WithCancel(f.Context())
 			defer cancel()

@@ -160,5 +160,11 @@ func isConnectionError(err error) bool {
 	if errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
 		return false
 	}
-	return errors.Is(err, io.ErrUnexpectedEOF) || pgconn.SafeToRetry(err)
+	// pgconn.ErrConnClosed, which pgx 5.13 returns for a lost reply. Older versions lack that variable.
+	var own interface {
+		error
+		SafeToRetry() bool
+	}
+	isClosed := errors.As(err, &own) && own.Error() == "conn closed"
+	return isClosed || errors.Is(err, io.ErrUnexpectedEOF) || pgconn.SafeToRetry(err)
 }

@@ -93,8 +93,18 @@ func (b *branch) Close(ctx context.Context, failure error) (wasLost bool) {
 	}
 	isSuspect := b.conn.isBroken || b.hasSentEnd
 	b.conn.isBroken = isSuspect || !b.rollBack(ctx) || b.closeStatements() != nil
-	// pgx reports a lost connection with this error, but so does a decoder for truncated input.
-	return b.isPostgres() && b.conn.isBroken && errors.Is(failure, io.ErrUnexpectedEOF)
+	return b.isPostgres() && b.conn.isBroken && mayBeLostByPgx(failure)
+}
+
+// mayBeLostByPgx reports whether pgx returns such an error for a lost connection. A decoder may too, for truncated input.
+func mayBeLostByPgx(err error) bool {
+	// pgconn.ErrConnClosed, which pgx 5.13 returns for a lost reply. This module cannot import it.
+	var own interface {
+		error
+		SafeToRetry() bool
+	}
+	isClosed := errors.As(err, &own) && own.Error() == "conn closed"
+	return isClosed || errors.Is(err, io.ErrUnexpectedEOF)
 }
 
 // rollBack reports whether the server has confirmed that the connection is clean.

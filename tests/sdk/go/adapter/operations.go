@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/gin-gonic/gin"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/protobuf/types/known/emptypb"
@@ -116,6 +117,10 @@ func useDatabase(ctx context.Context, op operation) (err error) {
 }
 
 func spawn(ctx context.Context, ops []operation) error {
+	// gin requires a copy for a goroutine that outlives its handler.
+	if c, ok := ctx.(*gin.Context); ok {
+		ctx = c.Copy()
+	}
 	results := make(chan error, 2)
 	go func() {
 		results <- transact(ctx, func(ctx context.Context) error {

@@ -124,7 +124,9 @@ final class ScriptRunner {
             statement.setFetchSize(0);
             String lastValue = null;
             boolean hasRows = statement.execute(sql);
-            while (hasRows || statement.getUpdateCount() != -1) {
+            // The count -1 should mark the end of the results, but pgjdbc also returns it for a CALL.
+            int separatorCount = isPostgres ? sql.split(";").length - 1 : 0;
+            for (int index = 0; index < separatorCount || hasRows || statement.getUpdateCount() != -1; index++) {
                 if (hasRows) {
                     ResultSet rows = statement.getResultSet();
                     while (rows.next()) lastValue = rows.getString(1);
