@@ -177,7 +177,7 @@ impl LocalCommit {
             match self.database.settle(self.id()).await {
                 Ok(outcome) => return outcome,
                 Err(error) => {
-                    tracing::warn!(id = %self.id(), %error, "cannot resolve a one-phase commit; retrying")
+                    tracing::warn!(id = %self.id(), %error, "cannot resolve a one-phase commit; retrying");
                 }
             }
             sleep(resolve_backoff(attempt)).await;
