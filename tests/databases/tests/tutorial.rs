@@ -96,7 +96,7 @@ async fn testing_example_commits_on_postgres() -> Result<(), synod::BoxError> {
     let db = synod.attach(store).await?;
     db.pool().execute("CREATE TABLE orders (id TEXT)").await?;
 
-    let txn = crate::in_two_phases(synod.begin());
+    let txn = synod.begin();
     let mut tx = txn.begin(&db).await?;
     tx.execute("INSERT INTO orders VALUES ('T1')").await?;
     tx.end();
