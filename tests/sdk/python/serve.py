@@ -12,7 +12,8 @@ if integration.startswith("async-"):
     import uvicorn
 
     host, port = listen.split(":")
-    uvicorn.run("asynchronous:app", host=host, port=int(port), log_level="warning", access_log=False)
+    # By default, it closes an idle connection at the same age up to which httpx reuses one.
+    uvicorn.run("asynchronous:app", host=host, port=int(port), log_level="warning", access_log=False, timeout_keep_alive=600)
 else:
     from gunicorn.app.base import BaseApplication
 

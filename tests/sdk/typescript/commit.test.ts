@@ -67,6 +67,8 @@ for (const { selectValue } of Object.values(subjects)) await selectValue('CREATE
 const replies = new Map<string, Reply>();
 /** Each may change or delay the next reply to its request. */
 const onReply = new Map<string, (reply: Reply) => unknown>();
+/** Whether the agent has declined to let the application commit, as it does for a slow transaction. */
+let hasDeclined = false;
 
 const { hostname, port, username } = new URL(agent.address);
 const proxy = createServer((application) => {
@@ -86,7 +88,9 @@ const proxy = createServer((application) => {
       const intercept = onReply.get(op);
       onReply.delete(op);
       replies.set(op, reply);
-      if (line !== '{}') await intercept?.(reply);
+      const declines = (op === 'one_phase' || op === 'end') && !(reply.id || reply.commit || reply.error);
+      if (declines) hasDeclined = true;
+      else await intercept?.(reply);
       application.write(`${JSON.stringify(reply)}\n`);
     });
 }).listen(0, '127.0.0.1');
@@ -119,23 +123,24 @@ for (const [name, { pool, selectValue, sessionIdSql, sleepSql }] of Object.entri
       await selectValue('DELETE FROM numbers');
       sessionId = await selectValue(sessionIdSql);
       replies.clear();
+      hasDeclined = false;
     };
     beforeEach(reset);
 
-    /** On a busy machine, a transaction can be reported as running, which rules out a one-phase commit. */
-    const testOnePhase = (title: string, check: () => Promise<void>) =>
+    /** On a busy machine, the agent can take over the commit that a test wanted to observe. */
+    const testCommit = (title: string, check: () => Promise<void>) =>
       test(title, async () => {
         for (let attempt = 1; ; attempt++) {
           try {
             return await check();
           } catch (error) {
-            if (replies.get('one_phase')?.id || attempt === 5) throw error;
+            if (!hasDeclined || attempt === 10) throw error;
           }
           await reset();
         }
       });
 
-    testOnePhase('one branch commits in one phase, and its id replaces the gtid', async () => {
+    testCommit('one branch commits in one phase, and its id replaces the gtid', async () => {
       const { gtid, visible } = await synod.transaction(write);
       const id = replies.get('one_phase')?.id;
       assert.deepEqual([gtid, latest.gtid, visible, replies.has('finish')], [id, id, true, false]);
@@ -143,41 +148,41 @@ for (const [name, { pool, selectValue, sessionIdSql, sleepSql }] of Object.entri
       await assertRows(1);
     });
 
-    test('a gtid that the work has read commits in two phases', async () => {
+    testCommit('a gtid that the work has read commits in two phases', async () => {
       const { gtid, value } = await synod.transaction(writeInTwoPhases);
       assert.equal(gtid, value);
       assert.ok(replies.get('end')?.commit);
       await assertRows(1);
     });
 
-    testOnePhase('a gtid that is read during the request for one phase aborts', async () => {
+    testCommit('a gtid that is read during the request for one phase aborts', async () => {
       onReply.set('one_phase', () => latest.gtid);
       await assert.rejects(synod.transaction(write), RetryableError);
       await assertRows(0);
     });
 
-    testOnePhase('a cancellation during the request for one phase aborts', async () => {
+    testCommit('a cancellation during the request for one phase aborts', async () => {
       const caller = new AbortController();
       onReply.set('one_phase', () => caller.abort(new Error('gave up')));
       await assert.rejects(synod.transaction(write, { signal: caller.signal }), /gave up/);
       await assertRows(0);
     });
 
-    testOnePhase('a script that fails before its commit throws its error', async () => {
+    testCommit('a script that fails before its commit throws its error', async () => {
       onReply.set('one_phase', ({ end }) => end.unshift('SELECT 1', failing));
       await assert.rejects(synod.transaction(write), /no_such_table/);
       await assertRows(0);
     });
 
     for (const sql of [failing, sleepSql]) {
-      testOnePhase(`a commit in one phase succeeds despite a later ${sql}`, async () => {
+      testCommit(`a commit in one phase succeeds despite a later ${sql}`, async () => {
         onReply.set('one_phase', ({ end }) => end.push(sql));
         await synod.transaction(write, { deadlineMs: 5_000 });
         await assertRows(1);
         assert.notEqual(await selectValue(sessionIdSql), sessionId);
       });
 
-      test(`the agent finishes a phase 2 that runs ${sql}`, async () => {
+      testCommit(`the agent finishes a phase 2 that runs ${sql}`, async () => {
         onReply.set('end', (reply) => Object.assign(reply.commit, { [name]: [sql] }));
         await synod.transaction(writeInTwoPhases);
         assert.ok(replies.has('finish'));
@@ -186,7 +191,7 @@ for (const [name, { pool, selectValue, sessionIdSql, sleepSql }] of Object.entri
       });
     }
 
-    test('a late outcome frees the connection and its slot', async () => {
+    testCommit('a late outcome frees the connection and its slot', async () => {
       onReply.set('end', () => synod.transaction(write));
       await synod.transaction(writeInTwoPhases);
       assert.ok(replies.has('finish'));

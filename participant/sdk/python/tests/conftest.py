@@ -14,13 +14,14 @@ import synod.psycopg
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item):
-    """On a busy machine, a transaction can be reported as running, which rules out the one-phase commit under test."""
+    """On a busy machine, the agent can take over the commit that a test wanted to observe."""
     try:
         return (yield)
-    finally:
+    except (Exception, pytest.fail.Exception):
         proxy = item.funcargs["service"].proxy if "service" in item.funcargs else item.funcargs.get("proxy")
-        if proxy and proxy.replies.get("one_phase") == {}:
-            pytest.skip("the transaction was too slow to commit in one phase")
+        if proxy and proxy.has_declined:
+            pytest.skip("the transaction was too slow for the application to commit it")
+        raise
 
 
 def create_database() -> str:

@@ -54,6 +54,8 @@ class AgentProxy(socketserver.ThreadingTCPServer):
         self.ops = []
         self.replies = {}
         self.on_reply = {}
+        # Whether the agent has declined to let the application commit, as it does for a slow transaction.
+        self.has_declined = False
         threading.Thread(target=self.serve_forever, args=[0.02], daemon=True).start()
 
     def replace_commit(self, sql):
@@ -66,7 +68,10 @@ class AgentProxy(socketserver.ThreadingTCPServer):
                 self.ops.append(op)
                 agent.sendall(request)
                 reply = self.replies[op] = json.loads(lines.readline())
-                if reply and op in self.on_reply:
+                has_committed = b"holds_connections" in request and "commit" not in reply and "error" not in reply
+                if has_committed or (op == "one_phase" and not reply):
+                    self.has_declined = True
+                elif op in self.on_reply:
                     self.on_reply[op](reply)
                 application.sendall(json.dumps(reply).encode() + b"\n")
 
