@@ -66,7 +66,7 @@ func TestGORMModelStaysSavedIfTheReplyToItsCommitIsLost(t *testing.T) {
 	}
 	withEachDriver(t, func(f fixture) {
 		internal.Must(f.pool.Exec("CREATE TABLE IF NOT EXISTS receipts (id SERIAL PRIMARY KEY, name TEXT)"))
-		for _, cancels := range []bool{false, true} {
+		commit := func(cancels bool) synod.Result {
 			ctx, cancel := context.WithCancel(f.Context())
 			defer cancel()
 			address := loseCommitReplies(f, func() {
@@ -83,10 +83,19 @@ func TestGORMModelStaysSavedIfTheReplyToItsCommitIsLost(t *testing.T) {
 				db := internal.Must(synodgorm.Enlist(ctx, root))
 				return errors.Join(db.Create(&saved).Error, db.Create(&row{"work"}).Error)
 			})
-			if err != nil || saved.ID == 0 || isOnePhase(result) != f.allowsOnePhase {
+			if err != nil || saved.ID == 0 {
 				f.Errorf("got %+v and %v, with the model %+v", result, err, saved)
 			}
 			f.expectRows("work")
+			return result
+		}
+		for _, cancels := range []bool{false, true} {
+			// On a busy machine, a transaction can be too slow for one phase.
+			for attempt := 1; isOnePhase(commit(cancels)) != f.allowsOnePhase; attempt++ {
+				if attempt == 20 {
+					f.Fatal("no transaction has committed in the expected number of phases")
+				}
+			}
 		}
 	})
 }

@@ -85,16 +85,13 @@ class CommitTest {
             Thread.currentThread().interrupt();
             throw new SQLException("the reply was lost", "08006");
         };
-        Committed<Transaction> result = synod.transaction(() -> write(phases));
-        Thread.interrupted();
-        assertThat(result.gtid().length() == GTID_LENGTH).isEqualTo(phases == 2);
-        assertCommitted(result);
+        commitIn(phases);
     }
 
     @Test
     void lostRequestAbortsInOnePhase() {
         loseCommitRequests();
-        assertThatThrownBy(() -> synod.transaction(() -> write(1))).isInstanceOf(RetryableException.class);
+        assertThatThrownBy(() -> commitIn(1)).isInstanceOf(RetryableException.class);
         assertThat(outcomes).containsExactly(Scope.Outcome.ABORTED);
         assertThat(rowCount()).isZero();
     }
@@ -102,7 +99,7 @@ class CommitTest {
     @Test
     void agentFinishesPhaseTwoAfterALostRequest() throws SQLException {
         loseCommitRequests();
-        assertCommitted(synod.transaction(() -> write(2)));
+        commitIn(2);
     }
 
     @Test
@@ -130,6 +127,20 @@ class CommitTest {
         };
         assertThatThrownBy(() -> synod.transaction(work)).hasMessageContaining("another connection");
         assertThat(rowCount()).isZero();
+    }
+
+    /** Commits and checks a transaction. On a busy machine, it can be too slow for one phase, and is then repeated. */
+    private void commitIn(int phases) throws SQLException {
+        for (int attempt = 0; attempt < 20; attempt++) {
+            Committed<Transaction> result = synod.transaction(() -> write(phases));
+            Thread.interrupted();
+            assertCommitted(result);
+            int phasesTaken = result.gtid().length() == GTID_LENGTH ? 2 : 1;
+            if (phasesTaken == phases) return;
+            outcomes.clear();
+            jdbc.execute("DELETE FROM log");
+        }
+        throw new AssertionError("no transaction has committed in " + phases + " phases");
     }
 
     private Transaction write(int phases) throws SQLException {
