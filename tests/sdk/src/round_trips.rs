@@ -56,7 +56,7 @@ pub(crate) async fn check(world: &World) {
     }
 }
 
-/// Checks the assumptions of [`agent_round_trips`] with a proxy between the first agent and its database.
+/// Checks the assumptions of `agent_round_trips` with a proxy between the first agent and its database.
 pub async fn check_agent(world: &mut World) {
     let proxy = Proxy::to(&world.login_url(0, "a")).await;
     let url = match world.adapter.engine {
