@@ -13,6 +13,7 @@ use crate::World;
 use crate::rules::{insert, read_gtid, return_to_first_agent};
 use crate::safety::{error_reply, new_id, resolve, row_count, run};
 use crate::tap::{Held, Point};
+use crate::world::HeldTransaction;
 
 pub(crate) async fn check_phase_two(world: &World) {
     failed_phase_two_is_no_error(world).await;
@@ -29,10 +30,8 @@ pub(crate) async fn check_one_phase(world: &World) {
 
 async fn failed_phase_two_is_no_error(world: &World) {
     for fault in [LoseRequest, LoseResponse, RequestFault::Silence] {
-        let id = new_id();
-        let reached = world.taps[0].stop_at(Point::Reply("end"));
-        let running = tokio::spawn(run(world, json!([insert("a", &id), insert("b", &id)])));
-        let held = reached.await.unwrap();
+        let body = |id: &str| json!({ "ops": [insert("a", id), insert("b", id)] });
+        let HeldTransaction { id, held, running } = world.run_until(Point::Reply("end"), body).await;
         world.proxy.arm(fault, |_| true);
         held.send(()).unwrap();
 
@@ -52,24 +51,28 @@ async fn failed_phase_two_is_no_error(world: &World) {
 
 /// More transactions than the pool has connections can wait for their outcomes, and none of them commits early.
 async fn connections_are_held_only_briefly(world: &World) {
-    let id = new_id();
     let mut waiting = Vec::new();
-    for number in 0..3 {
-        let reached = world.taps[0].stop_at(Point::Request("end"));
-        let ops = json!([read_gtid(), insert("a", &format!("{id}-{number}"))]);
-        let running = tokio::spawn(run(world, ops));
-        let held = timeout(Duration::from_secs(15), reached)
-            .await
-            .expect("the pool has a free connection");
-        waiting.push((held.unwrap(), running));
+    for _ in 0..3 {
+        let body = |id: &str| json!({ "ops": [read_gtid(), insert("a", id)] });
+        let reached = timeout(
+            Duration::from_secs(15),
+            world.run_until(Point::Request("end"), body),
+        );
+        waiting.push(reached.await.expect("the pool has a free connection"));
     }
-    let select = format!("SELECT id FROM ledger WHERE id LIKE '{id}%'");
-    assert_eq!(world.query("a", &select).await, [""; 0]);
-    for (held, running) in waiting {
+    for HeldTransaction { id, .. } in &waiting {
+        let select = format!("SELECT id FROM ledger WHERE id = '{id}'");
+        assert_eq!(world.query("a", &select).await, [""; 0]);
+    }
+    let mut ids = Vec::new();
+    for HeldTransaction { id, held, running } in waiting {
         held.send(()).unwrap();
         assert_eq!(running.await.unwrap()["outcome"], "committed");
+        ids.push(id);
     }
-    assert_eq!(row_count(world, &id).await, 3);
+    for id in ids {
+        assert_eq!(row_count(world, &id).await, 1);
+    }
 }
 
 async fn only_an_unknown_transaction_commits_in_one_phase(world: &World) {
@@ -182,14 +185,12 @@ impl OnePhaseCommit {
     async fn hold(world: &World) -> Self {
         // On a busy machine, a transaction can be slow enough to be reported as running.
         eventually("the agent allows a one-phase commit", async || {
-            let row = new_id();
-            let reached = world.taps[0].stop_at(Point::Reply("one_phase"));
-            let ops = json!([insert("a", &row), { "hook": row, "database": "a" }]);
-            let mut running = tokio::spawn(run(world, ops));
-            let held = tokio::select! {
-                held = reached => held.unwrap(),
-                _ = &mut running => return None,
-            };
+            let body = |row: &str| json!({ "ops": [insert("a", row), { "hook": row, "database": "a" }] });
+            let HeldTransaction {
+                id: row,
+                held,
+                running,
+            } = world.run_until(Point::Reply("one_phase"), body).await;
             let id = world.taps[0].latest_scope().pop().unwrap().reply["id"].take();
             if id.is_null() {
                 held.send(()).unwrap();

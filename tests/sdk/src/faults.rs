@@ -12,7 +12,6 @@ use synod_processes::{assert_fastest_run_within, eventually};
 use tokio::time::sleep;
 
 use crate::rules::{count, insert, return_to_first_agent};
-use crate::sql::Sql;
 use crate::tap::Point::{self, Reply, Request};
 use crate::{Engine, World};
 
@@ -372,19 +371,14 @@ pub async fn check_at_random(world: &mut World, fault_count: u32) {
 pub async fn check_rows_are_freed(world: &mut World) {
     for signal in [Signal::KILL, Signal::STOP] {
         assert_fastest_run_within(Duration::from_secs(3), async || {
-            let reached = world.taps[0].stop_at(Request("end"));
             let deadline_ms = if signal == Signal::KILL { 30_000 } else { 1_000 };
             let ops = json!([count(0), world.call([count(1)])]);
-            drop(tokio::spawn(world.initiate(
-                0,
-                &json!({ "ops": ops, "deadline_ms": deadline_ms, "max_attempts": 1 }),
-            )));
-            let held = reached.await.unwrap();
+            let body = |_: &str| json!({ "ops": ops, "deadline_ms": deadline_ms, "max_attempts": 1 });
+            let held = world.run_until(Request("end"), body).await.held;
             let (app, began_at) = (world.apps[0].as_ref().unwrap().id(), Instant::now());
             send_signal(app, signal);
             let held = (signal == Signal::STOP).then_some(held);
-            let mut other = Sql::connect(&world.database_url("a")).await.unwrap();
-            other.run("UPDATE counters SET count = count + 1").await.unwrap();
+            world.query("a", "UPDATE counters SET count = count + 1").await;
             let elapsed = began_at.elapsed();
             drop(held);
             world.disrupt(Party::Application, 0, true, || {}).await;

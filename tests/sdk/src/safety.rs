@@ -9,6 +9,7 @@ use synod_processes::eventually;
 use crate::World;
 use crate::rules::{insert, read_gtid, return_to_first_agent};
 use crate::tap::Point;
+use crate::world::HeldTransaction;
 
 /// Panics if the adapter breaks the rule.
 pub(crate) async fn check_rule(world: &World, rule: u32) {
@@ -267,13 +268,8 @@ async fn unmarked_route_rejects_a_transaction(world: &World) {
 }
 
 async fn interrupted_commit_is_not_reported_as_aborted(world: &World) {
-    let id = new_id();
-    let reached = world.taps[0].stop_at(Point::Reply("end"));
-    let mut running = tokio::spawn(run(world, json!([read_gtid(), insert("a", &id)])));
-    let held = tokio::select! {
-        held = reached => held.unwrap(),
-        response = &mut running => panic!("the commit did not pass the tap: {response:?}"),
-    };
+    let body = |id: &str| json!({ "ops": [read_gtid(), insert("a", id)] });
+    let HeldTransaction { id, held, running } = world.run_until(Point::Reply("end"), body).await;
     let interrupted = world.post(0, "interrupt", &json!({})).await;
     assert_eq!(interrupted["outcome"], "committed", "{interrupted}");
     // An SDK may either give up now, or wait for the reply.

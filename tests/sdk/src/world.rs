@@ -11,11 +11,17 @@ use synod_processes::proxy::Proxy;
 use synod_processes::{eventually, wait_for_listener};
 use tempfile::TempDir;
 use tokio::process::Command;
+use tokio::task::JoinHandle;
 
 use crate::logins::{Logins, with_login};
 use crate::peer::Peer;
+use crate::rules::return_to_first_agent;
+use crate::safety::new_id;
 use crate::sql::Sql;
-use crate::tap::Tap;
+use crate::tap::{Held, Point, Tap};
+
+/// Limits the wait for an adapter or a database, so that a test fails with its logs instead of hanging.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 const TABLES: &str = "CREATE TABLE ledger (id VARCHAR(100) PRIMARY KEY); \
                       CREATE TABLE counters (id INT PRIMARY KEY, count INT NOT NULL); \
@@ -61,6 +67,15 @@ pub struct World {
     pub directory: TempDir,
 }
 
+/// A transaction of the first instance that waits in its tap.
+pub(crate) struct HeldTransaction {
+    /// The id with which its request was built.
+    pub(crate) id: String,
+    pub(crate) held: Held,
+    /// Returns the adapter's response.
+    pub(crate) running: JoinHandle<Value>,
+}
+
 impl World {
     pub async fn start(adapter: Adapter) -> Self {
         let mut world = Self::without_apps(adapter).await;
@@ -103,7 +118,7 @@ impl World {
         let mut world = Self {
             adapter,
             http: reqwest::Client::builder()
-                .timeout(Duration::from_secs(60))
+                .timeout(RESPONSE_TIMEOUT)
                 .pool_max_idle_per_host(0)
                 .build()
                 .unwrap(),
@@ -256,6 +271,24 @@ impl World {
         }
     }
 
+    /// Has the first instance run a transaction up to a point. `body` builds the request from a new id.
+    ///
+    /// An SDK bypasses the tap after its agent was slow or restarted, so a transaction that ends earlier is replaced.
+    pub(crate) async fn run_until(&self, point: Point, body: impl Fn(&str) -> Value) -> HeldTransaction {
+        let mut responses = Vec::new();
+        while responses.len() < 5 {
+            let id = new_id();
+            let reached = self.taps[0].stop_at(point);
+            let mut running = tokio::spawn(self.initiate(0, &body(&id)));
+            tokio::select! {
+                held = reached => return HeldTransaction { id, held: held.unwrap(), running },
+                response = &mut running => responses.push(response.unwrap()),
+            }
+            return_to_first_agent(self).await;
+        }
+        panic!("{point:?} was not reached: {responses:?}");
+    }
+
     /// Runs a transaction once, and asserts its outcome. Returns the error's message.
     pub async fn expect(&self, outcome: &str, ops: Value) -> String {
         let response = self.initiate(0, &json!({ "ops": ops, "max_attempts": 1 })).await;
@@ -269,12 +302,9 @@ impl World {
     }
 
     pub async fn query(&self, database: &str, sql: &str) -> Vec<String> {
-        Sql::connect(&self.database_url(database))
-            .await
-            .unwrap()
-            .run(sql)
-            .await
-            .unwrap()
+        let running = async { Sql::connect(&self.database_url(database)).await?.run(sql).await };
+        let result = tokio::time::timeout(RESPONSE_TIMEOUT, running).await;
+        result.unwrap_or_else(|_| panic!("`{sql}` is blocked")).unwrap()
     }
 
     /// Waits until no branch is prepared.
