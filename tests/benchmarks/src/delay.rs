@@ -3,8 +3,11 @@
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::mpsc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+const BUFFER_BYTES: usize = 1 << 16;
 
 /// Returns a URL that leads to the same database, and delays each request. The proxy runs until the process exits.
 pub(crate) fn delayed_url(url: &str, delay: Duration) -> io::Result<String> {
@@ -26,18 +29,35 @@ pub(crate) fn delayed_url(url: &str, delay: Duration) -> io::Result<String> {
 
 fn serve(client: &TcpStream, address: &str, delay: Duration) -> io::Result<()> {
     let server = TcpStream::connect(address)?;
+    client.set_nodelay(true)?;
+    server.set_nodelay(true)?;
+    let (in_flight, requests) = mpsc::channel();
     thread::scope(|scope| {
-        scope.spawn(|| forward(&server, client, Duration::ZERO));
-        forward(client, &server, delay)
-    })
+        scope.spawn(|| forward_responses(&server, client));
+        scope.spawn(|| deliver_requests(requests, &server));
+        read_requests(client, delay, &in_flight);
+        drop(in_flight);
+    });
+    Ok(())
 }
 
-fn forward(mut from: &TcpStream, mut to: &TcpStream, delay: Duration) -> io::Result<()> {
-    to.set_nodelay(true)?;
-    let mut buffer = vec![0; 1 << 16];
-    while let Ok(count @ 1..) = from.read(&mut buffer) {
-        thread::sleep(delay);
-        to.write_all(&buffer[..count])?;
+/// Continues to read while earlier data is delayed, so that a request of several writes is delayed only once.
+fn read_requests(mut client: &TcpStream, delay: Duration, in_flight: &mpsc::Sender<(Instant, Vec<u8>)>) {
+    let mut buffer = vec![0; BUFFER_BYTES];
+    while let Ok(count @ 1..) = client.read(&mut buffer) {
+        _ = in_flight.send((Instant::now() + delay, buffer[..count].to_vec()));
     }
-    to.shutdown(Shutdown::Both)
+}
+
+fn deliver_requests(requests: mpsc::Receiver<(Instant, Vec<u8>)>, mut server: &TcpStream) -> io::Result<()> {
+    for (due_at, data) in requests {
+        thread::sleep(due_at.saturating_duration_since(Instant::now()));
+        server.write_all(&data)?;
+    }
+    server.shutdown(Shutdown::Both)
+}
+
+fn forward_responses(mut server: &TcpStream, mut client: &TcpStream) -> io::Result<()> {
+    _ = io::copy(&mut server, &mut client);
+    client.shutdown(Shutdown::Both)
 }
