@@ -253,7 +253,7 @@ impl FromStr for Gtid {
 
 /// Explains why the coordinator has no outcome for an id. It follows that id in a message.
 pub const DECIDED_BY_DATABASE: &str = "names a one-phase commit, whose outcome is in its database and not in the \
-     coordinator's log; run `synod database resolve URL ID` with the id from the in-doubt error";
+     coordinator's log; run `synod database resolve URL ID` with its id as GTID@RESOURCE, which the in-doubt error has";
 
 /// Identifies a one-phase commit (T15), and the only database that can resolve it. Its text is `GTID@RESOURCE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

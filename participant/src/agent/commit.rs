@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use synod_proto::ids::Gtid;
+use synod_proto::ids::{DECIDED_BY_DATABASE, Gtid};
 use tokio::time::Instant;
 
 use super::branch::ScopeBranch;
@@ -72,6 +72,9 @@ pub(super) async fn resolve(service: &Service, id: &str) -> Result<Reply, Failur
         Ok(one_phase_id) => one_phase::resolve(service, one_phase_id).await?,
         Err(_) => {
             let gtid: Gtid = id.parse().map_err(Failure::invalid)?;
+            if gtid.is_one_phase() {
+                return Err(Failure::invalid(format!("{gtid} {DECIDED_BY_DATABASE}")));
+            }
             service.participant()?.resolve(gtid).await?
         }
     };

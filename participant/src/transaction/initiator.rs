@@ -142,9 +142,6 @@ impl Participant {
         use synod_proto::command::{Decide, Proposal};
 
         let unknown = |message: String| Error::Unknown { gtid, message };
-        if gtid.is_one_phase() {
-            return Err(unknown(format!("it {}", synod_proto::ids::DECIDED_BY_DATABASE)));
-        }
         let session = self.session();
         let cluster_id = session.cluster_id().ok_or_else(|| unknown(session.last_seen()))?;
         let abort = synod_participant_core::transaction::AbortSubmission {

@@ -3,7 +3,7 @@
 use super::{Label, SLOW_US, SpanKind, Timeline, TimelineSpan, TransactionReport};
 use crate::auth::Identity;
 use crate::database::Database;
-use crate::ids::{Gtid, UnixMillis};
+use crate::ids::{Gtid, OnePhaseId, UnixMillis};
 use crate::session::{AbortCause, AbortKind, Outcome};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -81,6 +81,24 @@ impl HistoryRecord {
             Some(_) => Outcome::Aborted,
             None => Outcome::Committed,
         })
+    }
+
+    /// Returns the gtid to show. A one-phase commit's has the form that the coordinator rejects, so that a reader who
+    /// copies it cannot obtain an outcome from the log (T15).
+    #[must_use]
+    pub fn display_gtid(&self) -> Gtid {
+        match self.is_one_phase {
+            true => self.gtid.to_one_phase(),
+            false => self.gtid,
+        }
+    }
+
+    /// Returns the id with which its database resolves a one-phase commit, if the report names that database.
+    #[must_use]
+    pub fn one_phase_id(&self) -> Option<OnePhaseId> {
+        let spans = &self.report.as_ref().filter(|_| self.is_one_phase)?.timeline.spans;
+        let commit = spans.iter().find(|span| span.kind == SpanKind::OnePhaseCommit)?;
+        Some(OnePhaseId::new(self.gtid, commit.resource?))
     }
 
     /// Returns `false` if `requested` names a one-phase commit, and this record has only the log's view of it.

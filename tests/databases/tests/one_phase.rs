@@ -292,7 +292,18 @@ async fn t15_log_never_answers_for_a_one_phase_commit() {
         TransactionStatus::Undecided
     );
     let shown = ["Committed in one phase", "o-17"];
-    console.wait_for_page("/transactions", &shown).await;
+    let page = console.wait_for_page("/transactions", &shown).await;
+    assert!(page.contains(&format!("<code>{gtid}</code>")), "{page}");
+
+    // An id that a reader copies must not lead to the log.
+    for command in ["txn list --label order=o-17", &format!("txn get {gtid}")] {
+        for format in ["", "--json"] {
+            let arguments = Vec::from_iter(command.split(' ').chain(format.split_whitespace()));
+            let (_, text) = output_of(cluster.cli_command(None, &arguments)).await;
+            assert!(text.contains(&gtid.to_string()), "{text}");
+            assert!(!text.contains(&original.to_string()), "{text}");
+        }
+    }
 
     let channel = cluster.channel(cluster.leader().await).await.unwrap();
     let mut admin = v1::admin_client::AdminClient::new(channel);
@@ -320,6 +331,7 @@ async fn t15_log_never_answers_for_a_one_phase_commit() {
             code == Some(0) && text.contains(": committed in one phase"),
             "{text}"
         );
+        assert!(text.contains(&format!("{gtid}@{}", database.id())), "{text}");
         assert!(!text.contains("abort"), "{text}");
         let resolve = [
             "txn", "resolve", &id, "--abort", "--author", "ada", "--reason", "stuck",

@@ -13,6 +13,7 @@ use crate::World;
 use crate::rules::{insert, read_gtid, return_to_first_agent};
 use crate::safety::{error_reply, new_id, resolve, row_count, run};
 use crate::tap::{Held, Point};
+use crate::wire::Wire;
 use crate::world::HeldTransaction;
 
 pub(crate) async fn check_phase_two(world: &World) {
@@ -99,6 +100,12 @@ async fn only_an_unknown_transaction_commits_in_one_phase(world: &World) {
     assert_eq!((&response["gtid"], &response["visible"]), (&id, &json!(true)));
     let resolved = world.post(1, "resolve", &json!({ "gtid": id })).await;
     assert_eq!(resolved["outcome"], "committed", "{resolved}");
+    let (without_database, _) = id.as_str().unwrap().split_once('@').unwrap();
+    let mut agent = Wire::connect(&world.socket(1)).await.unwrap();
+    let rejection = agent
+        .request(&json!({ "op": "resolve", "gtid": without_database }))
+        .await;
+    assert_eq!(rejection.unwrap()["error"], "failed");
     eventually("the history has the commit", async || {
         let get = world
             .cluster

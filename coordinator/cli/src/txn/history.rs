@@ -98,7 +98,7 @@ pub(super) fn list(
         let next = page.records.last().map(|last| Some(last.gtid));
         Ok((page.records, next))
     };
-    let listed = client::block_on(Listing::collect(count, after, page))?;
+    let listed = client::block_on(Listing::collect(count, after.map(Gtid::original), page))?;
     let now_unix_ms = now_unix_ms();
     let note = coverage.explain_search(filter, |time| time_and_age(now_unix_ms, time));
     let text = match listed.rows.is_empty() {
@@ -107,7 +107,9 @@ pub(super) fn list(
     };
     let rows: Vec<_> = listed.rows.iter().cloned().map(HistoryRow::from).collect();
     let found = json!({ "transactions": rows, "history_note": format!("the history is incomplete: {note}") });
-    listed.show(client_args.json, found, &text, |last| Some(last.gtid.to_string()))
+    listed.show(client_args.json, found, &text, |last| {
+        Some(last.display_gtid().to_string())
+    })
 }
 
 async fn query(query: HistoryQuery, client_args: &ClientArgs) -> Result<HistoryPage, CliError> {
@@ -201,7 +203,7 @@ fn render_list(records: &[HistoryRecord], now_unix_ms: u64) -> String {
         let bottlenecks = record.bottlenecks().into_iter();
         let cause = record.cause.as_ref();
         vec![
-            record.gtid.to_string(),
+            record.display_gtid().to_string(),
             status(record),
             age(now_unix_ms, record.gtid.began_at().0),
             attempt(record),
@@ -250,6 +252,7 @@ fn render_attempt(record: &HistoryRecord, blockers: &BTreeMap<Gtid, String>, now
             "labels",
             Some(join(record.labels().iter().map(ToString::to_string))),
         ),
+        ("one-phase id", record.one_phase_id().map(|id| id.to_string())),
         ("root cause", root_cause(record)),
         ("cause", cause),
         (
@@ -300,7 +303,7 @@ fn render_attempt(record: &HistoryRecord, blockers: &BTreeMap<Gtid, String>, now
     let (number, took) = (attempt(record), precise_duration(record.duration_us));
     let heading = format!(
         "attempt {number}: {} {} after {took}\n",
-        record.gtid,
+        record.display_gtid(),
         status(record)
     );
     lines
@@ -362,6 +365,7 @@ fn time_and_age(now_unix_ms: u64, time: UnixMillis) -> String {
 
 impl From<HistoryRecord> for HistoryRow {
     fn from(record: HistoryRecord) -> Self {
+        let gtid = record.display_gtid();
         let (status, total_us) = (status(&record), record.total_us());
         let root_cause = record.root_cause().cloned().map(Into::into);
         let lock_wait = |wait: LockWait| LockWaitRow {
@@ -384,7 +388,7 @@ impl From<HistoryRecord> for HistoryRow {
             omitted_span_count: report.timeline.omitted_count,
         });
         Self {
-            gtid: record.gtid,
+            gtid,
             status,
             is_one_phase: record.is_one_phase,
             began_at_unix_ms: record.gtid.began_at().0,

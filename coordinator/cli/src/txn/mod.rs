@@ -17,7 +17,7 @@ use serde::Serialize;
 use serde_json::json;
 use std::fmt;
 use synod_console::story::is_branch_of_steps;
-use synod_proto::history::{HistoryFilter, Label};
+use synod_proto::history::{HistoryFilter, HistoryRecord, Label};
 use synod_proto::ids::{CallId, DECIDED_BY_DATABASE, ExecutionId, Gtid};
 use synod_proto::session::{
     AbortCause, BranchStatus, CompletionStatus, Decision, Outcome, TransactionStatus, TransactionSummary,
@@ -260,8 +260,12 @@ fn get(requested: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Resul
     let one_phase = attempts.one_phase(gtid).filter(|_| !is_logged_commit);
     let is_one_phase = requested.is_one_phase() || one_phase.is_some();
     if is_one_phase {
-        let record = one_phase.filter(|record| record.is_decided);
-        let record = record.ok_or_else(|| decided_by_database(ExitKind::NoOutcome, requested))?;
+        let Some(record) = one_phase.filter(|record| record.is_decided) else {
+            return Err(match one_phase.and_then(HistoryRecord::one_phase_id) {
+                Some(id) => decided_by_database(ExitKind::NoOutcome, id),
+                None => decided_by_database(ExitKind::NoOutcome, requested),
+            });
+        };
         outcome = record.outcome();
         status = match &record.cause {
             Some(cause) => TransactionStatus::Aborted(cause.clone()),
@@ -271,10 +275,11 @@ fn get(requested: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Resul
             },
         };
     }
-    let mut transaction = transaction(gtid, status.clone(), None);
+    let shown = one_phase.map_or(gtid, HistoryRecord::display_gtid);
+    let mut transaction = transaction(shown, status.clone(), None);
     if !is_logged_commit && !client_args.json {
         let manner = if is_one_phase { " in one phase" } else { "" };
-        print(&format!("{requested}: {}{manner}\n", transaction.status))?;
+        print(&format!("{shown}: {}{manner}\n", transaction.status))?;
     }
     let record = attempts.records.iter().find(|record| record.gtid == gtid);
     let root_cause = record.and_then(history::root_cause);
@@ -414,8 +419,8 @@ fn resolve(gtid: Gtid, action: Action, operator: &OperatorArgs) -> Result<ExitKi
     })
 }
 
-fn decided_by_database(kind: ExitKind, gtid: Gtid) -> CliError {
-    CliError::new(kind, format!("{gtid} {DECIDED_BY_DATABASE}"))
+fn decided_by_database(kind: ExitKind, id: impl fmt::Display) -> CliError {
+    CliError::new(kind, format!("{id} {DECIDED_BY_DATABASE}"))
 }
 
 fn unreadable(malformed: MalformedMessage) -> CliError {

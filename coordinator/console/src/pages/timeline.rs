@@ -64,7 +64,7 @@ pub(super) fn attempts(attempts: &[HistoryRecord], current: Gtid) -> Markup {
                 };
                 div.span.(outcome_tone(record)) {
                     div {
-                        @if record.gtid == current { strong { (title) } } @else { a href={ "/transactions/" (record.gtid.to_string()) } { (title) } }
+                        @if record.gtid == current { strong { (title) } } @else { a href={ "/transactions/" (record.display_gtid().to_string()) } { (title) } }
                         span.muted { " " (record.outcome().map_or_else(|| "undecided".to_owned(), |outcome| outcome.to_string())) }
                     }
                     (bar(start_us(record), record.duration_us, total_us))

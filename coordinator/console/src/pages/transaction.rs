@@ -92,7 +92,10 @@ async fn details(
         @if is_one_phase && history::outcome(None, record).is_none() {
             (notice(Tone::Warning, &html! {
                 strong { "Only its database knows the outcome of this one-phase commit" }
-                p { "Run " code { "synod database resolve URL ID" } " with the id from the in-doubt error." }
+                @match record.and_then(HistoryRecord::one_phase_id) {
+                    Some(id) => { p { "Run " code { "synod database resolve URL " (id.to_string()) } "." } }
+                    None => { p { "Run " code { "synod database resolve URL ID" } " with the id from the in-doubt error." } }
+                }
             }))
         }
         @if records.len() > 1 {

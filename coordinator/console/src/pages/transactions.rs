@@ -231,7 +231,7 @@ fn recorded_row(
     Row {
         id: format!("txn-{}", record.gtid),
         cells: [
-            link(record.gtid),
+            link(record.display_gtid()),
             html! {
                 (history::status_badge(status, Some(record)))
                 @if has_dead_letter { " " (badge(Tone::Critical, "Dead letter")) }
