@@ -13,7 +13,9 @@ use super::termination::kill_sql;
 use super::transaction_sql::script;
 use super::{MySqlInner, MySqlTransaction, XaBranchPhase, error_number, xid};
 use crate::resource::{BranchContext, OnePhaseResult, ResourceError};
-use crate::stores::sql::{self, BranchName, PooledConnection, SqlConnection as _, with_timeout};
+use crate::stores::sql::{
+    self, BranchName, ConnectionOwner, PooledConnection, SqlConnection as _, with_timeout,
+};
 
 impl MySqlInner {
     pub(super) async fn commit_one_phase(
@@ -28,7 +30,9 @@ impl MySqlInner {
         let (Some(XaBranchPhase::Working), Some((_, name))) = (phase, &tx.branch) else {
             return Err(ResourceError::Aborted { branch });
         };
-        let commit = script(&self.transaction_sql.commit_branch(branch, name));
+        let owner = ConnectionOwner::Library(tx.isolation);
+        let marker = branch.gtid.one_phase_marker();
+        let commit = script(&self.transaction_sql.commit_branch(owner, marker, name));
         let mut connection = tx.into_connection();
         let id = connection.id;
         let result = timeout(left, connection.run_after_work(&commit)).await;

@@ -7,8 +7,8 @@ use super::flavor::Flavor;
 use super::messages::DIALECT;
 use super::phase_two::{PreparedBranch, REQUIRE_WRITABLE, UNKNOWN_XID};
 use super::transaction_sql::{
-    LOGIN_FINGERPRINT, TransactionSql, handler_xid, record_handler, require_writable_server,
-    server_fingerprint,
+    LOGIN_FINGERPRINT, TransactionSql, handler_xid, record_handler, require, server_fingerprint,
+    writable_server,
 };
 use super::{MySqlDatabase, error_number, termination, xid};
 use crate::inbox::Delivery;
@@ -36,7 +36,7 @@ pub(super) fn commit_script(name: &BranchName) -> Vec<String> {
     vec![
         format!(
             "SET {}, @synod.autocommit = @@autocommit, autocommit = 1",
-            require_writable_server()
+            require(&[writable_server()])
         ),
         format!("XA COMMIT {}", xid(name)),
         "SET autocommit = @synod.autocommit".to_owned(),
@@ -65,10 +65,11 @@ impl TransactionSql {
         name: &BranchName,
     ) -> Vec<String> {
         let application = ConnectionOwner::Application(enlistment);
-        let mut script = self.check_work(false);
-        script.push(self.insert_marker(application, marker));
-        script.extend(self.commit_unprepared(application, &xid(name)));
-        script
+        [
+            self.check_work(false),
+            self.commit_branch(application, marker, name),
+        ]
+        .concat()
     }
 
     /// `XA END` fails after a deadlock, but `XA ROLLBACK` then succeeds without it.

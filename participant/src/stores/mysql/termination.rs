@@ -73,8 +73,8 @@ pub(super) fn publish_deadline_sql(
     });
     format!(
         "{}, @synod.gtid = _binary '{gtid}', net_write_timeout = CAST(LEAST(@@GLOBAL.net_write_timeout, {delay}) AS UNSIGNED), \
-         @synod.unused = RELEASE_ALL_LOCKS(), \
-         @synod.unused = CONCAT_WS('', GET_LOCK({id_lock}, 0), {}, GET_LOCK(CONCAT('synod.open.', {id}), 0){branch_lock})",
+         @synod.unused = CONCAT_WS('', RELEASE_ALL_LOCKS(), GET_LOCK({id_lock}, 0), {}, \
+         GET_LOCK(CONCAT('synod.open.', {id}), 0){branch_lock})",
         flavor.set_idle_timeout_sql(delay),
         locks.join(", "),
     )

@@ -11,7 +11,7 @@ use super::messages::DIALECT;
 use super::{termination, xid};
 use crate::stores::sql::ConnectionOwner::{self, Application, Library};
 use crate::stores::sql::{
-    BranchName, SAVEPOINT, SystemTables, insert_marker_if_sql, insert_marker_sql, release_sql,
+    BranchName, Enlistment, SAVEPOINT, SystemTables, insert_marker_if_sql, insert_marker_sql, release_sql,
 };
 
 /// The messages by which the agent recognizes two failed checks, since all checks have the same error number.
@@ -75,6 +75,20 @@ pub(super) struct TransactionSql {
     pub(super) lock_timeout: u64,
 }
 
+/// A condition without which a script must fail.
+pub(super) struct SessionCheck {
+    condition: String,
+    /// The error's message, which must not have a comma.
+    problem: &'static str,
+}
+
+impl SessionCheck {
+    fn new(condition: impl Into<String>, problem: &'static str) -> Self {
+        let condition = condition.into();
+        Self { condition, problem }
+    }
+}
+
 impl TransactionSql {
     /// Begins an XA transaction, in which the server rejects `COMMIT`, `ROLLBACK`, DDL, and every statement after a
     /// deadlock.
@@ -116,23 +130,13 @@ impl TransactionSql {
                 ),
             ],
             Application(enlistment) => {
-                let mut assignments = vec![
-                    require_writable_server(),
-                    require_same_server(enlistment.fingerprint[1]),
+                let assignments = [
+                    require(&self.session_checks(enlistment, branch.is_some())),
+                    format!("@synod.id = {}", enlistment.tag),
+                    "@synod.lock_timeout = @@innodb_lock_wait_timeout".to_owned(),
+                    "@synod.autocommit = @@autocommit".to_owned(),
+                    format!("@synod.server = {}", enlistment.fingerprint[1]),
                 ];
-                if !self.is_role_shared {
-                    assignments.push(require_same_login(enlistment.fingerprint[0]));
-                }
-                match self.flavor {
-                    Flavor::MariaDb => assignments.push(require_undo_records()),
-                    Flavor::MySql if branch.is_some() => assignments.push(require_durable_branch()),
-                    Flavor::MySql => {}
-                }
-                assignments.extend(self.has_foreign_key_setting.then(require_native_foreign_keys));
-                assignments.push(format!("@synod.id = {}", enlistment.tag));
-                assignments.push("@synod.lock_timeout = @@innodb_lock_wait_timeout".to_owned());
-                assignments.push("@synod.autocommit = @@autocommit".to_owned());
-                assignments.push(format!("@synod.server = {}", enlistment.fingerprint[1]));
                 // If one of the checks fails, nothing is assigned.
                 vec![format!(
                     "SET {}, innodb_lock_wait_timeout = {}, {NO_AUTOCOMMIT}, {deadline}",
@@ -141,6 +145,21 @@ impl TransactionSql {
                 )]
             }
         }
+    }
+
+    fn session_checks(&self, enlistment: Enlistment, is_branch: bool) -> Vec<SessionCheck> {
+        let [login, server] = enlistment.fingerprint;
+        let mut checks = vec![writable_server(), same_server(server)];
+        if !self.is_role_shared {
+            checks.push(same_login(login));
+        }
+        match self.flavor {
+            Flavor::MariaDb => checks.push(undo_records()),
+            Flavor::MySql if is_branch => checks.push(durable_branch()),
+            Flavor::MySql => {}
+        }
+        checks.extend(self.has_foreign_key_setting.then(native_foreign_keys));
+        checks
     }
 
     /// Sets the default database, the lock timeouts and the constraint checks on a connection of the library, where earlier
@@ -166,12 +185,12 @@ impl TransactionSql {
             statements.push(release_sql(true).to_owned());
         }
         if self.flavor == Flavor::MariaDb {
-            statements.push(format!("SET {}", require_undo_records()));
+            statements.push(format!("SET {}", require(&[undo_records()])));
         }
         statements
     }
 
-    pub(super) fn insert_marker(&self, owner: ConnectionOwner, marker: BranchId) -> String {
+    fn insert_marker(&self, owner: ConnectionOwner, marker: BranchId) -> String {
         self.tables.sql(&match owner {
             Library(_) => insert_marker_sql(&DIALECT, marker),
             // In any other session, such as one that a driver has reopened, the marker would commit on its own.
@@ -223,25 +242,25 @@ impl TransactionSql {
         }
     }
 
-    /// Commits a branch in one phase on a connection of the library, after [`check_work`](Self::check_work).
-    pub(super) fn commit_branch(&self, branch: BranchId, name: &BranchName) -> Vec<String> {
-        vec![
-            self.tables
-                .sql(&insert_marker_sql(&DIALECT, branch.gtid.one_phase_marker())),
-            format!("XA END {}", xid(name)),
-            format!("XA COMMIT {} ONE PHASE", xid(name)),
-            AUTOCOMMIT.to_owned(),
-            termination::withdraw_sql(self.flavor),
-        ]
+    /// Inserts a branch's marker and commits in one phase, after [`check_work`](Self::check_work).
+    pub(super) fn commit_branch(
+        &self,
+        owner: ConnectionOwner,
+        marker: BranchId,
+        name: &BranchName,
+    ) -> Vec<String> {
+        let mut statements = vec![self.insert_marker(owner, marker)];
+        statements.extend(self.commit_unprepared(owner, &xid(name)));
+        statements
     }
 
-    /// Commits an XA transaction of the application in one phase.
-    pub(super) fn commit_unprepared(&self, owner: ConnectionOwner, xid: &str) -> Vec<String> {
-        vec![
-            format!("XA END {xid}"),
-            format!("XA COMMIT {xid} ONE PHASE"),
-            self.withdraw_deadline(owner),
-        ]
+    fn commit_unprepared(&self, owner: ConnectionOwner, xid: &str) -> Vec<String> {
+        let mut statements = vec![format!("XA END {xid}"), format!("XA COMMIT {xid} ONE PHASE")];
+        if let Library(_) = owner {
+            statements.push(AUTOCOMMIT.to_owned());
+        }
+        statements.push(self.withdraw_deadline(owner));
+        statements
     }
 
     /// Rolls back a branch or a handler on a connection of the library.
@@ -275,11 +294,11 @@ pub(super) fn rollback_ended_branch(name: &BranchName) -> String {
 /// Runs the update that records a handler as applied, and fails unless it finds its row. That row was written before the
 /// work, so it shows that the earlier writes still exist.
 pub(super) fn record_handler(update: String) -> [String; 2] {
-    let has_row = require(
+    let has_row = SessionCheck::new(
         "ROW_COUNT() > 0",
         "the earlier writes of this handler were undone; keep unique_checks on and delete no row of Synod",
     );
-    [update, format!("SET {has_row}")]
+    [update, format!("SET {}", require(&[has_row]))]
 }
 
 /// Joins statements for one round trip. The result is empty or ends with a semicolon.
@@ -318,15 +337,15 @@ pub(super) fn handler_xid(tag: u64) -> String {
 }
 
 /// `XA START` succeeds on a read-only server, and an administrator's login could even write there.
-pub(super) fn require_writable_server() -> String {
-    require("NOT @@GLOBAL.read_only", READ_ONLY_SERVER)
+pub(super) fn writable_server() -> SessionCheck {
+    SessionCheck::new("NOT @@GLOBAL.read_only", READ_ONLY_SERVER)
 }
 
 /// No agent would look for a branch that is prepared in a copy of the database (T11). A session computes the fingerprint
 /// only until it has passed this check.
-fn require_same_server(fingerprint: i64) -> String {
-    require(
-        &format!(
+fn same_server(fingerprint: i64) -> SessionCheck {
+    SessionCheck::new(
+        format!(
             "@synod.server <=> {fingerprint} OR {} = {fingerprint}",
             server_fingerprint()
         ),
@@ -335,24 +354,24 @@ fn require_same_server(fingerprint: i64) -> String {
 }
 
 /// The agent could not kill the connection of another login (T24).
-fn require_same_login(fingerprint: i64) -> String {
-    require(
-        &format!("{LOGIN_FINGERPRINT} = {fingerprint}"),
+fn same_login(fingerprint: i64) -> SessionCheck {
+    SessionCheck::new(
+        format!("{LOGIN_FINGERPRINT} = {fingerprint}"),
         "the application and its agent have different logins; give both the same or give the agent a shared role (SYNOD_ROLE)",
     )
 }
 
 /// Without these settings, MySQL could lose a prepared branch.
-fn require_durable_branch() -> String {
-    require(
+fn durable_branch() -> SessionCheck {
+    SessionCheck::new(
         "@@xa_detach_on_prepare AND (@@sql_log_bin OR NOT @@log_bin)",
         "this session could lose a prepared branch; turn on xa_detach_on_prepare and sql_log_bin",
     )
 }
 
 /// The server may have restarted since the agent checked it (E10). After a failover, it may also be older than 9.6.
-fn require_native_foreign_keys() -> String {
-    require(
+fn native_foreign_keys() -> SessionCheck {
+    SessionCheck::new(
         "TRUE /*!90600 AND @@innodb_native_foreign_keys */",
         "this server hides lock errors in cascades; restart it with innodb_native_foreign_keys = ON",
     )
@@ -360,17 +379,20 @@ fn require_native_foreign_keys() -> String {
 
 /// With both constraint checks off, MariaDB loads an empty table without undo records. A duplicate key then silently undoes
 /// all earlier writes, even with `INSERT IGNORE`.
-fn require_undo_records() -> String {
-    require(
+fn undo_records() -> SessionCheck {
+    SessionCheck::new(
         "@@unique_checks OR @@foreign_key_checks",
         "MariaDB can silently undo writes while both unique_checks and foreign_key_checks are off; turn one on",
     )
 }
 
-/// Returns an assignment that has no effect if the condition holds. Otherwise it fails with error 1231, and the server
-/// quotes `problem`, which must not have a comma.
-fn require(condition: &str, problem: &str) -> String {
-    format!("sql_mode = IF({condition}, @@sql_mode, 'synod: {problem}')")
+/// Returns an assignment that has no effect if all conditions hold. Otherwise it fails with error 1231, and the server
+/// quotes the first problem. The checks share it, because MariaDB runs each assignment in a compound statement separately.
+pub(super) fn require(checks: &[SessionCheck]) -> String {
+    let failures = Vec::from_iter(checks.iter().map(|SessionCheck { condition, problem }| {
+        format!("WHEN ({condition}) IS NOT TRUE THEN 'synod: {problem}'")
+    }));
+    format!("sql_mode = CASE {} ELSE @@sql_mode END", failures.join(" "))
 }
 
 #[cfg(all(test, feature = "agent"))]

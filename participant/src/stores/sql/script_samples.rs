@@ -67,7 +67,10 @@ pub(in crate::stores) fn list(title: &str, round_trips: &[String]) -> String {
     for script in round_trips {
         for statement in split(script, ';') {
             match statement.starts_with("SET ") && !statement.starts_with("SET STATEMENT") {
-                true => writeln!(listing, "{};", split(statement, ',').join(",\n  ")).unwrap(),
+                true => {
+                    let assignments = split(statement, ',').join(",\n  ");
+                    writeln!(listing, "{};", assignments.replace(" WHEN ", "\n    WHEN ")).unwrap();
+                }
                 false => writeln!(listing, "{statement};").unwrap(),
             }
         }
