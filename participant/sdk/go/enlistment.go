@@ -137,7 +137,12 @@ func (e *enlistment) runEndScript() (receipt string, err error) {
 	if e.scope.remaining() == 0 {
 		return "", errDeadline
 	}
-	return e.branch.End(e.scope.ctx, e.scripts.End, e.scripts.Receipt)
+	receipt, err = e.branch.End(e.scope.ctx, e.scripts.End, e.scripts.Receipt)
+	if isTransaction := e.scope.gtid != ""; isTransaction && err == nil {
+		// If the driver cancels PostgreSQL's wait for a synchronous standby, the script succeeds without being durable.
+		err = context.Cause(e.scope.ctx)
+	}
+	return receipt, err
 }
 
 // commit runs phase 2, closes the branch, and reports whether the script has succeeded.

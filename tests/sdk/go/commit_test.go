@@ -8,9 +8,13 @@ import (
 	"io"
 	"net"
 	"net/url"
+	"strings"
 	"sync/atomic"
 	"testing"
 
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/jackc/pgx/v5/tracelog"
 	"gorm.io/gorm"
 
 	"synod-tests/internal"
@@ -98,6 +102,27 @@ func TestGORMModelStaysSavedIfTheReplyToItsCommitIsLost(t *testing.T) {
 			}
 		}
 	})
+}
+
+// The cancellation may have ended the server's wait for a synchronous standby, which is no error.
+func TestCancelledPrepareAbortsDespiteItsReceipt(t *testing.T) {
+	f := newFixture(t, "pgx")
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	afterQuery := func(_ context.Context, _ tracelog.LogLevel, _ string, data map[string]any) {
+		if query, _ := data["sql"].(string); strings.Contains(query, "PREPARE TRANSACTION") {
+			cancel()
+		}
+	}
+	pool := newPgxPool(t, func(config *pgxpool.Config) {
+		config.ConnConfig.Tracer = &tracelog.TraceLog{Logger: tracelog.LoggerFunc(afterQuery), LogLevel: tracelog.LogLevelInfo}
+	})
+	_, err := f.client.Transact(ctx, enlistedIn(pool, func(ctx context.Context, tx pgx.Tx) error {
+		f.choosePhases(ctx)
+		return errorOf(tx.Exec(ctx, insertSQL("work")))
+	}))
+	f.expectError(err, context.Canceled, "")
+	f.expectRows()
 }
 
 func TestFailedWorkKeepsACleanMySQLConnection(t *testing.T) {
