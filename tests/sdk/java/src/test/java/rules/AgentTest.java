@@ -3,6 +3,7 @@ package rules;
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.awaitility.Awaitility.await;
 
 import example.synod.Synod;
 import example.synod.TransactionOptions;
@@ -88,11 +89,16 @@ class AgentTest {
                                         "spring.ssl.bundle.pem.agent.keystore.certificate=" + files + "/tls.crt",
                                         "spring.ssl.bundle.pem.agent.keystore.private-key=" + files + "/tls.key",
                                         "spring.ssl.bundle.pem.agent.truststore.certificate=" + files + "/ca.crt")
-                                .run(context -> assertFails(context.getBean(Synod.class), message));
+                                .run(context -> assertEventuallyFails(context.getBean(Synod.class), message));
                     });
         } finally {
             agent.destroy();
         }
+    }
+
+    /** On a busy machine, a JVM's first TLS handshake can time out. */
+    private static void assertEventuallyFails(Synod client, String message) {
+        await().pollInSameThread().atMost(Duration.ofMinutes(1)).untilAsserted(() -> assertFails(client, message));
     }
 
     private static void assertFails(Synod client, String message) {

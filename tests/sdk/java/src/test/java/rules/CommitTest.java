@@ -57,6 +57,8 @@ class CommitTest {
     /** Intercepts each script that commits. */
     MethodInterceptor onCommit = MethodInvocation::proceed;
 
+    int defaultQueryTimeoutSeconds;
+
     CommitTest(String driver, boolean autoCommit) {
         database = driver.equals("postgresql") ? "postgres" : "mysql";
         String url = driver.equals("postgresql") ? POSTGRES : MYSQL;
@@ -100,6 +102,29 @@ class CommitTest {
     void agentFinishesPhaseTwoAfterALostRequest() throws SQLException {
         loseCommitRequests();
         commitIn(2);
+    }
+
+    @Test
+    void interruptedThreadResolvesOnANewConnection() throws SQLException {
+        String gtid = synod.transaction(() -> write(2)).gtid();
+        try (Synod unconnected = Synod.builder().build()) {
+            Thread.currentThread().interrupt();
+            assertThat(unconnected.resolve(gtid)).isTrue();
+        } finally {
+            assertThat(Thread.interrupted()).isTrue();
+        }
+    }
+
+    @Test
+    void defaultQueryTimeoutCannotCancelACommit() throws SQLException {
+        List<Integer> timeouts = new ArrayList<>();
+        defaultQueryTimeoutSeconds = 60;
+        onCommit = script -> {
+            timeouts.add(((Statement) script.getThis()).getQueryTimeout());
+            return script.proceed();
+        };
+        commitIn(1);
+        assertThat(timeouts).containsOnly(0);
     }
 
     @Test
@@ -183,7 +208,9 @@ class CommitTest {
                     && call.getArguments()[0].toString().contains("COMMIT");
             Object result = commits ? onCommit.invoke(call) : call.proceed();
             if (result instanceof Connection connection) return intercepted(Connection.class, connection);
-            return result instanceof Statement statement ? intercepted(Statement.class, statement) : result;
+            if (!(result instanceof Statement statement)) return result;
+            statement.setQueryTimeout(defaultQueryTimeoutSeconds);
+            return intercepted(Statement.class, statement);
         };
         ProxyFactory factory = new ProxyFactory(type, interceptor);
         factory.setTarget(target);

@@ -102,6 +102,8 @@ final class Agent {
         for (int start = first, count = 0; count < addresses.size(); count++) {
             int index = (start + count) % addresses.size();
             URI address = addresses.get(index);
+            // A pending interrupt would close the socket, so that an interrupted commit could not be resolved.
+            boolean wasInterrupted = Thread.interrupted();
             try {
                 Channel channel = dial(address);
                 first = index;
@@ -109,6 +111,8 @@ final class Agent {
             } catch (IOException | AgentLostException error) {
                 problems.add((address.getHost() == null ? address.getPath() : address.getHost()) + ": "
                         + error.getMessage());
+            } finally {
+                if (wasInterrupted) Thread.currentThread().interrupt();
             }
         }
         throw new RetryableException("cannot reach the agent; check its address " + problems, null);

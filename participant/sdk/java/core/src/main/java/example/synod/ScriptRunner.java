@@ -52,9 +52,10 @@ final class ScriptRunner {
         // In two-phase commit, only the agent knows the value.
         String expected = reply.path("expected_receipt").asString(lastValue);
         hasFailed = lastValue == null || !lastValue.equals(expected);
-        if (hasFailed)
+        if (hasFailed) {
             throw new SQLException(
                     "the end script returned the result of another statement; check the driver and any proxy");
+        }
         return lastValue;
     }
 
@@ -116,6 +117,9 @@ final class ScriptRunner {
     private String execute(String sql) throws SQLException {
         try (Statement statement = connection.createStatement()) {
             statement.setEscapeProcessing(false);
+            // A pool's default could cancel PostgreSQL's wait for a synchronous standby, which is reported as a
+            // success. The network timeout limits the script instead.
+            statement.setQueryTimeout(0);
             if (!joinsStatements && startsWithWrite(sql)) {
                 statement.executeUpdate(sql);
                 return null;
