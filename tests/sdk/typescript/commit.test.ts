@@ -38,15 +38,16 @@ const connectionString = new URL('commits', POSTGRES_URL).href;
 const uri = new URL('commits', MYSQL_URL).href;
 const agent = await startDevAgent(`pg=${connectionString}`, `mysql2=${uri}`);
 
-// Each pool has room for one branch. The options of mysql2 would hide a receipt.
-const pgPool = withPg.register(new pg.Pool({ connectionString, max: 2 }), { database: 'pg' });
+// Each pool has room for one branch. Their options would hide a receipt.
+const pgOptions = { connectionString, max: 2, types: { getTypeParser: () => () => null } };
+const pgPool = withPg.register(new pg.Pool(pgOptions), { database: 'pg' });
 const mysqlOptions = { uri, connectionLimit: 2, nestTables: true, typeCast: () => null };
 const mysqlPool = withMysql.register(mysql.createPool(mysqlOptions), { database: 'mysql2' });
 
 const subjects: Record<string, Subject> = {
   pg: {
     pool: pgPool,
-    selectValue: async (text) => (await pgPool.query({ text, rowMode: 'array' })).rows[0]?.[0],
+    selectValue: async (text) => (await pgPool.query({ text, rowMode: 'array', types: pg.types })).rows[0]?.[0],
     sessionIdSql: 'SELECT pg_backend_pid()',
     sleepSql: 'SELECT pg_sleep(100)',
   },
@@ -123,6 +124,7 @@ for (const [name, { pool, selectValue, sessionIdSql, sleepSql }] of Object.entri
       await selectValue('DELETE FROM numbers');
       sessionId = await selectValue(sessionIdSql);
       replies.clear();
+      onReply.clear();
       hasDeclined = false;
     };
     beforeEach(reset);
@@ -134,7 +136,7 @@ for (const [name, { pool, selectValue, sessionIdSql, sleepSql }] of Object.entri
           try {
             return await check();
           } catch (error) {
-            if (!hasDeclined || attempt === 10) throw error;
+            if (!hasDeclined || attempt === 20) throw error;
           }
           await reset();
         }

@@ -12,15 +12,24 @@ from support import AgentProxy, registered_engine
 import synod.psycopg
 
 
+class CommitDeclinedError(Exception):
+    """On a busy machine, the agent can take over the commit that a test wanted to observe. That test runs again."""
+
+
+def pytest_itemcollected(item):
+    if {"proxy", "service"} & set(item.fixturenames):
+        item.add_marker(pytest.mark.flaky(reruns=20, only_rerun=CommitDeclinedError.__name__))
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item):
-    """On a busy machine, the agent can take over the commit that a test wanted to observe."""
+    proxy = item.funcargs["service"].proxy if "service" in item.funcargs else item.funcargs.get("proxy")
     try:
-        return (yield)
-    except (Exception, pytest.fail.Exception):
-        proxy = item.funcargs["service"].proxy if "service" in item.funcargs else item.funcargs.get("proxy")
+        yield
+        assert not (proxy and proxy.has_missed_reply)
+    except (Exception, pytest.fail.Exception) as error:
         if proxy and proxy.has_declined:
-            pytest.skip("the transaction was too slow for the application to commit it")
+            raise CommitDeclinedError from error
         raise
 
 

@@ -56,6 +56,8 @@ class AgentProxy(socketserver.ThreadingTCPServer):
         self.on_reply = {}
         # Whether the agent has declined to let the application commit, as it does for a slow transaction.
         self.has_declined = False
+        # Whether that has kept a function in `on_reply` from injecting its fault.
+        self.has_missed_reply = False
         threading.Thread(target=self.serve_forever, args=[0.02], daemon=True).start()
 
     def replace_commit(self, sql):
@@ -71,6 +73,7 @@ class AgentProxy(socketserver.ThreadingTCPServer):
                 has_committed = b"holds_connections" in request and "commit" not in reply and "error" not in reply
                 if has_committed or (op == "one_phase" and not reply):
                     self.has_declined = True
+                    self.has_missed_reply |= op in self.on_reply
                 elif op in self.on_reply:
                     self.on_reply[op](reply)
                 application.sendall(json.dumps(reply).encode() + b"\n")

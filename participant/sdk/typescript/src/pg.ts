@@ -134,6 +134,9 @@ class EnlistedClient {
   release(): void {}
 }
 
+/** Overrides the application's own parsers, which could change a receipt. */
+const rowsOfStrings = { rowMode: 'array', types: { getTypeParser: () => String } } as const;
+
 function openBranch(branch: Branch, client: PoolClient): BranchConnection<PoolClient> {
   // Without a listener, a lost connection would be an uncaught exception.
   const ignore = () => {};
@@ -164,7 +167,7 @@ function openBranch(branch: Branch, client: PoolClient): BranchConnection<PoolCl
     return branch.statement(String(Object(args[0]).text ?? args[0]), () => inTurn(send));
   };
 
-  const run = (sql: string) => client.query(sql).then(lastValue);
+  const run = (sql: string) => client.query({ text: sql, ...rowsOfStrings }).then(lastValue);
   const { escapeIdentifier, escapeLiteral } = client;
   const handle = Object.assign(new EnlistedClient(), { query, escapeIdentifier, escapeLiteral });
   return {
@@ -189,6 +192,5 @@ function openBranch(branch: Branch, client: PoolClient): BranchConnection<PoolCl
 
 /** pg returns a list of results only for several statements. */
 function lastValue(results: QueryResult | QueryResult[]): string | undefined {
-  const row = (Array.isArray(results) ? results.at(-1) : results)?.rows.at(-1);
-  return row && String(Object.values(row)[0]);
+  return (Array.isArray(results) ? results.at(-1) : results)?.rows.at(-1)?.[0];
 }
