@@ -23,6 +23,10 @@ use tokio::time::{Instant, sleep, timeout};
 /// An error in the format of the protocol: either a reply, or what `end` takes.
 type Result<T> = std::result::Result<T, Value>;
 
+/// Begins each transaction on PostgreSQL, as a driver without autocommit does. Only the `begin` script makes it writable. A
+/// setting of the session would reach other clients through a pooler.
+const BEGIN: &str = "BEGIN READ ONLY";
+
 static FIRST_AGENT: AtomicUsize = AtomicUsize::new(0);
 /// The connections of each pool that branches may take. One more is reserved for other work.
 static POOLS: [Semaphore; 2] = [const { Semaphore::const_new(2) }; 2];
@@ -78,16 +82,6 @@ async fn connect(database: &str) -> Result<Sql> {
     Sql::connect(&var(format!("DATABASE_{}", database.to_uppercase())).unwrap())
         .await
         .map_err(sql_error)
-}
-
-async fn connect_for_branches(database: &str) -> Result<Sql> {
-    let mut sql = connect(database).await?;
-    if let Sql::Postgres(_) = sql {
-        sql.run("SET default_transaction_read_only = on")
-            .await
-            .map_err(sql_error)?;
-    }
-    Ok(sql)
 }
 
 /// Runs a statement on another connection of the pool, where it commits at once.
@@ -286,7 +280,7 @@ impl Scope {
             .next();
         let sql = match idle {
             Some((_, sql)) => sql,
-            None => connect_for_branches(database).await?,
+            None => connect(database).await?,
         };
         let start = self.opened_at.elapsed();
         let mut scripts = self.opening["branches"][database].clone();
@@ -307,7 +301,7 @@ impl Scope {
             _permit: permit,
         };
         if branch.is_postgres() {
-            begin.as_array_mut().unwrap().insert(0, "BEGIN".into());
+            begin.as_array_mut().unwrap().insert(0, BEGIN.into());
         }
         if let Err(error) = branch.run_script(begin, false).await {
             // The other connections probably lead to the same server.
@@ -404,6 +398,10 @@ impl Scope {
         let branch = self.enlist(database).await?;
         branch.is_broken = true;
         let result = branch.sql.run(statement).await;
+        let ends_transaction = matches!(&*statement.to_uppercase(), "COMMIT" | "ROLLBACK");
+        if ends_transaction && branch.is_postgres() {
+            branch.sql.run(BEGIN).await.map_err(sql_error)?;
+        }
         branch.is_broken = false;
         result.map(drop).map_err(sql_error)
     }
