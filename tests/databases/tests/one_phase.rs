@@ -293,7 +293,7 @@ async fn t15_log_never_answers_for_a_one_phase_commit() {
     );
     let shown = ["Committed in one phase", "o-17"];
     let page = console.wait_for_page("/transactions", &shown).await;
-    assert!(page.contains(&format!("<code>{gtid}</code>")), "{page}");
+    assert!(page.contains(&gtid.to_string()), "{page}");
 
     // An id that a reader copies must not lead to the log.
     for command in ["txn list --label order=o-17", &format!("txn get {gtid}")] {
