@@ -75,7 +75,7 @@ pub(super) async fn resolve(service: &Service, id: &str) -> Result<Reply, Failur
             if gtid.is_one_phase() {
                 return Err(Failure::invalid(format!("{gtid} {DECIDED_BY_DATABASE}")));
             }
-            service.participant()?.resolve(gtid).await?
+            one_phase::has_marker(service, gtid).await || service.participant()?.resolve(gtid).await?
         }
     };
     let outcome = match is_committed {

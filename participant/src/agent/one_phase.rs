@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use synod_proto::ids::OnePhaseId;
+use futures::future::join_all;
+use synod_proto::ids::{Gtid, OnePhaseId};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -16,6 +17,9 @@ use crate::transaction::{Error, OnePhaseCommit, TransactionHandle};
 
 /// How long a request waits for the database. The SDK then asks again.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// How long the resolution of a plain gtid waits for the databases. One that is down must not prevent that.
+const MARKER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long the agent tries to learn an outcome for the history, and at what interval.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -104,6 +108,21 @@ pub(super) async fn resolve(service: &Service, id: OnePhaseId) -> Result<bool, F
         Ok(Err(error)) => Err(in_doubt(id, &error.to_string())),
         Err(_) => Err(in_doubt(id, "its database did not respond in time")),
     }
+}
+
+/// Returns whether one of the agent's databases shows that this transaction has committed in one phase.
+///
+/// No SDK hands out the original gtid of such a transaction, but a user can copy it from log output or a span. The
+/// coordinator would answer that it has aborted.
+pub(super) async fn has_marker(service: &Service, original: Gtid) -> bool {
+    let marker = original.one_phase_marker();
+    let gtids = [marker.gtid];
+    let databases = service.databases.values();
+    let reads = databases.map(|database| timeout(MARKER_TIMEOUT, database.scripts().durable_markers(&gtids)));
+    let results = join_all(Vec::from_iter(reads)).await;
+    results
+        .iter()
+        .any(|result| matches!(result, Ok(Ok(markers)) if markers.contains(&marker)))
 }
 
 /// Finds the outcome and reports it. A commit that has not happened when the application gives up, or at the deadline, is

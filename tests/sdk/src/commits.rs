@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use synod::Gtid;
 use synod_processes::eventually;
 use synod_processes::process::run as run_command;
 use synod_processes::proxy::RequestFault::{self, LoseRequest, LoseResponse};
@@ -100,10 +101,14 @@ async fn only_an_unknown_transaction_commits_in_one_phase(world: &World) {
     assert_eq!((&response["gtid"], &response["visible"]), (&id, &json!(true)));
     let resolved = world.post(1, "resolve", &json!({ "gtid": id })).await;
     assert_eq!(resolved["outcome"], "committed", "{resolved}");
-    let (without_database, _) = id.as_str().unwrap().split_once('@').unwrap();
+    let gtid = Gtid::parse_any(id.as_str().unwrap()).unwrap();
+    let resolved = world
+        .post(1, "resolve", &json!({ "gtid": gtid.original().to_string() }))
+        .await;
+    assert_eq!(resolved["outcome"], "committed", "{resolved}");
     let mut agent = Wire::connect(&world.socket(1)).await.unwrap();
     let rejection = agent
-        .request(&json!({ "op": "resolve", "gtid": without_database }))
+        .request(&json!({ "op": "resolve", "gtid": gtid.to_string() }))
         .await;
     assert_eq!(rejection.unwrap()["error"], "failed");
     eventually("the history has the commit", async || {
