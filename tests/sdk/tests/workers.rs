@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use synod_conformance::PrivateServer;
 use synod_processes::eventually;
 use synod_processes::process::{ChildProcess, ReservedPort, Signal, command};
-use synod_sdk_tests::sql::Sql;
+use synod_sdk_tests::sql::{Sql, join_script};
 use synod_sdk_tests::wire::Wire;
 use synod_sdk_tests::worker::{Worker, check_concurrency};
 use synod_sdk_tests::{Engine, World, relay};
@@ -214,7 +214,8 @@ async fn work_does_not_begin_on_a_former_primary_or_with_a_dropped_login() {
             .request(&json!({ "op": "branch", "database": "a" }))
             .await
             .unwrap();
-        let failure = sql.run(scripts["begin"][0].as_str().unwrap()).await.unwrap_err();
+        let begin = join_script(&scripts, &scripts["begin"], false);
+        let failure = sql.run(&begin).await.unwrap_err();
         let error = json!({ "message": failure.to_string(), "code": "42704", "enlist_timeout_ms": 29_000 });
         let ended = wire
             .request(&json!({ "op": "end", "error": error }))
