@@ -20,12 +20,12 @@ pub use rustix::process::Signal;
 
 /// Returns the path of a workspace binary, located relative to the running test.
 pub fn binary(name: &str) -> PathBuf {
-    let test = std::env::current_exe().expect("the test binary's path is available");
-    // target/<profile>/deps/<test>
-    let profile = test
-        .parent()
-        .and_then(Path::parent)
-        .expect("test binaries are in target/<profile>/deps");
+    let mut profile = std::env::current_exe().expect("the test binary's path is available");
+    // A program is in target/<profile>, and a test in target/<profile>/deps.
+    profile.pop();
+    if profile.ends_with("deps") {
+        profile.pop();
+    }
     let mut path = profile.join(name);
     if !path.is_file() {
         // With a separate build directory (`build.build-dir`), cargo still puts the binaries here.

@@ -12,6 +12,7 @@ pub mod round_trips;
 pub mod rules;
 mod safety;
 pub mod sql;
+pub mod support;
 mod tap;
 pub mod tutorial;
 pub mod wire;
@@ -20,33 +21,39 @@ mod world;
 
 pub use world::{Adapter, Engine, World};
 
-/// Defines the tests of an SDK: the rules for each integration, and faults for those with a list, whose
-/// parties also fail at each point.
+/// Defines the tests of an SDK from its guide's text and a list of integrations.
+///
+/// Each entry is `name: Engine "INTEGRATION" command`, as in [`Adapter`], and runs the rules' cases. One that ends in a
+/// list of [parties](faults::Party) also runs under faults, and those parties fail at each point of the protocol.
 #[macro_export]
 macro_rules! sdk_tests {
-    ($command:expr; $($name:ident: $engine:ident $integration:literal $([$($party:ident),*])?,)*) => {$(
-        mod $name {
-            use super::*;
+    ($guide:expr; $($name:ident: $engine:ident $integration:literal $command:ident $([$($party:ident),*])?,)*) => {
+        #[tokio::test]
+        async fn guide_lists_what_is_tested() {
+            $crate::support::check_guide($guide, &[$($name::ADAPTER),*]).await;
+        }
 
-            async fn world() -> $crate::World {
-                let (engine, integration) = ($crate::Engine::$engine, $integration);
-                $crate::World::start($crate::Adapter { engine, integration, command: $command }).await
-            }
+        $(mod $name {
+            pub(super) const ADAPTER: $crate::Adapter = $crate::Adapter {
+                engine: $crate::Engine::$engine,
+                integration: $integration,
+                command: super::$command,
+            };
 
             #[tokio::test]
             async fn follows_the_rules() {
-                $crate::rules::check_all(&world().await).await;
+                $crate::rules::check_all(&$crate::World::start(ADAPTER).await).await;
             }
 
             $(#[tokio::test]
             async fn survives_faults() {
-                let mut world = world().await;
+                let mut world = $crate::World::start(ADAPTER).await;
                 $($crate::faults::check_each_point(&mut world, $crate::faults::Party::$party).await;)*
                 $crate::faults::check_at_random(&mut world, 5).await;
                 $crate::faults::check_rows_are_freed(&mut world).await;
                 $crate::faults::check_rollout(&mut world).await;
                 $crate::outages::check_end_of_drain(&mut world).await;
             })?
-        }
-    )*};
+        })*
+    };
 }

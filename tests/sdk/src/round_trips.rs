@@ -144,7 +144,7 @@ async fn measure(world: &World, app: usize, work: &[Value]) -> RoundTrips {
     assert_eq!(response["outcome"], "committed", "{response}");
 
     // Before MyBatis's `execute`, Connector/J asks whether the session is read-only, also without Synod.
-    let work_count = 1 + usize::from(world.adapter.integration == "mybatis-mysql");
+    let work_count = 1 + usize::from(world.adapter.integration.starts_with("mybatis-mysql"));
     let exchanges = world.taps[app].latest_scope();
     RoundTrips {
         before_work: (after_work - at_start).saturating_sub(work_count),

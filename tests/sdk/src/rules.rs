@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
+use futures::future::{LocalBoxFuture, join_all};
 use serde_json::{Value, json};
 use synod_processes::eventually;
 use synod_processes::process::Signal;
@@ -25,20 +25,32 @@ pub(crate) fn read_gtid() -> Value {
     json!({ "gtid": true })
 }
 
-/// Runs every case that needs no restart.
+/// Runs every case, and checks the limits on round trips that Synod's own integrations keep.
 pub async fn check_all(world: &World) {
-    // This comes first, because later cases make the adapter leave its tap.
-    handlers_have_their_own_timeouts(world).await;
-    for rule in 1..=RULE_COUNT {
-        check_rule(world, rule).await;
+    for (_, case) in cases(world) {
+        case.await;
     }
-    rust_services_join_and_initiate(world).await;
-    misuse_fails_loudly(world).await;
-    conflicts_are_retried_or_explained(world).await;
-    messages_steps_and_locks_work(world).await;
-    barrier_orders_the_phases(world).await;
-    small_pool_meets_every_deadline(world).await;
     round_trips::check(world).await;
+}
+
+/// Returns the cases that need no restart, with their names. Each panics if the adapter fails it.
+pub fn cases(world: &World) -> Vec<(String, LocalBoxFuture<'_, ()>)> {
+    fn case<'a>(name: &str, check: impl Future<Output = ()> + 'a) -> (String, LocalBoxFuture<'a, ()>) {
+        (name.to_owned(), Box::pin(check))
+    }
+
+    // This comes first, because later cases make the adapter leave its tap.
+    let mut cases = vec![case("timeouts", handlers_have_their_own_timeouts(world))];
+    cases.extend((1..=RULE_COUNT).map(|rule| case(&rule.to_string(), check_rule(world, rule))));
+    cases.extend([
+        case("rust", rust_services_join_and_initiate(world)),
+        case("misuse", misuse_fails_loudly(world)),
+        case("conflicts", conflicts_are_retried_or_explained(world)),
+        case("messages", messages_steps_and_locks_work(world)),
+        case("barrier", barrier_orders_the_phases(world)),
+        case("pool", small_pool_meets_every_deadline(world)),
+    ]);
+    cases
 }
 
 /// Panics if the adapter breaks the rule.

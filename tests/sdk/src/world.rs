@@ -27,7 +27,8 @@ const TABLES: &str = "CREATE TABLE ledger (id VARCHAR(100) PRIMARY KEY); \
                       CREATE TABLE counters (id INT PRIMARY KEY, count INT NOT NULL); \
                       INSERT INTO counters VALUES (0, 0), (1, 0), (2, 0), (3, 0)";
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[value(rename_all = "lower")]
 pub enum Engine {
     Postgres,
     MariaDb,
@@ -78,6 +79,8 @@ pub(crate) struct HeldTransaction {
 
 impl World {
     pub async fn start(adapter: Adapter) -> Self {
+        // A command may build its program on first use, which would stall the tasks of a running world.
+        drop((adapter.command)());
         let mut world = Self::without_apps(adapter).await;
         world.start_apps().await;
         world
@@ -327,22 +330,21 @@ impl World {
         both.iter_mut().for_each(|ids| ids.sort());
         both
     }
+
+    /// Prints the end of each adapter's and agent's log to stderr.
+    pub fn print_logs(&self) {
+        for process in self.apps.iter().chain(&self.agents).flatten() {
+            let log = process.log_output();
+            let start = log.floor_char_boundary(log.len().saturating_sub(6000));
+            eprintln!("---\n{}", &log[start..]);
+        }
+    }
 }
 
 impl Drop for World {
     fn drop(&mut self) {
-        for process in self
-            .apps
-            .iter()
-            .chain(&self.agents)
-            .flatten()
-            .filter(|_| std::thread::panicking())
-        {
-            let log = process.log_output();
-            eprintln!(
-                "---\n{}",
-                &log[log.floor_char_boundary(log.len().saturating_sub(6000))..]
-            );
+        if std::thread::panicking() {
+            self.print_logs();
         }
     }
 }

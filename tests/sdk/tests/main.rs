@@ -11,7 +11,7 @@ mod workers;
 use std::panic::AssertUnwindSafe;
 
 use futures::FutureExt as _;
-use synod_processes::process::command;
+use synod_processes::process::{binary, command};
 use synod_sdk_tests::faults::{self, Party};
 use synod_sdk_tests::{Adapter, Engine, World, outages, round_trips, rules};
 
@@ -125,6 +125,21 @@ async fn t24_every_party_can_fail_at_each_point() {
             faults::check_each_point(&mut World::start(adapter(engine)).await, party).await;
         }
     }
+}
+
+#[tokio::test]
+#[ignore = "harness"]
+async fn c17_command_reports_each_case_for_a_users_adapter() {
+    let mut check = command("sdk_rules");
+    check
+        .args(["postgres", "1", "3", "4", "--integration=keeps-handle", "--"])
+        .arg(binary("sdk_adapter"));
+    let output = check.output().await.unwrap();
+    assert_eq!(
+        String::from_utf8_lossy(&output.stdout),
+        "ok 1\nFAILED 3\nok 4\n2 passed, 1 failed\n"
+    );
+    assert!(!output.status.success());
 }
 
 #[tokio::test]
