@@ -60,7 +60,8 @@ func Reject(ctx context.Context, problem string) error {
 // a server framework whose handlers pass on one object as their context, and so cannot use the one that the work is given.
 //
 // attach is called with the work's context. It stores that in the framework's object under [RequestContextKey], until detach
-// is called. A copy of the object from that time then belongs to the scope even after its end.
+// is called. A copy of the object from that time then belongs to the scope even after its end. attach is nil if the object
+// only holds the returned context, and is not a context itself.
 func WithCarrier(ctx context.Context, attach func(work context.Context) (detach func())) context.Context {
 	if InScope(ctx) {
 		return ctx

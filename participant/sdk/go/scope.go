@@ -140,8 +140,10 @@ func (s *scope) perform(work func(context.Context) error) error {
 			return errCarrierInUse
 		}
 		defer carrier.open.Store(nil)
-		detach := carrier.attach(s.ctx)
-		defer detach()
+		if carrier.attach != nil {
+			detach := carrier.attach(s.ctx)
+			defer detach()
+		}
 	}
 	if err := work(s.ctx); err != nil {
 		return err

@@ -1,43 +1,57 @@
-//! The Go SDK. Its adapter runs under the race detector.
+//! The Go SDK. With the newest Go, its adapter runs under the race detector.
 
 use std::path::Path;
+use std::sync::Once;
 
 use synod_conformance::PrivateServer;
 use synod_processes::process::{binary, command};
 use synod_sdk_tests::tutorial::{Tutorial, shell, succeed};
-use synod_sdk_tests::{Adapter, Engine, World, grpc, sdk_tests};
+use synod_sdk_tests::{World, grpc, sdk_tests};
 use tokio::process::Command;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+const README: &str = include_str!("../../../participant/sdk/go/README.md");
 
-fn adapter() -> Command {
-    let built = std::env::var("SDK_GO").expect("`./tests/run --integration` sets it");
-    let mut adapter = command(&format!("{built}/adapter"));
+fn installed(name: &str) -> String {
+    let directory = std::env::var("SDK_GO").expect("`./tests/run --integration` sets it");
+    format!("{directory}/{name}")
+}
+
+fn newest() -> Command {
+    let mut adapter = command(&installed("adapter"));
     adapter.env("GORACE", "halt_on_error=1");
     adapter
 }
 
+/// Builds the adapter with the oldest Go and libraries on first use, so that a selection of other tests does not wait for it.
+fn oldest() -> Command {
+    static BUILD: Once = Once::new();
+    let program = installed("oldest-adapter");
+    BUILD.call_once(|| {
+        let status = std::process::Command::new("go")
+            .args(["build", "-modfile=oldest.mod", "-o", &program, "./adapter"])
+            .current_dir(Path::new(ROOT).join("tests/sdk/go"))
+            .env("GOTOOLCHAIN", "local")
+            .status();
+        assert!(status.unwrap().success(), "cannot build {program}");
+    });
+    command(&program)
+}
+
 sdk_tests! {
-    adapter;
-    pgx_with_sqlc: Postgres "pgx" [Application],
-    pq_with_sqlc: Postgres "pq",
-    gorm_on_postgres: Postgres "gorm" [Agent],
-    gorm_on_mariadb: MariaDb "gorm" [],
-    database_sql_on_mysql: MySql "mysql",
+    README;
+    pgx_with_sqlc: Postgres "pgx" newest [Application],
+    pq_with_sqlc: Postgres "pq chi" newest,
+    gorm_on_postgres: Postgres "gorm gin" newest [Agent],
+    gorm_on_mariadb: MariaDb "gorm gin" oldest [],
+    database_sql_on_mysql: MySql "mysql echo4" newest,
+    sqlx_on_postgres: Postgres "sqlx echo4" oldest,
+    ent_on_mariadb: MariaDb "ent echo5" newest,
 }
 
 #[tokio::test]
 async fn grpc_calls_work_with_tonic() {
-    let (engine, integration, command) = (Engine::Postgres, "pgx", adapter);
-    grpc::check(
-        &World::start(Adapter {
-            engine,
-            integration,
-            command,
-        })
-        .await,
-    )
-    .await;
+    grpc::check(&World::start(pgx_with_sqlc::ADAPTER).await).await;
 }
 
 #[tokio::test]
@@ -65,7 +79,7 @@ async fn lints_and_own_tests_pass() {
 #[tokio::test]
 async fn tutorial_works_in_an_empty_project() {
     let tutorial = Tutorial {
-        readme: include_str!("../../../participant/sdk/go/README.md"),
+        readme: README,
         package: &Path::new(ROOT).join("participant/sdk/go"),
         prepare: "",
         activate: "",

@@ -14,7 +14,8 @@ import (
 	"time"
 
 	"github.com/gin-gonic/gin"
-	"github.com/labstack/echo/v4"
+	"github.com/go-chi/chi/v5"
+	"github.com/go-chi/chi/v5/middleware"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
@@ -48,28 +49,40 @@ func (f fixture) expectResponse(handler http.Handler, path string, status int, t
 	}
 }
 
+// expectStatus calls the handler without a transaction.
+func (f fixture) expectStatus(handler http.Handler, path string, status int, text string) {
+	f.Helper()
+	response := httptest.NewRecorder()
+	handler.ServeHTTP(response, httptest.NewRequest("GET", path, nil))
+	if response.Code != status || !strings.Contains(response.Body.String(), text) {
+		f.Errorf("%s responded %d %q", path, response.Code, response.Body)
+	}
+}
+
 func (f fixture) insertEnlisted(ctx context.Context, id string) {
 	f.expectSuccess(insert(ctx, internal.Must(synodsql.Enlist(ctx, f.pool)), id))
 }
 
-func TestEchoHandlerThatReturnsAnErrorRollsBack(t *testing.T) {
+func TestChiJoinsInAMountedRouterBehindItsOwnMiddleware(t *testing.T) {
 	f := newFixture(t, "pgx")
-	app := echo.New()
-	app.POST("/:outcome", func(c echo.Context) error {
-		f.insertEnlisted(c.Request().Context(), c.Param("outcome"))
-		if c.Param("outcome") == "conflict" {
-			return echo.NewHTTPError(http.StatusConflict, "sold out")
+	stock := chi.NewRouter()
+	stock.Post("/{action}/{item:[a-z]+}", func(w http.ResponseWriter, r *http.Request) {
+		item := chi.URLParam(r, "item")
+		f.insertEnlisted(r.Context(), item)
+		w.Header().Set("Content-Type", "text/plain")
+		fmt.Fprint(w, "reserved ", item)
+		if item == "panic" {
+			panic(errFailed)
 		}
-		return c.NoContent(http.StatusCreated)
 	})
-	middleware := synodhttp.Middleware(f.client, "POST /conflict", "POST /created")
-	f.expectResponse(middleware(app), "/conflict", 409, "sold out")
-
-	app.Use(echo.WrapMiddleware(middleware))
-	f.expectResponse(app, "/conflict", 500, "neither a status nor a body")
-	f.expectResponse(app, "/unlisted", 400, "does not join")
-	f.expectResponse(app, "/created", 201, "")
-	f.expectRows("created")
+	app := chi.NewRouter()
+	app.Use(middleware.Compress(5), middleware.Logger, middleware.Recoverer, middleware.Timeout(time.Minute))
+	app.Use(synodhttp.Middleware(f.client, "POST /stock/reserve/{item}"))
+	app.Mount("/stock", stock)
+	f.expectResponse(app, "/stock/reserve/nut", 200, "reserved nut")
+	f.expectResponse(app, "/stock/reserve/panic", 500, "")
+	f.expectResponse(app, "/stock/release/bolt", 400, "does not join")
+	f.expectRows("nut")
 }
 
 func TestErrorStatusAfterTheBodyRollsBack(t *testing.T) {
@@ -118,6 +131,16 @@ func TestGinCommitsOnlyAnExplicitSuccess(t *testing.T) {
 	app.POST("/misplaced", write, synodgin.Join(f.client))
 	f.expectResponse(app, "/misplaced", 400, "does not join")
 	f.expectRows("/json", "/status")
+}
+
+func TestGinRespondsWithTheStatusOfARecordedError(t *testing.T) {
+	f := newFixture(t, "pgx")
+	app := gin.New()
+	synodgin.Install(app)
+	app.GET("/", func(c *gin.Context) {
+		c.Error(errorOf(f.client.Transact(c, func(context.Context) error { return synod.ErrRetryable })))
+	})
+	f.expectStatus(app, "/", 503, "")
 }
 
 func TestGinContextCarriesAnInitiatorsTransaction(t *testing.T) {

@@ -23,6 +23,8 @@ import (
 // Install adds the middleware for the whole application. That responds with 400 to a request that carries a transaction to
 // a route without [Join]. Call Install before adding groups and routes, since gin applies a middleware only to later ones.
 // It panics if the engine has a route already.
+//
+// If a handler passes a [synod.Error] to c.Error and does not respond, the response gets that error's status.
 func Install(engine *gin.Engine) {
 	if routes := engine.Routes(); len(routes) > 0 {
 		panic("synodgin: the route " + routes[0].Path + " was added before Install; call Install first")
@@ -37,7 +39,22 @@ func Install(engine *gin.Engine) {
 		defer active.end()
 		setRequest(c, c.Request.WithContext(synod.WithCarrier(c.Request.Context(), active.attach)))
 		c.Next()
+		setErrorStatus(c)
 	})
+}
+
+// setErrorStatus writes nothing, so that an earlier middleware for c.Errors can still respond.
+func setErrorStatus(c *gin.Context) {
+	if c.Writer.Written() || len(c.Errors) == 0 {
+		return
+	}
+	var recorded []error
+	for _, entry := range c.Errors {
+		recorded = append(recorded, entry.Err)
+	}
+	if status, _, ok := synodhttp.Override(errors.Join(recorded...), c.Writer.Status()); ok {
+		c.Status(status)
+	}
 }
 
 // activeRequest limits changes of a *gin.Context to the duration of its request, after which gin reuses it.

@@ -63,10 +63,7 @@ func Serve(
 		r := r.Clone(ctx)
 		r.Header.Del(synod.ContextHeader)
 		if err := handle(held, r); err != nil {
-			if held.isRepeatedByProxies() {
-				return errors.Join(err, synod.StatusError(held.status))
-			}
-			return err
+			return WithStatus(err, held.status)
 		}
 		return held.checkSuccess(ctx)
 	})
@@ -89,6 +86,27 @@ func Serve(
 	w.WriteHeader(held.status)
 	w.Write(held.body.Bytes())
 	return nil
+}
+
+// WithStatus returns the error for a handler of [Serve] that has failed with err, to which its framework will respond with
+// this status. The caller then learns whether a retry may succeed.
+func WithStatus(err error, status int) error {
+	if isRepeatedByProxies(status) {
+		return errors.Join(err, synod.StatusError(status))
+	}
+	return err
+}
+
+// Override returns the status and the message of the [synod.Error] in err, if they must replace the application's own
+// response. chosen is the status of that response, or 0 without one. A client error is never replaced.
+func Override(err error, chosen int) (status int, message string, ok bool) {
+	var own *synod.Error
+	status = synod.HTTPStatus(err)
+	isClientError := chosen >= 400 && chosen < 500
+	if !errors.As(err, &own) || isClientError || chosen == status {
+		return 0, "", false
+	}
+	return status, own.Message, true
 }
 
 // WriteError responds with a problem detail (RFC 9457). Only a [synod.Error] has its message included.
@@ -145,8 +163,8 @@ func (h *heldResponse) checkSuccess(ctx context.Context) error {
 		"write a 2xx status to commit")
 }
 
-func (h *heldResponse) isRepeatedByProxies() bool {
-	return h.status >= http.StatusBadGateway && h.status <= http.StatusGatewayTimeout
+func isRepeatedByProxies(status int) bool {
+	return status >= http.StatusBadGateway && status <= http.StatusGatewayTimeout
 }
 
 // reflects reports whether the response can be sent for a scope with this result.
@@ -156,7 +174,7 @@ func (h *heldResponse) reflects(result error) bool {
 		return result == nil
 	case h.status < 500:
 		return true
-	case h.isRepeatedByProxies():
+	case isRepeatedByProxies(h.status):
 		return synod.HTTPStatus(result) != http.StatusInternalServerError
 	}
 	// Synod may know a more specific server error, such as 503 after a deadlock.

@@ -3,11 +3,13 @@ package main
 import (
 	"context"
 	"database/sql"
+	"database/sql/driver"
 	"os"
 	"strings"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/jmoiron/sqlx"
 	"gorm.io/gorm"
 
 	"synod-tests/internal"
@@ -34,11 +36,14 @@ type database struct {
 	enlist func(ctx context.Context) (handle, error)
 }
 
-// The integrations are pgx (with sqlc), pq (with sqlc), mysql, and gorm (with pgx or mysql).
-func open(integration, name string) database {
+// Set if the version of Go can build ent.
+var newEntHandle func(db *sql.DB, engine synod.Engine) handle
+
+// The libraries are pgx and pq, both with sqlc, mysql, and gorm, sqlx and ent on top of pgx or mysql.
+func open(library, name string) database {
 	url := os.Getenv("DATABASE_" + strings.ToUpper(name))
 	engine := internal.EngineOf(url)
-	switch integration {
+	switch library {
 	case "pgx":
 		config := internal.Must(pgxpool.ParseConfig(url + "?pool_max_conns=3"))
 		// Unlike libpq, pgx reads PGPASSFILE only when it parses a URL.
@@ -56,6 +61,18 @@ func open(integration, name string) database {
 		return database{gormHandle{root}, func(ctx context.Context) (handle, error) {
 			session, err := synodgorm.Enlist(ctx, root)
 			return gormHandle{session}, err
+		}}
+	case "sqlx":
+		root := sqlx.NewDb(internal.Register("pgx", url, name, 3), string(engine))
+		return database{sqlxHandle{sqlHandle{root, engine}}, func(ctx context.Context) (handle, error) {
+			db, err := internal.EnlistSqlx(ctx, root)
+			return sqlxHandle{sqlHandle{db, engine}}, err
+		}}
+	case "ent":
+		pool := internal.Register("pgx", url, name, 3)
+		return database{newEntHandle(pool, engine), func(ctx context.Context) (handle, error) {
+			db, err := synodsql.Enlist(ctx, pool)
+			return newEntHandle(db, engine), err
 		}}
 	}
 	pool := internal.Register("postgres", url, name, 3)
@@ -94,7 +111,7 @@ func (h pgxHandle) end(ctx context.Context, action string) error {
 }
 
 type sqlHandle struct {
-	db     withsql.DBTX
+	db     synodsql.Execer
 	engine synod.Engine
 }
 
@@ -106,7 +123,7 @@ func (h sqlHandle) save(ctx context.Context, id string) error {
 	if h.engine == synod.MySQL {
 		return errorOf(h.db.ExecContext(ctx, "INSERT INTO ledger VALUES (?)", id))
 	}
-	return errorOf(withsql.New(h.db).Save(ctx, id))
+	return errorOf(withsql.New(h.db.(*sql.DB)).Save(ctx, id))
 }
 
 func (h sqlHandle) publish(ctx context.Context, event synod.Event) error {
@@ -119,7 +136,7 @@ func (h sqlHandle) begin(ctx context.Context) (handle, error) {
 }
 
 func (h sqlHandle) end(ctx context.Context, action string) error {
-	switch tx, isLocal := h.db.(*sql.Tx); {
+	switch tx, isLocal := h.db.(driver.Tx); {
 	case !isLocal:
 		// A *sql.DB has no such methods.
 		return h.execute(ctx, action)
@@ -128,6 +145,17 @@ func (h sqlHandle) end(ctx context.Context, action string) error {
 	default:
 		return tx.Rollback()
 	}
+}
+
+type sqlxHandle struct{ sqlHandle }
+
+func (h sqlxHandle) save(ctx context.Context, id string) error {
+	return errorOf(h.db.(*sqlx.DB).NamedExecContext(ctx, "INSERT INTO ledger VALUES (:id)", struct{ ID string }{id}))
+}
+
+func (h sqlxHandle) begin(ctx context.Context) (handle, error) {
+	tx, err := h.db.(*sqlx.DB).BeginTxx(ctx, nil)
+	return sqlHandle{tx, h.engine}, err
 }
 
 type gormHandle struct{ db *gorm.DB }

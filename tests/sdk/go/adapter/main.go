@@ -1,4 +1,4 @@
-// The adapter, with net/http (or gin, together with GORM) and grpc-go. ../../README.md specifies it.
+// The adapter, which ../../README.md specifies. INTEGRATION is a database library, and optionally a space and a router.
 package main
 
 import (
@@ -12,18 +12,17 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
 
-	"github.com/gin-gonic/gin"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"synod-tests/internal"
 	"synod.example/synod"
-	"synod.example/synod/synodgin"
 	"synod.example/synod/synodgrpc"
 	"synod.example/synod/synodhttp"
 )
@@ -46,7 +45,7 @@ type body struct {
 }
 
 var (
-	databases = map[string]database{"a": open(os.Getenv("INTEGRATION"), "a"), "b": open(os.Getenv("INTEGRATION"), "b")}
+	databases map[string]database
 	caller    = &http.Client{Transport: synodhttp.Transport(nil)}
 	// Replaced to return to the first agent.
 	current   atomic.Pointer[synod.Client]
@@ -56,6 +55,12 @@ var (
 )
 
 func main() {
+	library, router, _ := strings.Cut(os.Getenv("INTEGRATION"), " ")
+	if slices.Contains(os.Args, "--versions") {
+		printVersions(library, router)
+		return
+	}
+	databases = map[string]database{"a": open(library, "a"), "b": open(library, "b")}
 	client := synod.New(synod.Config{})
 	current.Store(client)
 	payment = synod.RegisterStep(client, synod.Step[string, any]{
@@ -75,47 +80,24 @@ func main() {
 	server.RegisterService(&grpc.ServiceDesc{ServiceName: "bank.v1.Bank", Methods: []grpc.MethodDesc{{MethodName: "Move", Handler: move}}}, nil)
 	go server.Serve(internal.Must(net.Listen("tcp", os.Getenv("GRPC_LISTEN"))))
 
-	gin.SetMode(gin.ReleaseMode)
 	log.Fatal(http.ListenAndServe(os.Getenv("LISTEN"), http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		newRouter(current.Load()).ServeHTTP(w, r)
+		routers[router](current.Load()).ServeHTTP(w, r)
 	})))
 }
 
-func newRouter(client *synod.Client) http.Handler {
-	if os.Getenv("INTEGRATION") == "gorm" {
-		engine := gin.New()
-		synodgin.Install(engine)
-		engine.POST("/join", synodgin.Join(client), func(c *gin.Context) { join(c, c.Writer, c.Request) })
-		other := func(c *gin.Context) { respond(c.Copy(), c.Writer, c.Request) }
-		engine.POST("/unmarked/join", other)
-		engine.POST("/:route", other)
-		return engine
-	}
-	mux := http.NewServeMux()
-	mux.HandleFunc("/join", func(w http.ResponseWriter, r *http.Request) { join(r.Context(), w, r) })
-	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) { respond(r.Context(), w, r) })
-	return synodhttp.Middleware(client, "/join")(mux)
-}
-
-func join(ctx context.Context, w http.ResponseWriter, r *http.Request) {
+// join returns the status with which to respond, or 0 for no response.
+func join(ctx context.Context, r *http.Request) (status int, err error) {
 	if r.Header.Get(synod.ContextHeader) != "" {
 		panic("the handler sees the context")
 	}
 	ops := decode[body](r.Body).Ops
-	if err := work(ctx, ops, 0); err != nil {
-		synod.Fail(ctx, err)
-		http.Error(w, err.Error(), http.StatusInternalServerError)
-		return
-	}
-	status := http.StatusOK
+	status = http.StatusOK
 	for _, op := range ops {
 		if op.Status != nil {
 			status = *op.Status
 		}
 	}
-	if status != 0 {
-		w.WriteHeader(status)
-	}
+	return status, work(ctx, ops, 0)
 }
 
 // As protoc-gen-go-grpc would write it. A StringValue has the encoding of the request's first field.
@@ -136,7 +118,8 @@ func respond(ctx context.Context, w http.ResponseWriter, r *http.Request) {
 		response["outcome"], response["message"] = "aborted", err.Error()
 		response["status"] = synod.HTTPStatus(err)
 	}
-	if own, ok := errors.AsType[*synod.Error](err); errors.Is(err, synod.ErrInDoubt) {
+	var own *synod.Error
+	if ok := errors.As(err, &own); errors.Is(err, synod.ErrInDoubt) {
 		response["outcome"], response["gtid"] = "in_doubt", own.GTID
 	} else if errors.Is(err, synod.ErrRetryable) {
 		response["outcome"] = "retry"

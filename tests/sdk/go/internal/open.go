@@ -2,6 +2,7 @@
 package internal
 
 import (
+	"context"
 	"database/sql"
 	"fmt"
 	"net/url"
@@ -9,6 +10,7 @@ import (
 	"strings"
 
 	_ "github.com/jackc/pgx/v5/stdlib"
+	"github.com/jmoiron/sqlx"
 	_ "github.com/lib/pq"
 	"gorm.io/driver/mysql"
 	"gorm.io/driver/postgres"
@@ -60,6 +62,13 @@ func Register(driver, address, database string, size int) (db *sql.DB) {
 	db.SetMaxOpenConns(size)
 	db.SetMaxIdleConns(size)
 	return db
+}
+
+// EnlistSqlx enlists sqlx as the guide describes.
+func EnlistSqlx(ctx context.Context, db *sqlx.DB) (_ *sqlx.DB, err error) {
+	enlisted := *db
+	enlisted.DB, err = synodsql.Enlist(ctx, db.DB)
+	return &enlisted, err
 }
 
 // OpenGORM opens GORM on a pool, without connecting.

@@ -1,0 +1,10 @@
+module synod.example/synod/synodecho5
+
+go 1.25.0
+
+require (
+	github.com/labstack/echo/v5 v5.3.1
+	synod.example/synod v0.0.0
+)
+
+replace synod.example/synod => ../

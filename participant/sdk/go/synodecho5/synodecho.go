@@ -1,0 +1,58 @@
+// Package synodecho5 makes the routes of an echo 5 application take part in Synod transactions.
+//
+// The request's context carries the transaction in a route that joins, and during a Transact that was given that context.
+// A goroutine that is independent of the transaction needs [synod.Outside].
+package synodecho5
+
+import (
+	"net/http"
+	"slices"
+
+	"github.com/labstack/echo/v5"
+
+	"synod.example/synod"
+	"synod.example/synod/synodhttp"
+)
+
+// Middleware returns the middleware for a whole application. Pass it to [echo.Echo.Use] after those for logging, recovery
+// and authentication. joining lists the routes that become part of their caller's transaction, each with its method and
+// its full path, as in "POST /api/reservations/:item".
+//
+// It is otherwise like [synodhttp.Middleware]. A handler that returns an error rolls back, even after it has responded. On
+// every route, a [synod.Error] reaches the error handler in an [echo.HTTPError] with its status.
+func Middleware(client *synod.Client, joining ...string) echo.MiddlewareFunc {
+	return func(next echo.HandlerFunc) echo.HandlerFunc {
+		return func(c *echo.Context) error {
+			r := c.Request()
+			route := r.Method + " " + c.Path()
+			switch {
+			case slices.Contains(joining, route):
+				return withStatus(join(client, c, next))
+			case r.Header.Get(synod.ContextHeader) != "":
+				return withStatus(synod.NotJoined(route, "add the route to synodecho5.Middleware"))
+			}
+			c.SetRequest(r.WithContext(synod.WithCarrier(r.Context(), nil)))
+			return withStatus(next(c))
+		}
+	}
+}
+
+func join(client *synod.Client, c *echo.Context, next echo.HandlerFunc) error {
+	request, response := c.Request(), c.Response()
+	return synodhttp.Serve(client, response, request, func(w http.ResponseWriter, r *http.Request) error {
+		defer c.SetRequest(request)
+		defer c.SetResponse(response)
+		c.SetRequest(r)
+		c.SetResponse(echo.NewResponse(w, c.Logger()))
+		err := next(c)
+		return synodhttp.WithStatus(err, echo.StatusCode(err))
+	})
+}
+
+// withStatus returns the error from which echo's error handler takes the right status.
+func withStatus(err error) error {
+	if status, message, ok := synodhttp.Override(err, echo.StatusCode(err)); ok {
+		return echo.NewHTTPError(status, message).Wrap(err)
+	}
+	return err
+}

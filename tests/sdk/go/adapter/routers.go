@@ -1,0 +1,70 @@
+package main
+
+import (
+	"context"
+	"net/http"
+
+	"github.com/gin-gonic/gin"
+	"github.com/go-chi/chi/v5"
+	"github.com/labstack/echo/v4"
+
+	"synod.example/synod"
+	"synod.example/synod/synodecho4"
+	"synod.example/synod/synodgin"
+	"synod.example/synod/synodhttp"
+)
+
+var routers = map[string]func(*synod.Client) http.Handler{"": newServeMux, "chi": newChi, "echo4": newEcho4, "gin": newGin}
+
+func init() { gin.SetMode(gin.ReleaseMode) }
+
+func newServeMux(client *synod.Client) http.Handler {
+	mux := http.NewServeMux()
+	mux.HandleFunc("/join", func(w http.ResponseWriter, r *http.Request) { joinAndRespond(r.Context(), w, r) })
+	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) { respond(r.Context(), w, r) })
+	return synodhttp.Middleware(client, "/join")(mux)
+}
+
+func newChi(client *synod.Client) http.Handler {
+	router := chi.NewRouter()
+	router.Use(synodhttp.Middleware(client, "POST /join"))
+	router.Post("/join", func(w http.ResponseWriter, r *http.Request) { joinAndRespond(r.Context(), w, r) })
+	router.Post("/*", func(w http.ResponseWriter, r *http.Request) { respond(r.Context(), w, r) })
+	return router
+}
+
+func newEcho4(client *synod.Client) http.Handler {
+	app := echo.New()
+	app.Use(synodecho4.Middleware(client, "POST /join"))
+	app.POST("/join", func(c echo.Context) error {
+		status, err := join(c.Request().Context(), c.Request())
+		if err != nil || status == 0 {
+			return err
+		}
+		return c.NoContent(status)
+	})
+	app.POST("/*", func(c echo.Context) error {
+		respond(c.Request().Context(), c.Response(), c.Request())
+		return nil
+	})
+	return app
+}
+
+func newGin(client *synod.Client) http.Handler {
+	engine := gin.New()
+	synodgin.Install(engine)
+	engine.POST("/join", synodgin.Join(client), func(c *gin.Context) { joinAndRespond(c, c.Writer, c.Request) })
+	other := func(c *gin.Context) { respond(c.Copy(), c.Writer, c.Request) }
+	engine.POST("/unmarked/join", other)
+	engine.POST("/:route", other)
+	return engine
+}
+
+func joinAndRespond(ctx context.Context, w http.ResponseWriter, r *http.Request) {
+	if status, err := join(ctx, r); err != nil {
+		synod.Fail(ctx, err)
+		http.Error(w, err.Error(), http.StatusInternalServerError)
+	} else if status != 0 {
+		w.WriteHeader(status)
+	}
+}
