@@ -244,40 +244,55 @@ install_java() {
     export MAVEN_OPTS='-XX:TieredStopAtLevel=1 -XX:+UseSerialGC'
 }
 
-# Debian's Go is too old. The race detector needs cgo.
+# Installs the oldest supported Go, which downloads and runs the newest unless GOTOOLCHAIN is `local`. The race detector needs cgo.
 install_go() {
-    local prefix
-    ! go -C tests/sdk/go list -m >/dev/null 2>&1 || return 0
-    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/go-1.26")
-    install_from_conda_forge "$prefix" go-nocgo=1.26
-    export PATH=$prefix/bin:$PATH CGO_ENABLED=1 CC=cc
+    prepend_from_conda_forge go-1.22 go-nocgo=1.22
+    unset GOROOT
+    export GOTOOLCHAIN=go1.27.3 CGO_ENABLED=1 CC=cc
 }
 
-# Builds the SDK's wheel, and installs it with the locked packages in SDK_PYTHON/venv.
+# create_python_environment DIRECTORY VERSION: creates a virtual environment with the Python SDK's locked test packages.
+create_python_environment() {
+    local prefix requirements=tests/sdk/python/requirements.txt
+    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/python-$2")
+    install_from_conda_forge "$prefix" "python=$2"
+    ! cmp -s "$requirements" "$1/requirements-$2.txt" || return 0
+    "$prefix/bin/python" -m venv --clear "$1"
+    "$1/bin/pip" install --quiet --no-deps --requirement "$requirements"
+    cp "$requirements" "$1/requirements-$2.txt"
+}
+
+# Builds the SDK's wheel, and installs it in SDK_PYTHON/venv, which has the oldest supported Python, and in SDK_PYTHON/newest.
 install_sdk-python() {
+    local name
     export SDK_PYTHON
     SDK_PYTHON=$(realpath -m "${CARGO_TARGET_DIR:-target}/sdk/python")
-    install_python
+    install_python # The tutorial uses the system's.
     append_mysql_to_path
-    if ! cmp -s tests/sdk/python/requirements.txt "$SDK_PYTHON/requirements.txt"; then
-        python3 -m venv --clear "$SDK_PYTHON/venv"
-        "$SDK_PYTHON/venv/bin/pip" install --quiet --no-deps --requirement tests/sdk/python/requirements.txt
-        cp tests/sdk/python/requirements.txt "$SDK_PYTHON"
-    fi
+    # mysqlclient has no wheels for Linux.
+    pkg-config --exists libmariadb || pkg-config --exists mysqlclient || install_packages libmariadb-dev pkg-config
+    create_python_environment "$SDK_PYTHON/venv" 3.11
+    create_python_environment "$SDK_PYTHON/newest" 3.15
     rm -f "$SDK_PYTHON"/*.whl
     "$SDK_PYTHON/venv/bin/pip" wheel --quiet --no-build-isolation --wheel-dir "$SDK_PYTHON" participant/sdk/python
-    "$SDK_PYTHON/venv/bin/pip" install --quiet --force-reinstall "$SDK_PYTHON"/*.whl
+    for name in venv newest; do
+        "$SDK_PYTHON/$name/bin/pip" install --quiet --force-reinstall "$SDK_PYTHON"/*.whl
+    done
 }
 
 # Builds the SDK's tarball in SDK_TYPESCRIPT/sdk, and installs it with the locked packages in SDK_TYPESCRIPT/adapter.
+# The oldest supported Node.js is in PATH, and NEWEST_NODE names the newest.
 install_sdk-typescript() {
-    local name
+    local name newest
     [ -n "${SDK_PYTHON:-}" ] || install_sdk-python # One test uses both.
     export SDK_TYPESCRIPT
     SDK_TYPESCRIPT=$(realpath -m "${CARGO_TARGET_DIR:-target}/sdk/typescript")
     install_node
+    newest=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/nodejs-26.10")
+    install_from_conda_forge "$newest" nodejs=26.10
+    export NEWEST_NODE=$newest/bin/node
     mkdir -p "$SDK_TYPESCRIPT"/{sdk,adapter}
-    rm -rf "$SDK_TYPESCRIPT"/{sdk/{dist,src,test,*.tgz},adapter/{*.ts,tutorial}}
+    rm -rf "$SDK_TYPESCRIPT"/{sdk/{dist,src,test,*.tgz},adapter/{*.ts,nest,next,tutorial}}
     cp -r participant/sdk/typescript/. "$SDK_TYPESCRIPT/sdk"
     cp -r tests/sdk/typescript/. "$SDK_TYPESCRIPT/adapter"
     for name in sdk adapter; do
@@ -290,7 +305,7 @@ install_sdk-typescript() {
     env -C "$SDK_TYPESCRIPT/adapter" npm run --silent generate
 }
 
-# Installs the SDK's jars in the local Maven repository, and builds the adapters in SDK_JAVA/adapter. Adds MySQL to PATH.
+# Installs the SDK's jars in the local Maven repository, and builds the adapters in SDK_JAVA/boot3 and SDK_JAVA/boot4. Adds MySQL to PATH.
 install_sdk-java() {
     export SDK_JAVA
     SDK_JAVA=$(realpath -m "${CARGO_TARGET_DIR:-target}/sdk/java")
@@ -298,19 +313,28 @@ install_sdk-java() {
     install_java
     rm -rf "$SDK_JAVA" && mkdir -p "$SDK_JAVA"
     cp -r participant/sdk/java "$SDK_JAVA/sdk"
-    cp -r tests/sdk/java "$SDK_JAVA/adapter"
     mvn --batch-mode --quiet --file "$SDK_JAVA/sdk" install
-    mvn --batch-mode --quiet --file "$SDK_JAVA/adapter" compile dependency:copy-dependencies -DincludeScope=runtime
+    build_java_adapters boot3 17
+    build_java_adapters boot4 25
 }
 
-# Builds the adapter, with the race detector, and the load generator in SDK_GO. Adds MySQL to PATH.
+# build_java_adapters PROFILE JDK: builds them in SDK_JAVA/PROFILE, whose link `jdk` leads to that version of the JDK.
+build_java_adapters() {
+    local prefix project=$SDK_JAVA/$1
+    prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/openjdk-$2")
+    install_from_conda_forge "$prefix" "openjdk=$2"
+    cp -r tests/sdk/java "$project"
+    ln -s "$prefix/lib/jvm" "$project/jdk"
+    mvn --batch-mode --quiet --file "$project" --activate-profiles "$1" compile dependency:copy-dependencies -DincludeScope=runtime
+}
+
+# Builds the adapter, with the race detector, in SDK_GO. Adds MySQL to PATH.
 install_sdk-go() {
     export SDK_GO
     SDK_GO=$(realpath -m "${CARGO_TARGET_DIR:-target}/sdk/go")
     append_mysql_to_path
     install_go
     go -C tests/sdk/go build -race -o "$SDK_GO/" ./adapter
-    go -C tests/sdk/go build -o "$SDK_GO/" ./load
 }
 
 install_production() {

@@ -28,7 +28,8 @@ const GUIDES: [(&str, &str); 5] = [
     ),
     (
         "sdk/python",
-        "console inventory.py order.py sh shop.py test_shop.py",
+        "console inventory.py mysite/settings.py mysite/urls.py order.py sh shop.py stock/apps.py \
+         stock/models.py stock/views.py test_shop.py",
     ),
     (
         "sdk/typescript",
@@ -37,10 +38,11 @@ const GUIDES: [(&str, &str); 5] = [
 ];
 
 /// Any other block must be an excerpt from one of these, which tests run.
-const QUOTED: [&str; 3] = [
+const QUOTED: [&str; 4] = [
     "examples/order_inventory/services/inventory.rs",
     "examples/order_inventory/workload.rs",
     "tests/databases/tests/tutorial.rs",
+    "tests/sdk/typescript/nest/app.ts",
 ];
 
 #[test]

@@ -1,4 +1,4 @@
-"""The adapter for asyncio, under uvicorn: FastAPI with psycopg or SQLAlchemy."""
+"""The adapter for asyncio, under uvicorn: FastAPI with psycopg, SQLAlchemy or SQLModel."""
 
 import asyncio
 import contextlib
@@ -8,8 +8,9 @@ import urllib.request
 import httpx
 import synod
 import synod.httpx
-from common import INTEGRATION, PEER, POOL_SIZE, URLS, Entry, Undo, failure, insert, options, reset, sqlalchemy_url
+from common import PEER, POOL_SIZE, URLS, Undo, failure, insert, options, reset, sqlalchemy_url
 from fastapi import FastAPI, Request, Response
+from stack import LIBRARY
 from synod.fastapi import SynodMiddleware, SynodRoute
 
 client = synod.AsyncClient()
@@ -17,7 +18,7 @@ client = synod.AsyncClient()
 kept = {}
 http = httpx.AsyncClient(transport=synod.httpx.AsyncTransport(), timeout=30, follow_redirects=True)
 
-if INTEGRATION == "psycopg":
+if LIBRARY == "psycopg":
     import synod.psycopg
     from psycopg_pool import AsyncConnectionPool
 
@@ -45,12 +46,24 @@ else:
     from sqlalchemy.ext.asyncio import create_async_engine
     from sqlalchemy.util import await_only
 
+    if LIBRARY == "sqlmodel":
+        from sqlmodel import Field, SQLModel
+        from sqlmodel.ext.asyncio.session import AsyncSession
+
+        class Entry(SQLModel, table=True):
+            __tablename__ = "ledger"
+            id: str = Field(primary_key=True)
+
+    else:
+        from common import Entry
+        from sqlalchemy.ext.asyncio import AsyncSession
+
     engines = {name: create_async_engine(sqlalchemy_url(name), pool_size=POOL_SIZE, max_overflow=0) for name in URLS}
     for name, engine in engines.items():
         synod.sqlalchemy.register(engine, database=name)
 
     async def enlist(name):
-        return await synod.sqlalchemy.async_enlist(engines[name])
+        return await synod.sqlalchemy.async_enlist(engines[name], class_=AsyncSession)
 
     def borrow(name):
         return engines[name].begin()
@@ -142,7 +155,7 @@ async def perform_enlisted(handle, op, hooks):
     match op:
         case {"sql": sql}:
             await handle.execute(text(sql))
-        case {"orm": id} if INTEGRATION == "psycopg":
+        case {"orm": id} if LIBRARY == "psycopg":
             await handle.execute("INSERT INTO ledger VALUES (%s)", [id])
         case {"orm": id}:
             handle.add(Entry(id=id))
@@ -150,7 +163,7 @@ async def perform_enlisted(handle, op, hooks):
             await getattr(handle, action)()
         case {"publish": ops, "key": key}:
             await publish(handle, "events", ops, key=key)
-        case {"hook": name} if INTEGRATION == "psycopg":
+        case {"hook": name} if LIBRARY == "psycopg":
             hooks.append(name)
         case {"hook": name}:
             event.listen(handle.sync_session, "after_commit", lambda _: await_only(run_hook(name)))

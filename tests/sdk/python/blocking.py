@@ -1,4 +1,4 @@
-"""The adapter for blocking code, under gunicorn: Flask with psycopg or SQLAlchemy, or Django."""
+"""The adapter for blocking code, under gunicorn: Flask with psycopg, SQLAlchemy or Flask-SQLAlchemy, or Django."""
 
 import contextlib
 import contextvars
@@ -13,14 +13,23 @@ import requests
 import synod
 import synod.httpx
 import synod.requests
-from common import INTEGRATION, PEER, POOL_SIZE, URLS, Entry, Undo, failure, insert, options, reset, sqlalchemy_url
-from synod.wsgi import SynodMiddleware
+from common import MULTI_STATEMENTS, PEER, POOL_SIZE, URLS, Entry, Undo, failure, insert, options, reset, sqlalchemy_url
+from stack import DRIVER, HTTP_CLIENT, LIBRARY, USES_REST_FRAMEWORK
 
 client = synod.Client()
 # What one request leaves for a later one.
 kept = {}
+# What a message's handler needs around its work.
+handler_context = contextlib.nullcontext
+# Held during an initiator's work.
+work_limit = contextlib.nullcontext()
 
-if INTEGRATION == "psycopg":
+if LIBRARY != "django":
+    from flask import Flask, request
+
+    app = Flask(__name__)
+
+if LIBRARY == "psycopg":
     import synod.psycopg
     from psycopg_pool import ConnectionPool
 
@@ -47,7 +56,7 @@ if INTEGRATION == "psycopg":
 
     publish, on_commit = synod.psycopg.publish, None
 
-elif INTEGRATION == "django":
+elif LIBRARY == "django":
     from urllib.parse import urlsplit
 
     import django
@@ -55,15 +64,23 @@ elif INTEGRATION == "django":
     from django.conf import settings
     from django.db import connections, models, transaction
 
+    if DRIVER == "psycopg":
+        backend = {"ENGINE": "django.db.backends.postgresql", "OPTIONS": {"pool": {"min_size": POOL_SIZE}}}
+    else:
+        # Django has no pool for MySQL. Each thread keeps a connection, and this limit stands in for the pool's.
+        work_limit = threading.Semaphore(POOL_SIZE)
+        backend = {"ENGINE": "django.db.backends.mysql", "CONN_MAX_AGE": None}
+    if DRIVER == "mysqlclient":
+        backend["OPTIONS"] = {"multi_statements": MULTI_STATEMENTS}
+    elif DRIVER == "pymysql":
+        import pymysql
+
+        pymysql.install_as_MySQLdb()
+
     def setting(name):
         url = urlsplit(URLS[name])
         login = {"USER": url.username, "PASSWORD": url.password, "HOST": url.hostname, "PORT": url.port}
-        return {
-            "ENGINE": "django.db.backends.postgresql",
-            "NAME": name,
-            "OPTIONS": {"pool": {"min_size": POOL_SIZE}},
-            **login,
-        }
+        return {"NAME": name, "ATOMIC_REQUESTS": True, **backend, **login}
 
     aliases = {"a": "default", "b": "b"}
     databases = {alias: setting(name) for name, alias in aliases.items()}
@@ -71,6 +88,7 @@ elif INTEGRATION == "django":
         DATABASES=databases,
         ROOT_URLCONF=__name__,
         ALLOWED_HOSTS=["*"],
+        REST_FRAMEWORK={"DEFAULT_AUTHENTICATION_CLASSES": [], "UNAUTHENTICATED_USER": None},
         SECRET_KEY="none",
         MIDDLEWARE=["synod.django.SynodMiddleware"],
     )
@@ -114,11 +132,31 @@ else:
     import synod.sqlalchemy
     from sqlalchemy import create_engine, event, text
 
-    engines = {name: create_engine(sqlalchemy_url(name), pool_size=POOL_SIZE, max_overflow=0) for name in URLS}
-    for name, engine in engines.items():
-        synod.sqlalchemy.register(engine, database=name)
+    pool_options = {"pool_size": POOL_SIZE, "max_overflow": 0}
+    if LIBRARY == "flask-sqlalchemy":
+        import synod.flask_sqlalchemy
+        from flask_sqlalchemy import SQLAlchemy
+
+        app.config.update(SQLALCHEMY_DATABASE_URI=sqlalchemy_url("a"), SQLALCHEMY_BINDS={"b": sqlalchemy_url("b")})
+        db = SQLAlchemy(app, engine_options=pool_options)
+        with app.app_context():
+            engines = {"a": db.engine, "b": db.engines["b"]}
+        synod.flask_sqlalchemy.register(db, app, database="a")
+
+        @contextlib.contextmanager
+        def handler_context():
+            with app.app_context():
+                yield
+                db.session.commit()
+
+    else:
+        engines = {name: create_engine(sqlalchemy_url(name), **pool_options) for name in URLS}
+        synod.sqlalchemy.register(engines["a"], database="a")
+    synod.sqlalchemy.register(engines["b"], database="b")
 
     def enlist(name):
+        if LIBRARY == "flask-sqlalchemy" and name == "a":
+            return db.session()
         return synod.sqlalchemy.enlist(engines[name])
 
     def execute(handle, sql):
@@ -138,7 +176,7 @@ else:
 
     publish = synod.sqlalchemy.publish
 
-if INTEGRATION == "psycopg":
+if HTTP_CLIENT == "httpx":
     http = httpx.Client(transport=synod.httpx.Transport(), timeout=30, follow_redirects=True)
 else:
     http = requests.Session()
@@ -165,7 +203,8 @@ payment.on_cancel(lambda step, input: note("cancel", input))
 
 @client.consumer("events", database="a", timeout=21)
 def consume(message):
-    work(message.json(), attempt=message.attempt)
+    with handler_context():
+        work(message.json(), attempt=message.attempt)
 
 
 def work(ops, attempt=0, hooks=None):
@@ -292,7 +331,8 @@ def run_transaction(body):
     @client.transactional(**options(body))
     def attempt():
         hooks.clear()
-        work(body["ops"], hooks=hooks)
+        with work_limit:
+            work(body["ops"], hooks=hooks)
         return synod.Transaction.current()
 
     txn = attempt()
@@ -347,27 +387,39 @@ def respond(route, body):
         return failure(error)
 
 
-if INTEGRATION == "django":
+if LIBRARY == "django":
     from django.core.wsgi import get_wsgi_application
     from django.http import HttpResponse, JsonResponse
     from django.urls import path
 
-    @client.join
-    def join(request):
-        assert "synod-context-bin" not in request.headers
-        status = work(json.loads(request.body)["ops"])
-        return HttpResponse(status=status) if status else None
+    if USES_REST_FRAMEWORK:
+        from rest_framework.views import APIView as View
+    else:
+        from django.views import View
 
-    urlpatterns = [
-        path("join", join),
-        path("<path:route>", lambda request, route: JsonResponse(respond(route, json.loads(request.body)))),
-    ]
+    class Join(View):
+        @client.join
+        def post(self, request):
+            assert "synod-context-bin" not in request.headers
+            status = work(json.loads(request.body)["ops"])
+            return HttpResponse(status=status) if status else None
+
+    # This view opens its own scopes, to report their outcomes.
+    @transaction.non_atomic_requests("default")
+    @transaction.non_atomic_requests("b")
+    def other(request, route):
+        return JsonResponse(respond(route, json.loads(request.body)))
+
+    urlpatterns = [path("join", Join.as_view()), path("<path:route>", other)]
     app = get_wsgi_application()
 else:
-    from flask import Flask, request
+    import synod.flask
+    import synod.wsgi
 
-    app = Flask(__name__)
-    app.wsgi_app = SynodMiddleware(app.wsgi_app, joins=["POST /join"])
+    if LIBRARY == "flask-sqlalchemy":
+        app.wsgi_app = synod.flask.SynodMiddleware(app)
+    else:
+        app.wsgi_app = synod.wsgi.SynodMiddleware(app.wsgi_app, joins=["POST /join"])
 
     @app.post("/join")
     @client.join

@@ -7,11 +7,12 @@ import synod
 from pymysql.constants import CLIENT
 from sqlalchemy import URL, String, make_url
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+from stack import DRIVER
 
-INTEGRATION = os.environ["INTEGRATION"]
 PEER = os.environ["PEER"]
 URLS = {"a": os.environ["DATABASE_A"], "b": os.environ["DATABASE_B"]}
 POOL_SIZE = 3
+MULTI_STATEMENTS = "MULTI_STATEMENTS" in os.environ
 
 
 class Base(DeclarativeBase):
@@ -24,11 +25,10 @@ class Entry(Base):
 
 
 def sqlalchemy_url(database: str) -> URL:
-    driver = INTEGRATION.removeprefix("sqlalchemy-")
-    dialect = "mysql" if "mysql" in driver else "postgresql"
-    url = make_url(URLS[database]).set(drivername=f"{dialect}+{driver}")
+    dialect = "mysql" if "mysql" in DRIVER else "postgresql"
+    url = make_url(URLS[database]).set(drivername=f"{dialect}+{DRIVER}")
     # aiomysql always enables them.
-    if driver == "pymysql" and "MULTI_STATEMENTS" in os.environ:
+    if DRIVER == "pymysql" and MULTI_STATEMENTS:
         return url.update_query_dict({"client_flag": str(CLIENT.MULTI_STATEMENTS)})
     return url
 

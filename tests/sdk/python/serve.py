@@ -1,14 +1,20 @@
-"""Starts the adapter that INTEGRATION names. The prefix `async-` selects asyncio."""
+"""Starts the adapter that INTEGRATION names."""
 
 import ctypes
+import json
 import os
 import signal
 import sys
 
-integration, listen = os.environ["INTEGRATION"], os.environ["LISTEN"]
-os.environ["INTEGRATION"] = integration.removeprefix("async-")
+import stack
 
-if integration.startswith("async-"):
+if sys.argv[1:] == ["--versions"]:
+    print(json.dumps(stack.versions()))
+    sys.exit()
+
+listen = os.environ["LISTEN"]
+
+if stack.IS_ASYNC:
     import uvicorn
 
     host, port = listen.split(":")

@@ -7,7 +7,8 @@ import uuid
 import psycopg
 import pytest
 from psycopg_pool import ConnectionPool
-from support import AgentProxy, registered_engine
+from sqlalchemy import NullPool, create_engine, make_url, text
+from support import IS_MYSQL, AgentProxy, registered_engine
 
 import synod.psycopg
 
@@ -42,7 +43,7 @@ def create_database() -> str:
 
 @pytest.fixture(scope="session")
 def synod_database_url() -> str:
-    return create_database()
+    return os.environ["MYSQL_URL"] if IS_MYSQL else create_database()
 
 
 @pytest.fixture
@@ -85,7 +86,21 @@ def client(synod_agent):
 @pytest.fixture
 def balances(synod_agent, synod_database_url):
     """Create one account with a balance of 100. The fixture is a function that returns all committed balances."""
-    with psycopg.connect(synod_database_url, autocommit=True) as conn:
+    yield from (mysql_balances if IS_MYSQL else postgres_balances)(synod_database_url)
+
+
+def mysql_balances(url):
+    url = make_url(url).set(drivername="mysql+pymysql")
+    with create_engine(url, poolclass=NullPool, isolation_level="AUTOCOMMIT").connect() as conn:
+        conn.execute(text("DROP TABLE IF EXISTS accounts"))
+        conn.execute(text("CREATE TABLE accounts (id INT AUTO_INCREMENT PRIMARY KEY, balance INT)"))
+        conn.execute(text("INSERT INTO accounts (balance) VALUES (100)"))
+        # This waits for the outcome of any branch that has written.
+        yield lambda: conn.scalars(text("SELECT balance FROM accounts ORDER BY id FOR UPDATE")).all()
+
+
+def postgres_balances(url):
+    with psycopg.connect(url, autocommit=True) as conn:
         conn.execute("DROP TABLE IF EXISTS accounts")
         conn.execute("CREATE TABLE accounts (id SERIAL PRIMARY KEY, balance INT, version INT DEFAULT 0)")
         conn.execute("INSERT INTO accounts (balance) VALUES (100)")

@@ -1,7 +1,9 @@
 import contextlib
 import json
+import os
 import socket
 import socketserver
+import subprocess
 import threading
 from urllib.parse import urlsplit
 
@@ -14,6 +16,10 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 import synod.httpx
 from synod.sqlalchemy import register
+
+# With `pymysql` or `mysqlclient`, the agent and the table `accounts` are in MYSQL_URL. This is for Django's tests.
+DJANGO_DRIVER = os.environ.get("DJANGO_DRIVER", "psycopg")
+IS_MYSQL = DJANGO_DRIVER != "psycopg"
 
 # Matches the error for a statement that is not enlisted.
 UNENLISTED = "enlist.*outside"
@@ -88,6 +94,33 @@ def registered_engine(url, driver="postgresql+psycopg"):
     engine = create(make_url(url).set(drivername=driver), pool_size=3, max_overflow=0)
     register(engine)
     return engine
+
+
+def django_database(url):
+    """Return an entry of Django's DATABASES."""
+    parts = urlsplit(url)
+    return {
+        "ENGINE": "django.db.backends.mysql" if IS_MYSQL else "django.db.backends.postgresql",
+        "NAME": parts.path[1:],
+        "USER": parts.username,
+        "PASSWORD": parts.password,
+        "HOST": parts.hostname,
+        "PORT": parts.port,
+    }
+
+
+@contextlib.contextmanager
+def running(command, **options):
+    """Run a process, and kill it at the end of the block."""
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, **options) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def conflict():
+    raise synod.RetryableError("a conflict")
 
 
 def call_unavailable_service():

@@ -2,13 +2,13 @@ import contextlib
 import queue
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from urllib.parse import urlsplit
 
 import django
+import pymysql
 import pytest
 from django.conf import settings
 from django.core.asgi import get_asgi_application
-from django.db import ProgrammingError, connection, models, transaction
+from django.db import IntegrityError, ProgrammingError, connection, models, transaction
 from django.http import HttpResponse
 from django.test import override_settings
 from django.urls import include, path
@@ -16,11 +16,15 @@ from django.utils.decorators import method_decorator
 from django.views import View
 from support import (
     DEBIT,
+    DJANGO_DRIVER,
     FAILING,
+    IS_MYSQL,
     OPEN_ACCOUNT,
     RAW_TRANSACTIONS,
     Abort,
     call_unavailable_service,
+    conflict,
+    django_database,
     in_both_ways,
     in_one_phase,
     serve,
@@ -30,20 +34,16 @@ import synod.django
 
 urlpatterns = []
 
+postgres_only = pytest.mark.skipif(IS_MYSQL, reason="needs PostgreSQL")
+mysql_only = pytest.mark.skipif(not IS_MYSQL, reason="needs MySQL or MariaDB")
+
 
 @pytest.fixture(scope="module", autouse=True)
 def wallets(synod_database_url):
     """Set Django up, and return the manager of a model for the table `accounts`."""
-    url = urlsplit(synod_database_url)
-    database = {
-        "ENGINE": "django.db.backends.postgresql",
-        "NAME": url.path[1:],
-        "USER": url.username,
-        "PASSWORD": url.password,
-        "HOST": url.hostname,
-        "PORT": url.port,
-        "OPTIONS": {"pool": {"min_size": 3}},
-    }
+    if DJANGO_DRIVER == "pymysql":
+        pymysql.install_as_MySQLdb()
+    database = django_database(synod_database_url) | {"OPTIONS": {} if IS_MYSQL else {"pool": {"min_size": 3}}}
     settings.configure(
         DATABASES={"default": database},
         ROOT_URLCONF=__name__,
@@ -63,7 +63,8 @@ def wallets(synod_database_url):
             db_table = "accounts"
 
     yield Wallet.objects
-    connection.close_pool()
+    if not IS_MYSQL:
+        connection.close_pool()
 
 
 @pytest.fixture(autouse=True)
@@ -73,12 +74,20 @@ def reset():
     connection.close()
 
 
+@pytest.fixture
+def with_atomic_requests(monkeypatch):
+    monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
+
+
 def execute(sql):
     with connection.cursor() as cursor:
         cursor.execute(sql)
 
 
-@pytest.mark.parametrize("first_use", ["atomic", "copy", "earlier cursor", "on_commit", "select_for_update"])
+@pytest.mark.parametrize(
+    "first_use",
+    ["atomic", pytest.param("copy", marks=postgres_only), "earlier cursor", "on_commit", "select_for_update"],
+)
 @in_both_ways
 def test_any_first_use_joins(client, wallets, balances, first_use):
     def work(earlier_cursor):
@@ -306,6 +315,7 @@ def test_raw_transaction_fails_the_scope(client, balances, statements):
     assert balances() == [100]
 
 
+@postgres_only
 @pytest.mark.parametrize("debug", [False, True])
 def test_earlier_cursor_enlists_for_copy_and_stream(client, balances, debug):
     with override_settings(DEBUG=debug), connection.cursor() as cursor:
@@ -339,10 +349,160 @@ def test_objects_and_hooks_follow_the_outcome_of_a_failed_script(proxy, wallets,
     assert (wallet.pk, balances()) == ((2, [90, 5]) if commits else (None, [100]))
 
 
-@pytest.mark.parametrize("sql", [FAILING, "SELECT pg_sleep(100)"])
+@pytest.mark.parametrize("sql", [FAILING, "SELECT sleep(100)" if IS_MYSQL else "SELECT pg_sleep(100)"])
 def test_hooks_run_after_a_failed_phase_two(proxy, wallets, balances, sql):
     proxy.replace_commit(sql)
     with synod.Client(proxy.address).transaction():
         wallet = wallets.create(balance=5)
         transaction.on_commit(lambda: execute(DEBIT))
     assert (proxy.ops[-1], wallet.pk, balances()) == ("finish", 2, [90, 5])
+
+
+def test_first_use_may_read_the_servers_version(client, balances):
+    @client.transactional
+    def work():
+        connection.get_database_version()
+        execute(DEBIT)
+
+    # A new thread has not cached the version.
+    with ThreadPoolExecutor() as executor:
+        executor.submit(work).result()
+    assert balances() == [90]
+
+
+@in_both_ways
+def test_savepoints_work_and_leave_an_ordinary_connection(client, wallets, balances):
+    connection.ensure_connection()
+    with client.transaction():
+        execute(DEBIT)
+        with pytest.raises(IntegrityError), transaction.atomic():
+            execute(DEBIT)
+            transaction.on_commit(lambda: execute(DEBIT))
+            wallets.create(id=1, balance=0)
+        with pytest.raises(RuntimeError, match="durable"), transaction.atomic(durable=True):
+            pass
+    with pytest.raises(Abort), client.transaction():
+        transaction.on_commit(lambda: execute(DEBIT))
+        raise Abort
+    transaction.atomic(execute)(OPEN_ACCOUNT)
+    with pytest.raises(Abort), transaction.atomic():
+        execute(DEBIT)
+        raise Abort
+    execute(OPEN_ACCOUNT)
+    assert balances() == [90, 5, 5]
+
+
+def test_manual_transaction_is_not_taken_over(client, balances):
+    transaction.set_autocommit(False)
+    with pytest.raises(synod.UsageError, match="set_autocommit"), client.transaction():
+        execute(DEBIT)
+
+
+@mysql_only
+@pytest.mark.parametrize("fate", ["closed", "kept", "dropped", "followed"])
+def test_error_after_a_procedures_first_result_fails_the_scope(client, wallets, balances, fate):
+    execute("DROP PROCEDURE IF EXISTS half")
+    execute(f"CREATE PROCEDURE half() BEGIN {DEBIT}; SELECT 1; INSERT INTO accounts (id) VALUES (1); END")
+    with pytest.raises((synod.UsageError, IntegrityError), match="Duplicate"), client.transaction():
+        cursor = connection.cursor()
+        cursor.callproc("half")
+        match fate:
+            case "closed":
+                cursor.__exit__(None, None, None)
+            case "dropped":
+                del cursor
+            case "followed":
+                wallets.count()
+    assert balances() == [100]
+
+
+@pytest.mark.parametrize("joins", [False, True])
+def test_scope_replaces_atomic_requests_only_for_the_marked_method(client, balances, with_atomic_requests, joins):
+    class Debit(View):
+        def dispatch(self, request, status):
+            execute(OPEN_ACCOUNT)
+            return super().dispatch(request, status)
+
+        def put(self, request, status):
+            raise Abort
+
+        @(client.join if joins else client.transactional)
+        def post(self, request, status):
+            execute(DEBIT)
+            return HttpResponse(status=status)
+
+    urlpatterns.append(path("<int:status>", Debit.as_view()))
+    with serve(get_asgi_application()) as http:
+        assert http.put("/200").status_code == 500
+        for status in (409, 200):
+            with contextlib.suppress(synod.AbortedError), client.transaction() if joins else contextlib.nullcontext():
+                assert http.post(f"/{status}").status_code == status
+    assert balances() == [90, 5]
+
+
+def test_unmarked_view_cannot_open_a_scope_in_atomic_requests(client, balances, with_atomic_requests, caplog):
+    urlpatterns.append(path("", lambda request: client.transactional(execute)(DEBIT)))
+    with serve(get_asgi_application()) as http:
+        assert http.post("/").status_code == 500
+    assert "put `@client.transactional` on the view" in caplog.text
+    assert balances() == [100]
+
+
+@pytest.mark.parametrize(("atomic_requests", "marked"), [(True, "create"), (False, "dispatch")])
+@pytest.mark.parametrize("status", [400, 200])
+def test_exception_that_rest_framework_handles_aborts(client, balances, monkeypatch, atomic_requests, marked, status):
+    from rest_framework.exceptions import APIException
+    from rest_framework.viewsets import ViewSet
+
+    monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", atomic_requests)
+
+    class Refusal(APIException):
+        status_code = status
+
+    for name in ("transactional", "join"):
+
+        @method_decorator(getattr(client, name), name=marked)
+        class Debits(ViewSet):
+            def create(self, request):
+                execute(DEBIT)
+                raise Refusal
+
+        urlpatterns.append(path(name, Debits.as_view({"post": "create"})))
+    with serve(get_asgi_application()) as http:
+        assert http.post("/transactional").status_code == status
+        with pytest.raises(synod.AbortedError), client.transaction():
+            assert http.post("/join").status_code == (500 if status == 200 else status)
+    assert balances() == [100]
+
+
+@pytest.mark.parametrize("encoding", ["json", "data"])
+def test_retry_in_atomic_requests_gets_the_body_again(client, wallets, balances, with_atomic_requests, encoding):
+    from rest_framework.response import Response
+    from rest_framework.views import APIView
+
+    failures = [call_unavailable_service]
+
+    class Wallets(APIView):
+        @client.transactional(max_attempts=2)
+        def post(self, request):
+            wallets.create(balance=request.data["balance"])
+            if failures:
+                failures.pop()()
+            return Response()
+
+    urlpatterns.append(path("", Wallets.as_view()))
+    with serve(get_asgi_application()) as http:
+        assert http.post("/", **{encoding: {"balance": 5}}).status_code == 200
+    assert balances() == [100, 5]
+
+
+def test_unhandled_error_gets_its_status(client):
+    def view(request):
+        try:
+            client.transactional(conflict)()
+        except synod.RetryableError as error:
+            raise Abort from error
+
+    urlpatterns.append(path("", view))
+    with serve(get_asgi_application()) as http:
+        assert http.post("/").json()["status"] == 503

@@ -3,7 +3,6 @@ import os
 import signal
 import subprocess
 import sys
-from urllib.parse import urlsplit
 
 import pytest
 from alembic.autogenerate import compare_metadata
@@ -14,7 +13,7 @@ from psycopg import IsolationLevel
 from psycopg_pool import AsyncConnectionPool
 from sqlalchemy import Column, Integer, MetaData, Table, event, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
-from support import registered_engine
+from support import django_database, registered_engine
 
 import synod
 from synod import asgi
@@ -112,9 +111,7 @@ def test_alembic_migrates_before_and_after_the_agents_first_start(empty_database
 
 
 def test_django_migrates_before_and_after_the_agents_first_start(empty_database_url, tmp_path):
-    url = urlsplit(empty_database_url)
-    database = {"ENGINE": "django.db.backends.postgresql", "NAME": url.path[1:], "USER": url.username}
-    database |= {"PASSWORD": url.password, "HOST": url.hostname, "PORT": url.port}
+    database = django_database(empty_database_url)
     apps = ["django.contrib.contenttypes", "django.contrib.auth"]
     (tmp_path / "settings.py").write_text(f"SECRET_KEY='x'\nINSTALLED_APPS={apps}\nDATABASES={{'default':{database}}}")
     environment = os.environ | {"DJANGO_SETTINGS_MODULE": "settings"}

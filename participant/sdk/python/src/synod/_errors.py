@@ -66,12 +66,33 @@ class PermanentError(Exception):
     """Raise this in a consumer, confirm or cancel to make its message a dead letter at once."""
 
 
-def require_version(library: str, version: str, *, minimum: tuple[int, ...], below: tuple[int, ...]) -> None:
-    """Raise a `UsageError` that names a library's version, unless it is in the supported range."""
+def require_version(
+    library: str, version: str, *, minimum: tuple[int, ...], below: tuple[int, ...] | None = None
+) -> None:
+    """Raise a `UsageError` that names a library's version, unless it is in the supported range.
+
+    Set `below` if the integration relies on a private interface of the library.
+    """
     numbers = tuple(int(number) for number in re.findall(r"\d+", version))
-    if not minimum <= numbers < below:
-        lower, upper = (".".join(map(str, bound)) for bound in (minimum, below))
-        raise UsageError(f"{library} {version} is not supported; install {library}>={lower},<{upper}")
+    if numbers >= minimum and (below is None or numbers < below):
+        return
+    requirement = f"{library}>={'.'.join(map(str, minimum))}"
+    if below is not None:
+        requirement += f",<{'.'.join(map(str, below))}"
+    raise UsageError(f"{library} {version} is not supported; install {requirement}")
+
+
+def unwrap(error: BaseException | None) -> SynodError | None:
+    """Return the first of Synod's errors among an exception and its causes."""
+    for cause in causes(error):
+        if isinstance(cause, SynodError):
+            return cause
+        if isinstance(cause, BaseExceptionGroup):
+            # One task's retryable error must not hide that another's transaction may have committed.
+            members = [unwrap(member) for member in cause.exceptions]
+            statuses = {member.status if member else None for member in members}
+            return members[0] if len(statuses) == 1 else None
+    return None
 
 
 def from_reply(reply: Mapping[str, Any]) -> AbortedError:
@@ -94,8 +115,9 @@ REPEATED_BY_PROXIES = (502, 503, 504)
 
 def after_step(error: BaseException) -> None:
     """Change the status of an error that follows a step, so that no proxy runs the step again."""
-    if isinstance(error, SynodError) and error.status in REPEATED_BY_PROXIES:
-        error.status = 500
+    reported = unwrap(error)
+    if reported and reported.status in REPEATED_BY_PROXIES:
+        reported.status = 500
 
 
 def is_unsent(error: BaseException) -> bool:

@@ -14,7 +14,16 @@ from typing import TypeVar
 from ._agent import TIMEOUT, Agent, AgentLostError
 from ._context import ambient_scope, incoming, require, setting
 from ._database import outside
-from ._errors import REPEATED_BY_PROXIES, RetryableError, SynodError, UsageError, after_step, describe, from_reply
+from ._errors import (
+    REPEATED_BY_PROXIES,
+    RetryableError,
+    SynodError,
+    UsageError,
+    after_step,
+    describe,
+    from_reply,
+    unwrap,
+)
 from ._io import Asyncio
 from ._scope import Scope
 from ._tracing import trace_headers
@@ -35,6 +44,15 @@ class Verdict:
     headers: list[tuple[str, str]]
     error: SynodError | None
 
+    @staticmethod
+    def for_exception(exception: BaseException | None) -> "Verdict":
+        """Return the verdict on an exception that the application has not handled.
+
+        It has an `error` if the exception is or wraps one of Synod's, with a status other than the framework's 500.
+        """
+        error = unwrap(exception)
+        return Verdict([], error if error and error.status != 500 else None)
+
     def problem(self) -> tuple[HTTPStatus, list[tuple[str, str]], bytes]:
         """Return the status, headers and body of the error as a problem detail (RFC 9457)."""
         status = HTTPStatus(self.error.status if self.error else 500)
@@ -44,7 +62,7 @@ class Verdict:
         return status, content + self.headers, body
 
     def merge(self, headers: list[tuple[str, str]]) -> list[tuple[str, str]]:
-        own = {name for name, _ in self.headers}
+        own = {name.lower() for name, _ in self.headers}
         return [(name, value) for name, value in headers if name.lower() not in own] + self.headers
 
 
@@ -68,6 +86,7 @@ class IncomingRequest:
 
     If the request `carries_transaction` and its route does not join, respond with the `rejection`. Otherwise call the
     application in `activate`. If the request then `is_pending`, hold the response until `finish` has returned.
+    If it is not, pass an unhandled exception to `Verdict.for_exception`.
 
     `sees_marks` is false if the middleware relies on a list of routes. The list may be wrong, so the request cannot
     use a registered pool until its view has joined. `allows_async` is false if `finish` is not awaited in the event
@@ -138,7 +157,12 @@ class IncomingRequest:
         agent_knows_more = status == 500 and (reply.get("error") == "retry" or "reason" in reply)
         would_repeat_step = self._scope.ran_step and status in REPEATED_BY_PROXIES
         is_replaced = is_success or agent_knows_more or would_repeat_step
-        return Verdict(list(reply.get("headers", {}).items()), failure if is_replaced else None)
+        headers = list(reply.get("headers", {}).items())
+        if is_replaced:
+            return Verdict(headers, failure)
+        if error is not None and self._scope.ran_step:
+            after_step(error)
+        return Verdict(headers, Verdict.for_exception(error).error if status == 500 else None)
 
     def _check_local_statement(self) -> None:
         """Reject a statement that would commit on its own, or read the rows as they were before the view."""

@@ -84,7 +84,7 @@ class Initiator:
     def _tracking_steps(self) -> Iterator[None]:
         try:
             yield
-        except SynodError as error:
+        except Exception as error:
             self._ran_step |= self._latest is not None and self._latest.ran_step
             if self._ran_step:
                 after_step(error)

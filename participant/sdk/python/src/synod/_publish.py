@@ -2,8 +2,10 @@
 
 import json
 from collections.abc import Mapping
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime, time
+from decimal import Decimal
 from typing import Any, TypedDict
+from uuid import UUID
 
 from ._database import EngineName
 from ._errors import UsageError
@@ -15,8 +17,20 @@ class PublishOptions(TypedDict, total=False):
     """Messages with the same topic and key are delivered in the order of their commits."""
     headers: Mapping[str, str]
     deliver_at: datetime
+    encoder: type[json.JSONEncoder]
+    """Encodes a body other than bytes or str. By default, UUIDs, decimals, dates and times become strings."""
     schema: str
     """The PostgreSQL schema of Synod's tables, if it is not `synod`."""
+
+
+class _DefaultEncoder(json.JSONEncoder):
+    def default(self, value: object) -> str:
+        # Most consumers would read a JSON number as a float, and round a decimal.
+        if isinstance(value, UUID | Decimal):
+            return str(value)
+        if isinstance(value, date | time):
+            return value.isoformat()
+        raise TypeError(f"cannot encode a {type(value).__name__} as JSON; convert it, or give `publish` an `encoder`")
 
 
 def publish_statement(
@@ -25,9 +39,13 @@ def publish_statement(
     """Return the SQL and its parameters. `placeholder` formats a parameter's name for the driver."""
     if unknown := options.keys() - PublishOptions.__optional_keys__:
         raise TypeError(f"unexpected keyword arguments: {sorted(unknown)}")
+    encoder = options.get("encoder", _DefaultEncoder)
+    if not (isinstance(encoder, type) and issubclass(encoder, json.JSONEncoder)):
+        raise TypeError(f"`encoder` must be a subclass of json.JSONEncoder, not {encoder!r}")
     headers = trace_headers()
     if not isinstance(body, bytes | str):
-        body, headers["content-type"] = json.dumps(body, allow_nan=False), "application/json"
+        body = json.dumps(body, cls=encoder, allow_nan=False)
+        headers["content-type"] = "application/json"
     if (due := options.get("deliver_at")) and due.tzinfo is None:
         raise UsageError("`deliver_at` needs a time zone")
     data = body.encode() if isinstance(body, str) else body

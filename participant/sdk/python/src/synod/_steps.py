@@ -143,7 +143,13 @@ async def guard(
 
 def to_json(value: object) -> str:
     """Encode a value that is read back much later, when it would be too late to fail."""
-    text = json.dumps(value, allow_nan=False)
+    try:
+        text = json.dumps(value, allow_nan=False)
+    except TypeError as error:
+        raise UsageError(
+            f"the input and output of a step or barrier must come back unchanged from JSON: {error}; "
+            "pass a UUID or a Decimal as a str"
+        ) from error
     if json.loads(text) != value:
         raise UsageError("the value would come back changed from JSON; avoid tuples, and keys other than str")
     return text

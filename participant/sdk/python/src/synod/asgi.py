@@ -1,13 +1,18 @@
 """The middleware for Starlette and other ASGI applications. FastAPI and Django have their own."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, MutableMapping
+import contextlib
+import logging
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, MutableMapping
 from typing import Any
 
 from . import SynodError
 from .integration import CONTEXT_HEADER, REQUEST_HEADERS, IncomingRequest, RouteList, Verdict, run_blocking
 
 __all__ = ["SynodMiddleware"]
+
+logger = logging.getLogger("synod")
 
 _Message = MutableMapping[str, Any]
 _Send = Callable[[_Message], Awaitable[None]]
@@ -39,7 +44,8 @@ class SynodMiddleware:
         if request.carries_transaction and not self._route_joins(scope):
             return await _send_problem(send, request.rejection())
         with request.activate():
-            await self._handle(request, scope, receive, send)
+            async with _reporting_errors(request, send) as send_or_hold:
+                await self._handle(request, scope, receive, send_or_hold)
 
     def _route_joins(self, scope: _Message) -> bool:
         if isinstance(self._joins, RouteList):
@@ -76,6 +82,36 @@ class SynodMiddleware:
                 await _send_problem(send, verdict)
             if verdict.error is None:
                 raise
+
+
+@contextlib.asynccontextmanager
+async def _reporting_errors(request: IncomingRequest, send: _Send) -> AsyncIterator[_Send]:
+    """Respond with the status of a Synod error that the block raises before it has responded."""
+    has_responded = False
+    held: list[_Message] = []
+
+    async def send_or_hold(message: _Message) -> None:
+        nonlocal has_responded
+        # A Starlette application inside this middleware, such as a mounted one, sends its 500 before it raises.
+        may_be_unhandled = message.get("status") == 500 and Verdict.for_exception(sys.exception()).error
+        if held or (may_be_unhandled and not request.has_voted):
+            held.append(message)
+        else:
+            has_responded = True
+            await send(message)
+
+    try:
+        yield send_or_hold
+    except Exception as error:
+        verdict = Verdict.for_exception(error)
+        if has_responded or verdict.error is None:
+            raise
+        logger.warning("responding with status %d", verdict.error.status, exc_info=True)
+        held.clear()
+        await _send_problem(send, verdict)
+    finally:
+        for message in held:
+            await send(message)
 
 
 async def _finish(request: IncomingRequest, status: int) -> Verdict:

@@ -1,6 +1,7 @@
 """The integration for Flask: `app.wsgi_app = SynodMiddleware(app)`."""
 
 from collections.abc import Iterable, Iterator
+from importlib.metadata import version
 from typing import Any
 from wsgiref.types import StartResponse, WSGIEnvironment
 
@@ -9,9 +10,11 @@ from werkzeug.exceptions import HTTPException
 from werkzeug.wrappers import Response
 
 from . import UsageError, wsgi
-from .integration import ViewMark, add_status_reader, check_views, mark_of
+from .integration import ViewMark, add_status_reader, check_views, mark_of, require_version
 
 __all__ = ["SynodMiddleware"]
+
+require_version("Flask", version("flask"), minimum=(3, 1))
 
 
 class SynodMiddleware(wsgi.SynodMiddleware):
@@ -28,6 +31,7 @@ class SynodMiddleware(wsgi.SynodMiddleware):
         self._flask_app = app
         self._allow_unrouted_joins = allow_unrouted_joins
         self._has_checked_views = False
+        flask.got_request_exception.connect(_record_exception, app)
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         if not self._has_checked_views:
@@ -44,6 +48,10 @@ class SynodMiddleware(wsgi.SynodMiddleware):
             return False
         mark = _mark_of_handler(self._flask_app.view_functions.get(endpoint), request.method)
         return mark is not None and mark.joins
+
+
+def _record_exception(app: flask.Flask, exception: Exception, **_: object) -> None:
+    flask.request.environ[wsgi.EXCEPTION_KEY] = exception
 
 
 def _views(app: flask.Flask) -> Iterator[object]:

@@ -6,9 +6,11 @@ The service that is called must `join`. Use another client for those that do not
 import httpx
 
 from . import AsyncCall, AsyncTransaction, Call, Transaction
-from .integration import in_transaction
+from .integration import in_transaction, require_version
 
 __all__ = ["AsyncTransport", "Transport"]
+
+require_version("httpx", httpx.__version__, minimum=(0, 28))
 
 _OUTAGES = (httpx.NetworkError, httpx.RemoteProtocolError)
 

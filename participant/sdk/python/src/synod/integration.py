@@ -1,7 +1,7 @@
 """The interfaces for adding a library. The built-in integrations import only public modules.
 
 - **A database library** creates a `Database` for each registered pool, and implements `Branch`. See `synod.psycopg`.
-  For one on top of psycopg, `synod.libpq` runs the scripts.
+  `synod.libpq` runs the scripts on psycopg, and `synod.mysql` on the MySQL drivers.
 - **A server framework** creates an `IncomingRequest` for each request, and finds out with `mark_of` whether its view
   joins. See `synod.wsgi`, and `synod.flask` for `check_views` and `add_status_reader`.
 - **An HTTP or RPC client** wraps a request in `synod.Transaction.call` if it is `in_transaction`. See `synod.requests`.

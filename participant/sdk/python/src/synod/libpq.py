@@ -7,12 +7,18 @@ would also apply the application's row factory, and might prepare the script.
 import time
 from typing import Any
 
+import psycopg
 from psycopg import AsyncConnection, Connection, generators
 from psycopg.abc import PQGen
 from psycopg.errors import error_from_result
 from psycopg.pq import ExecStatus, TransactionStatus
 
+from .integration import require_version
+
 __all__ = ["begin_statements", "run_script"]
+
+# `generators.execute`, `error_from_result` and `Connection.wait` are not public.
+require_version("psycopg", psycopg.__version__, minimum=(3, 2), below=(3, 4))
 
 AnyConnection = Connection[Any] | AsyncConnection[Any]
 

@@ -27,7 +27,7 @@ from .integration import (
 __all__ = ["async_enlist", "async_publish", "enlist", "publish", "register"]
 
 # The guards rely on every operation of a connection and its cursors passing through `Connection.wait`.
-require_version("psycopg", psycopg.__version__, minimum=(3, 2), below=(4, 0))
+require_version("psycopg", psycopg.__version__, minimum=(3, 2), below=(3, 4))
 
 
 def register(pool: ConnectionPool[Any] | AsyncConnectionPool[Any], *, database: str | None = None) -> None:

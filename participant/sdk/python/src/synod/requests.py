@@ -9,9 +9,11 @@ import requests
 from requests.adapters import HTTPAdapter
 
 from . import Transaction
-from .integration import in_transaction
+from .integration import in_transaction, require_version
 
 __all__ = ["Adapter"]
+
+require_version("requests", requests.__version__, minimum=(2, 32))
 
 _OUTAGES = (requests.ConnectionError, requests.exceptions.ChunkedEncodingError)
 

@@ -1,5 +1,6 @@
 """The middleware for WSGI applications. Django and Flask have their own."""
 
+import logging
 from collections.abc import Callable, Iterable
 from typing import Any
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
@@ -7,7 +8,12 @@ from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 from . import UsageError
 from .integration import CONTEXT_HEADER, REQUEST_HEADERS, IncomingRequest, RouteList, Verdict, run_blocking
 
-__all__ = ["SynodMiddleware"]
+__all__ = ["EXCEPTION_KEY", "SynodMiddleware"]
+
+logger = logging.getLogger("synod")
+
+EXCEPTION_KEY = "synod.exception"
+"""If a framework turns an unhandled exception into a 500, store the exception in the environment under this key."""
 
 
 class SynodMiddleware:
@@ -43,13 +49,19 @@ class SynodMiddleware:
         self, request: IncomingRequest, environ: WSGIEnvironment, start_response: StartResponse
     ) -> Iterable[bytes]:
         verdict = Verdict([], None)
+        has_started = False
 
         def start_with_vote(status: str, headers: list[tuple[str, str]], *exc_info: Any) -> Callable[[bytes], object]:
-            nonlocal verdict
+            nonlocal verdict, has_started
             if request.is_pending:
                 verdict = run_blocking(request.finish(int(status[:3])))
+            elif status.startswith("500") and EXCEPTION_KEY in environ:
+                verdict = Verdict.for_exception(environ.pop(EXCEPTION_KEY))
+                # Without these, a browser would hide the status from a page of another origin.
+                verdict.headers += [header for header in headers if header[0].lower().startswith("access-control-")]
             if verdict.error:
                 return lambda _: None
+            has_started = True
             return start_response(status, verdict.merge(headers), *exc_info)
 
         try:
@@ -61,11 +73,12 @@ class SynodMiddleware:
             if hasattr(body, "close"):
                 body.close()
         except Exception as error:
-            if not request.is_pending:
+            if has_started and not request.is_pending:
                 raise
-            verdict = run_blocking(request.finish(500, error))
+            verdict = run_blocking(request.finish(500, error)) if request.is_pending else Verdict.for_exception(error)
             if verdict.error is None:
                 raise
+            logger.warning("responding with status %d", verdict.error.status, exc_info=True)
         return _send_problem(start_response, verdict)
 
 

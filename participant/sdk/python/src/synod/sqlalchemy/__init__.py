@@ -1,13 +1,20 @@
 """The integration for SQLAlchemy 2: PostgreSQL with psycopg 3 or asyncpg, and MySQL and MariaDB."""
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
 import sqlalchemy
+
+from ..integration import require_version
+
+# No public interface splits a session's commit in two, or returns the limit of a pool.
+require_version("SQLAlchemy", sqlalchemy.__version__, minimum=(2, 0, 22), below=(2, 2))
+
 from sqlalchemy import Connection, Engine, text
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from .. import UsageError
-from ..integration import PublishOptions, publish_statement, reject_in_scope, require_version, run_blocking
+from ..integration import PublishOptions, publish_statement, reject_in_scope, run_blocking
 from ._branch import SessionBranch, branch_of
 from ._drivers import engine_name
 from ._engine import RegisteredEngine, database_of
@@ -17,9 +24,6 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
 
 __all__ = ["async_enlist", "async_publish", "enlist", "publish", "register"]
-
-# No public interface splits a session's commit in two, or returns the limit of a pool.
-require_version("SQLAlchemy", sqlalchemy.__version__, minimum=(2, 0, 22), below=(2, 2))
 
 S = TypeVar("S", bound=Session)
 A = TypeVar("A", bound="AsyncSession")
@@ -47,7 +51,7 @@ def enlist(bind: Engine) -> Session: ...
 
 
 @overload
-def enlist(bind: Engine, *, class_: type[S]) -> S: ...
+def enlist(bind: Engine, *, class_: Callable[..., S]) -> S: ...
 
 
 @overload
@@ -60,6 +64,8 @@ def enlist(bind: Any, *, class_: Any = Session) -> Any:
     The scope flushes, commits and closes the session. Its objects then keep their attributes. Until then, its `commit`
     only flushes, `begin` creates a savepoint, and `rollback` fails the scope, as does a `close` with changes since the
     last `commit`.
+
+    `class_` is a session class, such as SQLModel's, or a function that passes its keyword arguments to one.
     """
     factory = bind if isinstance(bind, sessionmaker) else class_
     engine = _engine_of(bind) if isinstance(bind, sessionmaker) else bind
@@ -91,8 +97,12 @@ async def async_enlist(bind: Any, *, class_: Any = None) -> Any:
     return await _enlist(engine, bind if is_factory else class_ or AsyncSession)
 
 
-def publish(session: Session | Connection, topic: str, body: object, **options: Unpack[PublishOptions]) -> None:
+def publish(
+    session: Session | scoped_session[Any] | Connection, topic: str, body: object, **options: Unpack[PublishOptions]
+) -> None:
     """Publish a message if the session's transaction commits. A body other than bytes or str is sent as JSON."""
+    if isinstance(session, scoped_session):
+        session = session()
     if not isinstance(session, Session | Connection):
         raise UsageError(f"`publish` takes a Session or a Connection, not a {type(session).__name__}")
     connection = session if isinstance(session, Connection) else session.connection()

@@ -2,17 +2,13 @@
 
 import abc
 import asyncio
-import contextlib
-import inspect
-import threading
 from collections.abc import Coroutine
-from concurrent.futures import Future
 from typing import Any, TypeVar
 
 from sqlalchemy import Connection, Dialect, Engine, event
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
-from .. import UsageError
+from .. import UsageError, mysql
 from ..integration import EngineName, run_blocking
 
 T = TypeVar("T")
@@ -21,7 +17,6 @@ _POSTGRES_DRIVERS = ("psycopg", "asyncpg")
 # MySQL Connector/Python is absent because it reads each reply one statement late after a CALL that returns rows.
 _MYSQL_DRIVERS = ("pymysql", "mysqldb", "aiomysql", "asyncmy")
 
-_CLIENT_MULTI_STATEMENTS = 1 << 16
 _RECEIPT_PREFIX = "synod receipt "
 
 # The key of the `Driver` in the `info` of an enlisted connection.
@@ -202,9 +197,7 @@ class _Asyncpg(Driver):
 class _MySql(Driver):
     def __init__(self, connection: Connection) -> None:
         super().__init__(connection)
-        # The second name is asyncmy's.
-        flags = getattr(self._native, "client_flag", 0) or getattr(self._native, "_client_flag", 0)
-        self.allows_multi_statements = bool(flags & _CLIENT_MULTI_STATEMENTS)
+        self.allows_multi_statements = mysql.allows_multi_statements(self._native)
 
     def roll_back(self) -> None:
         """Send nothing. An XA transaction rejects ROLLBACK, and the scripts that end one leave nothing to roll back."""
@@ -219,45 +212,17 @@ class _MySql(Driver):
         if timeout is None:
             return await self._read_all_results(sql)
         if not self._connection.dialect.is_async:
-            return self._execute_in_thread(sql, timeout)
+            return mysql.run_script_in_thread(self._native, sql, timeout, abandon=self._abandon)
         async with asyncio.timeout(timeout):
             return await self._read_all_results(sql)
 
     async def _read_all_results(self, sql: str) -> str | None:
-        cursor = await _maybe_await(self._native.cursor())
-        await _maybe_await(cursor.execute(sql))
-        rows: Any = ()
-        while True:
-            if cursor.description:
-                rows = await _maybe_await(cursor.fetchall())
-            if not await _maybe_await(cursor.nextset()):
-                break
-        await _maybe_await(cursor.close())
-        return str(rows[-1][0]) if rows else None
+        return await mysql.run_script(self._native, sql)
 
-    def _execute_in_thread(self, sql: str, timeout: float) -> str | None:
-        """A blocking driver cannot be interrupted. After the timeout, the thread keeps the connection to close it."""
-        result: Future[str | None] = Future()
-
-        def execute() -> None:
-            try:
-                result.set_result(run_blocking(self._read_all_results(sql)))
-            except BaseException as error:
-                result.set_exception(error)
-
-        def close(_: object) -> None:
-            with contextlib.suppress(Exception):
-                self._native.close()
-
-        try:
-            threading.Thread(target=execute, name="synod", daemon=True).start()
-            return result.result(timeout)
-        finally:
-            if not result.done():
-                # Invalidating a detached connection does not close it, which would wait for the thread.
-                self._pooled.detach()
-                self._connection.invalidate()
-                result.add_done_callback(close)
+    def _abandon(self) -> None:
+        # Invalidating a detached connection does not close it.
+        self._pooled.detach()
+        self._connection.invalidate()
 
 
 class _Aiomysql(_MySql):
@@ -271,7 +236,3 @@ class _Aiomysql(_MySql):
             return await super()._read_all_results(sql)
         finally:
             del self._native.show_warnings
-
-
-async def _maybe_await(result: Any) -> Any:
-    return await result if inspect.isawaitable(result) else result

@@ -1,6 +1,7 @@
 """Rejects the use of a registered engine that is not enlisted."""
 
 import functools
+import importlib
 import threading
 import weakref
 from collections.abc import Sequence
@@ -25,6 +26,9 @@ class RegisteredEngine(Database[SessionBranch]):
     def __init__(self, engine: Engine, name: str | None) -> None:
         # This rejects an unsupported driver at startup.
         engine_name(engine.dialect)
+        if engine.dialect.driver == "psycopg":
+            # The import checks the driver's version.
+            importlib.import_module("synod.libpq")
         super().__init__(name, max_connections=_max_connections(engine.pool), is_async=engine.dialect.is_async)
         self._engine = engine
 

@@ -1,0 +1,152 @@
+"""Intercepts each way in which Django can begin to use a connection, and tracks the model objects of a scope."""
+
+import functools
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from django.db import transaction
+from django.db.backends.utils import CursorWrapper
+from django.db.models import Model, QuerySet, signals
+from django.db.models.deletion import Collector
+
+from .. import in_scope
+from ..integration import check_object_saved, on_object_created
+from ._alias import registered_aliases
+from ._branch import DjangoBranch, branch_of
+
+
+def intercept(connection: Any) -> None:
+    """Install what a connection's backend needs. Each part is installed once per process."""
+    _intercept_orm()
+    _intercept_cursors()
+    _intercept_backend(connection.__class__)
+    if connection.vendor == "postgresql":
+        _intercept_debug_copy()
+
+
+def _before_use(connection: Any) -> None:
+    if database := registered_aliases.get(connection.alias):
+        database.before_use(connection)
+
+
+@functools.cache
+def _intercept_backend(backend: type) -> None:
+    """Enlist before a new cursor, a statement on an older cursor, and a hook. `execute_wrapper` would miss COPY."""
+
+    def enlisting(method: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(method)
+        def wrapper(connection: Any, *args: Any, **kwargs: Any) -> Any:
+            _before_use(connection)
+            return method(connection, *args, **kwargs)
+
+        return wrapper
+
+    # `temporary_connection`, which reads the server's version, closes a connection unless that was open before it.
+    for name in ("ensure_connection", "temporary_connection", "validate_no_broken_transaction", "on_commit"):
+        setattr(backend, name, enlisting(getattr(backend, name)))
+
+
+@functools.cache
+def _intercept_cursors() -> None:
+    """Check a branch's SQL. Also enlist before `copy` and `stream`, which Django passes directly to the driver."""
+    execute = CursorWrapper.execute
+    get_attribute = CursorWrapper.__getattr__
+
+    def checked_execute(cursor: Any, sql: Any, params: Any = None) -> Any:
+        _before_use(cursor.db)
+        if branch := branch_of(cursor.db):
+            branch.check_sql(sql)
+        return execute(cursor, sql, params)
+
+    def get_enlisted_attribute(cursor: Any, name: str) -> Any:
+        if name in ("copy", "stream"):
+            _before_use(cursor.db)
+        attribute = get_attribute(cursor, name)
+        if name == "close" and (branch := branch_of(cursor.db)):
+            return functools.partial(_close_cursor, branch, attribute)
+        return attribute
+
+    CursorWrapper.execute = checked_execute  # type: ignore[method-assign, assignment]
+    CursorWrapper.__getattr__ = get_enlisted_attribute  # type: ignore[method-assign]
+
+
+def _close_cursor(branch: DjangoBranch, close: Callable[[], None]) -> None:
+    try:
+        close()
+    except Exception as error:
+        branch.on_cursor_close_error(error)
+        raise
+
+
+@functools.cache
+def _intercept_debug_copy() -> None:
+    from django.db.backends.postgresql.base import CursorDebugWrapper
+
+    copy = vars(CursorDebugWrapper)["copy"]
+
+    def enlisted_copy(cursor: Any, *args: Any, **kwargs: Any) -> Any:
+        _before_use(cursor.db)
+        return copy(cursor, *args, **kwargs)
+
+    CursorDebugWrapper.copy = enlisted_copy  # type: ignore[method-assign, assignment]
+
+
+@functools.cache
+def _intercept_orm() -> None:
+    """Enlist before `atomic` looks at the connection, so that it becomes a savepoint. Also track the model objects."""
+    get_connection = transaction.get_connection
+
+    def get_enlisted_connection(using: str | None = None) -> Any:
+        connection = get_connection(using)
+        if in_scope():
+            _before_use(connection)
+        return connection
+
+    transaction.get_connection = get_enlisted_connection
+    signals.post_init.connect(_after_init)
+    signals.pre_save.connect(_before_save)
+    _intercept_bulk_save("bulk_create")
+    _intercept_bulk_save("bulk_update")
+    _intercept_delete()
+
+
+def _intercept_bulk_save(name: str) -> None:
+    """Track the objects of an operation that sends no `pre_save`."""
+    save = getattr(QuerySet, name)
+
+    @functools.wraps(save)
+    def tracked_save(queryset: Any, objs: Iterable[Model], *args: Any, **kwargs: Any) -> Any:
+        if in_scope():
+            objs = list(objs)
+            # This runs no query. It makes `db` ask the routers for the database to write to.
+            using = queryset.select_for_update().db
+            for instance in objs:
+                _before_save(instance, using)
+        return save(queryset, objs, *args, **kwargs)
+
+    setattr(QuerySet, name, tracked_save)
+
+
+def _intercept_delete() -> None:
+    """Track deleted objects. A `pre_delete` receiver would make every deletion in the process load its rows first."""
+    delete = Collector.delete
+
+    @functools.wraps(delete)
+    def tracked_delete(collector: Any) -> Any:
+        if in_scope() and (branch := branch_of(transaction.get_connection(collector.using))):
+            for instances in collector.data.values():
+                for instance in instances:
+                    branch.remember_identity(instance)
+        return delete(collector)
+
+    Collector.delete = tracked_delete  # type: ignore[method-assign, assignment]
+
+
+def _after_init(instance: Model, **_: object) -> None:
+    on_object_created(instance)
+
+
+def _before_save(instance: Model, using: str, **_: object) -> None:
+    if in_scope() and (branch := branch_of(transaction.get_connection(using))):
+        check_object_saved(instance)
+        branch.remember_identity(instance)

@@ -1,0 +1,112 @@
+"""The integration for Flask-SQLAlchemy: in a scope, `db.session` and `Model.query` use the enlisted session."""
+
+import contextlib
+import functools
+from collections.abc import Iterator
+from importlib.metadata import version
+from typing import Any
+
+import flask
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy.orm import Session
+from sqlalchemy.util import ScopedRegistry
+
+from . import UsageError, in_scope, sqlalchemy
+from .integration import Database, reject_in_scope, require_version
+
+__all__ = ["register"]
+
+# No public interface replaces the session behind an existing `db.session`, so this replaces its `registry`.
+require_version("Flask-SQLAlchemy", version("flask-sqlalchemy"), minimum=(3, 1), below=(3, 2))
+
+
+def register(db: SQLAlchemy, app: flask.Flask, *, database: str | None = None) -> None:
+    """Register an application's default engine, once, after `db.init_app(app)`.
+
+    `database` is its name at the agent, if that has several. For the engine of another bind key, use
+    `synod.sqlalchemy`.
+    """
+    with app.app_context():
+        sqlalchemy.register(db.engine, database=database)
+    # An application factory uses the same extension for each application.
+    if not isinstance(db.session.registry, _SessionRegistry):
+        db.session.registry = _SessionRegistry(db)
+
+
+class _SessionRegistry(ScopedRegistry[Any]):
+    """Returns the enlisted session in a scope, and the application context's own session elsewhere."""
+
+    def __init__(self, db: SQLAlchemy) -> None:
+        self._db = db
+        self._local = db.session.registry
+        super().__init__(self._local.createfunc, self._local.scopefunc)
+        self._create_session = functools.partial(_create_enlisted_session, db, self._local)
+        # Synod holds a `Database` only weakly.
+        self._outside_sessions = _OutsideSessions(self._local)
+
+    def __call__(self) -> Any:
+        if not in_scope():
+            return self._local()
+        session = sqlalchemy.enlist(self._db.engine, class_=self._create_session)
+        # This makes `remove` close the session, which fails the scope if that would discard changes.
+        super().set(session)
+        return session
+
+    def has(self) -> bool:
+        return super().has() if in_scope() else self._local.has()
+
+    def set(self, session: Any) -> None:
+        reject_in_scope("a session with options of its own was assigned to `db.session`")
+        self._local.set(session)
+
+    def clear(self) -> None:
+        super().clear()
+        if not in_scope():
+            self._local.clear()
+
+
+class _OutsideSessions(Database[Any]):
+    """Gives each `outside` block its own session, so that it returns the pool's last connection when it ends."""
+
+    def __init__(self, registry: ScopedRegistry[Any]) -> None:
+        super().__init__(None, max_connections=None, is_async=False)
+        self._registry = registry
+
+    @contextlib.contextmanager
+    def suspend(self) -> Iterator[None]:
+        if not flask.has_app_context():
+            yield
+            return
+        original = self._registry() if self._registry.has() else None
+        self._registry.clear()
+        try:
+            yield
+        finally:
+            substitute = self._registry()
+            self._registry.clear()
+            if original is not None:
+                self._registry.set(original)
+            substitute.close()
+
+
+def _create_enlisted_session(db: SQLAlchemy, local: ScopedRegistry[Any], **options: Any) -> Session:
+    # The application would expect the scope to have that transaction's writes, locks and settings.
+    if local.has() and local().in_transaction():
+        raise UsageError(
+            "`db.session` began a transaction before the scope, which cannot take it over; put Synod's decorator above "
+            "those that run queries, such as `login_required`, or call `db.session.commit()` before the scope"
+        )
+    session = db.session.session_factory(**options)
+    connection = options["bind"]
+    choose_bind = session.get_bind
+
+    def get_bind(*args: Any, **kwargs: Any) -> Any:
+        # A handler's application context ends before its scope reloads the session's expired objects.
+        bind = choose_bind(*args, **kwargs) if flask.has_app_context() else connection
+        if bind in (connection, connection.engine):
+            return connection
+        reject_in_scope(f"`db.session` enlists only the default bind key, and {bind!r} was used")
+        return bind
+
+    vars(session)["get_bind"] = get_bind
+    return session

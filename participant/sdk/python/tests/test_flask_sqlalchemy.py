@@ -1,0 +1,120 @@
+import contextlib
+import queue
+
+import pytest
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
+from flask_sqlalchemy.track_modifications import models_committed
+from sqlalchemy import make_url
+from support import UNENLISTED, Abort
+
+import synod
+from synod.flask import SynodMiddleware
+from synod.flask_sqlalchemy import register
+from synod.sqlalchemy import publish
+
+db = SQLAlchemy()
+
+
+class Account(db.Model):
+    __tablename__ = "accounts"
+    id = db.Column(db.Integer, primary_key=True)
+    balance = db.Column(db.Integer)
+
+
+class Archived(db.Model):
+    __bind_key__ = "archive"
+    id = db.Column(db.Integer, primary_key=True)
+
+
+@pytest.fixture
+def app(synod_database_url, balances):
+    app = Flask(__name__)
+    app.config.update(
+        SQLALCHEMY_DATABASE_URI=make_url(synod_database_url).set(drivername="postgresql+psycopg"),
+        SQLALCHEMY_BINDS={"archive": "sqlite://"},
+        SQLALCHEMY_TRACK_MODIFICATIONS=True,
+    )
+    db.init_app(app)
+    register(db, app)
+    app.wsgi_app = SynodMiddleware(app)
+    yield app
+    with app.app_context():
+        assert db.engine.pool.checkedout() == 0
+        db.engine.dispose()
+
+
+def debit():
+    account = Account.query.filter_by(id=1).first_or_404()
+    account.balance -= 10
+    db.session.commit()
+    return account
+
+
+def test_existing_view_and_its_signal_follow_the_outcome(app, client, balances):
+    signalled = []
+
+    @app.post("/<int:status>")
+    @client.transactional
+    def view(status):
+        return str(debit().balance), status
+
+    with models_committed.connected_to(lambda *_, changes: signalled.append(db.get_or_404(Account, 1).balance)):
+        assert [app.test_client().post(f"/{status}").text for status in (409, 200)] == ["90", "90"]
+    assert signalled == balances() == [90]
+
+
+def test_earlier_transaction_and_its_objects_are_rejected(app, client, balances):
+    with app.app_context():
+        earlier = db.session.get(Account, 1)
+        with pytest.raises(synod.UsageError, match="before the scope"), client.transaction():
+            debit()
+        db.session.commit()
+        client.transactional(debit)()
+        assert earlier.balance == 90
+        with pytest.raises(synod.UsageError, match=UNENLISTED), client.transaction():
+            earlier.balance = 0
+    assert balances() == [90]
+
+
+def test_outside_has_its_own_session(app, client, balances):
+    with app.app_context(), pytest.raises(Abort), client.transaction():
+        with synod.outside():
+            assert debit().balance == 90
+        assert db.engine.pool.checkedout() == 0
+        debit()
+        raise Abort
+    assert balances() == [90]
+
+
+@pytest.mark.parametrize(
+    ("mistake", "message"),
+    [
+        (lambda: Archived.query.all(), "default bind key"),
+        (lambda: db.session.add(Archived()), "default bind key"),
+        (lambda: db.session.remove(), "uncommitted changes"),
+        (lambda: db.session.rollback(), "ended the transaction"),
+        (lambda: db.engine.connect(), UNENLISTED),
+    ],
+)
+def test_mistake_fails_the_scope_even_if_it_is_ignored(app, client, balances, mistake, message):
+    with app.app_context(), pytest.raises(synod.UsageError, match=message), client.transaction():
+        db.session.add(Account(balance=5))
+        with contextlib.suppress(synod.UsageError):
+            mistake()
+    assert balances() == [100]
+
+
+def test_consumer_pushes_its_own_context(app, client, balances):
+    debited = queue.Queue()
+
+    @client.consumer("flask")
+    def consume(message):
+        with app.app_context():
+            debited.put(debit())
+
+    with client.workers():
+        with app.app_context(), client.transaction():
+            publish(db.session, "flask", "")
+        account = debited.get(timeout=60)
+    assert [account.balance] == balances() == [90]
