@@ -13,19 +13,33 @@ fn installed(path: &str) -> PathBuf {
     Path::new(&std::env::var("SDK_TYPESCRIPT").expect("`./tests/run --integration` sets it")).join(path)
 }
 
-fn adapter() -> Command {
-    let mut node = command_in_path("node");
+fn oldest() -> Command {
+    adapter_on("node")
+}
+
+fn newest() -> Command {
+    adapter_on(&std::env::var("NEWEST_NODE").expect("`./tests/run --integration` sets it"))
+}
+
+fn adapter_on(runtime: &str) -> Command {
+    let mut node = command_in_path(runtime);
     node.arg(installed("adapter/adapter.ts"));
     node
 }
 
 sdk_tests! {
-    adapter;
-    pg: Postgres "pg" [Agent],
-    drizzle: Postgres "drizzle" [Application],
-    prisma: Postgres "prisma" [Database],
-    mysql2: MariaDb "mysql2" [Leader],
-    mysql2_mysql: MySql "mysql2",
+    README;
+    pg: Postgres "pg express fetch" oldest [Agent],
+    drizzle: Postgres "pg+drizzle express fetch" oldest [Application],
+    prisma: Postgres "pg+prisma express fetch" oldest [Database],
+    mysql2: MariaDb "mysql2 http fetch" oldest [Leader],
+    mysql2_mysql: MySql "mysql2 http fetch" oldest,
+    typeorm: Postgres "pg+typeorm nest-express axios" newest,
+    typeorm_mysql: MySql "mysql2+typeorm-0.3 nest-fastify axios" oldest,
+    kysely: Postgres "pg+kysely hono fetch" newest,
+    kysely_mariadb: MariaDb "mysql2+kysely web fetch" newest,
+    sequelize: Postgres "pg+sequelize fastify fetch" oldest,
+    sequelize_mysql: MySql "mysql2+sequelize fastify axios" newest,
 }
 
 #[tokio::test]
@@ -43,7 +57,7 @@ async fn express_with_prisma_commits_together_with_fastapi_and_sqlalchemy() {
         integration,
         command,
     };
-    let mut world = World::start(with("prisma", adapter)).await;
+    let mut world = World::start(with("pg+prisma express fetch", oldest)).await;
     rules::check_with(&mut world, with("async-sqlalchemy-psycopg", python)).await;
 }
 
@@ -64,6 +78,28 @@ async fn lints_and_own_tests_pass() {
         .env("DATABASE_URL", server.create_database("own").unwrap())
         .env("POSTGRES_URL", server.create_database("mistakes").unwrap())
         .env("MYSQL_URL", mariadb.create_database("mistakes").unwrap())
+        .env("SYNOD_BINARY", binary("synod"));
+    succeed(checks).await;
+}
+
+#[tokio::test]
+async fn commonjs_application_with_nest_passes_its_jest_tests() {
+    test_application("nest").await;
+}
+
+#[tokio::test]
+async fn bundled_application_with_next_passes_its_tests() {
+    test_application("next").await;
+}
+
+/// Installs a project as its user would, and runs its tests. No other test needs its packages, which are large.
+async fn test_application(name: &str) {
+    let mut checks = shell(
+        &installed(&format!("adapter/{name}")),
+        "npm ci --ignore-scripts --prefer-offline --no-audit; cp -r ../node_modules/synod-sdk node_modules; npm test",
+    );
+    checks
+        .env_remove("DATABASE_URL")
         .env("SYNOD_BINARY", binary("synod"));
     succeed(checks).await;
 }

@@ -1,9 +1,11 @@
-/** The adapter: Express with pg, Drizzle or Prisma, and `node:http` with mysql2. `../README.md` specifies it. */
+/**
+ * The adapter, which `../README.md` specifies. `INTEGRATION` names a driver, the library on top of it if there is one, a
+ * server and a client, as in `pg+typeorm nest-express axios`.
+ */
 
 import { AsyncLocalStorage } from 'node:async_hooks';
-import { createServer, type IncomingMessage, type ServerResponse } from 'node:http';
-import { json } from 'node:stream/consumers';
 import { setTimeout as sleep } from 'node:timers/promises';
+import type { AxiosInstance } from 'axios';
 import {
   BarrierError,
   DeadlineExceededError,
@@ -15,7 +17,10 @@ import {
   Synod,
   type Transaction,
 } from 'synod-sdk';
-import { join, middleware } from 'synod-sdk/http';
+import { inTransaction } from 'synod-sdk/axios';
+import { type Handle, libraries, type Name } from './databases.ts';
+import { servers } from './servers.ts';
+import { versions } from './versions.ts';
 
 interface Op {
   [name: string]: unknown;
@@ -37,100 +42,18 @@ interface Body {
   output: number;
 }
 
-interface Handle {
-  execute(sql: string): PromiseLike<unknown>;
-  save(id: string): PromiseLike<unknown>;
-  native?(action: string): PromiseLike<unknown>;
-  publish(body: unknown, key: string): Promise<void>;
+const { INTEGRATION = '', PEER, LISTEN = '', DATABASE_A = '', DATABASE_B = '' } = process.env;
+const [stack = '', server = '', client = ''] = INTEGRATION.split(' ');
+const layers = stack.split('+');
+const open = libraries[layers.at(-1) ?? ''];
+const listen = servers[server];
+if (!open || !listen) throw new Error(`unknown integration: ${INTEGRATION}`);
+if (process.argv.includes('--versions')) {
+  console.log(JSON.stringify({ database: versions(layers), other: versions(['node', server, client]) }));
+  process.exit();
 }
 
-type Name = 'a' | 'b';
-
-interface Database {
-  /** The pool or the root client. */
-  root: Handle;
-  enlist(scope: Scope): Promise<Handle>;
-  /** Runs a local transaction. */
-  local(scope: Scope, work: (handle: Handle) => Promise<void>): Promise<void>;
-}
-
-const { INTEGRATION, PEER, LISTEN = '', DATABASE_A = '', DATABASE_B = '' } = process.env;
-
-async function openPgPool(connectionString: string, database: Name) {
-  const { Pool } = await import('pg');
-  const { register } = await import('synod-sdk/pg');
-  return register(
-    new Pool({ connectionString, max: 3 }).on('error', () => {}),
-    { database },
-  );
-}
-
-async function withPg(url: string, database: Name): Promise<Database> {
-  const { publish } = await import('synod-sdk/pg');
-  const pool = await openPgPool(url, database);
-  const orm = INTEGRATION === 'drizzle' && {
-    ...(await import('drizzle-orm/node-postgres')),
-    ...(await import('drizzle-orm/pg-core')),
-  };
-  const toHandle = (client: import('pg').Pool | import('pg').PoolClient): Handle => {
-    const handle: Handle = {
-      execute: (sql) => client.query(sql),
-      save: (id) => client.query('INSERT INTO ledger VALUES ($1)', [id]),
-      publish: (body, key) => publish(client, 'events', body, { key }),
-    };
-    if (!orm) return handle;
-    const db = orm.drizzle(client);
-    return {
-      ...handle,
-      execute: (sql) => db.execute(sql),
-      save: (id) => db.insert(orm.pgTable('ledger', { id: orm.text() })).values({ id }),
-      native: (action) => db.transaction(async (tx) => void (action === 'rollback' && tx.rollback())),
-    };
-  };
-  return {
-    root: toHandle(pool),
-    enlist: async (scope) => toHandle(await scope.enlist(pool)),
-    local: (scope, work) => scope.savepoint(pool, (client) => work(toHandle(client))),
-  };
-}
-
-async function withPrisma(url: string, database: Name): Promise<Database> {
-  const { PrismaClient } = await import('./generated/client.ts');
-  const { PrismaPg } = await import('@prisma/adapter-pg');
-  const { publish, register } = await import('synod-sdk/prisma');
-  const pool = await openPgPool(url, database);
-  const prisma = await register(new PrismaClient({ adapter: new PrismaPg(pool) }), pool);
-  const toHandle = (tx: Pick<typeof prisma, '$executeRawUnsafe' | 'ledger'>): Handle => ({
-    execute: (sql) => tx.$executeRawUnsafe(sql),
-    save: (id) => tx.ledger.create({ data: { id } }),
-    publish: (body, key) => publish(tx, 'events', body, { key }),
-  });
-  return {
-    root: toHandle(prisma),
-    enlist: async (scope) => toHandle(await scope.enlist(prisma)),
-    local: async (scope, work) => (await scope.enlist(prisma)).$transaction((tx) => work(toHandle(tx))),
-  };
-}
-
-async function withMysql2(uri: string, database: Name): Promise<Database> {
-  const { createPool } = await import('mysql2/promise');
-  const { publish, register } = await import('synod-sdk/mysql2');
-  const multipleStatements = 'MULTI_STATEMENTS' in process.env;
-  const pool = register(createPool({ uri, connectionLimit: 3, multipleStatements }), { database });
-  const toHandle = (connection: import('mysql2/promise').Connection): Handle => ({
-    execute: (sql) => connection.query(sql),
-    save: (id) => connection.execute('INSERT INTO ledger VALUES (?)', [id]),
-    native: (action) => (action === 'commit' ? connection.commit() : connection.rollback()),
-    publish: (body, key) => publish(connection, 'events', body, { key }),
-  });
-  return {
-    root: toHandle(pool),
-    enlist: async (scope) => toHandle(await scope.enlist(pool)),
-    local: (scope, work) => scope.savepoint(pool, (connection) => work(toHandle(connection))),
-  };
-}
-
-const open = INTEGRATION === 'prisma' ? withPrisma : INTEGRATION === 'mysql2' ? withMysql2 : withPg;
+const axios = client === 'axios' ? (await import('axios')).default.create({ proxy: false }) : undefined;
 const databases = { a: await open(DATABASE_A, 'a'), b: await open(DATABASE_B, 'b') };
 const note = async (event: unknown, body = '') =>
   void (await fetch(`${PEER}/note/${event}`, { method: 'POST', body }));
@@ -175,7 +98,7 @@ async function perform(scope: Scope, op: Op, attempt: number): Promise<unknown> 
   if (name) return use(op.on === 'pool' ? databases[name].root : await databases[name].enlist(scope), op);
   if (op.spawn) return spawn(scope, op.spawn as Op[]);
   if (op.foreign) return sleep(0).then(() => initiator.transaction((own) => work(own, op.foreign as Op[])));
-  if (op.call) return call(txn, op);
+  if (op.call) return axios ? callWithAxios(axios, txn, op) : callWithFetch(txn, op);
   if (op.step) return payment(txn, String(op.step));
   if (op.gtid) return txn.gtid;
   if (op.lock) return txn.lock(String(op.lock));
@@ -186,10 +109,20 @@ async function perform(scope: Scope, op: Op, attempt: number): Promise<unknown> 
 
 async function use(handle: Handle, op: Op): Promise<unknown> {
   if (op.keep) kept = { handle, inContext: AsyncLocalStorage.snapshot() };
+  if (op.hook && handle.afterCommit) {
+    const { hook } = op;
+    delete op.hook;
+    return handle.afterCommit(() => runHook(String(hook)));
+  }
   if (op.native && handle.native) return handle.native(String(op.native));
   if (op.sql ?? op.native) return handle.execute(String(op.sql ?? op.native));
   if (op.orm) return handle.save(String(op.orm));
   if (op.publish) return handle.publish(op.publish, String(op.key));
+}
+
+async function runHook(hook: string): Promise<void> {
+  if (hook.startsWith('write:')) await databases.a.root.save(hook);
+  await note(hook);
 }
 
 function runLocal(scope: Scope, sql: string, end: unknown): Promise<void> {
@@ -216,7 +149,15 @@ function spawn(scope: Scope, ops: Op[]): Promise<void> {
   return Promise.race([begun.promise, nested]);
 }
 
-async function call(txn: Transaction, op: Op): Promise<void> {
+async function callWithAxios(axios: AxiosInstance, txn: Transaction, op: Op): Promise<void> {
+  const responding = axios.post(`${op.call}/join`, { ops: op.ops }, inTransaction(txn, axios));
+  if (op.discard) return txn.discard(await responding.catch((error) => error));
+  await responding.catch((error) => {
+    throw error.response?.data ? new Error(JSON.stringify(error.response.data)) : error;
+  });
+}
+
+async function callWithFetch(txn: Transaction, op: Op): Promise<void> {
   const init = {
     method: 'POST',
     headers: { 'content-type': 'application/json' },
@@ -235,11 +176,8 @@ const routes: Record<string, (body: Body) => Promise<object | undefined>> = {
     const signal = cancel_after_ms ? AbortSignal.timeout(cancel_after_ms) : latestRequest.signal;
     const options = { deadlineMs: deadline_ms, maxAttempts: max_attempts, signal };
     const { visible, gtid } = await initiator.transaction((txn) => work(txn, ops), options);
-    // None of these libraries has after-commit hooks.
-    for (const { hook } of ops) {
-      if (String(hook).startsWith('write:')) await databases.a.root.save(String(hook));
-      if (hook) await note(hook);
-    }
+    // These are left if the library has no after-commit hooks.
+    for (const { hook } of ops) if (hook) await runHook(String(hook));
     return { visible, gtid };
   },
   async '/interrupt'() {
@@ -269,10 +207,9 @@ const routes: Record<string, (body: Body) => Promise<object | undefined>> = {
   },
 };
 
-async function respond(request: IncomingMessage, response: ServerResponse): Promise<void> {
+async function respond(path: string, body: unknown): Promise<object> {
   try {
-    const fields = await routes[request.url ?? '']?.((await json(request)) as Body);
-    response.end(JSON.stringify({ outcome: 'committed', ...fields }));
+    return { outcome: 'committed', ...(await routes[path]?.(body as Body)) };
   } catch (error) {
     const kinds = Object.entries({
       in_doubt: InDoubtError,
@@ -282,26 +219,15 @@ async function respond(request: IncomingMessage, response: ServerResponse): Prom
     const outcome =
       error instanceof BarrierError ? error.reason : kinds.find(([, kind]) => error instanceof kind)?.[0];
     const gtid = error instanceof InDoubtError ? error.gtid : undefined;
-    response.end(JSON.stringify({ outcome: outcome ?? 'aborted', message: String(error), gtid, status: Object(error).status }));
+    return { outcome: outcome ?? 'aborted', message: String(error), gtid, status: Object(error).status };
   }
 }
 
-function callee(request: IncomingMessage, response: ServerResponse, next?: (error?: unknown) => void): void {
-  join(initiator, async (_request, _response, txn) => {
-    if (request.headers['synod-context-bin']) throw new Error('the handler sees the context');
-    const { ops } = (await json(request)) as Body;
-    await work(txn, ops);
-    const status = Number(ops.find((op) => 'status' in op)?.status ?? 200);
-    if (status !== 0) response.writeHead(status).end();
-  })(request, response, next);
+async function callee(txn: Transaction, body: unknown): Promise<number> {
+  const { ops } = body as Body;
+  await work(txn, ops);
+  return Number(ops.find((op) => 'status' in op)?.status ?? 200);
 }
 
-const admit = middleware({ joins: ['POST /join'] });
-const plain = (request: IncomingMessage, response: ServerResponse) =>
-  admit(request, response, () => (request.url === '/join' ? callee : respond)(request, response));
-const app =
-  INTEGRATION === 'mysql2'
-    ? plain
-    : (await import('express')).default().use(admit).post('/join', callee).use(respond);
 await synod.startWorkers();
-createServer(app).listen(Number(LISTEN.split(':')[1]), '127.0.0.1');
+await listen({ synod: () => initiator, respond, callee }, Number(LISTEN.split(':')[1]));

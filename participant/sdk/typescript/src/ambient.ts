@@ -14,6 +14,16 @@ export type Ambient =
   /** A request that carries a transaction, and has passed the middleware. */
   | { kind: 'request'; route: string; hasJoined: boolean };
 
+// A pool that one copy of this module guards would not see the scopes of another, and would commit their writes alone.
+const loaded = Symbol.for('synod-sdk');
+if (loaded in globalThis) {
+  throw new UsageError(
+    'synod-sdk was loaded twice, and its copies cannot guard each other; install one version, keep it out of bundles ' +
+      "(in Next.js, with `serverExternalPackages: ['synod-sdk']`), and do not reload it with `jest.resetModules`",
+  );
+}
+Object.defineProperty(globalThis, loaded, { value: true });
+
 export const ambient = new AsyncLocalStorage<Ambient | undefined>();
 
 /**

@@ -20,6 +20,15 @@ interface Savepoint {
   isShared: boolean;
 }
 
+export type Outcome = 'commit' | 'rollback';
+
+interface Hook {
+  readonly after: Outcome;
+  /** Those of the code that has added it. */
+  readonly savepoints: readonly Savepoint[];
+  readonly run: () => unknown;
+}
+
 /** The savepoints whose work the calling code is part of. */
 const ownSavepoints = new AsyncLocalStorage<readonly Savepoint[]>();
 
@@ -60,6 +69,7 @@ export class BranchState implements Branch {
   /** The savepoints that exist on the server, oldest first. */
   readonly #savepoints: Savepoint[] = [];
   #savepointCount = 0;
+  readonly #hooks = new Set<Hook>();
 
   constructor(scope: ScopeState, pool: RegisteredPool) {
     this.#scope = scope;
@@ -182,6 +192,10 @@ export class BranchState implements Branch {
     return this.#scope.track(operation);
   }
 
+  run<T>(work: () => T | PromiseLike<T>): Promise<T> {
+    return this.#scope.runNested(work);
+  }
+
   savepoint<T>(work: () => T | PromiseLike<T>): Promise<T> {
     return this.#scope.track(async () => {
       this.#admitStatement();
@@ -196,6 +210,7 @@ export class BranchState implements Branch {
         return value;
       } catch (error) {
         await this.#rollBackTo(savepoint, error);
+        await this.runHooks('rollback', savepoint);
         throw error;
       } finally {
         await this.#releaseFinished();
@@ -203,10 +218,53 @@ export class BranchState implements Branch {
     });
   }
 
+  beforeCommit(hook: () => unknown): void {
+    this.#scope.beforeCommitHooks.push(hook);
+  }
+
+  afterCommit(name: string, hook: () => unknown): void {
+    if (this.#scope.kind === 'callee') {
+      this.reject(
+        `${name} cannot run in a route that joins, which responds before the outcome is known; publish a message instead`,
+      );
+    }
+    this.#addHook('commit', hook);
+  }
+
+  afterRollback(hook: () => unknown): void {
+    this.#addHook('rollback', hook);
+  }
+
+  /** Runs the hooks for the outcome of the scope or of one savepoint, and drops those for the other outcome. */
+  async runHooks(outcome: Outcome, savepoint?: Savepoint): Promise<void> {
+    const hooks = [...this.#hooks].filter((hook) => !savepoint || hook.savepoints.includes(savepoint));
+    if (outcome === 'rollback') hooks.reverse();
+    for (const hook of hooks) {
+      this.#hooks.delete(hook);
+      try {
+        if (hook.after === outcome) await hook.run();
+      } catch (error) {
+        // The caller would take this error for the outcome.
+        this.#scope.agent.onError(error);
+      }
+    }
+  }
+
+  fail(error: unknown): void {
+    this.#scope.fail(error);
+  }
+
   reject(message: string): never {
     const error = new UsageError(message);
     this.#scope.fail(error);
     throw error;
+  }
+
+  #addHook(after: Outcome, run: () => unknown): void {
+    this.#scope.checkOpen();
+    const savepoints = (ownSavepoints.getStore() ?? []).filter(({ branch }) => branch === this);
+    const isUndone = savepoints.some(({ state }) => state === 'rolled back');
+    if (!isUndone) this.#hooks.add({ after, savepoints, run });
   }
 
   /** Checks that the calling code may send a statement, and records whose savepoints it follows. */

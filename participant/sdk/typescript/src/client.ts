@@ -62,6 +62,7 @@ export interface BarrierOptions extends DatabaseOptions {
 export class Synod {
   readonly #agent: Agent;
   readonly #subscriptions: Subscription[] = [];
+  #hasStartedWorkers = false;
 
   constructor(options: SynodOptions = {}) {
     this.#agent = new Agent(options);
@@ -150,13 +151,14 @@ export class Synod {
     };
     const failure = await scope.run(work).catch((error: unknown) => ({ error }));
     // Even after a failure, a concurrent duplicate may have succeeded.
-    const reply = await scope.end(failure);
+    const reply = await scope.endHandler(failure);
     if (reply.error) throw failure ? chooseError(reply, failure.error) : fromReply(reply as Failure);
     return JSON.parse(reply.output ?? 'null');
   }
 
   /** Runs the consumers, confirms and cancels that are registered, until the result is stopped. */
   startWorkers(): Promise<Workers> {
+    this.#hasStartedWorkers = true;
     return startWorkers(this.#agent, this.#subscriptions);
   }
 
@@ -172,6 +174,11 @@ export class Synod {
 
   #subscribe(name: Subscription['subject'], options: ConsumerOptions, handle: Subscription['handle']): void {
     const subject = { ...name, database: options.database };
+    if (this.#hasStartedWorkers) {
+      throw new UsageError(
+        `the handler of ${JSON.stringify(subject)} would never run; define it before the workers start`,
+      );
+    }
     if (this.#subscriptions.some((known) => JSON.stringify(known.subject) === JSON.stringify(subject))) {
       throw new UsageError(`${JSON.stringify(subject)} has a handler already`);
     }

@@ -64,8 +64,21 @@ export interface Branch {
   statement<T>(sql: string, send: () => Promise<T>): Promise<T>;
   /** Runs an operation of several statements. The scope cannot commit while it runs. */
   track<T>(operation: () => PromiseLike<T>): Promise<T>;
+  /** Like `track`, for the application's code. Pools are guarded in it, and its error fails the scope. */
+  run<T>(work: () => T | PromiseLike<T>): Promise<T>;
   /** Runs a local transaction; see `Scope.savepoint`. */
   savepoint<T>(work: () => T | PromiseLike<T>): Promise<T>;
+  /** Runs `hook` in the scope, after its work has succeeded. */
+  beforeCommit(hook: () => unknown): void;
+  /**
+   * Runs `hook` outside the scope once that has committed, unless the calling code's savepoint has rolled back. A callee
+   * never learns the outcome, so there the hook is rejected by its `name`.
+   */
+  afterCommit(name: string, hook: () => unknown): void;
+  /** Runs `hook` once the scope, or the calling code's savepoint, is known to have rolled back. The latest runs first. */
+  afterRollback(hook: () => unknown): void;
+  /** Prevents the commit. Later statements throw the first such error. */
+  fail(error: unknown): void;
   /** Fails the scope, and throws a `UsageError` with this message. */
   reject(message: string): never;
 }
@@ -122,10 +135,26 @@ function addRegistration(target: object, registration: Registration): void {
 export function registrationOf(target: object): Registration {
   const registration = registrations.get(target);
   if (registration) return registration;
+  if (isMikroOrm(target)) throw new UsageError(mikroOrmMessage);
   throw new UsageError(
-    `this ${nameOf(target)} is not registered; enlist a pool or client that was passed, at startup, to \`register\` ` +
-      "of 'synod-sdk/pg', 'synod-sdk/mysql2' or 'synod-sdk/prisma'",
+    `this ${nameOf(target)} is not registered; at startup, pass it to \`register\` of its library's module, ` +
+      "such as 'synod-sdk/pg' or 'synod-sdk/typeorm'",
   );
+}
+
+/** Returns the error for an object that an integration's `register` does not support. */
+export function unsupportedError(target: unknown, remedy: string): UsageError {
+  if (isMikroOrm(target)) return new UsageError(mikroOrmMessage);
+  return new UsageError(`Synod cannot register this ${nameOf(target)}; ${remedy}`);
+}
+
+const mikroOrmMessage =
+  'MikroORM is not supported: its unit of work keeps changes in memory, where Synod cannot guard them, and can discard ' +
+  'them or flush them after an abort; write through a registered pool or Kysely in transactions';
+
+function isMikroOrm(target: unknown): boolean {
+  const entityManager = Object(target).em ?? target;
+  return typeof Object(entityManager).getUnitOfWork === 'function';
 }
 
 /** Limits the number of a pool's branches, and guards its other connections. */

@@ -3,6 +3,16 @@ export class SynodError extends Error {
   override name = this.constructor.name;
   /** The HTTP status with which to report it. */
   status = 500;
+  /** With `statusCode`, this is the convention of the package `http-errors`, by which frameworks recognize a status. */
+  readonly expose = true;
+
+  get statusCode(): number {
+    return this.status;
+  }
+
+  set statusCode(status: number) {
+    this.status = status;
+  }
 }
 
 /** The transaction, call or request has failed, and its enlisted writes are undone. */
@@ -99,20 +109,31 @@ export function isRepeatedByProxies(status: number): boolean {
   return status >= 502 && status <= 504;
 }
 
+/** Returns the status with which frameworks report an error, or `NaN`. */
+export function statusOf(error: unknown): number {
+  return Number(Object(error).status ?? Object(error).statusCode);
+}
+
 /** Changes the status of an error that follows a step, so that no proxy runs the step again. */
-export function afterStep<T>(error: T): T {
-  if (error instanceof SynodError && isRepeatedByProxies(error.status)) error.status = 500;
+export function afterStep(error: unknown): unknown {
+  if (!isRepeatedByProxies(statusOf(error))) return error;
+  // An error of axios, for example, has its callee's status.
+  if (!(error instanceof SynodError))
+    return new AbortedError(`aborted after a step: ${error}`, { cause: error });
+  error.status = 500;
   return error;
 }
 
-/** What Node.js, undici, pg, mysql2 and Prisma report for a broken connection or an exhausted pool. */
+/** What Node.js and the supported libraries report for a broken connection or an exhausted pool. */
 const outageCodes =
   /^(ECONN(REFUSED|RESET)|EPIPE|ETIMEDOUT|EAI_AGAIN|E(HOST|NET)UNREACH|UND_ERR_SOCKET|PROTOCOL_CONNECTION_LOST|P10(01|17)|P20(24|34))$/;
 const outageMessages =
-  /^(Connection terminated|Client has encountered a connection error|Can't add new command|timeout exceeded when trying)/;
+  /^(Connection terminated|Client has encountered a connection error|Can't add new command|timeout exceeded when trying|stream has been aborted)/;
+const outageNames = /^SequelizeConnection(AcquireTimeout|TimedOut)Error$/;
 
 /** The fields of drivers' errors that matter here. */
 interface DriverError {
+  name?: string;
   message?: string;
   code?: unknown;
   cause?: DriverError;
@@ -121,6 +142,13 @@ interface DriverError {
   errno?: number;
   originalCode?: string;
   meta?: { driverAdapterError?: DriverError };
+  driverError?: DriverError;
+  original?: DriverError;
+}
+
+/** Returns the error that Prisma, TypeORM, Sequelize or other code has wrapped. */
+function causeOf(error: DriverError): DriverError | undefined {
+  return error.meta?.driverAdapterError ?? error.driverError ?? error.original ?? error.cause;
 }
 
 /** Returns mysql2's error number, or the SQLSTATE as pg or Prisma reports it. */
@@ -141,11 +169,12 @@ export function describe(error: unknown) {
   let retryable = false;
   let unsent = false;
   let cause = error as DriverError | undefined;
-  for (let depth = 0; cause && depth < 16; depth++, cause = cause.meta?.driverAdapterError ?? cause.cause) {
+  for (let depth = 0; cause && depth < 16; depth++, cause = causeOf(cause)) {
     if (cause instanceof SynodError) return { ...described, retryable: cause instanceof RetryableError };
     const code = databaseCode(cause);
     if (code) return { ...described, retryable, code: String(code) };
     retryable ||= outageCodes.test(String(cause.code)) || outageMessages.test(String(cause.message));
+    retryable ||= outageNames.test(String(cause.name));
     unsent ||= cause.code === 'ECONNREFUSED';
   }
   return { ...described, retryable, unsent };

@@ -2,7 +2,8 @@
 
 import type { Transaction } from './index.ts';
 
-const votesHeader = 'synod-votes-bin';
+/** The response header that carries a callee's votes. */
+export const votesHeader = 'synod-votes-bin';
 
 export async function fetchIn(
   txn: Transaction,

@@ -6,17 +6,15 @@ import {
   AbortedError,
   contextHeader,
   expectJoin,
+  joinMatcher,
+  type MiddlewareOptions,
+  problemDetail,
   type Synod,
   SynodError,
   type Transaction,
   UsageError,
   unjoinedError,
 } from './index.ts';
-
-export interface MiddlewareOptions {
-  /** The routes that join, such as `POST /reservations/:item`, with their whole paths. `:name` matches one segment. */
-  joins?: readonly string[];
-}
 
 /** The requests that have passed the middleware. */
 const admitted = new WeakSet<IncomingMessage>();
@@ -25,8 +23,8 @@ const admitted = new WeakSet<IncomingMessage>();
  * Returns the middleware for the whole application. Install it before the routes. It responds with 400 to a request that
  * carries a transaction, unless its route is listed.
  */
-export function middleware({ joins = [] }: MiddlewareOptions = {}) {
-  const matchers = joins.map(routeMatcher);
+export function middleware(options: MiddlewareOptions = {}) {
+  const isListed = joinMatcher(options);
   return (
     request: IncomingMessage & { originalUrl?: string },
     response: ServerResponse,
@@ -37,7 +35,7 @@ export function middleware({ joins = [] }: MiddlewareOptions = {}) {
     const route = `${request.method} ${path}`;
     if (request.headers[contextHeader] === undefined) {
       next();
-    } else if (matchers.some((matches) => matches(route))) {
+    } else if (isListed(route)) {
       expectJoin(route, () => {
         bindBodyEvents(request);
         next();
@@ -58,27 +56,35 @@ export function join<Req extends IncomingMessage, Res extends ServerResponse>(
   synod: Synod,
   handler: (request: Req, response: Res, txn: Transaction) => unknown,
 ): (request: Req, response: Res, next?: (error?: unknown) => void) => void {
+  const respond = async (request: Req, response: Res) => {
+    if (!admitted.has(request)) {
+      throw new UsageError(
+        "a route joins, but the other routes are unprotected; install `middleware` of 'synod-sdk/http' before them",
+      );
+    }
+    await serveHttp(synod, request, response, (txn) => handler(request, response, txn));
+  };
   return (request, response, next) => {
-    respond(synod, request, response, (txn) => handler(request, response, txn)).catch((error) => {
+    respond(request, response).catch((error) => {
       if (next) return next(error || new SynodError('the handler failed'));
       synod.onError(error);
-      sendProblem(response, error instanceof SynodError ? error : new SynodError('the handler failed'));
+      sendProblem(response, error);
     });
   };
 }
 
-/** Rejects with the handler's error if the framework should report it. Nothing has been sent then. */
-async function respond(
+/**
+ * For the integration of a framework on `node:http`: runs `handler` in its caller's transaction, until it has returned
+ * and the response has ended. Then votes, and sends that response, or the error that it resolves to.
+ *
+ * Rejects with the handler's error if the framework should report it. Nothing has been sent then.
+ */
+export async function serveHttp(
   synod: Synod,
   request: IncomingMessage,
   response: ServerResponse,
   handler: (txn: Transaction) => unknown,
-): Promise<void> {
-  if (!admitted.has(request)) {
-    throw new UsageError(
-      "a route joins, but the other routes are unprotected; install `middleware` of 'synod-sdk/http' before them",
-    );
-  }
+): Promise<SynodError | undefined> {
   const caller = new AbortController();
   response.once('close', () => {
     if (!response.writableFinished) caller.abort(new AbortedError('the caller disconnected'));
@@ -97,28 +103,17 @@ async function respond(
   for (const [name, value] of Object.entries(result.headers)) response.setHeader(name, value);
   switch (result.action) {
     case 'respond':
-      return held.send();
+      held.send();
+      return undefined;
     case 'reject':
       sendProblem(response, result.error);
       // A handler that was aborted may still respond.
-      return replaceMethods(response, [...sending, ...changingHeaders], () => response);
+      replaceMethods(response, [...sending, ...changingHeaders], () => response);
+      return result.error;
     case 'throw':
       response.statusCode = 500;
       throw result.error;
   }
-}
-
-function routeMatcher(pattern: string): (route: string) => boolean {
-  if (!/^[A-Z]+ \/[^\s*{}()?]*$/.test(pattern)) {
-    throw new UsageError(`'${pattern}' is not a route like 'POST /reservations/:item'`);
-  }
-  const segments = (route: string) => route.replace(/\/$/, '').split('/');
-  const expected = segments(pattern);
-  return (route) => {
-    const actual = segments(route);
-    const isMatch = (segment: string, index: number) => segment.startsWith(':') || segment === actual[index];
-    return actual.length === expected.length && expected.every(isMatch);
-  };
 }
 
 const originalEmit = new WeakMap<IncomingMessage, IncomingMessage['emit']>();
@@ -198,11 +193,13 @@ function throwHeadersSent(): never {
   throw Object.assign(error, { code: 'ERR_HTTP_HEADERS_SENT' });
 }
 
-/** Responds with a problem detail (RFC 9457). */
-function sendProblem(response: ServerResponse, { status, message }: SynodError): void {
+/** Responds with the status and the message of one of Synod's errors, or with 500 for any other. */
+export function sendProblem(response: ServerResponse, error: unknown): void {
+  const problem = error instanceof SynodError ? error : new SynodError('the handler failed');
+  const { status } = problem;
   for (const name of response.getHeaderNames()) {
     if (/^(content-|etag$)/.test(name)) response.removeHeader(name);
   }
   response.writeHead(status, STATUS_CODES[status], { 'content-type': 'application/problem+json' });
-  response.end(JSON.stringify({ title: STATUS_CODES[status], status, detail: message }));
+  response.end(problemDetail(problem));
 }

@@ -26,15 +26,15 @@ export type { Message, StepContext, Workers } from './workers.ts';
 export { withoutScope } from './ambient.ts';
 export { batchKey } from './branch.ts';
 export type { Branch, BranchConnection, Driver, Engine, Guard } from './database.ts';
-export { registerLibrary, registerPool } from './database.ts';
-export { nameOf } from './errors.ts';
+export { registerLibrary, registerPool, unsupportedError } from './database.ts';
 export { publishStatement } from './publish.ts';
 
 // For the integration of a server framework, with `Synod.serve`.
 
-export type { CallHandler, CallResult, IncomingCall } from './server.ts';
-export { contextHeader, expectJoin, unjoinedError } from './server.ts';
+export type { CallHandler, CallResult, IncomingCall, MiddlewareOptions } from './server.ts';
+export { contextHeader, expectJoin, joinMatcher, problemDetail, unjoinedError } from './server.ts';
 
 // For the integration of an HTTP or RPC client, with `Transaction.call`.
 
+export { votesHeader } from './fetch.ts';
 export type { Call, CallResponse } from './transaction.ts';

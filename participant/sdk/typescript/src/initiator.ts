@@ -91,8 +91,11 @@ export async function transact<T>(
     }).catch(giveUp);
     const scope = new ScopeState(agent, channel, 'initiator', opening);
     try {
-      return await attempt(scope, work, signal);
+      const committed = await attempt(scope, work, signal);
+      await scope.runHooks('commit');
+      return committed;
     } catch (error) {
+      if (!(error instanceof InDoubtError)) await scope.runHooks('rollback');
       previous = scope.gtid;
       ranStep ||= scope.ranStep;
       if (maxAttempts === 1 || !(error instanceof RetryableError)) return giveUp(error);

@@ -1,8 +1,9 @@
 /** The integration for mysql2's promise API, on MySQL and MariaDB. */
 
-import { AsyncResource } from 'node:async_hooks';
+import { AsyncLocalStorage, AsyncResource } from 'node:async_hooks';
+import { EventEmitter } from 'node:events';
 import type { PoolConnection as CoreConnection, Pool as CorePool } from 'mysql2';
-import type { Pool, PoolConnection, TypeCast } from 'mysql2/promise';
+import type { Connection, Pool, PoolConnection, TypeCast } from 'mysql2/promise';
 import {
   type Branch,
   type BranchConnection,
@@ -10,11 +11,11 @@ import {
   type Driver,
   type Enlistable,
   type Guard,
-  nameOf,
   type PublishOptions,
   publishStatement,
   registerPool,
   UsageError,
+  unsupportedError,
   withoutScope,
 } from './index.ts';
 
@@ -27,15 +28,21 @@ export type RegisteredPool = Pool & Enlistable<PoolConnection>;
 export function register(pool: Pool, options: DatabaseOptions = {}): RegisteredPool {
   const limit = Object(pool).pool?.config?.connectionLimit;
   if (typeof limit !== 'number' || typeof pool.getConnection !== 'function') {
-    throw new UsageError(
-      `'synod-sdk/mysql2' cannot register this ${nameOf(pool)}; register a pool of 'mysql2/promise', or \`pool.promise()\``,
-    );
+    throw unsupportedError(pool, "'synod-sdk/mysql2' takes a pool of 'mysql2/promise', or `pool.promise()`");
+  }
+  if (!('resetOnRelease' in pool.pool.config)) {
+    throw new UsageError('this version of mysql2 is not supported; use mysql2 3.27 or later');
   }
   const driver: Driver<PoolConnection> = {
     engine: 'mysql',
     maxConnections: limit || Infinity,
     install: (guard) => guardPool(pool.pool, guard),
-    connect: async (branch) => openBranch(branch, await pool.getConnection()),
+    async connect(branch) {
+      const connection = await pool.getConnection();
+      return openBranch(branch, connection, (destroy) =>
+        destroy ? connection.destroy() : connection.release(),
+      );
+    },
   };
   return registerPool(pool, driver, options);
 }
@@ -54,6 +61,37 @@ export async function publish(
   await connection.query(sql, values);
 }
 
+/** For a library that uses the callback API: offers a connection's `query` and `execute` in that form. */
+export function withCallbacks(connection: Pick<Connection, 'query' | 'execute'>): CoreConnection {
+  const send = (name: 'query' | 'execute', args: unknown[]) => {
+    const callback = args.pop();
+    if (typeof callback !== 'function') {
+      throw new UsageError('an enlisted connection cannot stream rows; await the query instead');
+    }
+    Reflect.apply(connection[name], connection, args).then(
+      (results: unknown[]) => callback(null, ...results),
+      callback,
+    );
+    return new EventEmitter();
+  };
+  return {
+    query: (...args: unknown[]) => send('query', args),
+    execute: (...args: unknown[]) => send('execute', args),
+    promise: () => connection,
+    release() {},
+  } as unknown as CoreConnection;
+}
+
+const substitutes = new AsyncLocalStorage<Map<CorePool, CoreConnection>>();
+
+/**
+ * For `registerLibrary`, with a library that accepts only a pool: the first `getConnection` that `open` causes returns
+ * `connection` instead of one of the pool's.
+ */
+export function withConnection<T>(pool: RegisteredPool, connection: CoreConnection, open: () => T): T {
+  return substitutes.run(new Map([[pool.pool, connection]]), open);
+}
+
 type ConnectCallback = Parameters<CorePool['getConnection']>[0];
 
 /** The pool's `query` and `execute` call `getConnection` too. */
@@ -62,6 +100,11 @@ function guardPool(pool: CorePool, guard: Guard): void {
   const guardedConnections = new WeakSet<CoreConnection>();
 
   pool.getConnection = (callback) => {
+    const substitute = substitutes.getStore()?.get(pool);
+    if (substitute) {
+      substitutes.getStore()?.delete(pool);
+      return callback(null, substitute);
+    }
     try {
       guard();
     } catch (error) {
@@ -123,7 +166,12 @@ const rowsOfStrings = {
   typeCast: ((field) => field.string()) satisfies TypeCast,
 };
 
-function openBranch(branch: Branch, connection: PoolConnection): BranchConnection<PoolConnection> {
+/** For a `Driver` with its own pool of mysql2's connections. `release` returns the connection to that, or destroys it. */
+export function openBranch(
+  branch: Branch,
+  connection: Connection,
+  release: (destroy: boolean) => void,
+): BranchConnection<PoolConnection> {
   // mysql2 never settles the statements of a connection that is destroyed, so their callers would wait forever.
   const pending = new Set<(reason: unknown) => void>();
   const untilClosed = <T>(statement: Promise<T>) =>
@@ -149,7 +197,7 @@ function openBranch(branch: Branch, connection: PoolConnection): BranchConnectio
     format: connection.format.bind(connection),
   });
   const destroy = () => {
-    connection.destroy();
+    release(true);
     for (const reject of pending) reject(branch.signal.reason);
   };
   const run = async (sql: string) => {
@@ -163,7 +211,7 @@ function openBranch(branch: Branch, connection: PoolConnection): BranchConnectio
     allowsMultiStatements: (Object(connection.config).clientFlags & clientMultiStatements) !== 0,
     run,
     execute: run,
-    close: async () => connection.release(),
+    close: async () => release(false),
     destroy,
   };
 }

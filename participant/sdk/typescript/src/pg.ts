@@ -1,7 +1,7 @@
 /** The integration for node-postgres, and so for Drizzle: `drizzle(await txn.enlist(pool))`. */
 
 import { AsyncLocalStorage, AsyncResource } from 'node:async_hooks';
-import type { Pool, PoolClient, QueryResult } from 'pg';
+import type { ClientBase, Pool, PoolClient, QueryResult } from 'pg';
 import {
   type Branch,
   type BranchConnection,
@@ -9,11 +9,11 @@ import {
   type Driver,
   type Enlistable,
   type Guard,
-  nameOf,
   type PublishOptions,
   publishStatement,
   registerPool,
   UsageError,
+  unsupportedError,
   withoutScope,
 } from './index.ts';
 
@@ -25,20 +25,19 @@ export type RegisteredPool = Pool & Enlistable<PoolClient>;
  */
 export function register(pool: Pool, options: DatabaseOptions = {}): RegisteredPool {
   // The pool's class of clients is not a documented property, so its absence is an error too.
-  const clientPrototype = Object(pool).Client?.prototype;
-  if (!clientPrototype || typeof pool.totalCount !== 'number') {
-    throw new UsageError(
-      `'synod-sdk/pg' cannot register this ${nameOf(pool)}; register each Pool of pg behind it`,
-    );
+  const { Client } = Object(pool);
+  if (!Client || typeof pool.totalCount !== 'number') {
+    throw unsupportedError(pool, "pass each Pool of pg behind it to 'synod-sdk/pg'");
   }
-  if (!('getTransactionStatus' in clientPrototype)) {
-    throw new UsageError('this version of pg lacks `Client.getTransactionStatus`; use pg 8.23 or later');
-  }
+  checkVersion(Client);
   const driver: Driver<PoolClient> = {
     engine: 'postgres',
     maxConnections: pool.options.max,
     install: (guard) => guardPool(pool, guard),
-    connect: async (branch) => openBranch(branch, await pool.connect()),
+    async connect(branch) {
+      const client = await pool.connect();
+      return openBranch(branch, client, client.release);
+    },
   };
   return registerPool(pool, driver, options);
 }
@@ -55,6 +54,15 @@ export async function publish(
 ): Promise<void> {
   const { sql, values } = publishStatement('postgres', client, topic, body, options);
   await client.query(sql, values);
+}
+
+/** For a `Driver` with its own pool of pg's clients: throws unless their class is of a supported version. */
+export function checkVersion(Client: { prototype: object }): void {
+  if (!('getTransactionStatus' in Client.prototype)) {
+    throw new UsageError(
+      'this version of pg is not supported, because it lacks `Client.getTransactionStatus`; use pg 8.23 or later',
+    );
+  }
 }
 
 const substitutes = new AsyncLocalStorage<Map<Pool, PoolClient>>();
@@ -137,7 +145,12 @@ class EnlistedClient {
 /** Overrides the application's own parsers, which could change a receipt. */
 const rowsOfStrings = { rowMode: 'array', types: { getTypeParser: () => String } } as const;
 
-function openBranch(branch: Branch, client: PoolClient): BranchConnection<PoolClient> {
+/** For a `Driver` with its own pool of pg's clients. `release` returns the client to that, or destroys it. */
+export function openBranch(
+  branch: Branch,
+  client: ClientBase,
+  release: (destroy: boolean) => void,
+): BranchConnection<PoolClient> {
   // Without a listener, a lost connection would be an uncaught exception.
   const ignore = () => {};
   client.on('error', ignore);
@@ -175,7 +188,7 @@ function openBranch(branch: Branch, client: PoolClient): BranchConnection<PoolCl
     allowsMultiStatements: true,
     run,
     execute: (sql) => inTurn(() => run(sql)),
-    destroy: () => client.release(true),
+    destroy: () => release(true),
     async close(hasFailed) {
       let isClean = true;
       try {
@@ -184,7 +197,7 @@ function openBranch(branch: Branch, client: PoolClient): BranchConnection<PoolCl
         isClean = false;
       }
       isClean &&= client.getTransactionStatus() === 'I';
-      client.release(!isClean);
+      release(!isClean);
       if (isClean) client.off('error', ignore);
     },
   };

@@ -7,11 +7,11 @@ import {
   type Branch,
   batchKey,
   type Enlistable,
-  nameOf,
   type PublishOptions,
   publishStatement,
   registerLibrary,
   UsageError,
+  unsupportedError,
 } from './index.ts';
 import { type RegisteredPool, withClient } from './pg.ts';
 
@@ -54,9 +54,7 @@ export async function register<Client extends object, Tx extends RawClient>(
   pool: RegisteredPool,
 ): Promise<Client & Enlistable<Tx>> {
   if (typeof Object(prisma).$extends !== 'function') {
-    throw new UsageError(
-      `'synod-sdk/prisma' cannot register this ${nameOf(prisma)}; register the root PrismaClient`,
-    );
+    throw unsupportedError(prisma, "'synod-sdk/prisma' takes the root PrismaClient");
   }
   separateBatches(prisma);
   await beginOn(prisma, pool, undefined, Promise.resolve());

@@ -4,7 +4,7 @@ import { setMaxListeners } from 'node:events';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { type Agent, type Channel, type Request, timeoutMs } from './agent.ts';
 import { ambient, surroundingScope, withoutScope } from './ambient.ts';
-import { BranchState } from './branch.ts';
+import { BranchState, type Outcome } from './branch.ts';
 import { type Enlistable, type RegisteredPool, registrationOf } from './database.ts';
 import { DeadlineExceededError, describe, RetryableError, UsageError } from './errors.ts';
 import type { OnePhase, Scripts } from './scripts.ts';
@@ -78,6 +78,12 @@ export class Scope {
     return stateOf(this).runNested(() => work(this));
   }
 
+  /** Prevents the commit, as if the work had thrown this error. Has no effect once the work has ended. */
+  fail(error: unknown): void {
+    const state = stateOf(this);
+    if (!state.hasEnded) state.fail(error);
+  }
+
   /**
    * Runs a local transaction on one database. If `work` throws, its writes there are undone, and the scope can continue.
    * If other code has used the handle in the meantime, the scope fails instead.
@@ -111,6 +117,8 @@ export class ScopeState {
   hasEnded = false;
   /** The agent's reply to `one_phase`, if it has agreed. */
   onePhase: OnePhase | undefined;
+  readonly beforeCommitHooks: (() => unknown)[] = [];
+  #hasWorkSucceeded = false;
   /** False once anything but the agent may know of the transaction. */
   #allowsOnePhase: boolean;
   readonly #offers: Record<string, Scripts | null>;
@@ -265,7 +273,12 @@ export class ScopeState {
       signal?.throwIfAborted();
       const value = await Promise.race([aborted, this.#enter(work)]);
       this.#checkFinished();
+      for (const hook of this.beforeCommitHooks) {
+        await Promise.race([aborted, this.#enter(hook)]);
+        this.#checkFinished();
+      }
       this.hasEnded = true;
+      this.#hasWorkSucceeded = true;
       if (this.#allowsOnePhase && this.#branches.size === 1) await this.#requestOnePhase(aborted);
       if (!this.onePhase) await Promise.race([aborted, this.#endBranches()]);
       return value;
@@ -301,6 +314,20 @@ export class ScopeState {
     } finally {
       clearTimeout(timer);
     }
+  }
+
+  /** Like `end`, for a handler, whose `end` script commits. If that script has failed, the outcome is unknown. */
+  async endHandler(failure?: Thrown) {
+    try {
+      return await this.end(failure);
+    } finally {
+      if (!failure) await this.runHooks('commit');
+      else if (!this.#hasWorkSucceeded) await this.runHooks('rollback');
+    }
+  }
+
+  async runHooks(outcome: Outcome): Promise<void> {
+    for (const { branch } of this.#branches.values()) await branch.runHooks(outcome);
   }
 
   /** Leaves a commit to the agent, and returns its reply, which may be an error. */

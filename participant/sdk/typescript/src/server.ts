@@ -1,5 +1,6 @@
 /** The interface for server frameworks. */
 
+import { STATUS_CODES } from 'node:http';
 import { type Agent, timeoutMs } from './agent.ts';
 import { ambient } from './ambient.ts';
 import {
@@ -9,6 +10,7 @@ import {
   isRepeatedByProxies,
   RetryableError,
   SynodError,
+  statusOf,
   UsageError,
 } from './errors.ts';
 import { type Opening, ScopeState } from './scope.ts';
@@ -40,11 +42,30 @@ type CallAction =
   /** Pass the handler's error to the framework. */
   | { readonly action: 'throw'; readonly error: unknown };
 
+/** For a middleware that cannot see which routes join. */
+export interface MiddlewareOptions {
+  /** The routes that join, such as `POST /reservations/:item`, with their whole paths. `:name` matches one segment. */
+  joins?: readonly string[];
+}
+
+/** Returns a function that tells whether a route, such as `POST /reservations/bolt`, is listed. */
+export function joinMatcher({ joins = [] }: MiddlewareOptions): (route: string) => boolean {
+  const matchers = joins.map(routeMatcher);
+  return (route) => matchers.some((matches) => matches(route));
+}
+
+/** Returns the body of a response with the type `application/problem+json` (RFC 9457). */
+export function problemDetail({ status, message }: SynodError): string {
+  return JSON.stringify({ title: STATUS_CODES[status], status, detail: message });
+}
+
 /** Returns the error with which a middleware rejects a request that has the `contextHeader` if its route does not join. */
-export function unjoinedError(route: string): SynodError {
+export function unjoinedError(
+  route: string,
+  remedy = "make the route join and list it in Synod's middleware",
+): SynodError {
   const error = new UsageError(
-    `${route} does not join transactions, but this request carries one; make the route join and list it in ` +
-      "Synod's middleware, or call it outside the transaction",
+    `${route} does not join transactions, but this request carries one; ${remedy}, or call it outside the transaction`,
   );
   error.status = 400;
   return error;
@@ -83,23 +104,38 @@ async function runAndVote(
     const status = await handler(new Transaction(scope));
     if (status >= 200 && status < 300) return undefined;
     if (!scope.hasEnded) errorStatus = status;
-    const asksForRetry = status === 502 || status === 503;
-    throw asksForRetry ? new RetryableError(`status ${status}`) : new SynodError(`status ${status}`);
+    throw new SynodError(`status ${status}`);
   };
   const failure = await scope.run(work, signal).catch((error: unknown) => ({ error }));
+  const status = errorStatus ?? statusOf(failure?.error);
+  const isMistake = failure?.error instanceof UsageError;
+  // A handler chooses a status by responding, or by throwing its framework's error.
+  const isOwnStatus = errorStatus !== undefined || !(failure?.error instanceof SynodError);
+  const asksForRetry = isOwnStatus && !isMistake && (status === 502 || status === 503);
   const reply = await scope
-    .end(failure)
-    .catch((lost) => Promise.reject(scope.ranStep ? afterStep(lost) : lost));
+    .end(asksForRetry ? { error: new RetryableError(`status ${status}`) } : failure)
+    .catch((lost) => Promise.reject(scope.ranStep ? afterStep(lost) : lost))
+    .finally(() => failure && scope.runHooks('rollback'));
   const headers = reply.headers ?? {};
   if (!reply.error) return { action: 'respond', headers };
 
   const rejection = { action: 'reject', error: fromReply(reply as Failure), headers } as const;
-  // Frameworks respond with the `status` of an error.
-  const status = errorStatus ?? Number(Object(failure?.error).status);
   if (scope.ranStep && isRepeatedByProxies(status)) return rejection;
-  if (errorStatus !== undefined && !(failure?.error instanceof UsageError))
-    return { action: 'respond', headers };
+  if (errorStatus !== undefined && !isMistake) return { action: 'respond', headers };
   // The caller must learn of a conflict, an outage or the deadline, which the agent has recognized.
   const agentKnowsMore = reply.error === 'retry' || reply.reason !== undefined;
   return failure && !agentKnowsMore ? { action: 'throw', error: failure.error, headers } : rejection;
+}
+
+function routeMatcher(pattern: string): (route: string) => boolean {
+  if (!/^[A-Z]+ \/[^\s*{}()?]*$/.test(pattern)) {
+    throw new UsageError(`'${pattern}' is not a route like 'POST /reservations/:item'`);
+  }
+  const segments = (route: string) => route.replace(/\/$/, '').split('/');
+  const expected = segments(pattern);
+  return (route) => {
+    const actual = segments(route);
+    const isMatch = (segment: string, index: number) => segment.startsWith(':') || segment === actual[index];
+    return actual.length === expected.length && expected.every(isMatch);
+  };
 }

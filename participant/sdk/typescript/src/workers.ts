@@ -123,7 +123,7 @@ class Worker {
       const handling = scope.run(async () => void (await this.#subscription.handle(job, new Scope(scope))));
       const failure = await handling.catch((error: unknown) => ({ error }));
       if (failure) this.#agent.onError(failure.error);
-      await scope.end(failure);
+      await scope.endHandler(failure);
     }
   }
 }

@@ -1,0 +1,220 @@
+/** The integration for NestJS, on Express or Fastify. */
+
+import type { IncomingMessage } from 'node:http';
+import {
+  applyDecorators,
+  type CallHandler,
+  type CanActivate,
+  createParamDecorator,
+  Dependencies,
+  type DynamicModule,
+  type ExecutionContext,
+  HttpException,
+  Logger,
+  type NestInterceptor,
+  SetMetadata,
+  UseInterceptors,
+} from '@nestjs/common';
+import {
+  APP_GUARD,
+  APP_INTERCEPTOR,
+  DiscoveryModule,
+  DiscoveryService,
+  MetadataScanner,
+  Reflector,
+} from '@nestjs/core';
+import { catchError, lastValueFrom, Observable } from 'rxjs';
+import { sendProblem, serveHttp } from './http.ts';
+import {
+  contextHeader,
+  Synod,
+  SynodError,
+  type SynodOptions,
+  type Transaction,
+  UsageError,
+  unjoinedError,
+  type Workers,
+} from './index.ts';
+
+if (!('createDecorator' in Reflector)) {
+  throw new UsageError('this version of NestJS is not supported; use NestJS 10.2 or later');
+}
+
+const joinMetadata = 'synod:join';
+/** Nest's private key for a route's path. If it changes, every use of `@Join()` fails at startup. */
+const pathMetadata = 'path';
+
+const logger = new Logger('Synod');
+const reflector = new Reflector();
+const transactions = new WeakMap<IncomingMessage, Transaction>();
+
+/**
+ * Provides `Synod` to all modules, rejects a transaction on each route without `@Join()`, and turns Synod's errors into an
+ * `HttpException`. It runs the consumers and steps that are defined in constructors or in `onModuleInit`.
+ */
+export class SynodModule {
+  readonly #synod: Synod;
+  readonly #discovery: DiscoveryService;
+  #workers: Workers | undefined;
+
+  static forRoot(options: SynodOptions = {}): DynamicModule {
+    return {
+      module: SynodModule,
+      global: true,
+      imports: [DiscoveryModule],
+      providers: [
+        {
+          provide: Synod,
+          useFactory: () => new Synod({ onError: (error) => logger.error(error), ...options }),
+        },
+        { provide: APP_GUARD, useClass: UnjoinedGuard },
+        { provide: APP_INTERCEPTOR, useClass: ErrorInterceptor },
+      ],
+      exports: [Synod],
+    };
+  }
+
+  constructor(synod: Synod, discovery: DiscoveryService) {
+    this.#synod = synod;
+    this.#discovery = discovery;
+  }
+
+  onModuleInit(): void {
+    for (const { metatype } of [...this.#discovery.getControllers(), ...this.#discovery.getProviders()]) {
+      if (metatype?.prototype) checkPlacement(metatype.prototype);
+    }
+  }
+
+  async onApplicationBootstrap(): Promise<void> {
+    this.#workers = await this.#synod.startWorkers();
+  }
+
+  /** The modules for databases close their pools in the next phase. */
+  async beforeApplicationShutdown(): Promise<void> {
+    await this.#workers?.stop();
+  }
+
+  onApplicationShutdown(): void {
+    this.#synod.close();
+  }
+}
+Dependencies(Synod, DiscoveryService)(SynodModule);
+
+/**
+ * Makes a controller's route part of its caller's transaction, from its pipes to its response. An exception, or any status
+ * but 2xx, rolls it back. It rejects other requests with 400. Do not expose it to the public.
+ */
+export function Join(): MethodDecorator {
+  return applyDecorators(SetMetadata(joinMetadata, true), UseInterceptors(JoinInterceptor));
+}
+
+/** Passes the `Transaction` to a route with `@Join()`. */
+export const Txn: () => ParameterDecorator = createParamDecorator(
+  (_data: unknown, context: ExecutionContext) => {
+    const txn = transactionOf(context);
+    if (!txn) throw new UsageError(`${routeName(context)} has a parameter with @Txn(), so it needs @Join()`);
+    return txn;
+  },
+);
+
+class UnjoinedGuard implements CanActivate {
+  canActivate(context: ExecutionContext): boolean {
+    const carriesTransaction = requestOf(context)?.headers?.[contextHeader] !== undefined;
+    if (!carriesTransaction || reflector.get(joinMetadata, context.getHandler())) return true;
+    throw toHttpException(unjoinedError(routeName(context), 'add @Join() to it'));
+  }
+}
+
+/** An application's own exception filter usually knows the status only of an `HttpException`. */
+class ErrorInterceptor implements NestInterceptor {
+  intercept(context: ExecutionContext, next: CallHandler): Observable<unknown> {
+    if (context.getType() !== 'http') return next.handle();
+    return next.handle().pipe(
+      catchError((error) => {
+        // Another interceptor's error must abort even if a filter responds with 200.
+        transactionOf(context)?.fail(error);
+        if (!(error instanceof SynodError)) throw error;
+        // Nest does not log an `HttpException`.
+        if (error.status >= 500) logger.error(error.message, error.stack);
+        throw toHttpException(error);
+      }),
+    );
+  }
+}
+
+class JoinInterceptor implements NestInterceptor {
+  readonly #synod: Synod;
+
+  constructor(synod: Synod) {
+    this.#synod = synod;
+  }
+
+  intercept(context: ExecutionContext, next: CallHandler): Observable<unknown> {
+    const request = requestOf(context) as IncomingMessage;
+    const reply = context.switchToHttp().getResponse();
+    const response = reply.raw ?? reply;
+
+    return new Observable((subscriber) => {
+      if (reply.raw) {
+        // A route that returns Fastify's reply would wait for the response, which is held until it has returned.
+        Reflect.set(reply, 'then', undefined);
+        // Nest then returns the reply itself, and Fastify would send that as a payload.
+        subscriber.add(() => Reflect.deleteProperty(reply, 'then'));
+      }
+      const handler = async (txn: Transaction) => {
+        transactions.set(request, txn);
+        subscriber.next(await lastValueFrom(next.handle(), { defaultValue: undefined }));
+        subscriber.complete();
+      };
+      const onError = (error: unknown) => {
+        if (!subscriber.closed) return subscriber.error(error);
+        // Nest has finished with this request, but its response was withheld.
+        this.#synod.onError(error);
+        sendProblem(response, error);
+      };
+      // A rejection has been sent already, but the other interceptors are still waiting for a result.
+      serveHttp(this.#synod, request, response, handler).then(
+        (rejection) => rejection && subscriber.error(rejection),
+        onError,
+      );
+    });
+  }
+}
+Dependencies(Synod)(JoinInterceptor);
+
+function checkPlacement(prototype: object): void {
+  for (const name of new MetadataScanner().getAllMethodNames(prototype)) {
+    const method = Reflect.get(prototype, name);
+    if (reflector.get(joinMetadata, method) && reflector.get(pathMetadata, method) === undefined) {
+      throw new UsageError(
+        `@Join() has no effect on ${prototype.constructor.name}.${name}; move it to the controller's route, and pass \`txn\` on`,
+      );
+    }
+  }
+}
+
+function requestOf(context: ExecutionContext): IncomingMessage | undefined {
+  const type = context.getType<string>();
+  // A resolver's third argument is the GraphQL context.
+  if (type === 'graphql') return context.getArgByIndex(2)?.req;
+  if (type !== 'http') return undefined;
+  const request = context.switchToHttp().getRequest();
+  return request.raw ?? request;
+}
+
+function transactionOf(context: ExecutionContext): Transaction | undefined {
+  const request = requestOf(context);
+  return request && transactions.get(request);
+}
+
+function routeName(context: ExecutionContext): string {
+  return `${context.getClass().name}.${context.getHandler().name}`;
+}
+
+function toHttpException(cause: SynodError): HttpException {
+  return new HttpException(
+    { statusCode: cause.status, message: cause.message, error: cause.name },
+    cause.status,
+    { cause },
+  );
+}

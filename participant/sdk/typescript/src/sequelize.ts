@@ -1,0 +1,219 @@
+/** The integration for Sequelize 6, on pg and mysql2. Sequelize has its own pool, so this is a `Driver`. */
+
+import { callbackify } from 'node:util';
+import type { Connection as MysqlConnection } from 'mysql2';
+import type { ClientBase } from 'pg';
+import type { Model, ModelStatic, Sequelize, Transaction, TransactionOptions } from 'sequelize';
+import {
+  type Branch,
+  type BranchConnection,
+  type DatabaseOptions,
+  type Driver,
+  type Enlistable,
+  type Guard,
+  type PublishOptions,
+  publishStatement,
+  registerPool,
+  UsageError,
+  unsupportedError,
+  withoutScope,
+} from './index.ts';
+import * as mysql2 from './mysql2.ts';
+import * as pg from './pg.ts';
+
+/**
+ * This module uses private parts: `Transaction.connection`, `finished` and `sequelize`, `Sequelize.options`,
+ * `ConnectionManager.lib`, and the calls that `findOrCreate` makes.
+ */
+const supportedVersions = /^6\.37\./;
+
+const defaultPoolSize = 5;
+const mysqlDeadlock = 1213;
+
+const isolationMessage =
+  "Sequelize's option `isolationLevel` cannot apply to a branch; make it the default of the database's sessions instead";
+
+/** The branch of each enlisted transaction. */
+const branches = new WeakMap<Transaction, Branch>();
+
+/**
+ * Registers an instance, once at startup, and returns it. `txn.enlist(sequelize)` returns a `Transaction`. Inside a scope,
+ * each statement must have that as its option `transaction`.
+ */
+export function register<Instance extends Sequelize>(
+  sequelize: Instance,
+  options: DatabaseOptions = {},
+): Instance & Enlistable<Transaction> {
+  const { version } = Object(sequelize).constructor;
+  if (!supportedVersions.test(version)) {
+    throw unsupportedError(sequelize, `'synod-sdk/sequelize' takes an instance of Sequelize 6.37`);
+  }
+  const engine = sequelize.getDialect();
+  if (engine !== 'postgres' && engine !== 'mysql') {
+    throw unsupportedError(
+      sequelize,
+      `its dialect is '${engine}'; use 'postgres', or 'mysql', which also serves MariaDB`,
+    );
+  }
+  if (engine === 'postgres') pg.checkVersion(Object(sequelize.connectionManager).lib.Client);
+  if (Object(sequelize).options.isolationLevel) throw new UsageError(isolationMessage);
+
+  const driver: Driver<Transaction> = {
+    engine,
+    maxConnections: sequelize.config.pool?.max ?? defaultPoolSize,
+    install(guard) {
+      guardInstance(sequelize, guard);
+      useSavepoints(sequelize);
+    },
+    connect: (branch) => connect(sequelize, branch),
+  };
+  return registerPool(sequelize, driver, options);
+}
+
+/**
+ * Publishes a message if the transaction commits. Inside a scope, it must be the enlisted one. A body other than bytes or
+ * a string is sent as JSON.
+ */
+export async function publish(
+  transaction: Transaction,
+  topic: string,
+  body: unknown,
+  options: PublishOptions = {},
+): Promise<void> {
+  const sequelize: Sequelize = Object(transaction).sequelize;
+  const engine = sequelize.getDialect() === 'postgres' ? 'postgres' : 'mysql';
+  const { sql, values } = publishStatement(engine, transaction, topic, body, options);
+  const parameters = engine === 'postgres' ? { bind: values } : { replacements: values };
+  await sequelize.query(sql, { transaction, ...parameters });
+}
+
+function branchOf(options: { transaction?: Transaction | null } | undefined): Branch | undefined {
+  return options?.transaction ? branches.get(options.transaction) : undefined;
+}
+
+function guardInstance(sequelize: Sequelize, guard: Guard): void {
+  const manager = sequelize.connectionManager;
+  const getConnection = manager.getConnection.bind(manager);
+  manager.getConnection = async (options) => {
+    guard();
+    return withoutScope(() => getConnection(options));
+  };
+  // If this rejects a COMMIT or ROLLBACK, Sequelize destroys the connection.
+  sequelize.addHook('beforeQuery', (options, query) => {
+    const branch = branchOf(options);
+    const { processID, threadId } = Object(query).connection;
+    if (!branch) guard(processID ?? threadId);
+    else if (options.instance) restoreAfterRollback(options.instance, branch);
+  });
+}
+
+/** After a rollback, the instance would look saved, and saving it again would write nothing. */
+function restoreAfterRollback(instance: Model, branch: Branch): void {
+  const model = instance.constructor as ModelStatic<Model>;
+  const { isNewRecord } = instance;
+  const changed = instance.changed() || [];
+  const versionName = model.options.version === true ? 'version' : model.options.version;
+  const generated = Object.entries(model.getAttributes())
+    .filter(([name, attribute]) => attribute.autoIncrement || name === versionName)
+    .map(([name]) => [name, instance.getDataValue(name)]);
+  branch.afterRollback(() => {
+    instance.isNewRecord = isNewRecord;
+    Object.assign(instance.dataValues, Object.fromEntries(generated));
+    for (const name of changed) instance.changed(name as keyof Model, true);
+  });
+}
+
+/** Makes a transaction whose parent is enlisted a savepoint of that branch. */
+function useSavepoints(sequelize: Sequelize): void {
+  const begin = sequelize.transaction;
+  const transaction = async (options?: TransactionOptions, work?: (transaction: unknown) => unknown) => {
+    const branch = branchOf(options);
+    if (!options || !branch) return Reflect.apply(begin, sequelize, [options, work]);
+    if (options.isolationLevel) branch.reject(isolationMessage);
+    if (options.deferrable)
+      branch.reject("Sequelize's option `deferrable` cannot apply to a savepoint; send SET CONSTRAINTS");
+    if (work) return branch.savepoint(() => work(options.transaction));
+    // `findOrCreate` passes its own options, and never ends this transaction.
+    if ('where' in options) return options.transaction;
+    return branch.reject(
+      'an unmanaged transaction cannot be nested in an enlisted one; pass a callback to `transaction`',
+    );
+  };
+  Object.assign(sequelize, { transaction });
+
+  // `findOrCreate` would catch a duplicate key in a temporary function, after which PostgreSQL cannot prepare.
+  if (sequelize.getDialect() !== 'postgres') return;
+  const queries = sequelize.getQueryInterface();
+  const insert = queries.insert.bind(queries);
+  queries.insert = (instance, table, values, options) => {
+    const branch = branchOf(options);
+    if (!branch || !Object(options).exception) return insert(instance, table, values, options);
+    const plain = { ...options, exception: false };
+    return branch.savepoint(() => insert(instance, table, values, plain));
+  };
+}
+
+async function connect(sequelize: Sequelize, branch: Branch): Promise<BranchConnection<Transaction>> {
+  const manager = sequelize.connectionManager;
+  const connection = await manager.getConnection({ type: 'write' });
+  const release = (destroy: boolean) => {
+    // The connection leaves the pool even if it cannot be closed in order.
+    if (destroy) manager.destroyConnection(connection).catch(() => {});
+    else manager.releaseConnection(connection);
+  };
+  const opened =
+    sequelize.getDialect() === 'postgres'
+      ? openOnPg(branch, connection as ClientBase, release)
+      : openOnMysql(branch, connection as MysqlConnection, release);
+  return { ...opened, handle: createTransaction(sequelize, opened.handle, branch) };
+}
+
+type Release = (destroy: boolean) => void;
+
+/** Its handle has the driver's callback API, which Sequelize uses. */
+function openOnPg(branch: Branch, client: ClientBase, release: Release): BranchConnection<object> {
+  const opened = pg.openBranch(branch, client, release);
+  const query = callbackify((sql: string, values?: unknown[]) => opened.handle.query(sql, values));
+  return { ...opened, handle: { query } };
+}
+
+function openOnMysql(
+  branch: Branch,
+  connection: MysqlConnection,
+  release: Release,
+): BranchConnection<object> {
+  const opened = mysql2.openBranch(branch, connection.promise(), (destroy) => {
+    // Sequelize would wait for the running statement.
+    if (destroy) connection.destroy();
+    release(destroy);
+  });
+  const send = (name: 'query' | 'execute', args: unknown[]) =>
+    Reflect.apply(opened.handle[name], opened.handle, args).catch((error: { errno?: number }) => {
+      // Sequelize calls `rollback` next, whose error must not replace this retryable one.
+      if (error.errno === mysqlDeadlock) branch.fail(error);
+      throw error;
+    });
+  const handle = mysql2.withCallbacks({
+    query: (...args: unknown[]) => send('query', args),
+    execute: (...args: unknown[]) => send('execute', args),
+  });
+  return { ...opened, handle };
+}
+
+function createTransaction(sequelize: Sequelize, connection: object, branch: Branch): Transaction {
+  const transaction: Transaction = new (Object(sequelize.constructor).Transaction)(sequelize, {});
+  const rejectEnd = async () =>
+    branch.reject(
+      'an enlisted transaction of Sequelize cannot commit or roll back; return from the work, or throw',
+    );
+  branches.set(transaction, branch);
+  // The branch rejects a statement after its end, with an error that has the cause.
+  Object.defineProperty(transaction, 'finished', { get: () => undefined, set() {} });
+  return Object.assign(transaction, {
+    connection,
+    commit: rejectEnd,
+    rollback: rejectEnd,
+    afterCommit: (hook: (transaction: Transaction) => unknown) =>
+      branch.afterCommit("Sequelize's `afterCommit`", () => hook(transaction)),
+  });
+}

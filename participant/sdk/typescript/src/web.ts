@@ -1,0 +1,106 @@
+/** The integration for handlers that take a `Request` and return a `Response`, such as those of Next.js. */
+
+import {
+  contextHeader,
+  joinMatcher,
+  type MiddlewareOptions,
+  problemDetail,
+  type Synod,
+  SynodError,
+  type Transaction,
+  UsageError,
+  unjoinedError,
+} from './index.ts';
+
+type Responding = Response | Promise<Response>;
+
+/**
+ * Returns the check that precedes all routes; in Next.js, export it from `proxy.ts`. The check returns a response with 400
+ * for a request that carries a transaction, unless its route is listed.
+ */
+export function middleware(options: MiddlewareOptions = {}): (request: Request) => Response | undefined {
+  const isListed = joinMatcher(options);
+  return (request) => {
+    if (!request.headers.has(contextHeader)) return undefined;
+    const route = `${request.method} ${new URL(request.url).pathname}`;
+    return isListed(route) ? undefined : problemResponse(unjoinedError(route));
+  };
+}
+
+/**
+ * Returns a handler that is part of its caller's transaction. Any status but 2xx rolls it back, as does an error, for
+ * which it responds with 500. It rejects other requests with 400. Do not expose it to the public.
+ */
+export function join<Req extends Request, Rest extends unknown[]>(
+  synod: Synod,
+  handler: (request: Req, txn: Transaction, ...rest: Rest) => Responding,
+): (request: Req, ...rest: Rest) => Promise<Response> {
+  // The framework's own response to an error would lack the vote.
+  const onError = (error: unknown, headers: Record<string, string>) => {
+    synod.onError(error);
+    return problemResponse(
+      error instanceof SynodError ? error : new SynodError('the handler failed'),
+      headers,
+    );
+  };
+  return (request, ...rest) => serveRequest(synod, request, (txn) => handler(request, txn, ...rest), onError);
+}
+
+/** Returns a handler that responds to Synod's errors with their status. Next.js has no hook that could do so for all routes. */
+export function withErrorStatus<Args extends unknown[]>(
+  handler: (...args: Args) => Responding,
+): (...args: Args) => Promise<Response> {
+  return async (...args) => {
+    try {
+      return await handler(...args);
+    } catch (error) {
+      if (error instanceof SynodError) return problemResponse(error);
+      throw error;
+    }
+  };
+}
+
+/**
+ * For a framework's integration: runs `handler` in its caller's transaction, reads its whole response, and votes. `onError`
+ * gets the handler's error, and the headers that the response to it must have.
+ */
+export async function serveRequest(
+  synod: Synod,
+  request: Request,
+  handler: (txn: Transaction) => Responding,
+  onError: (error: unknown, headers: Record<string, string>) => Response,
+): Promise<Response> {
+  const call = {
+    method: request.method,
+    headers: Object.fromEntries(request.headers),
+    signal: request.signal,
+  };
+  request.headers.delete(contextHeader);
+  let held!: Response;
+  const result = await synod.serve(call, async (txn) => {
+    const response = await handler(txn);
+    if (!response) throw new UsageError('a handler that joins must return a Response');
+    // The code that produces a streamed body can still write, or fail.
+    const body = response.body && (await response.arrayBuffer());
+    const { status, statusText } = response;
+    held = new Response(body, { status, statusText, headers: new Headers(response.headers) });
+    return status;
+  });
+  switch (result.action) {
+    case 'respond':
+      for (const [name, value] of Object.entries(result.headers)) held.headers.set(name, value);
+      return held;
+    case 'reject':
+      return problemResponse(result.error, result.headers);
+    case 'throw':
+      return onError(result.error, result.headers);
+  }
+}
+
+/** Returns a response with the error's status and message. */
+export function problemResponse(error: SynodError, headers: Record<string, string> = {}): Response {
+  return new Response(problemDetail(error), {
+    status: error.status,
+    headers: { ...headers, 'content-type': 'application/problem+json' },
+  });
+}

@@ -1,0 +1,202 @@
+/** The adapter's database libraries. Each loads only its own packages. */
+
+import { publishStatement, type Scope } from 'synod-sdk';
+
+export interface Handle {
+  execute(sql: string): PromiseLike<unknown>;
+  save(id: string): PromiseLike<unknown>;
+  native?(action: string): PromiseLike<unknown>;
+  afterCommit?(hook: () => unknown): void;
+  publish(body: unknown, key: string): Promise<void>;
+}
+
+export type Name = 'a' | 'b';
+
+interface Database {
+  /** The pool or the root client. */
+  root: Handle;
+  enlist(scope: Scope): Promise<Handle>;
+  /** Runs a local transaction. */
+  local(scope: Scope, work: (handle: Handle) => Promise<void>): Promise<void>;
+}
+
+export const libraries: Record<string, (url: string, database: Name) => Promise<Database>> = {
+  pg: (url, database) => withPg(url, database, { usesDrizzle: false }),
+  drizzle: (url, database) => withPg(url, database, { usesDrizzle: true }),
+  prisma: withPrisma,
+  mysql2: withMysql2,
+  typeorm: (url, database) => withTypeorm(url, database, 'typeorm'),
+  'typeorm-0.3': (url, database) => withTypeorm(url, database, 'typeorm-0.3'),
+  kysely: withKysely,
+  sequelize: withSequelize,
+};
+
+const multipleStatements = 'MULTI_STATEMENTS' in process.env;
+const engineOf = (url: string) => (url.startsWith('postgres') ? 'postgres' : 'mysql');
+
+async function openMysqlPool(uri: string, database: Name) {
+  const { createPool } = await import('mysql2/promise');
+  const { register } = await import('synod-sdk/mysql2');
+  return register(createPool({ uri, connectionLimit: 3, multipleStatements }), { database });
+}
+
+async function openPgPool(connectionString: string, database: Name) {
+  const { Pool } = await import('pg');
+  const { register } = await import('synod-sdk/pg');
+  return register(
+    new Pool({ connectionString, max: 3 }).on('error', () => {}),
+    { database },
+  );
+}
+
+async function withPg(
+  url: string,
+  database: Name,
+  { usesDrizzle }: { usesDrizzle: boolean },
+): Promise<Database> {
+  const { publish } = await import('synod-sdk/pg');
+  const pool = await openPgPool(url, database);
+  const orm = usesDrizzle && {
+    ...(await import('drizzle-orm/node-postgres')),
+    ...(await import('drizzle-orm/pg-core')),
+  };
+  const toHandle = (client: import('pg').Pool | import('pg').PoolClient): Handle => {
+    const handle: Handle = {
+      execute: (sql) => client.query(sql),
+      save: (id) => client.query('INSERT INTO ledger VALUES ($1)', [id]),
+      publish: (body, key) => publish(client, 'events', body, { key }),
+    };
+    if (!orm) return handle;
+    const db = orm.drizzle(client);
+    return {
+      ...handle,
+      execute: (sql) => db.execute(sql),
+      save: (id) => db.insert(orm.pgTable('ledger', { id: orm.text() })).values({ id }),
+      native: (action) => db.transaction(async (tx) => void (action === 'rollback' && tx.rollback())),
+    };
+  };
+  return {
+    root: toHandle(pool),
+    enlist: async (scope) => toHandle(await scope.enlist(pool)),
+    local: (scope, work) => scope.savepoint(pool, (client) => work(toHandle(client))),
+  };
+}
+
+async function withPrisma(url: string, database: Name): Promise<Database> {
+  const { PrismaClient } = await import('./generated/client.ts');
+  const { PrismaPg } = await import('@prisma/adapter-pg');
+  const { publish, register } = await import('synod-sdk/prisma');
+  const pool = await openPgPool(url, database);
+  const prisma = await register(new PrismaClient({ adapter: new PrismaPg(pool) }), pool);
+  const toHandle = (tx: Pick<typeof prisma, '$executeRawUnsafe' | 'ledger'>): Handle => ({
+    execute: (sql) => tx.$executeRawUnsafe(sql),
+    save: (id) => tx.ledger.create({ data: { id } }),
+    publish: (body, key) => publish(tx, 'events', body, { key }),
+  });
+  return {
+    root: toHandle(prisma),
+    enlist: async (scope) => toHandle(await scope.enlist(prisma)),
+    local: async (scope, work) => (await scope.enlist(prisma)).$transaction((tx) => work(toHandle(tx))),
+  };
+}
+
+async function withMysql2(uri: string, database: Name): Promise<Database> {
+  const { publish } = await import('synod-sdk/mysql2');
+  const pool = await openMysqlPool(uri, database);
+  const toHandle = (connection: import('mysql2/promise').Connection): Handle => ({
+    execute: (sql) => connection.query(sql),
+    save: (id) => connection.execute('INSERT INTO ledger VALUES (?)', [id]),
+    native: (action) => (action === 'commit' ? connection.commit() : connection.rollback()),
+    publish: (body, key) => publish(connection, 'events', body, { key }),
+  });
+  return {
+    root: toHandle(pool),
+    enlist: async (scope) => toHandle(await scope.enlist(pool)),
+    local: (scope, work) => scope.savepoint(pool, (connection) => work(toHandle(connection))),
+  };
+}
+
+async function withTypeorm(url: string, database: Name, packageName: string): Promise<Database> {
+  const { DataSource, EntitySchema }: typeof import('typeorm') = await import(packageName);
+  const { enlist, publish, register } = await import('synod-sdk/typeorm');
+  const Ledger = new EntitySchema<{ id: string }>({
+    name: 'ledger',
+    columns: { id: { type: String, primary: true } },
+  });
+  const options = { url, poolSize: 3, multipleStatements, entities: [Ledger] };
+  const dataSource = register(await new DataSource({ type: engineOf(url), ...options }).initialize(), {
+    database,
+  });
+  const toHandle = (ledger: import('typeorm').Repository<{ id: string }>): Handle => ({
+    execute: (sql) => ledger.query(sql),
+    save: (id) => ledger.save({ id }),
+    native: async (action) =>
+      action === 'commit'
+        ? ledger.queryRunner?.commitTransaction()
+        : ledger.queryRunner?.rollbackTransaction(),
+    publish: (body, key) => publish(ledger.manager, 'events', body, { key }),
+  });
+  const injected = dataSource.getRepository(Ledger);
+  return {
+    root: toHandle(injected),
+    enlist: async (scope) => toHandle(await enlist(scope, injected)),
+    local: async (scope, work) =>
+      (await scope.enlist(dataSource)).transaction((manager) =>
+        work(toHandle(manager.getRepository(Ledger))),
+      ),
+  };
+}
+
+async function withKysely(url: string, database: Name): Promise<Database> {
+  const { CompiledQuery, Kysely, MysqlDialect, PostgresDialect } = await import('kysely');
+  const { register } = await import('synod-sdk/kysely');
+  type Tables = { ledger: { id: string } };
+  const pool = await (engineOf(url) === 'postgres' ? openPgPool : openMysqlPool)(url, database);
+  const dialect = 'pool' in pool ? new MysqlDialect({ pool: pool.pool }) : new PostgresDialect({ pool });
+  const root = await register(new Kysely<Tables>({ dialect }), pool);
+  const toHandle = (db: import('kysely').Kysely<Tables>): Handle => ({
+    execute: (sql) => db.executeQuery(CompiledQuery.raw(sql)),
+    save: (id) => db.insertInto('ledger').values({ id }).execute(),
+    async native(action) {
+      const controlled = await db.startTransaction().execute();
+      await (action === 'commit' ? controlled.commit() : controlled.rollback()).execute();
+    },
+    async publish(body, key) {
+      const { sql, values } = publishStatement(engineOf(url), db, 'events', body, { key });
+      await db.executeQuery(CompiledQuery.raw(sql, values));
+    },
+  });
+  return {
+    root: toHandle(root),
+    enlist: async (scope) => toHandle(await scope.enlist(root)),
+    local: async (scope, work) =>
+      (await scope.enlist(root)).transaction().execute((db) => work(toHandle(db))),
+  };
+}
+
+async function withSequelize(url: string, database: Name): Promise<Database> {
+  const { DataTypes, Sequelize } = await import('sequelize');
+  const { publish, register } = await import('synod-sdk/sequelize');
+  const options = { pool: { max: 3 }, dialectOptions: { multipleStatements }, logging: false };
+  const sequelize = register(new Sequelize(url, options), { database });
+  const columns = { id: { type: DataTypes.STRING, primaryKey: true } };
+  const Ledger = sequelize.define('ledger', columns, { freezeTableName: true, timestamps: false });
+  const root: Handle = {
+    execute: (sql) => sequelize.query(sql),
+    save: (id) => Ledger.create({ id }),
+    publish: (body, key) => sequelize.transaction((local) => publish(local, 'events', body, { key })),
+  };
+  const toHandle = (transaction: import('sequelize').Transaction): Handle => ({
+    execute: (sql) => sequelize.query(sql, { transaction }),
+    save: (id) => Ledger.create({ id }, { transaction }),
+    native: (action) => (action === 'commit' ? transaction.commit() : transaction.rollback()),
+    afterCommit: (hook) => transaction.afterCommit(async () => void (await hook())),
+    publish: (body, key) => publish(transaction, 'events', body, { key }),
+  });
+  return {
+    root,
+    enlist: async (scope) => toHandle(await scope.enlist(sequelize)),
+    local: async (scope, work) =>
+      sequelize.transaction({ transaction: await scope.enlist(sequelize) }, (local) => work(toHandle(local))),
+  };
+}

@@ -1,0 +1,381 @@
+/** How applications use TypeORM, Kysely and Sequelize. It creates a database beside `POSTGRES_URL` and `MYSQL_URL`. */
+
+import assert from 'node:assert/strict';
+import { createRequire } from 'node:module';
+import { after, describe, type TestContext, test } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
+import { MikroORM } from '@mikro-orm/postgresql';
+import { CamelCasePlugin, Kysely, MysqlDialect, PostgresDialect } from 'kysely';
+import mysql from 'mysql2/promise';
+import pg from 'pg';
+import { DataTypes, Sequelize } from 'sequelize';
+import { outside, Synod, type Transaction } from 'synod-sdk';
+import * as withKysely from 'synod-sdk/kysely';
+import * as withMysql from 'synod-sdk/mysql2';
+import * as withPg from 'synod-sdk/pg';
+import * as withPrisma from 'synod-sdk/prisma';
+import * as withSequelize from 'synod-sdk/sequelize';
+import { startDevAgent } from 'synod-sdk/testing';
+import * as withTypeorm from 'synod-sdk/typeorm';
+import { DataSource, EntitySchema, Repository } from 'typeorm';
+
+const { POSTGRES_URL = '', MYSQL_URL = '' } = process.env;
+for (const server of [new pg.Pool({ connectionString: POSTGRES_URL }), mysql.createPool(MYSQL_URL)]) {
+  await (server as pg.Pool).query('CREATE DATABASE libraries');
+  await server.end();
+}
+const urls = {
+  postgres: new URL('libraries', POSTGRES_URL).href,
+  mysql: new URL('libraries', MYSQL_URL).href,
+};
+const agent = await startDevAgent(`postgres=${urls.postgres}`, `mysql=${urls.mysql}`);
+after(agent.stop);
+
+const require = createRequire(import.meta.url);
+const synod = new Synod();
+const fail = () => Promise.reject(new Error('declined'));
+const ignore = () => {};
+const unenlisted = /txn\.enlist.*outside/;
+
+type Work = (txn: Transaction) => Promise<unknown>;
+const abortAfter = (work: Work) =>
+  assert.rejects(
+    synod.transaction((txn) => work(txn).then(fail)),
+    /declined/,
+  );
+
+/** Asserts that the transaction fails even though its work ignores the error. */
+const assertRejected = (work: Work, message: RegExp) =>
+  assert.rejects(
+    synod.transaction((txn) => work(txn).catch(ignore)),
+    message,
+  );
+
+/** Commits in two phases, and waits until the writes are visible. */
+async function commit(work: Work): Promise<void> {
+  const { visible } = await synod.transaction((txn) => work(txn).then(() => txn.gtid));
+  if (visible) return;
+  const postgres = new pg.Pool({ connectionString: urls.postgres });
+  const mariadb = mysql.createPool(urls.mysql);
+  const isPrepared = async () =>
+    (await postgres.query('SELECT FROM pg_prepared_xacts')).rowCount ||
+    (await mariadb.query<[]>('XA RECOVER'))[0].length;
+  while (await isPrepared()) await sleep(20);
+  await Promise.all([postgres.end(), mariadb.end()]);
+}
+
+/** Runs the work as a callee, and throws its error. */
+function asCallee(work: Work) {
+  return synod.transaction((txn) =>
+    txn.call('POST', 'http://callee/', async ({ headers }) => {
+      const result = await outside(() =>
+        synod.serve({ method: 'POST', headers }, (own) => work(own).then(() => 200)),
+      );
+      throw Object(result).error;
+    }),
+  );
+}
+
+test('pg 8.16 is rejected by its version, also below an ORM', async (t) => {
+  const driver = require('pg-8.16');
+  const dataSource = await new DataSource({ type: 'postgres', url: urls.postgres, driver }).initialize();
+  t.after(() => dataSource.destroy());
+  const message = /version of pg is not supported.*8\.23/;
+  assert.throws(() => withPg.register(new driver.Pool()), message);
+  assert.throws(() => withTypeorm.register(dataSource), message);
+  assert.throws(
+    () => withSequelize.register(new Sequelize(urls.postgres, { dialectModule: driver })),
+    message,
+  );
+});
+
+test('MikroORM is rejected by name', async () => {
+  const orm = new MikroORM({ clientUrl: urls.postgres, discovery: { warnWhenNoEntities: false } });
+  for (const target of [orm, orm.em] as never[]) {
+    for (const { register } of [withPg, withMysql, withTypeorm, withSequelize, withKysely, withPrisma]) {
+      await assert.rejects(
+        async () => Reflect.apply(register, undefined, [target]),
+        /MikroORM is not supported/,
+      );
+    }
+    await assertRejected((txn) => txn.enlist(target), /MikroORM is not supported/);
+  }
+});
+
+test('a second copy of the SDK does not load', () => {
+  const path = require.resolve('synod-sdk').replace('index.js', 'ambient.js');
+  assert.equal(require('synod-sdk').Synod, Synod);
+  delete require.cache[path];
+  assert.throws(() => require(path), /loaded twice/);
+});
+
+describe('private interfaces', () => {
+  test("pg's `Pool.Client` and `Client.processID`", async (t) => {
+    const pool = new pg.Pool({ connectionString: urls.postgres });
+    t.after(() => pool.end());
+    const client = await pool.connect();
+    const { rows } = await client.query('SELECT pg_backend_pid() AS id').finally(client.release);
+    assert.deepEqual([Object(pool).Client, Object(client).processID], [pg.Client, rows[0].id]);
+  });
+
+  test("mysql2's `config.connectionLimit`, `resetOnRelease` and `clientFlags`", () => {
+    const pool = mysql.createPool({ connectionLimit: 7, multipleStatements: true });
+    const { config } = Object(pool.pool);
+    assert.equal(config.connectionLimit, 7);
+    assert.ok(config.connectionConfig.clientFlags & (1 << 16));
+    delete config.resetOnRelease;
+    assert.throws(() => withMysql.register(pool), /version of mysql2 is not supported/);
+  });
+
+  test("Prisma's `_requestHandler.dataloader` is checked at startup", () =>
+    assert.rejects(withPrisma.register({ $extends() {} } as never, undefined as never), /use Prisma 7\.10/));
+
+  test("Sequelize's `Transaction.connection`, `finished` and `sequelize` are used only in 6.37", () => {
+    class Later extends Sequelize {
+      static version = '7.0.0';
+    }
+    assert.throws(() => withSequelize.register(new Later(urls.postgres)), /Sequelize 6\.37/);
+  });
+
+  test("TypeORM's `driver.master`, `slaves` and `poolCluster` hold the pools of `replication`", async (t) => {
+    const open = async (type: 'postgres' | 'mysql') => {
+      const replication = { master: { url: urls[type] }, slaves: [{ url: urls[type] }] };
+      const dataSource = await new DataSource({ type, replication }).initialize();
+      t.after(() => dataSource.destroy());
+      return withTypeorm.register(dataSource);
+    };
+    const replicated = await open('postgres');
+    await assertRejected(() => replicated.createQueryRunner('slave').query('SELECT 1'), unenlisted);
+    await assert.rejects(open('mysql'), /`replication`/);
+  });
+});
+
+interface Account {
+  id?: number;
+  version?: number;
+  name: string;
+  parent?: Promise<Account>;
+}
+
+const accountSchema = new EntitySchema<Account>({
+  name: 'account',
+  columns: {
+    id: { type: Number, primary: true, generated: true },
+    version: { type: Number, version: true },
+    name: { type: String, unique: true },
+  },
+  relations: { parent: { type: 'many-to-one', target: 'account', lazy: true, onDelete: 'SET NULL' } },
+});
+
+/** The usual form of a custom repository in Nest. */
+class Accounts extends Repository<Account> {
+  constructor(dataSource: DataSource) {
+    super(accountSchema, dataSource.createEntityManager());
+  }
+
+  async names(cache: number | false = false): Promise<string[]> {
+    return (await this.find({ order: { name: 'ASC' }, cache })).map(({ name }) => name);
+  }
+}
+
+for (const database of ['postgres', 'mysql'] as const) {
+  const url = urls[database];
+
+  describe(`TypeORM on ${database}`, () => {
+    const { enlist } = withTypeorm;
+    const open = async (t: TestContext) => {
+      const type = database === 'mysql' ? 'mariadb' : database;
+      const dataSource = new DataSource({
+        type,
+        url,
+        entities: [accountSchema],
+        synchronize: true,
+        cache: true,
+      });
+      assert.throws(() => withTypeorm.register(dataSource), /initialize/);
+      withTypeorm.register(await dataSource.initialize(), { database });
+      t.after(() => dataSource.destroy());
+      await dataSource.query('DELETE FROM account');
+      return { dataSource, accounts: new Accounts(dataSource) };
+    };
+
+    test('what would leave the branch, or commit half of a write, is rejected', async (t) => {
+      const { dataSource, accounts } = await open(t);
+      await assertRejected(() => accounts.save({ name: 'a' }), unenlisted);
+      await assertRejected(() => dataSource.transaction(async () => {}), unenlisted);
+      await assertRejected(
+        async (txn) => (await enlist(txn, dataSource)).transaction('SERIALIZABLE', fail),
+        /isolation/,
+      );
+      await assertRejected(
+        async (txn) => (await enlist(txn, accounts)).createQueryBuilder().stream(),
+        /stream/,
+      );
+      await assertRejected(
+        async (txn) => void (await enlist(txn, accounts)).insert({ name: 'a' }).catch(ignore),
+        /still running/,
+      );
+      await assert.rejects(dataSource.initialize(), /would not be guarded/);
+      assert.deepEqual(await (await enlist(undefined, accounts)).names(), []);
+    });
+
+    test('`save` stays atomic, and locks work', async (t) => {
+      const { accounts } = await open(t);
+      await commit(async (txn) => {
+        const enlisted = await enlist(txn, accounts);
+        await Promise.all([enlisted.save({ name: 'a' }), enlisted.save({ name: 'b' })]);
+        await assert.rejects(enlisted.save([{ name: 'c' }, { name: 'a' }], { chunk: 1 }), /duplicate/i);
+        await enlisted.findOneOrFail({ where: { name: 'a' }, lock: { mode: 'pessimistic_write' } });
+      });
+      assert.deepEqual(await accounts.names(), ['a', 'b']);
+    });
+
+    test('neither entities nor the cache show an aborted write', async (t) => {
+      const { accounts } = await open(t);
+      const [changed, removed] = [
+        await accounts.save<Account>({ name: 'a' }),
+        await accounts.save<Account>({ name: 'b' }),
+      ];
+      const added: Account = { name: 'c' };
+      const removedId = removed.id;
+      await abortAfter(async (txn) => {
+        const enlisted = await enlist(txn, accounts);
+        assert.deepEqual(await enlisted.names(600_000), ['a', 'b']);
+        changed.name = 'd';
+        await enlisted.save([changed, added]);
+        await enlisted.remove(removed);
+        assert.deepEqual(await enlisted.names(600_000), ['c', 'd']);
+      });
+      assert.deepEqual([added.id, changed.version, removed.id], [undefined, 1, removedId]);
+      assert.deepEqual(await accounts.names(600_000), ['a', 'b']);
+    });
+
+    test('a lazy relation loads in the branch, and later through the pool', async (t) => {
+      const { accounts } = await open(t);
+      let loaded: Account | undefined;
+      await commit(async (txn) => {
+        const enlisted = await enlist(txn, accounts);
+        const { id } = await enlisted.save({ name: 'a' });
+        await enlisted.createQueryBuilder().relation('parent').of(id).set(id);
+        assert.equal((await (await enlisted.findOneByOrFail({ id })).parent)?.name, 'a');
+        loaded = await enlisted.findOneByOrFail({ id });
+      });
+      assert.equal((await loaded?.parent)?.name, 'a');
+    });
+
+    test('subscribers see one transaction, with its global outcome', async (t) => {
+      const { dataSource, accounts } = await open(t);
+      dataSource.subscribers.push({
+        afterTransactionStart: ({ manager }) => manager.insert(accountSchema, { name: 'begun' }),
+        beforeTransactionCommit: ({ manager }) => manager.insert(accountSchema, { name: 'ending' }),
+        afterTransactionCommit: ({ manager }) => manager.insert(accountSchema, { name: 'committed' }),
+        afterTransactionRollback: ({ manager }) => manager.insert(accountSchema, { name: 'undone' }),
+      });
+      const save = async (txn: Transaction) => (await enlist(txn, accounts)).save({ name: 'a' });
+      await assert.rejects(asCallee(save), /afterTransactionCommit.*publish a message/);
+      await abortAfter(save);
+      assert.deepEqual(await accounts.names(), ['undone']);
+      await commit(save);
+      assert.deepEqual(await accounts.names(), ['a', 'begun', 'committed', 'ending', 'undone']);
+    });
+  });
+
+  test(`Kysely on ${database} keeps its plugins, and its transactions are savepoints`, async (t) => {
+    const openPool = () =>
+      database === 'postgres'
+        ? withPg.register(new pg.Pool({ connectionString: url }), { database })
+        : withMysql.register(mysql.createPool(url), { database });
+    const pool = openPool();
+    const dialect = 'pool' in pool ? new MysqlDialect({ pool: pool.pool }) : new PostgresDialect({ pool });
+    const plain = new Kysely<{ stockItems: { itemId: number } }>({
+      dialect,
+      plugins: [new CamelCasePlugin()],
+    });
+    t.after(() => plain.destroy());
+    await assert.rejects(withKysely.register(plain, openPool()), /register its pool/);
+    const root = await withKysely.register(plain, pool);
+    await root.schema.createTable('stockItems').addColumn('itemId', 'integer').execute();
+    const insert = (db: typeof plain, itemId: number) =>
+      db.insertInto('stockItems').values({ itemId }).execute();
+
+    await assertRejected(() => root.transaction().execute((db) => insert(db, 1)), unenlisted);
+    await assertRejected(
+      async (txn) => (await txn.enlist(root)).transaction().setIsolationLevel('serializable'),
+      /isolation/,
+    );
+    await commit(async (txn) => {
+      const db = await txn.enlist(root);
+      await db.transaction().execute((local) => insert(local, 2));
+      await assert.rejects(
+        db.transaction().execute((local) => insert(local, 3).then(fail)),
+        /declined/,
+      );
+    });
+    assert.deepEqual(await root.selectFrom('stockItems').selectAll().execute(), [{ itemId: 2 }]);
+  });
+
+  describe(`Sequelize on ${database}`, () => {
+    const open = async (t: TestContext) => {
+      const sequelize = withSequelize.register(new Sequelize(url, { logging: false }), { database });
+      t.after(() => sequelize.close());
+      const Wallet = sequelize.define(
+        'wallet',
+        { name: { type: DataTypes.STRING, unique: true } },
+        { version: true },
+      );
+      await Wallet.sync({ force: true });
+      const names = async () => (await Wallet.findAll({ order: ['name'] })).map((one) => one.get('name'));
+      return { sequelize, Wallet, names };
+    };
+
+    test('what would leave the branch is rejected', async (t) => {
+      const { sequelize, Wallet, names } = await open(t);
+      const earlier = await sequelize.transaction();
+      await assertRejected(() => Wallet.create({ name: 'a' }, { transaction: earlier }), unenlisted);
+      await earlier.commit();
+      await assertRejected(() => sequelize.transaction(async () => {}), unenlisted);
+      await assertRejected(
+        async (txn) => sequelize.transaction({ transaction: await txn.enlist(sequelize) }),
+        /unmanaged/,
+      );
+      await assert.rejects(
+        asCallee(async (txn) => (await txn.enlist(sequelize)).afterCommit(ignore)),
+        /afterCommit.*publish a message/,
+      );
+      assert.deepEqual(await names(), []);
+    });
+
+    test('an instance can be saved again after an abort', async (t) => {
+      const { sequelize, Wallet, names } = await open(t);
+      const changed = await Wallet.create({ name: 'a' });
+      const added = Wallet.build({ name: 'c' });
+      const work = async (txn: Transaction) => {
+        const transaction = await txn.enlist(sequelize);
+        await changed.update({ name: 'b' }, { transaction });
+        await added.save({ transaction });
+      };
+      await abortAfter(work);
+      assert.equal(added.get('id'), null);
+      await commit(work);
+      assert.deepEqual(await names(), ['b', 'c']);
+    });
+
+    test('`findOrCreate` can be prepared, and a savepoint takes its hooks with it', async (t) => {
+      const { sequelize, Wallet, names } = await open(t);
+      const announced: unknown[] = [];
+      Wallet.afterCreate((wallet, { transaction }) =>
+        transaction?.afterCommit(() => void announced.push(wallet.get('name'))),
+      );
+      await commit(async (txn) => {
+        const transaction = await txn.enlist(sequelize);
+        await Wallet.findOrCreate({ where: { name: 'a' }, transaction });
+        const nested = sequelize.transaction({ transaction }, (local) =>
+          Wallet.create({ name: 'b' }, { transaction: local }).then(fail),
+        );
+        await assert.rejects(nested, /declined/);
+        assert.equal(announced.length, 0);
+      });
+      assert.deepEqual([await names(), announced], [['a'], ['a']]);
+    });
+  });
+}
