@@ -18,7 +18,9 @@
     <maven.compiler.release>17</maven.compiler.release>
     <maven.compiler.parameters>true</maven.compiler.parameters>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <spring-boot.version>4.2.0</spring-boot.version>
+    <!-- One jar serves both generations of Spring Boot. It is compiled against the older one. -->
+    <spring-boot.version>3.5.16</spring-boot.version>
+    <spring-boot-4.version>4.2.0</spring-boot-4.version>
   </properties>
 
   <dependencyManagement>
@@ -27,6 +29,8 @@
         <groupId>org.springframework.boot</groupId><artifactId>spring-boot-dependencies</artifactId>
         <version>${spring-boot.version}</version><type>pom</type><scope>import</scope>
       </dependency>
+      <dependency><groupId>tools.jackson.core</groupId><artifactId>jackson-databind</artifactId><version>3.1.8</version></dependency>
+      <dependency><groupId>io.github.openfeign</groupId><artifactId>feign-core</artifactId><version>13.6</version></dependency>
     </dependencies>
   </dependencyManagement>
 

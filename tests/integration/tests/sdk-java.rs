@@ -20,28 +20,36 @@ fn installed(path: &str) -> PathBuf {
     Path::new(&std::env::var("SDK_JAVA").expect("`./tests/run --integration` sets it")).join(path)
 }
 
-fn java(class: &str) -> Command {
-    let mut java = command_in_path("java");
-    java.current_dir(installed("adapter/target"))
+/// Runs a class of the project `boot3` on the oldest supported JDK, or of `boot4` on the newest.
+fn java(project: &str, class: &str) -> Command {
+    let project = installed(project);
+    let mut java = command_in_path(project.join("jdk/bin/java").to_str().unwrap());
+    java.current_dir(project.join("target"))
         .args(JAVA_OPTIONS.split(' '));
     java.args(["-cp", "classes:dependency/*", class]);
     java
 }
 
 fn plain() -> Command {
-    java("adapter.PlainAdapter")
+    java("boot4", "adapter.PlainAdapter")
+}
+
+fn boot3() -> Command {
+    java("boot3", "adapter.spring.SpringAdapter")
+}
+
+fn boot4() -> Command {
+    java("boot4", "adapter.spring.SpringAdapter")
 }
 
 sdk_tests! {
-    plain;
-    jdbc_on_postgres: Postgres "jdbc-postgresql" [Application],
-}
-
-sdk_tests! {
-    || java("adapter.spring.SpringAdapter");
-    jdbc_template_on_mariadb: MariaDb "template-mariadb",
-    jpa_on_postgres: Postgres "jpa-postgresql" [Agent],
-    mybatis_on_mysql: MySql "mybatis-mysql",
+    README;
+    jdbc_on_postgres: Postgres "jdbc-postgresql" plain [Application],
+    jdbc_template_on_mariadb: MariaDb "template-mariadb feign" boot4,
+    jooq_on_postgres: Postgres "jooq-postgresql druid dynamic interface" boot4,
+    jpa_on_mysql: MySql "jpa-mysql resttemplate" boot3,
+    jpa_on_postgres: Postgres "jpa-postgresql restclient" boot4 [Agent],
+    mybatis_on_mysql: MySql "mybatis-mysql druid dynamic feign" boot3,
 }
 
 #[tokio::test]
@@ -59,23 +67,47 @@ async fn grpc_calls_work_with_tonic() {
 }
 
 #[tokio::test]
-async fn own_tests_pass() {
+async fn own_tests_pass_on_boot_3() {
+    run_own_tests("boot3").await;
+}
+
+#[tokio::test]
+async fn own_tests_pass_on_boot_4() {
+    run_own_tests("boot4").await;
+}
+
+async fn run_own_tests(project: &str) {
     let (postgres, mariadb) = (
         PrivateServer::postgres().unwrap(),
         PrivateServer::mariadb().unwrap(),
     );
     let mut checks = shell(
-        &installed("adapter"),
-        &format!(
-            "mvn --batch-mode --quiet test '-DargLine={JAVA_OPTIONS}'
-             mvn --batch-mode --quiet --file ../sdk javadoc:javadoc"
-        ),
+        &installed(project),
+        &format!("mvn --batch-mode --quiet --activate-profiles {project} test '-DargLine={JAVA_OPTIONS}'"),
     );
     checks
         .env("POSTGRES_URL", postgres.url())
         .env("MYSQL_URL", mariadb.url())
         .env("SYNOD_BINARY", binary("synod"));
     succeed(checks).await;
+}
+
+#[tokio::test]
+async fn reference_builds() {
+    succeed(shell(
+        &installed("sdk"),
+        "mvn --batch-mode --quiet javadoc:javadoc",
+    ))
+    .await;
+}
+
+#[tokio::test]
+async fn boot_2_is_rejected_by_name() {
+    let script = "mvn --batch-mode --quiet dependency:copy-dependencies
+        ! java -cp 'target/dependency/*' org.springframework.boot.SpringApplication";
+    let output = succeed(shell(&installed("boot3/boot2"), script)).await;
+    let expected = "Synod does not support Spring Boot 2.7.18; use Spring Boot 3.5 or 4";
+    assert!(output.contains(expected), "{output}");
 }
 
 #[tokio::test]
@@ -99,7 +131,7 @@ async fn tutorial_works_in_an_empty_project() {
 
 #[tokio::test]
 async fn plain_jpa_service_joins_after_the_patch_in_the_readme() {
-    let (project, patch) = (installed("adapter/plain"), code(README, "diff"));
+    let (project, patch) = (installed("boot3/plain"), code(README, "diff"));
     let changes = patch
         .lines()
         .filter(|line| !line.starts_with("+++") && !line.starts_with("---"));

@@ -1,5 +1,9 @@
 package adapter;
 
+import com.alibaba.druid.filter.stat.StatFilter;
+import com.alibaba.druid.pool.DruidDataSource;
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.json.JsonMapper;
 import com.zaxxer.hikari.HikariDataSource;
 import example.synod.AbortedException;
 import example.synod.Committed;
@@ -22,20 +26,19 @@ import java.sql.SQLException;
 import java.sql.Statement;
 import java.time.Duration;
 import java.util.HashMap;
+import java.util.List;
 import java.util.Locale;
 import java.util.Map;
 import java.util.concurrent.FutureTask;
 import javax.sql.DataSource;
 import org.springframework.jdbc.core.JdbcTemplate;
-import tools.jackson.databind.JsonNode;
-import tools.jackson.databind.json.JsonMapper;
 
 /** What the adapters share. {@code tests/sdk/README.md} specifies them. */
 public abstract class Operations implements Step<String, Void> {
-    public static final JsonMapper JSON = JsonMapper.shared();
-    /** A library and a driver, such as {@code jpa-mariadb}. */
+    public static final JsonMapper JSON = new JsonMapper();
+    /** A library, a driver and any other libraries, such as {@code jpa-mariadb druid feign}. */
     public static final String[] INTEGRATION =
-            System.getenv().getOrDefault("INTEGRATION", "").split("-");
+            System.getenv().getOrDefault("INTEGRATION", "").split("[- ]");
 
     protected final Synod synod;
     protected final Map<String, DataSource> databases;
@@ -62,8 +65,31 @@ public abstract class Operations implements Step<String, Void> {
         return pool;
     }
 
-    public static HikariDataSource pool(String name) {
-        return pool(INTEGRATION[1], System.getenv("DATABASE_" + name.toUpperCase(Locale.ROOT)), 3);
+    public static DataSource pool(String name) {
+        HikariDataSource hikari = pool(INTEGRATION[1], System.getenv("DATABASE_" + name.toUpperCase(Locale.ROOT)), 3);
+        return uses("druid") ? druidLike(hikari) : hikari;
+    }
+
+    /** Returns a Druid pool with the settings of one that has not started. */
+    public static DruidDataSource druidLike(HikariDataSource settings) {
+        DruidDataSource pool = new DruidDataSource();
+        pool.setUrl(settings.getJdbcUrl());
+        pool.setUsername(settings.getUsername());
+        pool.setPassword(settings.getPassword());
+        pool.setConnectProperties(settings.getDataSourceProperties());
+        pool.setMaxActive(settings.getMaximumPoolSize());
+        pool.setMinIdle(settings.getMaximumPoolSize());
+        pool.setMaxWait(settings.getConnectionTimeout());
+        // As HikariCP does, check a connection that has been idle for this long.
+        pool.setTimeBetweenEvictionRunsMillis(500);
+        pool.setValidationQuery("SELECT 1");
+        // With any filter, Druid wraps the driver's objects a second time.
+        pool.setProxyFilters(List.of(new StatFilter()));
+        return pool;
+    }
+
+    public static boolean uses(String library) {
+        return List.of(INTEGRATION).contains(library);
     }
 
     protected abstract Committed<?> initiate(JsonNode ops, TransactionOptions options) throws Exception;
@@ -154,18 +180,18 @@ public abstract class Operations implements Step<String, Void> {
             }
             case "interrupt" -> latestInitiator.interrupt();
             case "resolve" ->
-                response.put("outcome", synod.resolve(body.path("gtid").asString()) ? "committed" : "aborted");
-            case "late" -> execute(kept, body.path("sql").asString());
-            case "local" -> executeOnPool("a", body.path("sql").asString());
-            case "unmarked/join" -> executeOnPool("a", body.at("/ops/0/sql").asString());
+                response.put("outcome", synod.resolve(body.path("gtid").asText()) ? "committed" : "aborted");
+            case "late" -> execute(kept, body.path("sql").asText());
+            case "local" -> executeOnPool("a", body.path("sql").asText());
+            case "unmarked/join" -> executeOnPool("a", body.at("/ops/0/sql").asText());
             case "reset" -> returnToFirstAgent();
             default -> {
-                var phase = Step.Phase.valueOf(body.path("phase").asString().toUpperCase(Locale.ROOT));
+                var phase = Step.Phase.valueOf(body.path("phase").asText().toUpperCase(Locale.ROOT));
                 Integer output = synod.barrier(
                         databases.get("a"),
-                        body.path("id").asString(),
+                        body.path("id").asText(),
                         phase,
-                        body.path("input"),
+                        body.path("input").asInt(),
                         Integer.class,
                         Duration.ofSeconds(23),
                         () -> {
@@ -192,11 +218,11 @@ public abstract class Operations implements Step<String, Void> {
     }
 
     private void perform(JsonNode op, int attempt) throws Exception {
-        String database = op.path("database").asString("");
-        String target = op.path("on").asString("handle");
-        if (op.has("sql")) executeOn(target, database, op.path("sql").asString());
+        String database = op.path("database").asText("");
+        String target = op.path("on").asText("handle");
+        if (op.has("sql")) executeOn(target, database, op.path("sql").asText());
         if (op.has("local")) {
-            runLocalTransaction(op.path("local").asString(), op.path("end").asString());
+            runLocalTransaction(op.path("local").asText(), op.path("end").asText());
         }
         if (op.has("spawn")) throw new UnsupportedOperationException("a transaction belongs to one thread");
         if (op.has("foreign")) {
@@ -204,32 +230,33 @@ public abstract class Operations implements Step<String, Void> {
             new Thread(task).start();
             task.get();
         }
-        if (op.has("orm")) save(database, op.path("orm").asString());
-        if (op.path("native").asString("").equals("commit")) {
+        if (op.has("orm")) save(database, op.path("orm").asText());
+        if (op.path("native").asText("").equals("commit")) {
             connection(database).commit();
         }
-        if (op.path("native").asString("").equals("rollback")) {
+        if (op.path("native").asText("").equals("rollback")) {
             connection(database).rollback();
         }
-        if (op.has("keep")) execute(kept = connection(op.path("keep").asString()), "SELECT 1");
-        if (op.has("hook")) hook(op.path("hook").asString());
+        if (op.has("keep")) execute(kept = connection(op.path("keep").asText()), "SELECT 1");
+        if (op.has("hook")) hook(op.path("hook").asText());
         if (op.has("publish")) {
-            Event event = new Event("events", op.path("key").asString(), op.path("publish"));
+            Event event = new Event(
+                    "events", op.path("key").asText(), op.path("publish").toString());
             if (target.equals("pool")) synod.publish(databases.get("a").getConnection(), event);
             else publish(event);
         }
         if (op.has("call")) {
-            call(op.path("call").asString() + "/join", "{\"ops\":" + op.path("ops") + "}", op.has("discard"));
+            call(op.path("call").asText() + "/join", "{\"ops\":" + op.path("ops") + "}", op.has("discard"));
         }
-        if (op.has("grpc")) callGrpc(op.path("grpc").asString(), op.path("ops").toString(), op.has("discard"));
-        if (op.has("step")) payment.run(op.path("step").asString());
+        if (op.has("grpc")) callGrpc(op.path("grpc").asText(), op.path("ops").toString(), op.has("discard"));
+        if (op.has("step")) payment.run(op.path("step").asText());
         if (op.has("lock")) {
-            Transaction.current().orElseThrow().lock(op.path("lock").asString());
+            Transaction.current().orElseThrow().lock(op.path("lock").asText());
         }
         if (op.has("gtid")) Transaction.current().orElseThrow().gtid();
-        if (op.has("note")) note(op.path("note").asString(), "");
+        if (op.has("note")) note(op.path("note").asText(), "");
         if (op.has("sleep")) Thread.sleep(op.path("sleep").asLong());
-        if (op.has("fail") && (attempt == 1 || op.path("fail").asString().equals("permanent"))) {
+        if (op.has("fail") && (attempt == 1 || op.path("fail").asText().equals("permanent"))) {
             throw new IOException("the work failed");
         }
     }

@@ -1,5 +1,6 @@
 package adapter;
 
+import com.fasterxml.jackson.databind.JsonNode;
 import com.google.protobuf.StringValue;
 import com.sun.net.httpserver.HttpExchange;
 import com.sun.net.httpserver.HttpServer;
@@ -35,8 +36,8 @@ import java.net.http.HttpResponse;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
+import java.util.List;
 import java.util.concurrent.Executors;
-import tools.jackson.databind.JsonNode;
 
 /** The adapter without Spring: JDBC, the JDK's HTTP server and client, and with {@code grpc-DRIVER} also grpc-java. */
 public final class PlainAdapter extends Operations {
@@ -48,6 +49,10 @@ public final class PlainAdapter extends Operations {
     }
 
     public static void main(String[] arguments) throws Exception {
+        if (List.of(arguments).contains("--versions")) {
+            Versions.print();
+            return;
+        }
         System.setOut(System.err);
         PlainAdapter adapter = new PlainAdapter();
         adapter.synod.consume(
@@ -112,7 +117,7 @@ public final class PlainAdapter extends Operations {
         Committed<?> result = synod.transaction(options, () -> work(ops, 0));
         // JDBC has no after-commit hooks.
         for (JsonNode op : ops) {
-            if (op.has("hook")) runHook(op.path("hook").asString());
+            if (op.has("hook")) runHook(op.path("hook").asText());
         }
         return result;
     }

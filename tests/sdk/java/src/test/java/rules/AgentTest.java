@@ -28,7 +28,6 @@ import org.junit.jupiter.api.io.TempDir;
 import org.springframework.boot.autoconfigure.AutoConfigurations;
 import org.springframework.boot.autoconfigure.ssl.SslAutoConfiguration;
 import org.springframework.boot.test.context.runner.ApplicationContextRunner;
-import org.springframework.boot.transaction.autoconfigure.TransactionAutoConfiguration;
 
 /** The connection to the agent. */
 class AgentTest {
@@ -80,9 +79,7 @@ class AgentTest {
                                 "file:" + directory.resolve("certs/service").resolve(identity);
                         new ApplicationContextRunner()
                                 .withConfiguration(AutoConfigurations.of(
-                                        SynodAutoConfiguration.class,
-                                        SslAutoConfiguration.class,
-                                        TransactionAutoConfiguration.class))
+                                        SynodAutoConfiguration.class, SslAutoConfiguration.class, Boot.TRANSACTIONS))
                                 .withPropertyValues(
                                         "synod.agent=" + address,
                                         "synod.ssl-bundle=agent",

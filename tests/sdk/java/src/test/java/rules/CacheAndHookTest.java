@@ -10,7 +10,6 @@ import example.synod.Scope;
 import example.synod.Synod;
 import example.synod.Work;
 import example.synod.junit.SynodExtension;
-import example.synod.spring.SynodAutoConfiguration;
 import example.synod.spring.SynodTransactional;
 import java.io.IOException;
 import java.util.ArrayList;
@@ -22,10 +21,8 @@ import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.RegisterExtension;
 import org.springframework.beans.factory.annotation.Autowired;
-import org.springframework.boot.autoconfigure.ImportAutoConfiguration;
-import org.springframework.boot.jdbc.autoconfigure.DataSourceTransactionManagerAutoConfiguration;
+import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
 import org.springframework.boot.test.context.SpringBootTest;
-import org.springframework.boot.transaction.autoconfigure.TransactionAutoConfiguration;
 import org.springframework.cache.CacheManager;
 import org.springframework.cache.annotation.CacheEvict;
 import org.springframework.cache.annotation.CachePut;
@@ -60,11 +57,7 @@ class CacheAndHookTest {
     Receipts receipts;
 
     @EnableCaching(proxyTargetClass = true)
-    @ImportAutoConfiguration({
-        SynodAutoConfiguration.class,
-        DataSourceTransactionManagerAutoConfiguration.class,
-        TransactionAutoConfiguration.class
-    })
+    @EnableAutoConfiguration
     @Import({Prices.class, Receipts.class})
     static class Application {
         @Bean

@@ -27,4 +27,15 @@ final class Databases {
     static HikariDataSource pool(String url) {
         return Operations.pool(url.startsWith("mysql") ? "mariadb" : "postgresql", url, 3);
     }
+
+    /** Returns the properties with which Spring or a library creates the pool itself. */
+    static String[] properties(String prefix, String url) {
+        try (HikariDataSource settings = pool(url)) {
+            return new String[] {
+                prefix + ".url=" + settings.getJdbcUrl(),
+                prefix + ".username=" + settings.getUsername(),
+                prefix + ".password=" + settings.getPassword()
+            };
+        }
+    }
 }

@@ -4,14 +4,16 @@ import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.awaitility.Awaitility.await;
 
-import com.baomidou.dynamic.datasource.spring.boot.autoconfigure.DynamicDataSourceAutoConfiguration;
+import example.synod.RetryableException;
 import example.synod.Synod;
+import example.synod.Transaction;
 import example.synod.Work;
 import example.synod.grpc.SynodClientInterceptor;
 import example.synod.grpc.SynodServerInterceptor;
 import example.synod.junit.SynodExtension;
 import example.synod.spring.SynodJoin;
 import example.synod.spring.SynodRequestInterceptor;
+import example.synod.spring.SynodTransactional;
 import io.grpc.CallOptions;
 import io.grpc.Grpc;
 import io.grpc.InsecureChannelCredentials;
@@ -27,8 +29,10 @@ import jakarta.servlet.http.HttpServlet;
 import jakarta.servlet.http.HttpServletRequest;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.ByteArrayInputStream;
+import java.io.EOFException;
 import java.io.IOException;
 import java.io.InputStream;
+import java.sql.SQLException;
 import java.time.Duration;
 import java.util.Map;
 import java.util.concurrent.TimeoutException;
@@ -37,28 +41,31 @@ import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
-import org.springframework.boot.hibernate.autoconfigure.HibernateJpaAutoConfiguration;
 import org.springframework.boot.test.context.SpringBootTest;
 import org.springframework.boot.test.web.server.LocalServerPort;
 import org.springframework.boot.web.servlet.ServletRegistrationBean;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
+import org.springframework.dao.CannotAcquireLockException;
+import org.springframework.http.HttpStatus;
 import org.springframework.http.ResponseEntity;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.web.bind.annotation.ExceptionHandler;
 import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RestController;
 import org.springframework.web.client.RestClient;
+import org.springframework.web.server.ResponseStatusException;
 import org.springframework.web.servlet.ModelAndView;
 
 /** A request that carries a transaction is handled inside it or not at all, and commits only after a response. */
 @SpringBootTest(
         classes = ServerTest.Application.class,
         webEnvironment = SpringBootTest.WebEnvironment.RANDOM_PORT,
-        properties = {"spring.flyway.enabled=false", "logging.level.root=warn"})
+        properties = "logging.level.root=warn")
 class ServerTest {
     static final String URL = Databases.create("POSTGRES", "server");
 
@@ -74,10 +81,8 @@ class ServerTest {
     @LocalServerPort
     int port;
 
-    @EnableAutoConfiguration(
-            exclude = {DynamicDataSourceAutoConfiguration.class, HibernateJpaAutoConfiguration.class},
-            excludeName = "org.springframework.boot.data.jpa.autoconfigure.DataJpaRepositoriesAutoConfiguration")
-    @Import(Routes.class)
+    @EnableAutoConfiguration
+    @Import({Routes.class, InitiatingRoutes.class})
     static class Application {
         @Bean
         DataSource dataSource() {
@@ -141,6 +146,38 @@ class ServerTest {
         }
     }
 
+    @RestController
+    static class InitiatingRoutes {
+        @SynodTransactional
+        @PostMapping("/outage")
+        void losesACallee() {
+            throw new RetryableException("an outage", new EOFException());
+        }
+
+        @SynodTransactional
+        @PostMapping("/conflict")
+        void deadlocks() {
+            throw new CannotAcquireLockException("a deadlock", new SQLException("a deadlock", "40P01"));
+        }
+
+        @SynodTransactional
+        @PostMapping("/conflict-after-step")
+        void deadlocksAfterACallThatMayHaveRunAStep() {
+            Transaction.current().orElseThrow().beginCall("POST", "a callee").complete(503, null);
+            deadlocks();
+        }
+
+        @PostMapping("/wrapped")
+        void wrapsAnError() {
+            throw new IllegalStateException(new RetryableException("an outage", null));
+        }
+
+        @PostMapping("/own-status")
+        void choosesItsStatus() {
+            throw new ResponseStatusException(HttpStatus.CONFLICT, "busy", new RetryableException("an outage", null));
+        }
+    }
+
     @BeforeEach
     void reset() {
         jdbc.execute("CREATE TABLE IF NOT EXISTS log (id INT); DELETE FROM log");
@@ -170,6 +207,12 @@ class ServerTest {
         assertThatThrownBy(() -> synod.transaction(() -> post("/error-page")))
                 .hasMessageContaining("set no error status");
         assertThat(rowCount()).isZero();
+    }
+
+    @ParameterizedTest
+    @CsvSource({"/outage,503", "/conflict,503", "/conflict-after-step,500", "/wrapped,503", "/own-status,409"})
+    void errorOfAnInitiatorGetsItsStatus(String path, String status) {
+        assertThatThrownBy(() -> post(path)).hasMessageStartingWith(status);
     }
 
     @Test

@@ -5,7 +5,6 @@ import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.assertj.core.api.Assertions.catchThrowable;
 import static org.awaitility.Awaitility.await;
 
-import com.baomidou.dynamic.datasource.spring.boot.autoconfigure.DynamicDataSourceAutoConfiguration;
 import example.synod.AbortedException;
 import example.synod.Event;
 import example.synod.Message;
@@ -52,8 +51,6 @@ import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.beans.factory.annotation.Qualifier;
 import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
-import org.springframework.boot.health.contributor.HealthIndicator;
-import org.springframework.boot.health.contributor.Status;
 import org.springframework.boot.test.context.SpringBootTest;
 import org.springframework.context.ApplicationEventPublisher;
 import org.springframework.context.annotation.Bean;
@@ -64,6 +61,7 @@ import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DataSourceUtils;
 import org.springframework.orm.jpa.EntityManagerHolder;
 import org.springframework.test.context.transaction.TestTransaction;
+import org.springframework.test.util.ReflectionTestUtils;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionTimedOutException;
 import org.springframework.transaction.UnexpectedRollbackException;
@@ -84,7 +82,7 @@ import org.springframework.transaction.support.TransactionTemplate;
         webEnvironment = SpringBootTest.WebEnvironment.NONE,
         properties = {
             "spring.jpa.hibernate.ddl-auto=create",
-            "spring.flyway.enabled=false",
+            "libraries=jpa",
             "logging.level.root=warn",
             "spring.jpa.properties.hibernate.cache.region.factory_class=jcache",
             "spring.jpa.properties.hibernate.cache.region_prefix=${random.uuid}", // The contexts share one cache
@@ -125,7 +123,7 @@ abstract class SpringRules {
     @Autowired
     Step.Runner<String, Void> authorization;
 
-    @EnableAutoConfiguration(exclude = DynamicDataSourceAutoConfiguration.class)
+    @EnableAutoConfiguration
     @Import(Service.class)
     static class Application {
         @Bean
@@ -632,10 +630,12 @@ abstract class SpringRules {
 
     @Test
     void actuatorShowsTheAgentAndTheTransactions(
-            @Autowired @Qualifier("synodHealthIndicator") HealthIndicator health, @Autowired MeterRegistry meters)
+            @Autowired @Qualifier("synodHealthIndicator") Object indicator, @Autowired MeterRegistry meters)
             throws Throwable {
         service.global(() -> {});
-        assertThat(health.health().getStatus()).isEqualTo(Status.UP);
+        // Its type depends on the version of Spring Boot.
+        assertThat(ReflectionTestUtils.<Object>invokeMethod(indicator, "health"))
+                .hasToString("UP {}");
         assertThat(meters.get("synod.scope")
                         .tags("kind", "initiator", "outcome", "success")
                         .timer()

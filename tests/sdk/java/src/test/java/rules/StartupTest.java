@@ -34,6 +34,9 @@ import org.apache.ibatis.session.SqlSessionFactory;
 import org.apache.ibatis.session.defaults.DefaultSqlSessionFactory;
 import org.hibernate.engine.spi.SessionFactoryImplementor;
 import org.hibernate.event.spi.EventType;
+import org.hibernate.event.spi.PostInsertEvent;
+import org.hibernate.event.spi.PostInsertEventListener;
+import org.hibernate.persister.entity.EntityPersister;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.api.function.Executable;
@@ -43,12 +46,8 @@ import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.config.BeanPostProcessor;
 import org.springframework.boot.autoconfigure.AutoConfigurationPackage;
 import org.springframework.boot.autoconfigure.AutoConfigurations;
-import org.springframework.boot.flyway.autoconfigure.FlywayAutoConfiguration;
-import org.springframework.boot.hibernate.autoconfigure.HibernateJpaAutoConfiguration;
-import org.springframework.boot.jdbc.autoconfigure.DataSourceTransactionManagerAutoConfiguration;
 import org.springframework.boot.test.context.runner.ApplicationContextRunner;
 import org.springframework.boot.test.context.runner.ReactiveWebApplicationContextRunner;
-import org.springframework.boot.transaction.autoconfigure.TransactionAutoConfiguration;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.support.GenericApplicationContext;
 import org.springframework.jdbc.core.JdbcTemplate;
@@ -81,8 +80,7 @@ class StartupTest {
 
     static ApplicationContextRunner on(String url, Class<?>... configurations) {
         return new ApplicationContextRunner()
-                .withConfiguration(
-                        AutoConfigurations.of(SynodAutoConfiguration.class, TransactionAutoConfiguration.class))
+                .withConfiguration(AutoConfigurations.of(SynodAutoConfiguration.class, Boot.TRANSACTIONS))
                 .withConfiguration(AutoConfigurations.of(configurations))
                 .withBean("dataSource", DataSource.class, () -> Databases.pool(url))
                 .withPropertyValues("synod.databases.dataSource=" + url.split(":")[0]);
@@ -99,7 +97,7 @@ class StartupTest {
     void flywayMigratesBeforeAndAfterTheAgent(@TempDir Path migrations) throws IOException {
         Files.writeString(migrations.resolve("V1__create.sql"), "CREATE TABLE migrated (id INT)");
         for (String url : new String[] {POSTGRES, POSTGRES, MYSQL, MYSQL, Databases.create("MYSQL", "without_agent")}) {
-            on(url, FlywayAutoConfiguration.class)
+            on(url, Boot.FLYWAY)
                     .withPropertyValues("spring.flyway.locations=filesystem:" + migrations)
                     .run(context ->
                             new JdbcTemplate(context.getBean(DataSource.class)).execute("SELECT * FROM migrated"));
@@ -126,7 +124,7 @@ class StartupTest {
     void unsafeCombinationsAreRejectedByName() {
         assertRejected(on(POSTGRES).withBean(Reactive.class), "reactive methods");
         assertRejected(
-                on(POSTGRES, HibernateJpaAutoConfiguration.class)
+                on(POSTGRES, Boot.JPA)
                         .withUserConfiguration(Callee.class)
                         .withPropertyValues(
                                 "spring.jpa.properties.hibernate.cache.region.factory_class=jcache",
@@ -181,7 +179,7 @@ class StartupTest {
 
     @Test
     void misplacedAnnotationsAreRejected() {
-        ApplicationContextRunner runner = on(POSTGRES, DataSourceTransactionManagerAutoConfiguration.class);
+        ApplicationContextRunner runner = on(POSTGRES, Boot.JDBC_TRANSACTIONS);
         assertRejected(runner.withBean(JoiningService.class), "move it to the controller's method");
         assertRejected(runner.withBean(LeavingRoute.class), "would leave the transaction");
         assertRejected(runner.withBean(EarlyReturn.class), "the asynchronous method");
@@ -277,7 +275,7 @@ class StartupTest {
 
     @Test
     void hibernatesPostCommitListenerCannotRunBeforeTheGlobalCommit() {
-        ApplicationContextRunner runner = on(POSTGRES, HibernateJpaAutoConfiguration.class)
+        ApplicationContextRunner runner = on(POSTGRES, Boot.JPA)
                 .withUserConfiguration(Entities.class)
                 .withPropertyValues("spring.jpa.properties.hibernate.cache.use_second_level_cache=false");
         runner.run(context -> {
@@ -285,9 +283,18 @@ class StartupTest {
             Runnable global = () -> context.getBean(Synod.class).transaction(() -> local.execute(status -> null));
             global.run();
             var factory = context.getBean(EntityManagerFactory.class).unwrap(SessionFactoryImplementor.class);
-            factory.getEventListenerRegistry()
+            factory.getEventEngine()
+                    .getListenerRegistry()
                     .getEventListenerGroup(EventType.POST_COMMIT_INSERT)
-                    .appendListener(event -> {});
+                    .appendListener(new PostInsertEventListener() {
+                        @Override
+                        public void onPostInsert(PostInsertEvent event) {}
+
+                        @Override
+                        public boolean requiresPostCommitHandling(EntityPersister persister) {
+                            return true;
+                        }
+                    });
             assertThatThrownBy(global::run).hasMessageContaining("post-commit listeners");
         });
     }
@@ -301,8 +308,7 @@ class StartupTest {
 
     @Test
     void decoratorIsAcceptedOnlyIfItsPoolIsNamed() {
-        ApplicationContextRunner runner = on(POSTGRES, DataSourceTransactionManagerAutoConfiguration.class)
-                .withBean(Decorator.class);
+        ApplicationContextRunner runner = on(POSTGRES, Boot.JDBC_TRANSACTIONS).withBean(Decorator.class);
         assertRejected(runner, "synod.pools-behind");
         runner.withPropertyValues("synod.pools-behind.dataSource=dataSource")
                 .run(context -> assertThat(context).hasNotFailed());
@@ -322,8 +328,7 @@ class StartupTest {
         pool.setAutoCommit(false);
         DataSource first = new LazyConnectionDataSourceProxy(pool);
         new ApplicationContextRunner()
-                .withConfiguration(
-                        AutoConfigurations.of(SynodAutoConfiguration.class, TransactionAutoConfiguration.class))
+                .withConfiguration(AutoConfigurations.of(SynodAutoConfiguration.class, Boot.TRANSACTIONS))
                 .withPropertyValues("synod.databases.a=late", "synod.databases.b=mysql")
                 .withBean(LateWork.class)
                 .withBean("a", DataSource.class, () -> first)
@@ -369,7 +374,7 @@ class StartupTest {
 
     @Test
     void calleeRunsSeveralLocalTransactionsInOneBranchButNothingAfterTheCommit() {
-        on(CALLEE, DataSourceTransactionManagerAutoConfiguration.class)
+        on(CALLEE, Boot.JDBC_TRANSACTIONS)
                 .withBean(Listener.class)
                 .withPropertyValues("synod.databases.dataSource=callee")
                 .run(context -> {

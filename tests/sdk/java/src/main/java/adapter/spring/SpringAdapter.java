@@ -1,6 +1,11 @@
 package adapter.spring;
 
 import adapter.Operations;
+import adapter.Versions;
+import com.baomidou.dynamic.datasource.DynamicRoutingDataSource;
+import com.baomidou.dynamic.datasource.ds.ItemDataSource;
+import com.baomidou.mybatisplus.core.mapper.BaseMapper;
+import com.fasterxml.jackson.databind.JsonNode;
 import example.synod.Committed;
 import example.synod.Event;
 import example.synod.IncomingCall;
@@ -11,28 +16,28 @@ import example.synod.TransactionOptions;
 import example.synod.spring.Outbox;
 import example.synod.spring.SynodJoin;
 import example.synod.spring.SynodListener;
-import example.synod.spring.SynodRequestInterceptor;
 import example.synod.spring.SynodTransactional;
 import jakarta.persistence.Entity;
 import jakarta.persistence.Id;
+import java.io.IOException;
+import java.net.URI;
 import java.sql.Connection;
+import java.util.List;
 import java.util.Map;
 import javax.sql.DataSource;
-import org.apache.ibatis.annotations.Insert;
 import org.apache.ibatis.annotations.Mapper;
 import org.apache.ibatis.annotations.Update;
+import org.jooq.DSLContext;
+import org.jooq.impl.DSL;
 import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.annotation.Qualifier;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.boot.builder.SpringApplicationBuilder;
-import org.springframework.boot.restclient.RestTemplateBuilder;
 import org.springframework.context.ApplicationEventPublisher;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Primary;
 import org.springframework.dao.TransientDataAccessException;
 import org.springframework.data.jpa.repository.JpaRepository;
-import org.springframework.http.MediaType;
-import org.springframework.http.RequestEntity;
 import org.springframework.http.ResponseEntity;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DataSourceUtils;
@@ -50,42 +55,43 @@ import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RequestBody;
 import org.springframework.web.bind.annotation.RequestHeader;
 import org.springframework.web.bind.annotation.RestController;
-import org.springframework.web.client.RestClient;
-import org.springframework.web.client.RestTemplate;
-import tools.jackson.databind.JsonNode;
+import org.springframework.web.client.RestClientResponseException;
 
 /**
- * The adapter with Spring MVC. On {@code a} it uses {@code template}, {@code jpa} or {@code mybatis}; on {@code b},
- * JdbcTemplate.
+ * The adapter with Spring MVC. On {@code a} it uses {@code template}, {@code jpa}, {@code jooq} or {@code mybatis};
+ * on {@code b}, JdbcTemplate.
  */
 @SpringBootApplication
 public class SpringAdapter {
     private static final String LIBRARY = Operations.INTEGRATION[0];
 
-    public static void main(String[] arguments) {
+    public static void main(String[] arguments) throws IOException {
+        if (List.of(arguments).contains("--versions")) {
+            Versions.print();
+            return;
+        }
         System.setOut(System.err);
-        String jpa = "org.springframework.boot.hibernate.autoconfigure.HibernateJpaAutoConfiguration,"
-                + "org.springframework.boot.data.jpa.autoconfigure.DataJpaRepositoriesAutoConfiguration";
-        String mybatis = "org.mybatis.spring.boot.autoconfigure.MybatisAutoConfiguration";
+
         new SpringApplicationBuilder(SpringAdapter.class)
                 .properties(
                         "server.port=" + System.getenv("LISTEN").split(":")[1],
                         "synod.databases.a=a",
                         "synod.databases.b=b",
-                        "spring.http.clients.redirects=dont-follow",
-                        "spring.http.clients.read-timeout=10s",
                         "logging.level.root=warn",
-                        "spring.autoconfigure.exclude="
-                                + (LIBRARY.equals("jpa")
-                                        ? mybatis
-                                        : LIBRARY.equals("mybatis") ? jpa : jpa + "," + mybatis))
+                        "libraries=" + String.join(",", Operations.INTEGRATION))
+                .profiles(Operations.INTEGRATION)
                 .run();
     }
 
     @Bean
     @Primary
     DataSource a() {
-        return Operations.pool("a");
+        DataSource pool = Operations.pool("a");
+        if (!Operations.uses("dynamic")) return pool;
+        DataSource item = new ItemDataSource("a", pool, pool, false, false, null);
+        var router = new DynamicRoutingDataSource(List.of(() -> Map.of("a", item)));
+        router.setPrimary("a");
+        return router;
     }
 
     @Bean
@@ -102,25 +108,25 @@ public class SpringAdapter {
     record Routes(SpringOperations operations, Transactions transactions) {
         @SynodJoin
         @PostMapping("/join")
-        ResponseEntity<Void> join(@RequestBody JsonNode body, @RequestHeader Map<String, String> headers)
+        ResponseEntity<Void> join(@RequestBody byte[] body, @RequestHeader Map<String, String> headers)
                 throws Exception {
             if (headers.containsKey(Transaction.CONTEXT_HEADER)) {
                 throw new AssertionError("the handler sees the context");
             }
-            int status = transactions.local(body.path("ops"));
+            int status = transactions.local(Operations.JSON.readTree(body).path("ops"));
             return status == IncomingCall.NO_RESPONSE
                     ? null
                     : ResponseEntity.status(status).build();
         }
 
         @PostMapping("/unmarked/join")
-        Map<String, Object> unmarked(@RequestBody JsonNode body) {
-            return operations.respond("unmarked/join", body);
+        Map<String, Object> unmarked(@RequestBody byte[] body) throws IOException {
+            return operations.respond("unmarked/join", Operations.JSON.readTree(body));
         }
 
         @PostMapping("/{route}")
-        Map<String, Object> respond(@PathVariable String route, @RequestBody JsonNode body) {
-            return operations.respond(route, body);
+        Map<String, Object> respond(@PathVariable String route, @RequestBody byte[] body) throws IOException {
+            return operations.respond(route, Operations.JSON.readTree(body));
         }
     }
 
@@ -161,8 +167,7 @@ public class SpringAdapter {
     static class SpringOperations extends Operations {
         private final BeanFactory beans;
         private final ApplicationEventPublisher events;
-        private final RestClient client;
-        private final RestTemplate template;
+        private final Clients clients;
 
         SpringOperations(
                 Synod synod,
@@ -170,17 +175,11 @@ public class SpringAdapter {
                 @Qualifier("b") DataSource b,
                 BeanFactory beans,
                 ApplicationEventPublisher events,
-                RestClient.Builder client,
-                RestTemplateBuilder template) {
+                Clients clients) {
             super(synod, a, b);
             this.beans = beans;
             this.events = events;
-            this.client = client.requestInterceptor(new SynodRequestInterceptor())
-                    .defaultStatusHandler(status -> true, (request, response) -> {})
-                    .build();
-            this.template = template.interceptors(new SynodRequestInterceptor())
-                    .errorHandler(response -> false)
-                    .build();
+            this.clients = clients;
         }
 
         /** An annotation has fixed options. */
@@ -222,6 +221,8 @@ public class SpringAdapter {
         protected void execute(String database, String sql) {
             if (database.equals("a") && LIBRARY.equals("mybatis")) {
                 beans.getBean(LedgerMapper.class).execute(sql);
+            } else if (database.equals("a") && LIBRARY.equals("jooq")) {
+                beans.getBean(DSLContext.class).execute(sql);
             } else {
                 executeOnPool(database, sql);
             }
@@ -232,7 +233,13 @@ public class SpringAdapter {
             if (database.equals("a") && LIBRARY.equals("jpa")) {
                 beans.getBean(LedgerRepository.class).save(new Ledger(id));
             } else if (database.equals("a") && LIBRARY.equals("mybatis")) {
-                beans.getBean(LedgerMapper.class).save(id);
+                beans.getBean(LedgerMapper.class).insert(List.of(new Ledger(id)));
+            } else if (database.equals("a") && LIBRARY.equals("jooq")) {
+                beans.getBean(DSLContext.class)
+                        .transaction(nested -> nested.dsl()
+                                .insertInto(DSL.table("ledger"))
+                                .values(id)
+                                .execute());
             } else {
                 var jdbc = new JdbcTemplate(databases.get(database));
                 new TransactionTemplate(beans.getBean("managerOfB", PlatformTransactionManager.class))
@@ -250,7 +257,11 @@ public class SpringAdapter {
             Transaction txn = Transaction.current().orElseThrow();
             ResponseEntity<String> response;
             try {
-                response = post(url, body);
+                response = clients.post(URI.create(url), body);
+            } catch (RestClientResponseException error) {
+                if (!discards) throw error;
+                txn.discard(error.getResponseHeaders().getFirst(Transaction.CALL_HEADER));
+                return;
             } catch (RuntimeException error) {
                 if (!discards) throw error;
                 txn.discard(error);
@@ -258,19 +269,6 @@ public class SpringAdapter {
             }
             if (discards) txn.discard(response.getHeaders().getFirst(Transaction.CALL_HEADER));
             else if (!response.getStatusCode().is2xxSuccessful()) throw new IllegalStateException(response.getBody());
-        }
-
-        private ResponseEntity<String> post(String url, String body) {
-            if (LIBRARY.equals("mybatis")) {
-                var request = RequestEntity.post(url).contentType(MediaType.APPLICATION_JSON);
-                return template.exchange(request.body(body), String.class);
-            }
-            return client.post()
-                    .uri(url)
-                    .contentType(MediaType.APPLICATION_JSON)
-                    .body(body)
-                    .retrieve()
-                    .toEntity(String.class);
         }
 
         @Override
@@ -305,10 +303,7 @@ class Ledger {
 interface LedgerRepository extends JpaRepository<Ledger, String> {}
 
 @Mapper
-interface LedgerMapper {
+interface LedgerMapper extends BaseMapper<Ledger> {
     @Update("${sql}")
     void execute(String sql);
-
-    @Insert("INSERT INTO ledger VALUES (#{id})")
-    void save(String id);
 }

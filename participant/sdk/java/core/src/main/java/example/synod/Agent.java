@@ -22,7 +22,6 @@ import javax.crypto.spec.SecretKeySpec;
 import javax.net.ssl.SSLContext;
 import javax.net.ssl.SSLParameters;
 import javax.net.ssl.SSLSocket;
-import tools.jackson.databind.JsonNode;
 
 /** A pool of channels to one agent, or to any of several. */
 final class Agent {
@@ -37,7 +36,7 @@ final class Agent {
     /** Selects the address to try first. A lost update only repeats a failover. */
     private volatile int first;
 
-    record Opening(Channel channel, JsonNode reply) {}
+    record Opening(Channel channel, Reply reply) {}
 
     Agent(String urls, Supplier<SSLContext> tls) {
         this.tls = tls;
@@ -87,7 +86,7 @@ final class Agent {
             try {
                 Opening opening = open(new Request("resolve").with("gtid", gtid), Channel.END_GRACE_MS);
                 release(opening.channel);
-                return opening.reply.path("outcome").asString().equals("committed");
+                return opening.reply.get("outcome").asString().equals("committed");
             } catch (RetryableException | InDoubtException error) {
                 boolean hasTimedOut = Timers.elapsedMs(beganAtNs) > RESOLVE_TIMEOUT_MS;
                 if (hasTimedOut || !Timers.sleep(RESOLVE_DELAY_MS)) throw new InDoubtException(gtid, error);
@@ -148,14 +147,14 @@ final class Agent {
 
     private static void handshake(Channel channel, String token) {
         String nonce = UUID.randomUUID().toString();
-        JsonNode hello =
+        Reply hello =
                 channel.request(new Request("hello").with("version", VERSION).with("nonce", nonce), Channel.TIMEOUT_MS);
         if (token == null) return;
-        String nonces = ":" + nonce + ":" + hello.path("nonce").asString();
-        JsonNode reply = channel.request(
+        String nonces = ":" + nonce + ":" + hello.get("nonce").asString();
+        Reply reply = channel.request(
                 new Request("authenticate").with("proof", proof(token, "sdk" + nonces)), Channel.TIMEOUT_MS);
         if (!MessageDigest.isEqual(
-                reply.path("proof").asString().getBytes(UTF_8),
+                reply.get("proof").asString().getBytes(UTF_8),
                 proof(token, "agent" + nonces).getBytes(UTF_8))) {
             throw new UsageException("the process at the agent's address does not know the token");
         }

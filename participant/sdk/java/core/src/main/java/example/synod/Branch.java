@@ -9,7 +9,6 @@ import java.sql.Statement;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.TimeUnit;
-import tools.jackson.databind.JsonNode;
 
 /** A scope's connection from one pool. It is borrowed and enlisted as late as possible. */
 final class Branch {
@@ -48,7 +47,7 @@ final class Branch {
     private ScriptRunner runner;
 
     /** The latest reply that has an end script. */
-    private JsonNode endReply;
+    private Reply endReply;
 
     private int isolation = DEFAULT_ISOLATION;
     // The connection's original settings, which are restored when it returns to the pool.
@@ -88,7 +87,7 @@ final class Branch {
         }
         long timeoutMs = scope.remainingMs();
         try {
-            connection = pool.original.getConnection();
+            connection = pool.adapter.borrow();
             schemas = new SchemaSelector(connection);
             autoCommit = connection.getAutoCommit();
             networkTimeoutMs = connection.getNetworkTimeout();
@@ -131,7 +130,7 @@ final class Branch {
         try {
             endReadOnly();
             setIsolation(level);
-            JsonNode scripts = scope.enlistments.takeScripts(this, pool.database);
+            Reply scripts = scope.enlistments.takeScripts(this, pool.database);
             runner = new ScriptRunner(connection, scripts);
             endReply = scripts;
             state = State.ENLISTED;
@@ -206,7 +205,7 @@ final class Branch {
     }
 
     /** Takes the end script from the reply to {@code output} or {@code one_phase}. */
-    void replaceEndScript(JsonNode reply) {
+    void replaceEndScript(Reply reply) {
         endReply = reply;
     }
 
@@ -227,14 +226,15 @@ final class Branch {
     }
 
     /** Runs phase 2 with this database's script. */
-    void commit(JsonNode scripts) throws SQLException {
+    void commit(Reply scripts) throws SQLException {
         connection.setNetworkTimeout(Runnable::run, COMMIT_WAIT_MS);
         if (runner.isPostgres) {
             // Without an open transaction, these send nothing.
             connection.setReadOnly(readOnly);
             connection.setAutoCommit(true);
         }
-        runner.commit(scripts.required(runner.database));
+        if (!scripts.has(runner.database)) throw new SQLException("the agent sent no commit script for " + pool);
+        runner.commit(scripts.get(runner.database));
     }
 
     /** Returns the connection to its pool after rolling back any open transaction, or destroys it. */

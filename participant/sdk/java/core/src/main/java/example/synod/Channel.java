@@ -2,6 +2,7 @@ package example.synod;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import example.synod.json.JsonCodec;
 import java.io.BufferedReader;
 import java.io.EOFException;
 import java.io.IOException;
@@ -19,9 +20,6 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.TimeUnit;
 import java.util.stream.Stream;
-import tools.jackson.core.JacksonException;
-import tools.jackson.databind.JsonNode;
-import tools.jackson.databind.json.JsonMapper;
 
 /** A connection to the agent. {@code participant/sdk/protocol.md} specifies what it carries. */
 final class Channel {
@@ -33,7 +31,8 @@ final class Channel {
     /** Limits the search through the causes of an exception, which may form a cycle. */
     static final int MAX_CAUSES = 16;
 
-    private static final JsonMapper JSON = JsonMapper.shared();
+    /** The protocol's encoding must not depend on the application's settings. */
+    static final JsonCodec JSON = JsonCodec.standard();
 
     private final SocketChannel socket;
     private final BufferedReader input;
@@ -56,8 +55,8 @@ final class Channel {
      * Returns the reply, even if it is an error. If none arrives, it closes the channel, because a late reply would be
      * taken for the next request's.
      */
-    JsonNode exchange(Request request, long waitMs) {
-        byte[] line = (JSON.writeValueAsString(request.fields) + "\n").getBytes(UTF_8);
+    Reply exchange(Request request, long waitMs) {
+        byte[] line = (JSON.encode(request.fields) + "\n").getBytes(UTF_8);
         // A pending interrupt would close the socket, and leave a commit in doubt.
         boolean wasInterrupted = Thread.interrupted();
         // A Unix domain socket has no read timeout.
@@ -66,8 +65,8 @@ final class Channel {
             write(line);
             String reply = input.readLine();
             if (reply == null) throw new EOFException("it closed the connection");
-            return JSON.readTree(reply);
-        } catch (IOException | JacksonException error) {
+            return new Reply(JSON.decode(reply, Object.class));
+        } catch (IOException | RuntimeException error) {
             close();
             throw new AgentLostException(
                     timeout.getDelay(TimeUnit.NANOSECONDS) > 0 ? error : "waited " + waitMs + " ms");
@@ -85,10 +84,10 @@ final class Channel {
         }
     }
 
-    JsonNode request(Request request, long waitMs) {
-        JsonNode reply = exchange(request, waitMs);
-        if (reply.path("error").asString("").equals("in_doubt") && request.fields.get("gtid") instanceof String gtid) {
-            throw new InDoubtException(gtid, reply.path("message").asString());
+    Reply request(Request request, long waitMs) {
+        Reply reply = exchange(request, waitMs);
+        if (reply.get("error").asString().equals("in_doubt") && request.fields.get("gtid") instanceof String gtid) {
+            throw new InDoubtException(gtid, reply.get("message").asString());
         }
         if (reply.has("error")) throw failure(reply, null);
         return reply;
@@ -102,17 +101,19 @@ final class Channel {
         }
     }
 
-    static Map<String, String> headers(JsonNode node) {
+    static Map<String, String> headers(Reply reply) {
+        Reply fields = reply.get("headers");
         Map<String, String> headers = new HashMap<>();
-        node.path("headers").forEachEntry((name, value) -> headers.put(name, value.asString()));
+        for (String name : fields.fieldNames())
+            headers.put(name, fields.get(name).asString());
         return headers;
     }
 
-    static AbortedException failure(JsonNode reply, Throwable cause) {
-        String message = reply.path("message").asString();
-        if (reply.path("error").asString().equals("retry")) return new RetryableException(message, cause);
+    static AbortedException failure(Reply reply, Throwable cause) {
+        String message = reply.get("message").asString();
+        if (reply.get("error").asString().equals("retry")) return new RetryableException(message, cause);
         return new AbortedException(
-                message, reply.path("status").asInt(), reply.path("reason").asString(null), cause);
+                message, reply.get("status").asInt(), reply.get("reason").asString(null), cause);
     }
 
     /** Returns an error as the agent takes it. The agent classifies a database's codes. */

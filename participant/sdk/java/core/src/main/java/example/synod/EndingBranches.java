@@ -9,7 +9,6 @@ import java.util.concurrent.Executor;
 import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 import java.util.concurrent.locks.ReentrantLock;
-import tools.jackson.databind.JsonNode;
 
 /** The enlisted branches of a scope whose work has succeeded. It runs each phase on all of them in parallel. */
 final class EndingBranches {
@@ -50,7 +49,7 @@ final class EndingBranches {
     }
 
     /** Runs phase 2, and returns whether it has succeeded everywhere. The agent commits what is left. */
-    boolean commit(JsonNode scripts) {
+    boolean commit(Reply scripts) {
         connections.lock();
         try {
             if (!branches.stream().allMatch(Branch::holdsConnection)) return false;

@@ -1,9 +1,9 @@
 package example.synod;
 
 import java.util.HashMap;
+import java.util.List;
 import java.util.Map;
 import java.util.concurrent.TimeUnit;
-import tools.jackson.databind.JsonNode;
 
 /** Hands out the scripts of a scope's branches, and records for the agent which were taken. */
 final class Enlistments {
@@ -13,40 +13,38 @@ final class Enlistments {
     private record Enlistment(Branch branch, long startUs) {}
 
     private final Scope scope;
-    private final JsonNode offers;
+    private final Reply offers;
     private final long openedAtNs = System.nanoTime();
     private final Map<String, Enlistment> byDatabase = new HashMap<>();
 
-    Enlistments(Scope scope, JsonNode opening) {
+    Enlistments(Scope scope, Reply opening) {
         this.scope = scope;
-        this.offers = opening.path("branches");
+        this.offers = opening.get("branches");
     }
 
     /** Returns a branch's scripts. The database may be null if the agent has only one. */
-    JsonNode takeScripts(Branch branch, String database) {
+    Reply takeScripts(Branch branch, String database) {
         scope.checkOpen();
-        String name = database == null && offers.size() == 1
-                ? offers.propertyNames().iterator().next()
-                : database;
+        List<String> offered = offers.fieldNames();
+        String name = database == null && offered.size() == 1 ? offered.get(0) : database;
         if (byDatabase.containsKey(name)) {
             throw new UsageException("this scope has enlisted another connection to the database of " + branch.pool
                     + "; use that one, or name the other database");
         }
-        boolean isOffered = name != null && offers.hasNonNull(name) && Timers.elapsedMs(openedAtNs) < OFFER_LIFETIME_MS;
-        JsonNode scripts =
-                isOffered ? offers.get(name) : scope.request(new Request("branch").with("database", database));
+        boolean isOffered = name != null && offers.has(name) && Timers.elapsedMs(openedAtNs) < OFFER_LIFETIME_MS;
+        Reply scripts = isOffered ? offers.get(name) : scope.request(new Request("branch").with("database", database));
         byDatabase.put(name, new Enlistment(branch, TimeUnit.NANOSECONDS.toMicros(System.nanoTime() - openedAtNs)));
         return scripts;
     }
 
     /** An agent that has offered no scripts does not know one-phase commit. */
     boolean allowOnePhase() {
-        return offers.isObject() && byDatabase.size() == 1;
+        return offers.isPresent() && byDatabase.size() == 1;
     }
 
     /** Returns the field {@code branches} of a request, or null if the agent expects none. */
     Map<String, Object> report() {
-        if (!offers.isObject()) return null;
+        if (!offers.isPresent()) return null;
         Map<String, Object> reports = new HashMap<>();
         byDatabase.forEach((database, enlistment) -> {
             Map<String, Object> report = new HashMap<>(Map.of("start_us", enlistment.startUs));

@@ -3,7 +3,6 @@ package example.synod;
 import java.util.HashMap;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.function.Supplier;
-import tools.jackson.databind.JsonNode;
 
 /** Runs the attempts of one transaction. The agent decides whether and when the work is repeated. */
 final class Initiator {
@@ -27,9 +26,9 @@ final class Initiator {
     <T, E extends Throwable> Committed<T> run(Work<T, E> work) throws E {
         try {
             return runAttempts(work);
-        } catch (SynodException error) {
+        } catch (Throwable error) {
             // The step may have run in an earlier attempt than the one that has failed last.
-            if (ranStep) error.afterStep();
+            if (ranStep) SynodException.afterStep(error);
             throw error;
         }
     }
@@ -57,8 +56,8 @@ final class Initiator {
         try {
             Agent.Opening opening = sendWithBackoff(this::retryRequest);
             synod.agent.release(opening.channel());
-            JsonNode delayMs = opening.reply().path("delay_ms");
-            return delayMs.isNumber() && Timers.sleep(delayMs.asLong());
+            Reply delayMs = opening.reply().get("delay_ms");
+            return delayMs.isPresent() && Timers.sleep(delayMs.asLong());
         } catch (AbortedException unanswered) {
             error.addSuppressed(unanswered);
             return false;

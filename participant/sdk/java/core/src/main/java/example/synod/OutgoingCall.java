@@ -1,8 +1,10 @@
 package example.synod;
 
+import java.io.IOException;
+import java.io.InterruptedIOException;
+import java.net.http.HttpTimeoutException;
 import java.time.Duration;
 import java.util.Map;
-import tools.jackson.databind.JsonNode;
 
 /**
  * The interface for an HTTP or RPC client: a request to a service that joins.
@@ -13,9 +15,9 @@ import tools.jackson.databind.JsonNode;
  */
 public final class OutgoingCall {
     private final Scope scope;
-    private final JsonNode reply;
+    private final Reply reply;
 
-    OutgoingCall(Scope scope, JsonNode reply) {
+    OutgoingCall(Scope scope, Reply reply) {
         this.scope = scope;
         this.reply = reply;
         scope.ranStep = true;
@@ -23,7 +25,7 @@ public final class OutgoingCall {
 
     /** Returns the id for {@link Transaction#discard(String)}. */
     public String id() {
-        return reply.path("call").asString();
+        return reply.get("call").asString();
     }
 
     /** Returns the headers to add to the request. */
@@ -50,7 +52,7 @@ public final class OutgoingCall {
                     .with("status", status)
                     .with("votes", votes));
         } catch (AbortedException error) {
-            scope.failedCalls.put(error, id());
+            identifyBy(error);
             throw error;
         }
     }
@@ -63,7 +65,7 @@ public final class OutgoingCall {
      * @param votes the value of {@link Transaction#VOTES_HEADER} if there was a response, or null
      */
     public void fail(Throwable error, boolean isRetryable, String votes) {
-        scope.failedCalls.put(error, id());
+        identifyBy(error);
         Throwable reported = isRetryable ? new RetryableException(error.toString(), error) : error;
         Map<String, Object> described = Channel.describe(reported);
         described.put("unsent", Channel.isUnsent(error));
@@ -75,5 +77,16 @@ public final class OutgoingCall {
         } catch (AbortedException expected) {
             // The agent replies with the same error, and a call without a result prevents the commit too.
         }
+    }
+
+    /** Lets {@link Transaction#discard(Throwable)} find this call by an exception that the client has made for it. */
+    public void identifyBy(Throwable error) {
+        scope.failedCalls.put(error, id());
+    }
+
+    /** Returns whether a client's exception shows an outage. A timeout does not: the callee may just be slow. */
+    public static boolean isOutage(Throwable error) {
+        boolean isTimeout = error instanceof InterruptedIOException || error instanceof HttpTimeoutException;
+        return error instanceof IOException && !isTimeout;
     }
 }

@@ -17,8 +17,6 @@ import java.util.concurrent.locks.ReentrantLock;
 import java.util.function.BiConsumer;
 import java.util.function.Consumer;
 import java.util.function.Supplier;
-import tools.jackson.databind.JsonNode;
-import tools.jackson.databind.node.MissingNode;
 
 /**
  * One attempt of a transaction, one incoming call, or one run of a handler. It belongs to the thread that opened it.
@@ -62,7 +60,7 @@ public final class Scope {
     /** Whether a step may have run. Until the reply to {@code end} says otherwise, each call counts as one. */
     volatile boolean ranStep;
     /** The agent's reply to {@code end}, or to the {@code finish} of a one-phase commit. */
-    JsonNode ending = MissingNode.getInstance();
+    Reply ending = Reply.ABSENT;
 
     Outcome outcome = Outcome.ABORTED;
     /** Set while a framework commits a local transaction. */
@@ -198,7 +196,7 @@ public final class Scope {
     }
 
     /** Sends the opening request. */
-    JsonNode open(Supplier<Agent.Opening> request) {
+    Reply open(Supplier<Agent.Opening> request) {
         try {
             Agent.Opening opening = request.get();
             enter(opening.channel(), opening.reply());
@@ -209,16 +207,16 @@ public final class Scope {
         }
     }
 
-    void enter(Channel channel, JsonNode opening) {
+    void enter(Channel channel, Reply opening) {
         this.channel = channel;
-        gtid = opening.path("gtid").asString(null);
+        gtid = opening.get("gtid").asString(null);
         enlistments = new Enlistments(this, opening);
-        deadlineNs = System.nanoTime() + opening.path("timeout_ms").asLong(0) * 1_000_000;
+        deadlineNs = System.nanoTime() + opening.get("timeout_ms").asLong() * 1_000_000;
         if (kind != Kind.STEP) ThreadState.get().current = this;
     }
 
     /** Leaves a barrier's scope that the agent did not open, because the request is done. */
-    void skip(JsonNode reply) {
+    void skip(Reply reply) {
         hasEnded = true;
         ending = reply;
         synod.agent.release(channel);
@@ -287,7 +285,7 @@ public final class Scope {
 
     /** Returns whether the attempt has aborted, and the agent has not ruled out that another may succeed. */
     boolean canBeRetried() {
-        return outcome == Outcome.ABORTED && !ending.path("error").asString("").equals("failed");
+        return outcome == Outcome.ABORTED && !ending.get("error").asString().equals("failed");
     }
 
     boolean holdsConnection(RegisteredPool pool) {
@@ -330,7 +328,7 @@ public final class Scope {
         return branches.computeIfAbsent(pool, key -> new Branch(this, key));
     }
 
-    JsonNode request(Request request) {
+    Reply request(Request request) {
         requesting.lock();
         try {
             checkOpen();
@@ -441,7 +439,7 @@ public final class Scope {
         try {
             hasEnded = true;
             failure = isOnePhase ? concludeOnePhase() : report();
-            if (ranStep && failure instanceof SynodException own) own.afterStep();
+            if (ranStep) SynodException.afterStep(failure);
         } finally {
             requesting.unlock();
         }
@@ -468,11 +466,11 @@ public final class Scope {
         identity.lock();
         try {
             if (isDisclosed) return;
-            JsonNode reply = request(new Request("one_phase").with("branches", enlistments.report()));
-            if (!reply.hasNonNull("id")) return;
+            Reply reply = request(new Request("one_phase").with("branches", enlistments.report()));
+            if (!reply.has("id")) return;
             hasEnded = true;
             isOnePhase = true;
-            gtid = reply.path("id").asString();
+            gtid = reply.get("id").asString();
             enlisted.get(0).replaceEndScript(reply);
         } finally {
             identity.unlock();
@@ -496,8 +494,8 @@ public final class Scope {
             }
         }
         synod.agent.release(channel);
-        isVisible = hasReceipt || ending.path("visible").asBoolean(false);
-        String error = ending.path("error").asString("");
+        isVisible = hasReceipt || ending.get("visible").asBoolean(false);
+        String error = ending.get("error").asString();
         boolean hasAborted = !error.isEmpty() && !error.equals("in_doubt");
         return hasAborted && failure != null ? concludeFailure(error, hasExpired) : concludeSuccess(error);
     }
@@ -514,10 +512,10 @@ public final class Scope {
             return concludeWithoutReply(interruption);
         }
         boolean belongsToWorker = kind == Kind.CONSUMER || kind == Kind.STEP;
-        if (ending.hasNonNull("commit") && !isVisible) finishPhaseTwo();
+        if (ending.has("commit") && !isVisible) finishPhaseTwo();
         else if (!belongsToWorker) synod.agent.release(channel);
-        ranStep = ending.path("ran_step").asBoolean(ranStep);
-        String error = ending.path("error").asString("");
+        ranStep = ending.get("ran_step").asBoolean(ranStep);
+        String error = ending.get("error").asString();
         return failure == null ? concludeSuccess(error) : concludeFailure(error, hasExpired);
     }
 
@@ -531,9 +529,9 @@ public final class Scope {
             if (failure == null && kind == Kind.INITIATOR && prepared.hold()) request.with("holds_connections", true);
             else prepared.release();
             ending = channel.exchange(request, failure == null ? outcomeWaitMs() : 2 * Channel.TIMEOUT_MS);
-            isVisible = ending.hasNonNull("commit")
+            isVisible = ending.has("commit")
                     ? prepared.commit(ending.get("commit"))
-                    : ending.path("visible").asBoolean(false);
+                    : ending.get("visible").asBoolean(false);
         } finally {
             prepared.release();
         }
@@ -542,8 +540,8 @@ public final class Scope {
     /** The transaction has committed, so an error only leaves the visibility unknown. */
     private void finishPhaseTwo() {
         try {
-            JsonNode reply = channel.request(new Request("finish"), 2 * Channel.TIMEOUT_MS);
-            isVisible = reply.path("visible").asBoolean(false);
+            Reply reply = channel.request(new Request("finish"), 2 * Channel.TIMEOUT_MS);
+            isVisible = reply.get("visible").asBoolean(false);
             synod.agent.release(channel);
         } catch (RuntimeException | Error interruption) {
             channel.close();

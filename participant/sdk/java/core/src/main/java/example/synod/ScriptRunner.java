@@ -6,7 +6,6 @@ import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.ArrayList;
 import java.util.List;
-import tools.jackson.databind.JsonNode;
 
 /** Runs the agent's scripts on a connection, each in one round trip if the driver allows that. */
 final class ScriptRunner {
@@ -14,17 +13,17 @@ final class ScriptRunner {
     final boolean isPostgres;
 
     private final Connection connection;
-    private final JsonNode scripts;
+    private final Reply scripts;
     private final boolean isCompound;
     private boolean joinsStatements = true;
     private boolean hasFailed;
 
-    ScriptRunner(Connection connection, JsonNode scripts) {
+    ScriptRunner(Connection connection, Reply scripts) {
         this.connection = connection;
         this.scripts = scripts;
-        this.database = scripts.path("database").asString(null);
-        this.isPostgres = scripts.path("engine").asString().equals("postgres");
-        this.isCompound = scripts.path("compound").asBoolean(false);
+        this.database = scripts.get("database").asString(null);
+        this.isPostgres = scripts.get("engine").asString().equals("postgres");
+        this.isCompound = scripts.get("compound").asBoolean(false);
     }
 
     /** Returns whether the connection must be destroyed, since it may lead to a former primary. */
@@ -38,19 +37,19 @@ final class ScriptRunner {
             joinsStatements = known == null ? isAccepted("DO 0; DO 0") : known;
             pool.allowsMultiStatements = joinsStatements;
         }
-        run(statementsOf(scripts.path("begin")));
+        run(statementsOf(scripts.get("begin")));
     }
 
     /** Runs the end script from a reply, and returns the receipt, or null if the script cannot have one. */
-    String end(JsonNode reply) throws SQLException {
-        List<String> statements = statementsOf(reply.path("end"));
-        boolean hasReceipt = joinsStatements && scripts.hasNonNull("receipt");
+    String end(Reply reply) throws SQLException {
+        List<String> statements = statementsOf(reply.get("end"));
+        boolean hasReceipt = joinsStatements && scripts.has("receipt");
         if (hasReceipt) statements.add(scripts.get("receipt").asString());
         String lastValue = run(statements);
         if (!hasReceipt) return null;
 
         // In two-phase commit, only the agent knows the value.
-        String expected = reply.path("expected_receipt").asString(lastValue);
+        String expected = reply.get("expected_receipt").asString(lastValue);
         hasFailed = lastValue == null || !lastValue.equals(expected);
         if (hasFailed) {
             throw new SQLException(
@@ -59,7 +58,7 @@ final class ScriptRunner {
         return lastValue;
     }
 
-    void commit(JsonNode script) throws SQLException {
+    void commit(Reply script) throws SQLException {
         try {
             run(statementsOf(script));
         } catch (SQLException error) {
@@ -71,7 +70,7 @@ final class ScriptRunner {
 
     /** Undoes the begin script and the work on MySQL. Returns false if the agent has no script for that. */
     boolean rollBack() throws SQLException {
-        List<String> statements = statementsOf(scripts.path("rollback"));
+        List<String> statements = statementsOf(scripts.get("rollback"));
         if (statements.size() < 2) return false;
         // The server rejects this if it has ended the branch itself, as after a deadlock.
         isAccepted(statements.remove(0));
@@ -141,9 +140,7 @@ final class ScriptRunner {
         }
     }
 
-    private static List<String> statementsOf(JsonNode script) {
-        List<String> statements = new ArrayList<>();
-        for (JsonNode sql : script) statements.add(sql.asString());
-        return statements;
+    private static List<String> statementsOf(Reply script) {
+        return new ArrayList<>(script.asStrings());
     }
 }

@@ -2,6 +2,7 @@ package example.synod;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import example.synod.json.JsonCodec;
 import example.synod.pool.ConnectionPool;
 import java.sql.Connection;
 import java.sql.PreparedStatement;
@@ -21,8 +22,6 @@ import java.util.function.Supplier;
 import java.util.function.UnaryOperator;
 import javax.net.ssl.SSLContext;
 import javax.sql.DataSource;
-import tools.jackson.databind.JsonNode;
-import tools.jackson.databind.json.JsonMapper;
 
 /**
  * A service's connection to its agent, which runs the protocol. One per process is enough, and it is thread-safe. Only
@@ -37,8 +36,12 @@ public final class Synod implements AutoCloseable {
     final Agent agent;
     final ScopeListener listener;
     final TransactionFramework framework;
-    private final JsonMapper json;
+    private final JsonCodec json;
     private final String publishSql;
+
+    /** The setting that has disabled this instance, or null. */
+    private final String disabledBy;
+
     private final List<Worker.Subscription> subscriptions = new ArrayList<>();
     private List<Worker> workers;
 
@@ -48,10 +51,11 @@ public final class Synod implements AutoCloseable {
                 "synod.agent", System.getenv().getOrDefault("SYNOD_AGENT", "unix:///run/synod/agent.sock"));
         private Supplier<SSLContext> tls;
         private String schema = "synod";
-        private JsonMapper json = JsonMapper.shared();
+        private JsonCodec json = JsonCodec.standard();
         private ScopeListener listener = (kind, name, headers) -> (gtid, error) -> {};
 
         private TransactionFramework framework = new TransactionFramework() {};
+        private String disabledBy;
 
         private Builder() {}
 
@@ -77,8 +81,8 @@ public final class Synod implements AutoCloseable {
             return this;
         }
 
-        /** Sets the mapper for the bodies of messages, and the inputs and outputs of steps. */
-        public Builder json(JsonMapper json) {
+        /** Sets the codec for the bodies of messages, and the inputs and outputs of steps. */
+        public Builder json(JsonCodec json) {
             this.json = json;
             return this;
         }
@@ -95,6 +99,15 @@ public final class Synod implements AutoCloseable {
             return this;
         }
 
+        /**
+         * Makes an instance that needs no agent, for tests of an application's other parts. It accepts steps and
+         * consumers, but never runs them. Any other use fails with an error that names this setting.
+         */
+        public Builder disabledBy(String setting) {
+            this.disabledBy = setting;
+            return this;
+        }
+
         /** Returns an instance, which connects when it is used. */
         public Synod build() {
             return new Synod(this);
@@ -106,6 +119,7 @@ public final class Synod implements AutoCloseable {
         listener = builder.listener;
         framework = builder.framework;
         json = builder.json;
+        disabledBy = builder.disabledBy;
         publishSql = "SELECT \"" + builder.schema.replace("\"", "\"\"")
                 + "\".publish(?::text, ?::bytea, ?::text, ?::text::jsonb, ?::text::timestamp AT TIME ZONE 'UTC')";
     }
@@ -121,8 +135,8 @@ public final class Synod implements AutoCloseable {
     }
 
     /**
-     * Registers a configured HikariCP pool, once, at startup. Use only the result from then on: Synod cannot see
-     * statements on the original.
+     * Registers a configured HikariCP or Druid pool, once, at startup. Use only the result from then on: Synod cannot
+     * see statements on the original.
      *
      * @param database the name at the agent, or null if the agent has only one database
      * @throws UsageException for any other data source, and for a pool with fewer than two connections
@@ -160,6 +174,7 @@ public final class Synod implements AutoCloseable {
      * @throws UsageException inside another transaction or handler
      */
     public <T, E extends Throwable> Committed<T> transaction(TransactionOptions options, Work<T, E> work) throws E {
+        requireEnabled();
         return new Initiator(this, options).run(work);
     }
 
@@ -169,6 +184,7 @@ public final class Synod implements AutoCloseable {
      * statement is cancelled shortly before the deadline.
      */
     public <T, E extends Throwable> T outside(Work<T, E> work) throws E {
+        requireEnabled();
         ThreadState thread = ThreadState.get();
         Scope scope = thread.current;
         Runnable resumeFramework = framework.suspend();
@@ -193,6 +209,7 @@ public final class Synod implements AutoCloseable {
      * @throws AbortedException with the status 400 if the request has no valid context
      */
     public IncomingCall join(String method, String route, UnaryOperator<String> header) {
+        requireEnabled();
         Map<String, String> headers = new HashMap<>();
         for (String name : List.of("traceparent", "tracestate")) {
             headers.compute(name, (key, none) -> header.apply(key));
@@ -210,6 +227,7 @@ public final class Synod implements AutoCloseable {
      * enlisted. Elsewhere, its local transaction decides.
      */
     public void publish(Connection connection, Event event) throws SQLException {
+        requireEnabled();
         Scope scope = Scope.current();
         if (scope != null && !connection.isWrapperFor(EnlistedConnection.class)) {
             throw scope.reject("publish got a connection that is not enlisted, so the message would survive an abort; "
@@ -220,7 +238,7 @@ public final class Synod implements AutoCloseable {
         headers.keySet().retainAll(List.of("traceparent", "tracestate"));
         Object body = event.body() instanceof String text ? text.getBytes(UTF_8) : event.body();
         if (!(body instanceof byte[])) {
-            body = json.writeValueAsBytes(body);
+            body = json.encode(body).getBytes(UTF_8);
             headers.put("content-type", "application/json");
         }
         headers.putAll(event.headers());
@@ -230,7 +248,7 @@ public final class Synod implements AutoCloseable {
             publish.setString(1, event.topic());
             publish.setBytes(2, (byte[]) body);
             publish.setString(3, event.key());
-            publish.setString(4, JsonMapper.shared().writeValueAsString(headers));
+            publish.setString(4, Channel.JSON.encode(headers));
             publish.setString(
                     5,
                     event.deliverAt() == null
@@ -254,34 +272,39 @@ public final class Synod implements AutoCloseable {
     /** Registers a handler that may run for {@code timeout}, or if that is null for the default of 20 s. */
     public void consume(
             String topic, DataSource dataSource, int concurrency, Duration timeout, Message.Handler handler) {
+        if (disabledBy != null) return;
         RegisteredPool recorder = RegisteredPool.of(dataSource);
         subscribe(new Worker.Subscription("topic", topic, recorder.database, recorder, concurrency, timeout, job -> {
-            Instant time = job.hasNonNull("time_ms")
-                    ? Instant.ofEpochMilli(job.path("time_ms").asLong())
-                    : null;
+            Instant time =
+                    job.has("time_ms") ? Instant.ofEpochMilli(job.get("time_ms").asLong()) : null;
             handler.handle(new Message(
-                    job.path("source").asString(),
-                    job.path("id").asString(),
-                    job.path("topic").asString(),
-                    job.path("key").binaryValue(),
-                    job.path("body").binaryValue(),
+                    job.get("source").asString(),
+                    job.get("id").asString(),
+                    job.get("topic").asString(),
+                    job.get("key").asBytes(),
+                    job.get("body").asBytes(),
                     Channel.headers(job),
                     time,
-                    job.path("attempt").asInt()));
+                    job.get("attempt").asInt()));
         }));
     }
 
     /** Registers a step's confirm and cancel for {@link #startWorkers}, and returns what runs its try. */
     public <I, O> Step.Runner<I, O> step(String name, Class<I> inputType, Class<O> outputType, Step<I, O> step) {
+        if (disabledBy != null) {
+            return input -> {
+                throw disabled();
+            };
+        }
         String database = step.database() == null ? null : RegisteredPool.of(step.database()).database;
         subscribe(new Worker.Subscription("step", name, database, null, step.concurrency(), step.timeout(), job -> {
             var context =
-                    new Step.Context(job.path("id").asString(), job.path("key").asString());
-            I input = json.readValue(job.path("input").asString(), inputType);
-            if (job.path("phase").asString().equals("cancel")) {
+                    new Step.Context(job.get("id").asString(), job.get("key").asString());
+            I input = json.decode(job.get("input").asString(), inputType);
+            if (job.get("phase").asString().equals("cancel")) {
                 step.onCancel(context, input);
             } else {
-                O output = json.readValue(job.path("output").asString(), outputType);
+                O output = json.decode(job.get("output").asString(), outputType);
                 step.onConfirm(context, input, output);
             }
         }));
@@ -292,17 +315,17 @@ public final class Synod implements AutoCloseable {
             }
             Scope scope = Scope.current();
             try {
-                String stored = json.writeValueAsString(input);
+                String stored = json.encode(input);
                 // The try gets the same input as the confirm or cancel, so that the loss of a field shows at once.
-                I decoded = json.readValue(stored, inputType);
+                I decoded = json.decode(stored, inputType);
                 scope.ranStep = true;
                 scope.disclose();
-                JsonNode intent = scope.request(new Request("try")
+                Reply intent = scope.request(new Request("try")
                         .with("database", database)
                         .with("step", name)
                         .with("input", stored));
                 var context = new Step.Context(
-                        intent.path("id").asString(), intent.path("key").asString());
+                        intent.get("id").asString(), intent.get("key").asString());
                 O output = outside(() -> step.onTry(context, decoded));
                 scope.request(new Request("tried").with("id", context.id()).with("output", encode(output, outputType)));
                 return output;
@@ -339,16 +362,17 @@ public final class Synod implements AutoCloseable {
             Duration timeout,
             Work<T, E> handler)
             throws E {
+        requireEnabled();
         RegisteredPool recorder = RegisteredPool.of(dataSource);
         var request = new Request("barrier")
                 .with("database", recorder.database)
                 .with("timeout_ms", Timers.toMillis(timeout))
                 .with("id", id)
                 .with("phase", phase.name().toLowerCase(Locale.ROOT))
-                .with("input", json.writeValueAsString(input));
+                .with("input", json.encode(input));
         Scope scope = new Scope(this, Scope.Kind.BARRIER, null, new HashMap<>());
         scope.recorder = recorder;
-        JsonNode opening = scope.open(() -> agent.open(request, BARRIER_TIMEOUT_MS));
+        Reply opening = scope.open(() -> agent.open(request, BARRIER_TIMEOUT_MS));
         if (opening.has("output")) {
             scope.skip(opening);
         } else {
@@ -358,17 +382,29 @@ public final class Synod implements AutoCloseable {
                 return output;
             });
         }
-        return json.readValue(scope.ending.path("output").asString(), outputType);
+        return json.decode(scope.ending.get("output").asString(), outputType);
     }
 
     /** Returns whether a transaction that was in doubt has committed. If it is undecided, it aborts. Tries for 30 s. */
     public boolean resolve(String gtid) {
+        requireEnabled();
         return agent.resolve(gtid);
     }
 
     /** Throws {@link AbortedException} unless an agent accepts a new connection. */
     public void ping() {
+        requireEnabled();
         agent.connect().close();
+    }
+
+    /** Throws {@link UsageException} if this instance is {@linkplain Builder#disabledBy disabled}. */
+    public void requireEnabled() {
+        if (disabledBy != null) throw disabled();
+    }
+
+    /** Returns the library that manages local transactions. */
+    public TransactionFramework framework() {
+        return framework;
     }
 
     /**
@@ -404,6 +440,10 @@ public final class Synod implements AutoCloseable {
         }
     }
 
+    private UsageException disabled() {
+        return new UsageException("Synod was used although " + disabledBy + "; remove that setting, and run an agent");
+    }
+
     private synchronized void subscribe(Worker.Subscription added) {
         String subject = "the " + added.field() + " '" + added.name() + "'";
         if (workers != null) throw new UsageException("register " + subject + " before the workers start");
@@ -420,8 +460,8 @@ public final class Synod implements AutoCloseable {
 
     /** Checks that the value can be decoded again, because that happens when it is too late to fail. */
     private String encode(Object value, Class<?> type) {
-        String text = json.writeValueAsString(value);
-        json.readValue(text, type);
+        String text = json.encode(value);
+        json.decode(text, type);
         return text;
     }
 }

@@ -1,5 +1,9 @@
 package example.synod;
 
+import java.util.Objects;
+import java.util.Optional;
+import java.util.stream.Stream;
+
 /** The base of Synod's errors. Only an {@link AbortedException} means that the transaction has no effect. */
 public abstract class SynodException extends RuntimeException {
     private volatile int status;
@@ -14,12 +18,24 @@ public abstract class SynodException extends RuntimeException {
         return status;
     }
 
-    /** Changes the status of an error that follows a step, so that no proxy runs the step again. */
-    void afterStep() {
-        if (isRepeatedByProxies(status)) status = 500;
+    /** Returns the outermost of Synod's errors among an exception and its causes, since a library may wrap it. */
+    public static Optional<SynodException> find(Throwable error) {
+        return within(error).findFirst();
+    }
+
+    /** Changes the statuses within an error that follows a step, so that no proxy runs the step again. */
+    static void afterStep(Throwable error) {
+        within(error).filter(own -> isRepeatedByProxies(own.status)).forEach(own -> own.status = 500);
     }
 
     static boolean isRepeatedByProxies(int status) {
         return status >= 502 && status <= 504;
+    }
+
+    private static Stream<SynodException> within(Throwable error) {
+        return Stream.iterate(error, Objects::nonNull, Throwable::getCause)
+                .limit(Channel.MAX_CAUSES)
+                .filter(SynodException.class::isInstance)
+                .map(SynodException.class::cast);
     }
 }

@@ -44,7 +44,7 @@ public final class Transaction {
     public long lock(String name) {
         scope.disclose();
         return scope.request(new Request("lock").with("name", name))
-                .path("token")
+                .get("token")
                 .asLong();
     }
 
@@ -54,7 +54,7 @@ public final class Transaction {
     }
 
     /**
-     * Lets the transaction commit without a call that got no response.
+     * Lets the transaction commit without a call that got no response, or for which Feign has thrown.
      *
      * @param error what the HTTP client threw
      */

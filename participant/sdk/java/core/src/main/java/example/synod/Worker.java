@@ -3,7 +3,6 @@ package example.synod;
 import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.concurrent.CountDownLatch;
-import tools.jackson.databind.JsonNode;
 
 /** Pulls messages, or confirms and cancels, from the agent. While it waits, it holds no database connection. */
 final class Worker extends Thread {
@@ -23,7 +22,7 @@ final class Worker extends Thread {
             JobHandler handler) {}
 
     interface JobHandler {
-        void handle(JsonNode job) throws Throwable;
+        void handle(Reply job) throws Throwable;
     }
 
     final CountDownLatch started = new CountDownLatch(1);
@@ -75,10 +74,10 @@ final class Worker extends Thread {
     private void serve(Channel channel) {
         waiting = channel;
         if (isStopping) return;
-        JsonNode reply = channel.request(new Request("next"), POLL_TIMEOUT_MS);
+        Reply reply = channel.request(new Request("next"), POLL_TIMEOUT_MS);
         waiting = null;
-        JsonNode job = reply.path(subscription.recorder == null ? "step" : "message");
-        if (job.isMissingNode()) return;
+        Reply job = reply.get(subscription.recorder == null ? "step" : "message");
+        if (!job.isPresent()) return;
         Scope.Kind kind = subscription.recorder == null ? Scope.Kind.STEP : Scope.Kind.CONSUMER;
         Scope scope = new Scope(synod, kind, subscription.name, Channel.headers(job));
         scope.recorder = subscription.recorder;

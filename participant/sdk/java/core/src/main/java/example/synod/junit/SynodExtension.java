@@ -35,7 +35,7 @@ public final class SynodExtension implements BeforeAllCallback, TestInstancePreC
     @Override
     public void beforeAll(ExtensionContext context) {
         var store = context.getRoot().getStore(ExtensionContext.Namespace.create(SynodExtension.class));
-        DevAgent agent = store.computeIfAbsent(command, key -> start(), DevAgent.class);
+        DevAgent agent = store.getOrComputeIfAbsent(command, key -> start(), DevAgent.class);
         System.setProperty("synod.agent", agent.address);
         if (agent.jdbcUrl != null) System.setProperty("synod.test.jdbc-url", agent.jdbcUrl);
     }
@@ -51,8 +51,8 @@ public final class SynodExtension implements BeforeAllCallback, TestInstancePreC
             Process process = new ProcessBuilder(command)
                     .redirectError(ProcessBuilder.Redirect.INHERIT)
                     .start();
-            // JUnit does not close its store if the run is interrupted.
-            Runtime.getRuntime().addShutdownHook(new Thread(process.toHandle()::destroy));
+            // JUnit does not close the agent if the run is interrupted, or before version 5.13.
+            Runtime.getRuntime().addShutdownHook(new Thread(() -> stop(process)));
             BufferedReader output = process.inputReader();
             String jdbcUrl = null;
             for (String line; (line = output.readLine()) != null; ) {
@@ -69,12 +69,16 @@ public final class SynodExtension implements BeforeAllCallback, TestInstancePreC
         }
     }
 
+    private static void stop(Process process) {
+        // Unlike the process's own method, this leaves its output open.
+        process.toHandle().destroy();
+        process.onExit().join();
+    }
+
     private record DevAgent(Process process, String address, String jdbcUrl) implements AutoCloseable {
         @Override
         public void close() {
-            // Unlike the process's own method, this leaves its output open.
-            process.toHandle().destroy();
-            process.onExit().join();
+            stop(process);
         }
     }
 }

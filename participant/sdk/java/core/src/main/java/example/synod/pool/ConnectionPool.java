@@ -1,5 +1,6 @@
 package example.synod.pool;
 
+import com.alibaba.druid.pool.DruidDataSource;
 import com.zaxxer.hikari.HikariDataSource;
 import java.sql.Connection;
 import java.sql.SQLException;
@@ -19,6 +20,15 @@ public interface ConnectionPool {
     int maxConnections();
 
     /**
+     * Borrows a connection for a branch.
+     *
+     * @throws java.sql.SQLTransientConnectionException if the pool is exhausted, which makes the failure retryable
+     */
+    default Connection borrow() throws SQLException {
+        return dataSource().getConnection();
+    }
+
+    /**
      * Ends the server's session of a borrowed connection, and ensures that the pool does not lend it again. Synod
      * closes the connection afterwards.
      */
@@ -32,12 +42,15 @@ public interface ConnectionPool {
         return new GenericPool(dataSource, maxConnections);
     }
 
-    /** Returns the built-in adapter for this pool, if there is one. HikariCP has one. */
+    /** Returns the built-in adapter for this pool, if there is one. HikariCP and Druid have one. */
     static Optional<ConnectionPool> find(DataSource dataSource) {
-        // HikariCP is an optional dependency, so its class may be absent.
+        // The pools are optional dependencies, so their classes may be absent.
         for (Class<?> type = dataSource.getClass(); type != null; type = type.getSuperclass()) {
             if (type.getName().equals("com.zaxxer.hikari.HikariDataSource")) {
                 return Optional.of(new HikariConnectionPool((HikariDataSource) dataSource));
+            }
+            if (type.getName().equals("com.alibaba.druid.pool.DruidDataSource")) {
+                return Optional.of(new DruidConnectionPool((DruidDataSource) dataSource));
             }
         }
         return Optional.empty();

@@ -7,6 +7,7 @@ import example.synod.pool.ConnectionPool;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.ConcurrentHashMap;
 import javax.sql.DataSource;
@@ -18,10 +19,16 @@ import org.springframework.util.ClassUtils;
 
 /** Registers the pools among the beans, and knows which of them are behind each data source. */
 final class DataSources {
+    static final boolean HAS_DYNAMIC_DATASOURCE = ClassUtils.isPresent(
+            "com.baomidou.dynamic.datasource.DynamicRoutingDataSource", DataSources.class.getClassLoader());
+
     private final ConfigurableListableBeanFactory beans;
     private final SynodProperties properties;
     /** Each data source by its bean's name, before later post-processors have decorated it. */
     private final Map<String, DataSource> undecorated = new ConcurrentHashMap<>();
+
+    /** The guard of each router of dynamic-datasource, by its bean's name. */
+    private final Map<String, DynamicRouterGuard> dynamicRouters = new ConcurrentHashMap<>();
 
     DataSources(ConfigurableListableBeanFactory beans, SynodProperties properties) {
         this.beans = beans;
@@ -36,6 +43,11 @@ final class DataSources {
             replacement = source;
         } else if (!named.isEmpty() && !named.contains(name)) {
             replacement = guardRouter(source, name, namedPools(name));
+        } else if (HAS_DYNAMIC_DATASOURCE && DynamicRouterGuard.accepts(source)) {
+            DynamicRouterGuard guard =
+                    new DynamicRouterGuard(source, name, properties.localDataSources(), this::registerKnown);
+            dynamicRouters.put(name, guard);
+            replacement = guard.install();
         } else {
             replacement = registerKnown(source, name);
         }
@@ -54,6 +66,15 @@ final class DataSources {
                 .map(RegisteredPool.class::cast)
                 .distinct()
                 .toList();
+    }
+
+    /** Returns the data source that has this name in dynamic-datasource, or else the bean. */
+    DataSource named(String name) {
+        return dynamicRouters.values().stream()
+                .map(router -> router.targets().get(name))
+                .filter(Objects::nonNull)
+                .findFirst()
+                .orElseGet(() -> beans.getBean(name, DataSource.class));
     }
 
     private DataSource registerKnown(DataSource source, String name) {
@@ -88,6 +109,14 @@ final class DataSources {
         // A bean names itself if a later post-processor decorates it.
         boolean isBehindItsDecorator = named.contains(bean) && undecorated.get(bean) == source;
         if (!named.isEmpty() && !isBehindItsDecorator) return namedPools(bean);
+        if (dynamicRouters.containsKey(bean)) {
+            List<DataSource> found = new ArrayList<>();
+            dynamicRouters.get(bean).targets().forEach((key, target) -> {
+                boolean isLocal = properties.localDataSources().contains(key);
+                found.addAll(isLocal ? List.of(target) : pools(target, key));
+            });
+            return found;
+        }
         if (source instanceof AbstractRoutingDataSource router) {
             List<DataSource> targets =
                     new ArrayList<>(router.getResolvedDataSources().values());
@@ -130,7 +159,7 @@ final class DataSources {
                 Synod cannot enlist the connections of '%s', because its %s is not a registered pool.
                 Declare each pool as a bean that no post-processor depends on.
                 For a wrapper or router, name those beans in synod.pools-behind.BEAN.
-                For a pool other than HikariCP, declare Synod.register(ConnectionPool.of(pool, limit), name).
+                For a pool other than HikariCP or Druid, declare Synod.register(ConnectionPool.of(pool, limit), name).
                 If it never takes part in a transaction, list its bean in synod.local-data-sources.""";
         return new UsageException(message.formatted(name, type));
     }

@@ -4,6 +4,7 @@ import example.synod.RegisteredPool;
 import java.util.List;
 import java.util.function.BooleanSupplier;
 import javax.sql.DataSource;
+import org.springframework.aop.PointcutAdvisor;
 import org.springframework.aop.framework.ProxyFactory;
 import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.config.BeanPostProcessor;
@@ -38,6 +39,9 @@ final class EnlistingPostProcessor implements BeanPostProcessor, Ordered {
         if (bean.getClass() == CacheInterceptor.class) {
             return new ScopedCacheInterceptor((CacheInterceptor) bean, beans);
         }
+        if (DataSources.HAS_DYNAMIC_DATASOURCE && bean instanceof PointcutAdvisor advisor) {
+            return DynamicTransactions.adapt(advisor);
+        }
         if (bean instanceof TransactionAspectSupport aspect) RollbackRules.install(aspect);
         if (bean instanceof DataSourceTransactionManager manager) {
             return intercept(manager, dataSources.registeredPools(manager.getDataSource(), name), () -> false);
@@ -51,6 +55,7 @@ final class EnlistingPostProcessor implements BeanPostProcessor, Ordered {
     private Object interceptJpa(PlatformTransactionManager manager, String name) {
         List<RegisteredPool> pools = dataSources.registeredPools(HibernateSupport.dataSource(manager), name);
         if (pools.isEmpty()) return intercept(manager, pools, () -> false);
+        HibernateSupport.checkVersion();
         EntityTracker.install(HibernateSupport.sessionFactory(manager));
         boolean isCached = HibernateSupport.hasCache(manager);
         hasCache |= isCached;

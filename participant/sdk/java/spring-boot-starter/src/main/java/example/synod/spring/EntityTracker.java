@@ -39,7 +39,7 @@ final class EntityTracker implements PersistEventListener, MergeEventListener {
     }
 
     static void install(SessionFactoryImplementor factory) {
-        EventListenerRegistry registry = factory.getEventListenerRegistry();
+        EventListenerRegistry registry = factory.getEventEngine().getListenerRegistry();
         // Several transaction managers may share a factory.
         if (HibernateSupport.listeners(factory, EventType.MERGE).stream().anyMatch(EntityTracker.class::isInstance)) {
             return;
@@ -90,7 +90,13 @@ final class EntityTracker implements PersistEventListener, MergeEventListener {
 
     /** Returns false, which lets the update proceed. */
     private boolean onPreUpdate(PreUpdateEvent event) {
-        remember(event.getEntity(), event.getEntity(), event.getPersister().getEntityName(), event.getSession());
+        Scope scope = Scope.current();
+        if (scope != null) {
+            trackedIn(scope)
+                    .restorers
+                    .computeIfAbsent(
+                            event.getEntity(), entity -> versionRestorer(event.getPersister(), entity, entity));
+        }
         return false;
     }
 
@@ -103,12 +109,18 @@ final class EntityTracker implements PersistEventListener, MergeEventListener {
             boolean hasGeneratedId = persister.getIdentifierMapping() instanceof BasicEntityIdentifierMapping
                     && !persister.getGenerator().allowAssignedIdentifiers();
             Object id = hasGeneratedId ? persister.getIdentifier(unsaved, session) : null;
-            Object version = persister.isVersioned() ? persister.getVersion(unsaved) : null;
+            Runnable restoreVersion = versionRestorer(persister, entity, unsaved);
             return () -> {
                 if (hasGeneratedId) persister.setIdentifier(entity, id, session);
-                if (persister.isVersioned()) persister.setValue(entity, persister.getVersionPropertyIndex(), version);
+                restoreVersion.run();
             };
         });
+    }
+
+    private static Runnable versionRestorer(EntityPersister persister, Object entity, Object unsaved) {
+        if (!persister.isVersioned()) return () -> {};
+        Object version = persister.getVersion(unsaved);
+        return () -> persister.getVersionMapping().getVersionAttribute().setValue(entity, version);
     }
 
     private TrackedEntities trackedIn(Scope scope) {

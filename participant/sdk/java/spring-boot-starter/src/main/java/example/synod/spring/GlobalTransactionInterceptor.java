@@ -126,9 +126,13 @@ final class GlobalTransactionInterceptor implements MethodInterceptor {
             if (error.getCause() instanceof RequestedRollback rollback) return rollback.value;
             // Existing code catches Spring's exception for a deadlock. Its other types would hide that a retry may
             // help.
-            throw error instanceof RetryableException && error.getCause() instanceof TransientDataAccessException own
-                    ? own
-                    : error;
+            if (error instanceof RetryableException retryable
+                    && error.getCause() instanceof TransientDataAccessException own) {
+                // StatusResolver looks for this. The error itself would form a cycle with its cause.
+                if (retryable.status() == 503) own.addSuppressed(new RetryableException(error.getMessage(), null));
+                throw own;
+            }
+            throw error;
         }
     }
 

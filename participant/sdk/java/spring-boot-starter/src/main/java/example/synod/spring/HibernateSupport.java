@@ -8,6 +8,7 @@ import java.util.List;
 import java.util.Set;
 import java.util.stream.Stream;
 import javax.sql.DataSource;
+import org.hibernate.Version;
 import org.hibernate.engine.spi.SessionFactoryImplementor;
 import org.hibernate.engine.spi.SessionImplementor;
 import org.hibernate.event.spi.EventType;
@@ -25,6 +26,11 @@ final class HibernateSupport {
                     "org.springframework.orm.jpa.JpaTransactionManager", HibernateSupport.class.getClassLoader());
 
     private HibernateSupport() {}
+
+    /** The starter uses Hibernate's SPI and the name of one internal class, which any major version may change. */
+    static void checkVersion() {
+        VersionCheck.require("Hibernate", Version.getVersionString(), "6.6", "7");
+    }
 
     static boolean manages(Object manager) {
         return manager instanceof JpaTransactionManager;
@@ -46,7 +52,8 @@ final class HibernateSupport {
     static List<Object> listeners(SessionFactoryImplementor factory, EventType<?> type) {
         List<Object> found = new ArrayList<>();
         // This is the only way to visit them that is not deprecated.
-        factory.getEventListenerRegistry()
+        factory.getEventEngine()
+                .getListenerRegistry()
                 .getEventListenerGroup(type)
                 .fireEventOnEachListener(found, (listener, list) -> list.add(listener));
         return found;

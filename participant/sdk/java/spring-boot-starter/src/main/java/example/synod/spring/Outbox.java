@@ -25,6 +25,7 @@ public final class Outbox {
 
     /** Publishes a message if the transaction commits. It fails while the topic has no subscription. */
     public void publish(Event event) {
+        synod.requireEnabled();
         if (Scope.current() == null && !TransactionSynchronizationManager.hasResource(jdbc.getDataSource())) {
             throw new UsageException(
                     "publishing needs a transaction on the outbox's data source; make the method @Transactional");

@@ -3,6 +3,7 @@ package example.synod.spring;
 import example.synod.EnlistedConnection;
 import example.synod.RegisteredPool;
 import example.synod.Scope;
+import example.synod.UsageException;
 import java.lang.reflect.Modifier;
 import java.sql.Connection;
 import java.sql.SQLException;
@@ -65,9 +66,13 @@ record RouterGuard(DataSource router, String name, int poolCount) implements Met
             });
             RegisteredPool selected = enlisted.pool();
             if (selected == used.pool()) return;
-            throw scope.reject("'" + name + "' selects " + selected
-                    + ", but the open local transaction would run the statement on " + used.pool()
-                    + "; keep @SynodTransactional, and move @Transactional to the methods that use one database");
+            throw rejectOtherPool(scope, name, selected, used);
         }
+    }
+
+    static UsageException rejectOtherPool(Scope scope, String router, DataSource selected, EnlistedConnection used) {
+        return scope.reject("'" + router + "' selects " + selected
+                + ", but the open local transaction would run the statement on " + used.pool()
+                + "; keep @SynodTransactional, and move @Transactional to the methods that use one database");
     }
 }

@@ -1,8 +1,11 @@
 package example.synod.spring;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
+
 import example.synod.IncomingCall;
 import example.synod.SynodException;
 import example.synod.Transaction;
+import example.synod.json.JsonCodec;
 import jakarta.servlet.FilterChain;
 import jakarta.servlet.ServletContext;
 import jakarta.servlet.ServletException;
@@ -13,13 +16,14 @@ import java.io.IOException;
 import java.util.Map;
 import org.springframework.util.ClassUtils;
 import org.springframework.web.filter.OncePerRequestFilter;
-import tools.jackson.databind.json.JsonMapper;
 
 /**
  * Rejects a request that carries a transaction to any servlet but Spring MVC's, where {@link JoinFilter} checks the
  * route.
  */
 final class ServletGuard extends OncePerRequestFilter {
+    private static final JsonCodec JSON = JsonCodec.standard();
+
     @Override
     protected boolean shouldNotFilter(HttpServletRequest request) {
         return request.getHeader(Transaction.CONTEXT_HEADER) == null || reachesSpringMvc(request);
@@ -43,7 +47,7 @@ final class ServletGuard extends OncePerRequestFilter {
         Map<String, Object> problem = Map.of("status", error.status(), "detail", error.getMessage());
         response.setStatus(error.status());
         response.setContentType("application/problem+json");
-        response.getOutputStream().write(JsonMapper.shared().writeValueAsBytes(problem));
+        response.getOutputStream().write(JSON.encode(problem).getBytes(UTF_8));
     }
 
     private static boolean reachesSpringMvc(HttpServletRequest request) {

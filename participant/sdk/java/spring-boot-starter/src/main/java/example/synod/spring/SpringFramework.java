@@ -38,6 +38,7 @@ final class SpringFramework implements TransactionFramework {
 
     @Override
     public void beforeScope() {
+        if (DataSources.HAS_DYNAMIC_DATASOURCE) DynamicTransactions.requireNone();
         boolean holdsConnection = TransactionSynchronizationManager.getResourceMap().values().stream()
                 .anyMatch(ConnectionHolder.class::isInstance);
         if (holdsConnection || TransactionSynchronizationManager.isActualTransactionActive()) {

@@ -1,5 +1,6 @@
 package example.synod.spring;
 
+import example.synod.Synod;
 import example.synod.UsageException;
 import java.lang.reflect.Method;
 import java.lang.reflect.Modifier;
@@ -31,6 +32,10 @@ record StartupChecks(ConfigurableListableBeanFactory beans) {
             List.of(Future.class, CompletionStage.class, Callable.class);
 
     void checkBeans() {
+        reject(
+                !(beans.getBean(Synod.class).framework() instanceof SpringFramework),
+                "a Synod bean that is unaware of Spring's transactions",
+                "build it from the Synod.Builder that the starter provides as a bean");
         DataSources sources = beans.getBean(EnlistingPostProcessor.class).dataSources;
         beans.getBeansOfType(DataSource.class).forEach((name, source) -> sources.registeredPools(source, name));
         beans.getBeansOfType(JdbcTemplate.class).forEach((name, template) -> {
@@ -51,6 +56,11 @@ record StartupChecks(ConfigurableListableBeanFactory beans) {
     }
 
     void checkMethod(String bean, Class<?> type, Method method) {
+        if (DataSources.HAS_DYNAMIC_DATASOURCE
+                && hasAnnotation(method, "com.baomidou.dynamic.datasource.annotation.DsTxEventListener")) {
+            throw new UsageException("Synod does not support @DsTxEventListener on " + method
+                    + ", which would miss the events of a global transaction; use @TransactionalEventListener");
+        }
         boolean listens = AnnotatedElementUtils.hasAnnotation(method, SynodListener.class);
         boolean joins = AnnotatedElementUtils.hasAnnotation(method, SynodJoin.class);
         boolean initiates = AnnotatedElementUtils.hasAnnotation(method, SynodTransactional.class);
@@ -69,7 +79,7 @@ record StartupChecks(ConfigurableListableBeanFactory beans) {
         reject(
                 configuration.isCacheEnabled() && !configuration.getCacheNames().isEmpty(),
                 "the second-level cache of MyBatis, which is filled before the commit",
-                "set mybatis.configuration.cache-enabled=false");
+                "set mybatis.configuration.cache-enabled=false, or the same under mybatis-plus");
         if (configuration.getEnvironment() != null) {
             sources.registeredPools(configuration.getEnvironment().getDataSource(), name);
         }

@@ -1,17 +1,20 @@
 package example.synod.spring;
 
+import com.fasterxml.jackson.databind.ObjectMapper;
+import example.synod.ScopeListener;
 import example.synod.Step;
 import example.synod.Synod;
-import example.synod.SynodException;
 import example.synod.UsageException;
+import example.synod.feign.SynodCapability;
+import example.synod.json.Jackson2Codec;
+import example.synod.json.Jackson3Codec;
+import example.synod.json.JsonCodec;
 import io.micrometer.observation.ObservationRegistry;
-import java.sql.Connection;
-import java.sql.ResultSet;
-import java.sql.SQLException;
 import java.time.Duration;
 import java.time.temporal.ChronoUnit;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Supplier;
+import java.util.stream.Stream;
 import javax.net.ssl.SSLContext;
 import javax.sql.DataSource;
 import org.springframework.aop.Advisor;
@@ -32,30 +35,39 @@ import org.springframework.boot.autoconfigure.condition.ConditionalOnWebApplicat
 import org.springframework.boot.context.properties.EnableConfigurationProperties;
 import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.boot.convert.DurationStyle;
-import org.springframework.boot.flyway.autoconfigure.FlywayConfigurationCustomizer;
-import org.springframework.boot.health.autoconfigure.contributor.ConditionalOnEnabledHealthIndicator;
-import org.springframework.boot.health.contributor.Health;
-import org.springframework.boot.health.contributor.HealthIndicator;
 import org.springframework.boot.ssl.SslBundles;
-import org.springframework.boot.web.context.reactive.ReactiveWebApplicationContext;
+import org.springframework.cloud.openfeign.FeignBuilderCustomizer;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Conditional;
 import org.springframework.context.annotation.Configuration;
+import org.springframework.context.annotation.Import;
 import org.springframework.context.annotation.Role;
 import org.springframework.core.Ordered;
 import org.springframework.core.env.Environment;
-import org.springframework.jdbc.UncategorizedSQLException;
+import org.springframework.util.ClassUtils;
 import org.springframework.util.function.SingletonSupplier;
 import org.springframework.web.servlet.handler.MappedInterceptor;
 import tools.jackson.databind.json.JsonMapper;
 
-/** Connects to the agent, enlists every data source, and implements the annotations of this package. */
-@AutoConfiguration(afterName = "org.springframework.boot.jdbc.autoconfigure.DataSourceAutoConfiguration")
+/**
+ * Connects to the agent, enlists every data source, and implements the annotations of this package.
+ *
+ * <p>The beans that guard atomicity cannot be replaced; the others back off. With {@code synod.enabled=false}, data
+ * sources and transaction managers stay as they are, and the annotations fail when they are used.
+ */
+@AutoConfiguration(
+        afterName = {
+            "org.springframework.boot.autoconfigure.jdbc.DataSourceAutoConfiguration",
+            "org.springframework.boot.jdbc.autoconfigure.DataSourceAutoConfiguration"
+        })
+@Import({Boot3Configuration.class, Boot4Configuration.class})
 @EnableConfigurationProperties(SynodProperties.class)
 public final class SynodAutoConfiguration {
     @Bean
+    @Conditional(EnabledCondition.class)
     static EnlistingPostProcessor synodPostProcessor(ConfigurableListableBeanFactory beans, Environment environment) {
-        return new EnlistingPostProcessor(beans, new DataSources(beans, bind(environment)));
+        return new EnlistingPostProcessor(beans, new DataSources(beans, SynodProperties.of(environment)));
     }
 
     /** Without it, the annotation would be ignored silently. */
@@ -71,7 +83,7 @@ public final class SynodAutoConfiguration {
                 .bind("spring.transaction.default-timeout", String.class)
                 .map(timeout -> DurationStyle.detectAndParse(timeout, ChronoUnit.SECONDS)
                         .plus(GlobalTransactionInterceptor.TIMEOUT_GRACE))
-                .orElse(bind(environment).deadline());
+                .orElse(SynodProperties.of(environment).deadline());
         var pointcut = new AnnotationMatchingPointcut(null, SynodTransactional.class, true);
         var advisor = new DefaultPointcutAdvisor(pointcut, new GlobalTransactionInterceptor(beans, deadline));
         advisor.setOrder(Ordered.LOWEST_PRECEDENCE - 1);
@@ -79,6 +91,7 @@ public final class SynodAutoConfiguration {
     }
 
     @Bean
+    @Conditional(EnabledCondition.class)
     static GuardedListenerFactory synodListenerFactory() {
         return new GuardedListenerFactory();
     }
@@ -89,11 +102,6 @@ public final class SynodAutoConfiguration {
         return LazyInitializationExcludeFilter.forBeanTypes(Step.Runner.class);
     }
 
-    /** The bean does not exist yet when post-processors are created. */
-    private static SynodProperties bind(Environment environment) {
-        return Binder.get(environment).bindOrCreate("synod", SynodProperties.class);
-    }
-
     /** Follows a bundle that Spring reloads. */
     private static Supplier<SSLContext> tls(SslBundles bundles, String name) {
         var current = new AtomicReference<>(bundles.getBundle(name).createSslContext());
@@ -102,30 +110,59 @@ public final class SynodAutoConfiguration {
     }
 
     @Bean
-    Synod synod(
-            SynodProperties properties,
-            ObjectProvider<SslBundles> bundles,
-            ObjectProvider<JsonMapper> json,
-            ObjectProvider<ObservationRegistry> registry) {
+    @ConditionalOnMissingBean
+    JsonCodec synodJsonCodec(BeanFactory beans) {
+        ClassLoader loader = getClass().getClassLoader();
+        if (ClassUtils.isPresent("tools.jackson.databind.json.JsonMapper", loader)) {
+            JsonMapper mapper = beans.getBeanProvider(JsonMapper.class).getIfUnique();
+            if (mapper != null) return new Jackson3Codec(mapper);
+        }
+        if (ClassUtils.isPresent("com.fasterxml.jackson.databind.ObjectMapper", loader)) {
+            ObjectMapper mapper = beans.getBeanProvider(ObjectMapper.class).getIfUnique();
+            // The mappers for XML and YAML have this type too.
+            if (mapper != null && "JSON".equals(mapper.getFactory().getFormatName())) return new Jackson2Codec(mapper);
+        }
+        return JsonCodec.standard();
+    }
+
+    @Bean
+    @ConditionalOnMissingBean
+    ScopeListener synodScopeListener(ObjectProvider<ObservationRegistry> registry) {
+        return new SpringScopeListener(
+                SingletonSupplier.of(() -> registry.getIfUnique(() -> ObservationRegistry.NOOP)));
+    }
+
+    /** An application that declares its own {@link Synod} starts from this. */
+    @Bean
+    Synod.Builder synodBuilder(
+            SynodProperties properties, ObjectProvider<SslBundles> bundles, JsonCodec json, ScopeListener listener) {
+        if (!properties.enabled()) return Synod.builder().disabledBy("synod.enabled=false");
         return Synod.builder()
                 .agent(properties.agent())
                 .tls(properties.sslBundle() == null ? null : tls(bundles.getObject(), properties.sslBundle()))
                 .schema(properties.schema())
-                .json(json.getIfUnique(JsonMapper::shared))
+                .json(json)
                 .framework(new SpringFramework())
-                .listener(new SpringScopeListener(
-                        SingletonSupplier.of(() -> registry.getIfUnique(() -> ObservationRegistry.NOOP))))
-                .build();
+                .listener(listener);
     }
 
     @Bean
-    SynodLifecycle synodLifecycle(
-            ConfigurableApplicationContext context, Synod synod, ObjectProvider<JsonMapper> json) {
-        if (context instanceof ReactiveWebApplicationContext) {
+    @ConditionalOnMissingBean
+    Synod synod(Synod.Builder builder) {
+        return builder.build();
+    }
+
+    @Bean
+    @Conditional(EnabledCondition.class)
+    SynodLifecycle synodLifecycle(ConfigurableApplicationContext context, Synod synod, JsonCodec json) {
+        // The interface's package depends on the version of Spring Boot.
+        boolean isReactive = Stream.of(ClassUtils.getAllInterfaces(context))
+                .anyMatch(type -> type.getSimpleName().endsWith("ReactiveWebApplicationContext"));
+        if (isReactive) {
             throw new UsageException(
                     "Synod does not support WebFlux, because a transaction belongs to one thread; use Spring MVC");
         }
-        return new SynodLifecycle(context.getBeanFactory(), synod, json.getIfUnique(JsonMapper::shared));
+        return new SynodLifecycle(context.getBeanFactory(), synod, json);
     }
 
     @Bean
@@ -153,6 +190,12 @@ public final class SynodAutoConfiguration {
             return new JoinFilter(synod);
         }
 
+        @Bean
+        @ConditionalOnMissingBean(name = "synodStatusResolver")
+        StatusResolver synodStatusResolver() {
+            return new StatusResolver();
+        }
+
         /** Every handler mapping finds this bean, also without Spring Boot's configuration of MVC. */
         @Bean
         MappedInterceptor synodJoinInterceptor(JoinFilter filter) {
@@ -161,48 +204,13 @@ public final class SynodAutoConfiguration {
     }
 
     @Configuration(proxyBeanMethods = false)
-    @ConditionalOnClass(HealthIndicator.class)
-    static class HealthConfiguration {
+    @ConditionalOnClass(FeignBuilderCustomizer.class)
+    static class FeignConfiguration {
+        /** Unlike a bean of the capability, this also reaches a client that does not inherit the configuration. */
         @Bean
-        @ConditionalOnEnabledHealthIndicator("synod")
-        @ConditionalOnMissingBean(name = "synodHealthIndicator")
-        HealthIndicator synodHealthIndicator(Synod synod) {
-            return () -> {
-                try {
-                    synod.ping();
-                    return Health.up().build();
-                } catch (SynodException error) {
-                    return Health.down(error).build();
-                }
-            };
-        }
-    }
-
-    @Configuration(proxyBeanMethods = false)
-    @ConditionalOnClass(FlywayConfigurationCustomizer.class)
-    static class FlywayConfiguration {
-        /**
-         * On MySQL, the agent's tables are in the application's database, and Flyway rejects a first migration there.
-         */
-        @Bean
-        FlywayConfigurationCustomizer synodFlywayCustomizer() {
-            return flyway -> {
-                try (Connection connection = flyway.getDataSource().getConnection()) {
-                    if (connection.getMetaData().getDatabaseProductName().equals("PostgreSQL")
-                            || flyway.getSchemas().length > 1) {
-                        return;
-                    }
-                    String database =
-                            flyway.getSchemas().length > 0 ? flyway.getSchemas()[0] : flyway.getDefaultSchema();
-                    ResultSet tables = connection
-                            .getMetaData()
-                            .getTables(database == null ? connection.getCatalog() : database, null, "%", null);
-                    while (tables.next()) if (!tables.getString("TABLE_NAME").startsWith("synod_")) return;
-                    flyway.baselineOnMigrate(true).baselineVersion("0");
-                } catch (SQLException error) {
-                    throw new UncategorizedSQLException("listing the tables before Flyway's migration", null, error);
-                }
-            };
+        @ConditionalOnMissingBean(value = SynodCapability.class, name = "synodFeignCustomizer")
+        FeignBuilderCustomizer synodFeignCustomizer(SynodProperties properties) {
+            return builder -> builder.addCapability(new SynodCapability(properties.localFeignClients()));
         }
     }
 }

@@ -1,7 +1,10 @@
 package example.synod.spring;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
+
 import example.synod.Message;
 import example.synod.Synod;
+import example.synod.json.JsonCodec;
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
 import java.time.Duration;
@@ -17,16 +20,15 @@ import org.springframework.core.MethodIntrospector;
 import org.springframework.core.annotation.AnnotatedElementUtils;
 import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
-import tools.jackson.databind.json.JsonMapper;
 
 /** Runs the startup checks, registers the listeners, and runs the workers. */
 final class SynodLifecycle implements SmartInitializingSingleton, SmartLifecycle {
     private final ConfigurableListableBeanFactory beans;
     private final Synod synod;
-    private final JsonMapper json;
+    private final JsonCodec json;
     private volatile boolean isRunning;
 
-    SynodLifecycle(ConfigurableListableBeanFactory beans, Synod synod, JsonMapper json) {
+    SynodLifecycle(ConfigurableListableBeanFactory beans, Synod synod, JsonCodec json) {
         this.beans = beans;
         this.synod = synod;
         this.json = json;
@@ -62,7 +64,7 @@ final class SynodLifecycle implements SmartInitializingSingleton, SmartLifecycle
         ReflectionUtils.makeAccessible(invocable);
         DataSource source = listener.dataSource().isEmpty()
                 ? beans.getBean(DataSource.class)
-                : beans.getBean(listener.dataSource(), DataSource.class);
+                : beans.getBean(EnlistingPostProcessor.class).dataSources.named(listener.dataSource());
         Duration timeout = listener.timeout().isEmpty()
                 ? null
                 : DurationStyle.detectAndParse(beans.resolveEmbeddedValue(listener.timeout()));
@@ -70,7 +72,7 @@ final class SynodLifecycle implements SmartInitializingSingleton, SmartLifecycle
                 beans.resolveEmbeddedValue(listener.value()), source, listener.concurrency(), timeout, message -> {
                     Object argument = method.getParameterTypes()[0] == Message.class
                             ? message
-                            : json.readValue(message.body(), json.constructType(method.getGenericParameterTypes()[0]));
+                            : json.decode(new String(message.body(), UTF_8), method.getGenericParameterTypes()[0]);
                     try {
                         new LocalTransactions.Outermost(ClassUtils.getQualifiedMethodName(method, type))
                                 .run(() -> invocable.invoke(target, argument));

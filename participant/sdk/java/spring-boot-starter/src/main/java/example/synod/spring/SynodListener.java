@@ -21,7 +21,7 @@ public @interface SynodListener {
     /** The topic. */
     String value();
 
-    /** The name of the data source's bean, unless it is the primary one. */
+    /** The name of the data source's bean, or its name in dynamic-datasource, unless it is the primary one. */
     String dataSource() default "";
 
     /** The number of messages that this process handles at once. The pool needs one connection more. */

@@ -5,8 +5,6 @@ import example.synod.Transaction;
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.io.InputStream;
-import java.io.InterruptedIOException;
-import java.net.http.HttpTimeoutException;
 import org.springframework.http.HttpHeaders;
 import org.springframework.http.HttpRequest;
 import org.springframework.http.HttpStatusCode;
@@ -30,28 +28,35 @@ public final class SynodRequestInterceptor implements ClientHttpRequestIntercept
         OutgoingCall call = txn.beginCall(request.getMethod().name(), request.getMethod() + " " + request.getURI());
         call.headers().forEach((name, value) -> {
             // The application's own span is a closer parent.
-            if (name.equals(Transaction.CONTEXT_HEADER) || !request.getHeaders().containsHeader(name)) {
+            if (name.equals(Transaction.CONTEXT_HEADER) || request.getHeaders().getFirst(name) == null) {
                 request.getHeaders().set(name, value);
             }
         });
         BufferedResponse buffered;
+        String votes;
         try (ClientHttpResponse response = execution.execute(request, body)) {
+            votes = response.getHeaders().getFirst(Transaction.VOTES_HEADER);
             buffered = new BufferedResponse(
                     response.getStatusCode(),
                     response.getStatusText(),
-                    HttpHeaders.copyOf(response.getHeaders()),
+                    withoutVotes(response.getHeaders()),
                     response.getBody().readAllBytes());
         } catch (IOException | RuntimeException error) {
-            boolean isOutage = error instanceof IOException
-                    && !(error instanceof InterruptedIOException || error instanceof HttpTimeoutException);
-            call.fail(error, isOutage, null);
+            call.fail(error, OutgoingCall.isOutage(error), null);
             throw error;
         }
-        call.complete(buffered.getStatusCode.value(), buffered.getHeaders.getFirst(Transaction.VOTES_HEADER));
-        // A handler that forwards this response must not forward the votes as its own.
-        buffered.getHeaders.remove(Transaction.VOTES_HEADER);
+        call.complete(buffered.getStatusCode.value(), votes);
         buffered.getHeaders.set(Transaction.CALL_HEADER, call.id());
         return buffered;
+    }
+
+    /** A handler that forwards the response must not forward the votes as its own. */
+    private static HttpHeaders withoutVotes(HttpHeaders headers) {
+        HttpHeaders copy = new HttpHeaders();
+        headers.forEach((name, values) -> {
+            if (!name.equalsIgnoreCase(Transaction.VOTES_HEADER)) copy.addAll(name, values);
+        });
+        return copy;
     }
 
     private record BufferedResponse(

@@ -1,6 +1,7 @@
 package example.synod.spring;
 
 import example.synod.UsageException;
+import java.util.stream.Stream;
 import org.springframework.boot.SpringBootVersion;
 import org.springframework.context.ApplicationContextInitializer;
 import org.springframework.context.ConfigurableApplicationContext;
@@ -9,9 +10,15 @@ import org.springframework.context.ConfigurableApplicationContext;
 final class VersionCheck implements ApplicationContextInitializer<ConfigurableApplicationContext> {
     @Override
     public void initialize(ConfigurableApplicationContext context) {
-        String version = SpringBootVersion.getVersion();
-        if (version != null && !version.startsWith("4.")) {
-            throw new UsageException("Synod does not support Spring Boot " + version + "; use Spring Boot 4");
+        require("Spring Boot", SpringBootVersion.getVersion(), "3.5", "4");
+    }
+
+    /** Throws unless the version belongs to one of these releases. A repackaged jar may not know its version. */
+    static void require(String library, String version, String... releases) {
+        boolean isKnown = version != null && version.matches("\\d.*");
+        if (isKnown && Stream.of(releases).noneMatch(release -> version.startsWith(release + "."))) {
+            throw new UsageException("Synod does not support %s %s; use %s %s"
+                    .formatted(library, version, library, String.join(" or ", releases)));
         }
     }
 }

@@ -1,0 +1,63 @@
+package example.synod;
+
+import java.util.Base64;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
+
+/**
+ * A reply of the agent, or a part of one.
+ *
+ * @param value the decoded JSON, which is null for an absent field too
+ */
+record Reply(Object value) {
+    static final Reply ABSENT = new Reply(null);
+
+    Reply get(String field) {
+        return value instanceof Map<?, ?> fields ? new Reply(fields.get(field)) : ABSENT;
+    }
+
+    boolean has(String field) {
+        return get(field).isPresent();
+    }
+
+    boolean isPresent() {
+        return value != null;
+    }
+
+    List<String> fieldNames() {
+        if (!(value instanceof Map<?, ?> fields)) return List.of();
+        return fields.keySet().stream().map(String.class::cast).toList();
+    }
+
+    List<String> asStrings() {
+        if (!(value instanceof List<?> elements)) return List.of();
+        return elements.stream().map(String.class::cast).toList();
+    }
+
+    /** Returns the empty string if the value is absent. */
+    String asString() {
+        return asString("");
+    }
+
+    String asString(String ifAbsent) {
+        return Objects.toString(value, ifAbsent);
+    }
+
+    /** Returns 0 if the value is absent. It also accepts a decimal string, which is how tokens are sent. */
+    long asLong() {
+        return Long.parseLong(asString("0"));
+    }
+
+    int asInt() {
+        return Math.toIntExact(asLong());
+    }
+
+    boolean asBoolean(boolean ifAbsent) {
+        return value instanceof Boolean flag ? flag : ifAbsent;
+    }
+
+    byte[] asBytes() {
+        return Base64.getDecoder().decode(asString());
+    }
+}

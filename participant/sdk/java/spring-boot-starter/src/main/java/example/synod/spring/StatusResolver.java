@@ -1,0 +1,67 @@
+package example.synod.spring;
+
+import example.synod.Scope;
+import example.synod.SynodException;
+import jakarta.servlet.http.HttpServletRequest;
+import jakarta.servlet.http.HttpServletResponse;
+import java.io.IOException;
+import java.lang.System.Logger.Level;
+import java.util.List;
+import java.util.Objects;
+import java.util.stream.Stream;
+import org.springframework.dao.TransientDataAccessException;
+import org.springframework.web.servlet.HandlerExceptionResolver;
+import org.springframework.web.servlet.ModelAndView;
+import org.springframework.web.servlet.config.annotation.WebMvcConfigurer;
+import org.springframework.web.servlet.mvc.support.DefaultHandlerExceptionResolver;
+
+/**
+ * Gives Synod's errors their HTTP status, unless the application handles them. The body is the application's error
+ * page, since the client may be the public.
+ */
+final class StatusResolver implements HandlerExceptionResolver, WebMvcConfigurer {
+    private static final System.Logger LOG = System.getLogger("synod");
+
+    /** The causes of an exception may form a cycle. */
+    private static final int MAX_CAUSES = 16;
+
+    /**
+     * Puts this before Spring's last resolver. That may take a connection that a callee has closed for the client's
+     * own, and then leaves the status at 200.
+     */
+    @Override
+    public void extendHandlerExceptionResolvers(List<HandlerExceptionResolver> resolvers) {
+        resolvers.stream()
+                .filter(DefaultHandlerExceptionResolver.class::isInstance)
+                .findFirst()
+                .ifPresent(last -> resolvers.add(resolvers.indexOf(last), this));
+    }
+
+    @Override
+    public ModelAndView resolveException(
+            HttpServletRequest request, HttpServletResponse response, Object handler, Exception error) {
+        // In a route that joins, JoinFilter responds after the vote.
+        if (Scope.current() != null || response.isCommitted()) return null;
+        SynodException own = SynodException.find(error).orElseGet(() -> attachedToConflict(error));
+        if (own == null) return null;
+
+        if (own.status() >= 500) LOG.log(Level.ERROR, "the request for " + request.getRequestURI() + " failed", error);
+        try {
+            response.sendError(own.status(), own.getMessage());
+        } catch (IOException disconnected) {
+            LOG.log(Level.DEBUG, "cannot send an error's status", disconnected);
+        }
+        return new ModelAndView();
+    }
+
+    /** {@link GlobalTransactionInterceptor} throws Spring's exception for a conflict, with Synod's as suppressed. */
+    private static SynodException attachedToConflict(Throwable error) {
+        return Stream.iterate(error, Objects::nonNull, Throwable::getCause)
+                .limit(MAX_CAUSES)
+                .filter(TransientDataAccessException.class::isInstance)
+                .flatMap(conflict -> Stream.of(conflict.getSuppressed()))
+                .flatMap(suppressed -> SynodException.find(suppressed).stream())
+                .findFirst()
+                .orElse(null);
+    }
+}
