@@ -223,6 +223,9 @@ public class SpringAdapter {
                 beans.getBean(LedgerMapper.class).execute(sql);
             } else if (database.equals("a") && LIBRARY.equals("jooq")) {
                 beans.getBean(DSLContext.class).execute(sql);
+            } else if (sql.startsWith("UPDATE")) {
+                // With `execute`, MySQL's driver would first ask whether the session is read-only.
+                new JdbcTemplate(databases.get(database)).update(sql);
             } else {
                 executeOnPool(database, sql);
             }
