@@ -1,11 +1,14 @@
 /** Error statuses and mistakes, with each server framework and with axios. It creates a database beside `POSTGRES_URL`. */
 
 import assert from 'node:assert/strict';
-import type { Server } from 'node:http';
+import { once } from 'node:events';
+import { createServer, type Server } from 'node:http';
 import type { AddressInfo } from 'node:net';
 import { after, type TestContext, test } from 'node:test';
+import { getRequestListener } from '@hono/node-server';
 import axios, { AxiosError } from 'axios';
 import { fastify } from 'fastify';
+import { Hono } from 'hono';
 import pg from 'pg';
 import {
   AbortedError,
@@ -18,6 +21,8 @@ import {
 } from 'synod-sdk';
 import { inTransaction } from 'synod-sdk/axios';
 import { install, join } from 'synod-sdk/fastify';
+import * as withHono from 'synod-sdk/hono';
+import { register } from 'synod-sdk/pg';
 import { startDevAgent } from 'synod-sdk/testing';
 import { type Service, servers } from './servers.ts';
 
@@ -50,6 +55,7 @@ for (const [name, listen] of Object.entries(servers)) {
       [new RetryableError('a conflict'), 503],
       [new Error('wrapped by a library', { cause: new RetryableError('a conflict') }), 503],
       [new DeadlineExceededError('too late'), 504],
+      [new Error('wrapped by a library', { cause: new DeadlineExceededError('too late') }), 504],
     ] as const) {
       cause = error;
       assert.equal((await http.post('/initiate', {})).status, status, error.message);
@@ -59,8 +65,53 @@ for (const [name, listen] of Object.entries(servers)) {
         await txn.discard(response);
       });
     }
+    service.respond = () =>
+      Promise.reject(new Error('wrapped by the route', { cause: new RetryableError('a conflict') }));
+    assert.equal((await http.post('/initiate', {})).status, 503);
+  });
+
+  if (!name.startsWith('nest')) continue;
+  test(`${name} guards the pools in a handler of \`app.use\``, async (t) => {
+    const pool = register(new pg.Pool({ connectionString: process.env.POSTGRES_URL }));
+    t.after(() => pool.end());
+    const service = {
+      synod: () => synod,
+      callee: async () => 200,
+      respond: () => pool.query('SELECT').then(() => ({})),
+    };
+    const url = `${urlOf(t, await listen(service, 0))}/mounted`;
+    const request = { method: 'POST', body: '{}' };
+    assert.equal((await fetch(url, request)).status, 200);
+    await synod.transaction(async (txn) => {
+      const response = await txn.fetch(url, request);
+      assert.match(await response.text(), /POST \/mounted, which carries a transaction/);
+      await txn.discard(response);
+    });
   });
 }
+
+test("a handler of Hono may set `res`, and `txn.fetch` works with its server's global `Response`", async (t) => {
+  const handler = withHono.join(synod, (c) => {
+    c.res = c.body(null, 204);
+    return c.res;
+  });
+  const app = new Hono().use(withHono.middleware({ joins: ['POST /'] })).post('/', handler);
+  const server = createServer(getRequestListener(app.fetch)).listen(0, '127.0.0.1');
+  await once(server, 'listening');
+  const { value } = await synod.transaction((txn) => txn.fetch(urlOf(t, server), { method: 'POST' }));
+  assert.equal(value.status, 204);
+});
+
+test('an unsupported Fastify or HTTP client is rejected by name', async () => {
+  assert.throws(
+    () => install(Object.create(fastify(), { version: { value: '4.29.1' } })),
+    /Fastify 4.29.1 is not supported/,
+  );
+  await assert.rejects(
+    synod.transaction((txn) => inTransaction(txn, fetch as never)),
+    /instance of axios 1/,
+  );
+});
 
 test('Fastify commits only an explicit success, whatever its error handler responds', async (t) => {
   const app = fastify().setErrorHandler((error, _request, reply) => reply.code(200).send(String(error)));
@@ -141,11 +192,20 @@ test("axios keeps its instance's behaviour, and each repeated request is a call"
     synod.transaction((txn) => post(txn, { responseType: 'stream' })),
     /whole response/,
   );
+  await assert.rejects(
+    synod.transaction((txn) => http.post('/echo', inTransaction(txn, http)).catch(() => {})),
+    /third argument/,
+  );
 
   // A framework would respond with the callee's 504, and a proxy would repeat the step.
   const step = synod.step('payment', { try() {}, cancel() {} });
   await assert.rejects(
     synod.transaction((txn) => step(txn, null).then(() => post(txn))),
+    { status: 500 },
+  );
+  const wrapped = new Error('wrapped', { cause: new DeadlineExceededError('too late') });
+  await assert.rejects(
+    synod.transaction((txn) => step(txn, null).then(() => Promise.reject(wrapped))),
     { status: 500 },
   );
 });

@@ -102,6 +102,39 @@ test('MikroORM is rejected by name', async () => {
   }
 });
 
+test('unsupported objects, dialects and options are rejected by name', async (t) => {
+  const url = urls.postgres;
+  const serializable = new DataSource({ type: 'postgres', url, isolationLevel: 'SERIALIZABLE' });
+  await serializable.initialize();
+  t.after(() => serializable.destroy());
+  assert.throws(() => withTypeorm.register(serializable), /isolation level/);
+  assert.throws(
+    () => withTypeorm.register(serializable.manager as never),
+    /EntityManager.*takes a DataSource/,
+  );
+  const cockroach = Object.assign(new DataSource({ type: 'cockroachdb', url, timeTravelQueries: false }), {
+    isInitialized: true,
+  });
+  assert.throws(() => withTypeorm.register(cockroach), /its type is 'cockroachdb'/);
+
+  assert.throws(
+    () => withSequelize.register(new Sequelize({ dialect: 'mariadb', dialectModule: mysql })),
+    /its dialect is 'mariadb'/,
+  );
+  assert.throws(
+    () => withSequelize.register(new Sequelize(url, { isolationLevel: 'SERIALIZABLE' })),
+    /`isolationLevel`/,
+  );
+
+  const pool = withPg.register(new pg.Pool({ connectionString: url }));
+  const db = new Kysely({ dialect: new PostgresDialect({ pool }) });
+  t.after(() => db.destroy());
+  await assert.rejects(
+    db.transaction().execute((local) => withKysely.register(local, pool)),
+    /root Kysely instance/,
+  );
+});
+
 test('a second copy of the SDK does not load', () => {
   const path = require.resolve('synod-sdk').replace('index.js', 'ambient.js');
   assert.equal(require('synod-sdk').Synod, Synod);
@@ -219,6 +252,36 @@ for (const database of ['postgres', 'mysql'] as const) {
       assert.deepEqual(await (await enlist(undefined, accounts)).names(), []);
     });
 
+    test("a QueryRunner's transaction is rejected inside a scope, and around one", async (t) => {
+      const { dataSource, accounts } = await open(t);
+      await assertRejected(() => dataSource.createQueryRunner().startTransaction(), unenlisted);
+      await assertRejected(
+        async (txn) => (await enlist(txn, dataSource)).queryRunner?.startTransaction(),
+        /enlisted QueryRunner cannot start/,
+      );
+      const runner = dataSource.createQueryRunner();
+      await runner.startTransaction();
+      const local = runner.manager.getRepository(accountSchema);
+      await assertRejected(() => local.save({ name: 'a' }), unenlisted);
+      await assertRejected((txn) => enlist(txn, local), /open local transaction/);
+      await assertRejected((txn) => enlist(txn, runner.manager), /open local transaction/);
+      await runner.commitTransaction();
+      await runner.release();
+      assert.deepEqual(await accounts.names(), []);
+    });
+
+    test("concurrent calls of `save` fail with the database's error, unless it is caught", async (t) => {
+      const { accounts } = await open(t);
+      await accounts.save({ name: 'a' });
+      const work = async (txn: Transaction) => {
+        const enlisted = await enlist(txn, accounts);
+        await Promise.all([enlisted.save({ name: 'a' }), enlisted.save({ name: 'b' })]);
+      };
+      await assert.rejects(synod.transaction(work), /duplicate/i);
+      await assertRejected(work, /one after the other/);
+      assert.deepEqual(await accounts.names(), ['a']);
+    });
+
     test('`save` stays atomic, and locks work', async (t) => {
       const { accounts } = await open(t);
       await commit(async (txn) => {
@@ -321,7 +384,7 @@ for (const database of ['postgres', 'mysql'] as const) {
       const Wallet = sequelize.define(
         'wallet',
         { name: { type: DataTypes.STRING, unique: true } },
-        { version: true },
+        { version: true, paranoid: true },
       );
       await Wallet.sync({ force: true });
       const names = async () => (await Wallet.findAll({ order: ['name'] })).map((one) => one.get('name'));
@@ -333,6 +396,14 @@ for (const database of ['postgres', 'mysql'] as const) {
       const earlier = await sequelize.transaction();
       await assertRejected(() => Wallet.create({ name: 'a' }, { transaction: earlier }), unenlisted);
       await earlier.commit();
+      await assertRejected((txn) => Wallet.create({ name: 'a' }, { transaction: txn as never }), unenlisted);
+      for (const option of ['isolationLevel', 'deferrable']) {
+        await assertRejected(
+          async (txn) =>
+            sequelize.transaction({ transaction: await txn.enlist(sequelize), [option]: 'any' }, fail),
+          new RegExp(option),
+        );
+      }
       await assertRejected(() => sequelize.transaction(async () => {}), unenlisted);
       await assertRejected(
         async (txn) => sequelize.transaction({ transaction: await txn.enlist(sequelize) }),
@@ -345,7 +416,7 @@ for (const database of ['postgres', 'mysql'] as const) {
       assert.deepEqual(await names(), []);
     });
 
-    test('an instance can be saved again after an abort', async (t) => {
+    test('an instance can be saved again after an abort, with its private `_previousDataValues`', async (t) => {
       const { sequelize, Wallet, names } = await open(t);
       const changed = await Wallet.create({ name: 'a' });
       const added = Wallet.build({ name: 'c' });
@@ -356,8 +427,28 @@ for (const database of ['postgres', 'mysql'] as const) {
       };
       await abortAfter(work);
       assert.equal(added.get('id'), null);
+      assert.deepEqual(Object(changed.previous()).name, 'a');
       await commit(work);
       assert.deepEqual(await names(), ['b', 'c']);
+    });
+
+    test('a later `save` does not repeat an aborted `destroy`', async (t) => {
+      const { sequelize, Wallet, names } = await open(t);
+      const wallet = await Wallet.create({ name: 'a' });
+      await abortAfter(async (txn) => wallet.destroy({ transaction: await txn.enlist(sequelize) }));
+      await wallet.set('name', 'b').save();
+      assert.deepEqual(await names(), ['b']);
+    });
+
+    test("`retry` does not hide a statement's error", async (t) => {
+      const { sequelize } = await open(t);
+      const retry = { max: 2, match: [/missing/] };
+      await assert.rejects(
+        synod.transaction(async (txn) =>
+          sequelize.query('SELECT missing', { retry, transaction: await txn.enlist(sequelize) }),
+        ),
+        /missing/,
+      );
     });
 
     test('`findOrCreate` can be prepared, and a savepoint takes its hooks with it', async (t) => {

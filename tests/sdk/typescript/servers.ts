@@ -170,6 +170,11 @@ async function withNest(service: Service, port: number, platform: 'express' | 'f
       : new (await import('@nestjs/platform-fastify')).FastifyAdapter();
   const app = await NestFactory.create(Application, adapter, { logger: ['error'] });
   following(service, app.get(Synod));
+  app.use('/mounted', (request: IncomingMessage, response: ServerResponse) => {
+    nodeHandlers(service)
+      .other(request, response)
+      .catch((error) => http.sendProblem(response, error));
+  });
   await app.listen(port, host);
   return app.getHttpServer();
 }

@@ -58,7 +58,7 @@ export function findMisuse(action: string, remedy: string): UsageError | undefin
   if (context?.kind === 'request' && !context.hasJoined) {
     return new UsageError(
       `${action} while handling ${context.route}, which carries a transaction but has not joined it; ` +
-        'wrap its handler in `join`, and run the work of other middleware in `outside`',
+        'make its route join, and run the work of other middleware in `outside`',
     );
   }
   if (context?.kind !== 'scope') return undefined;

@@ -37,7 +37,26 @@ export function inTransaction<Adapter>(
     if ('isAxiosError' in result) throw result;
     return result;
   };
-  return { adapter: adapter as Adapter };
+  return new CallOptions(txn, adapter as Adapter);
+}
+
+/** Detects `axios.post(url, inTransaction(txn, axios))`, which would send the options as a body, and no transaction. */
+class CallOptions<Adapter> {
+  readonly adapter: Adapter;
+  readonly #txn: Transaction;
+
+  constructor(txn: Transaction, adapter: Adapter) {
+    this.#txn = txn;
+    this.adapter = adapter;
+  }
+
+  toJSON(): never {
+    const error = new UsageError(
+      "the result of `inTransaction` was used as a request's body; pass it as the third argument of `post`, `put` or `patch`",
+    );
+    this.#txn.fail(error);
+    throw error;
+  }
 }
 
 /** If `validateStatus` rejects the response, the result is axios's error, so that the application can discard that. */

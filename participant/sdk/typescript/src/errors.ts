@@ -109,8 +109,34 @@ export function isRepeatedByProxies(status: number): boolean {
   return status >= 502 && status <= 504;
 }
 
+/** Limits the search through an error's causes, which may form a cycle. */
+const maxCauseDepth = 16;
+
+/** Returns the error if it is Synod's, or else the first such cause. A wrapper with its own status ends the search. */
+export function findSynodError(error: unknown): SynodError | undefined {
+  let cause = error as DriverError | undefined;
+  for (let depth = 0; cause && depth < maxCauseDepth; depth++, cause = causeOf(cause)) {
+    if (cause instanceof SynodError) return cause;
+    if (ownStatus(cause)) break;
+  }
+  return undefined;
+}
+
+/** For a framework's error hook: gives an error the status of the Synod error that it wraps, if any, and returns it. */
+export function inheritStatus(error: unknown): unknown {
+  const cause = findSynodError(error);
+  if (!cause || cause === error || cause.status === 500) return error;
+  for (const name of ['status', 'statusCode', 'expose'] as const)
+    Reflect.set(Object(error), name, cause[name]);
+  return error;
+}
+
 /** Returns the status with which frameworks report an error, or `NaN`. */
 export function statusOf(error: unknown): number {
+  return ownStatus(findSynodError(error) ?? error);
+}
+
+function ownStatus(error: unknown): number {
   return Number(Object(error).status ?? Object(error).statusCode);
 }
 
@@ -169,7 +195,7 @@ export function describe(error: unknown) {
   let retryable = false;
   let unsent = false;
   let cause = error as DriverError | undefined;
-  for (let depth = 0; cause && depth < 16; depth++, cause = causeOf(cause)) {
+  for (let depth = 0; cause && depth < maxCauseDepth; depth++, cause = causeOf(cause)) {
     if (cause instanceof SynodError) return { ...described, retryable: cause instanceof RetryableError };
     const code = databaseCode(cause);
     if (code) return { ...described, retryable, code: String(code) };

@@ -2,7 +2,14 @@
 
 import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify';
 import { serveHttp } from './http.ts';
-import { contextHeader, type Synod, type Transaction, UsageError, unjoinedError } from './index.ts';
+import {
+  contextHeader,
+  inheritStatus,
+  type Synod,
+  type Transaction,
+  UsageError,
+  unjoinedError,
+} from './index.ts';
 
 /** Marks a route's `config`. */
 const joins = Symbol('joins');
@@ -25,8 +32,11 @@ export function install(app: Pick<FastifyInstance, 'addHook' | 'version'>): void
     const route = is404 ? 'an unknown route' : `${method} ${routeOptions.url}`;
     throw unjoinedError(route, 'wrap its handler in `join`, after `install`');
   });
-  // An error that was sent, or that the serializer has thrown, must abort even if the error handler responds with 200.
-  app.addHook('onError', async (request, _reply, error) => transactions.get(request)?.fail(error));
+  app.addHook('onError', async (request, _reply, error) => {
+    // An error that was sent, or that the serializer has thrown, must abort even if the error handler responds with 200.
+    transactions.get(request)?.fail(error);
+    inheritStatus(error);
+  });
 }
 
 /**

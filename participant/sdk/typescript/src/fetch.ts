@@ -16,10 +16,11 @@ export async function fetchIn(
     const signal = AbortSignal.any([request.signal, call.signal]);
     const received = await fetch(request, { redirect: 'manual', signal });
     const body = received.body && (await received.arrayBuffer());
-    const { status, statusText, headers } = received;
-    const response = new Response(body, { status, statusText, headers });
+    const { status, statusText } = received;
     // A handler that forwards this response must not forward the votes as its own.
-    response.headers.delete(votesHeader);
-    return { response, status, votes: headers.get(votesHeader) };
+    const headers = new Headers(received.headers);
+    headers.delete(votesHeader);
+    const response = new Response(body, { status, statusText, headers });
+    return { response, status, votes: received.headers.get(votesHeader) };
   });
 }

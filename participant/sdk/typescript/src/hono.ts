@@ -4,9 +4,9 @@ import type { Context, MiddlewareHandler } from 'hono';
 import {
   contextHeader,
   expectJoin,
+  findSynodError,
   type MiddlewareOptions,
   type Synod,
-  SynodError,
   type Transaction,
   UsageError,
 } from './index.ts';
@@ -27,8 +27,8 @@ export function middleware(options: MiddlewareOptions = {}): MiddlewareHandler {
     if (rejection) return rejection;
     admitted.add(context);
     await (raw.headers.has(contextHeader) ? expectJoin(`${method} ${path}`, next) : next());
-    const { error, res } = context;
-    if (error instanceof SynodError && res.status === 500 && error.status !== 500) {
+    const error = findSynodError(context.error);
+    if (error && context.res.status === 500 && error.status !== 500) {
       // Hono copies the previous response's headers.
       for (const name of ['content-length', 'content-encoding']) context.header(name, undefined);
       context.res = web.problemResponse(error);
@@ -55,6 +55,8 @@ export function join<C extends Context>(
       for (const [name, value] of Object.entries(headers)) context.res.headers.set(name, value);
       throw error;
     };
-    return web.serveRequest(synod, context.req.raw, (txn) => handler(context, txn), rethrow);
+    // Hono would ignore the returned response if the handler has set this property.
+    context.res = await web.serveRequest(synod, context.req.raw, (txn) => handler(context, txn), rethrow);
+    return context.res;
   };
 }

@@ -6,6 +6,8 @@ import {
   AbortedError,
   contextHeader,
   expectJoin,
+  findSynodError,
+  inheritStatus,
   joinMatcher,
   type MiddlewareOptions,
   problemDetail,
@@ -31,6 +33,7 @@ export function middleware(options: MiddlewareOptions = {}) {
     next: () => void,
   ): void => {
     admitted.add(request);
+    addErrorHandler(Object(request).app);
     const [path] = (request.originalUrl ?? request.url ?? '').split('?');
     const route = `${request.method} ${path}`;
     if (request.headers[contextHeader] === undefined) {
@@ -44,6 +47,17 @@ export function middleware(options: MiddlewareOptions = {}) {
       sendProblem(response, unjoinedError(route));
     }
   };
+}
+
+const appsWithErrorHandler = new WeakSet<object>();
+
+/** In Express, an error handler must follow the routes, so it is added with the first request. */
+function addErrorHandler(app: { use?(handler: unknown): unknown } | undefined): void {
+  if (!app?.use || appsWithErrorHandler.has(app)) return;
+  appsWithErrorHandler.add(app);
+  app.use((error: unknown, _request: unknown, _response: unknown, next: (error: unknown) => void) =>
+    next(inheritStatus(error)),
+  );
 }
 
 /**
@@ -119,7 +133,7 @@ export async function serveHttp(
 const originalEmit = new WeakMap<IncomingMessage, IncomingMessage['emit']>();
 
 /** Runs the listeners for a request's body in the current context. In the socket's, pools would not be guarded. */
-function bindBodyEvents(request: IncomingMessage): void {
+export function bindBodyEvents(request: IncomingMessage): void {
   const emit = originalEmit.get(request) ?? request.emit;
   originalEmit.set(request, emit);
   const bound = AsyncResource.bind(emit);
@@ -193,9 +207,9 @@ function throwHeadersSent(): never {
   throw Object.assign(error, { code: 'ERR_HTTP_HEADERS_SENT' });
 }
 
-/** Responds with the status and the message of one of Synod's errors, or with 500 for any other. */
+/** Responds with the status and the message of one of Synod's errors, also if it is wrapped, or with 500 for any other. */
 export function sendProblem(response: ServerResponse, error: unknown): void {
-  const problem = error instanceof SynodError ? error : new SynodError('the handler failed');
+  const problem = findSynodError(error) ?? new SynodError('the handler failed');
   const { status } = problem;
   for (const name of response.getHeaderNames()) {
     if (/^(content-|etag$)/.test(name)) response.removeHeader(name);

@@ -31,6 +31,7 @@ export { publishStatement } from './publish.ts';
 
 // For the integration of a server framework, with `Synod.serve`.
 
+export { findSynodError, inheritStatus } from './errors.ts';
 export type { CallHandler, CallResult, IncomingCall, MiddlewareOptions } from './server.ts';
 export { contextHeader, expectJoin, joinMatcher, problemDetail, unjoinedError } from './server.ts';
 

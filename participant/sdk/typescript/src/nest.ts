@@ -1,6 +1,6 @@
 /** The integration for NestJS, on Express or Fastify. */
 
-import type { IncomingMessage } from 'node:http';
+import type { IncomingMessage, RequestListener, Server } from 'node:http';
 import {
   applyDecorators,
   type CallHandler,
@@ -20,13 +20,16 @@ import {
   APP_INTERCEPTOR,
   DiscoveryModule,
   DiscoveryService,
+  HttpAdapterHost,
   MetadataScanner,
   Reflector,
 } from '@nestjs/core';
 import { catchError, lastValueFrom, Observable } from 'rxjs';
-import { sendProblem, serveHttp } from './http.ts';
+import { bindBodyEvents, sendProblem, serveHttp } from './http.ts';
 import {
   contextHeader,
+  expectJoin,
+  inheritStatus,
   Synod,
   SynodError,
   type SynodOptions,
@@ -34,6 +37,7 @@ import {
   UsageError,
   unjoinedError,
   type Workers,
+  withoutScope,
 } from './index.ts';
 
 if (!('createDecorator' in Reflector)) {
@@ -55,6 +59,7 @@ const transactions = new WeakMap<IncomingMessage, Transaction>();
 export class SynodModule {
   readonly #synod: Synod;
   readonly #discovery: DiscoveryService;
+  readonly #host: HttpAdapterHost;
   #workers: Workers | undefined;
 
   static forRoot(options: SynodOptions = {}): DynamicModule {
@@ -74,9 +79,26 @@ export class SynodModule {
     };
   }
 
-  constructor(synod: Synod, discovery: DiscoveryService) {
+  constructor(synod: Synod, discovery: DiscoveryService, host: HttpAdapterHost) {
     this.#synod = synod;
     this.#discovery = discovery;
+    this.#host = host;
+  }
+
+  /**
+   * A handler that is mounted with `app.use` responds before any guard runs, and looks like any other middleware. So
+   * registered pools reject a request with a transaction until it has passed all of those, which precede this call.
+   */
+  configure(): void {
+    const { httpAdapter } = this.#host;
+    expectJoins(httpAdapter.getHttpServer());
+    httpAdapter.use((request: IncomingMessage, _response: unknown, next: () => void) => {
+      if (request.headers[contextHeader] === undefined) return next();
+      withoutScope(() => {
+        bindBodyEvents(request);
+        next();
+      });
+    });
   }
 
   onModuleInit(): void {
@@ -98,7 +120,7 @@ export class SynodModule {
     this.#synod.close();
   }
 }
-Dependencies(Synod, DiscoveryService)(SynodModule);
+Dependencies(Synod, DiscoveryService, HttpAdapterHost)(SynodModule);
 
 /**
  * Makes a controller's route part of its caller's transaction, from its pipes to its response. An exception, or any status
@@ -133,7 +155,8 @@ class ErrorInterceptor implements NestInterceptor {
       catchError((error) => {
         // Another interceptor's error must abort even if a filter responds with 200.
         transactionOf(context)?.fail(error);
-        if (!(error instanceof SynodError)) throw error;
+        // A wrapper keeps its class, by which the application's filters select it.
+        if (!(error instanceof SynodError)) throw inheritStatus(error);
         // Nest does not log an `HttpException`.
         if (error.status >= 500) logger.error(error.message, error.stack);
         throw toHttpException(error);
@@ -181,6 +204,20 @@ class JoinInterceptor implements NestInterceptor {
   }
 }
 Dependencies(Synod)(JoinInterceptor);
+
+/** Applies `expectJoin` before all middleware, to each request that carries a transaction. */
+function expectJoins(server: Server): void {
+  for (const listener of server.listeners('request') as RequestListener[]) {
+    server.off('request', listener).on('request', (request, response) => {
+      if (request.headers[contextHeader] === undefined) return listener.call(server, request, response);
+      const [path] = (request.url ?? '').split('?');
+      expectJoin(`${request.method} ${path}`, () => {
+        bindBodyEvents(request);
+        listener.call(server, request, response);
+      });
+    });
+  }
+}
 
 function checkPlacement(prototype: object): void {
   for (const name of new MetadataScanner().getAllMethodNames(prototype)) {

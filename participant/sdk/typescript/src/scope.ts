@@ -283,8 +283,7 @@ export class ScopeState {
       if (!this.onePhase) await Promise.race([aborted, this.#endBranches()]);
       return value;
     } catch (thrown) {
-      // An ORM may have wrapped a guard's error, whose message names the remedy.
-      const error = this.#failure?.error instanceof UsageError ? this.#failure.error : thrown;
+      const error = this.#errorToReport(thrown);
       const wasInterrupted = this.signal.aborted;
       this.#abort(error);
       const rollbacks = this.#eachBranch((branch) => branch.release({ wasInterrupted }));
@@ -404,6 +403,14 @@ export class ScopeState {
         { start_us, receipt: receipts.get(database) },
       ]),
     );
+  }
+
+  /** Prefers a guard's error, which names the remedy, and which an ORM may have wrapped. */
+  #errorToReport(thrown: unknown): unknown {
+    const misuse = this.#failure?.error;
+    if (!(misuse instanceof UsageError)) return thrown;
+    // A savepoint that could not roll back matters only to work that continues. Its cause may be a retryable deadlock.
+    return misuse.cause && misuse.cause === thrown ? thrown : misuse;
   }
 
   /** Prefers the error of a branch that could not begin, which the work may have wrapped or replaced. */

@@ -3,7 +3,7 @@
 import { callbackify } from 'node:util';
 import type { Connection as MysqlConnection } from 'mysql2';
 import type { ClientBase } from 'pg';
-import type { Model, ModelStatic, Sequelize, Transaction, TransactionOptions } from 'sequelize';
+import type { Model, ModelStatic, QueryOptions, Sequelize, Transaction, TransactionOptions } from 'sequelize';
 import {
   type Branch,
   type BranchConnection,
@@ -23,7 +23,7 @@ import * as pg from './pg.ts';
 
 /**
  * This module uses private parts: `Transaction.connection`, `finished` and `sequelize`, `Sequelize.options`,
- * `ConnectionManager.lib`, and the calls that `findOrCreate` makes.
+ * `ConnectionManager.lib`, `Model._previousDataValues`, and the calls that `findOrCreate` makes.
  */
 const supportedVersions = /^6\.37\./;
 
@@ -64,6 +64,7 @@ export function register<Instance extends Sequelize>(
     install(guard) {
       guardInstance(sequelize, guard);
       useSavepoints(sequelize);
+      disableRetries(sequelize);
     },
     connect: (branch) => connect(sequelize, branch),
   };
@@ -101,7 +102,8 @@ function guardInstance(sequelize: Sequelize, guard: Guard): void {
   // If this rejects a COMMIT or ROLLBACK, Sequelize destroys the connection.
   sequelize.addHook('beforeQuery', (options, query) => {
     const branch = branchOf(options);
-    const { processID, threadId } = Object(query).connection;
+    // There is no connection if the option `transaction` is something else, such as a promise or the `txn`.
+    const { processID, threadId } = Object(query).connection ?? {};
     if (!branch) guard(processID ?? threadId);
     else if (options.instance) restoreAfterRollback(options.instance, branch);
   });
@@ -112,6 +114,10 @@ function restoreAfterRollback(instance: Model, branch: Branch): void {
   const model = instance.constructor as ModelStatic<Model>;
   const { isNewRecord } = instance;
   const changed = instance.changed() || [];
+  const previous = { ...Object(instance)._previousDataValues };
+  const deletedAtName =
+    model.options.paranoid &&
+    (typeof model.options.deletedAt === 'string' ? model.options.deletedAt : 'deletedAt');
   const versionName = model.options.version === true ? 'version' : model.options.version;
   const generated = Object.entries(model.getAttributes())
     .filter(([name, attribute]) => attribute.autoIncrement || name === versionName)
@@ -120,7 +126,22 @@ function restoreAfterRollback(instance: Model, branch: Branch): void {
     instance.isNewRecord = isNewRecord;
     Object.assign(instance.dataValues, Object.fromEntries(generated));
     for (const name of changed) instance.changed(name as keyof Model, true);
+    // Hooks compute differences from these.
+    Object.assign(instance, { _previousDataValues: previous });
+    // The next `save` would otherwise repeat an aborted `destroy` or `restore`.
+    if (deletedAtName && changed.includes(deletedAtName)) {
+      instance.setDataValue(deletedAtName, previous[deletedAtName]);
+      instance.changed(deletedAtName as keyof Model, false);
+    }
   });
+}
+
+/** After a deadlock, a repeated statement can only fail, and its error would replace the retryable one. */
+function disableRetries(sequelize: Sequelize): void {
+  const send = sequelize.query.bind(sequelize);
+  const query = (sql: string, options?: QueryOptions) =>
+    send(sql, branchOf(options) ? { ...options, retry: { max: 1 } } : options);
+  Object.assign(sequelize, { query });
 }
 
 /** Makes a transaction whose parent is enlisted a savepoint of that branch. */

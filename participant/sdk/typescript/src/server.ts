@@ -6,6 +6,7 @@ import { ambient } from './ambient.ts';
 import {
   afterStep,
   type Failure,
+  findSynodError,
   fromReply,
   isRepeatedByProxies,
   RetryableError,
@@ -110,7 +111,7 @@ async function runAndVote(
   const status = errorStatus ?? statusOf(failure?.error);
   const isMistake = failure?.error instanceof UsageError;
   // A handler chooses a status by responding, or by throwing its framework's error.
-  const isOwnStatus = errorStatus !== undefined || !(failure?.error instanceof SynodError);
+  const isOwnStatus = errorStatus !== undefined || !findSynodError(failure?.error);
   const asksForRetry = isOwnStatus && !isMistake && (status === 502 || status === 503);
   const reply = await scope
     .end(asksForRetry ? { error: new RetryableError(`status ${status}`) } : failure)

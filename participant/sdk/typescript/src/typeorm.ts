@@ -91,6 +91,14 @@ export function enlist(scope: Scope | undefined, source: DataSource | EntityMana
 export async function enlist(scope: Scope | undefined, source: AnyRepository | DataSource | EntityManager) {
   const root = 'manager' in source ? source.manager : source;
   if (!scope) return 'target' in source ? source : root;
+  if (root.queryRunner?.isTransactionActive && !branches.has(root.queryRunner)) {
+    const error = new UsageError(
+      '`enlist` was given a manager or repository of an open local transaction, whose writes would commit or roll back ' +
+        'separately; replace its `startTransaction` or `transaction` with `synod.transaction`',
+    );
+    scope.fail(error);
+    throw error;
+  }
   const manager = await scope.enlist((dataSourceOf(root) ?? source) as RegisteredDataSource);
   if (!('target' in source)) return manager;
   // `withRepository` would call the constructor, whose parameters a subclass may have changed.

@@ -2,6 +2,7 @@
 
 import {
   contextHeader,
+  findSynodError,
   joinMatcher,
   type MiddlewareOptions,
   problemDetail,
@@ -38,10 +39,7 @@ export function join<Req extends Request, Rest extends unknown[]>(
   // The framework's own response to an error would lack the vote.
   const onError = (error: unknown, headers: Record<string, string>) => {
     synod.onError(error);
-    return problemResponse(
-      error instanceof SynodError ? error : new SynodError('the handler failed'),
-      headers,
-    );
+    return problemResponse(findSynodError(error) ?? new SynodError('the handler failed'), headers);
   };
   return (request, ...rest) => serveRequest(synod, request, (txn) => handler(request, txn, ...rest), onError);
 }
@@ -54,7 +52,8 @@ export function withErrorStatus<Args extends unknown[]>(
     try {
       return await handler(...args);
     } catch (error) {
-      if (error instanceof SynodError) return problemResponse(error);
+      const cause = findSynodError(error);
+      if (cause) return problemResponse(cause);
       throw error;
     }
   };

@@ -1,3 +1,4 @@
+import type { ServerResponse } from 'node:http';
 import {
   Controller,
   type INestApplication,
@@ -71,6 +72,20 @@ beforeAll(async () => {
     providers: [{ provide: 'inventory', useExisting: shop.InventoryService }],
   }).compile();
   app = module.createNestApplication({ logger: false });
+  // Like a guard that loads the user, this uses the pool before a route joins.
+  app.useGlobalGuards({
+    canActivate: () =>
+      app
+        .get(DataSource)
+        .query('SELECT')
+        .then(() => true),
+  });
+  app.use('/mounted', (_request: unknown, response: ServerResponse, next: (error: unknown) => void) => {
+    app
+      .get<InventoryService>('inventory')
+      .reserve('mounted')
+      .then(() => response.end(), next);
+  });
   await app.listen(0, '127.0.0.1');
   process.env.INVENTORY_URL = await app.getUrl();
 });
@@ -106,6 +121,7 @@ test('an order commits with its reservation, or not at all', async () => {
 test('no mistake in a route commits', async () => {
   const before = await items('reservation');
   await expect(call('unmarked')).rejects.toThrow(/Mistakes.unmarked does not join.*@Join/);
+  await expect(call('mounted')).rejects.toThrow(/has not joined/);
   await expect(call('unenlisted')).rejects.toThrow(/enlist.*outside/);
   await expect(call('hidden-error')).rejects.toThrow(AbortedError);
   await expect(call('late-error')).rejects.toThrow(/the handler failed/);
