@@ -1,4 +1,5 @@
 import contextlib
+import json
 import queue
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -392,6 +393,17 @@ def test_savepoints_work_and_leave_an_ordinary_connection(client, wallets, balan
     assert balances() == [90, 5, 5]
 
 
+@pytest.mark.parametrize("is_enlisted", [False, True])
+def test_reconnecting_fails_the_scope(client, balances, is_enlisted):
+    with pytest.raises(synod.UsageError, match="reconnect before"), client.transaction():
+        if is_enlisted:
+            execute(DEBIT)
+        connection.close()
+        connection.connect()
+        execute(DEBIT)
+    assert balances() == [100]
+
+
 def test_manual_transaction_is_not_taken_over(client, balances):
     transaction.set_autocommit(False)
     with pytest.raises(synod.UsageError, match="set_autocommit"), client.transaction():
@@ -477,12 +489,22 @@ def test_exception_that_rest_framework_handles_aborts(client, balances, monkeypa
 
 @pytest.mark.parametrize("encoding", ["json", "data"])
 def test_retry_in_atomic_requests_gets_the_body_again(client, wallets, balances, with_atomic_requests, encoding):
+    from rest_framework.parsers import BaseParser, FormParser
     from rest_framework.response import Response
     from rest_framework.views import APIView
 
     failures = [call_unavailable_service]
 
+    # Like JSONParser in REST framework 3.16, this consumes the request's stream.
+    class StreamParser(BaseParser):
+        media_type = "application/json"
+
+        def parse(self, stream, *_):
+            return json.load(stream)
+
     class Wallets(APIView):
+        parser_classes = (StreamParser, FormParser)
+
         @client.transactional(max_attempts=2)
         def post(self, request):
             wallets.create(balance=request.data["balance"])

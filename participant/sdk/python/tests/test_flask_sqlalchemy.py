@@ -77,6 +77,38 @@ def test_earlier_transaction_and_its_objects_are_rejected(app, client, balances)
     assert balances() == [90]
 
 
+@pytest.mark.parametrize("commits", [False, True])
+@pytest.mark.parametrize("in_second_scope", [False, True])
+def test_change_to_an_object_of_an_ended_scope_is_saved(app, client, balances, commits, in_second_scope):
+    with app.app_context():
+        with contextlib.suppress(Abort), client.transaction():
+            account = debit()
+            if not commits:
+                raise Abort
+        with client.transaction() if in_second_scope else contextlib.nullcontext():
+            account.balance = 1
+            db.session.commit()
+    assert balances() == [1]
+
+
+def test_change_to_an_object_from_outside_is_saved(app, client, balances):
+    with app.app_context(), client.transaction():
+        with synod.outside():
+            account = db.session.get(Account, 1)
+        account.balance = 1
+    assert balances() == [1]
+
+
+def test_expunged_object_and_that_of_another_context_stay_detached(app, client, balances):
+    with app.app_context():
+        cached = client.transactional(debit)()
+    with app.app_context(), client.transaction():
+        expunged = db.session.get(Account, 1)
+        db.session.expunge(expunged)
+        cached.balance = expunged.balance = 1
+    assert balances() == [90]
+
+
 def test_outside_has_its_own_session(app, client, balances):
     with app.app_context(), pytest.raises(Abort), client.transaction():
         with synod.outside():

@@ -24,8 +24,8 @@ PRIVATE_INTERFACES = {
     "django.core.handlers.base:BaseHandler": "make_view_atomic _non_atomic_requests",
     "django.db.backends.base.base:BaseDatabaseWrapper": (
         "atomic_blocks autocommit close_if_health_check_failed close_if_unusable_or_obsolete closed_in_transaction "
-        "commit_on_exit create_cursor ensure_connection execute_wrappers in_atomic_block needs_rollback on_commit "
-        "rollback_exc run_on_commit savepoint_ids temporary_connection validate_no_broken_transaction "
+        "commit_on_exit connect create_cursor ensure_connection execute_wrappers in_atomic_block needs_rollback "
+        "on_commit rollback_exc run_on_commit savepoint_ids temporary_connection validate_no_broken_transaction "
         "wrap_database_errors"
     ),
     "django.db.backends.postgresql.base:CursorDebugWrapper": "copy",

@@ -93,7 +93,7 @@ class _BaseClient:
             except ErrorResponse as error:
                 return error.response
 
-        mark = ViewMark(joins=False, is_async=self._is_async, run=run_in_transaction)
+        mark = ViewMark(joins=False, is_async=self._is_async, run=run_in_transaction, may_retry=max_attempts > 1)
         return decorate(function, mark)
 
     def _join(self, view: Callable[..., Any]) -> Callable[..., Any]:

@@ -261,7 +261,8 @@ def reject_in_scope(action: str) -> None:
         place = "inside a Synod scope" if scope.is_open else "by code that has outlived its Synod scope"
         scope.reject(
             f"{action} {place} without being enlisted, so its work would commit on its own; use the handle that "
-            "`enlist` returns while the scope is open, or `with synod.outside():` for work that is independent of it"
+            "`enlist` returns while the scope is open, or `with synod.outside():` for work that is independent of it. "
+            "If an ORM object was loaded before the scope, load it again inside"
         )
 
 

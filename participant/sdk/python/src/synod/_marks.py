@@ -30,6 +30,8 @@ class ViewMark:
 
     The arguments are passed to `labels`. Unless the mark `is_async`, complete the result with `run_blocking`.
     """
+    may_retry: bool = False
+    """Whether `run` may call the work more than once."""
 
 
 def mark_of(view: object) -> ViewMark | None:

@@ -8,6 +8,7 @@ from typing import Any
 
 import flask
 from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import event
 from sqlalchemy.orm import Session
 from sqlalchemy.util import ScopedRegistry
 
@@ -42,7 +43,7 @@ class _SessionRegistry(ScopedRegistry[Any]):
         super().__init__(self._local.createfunc, self._local.scopefunc)
         self._create_session = functools.partial(_create_enlisted_session, db, self._local)
         # Synod holds a `Database` only weakly.
-        self._outside_sessions = _OutsideSessions(self._local)
+        self._outside_sessions = _OutsideSessions(db, self._local)
 
     def __call__(self) -> Any:
         if not in_scope():
@@ -68,8 +69,9 @@ class _SessionRegistry(ScopedRegistry[Any]):
 class _OutsideSessions(Database[Any]):
     """Gives each `outside` block its own session, so that it returns the pool's last connection when it ends."""
 
-    def __init__(self, registry: ScopedRegistry[Any]) -> None:
+    def __init__(self, db: SQLAlchemy, registry: ScopedRegistry[Any]) -> None:
         super().__init__(None, max_connections=None, is_async=False)
+        self._db = db
         self._registry = registry
 
     @contextlib.contextmanager
@@ -86,6 +88,7 @@ class _OutsideSessions(Database[Any]):
             self._registry.clear()
             if original is not None:
                 self._registry.set(original)
+            _reattach_changed_objects(self._db, substitute)
             substitute.close()
 
 
@@ -109,4 +112,23 @@ def _create_enlisted_session(db: SQLAlchemy, local: ScopedRegistry[Any], **optio
         return bind
 
     vars(session)["get_bind"] = get_bind
+    _reattach_changed_objects(db, session)
     return session
+
+
+def _reattach_changed_objects(db: SQLAlchemy, session: Session) -> None:
+    """Once Synod has closed a session, add each of its objects to `db.session` when the application changes it.
+
+    Existing code expects one session per application context, so it commits such a change without calling `add`.
+    """
+    context_id = flask.g.setdefault("_synod_context_id", object())
+
+    def reattach(instance: object) -> None:
+        if flask.has_app_context() and flask.g.get("_synod_context_id") is context_id:
+            db.session.add(instance)
+
+    @event.listens_for(session, "persistent_to_detached")
+    def on_detached(_: Session, instance: object) -> None:
+        # During the scope, only the application's own `expunge` detaches an object.
+        if instance is not None and not in_scope():
+            sqlalchemy.before_detached_change(instance, reattach)

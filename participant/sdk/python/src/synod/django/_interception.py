@@ -20,6 +20,7 @@ def intercept(connection: Any) -> None:
     _intercept_orm()
     _intercept_cursors()
     _intercept_backend(connection.__class__)
+    _intercept_connect(connection.__class__)
     if connection.vendor == "postgresql":
         _intercept_debug_copy()
 
@@ -44,6 +45,21 @@ def _intercept_backend(backend: type) -> None:
     # `temporary_connection`, which reads the server's version, closes a connection unless that was open before it.
     for name in ("ensure_connection", "temporary_connection", "validate_no_broken_transaction", "on_commit"):
         setattr(backend, name, enlisting(getattr(backend, name)))
+
+
+@functools.cache
+def _intercept_connect(backend: Any) -> None:
+    """Reject `connect` in a scope. It forgets the `atomic` blocks, so later statements would commit on their own."""
+    connect = backend.connect
+
+    @functools.wraps(connect)
+    def checked_connect(connection: Any) -> None:
+        _before_use(connection)
+        if branch := branch_of(connection):
+            branch.reject("`connection.connect()` would replace the enlisted connection; reconnect before the scope")
+        connect(connection)
+
+    backend.connect = checked_connect
 
 
 @functools.cache

@@ -70,7 +70,16 @@ class SynodMiddleware:
         mark = _mark_of_handler(view, request)
         if incoming.carries_transaction and not (mark and mark.joins):
             return _problem_response(incoming.rejection())
+        if mark and mark.may_retry:
+            _cache_body(request)
         return None
+
+
+def _cache_body(request: HttpRequest) -> None:
+    """Keep the body for a retry. REST framework parses it in each attempt, and can take a consumed one for empty."""
+    # An upload may be too large for memory, and its parsed fields are cached anyway.
+    if request.content_type != "multipart/form-data":
+        _ = request.body
 
 
 def _record_exception(request: HttpRequest | None = None, **_: object) -> None:

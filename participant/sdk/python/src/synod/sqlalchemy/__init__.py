@@ -17,13 +17,13 @@ from .. import UsageError
 from ..integration import PublishOptions, publish_statement, reject_in_scope, run_blocking
 from ._branch import SessionBranch, branch_of
 from ._drivers import engine_name
-from ._engine import RegisteredEngine, database_of
+from ._engine import RegisteredEngine, before_detached_change, database_of
 
 # SQLAlchemy's asyncio extension needs greenlet, which is optional.
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
 
-__all__ = ["async_enlist", "async_publish", "enlist", "publish", "register"]
+__all__ = ["async_enlist", "async_publish", "before_detached_change", "enlist", "publish", "register"]
 
 S = TypeVar("S", bound=Session)
 A = TypeVar("A", bound="AsyncSession")

@@ -4,12 +4,13 @@ import functools
 import importlib
 import threading
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, cast
 
 from sqlalchemy import Connection, Engine, NullPool, Pool, QueuePool, event, inspect
 from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import InstanceState, Mapper, Session, object_session
+from sqlalchemy.orm.attributes import instance_state
 
 from .. import SynodError, UsageError, in_scope
 from ..integration import Database, current_owner, on_object_created, reject_in_scope
@@ -20,6 +21,8 @@ from ._drivers import engine_name, intercept_driver
 # the scope and is still unflushed, so the scope inspects these sessions at its end.
 _sessions: weakref.WeakKeyDictionary[object, weakref.WeakSet[Session]] = weakref.WeakKeyDictionary()
 _sessions_lock = threading.Lock()
+
+_change_listeners: weakref.WeakKeyDictionary[InstanceState[Any], Callable[[object], None]] = weakref.WeakKeyDictionary()
 
 
 class RegisteredEngine(Database[SessionBranch]):
@@ -89,6 +92,14 @@ def database_of(bind: Any) -> RegisteredEngine | None:
     return getattr(bind.engine.pool, "_synod_database", None)
 
 
+def before_detached_change(instance: object, listener: Callable[[object], None]) -> None:
+    """Call `listener(instance)` once, before an object is next changed while it has no session.
+
+    This is for an integration that replaces the application's session, and so must move objects to the next one.
+    """
+    _change_listeners[instance_state(instance)] = listener
+
+
 def _max_connections(pool: Pool) -> int | None:
     if isinstance(pool, NullPool):
         return None
@@ -111,6 +122,8 @@ def _intercept_changes() -> None:
     delete = Session._delete_impl
 
     def checked_mark_modified(state: InstanceState[Any], *args: Any, **kwargs: Any) -> None:
+        if state.detached and state.object is not None and (listener := _change_listeners.pop(state, None)):
+            listener(state.object)
         if in_scope() and state.session is not None and state.object is not None:
             _check_change(state.session, state.object)
         mark_modified(state, *args, **kwargs)
