@@ -43,6 +43,18 @@ func TestEcho4(t *testing.T) {
 	f.expectRows()
 }
 
+func TestEcho4KeepsTheApplicationsWrapperOfAnError(t *testing.T) {
+	f := newFixture(t, "pgx")
+	fail := func(echo4.Context) error { return fmt.Errorf("invalid order: %w", echo4.ErrBadRequest) }
+	app := echo4.New()
+	app.HTTPErrorHandler = func(err error, c echo4.Context) { c.String(422, err.Error()) }
+	app.Use(synodecho4.Middleware(f.client, "POST /"))
+	app.GET("/", fail)
+	app.POST("/", fail)
+	f.expectStatus(app, "/", 422, "invalid order")
+	f.expectResponse(app, "/", 422, "invalid order")
+}
+
 func TestEcho5(t *testing.T) {
 	f := newFixture(t, "pgx")
 	newError := func(status int) error { return echo5.NewHTTPError(status, "sold out") }
@@ -65,6 +77,7 @@ func (f fixture) checkEcho(app http.Handler) {
 	f.expectResponse(app, "/join/silent", 500, "neither a status nor a body")
 	f.expectResponse(app, "/join/unlisted", 400, "does not join")
 	f.expectStatus(app, "/conflict", 409, "sold out")
+	f.expectStatus(app, "/failed", 409, "sold out")
 	f.expectStatus(app, "/retryable", 503, "")
 	f.expectStatus(app, "/pool", 500, notEnlisted)
 	f.expectRows("created")

@@ -55,10 +55,14 @@ func withStatus(err error) error {
 	if status, message, ok := synodhttp.Override(err, statusOf(err)); ok {
 		return echo.NewHTTPError(status, message).SetInternal(err)
 	}
-	// A scope may have wrapped the handler's error, and echo 4 does not unwrap it.
-	var chosen *echo.HTTPError
-	if errors.As(err, &chosen) {
-		return chosen
+	// A scope wraps the handler's error in these two ways, and echo 4 does not unwrap it. Any other wrapper is the
+	// application's, whose error handler may depend on it.
+	switch err.(type) {
+	case *synod.Error, interface{ Unwrap() []error }:
+		var chosen *echo.HTTPError
+		if errors.As(err, &chosen) {
+			return chosen
+		}
 	}
 	return err
 }
