@@ -33,8 +33,13 @@
           <plugin>
             <artifactId>maven-compiler-plugin</artifactId>
             <configuration>
-              <!-- These do not use the starter, and need a newer JUnit. -->
-              <testExcludes><exclude>**/CommitTest.java</exclude><exclude>**/JdbcTest.java</exclude></testExcludes>
+              <testExcludes>
+                <!-- These do not use the starter, and need a newer JUnit. -->
+                <exclude>**/CommitTest.java</exclude>
+                <exclude>**/JdbcTest.java</exclude>
+                <!-- @ImportHttpServices is new in Spring Boot 4. -->
+                <exclude>**/HttpServiceTest.java</exclude>
+              </testExcludes>
             </configuration>
           </plugin>
         </plugins>

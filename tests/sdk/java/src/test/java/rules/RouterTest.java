@@ -126,6 +126,11 @@ class RouterTest {
             return jdbc.queryForList("SELECT name FROM log", String.class);
         }
 
+        @DS("group")
+        public String engineOfGroup() {
+            return jdbc.queryForObject("SELECT version()", String.class);
+        }
+
         public void writeA() {
             jdbc.update("INSERT INTO log VALUES ('a')");
         }
@@ -213,6 +218,24 @@ class RouterTest {
                 assertThat(service.readReplica()).isEmpty();
             });
             assertThat(logs(context)).containsExactly(List.of("a"), List.of("b"));
+        });
+    }
+
+    @Test
+    void groupMustBeLocalAndThenKeepsItsRotation() {
+        ApplicationContextRunner withGroup = withProperties
+                .withPropertyValues(Databases.properties("spring.datasource.dynamic.datasource.group_1", A))
+                .withPropertyValues(Databases.properties("spring.datasource.dynamic.datasource.group_2", B));
+        withGroup
+                .withPropertyValues("synod.databases[group_1]=a", "synod.databases[group_2]=b")
+                .run(context -> {
+                    Service service = context.getBean(Service.class);
+                    assertThatThrownBy(() -> service.global(service::engineOfGroup))
+                            .hasMessageContaining("list [group_1, group_2] in synod.local-data-sources");
+                });
+        withGroup.withPropertyValues("synod.local-data-sources=group_1,group_2").run(context -> {
+            Service service = context.getBean(Service.class);
+            service.global(() -> assertThat(service.engineOfGroup()).isNotEqualTo(service.engineOfGroup()));
         });
     }
 

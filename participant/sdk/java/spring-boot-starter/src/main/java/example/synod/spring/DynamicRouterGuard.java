@@ -1,7 +1,9 @@
 package example.synod.spring;
 
 import com.baomidou.dynamic.datasource.DynamicRoutingDataSource;
+import com.baomidou.dynamic.datasource.ds.GroupDataSource;
 import com.baomidou.dynamic.datasource.ds.ItemDataSource;
+import com.baomidou.dynamic.datasource.toolkit.DynamicDataSourceContextHolder;
 import example.synod.EnlistedConnection;
 import example.synod.RegisteredPool;
 import example.synod.Scope;
@@ -9,6 +11,7 @@ import example.synod.UsageException;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.Set;
+import java.util.TreeSet;
 import java.util.function.BiFunction;
 import javax.sql.DataSource;
 import org.aopalliance.intercept.MethodInterceptor;
@@ -90,11 +93,26 @@ final class DynamicRouterGuard implements MethodInterceptor {
 
     /** Returns null if the router selects a local data source. */
     private RegisteredPool selectedPool(Scope scope) {
+        Set<String> members = membersOfSelectedGroup();
+        if (members.size() > 1) {
+            // Asking the router would advance the group's rotation, and so return another member each time.
+            if (localNames.containsAll(members)) return null;
+            throw scope.reject(
+                    "Synod cannot enlist a load-balanced group of '" + name + "'; select one member with @DS, or list "
+                            + members + " in synod.local-data-sources if they are replicas");
+        }
         DataSource selected = router.determineDataSource();
         if (unwrap(selected) instanceof RegisteredPool pool) return pool;
         if (localNames.stream().anyMatch(key -> router.getDataSources().get(key) == selected)) return null;
         throw scope.reject("'" + name + "' selects a data source that Synod cannot enlist; "
                 + "give it only registered pools, or list the data source in synod.local-data-sources");
+    }
+
+    private Set<String> membersOfSelectedGroup() {
+        String key = DynamicDataSourceContextHolder.peek();
+        GroupDataSource group =
+                key == null ? null : router.getGroupDataSources().get(key);
+        return group == null ? Set.of() : new TreeSet<>(group.getDataSourceMap().keySet());
     }
 
     private static DataSource unwrap(DataSource target) {

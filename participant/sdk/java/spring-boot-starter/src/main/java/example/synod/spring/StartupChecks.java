@@ -31,6 +31,11 @@ record StartupChecks(ConfigurableListableBeanFactory beans) {
     private static final List<Class<?>> ASYNCHRONOUS_RESULTS =
             List.of(Future.class, CompletionStage.class, Callable.class);
 
+    private static final String HTTP_SERVICE_REGISTRY =
+            "org.springframework.web.service.registry.HttpServiceProxyRegistry";
+    private static final String HTTP_SERVICE_CIRCUIT_BREAKER =
+            "org.springframework.cloud.client.circuitbreaker.httpservice.CircuitBreakerRestClientHttpServiceGroupConfigurer";
+
     void checkBeans() {
         reject(
                 !(beans.getBean(Synod.class).framework() instanceof SpringFramework),
@@ -49,6 +54,10 @@ record StartupChecks(ConfigurableListableBeanFactory beans) {
                 beans.getBeansOfType(PlatformTransactionManager.class).values()) {
             reject(manager.getClass().getName().contains("Jta"), "JTA", "remove its transaction manager");
         }
+        reject(
+                hasBean(HTTP_SERVICE_REGISTRY) && hasBean(HTTP_SERVICE_CIRCUIT_BREAKER),
+                "Spring Cloud's circuit breaker for @ImportHttpServices, which sends requests without their transaction",
+                "set spring.cloud.circuitbreaker.http-services.enabled=false");
         if (ClassUtils.isPresent(
                 "org.apache.ibatis.session.SqlSessionFactory", getClass().getClassLoader())) {
             for (String name : beans.getBeanNamesForType(SqlSessionFactory.class)) checkMyBatis(name, sources);
@@ -129,6 +138,13 @@ record StartupChecks(ConfigurableListableBeanFactory beans) {
                     "REQUIRES_NEW or NOT_SUPPORTED on " + method + ", which would leave the transaction that it joins",
                     "use the default propagation");
         }
+    }
+
+    /** Finds a bean whose type is in an optional dependency. */
+    private boolean hasBean(String typeName) {
+        ClassLoader loader = beans.getBeanClassLoader();
+        return ClassUtils.isPresent(typeName, loader)
+                && beans.getBeanNamesForType(ClassUtils.resolveClassName(typeName, loader)).length > 0;
     }
 
     /** Finds an annotation of an optional dependency. */

@@ -20,11 +20,14 @@ import org.springframework.http.client.ClientHttpResponse;
  * <p>An interceptor cannot change the client's settings: give it a read timeout, and turn off its redirects.
  */
 public final class SynodRequestInterceptor implements ClientHttpRequestInterceptor {
+    /** The attribute of a request whose call is open. A second interceptor would take the votes of the first. */
+    private static final String IN_CALL = SynodRequestInterceptor.class.getName();
+
     @Override
     public ClientHttpResponse intercept(HttpRequest request, byte[] body, ClientHttpRequestExecution execution)
             throws IOException {
         Transaction txn = Transaction.current().orElse(null);
-        if (txn == null) return execution.execute(request, body);
+        if (txn == null || request.getAttributes().containsKey(IN_CALL)) return execution.execute(request, body);
         OutgoingCall call = txn.beginCall(request.getMethod().name(), request.getMethod() + " " + request.getURI());
         call.headers().forEach((name, value) -> {
             // The application's own span is a closer parent.
@@ -34,6 +37,7 @@ public final class SynodRequestInterceptor implements ClientHttpRequestIntercept
         });
         BufferedResponse buffered;
         String votes;
+        request.getAttributes().put(IN_CALL, true);
         try (ClientHttpResponse response = execution.execute(request, body)) {
             votes = response.getHeaders().getFirst(Transaction.VOTES_HEADER);
             buffered = new BufferedResponse(
@@ -44,6 +48,9 @@ public final class SynodRequestInterceptor implements ClientHttpRequestIntercept
         } catch (IOException | RuntimeException error) {
             call.fail(error, OutgoingCall.isOutage(error), null);
             throw error;
+        } finally {
+            // An outer interceptor may repeat the request.
+            request.getAttributes().remove(IN_CALL);
         }
         call.complete(buffered.getStatusCode.value(), votes);
         buffered.getHeaders.set(Transaction.CALL_HEADER, call.id());
