@@ -104,6 +104,11 @@ class StartupTest {
         }
     }
 
+    @Test
+    void sentinelsBuilderForFeignIsRejected() {
+        assertRejected(on(POSTGRES).withPropertyValues("feign.sentinel.enabled=true"), "feign.sentinel.enabled");
+    }
+
     static class Reactive {
         @SynodTransactional
         Flow.Publisher<String> order() {

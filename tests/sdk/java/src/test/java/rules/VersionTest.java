@@ -3,12 +3,14 @@ package rules;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
+import com.alibaba.druid.pool.DruidDataSource;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.stream.Stream;
+import javax.sql.DataSource;
 import javax.tools.ToolProvider;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
@@ -32,33 +34,62 @@ class VersionTest {
     @ParameterizedTest
     @ValueSource(strings = {"3.4.0", "5.0.0"})
     void otherVersionIsRejected(String version, @TempDir Path classes) throws IOException {
-        Path source = Files.writeString(classes.resolve("SpringBootVersion.java"), """
+        ClassLoader loader =
+                reloadWith("SpringBootVersion", compile(classes, "SpringBootVersion", """
                 package org.springframework.boot;
                 public class SpringBootVersion {
                     public static String getVersion() { return "%s"; }
-                }""".formatted(version));
-        ToolProvider.getSystemJavaCompiler().run(null, null, null, "-proc:none", source.toString());
-        byte[] versionClass = Files.readAllBytes(classes.resolve("SpringBootVersion.class"));
+                }""".formatted(version)));
+        assertThatThrownBy(() -> runInitializers(loader))
+                .hasMessage("Synod does not support Spring Boot " + version + "; use Spring Boot 3.5 or 4");
+    }
 
-        // Loads the starter again, and links it to that version.
-        ClassLoader loader = new OverridingClassLoader(getClass().getClassLoader()) {
+    @Test
+    void olderDruidIsRejected(@TempDir Path classes) throws Exception {
+        ClassLoader loader = reloadWith("VERSION", compile(classes, "VERSION", """
+                package com.alibaba.druid;
+                public class VERSION {
+                    public static String getVersionNumber() { return "1.2.20"; }
+                }"""));
+        var register = loader.loadClass("example.synod.Synod").getMethod("register", DataSource.class);
+        assertThatThrownBy(() -> register.invoke(null, new DruidDataSource()))
+                .hasStackTraceContaining("does not support Druid 1.2.20");
+    }
+
+    @Test
+    void olderDynamicDatasourceIsRejected() {
+        assertThatThrownBy(() -> runInitializers(reloadWith("DsTxEventListener", null)))
+                .hasMessageContaining("does not support dynamic-datasource");
+    }
+
+    private static byte[] compile(Path directory, String simpleName, String code) throws IOException {
+        Path source = Files.writeString(directory.resolve(simpleName + ".java"), code);
+        ToolProvider.getSystemJavaCompiler().run(null, null, null, "-proc:none", source.toString());
+        return Files.readAllBytes(directory.resolve(simpleName + ".class"));
+    }
+
+    /** Loads Synod again, and links it to a replacement for a library's class. With null, that class is missing. */
+    private ClassLoader reloadWith(String simpleName, byte[] replacement) {
+        return new OverridingClassLoader(getClass().getClassLoader()) {
             @Override
             protected boolean isEligibleForOverriding(String name) {
-                return name.startsWith("example.synod.spring.") || name.endsWith(".SpringBootVersion");
+                return name.startsWith("example.synod.") || name.endsWith("." + simpleName);
             }
 
             @Override
             protected byte[] loadBytesForClass(String name) throws ClassNotFoundException {
-                return name.endsWith(".SpringBootVersion") ? versionClass : super.loadBytesForClass(name);
+                if (!name.endsWith("." + simpleName)) return super.loadBytesForClass(name);
+                if (replacement == null) throw new ClassNotFoundException(name);
+                return replacement;
             }
         };
-        assertThatThrownBy(() -> {
-                    for (ApplicationContextInitializer<?> initializer :
-                            SpringFactoriesLoader.loadFactories(ApplicationContextInitializer.class, loader)) {
-                        if (initializer.getClass().getClassLoader() == loader) initializer.initialize(null);
-                    }
-                })
-                .hasMessage("Synod does not support Spring Boot " + version + "; use Spring Boot 3.5 or 4");
+    }
+
+    private static void runInitializers(ClassLoader loader) {
+        for (ApplicationContextInitializer<?> initializer :
+                SpringFactoriesLoader.loadFactories(ApplicationContextInitializer.class, loader)) {
+            if (initializer.getClass().getClassLoader() == loader) initializer.initialize(null);
+        }
     }
 
     /** The starter is compiled against Spring Boot 3.5, and the JVM links a call only when it first runs. */

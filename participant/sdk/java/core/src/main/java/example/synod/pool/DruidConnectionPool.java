@@ -1,5 +1,6 @@
 package example.synod.pool;
 
+import com.alibaba.druid.VERSION;
 import com.alibaba.druid.pool.DruidDataSource;
 import com.alibaba.druid.pool.DruidPooledConnection;
 import com.alibaba.druid.pool.GetConnectionTimeoutException;
@@ -15,7 +16,14 @@ record DruidConnectionPool(DruidDataSource dataSource) implements ConnectionPool
     /** The longest deadline of a transaction. */
     private static final Duration MAX_DEADLINE = Duration.ofMinutes(5);
 
+    /** Before 1.2.21, {@code discardConnection} has another signature, which would fail to link only in an outage. */
+    private static final String SUPPORTED_VERSIONS = "1\\.2\\.(2[1-9]|[3-9]\\d)";
+
     DruidConnectionPool {
+        String version = VERSION.getVersionNumber();
+        if (!version.matches(SUPPORTED_VERSIONS)) {
+            throw new UsageException("Synod does not support Druid " + version + "; use Druid 1.2.21 or a later 1.2");
+        }
         if (dataSource.getProxyFilters().stream().anyMatch(WallFilter.class::isInstance)) {
             throw new UsageException("""
                     Synod does not support Druid's wall filter, which rejects the SQL that begins and ends a branch.

@@ -17,6 +17,7 @@ import org.springframework.core.KotlinDetector;
 import org.springframework.core.ReactiveAdapterRegistry;
 import org.springframework.core.annotation.AnnotatedElementUtils;
 import org.springframework.core.annotation.MergedAnnotations;
+import org.springframework.core.env.Environment;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.scheduling.annotation.Async;
 import org.springframework.stereotype.Controller;
@@ -58,6 +59,10 @@ record StartupChecks(ConfigurableListableBeanFactory beans) {
                 hasBean(HTTP_SERVICE_REGISTRY) && hasBean(HTTP_SERVICE_CIRCUIT_BREAKER),
                 "Spring Cloud's circuit breaker for @ImportHttpServices, which sends requests without their transaction",
                 "set spring.cloud.circuitbreaker.http-services.enabled=false");
+        reject(
+                beans.getBean(Environment.class).getProperty("feign.sentinel.enabled", Boolean.class, false),
+                "Sentinel's builder for Feign, whose fallback would let a transaction commit without a blocked call",
+                "replace feign.sentinel.enabled with spring.cloud.openfeign.circuitbreaker.enabled");
         if (ClassUtils.isPresent(
                 "org.apache.ibatis.session.SqlSessionFactory", getClass().getClassLoader())) {
             for (String name : beans.getBeanNamesForType(SqlSessionFactory.class)) checkMyBatis(name, sources);
