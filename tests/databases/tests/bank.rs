@@ -178,6 +178,7 @@ async fn transfer(
     nodes: &[Vec<Channel>],
     numbers: &AtomicUsize,
     count: usize,
+    attempt_options: TransactionOptions,
 ) -> Result<BTreeSet<String>, BoxError> {
     let mut committed = BTreeSet::new();
     loop {
@@ -198,6 +199,7 @@ async fn transfer(
         let amount = moves[1].1.amount;
         // On a loaded machine, a server can take a minute to restart.
         let options = RetryOptions::default()
+            .transaction(attempt_options)
             .max_attempts(300)
             .timeout(Duration::from_secs(300));
         let done = participant.transaction_with(options, async |txn| {
@@ -227,6 +229,8 @@ pub(crate) struct Bank {
     participant: Participant,
     /// The names of the transfers that are known to have committed.
     pub(crate) committed: BTreeSet<String>,
+    /// The options for each attempt of a transfer.
+    pub(crate) attempt_options: TransactionOptions,
     directory: tempfile::TempDir,
 }
 
@@ -249,6 +253,7 @@ impl Bank {
             participant: cluster.participant().await,
             cluster,
             committed: BTreeSet::new(),
+            attempt_options: TransactionOptions::default(),
             directory,
         })
     }
@@ -266,7 +271,9 @@ impl Bank {
         }
         let clients: Vec<_> = self.nodes.iter().map(BankNode::clients).collect();
         let (participant, numbers) = (self.participant.clone(), AtomicUsize::new(0));
-        let callers = (0..IN_FLIGHT).map(|_| transfer(&participant, &clients, &numbers, transfer_count));
+        let options = self.attempt_options;
+        let callers =
+            (0..IN_FLIGHT).map(|_| transfer(&participant, &clients, &numbers, transfer_count, options));
         let faults = async {
             for fault in 1..=fault_count {
                 while numbers.load(Ordering::Relaxed) < fault * transfer_count / (fault_count + 1) {

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::runs::{Report, Run, report, report_with_record};
 use super::{Connection, connect_as_sdk};
 use crate::branch;
+use crate::differential::GROUP_LEN;
 
 const TOPIC: &str = "agent-programs";
 
@@ -36,7 +37,9 @@ impl AgentSubject {
             url: url.to_owned(),
             schema: None,
             role: None,
-            max_connections: synod::agent::MIN_CONNECTIONS,
+            // Every second connection above the minimum is for work, so each concurrent run gets its own. On a
+            // busy machine, they could time out in the queue for a shared one.
+            max_connections: synod::agent::MIN_CONNECTIONS + 2 * u32::try_from(GROUP_LEN).unwrap(),
             consumers: Vec::new(),
         };
         agent.add_database(&settings).await.unwrap();

@@ -80,6 +80,8 @@ async fn e5_total_balance_is_conserved_when_a_replica_is_promoted() -> Result<()
     let mut bank = Bank::new([Some(primary), Some(PrivateServer::postgres()?)]).await?;
     let gateway = Proxy::to(&bank.nodes[0].database).await;
     bank.nodes[0].database.clone_from(&gateway.url);
+    // A prepare waits for the replica, which can take a minute to restart on a loaded machine.
+    bank.attempt_options = bank.attempt_options.deadline(Duration::from_secs(120));
 
     let inject = async |bank: &mut Bank, fault: usize| {
         let primary = bank.nodes[0].server.as_ref().unwrap();
