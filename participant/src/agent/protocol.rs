@@ -18,7 +18,7 @@ use crate::stores::mysql::READ_ONLY_SERVER;
 use crate::stores::postgres::{DROPPED_LOGIN, NOT_PRIMARY};
 use crate::transaction::TransactionHandle;
 
-/// The version of the protocol. It changes only if an existing SDK would misbehave.
+/// The version of the protocol. `participant/sdk/protocol.md` says when it changes.
 pub const VERSION: u32 = 1;
 
 /// A database that had less time than this to begin a transaction may only be busy.

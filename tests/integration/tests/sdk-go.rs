@@ -66,7 +66,7 @@ async fn lints_and_own_tests_pass() {
     // The second command uses the oldest supported version of pgx.
     let mut checks = shell(
         &directory,
-        "go test -race -count=1 -p=1 synod.example/... ./...
+        "go test -race -count=1 -p=1 synod.example/synod/... ./...
          go -C ../../../participant/sdk/go/synodpgx test -count=1",
     );
     checks
@@ -74,6 +74,11 @@ async fn lints_and_own_tests_pass() {
         .env("MYSQL_URL", mariadb.create_database("own").unwrap())
         .env("SYNOD_BINARY", binary("synod"));
     succeed(checks).await;
+}
+
+#[tokio::test]
+async fn public_api_matches_its_listing() {
+    succeed(shell(Path::new("../sdk/api"), "./run go")).await;
 }
 
 #[tokio::test]

@@ -117,6 +117,11 @@ async fn all_java_is_formatted() {
 }
 
 #[tokio::test]
+async fn public_api_matches_its_listing() {
+    succeed(shell(Path::new("../sdk/api"), "./run java")).await;
+}
+
+#[tokio::test]
 async fn tutorial_works_in_an_empty_project() {
     let export_options = format!("export JAVA_TOOL_OPTIONS='{JAVA_OPTIONS}'");
     let tutorial = Tutorial {

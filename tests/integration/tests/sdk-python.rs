@@ -91,6 +91,11 @@ async fn django_tests_pass_with_the_mysql_drivers() {
 }
 
 #[tokio::test]
+async fn public_api_matches_its_listing() {
+    succeed(shell(Path::new("../sdk/api"), "./run python")).await;
+}
+
+#[tokio::test]
 async fn tutorial_works_in_an_empty_project() {
     let tutorial = Tutorial {
         readme: README,

@@ -105,6 +105,11 @@ async fn test_application(name: &str) {
 }
 
 #[tokio::test]
+async fn public_api_matches_its_listing() {
+    succeed(shell(Path::new("../sdk/api"), "./run typescript")).await;
+}
+
+#[tokio::test]
 async fn tutorial_works_in_an_empty_project() {
     let tutorial = Tutorial {
         readme: README,

@@ -33,6 +33,12 @@ macro_rules! sdk_tests {
             $crate::support::check_guide($guide, &[$($name::ADAPTER),*]).await;
         }
 
+        #[tokio::test]
+        async fn agent_of_another_protocol_version_is_explained() {
+            let [adapter, ..] = [$($name::ADAPTER),*];
+            $crate::rules::check_version_mismatch(&mut $crate::World::start(adapter).await).await;
+        }
+
         $(mod $name {
             pub(super) const ADAPTER: $crate::Adapter = $crate::Adapter {
                 engine: $crate::Engine::$engine,

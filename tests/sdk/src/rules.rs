@@ -53,6 +53,21 @@ pub fn cases(world: &World) -> Vec<(String, LocalBoxFuture<'_, ()>)> {
     cases
 }
 
+/// Checks that the application gets the agent's explanation if its SDK is too old or too new.
+pub async fn check_version_mismatch(world: &mut World) {
+    for version in [0, 1000] {
+        world.taps[0].replace_version(version);
+        // This closes the established connections, and leaves only the agent behind the tap.
+        for agent in world.agents.iter_mut().filter_map(Option::take) {
+            agent.kill().await;
+        }
+        world.start_agent(0).await;
+        let message = world.expect("aborted", json!([])).await;
+        let expected = format!("the SDK implements version {version} of the protocol, but the agent (synod ");
+        assert!(message.contains(&expected), "{message}");
+    }
+}
+
 /// Panics if the adapter breaks the rule.
 pub async fn check_rule(world: &World, rule: u32) {
     let (id, fail) = (

@@ -34,6 +34,7 @@ pub(crate) struct Tap {
     breakpoint: Arc<Mutex<Option<Breakpoint>>>,
     replacements: Arc<Mutex<Vec<(Point, Value)>>>,
     scripts: Arc<Mutex<Option<Value>>>,
+    version: Arc<Mutex<Option<u32>>>,
     latest_scope: Arc<Mutex<Vec<Exchange>>>,
     /// The values of `timeout_ms` in the requests `subscribe` and `barrier`.
     handler_timeouts: Arc<Mutex<BTreeSet<u64>>>,
@@ -73,6 +74,11 @@ impl Tap {
         *self.scripts.lock().unwrap() = Some(fields);
     }
 
+    /// Replaces the protocol version in every `hello`, until the tap is disarmed.
+    pub(crate) fn replace_version(&self, version: u32) {
+        *self.version.lock().unwrap() = Some(version);
+    }
+
     /// Returns what the agent has received and replied since the latest `begin`, including that.
     pub(crate) fn latest_scope(&self) -> Vec<Exchange> {
         self.latest_scope.lock().unwrap().clone()
@@ -86,6 +92,7 @@ impl Tap {
         self.replacements.lock().unwrap().clear();
         self.breakpoint.lock().unwrap().take();
         self.scripts.lock().unwrap().take();
+        self.version.lock().unwrap().take();
     }
 
     async fn forward(self, mut app: Wire, agent: PathBuf) -> io::Result<()> {
@@ -93,11 +100,16 @@ impl Tap {
         // The lines of workers are not points.
         let mut is_worker = false;
         loop {
-            let request = tokio::select! {
+            let mut request = tokio::select! {
                 request = app.read() => request?,
                 // The agent has closed the connection, possibly after a last reply.
                 () = agent.interrupted() => return app.write(&agent.read().await?.to_string()).await,
             };
+            if request["op"] == "hello"
+                && let Some(version) = *self.version.lock().unwrap()
+            {
+                request["version"] = version.into();
+            }
             is_worker |= request["op"] == "subscribe";
             if is_worker || request["op"] == "barrier" {
                 self.handler_timeouts

@@ -55,6 +55,7 @@ export const enlistedHandles = new WeakSet<object>();
 
 /** A transaction, or the local transaction of a message's or a barrier's handler. Pass it to the code that is part of it. */
 export class Scope {
+  /** @internal */
   constructor(state: ScopeState) {
     states.set(this, state);
   }
