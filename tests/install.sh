@@ -6,6 +6,11 @@ die() {
     exit 1
 }
 
+# The values that .ci/set-version and .ci/set-address write.
+workspace_field() { sed -n "/^\[workspace.package\]/,/^\[/s/^$1 = \"\(.*\)\"$/\1/p" Cargo.toml; }
+go_module() { sed -n 's/^module //p' participant/sdk/go/go.mod; }
+maven_group() { sed -n 's|^  <groupId>\(.*\)</groupId>$|\1|p' participant/sdk/java/pom.xml; }
+
 as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
 
 install_packages() {
@@ -349,6 +354,21 @@ install_mixed-shop() {
     install_node
     install_python
     SYNOD_BINARY=unused examples/shop/mixed/run build
+}
+
+install_release() {
+    install_java
+    install_go
+    install_node
+    install_python
+    install_mdbook
+}
+
+# install_musl TARGET: for the static binary. OpenSSL's build needs Perl with its standard modules.
+install_musl() {
+    install_cxx_tools
+    { command -v musl-gcc && perl -MFindBin -e ''; } >/dev/null 2>&1 || install_packages musl-tools perl
+    [ -d "$(rustc --print target-libdir --target "$1")" ] || rustup target add "$1"
 }
 
 # Builds the documentation site.

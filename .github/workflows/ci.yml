@@ -73,6 +73,7 @@ jobs:
           - production
           - prometheus
           - rabbitmq
+          - release
           - sdk-go
           - sdk-harness
           - sdk-java

@@ -32,9 +32,10 @@ jobs:
       fail-fast: false
       matrix:
         command:
-          - .ci/release packages
-          - sudo apt-get update -q && sudo apt-get install -y -q musl-tools && rustup target add x86_64-unknown-linux-musl && .ci/release binary
-          - docker build --file coordinator/deploy/Dockerfile --tag synod . && docker run synod --version
+          - .ci/release
+          - >-
+            docker build --file coordinator/deploy/Dockerfile --tag synod . && docker run synod --version &&
+            docker run --entrypoint grep synod -q librdkafka/LICENSE /usr/share/doc/synod/THIRD-PARTY-NOTICES.txt
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:

@@ -16,12 +16,10 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - name: Install Rust and musl
+      - name: Install Rust
         run: |
-          rustup toolchain install 1.95 --profile minimal --target "$(uname -m)-unknown-linux-musl"
+          rustup toolchain install 1.95 --profile minimal
           rustup default 1.95
-          sudo apt-get update -q
-          sudo apt-get install -y -q musl-tools
       - name: Build
         run: .ci/release binary
       - uses: actions/upload-artifact@v4

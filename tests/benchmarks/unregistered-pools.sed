@@ -1,8 +1,8 @@
 # Ports the load generators to the SDKs from before pools were registered, for `./tests/compare --sdk --older`.
 
 # Go
-/"synod.example\/synod\/synodmysql"/d
-s/"synod.example\//"/
+/\/synodmysql"/d
+s|"synod.example/synod|"synod|
 s/registered := .*/registered := plain/
 s/Enlist(ctx, registered)/Enlist(ctx, registered, name)/
 s/client.TransactWith(.*)/0, client.Transact(context.Background(), work))/

@@ -1,10 +1,12 @@
-<project xmlns="http://maven.apache.org/POM/4.0.0">
+<project xmlns="http://maven.apache.org/POM/4.0.0" child.project.url.inherit.append.path="false">
   <modelVersion>4.0.0</modelVersion>
   <groupId>example.synod</groupId>
   <artifactId>synod-parent</artifactId>
   <version>0.1.0</version>
   <packaging>pom</packaging>
   <name>Synod for Java</name>
+  <url>https://synod.example</url>
+  <scm child.scm.url.inherit.append.path="false"><url>https://synod.example</url></scm>
   <licenses>
     <license><name>Apache-2.0</name></license>
   </licenses>

@@ -90,26 +90,30 @@ fn readme_and_every_guide_give_the_installation_command() {
 
 #[test]
 fn sdks_and_image_tags_have_the_version_of_the_workspace() {
-    let mut errors = Vec::new();
-    for (path, prefix) in [
-        ("coordinator/deploy/agent.yaml", "image: synod:"),
-        ("coordinator/deploy/compose.dev.yaml", "image: synod:"),
-        ("coordinator/deploy/compose.yaml", "image: synod:"),
-        ("coordinator/deploy/kubernetes.yaml", "image: synod:"),
-        (
-            "participant/sdk/java/README.md",
-            "synod-spring-boot-starter</artifactId><version>",
-        ),
-        ("participant/sdk/java/pom.xml", "<version>"),
-        ("participant/sdk/python/pyproject.toml", "version = \""),
-        ("participant/sdk/typescript/package.json", "\"version\": \""),
+    let mut check = std::process::Command::new(root().join(".ci/set-version"));
+    assert!(check.arg("--check").status().expect("bash runs").success());
+}
+
+#[test]
+fn compatibility_table_has_the_protocol_version_of_the_agent_and_of_each_sdk() {
+    let page = read("coordinator/docs/operations.md");
+    let (_, rest) = page.split_once("\n### SDKs and agents\n").expect("a section");
+    let (table, _) = rest.split_once("\n#").expect("the section ends");
+    let version = table_rows(table).last().expect("a row")[1];
+    for path in [
+        "src/agent/protocol.rs",
+        "sdk/go/agent.go",
+        "sdk/java/core/src/main/java/example/synod/Agent.java",
+        "sdk/python/src/synod/_agent.py",
+        "sdk/typescript/src/agent.ts",
     ] {
-        let expected = format!("{prefix}{}", env!("CARGO_PKG_VERSION"));
-        if !read(path).contains(&expected) {
-            errors.push(format!("{path} lacks `{expected}`"));
-        }
+        let source = read(format!("participant/{path}")).to_lowercase();
+        let mut definitions = source.lines().filter_map(|line| line.split_once(" = "));
+        let (_, value) = definitions
+            .find(|(name, _)| name.contains("version"))
+            .expect(path);
+        assert_eq!(value.trim_end_matches(';'), version, "{path}");
     }
-    assert_no_errors(&errors);
 }
 
 #[test]

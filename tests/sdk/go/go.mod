@@ -18,14 +18,14 @@ require (
 	gorm.io/driver/postgres v1.6.3
 	gorm.io/gorm v1.31.2
 	gorm.io/plugin/dbresolver v1.6.2
-	synod.example/synod v0.0.0
-	synod.example/synod/synodecho4 v0.0.0
-	synod.example/synod/synodecho5 v0.0.0
-	synod.example/synod/synodgin v0.0.0
-	synod.example/synod/synodgorm v0.0.0
-	synod.example/synod/synodgrpc v0.0.0
-	synod.example/synod/synodmysql v0.0.0
-	synod.example/synod/synodpgx v0.0.0
+	synod.example/synod v0.1.0
+	synod.example/synod/synodecho4 v0.1.0
+	synod.example/synod/synodecho5 v0.1.0
+	synod.example/synod/synodgin v0.1.0
+	synod.example/synod/synodgorm v0.1.0
+	synod.example/synod/synodgrpc v0.1.0
+	synod.example/synod/synodmysql v0.1.0
+	synod.example/synod/synodpgx v0.1.0
 )
 
 require (

@@ -15,13 +15,13 @@ require (
 	gorm.io/driver/mysql v1.4.4
 	gorm.io/driver/postgres v1.4.6
 	gorm.io/gorm v1.24.2
-	synod.example/synod v0.0.0
-	synod.example/synod/synodecho4 v0.0.0
-	synod.example/synod/synodgin v0.0.0
-	synod.example/synod/synodgorm v0.0.0
-	synod.example/synod/synodgrpc v0.0.0
-	synod.example/synod/synodmysql v0.0.0
-	synod.example/synod/synodpgx v0.0.0
+	synod.example/synod v0.1.0
+	synod.example/synod/synodecho4 v0.1.0
+	synod.example/synod/synodgin v0.1.0
+	synod.example/synod/synodgorm v0.1.0
+	synod.example/synod/synodgrpc v0.1.0
+	synod.example/synod/synodmysql v0.1.0
+	synod.example/synod/synodpgx v0.1.0
 )
 
 require (

@@ -7,8 +7,8 @@ require (
 	go.opentelemetry.io/otel v1.48.0
 	go.opentelemetry.io/otel/exporters/otlp/otlptrace/otlptracegrpc v1.48.0
 	go.opentelemetry.io/otel/sdk v1.48.0
-	synod.example/synod v0.0.0
-	synod.example/synod/synodmysql v0.0.0
+	synod.example/synod v0.1.0
+	synod.example/synod/synodmysql v0.1.0
 )
 
 require (

@@ -4,7 +4,7 @@ go 1.22
 
 require (
 	github.com/labstack/echo/v4 v4.10.2
-	synod.example/synod v0.0.0
+	synod.example/synod v0.1.0
 )
 
 require (

@@ -4,7 +4,7 @@ go 1.25.0
 
 require (
 	github.com/labstack/echo/v5 v5.3.1
-	synod.example/synod v0.0.0
+	synod.example/synod v0.1.0
 )
 
 replace synod.example/synod => ../

@@ -4,7 +4,7 @@ go 1.22
 
 require (
 	github.com/gin-gonic/gin v1.8.1
-	synod.example/synod v0.0.0
+	synod.example/synod v0.1.0
 )
 
 require (

@@ -4,7 +4,7 @@ go 1.22
 
 require (
 	gorm.io/gorm v1.24.2
-	synod.example/synod v0.0.0
+	synod.example/synod v0.1.0
 )
 
 require (

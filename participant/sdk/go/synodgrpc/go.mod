@@ -4,7 +4,7 @@ go 1.22
 
 require (
 	google.golang.org/grpc v1.57.0
-	synod.example/synod v0.0.0
+	synod.example/synod v0.1.0
 )
 
 require (

@@ -4,7 +4,7 @@ go 1.22
 
 require (
 	github.com/go-sql-driver/mysql v1.8.1
-	synod.example/synod v0.0.0
+	synod.example/synod v0.1.0
 )
 
 require filippo.io/edwards25519 v1.1.0 // indirect

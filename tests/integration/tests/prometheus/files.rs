@@ -11,9 +11,6 @@ pub(crate) const MONITORING_GUIDE: &str = "coordinator/docs/monitoring.md";
 const RULE_TESTS: &str = "coordinator/deploy/monitoring/alerts.test.yaml";
 const DASHBOARD: &str = "coordinator/deploy/monitoring/dashboard.json";
 
-/// Stands for the repository's URL until the workspace's manifest has one.
-const PLACEHOLDER_URL: &str = "https://synod.example";
-
 #[tokio::test]
 async fn every_rule_is_valid_and_fires_in_a_unit_test() {
     promtool(
@@ -42,10 +39,8 @@ fn every_rule_links_to_its_own_section_of_the_runbook() {
     let (_, runbook) = guide.split_once("\n## Runbook\n").unwrap();
     let names = alert_names();
     assert_eq!(values(runbook, "### "), names);
-    let repository = values(&read("Cargo.toml"), "repository = ").pop();
-    let repository = repository
-        .as_deref()
-        .map_or(PLACEHOLDER_URL, |url| url.trim_matches('"'));
+    let repository = values(&read("Cargo.toml"), "repository = ").remove(0);
+    let repository = repository.trim_matches('"');
     let page = format!("{repository}/blob/main/{MONITORING_GUIDE}");
     let urls = names.iter().map(|name| format!("{page}#{}", name.to_lowercase()));
     assert_eq!(values(&read(RULES), "runbook_url: "), Vec::from_iter(urls));
