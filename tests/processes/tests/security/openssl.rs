@@ -1,8 +1,11 @@
 //! Certificates that Synod did not issue.
 
+use std::process::Stdio;
+
+use synod_processes::STEP_TIMEOUT;
 use synod_processes::certificates::{OPERATOR, write_roles};
 use synod_processes::fixture::{BankFixture, LogDirectory};
-use synod_processes::process::run;
+use synod_processes::process::{ChildProcess, run};
 use synod_snapshots::transcript;
 use synod_tls::Tls;
 use tokio::process::Command;
@@ -48,8 +51,12 @@ async fn certificates_from_openssl_work() {
     let directory = LogDirectory::create();
     let mut bash = Command::new("bash");
     bash.args(["-o", "pipefail", "-c", SCRIPT])
-        .current_dir(directory.path());
-    let output = run(bash).await;
+        .current_dir(directory.path())
+        .stderr(Stdio::piped());
+    // The search for the primes of six RSA keys takes several seconds of CPU time, and more with bad luck.
+    let output = ChildProcess::spawn("openssl", bash)
+        .output(20 * STEP_TIMEOUT)
+        .await;
     assert!(
         output.status.success(),
         "{}",
