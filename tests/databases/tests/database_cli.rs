@@ -3,7 +3,6 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use sha2::{Digest as _, Sha256};
 use synod::resource::{BranchContext, ResourceManager};
 use synod::stores::mysql::MySqlDatabase;
 use synod::stores::postgres::{PostgresDatabase, PostgresOptions};
@@ -15,7 +14,7 @@ use synod_processes::cluster::Cluster;
 use synod_processes::console::ConsoleProcess;
 use synod_processes::process::{ChildProcess, ReservedPort, command, run};
 use synod_processes::{STEP_TIMEOUT, eventually};
-use synod_snapshots::{assert_snapshot, transcript, without_numbers};
+use synod_snapshots::{transcript, without_numbers};
 use tempfile::TempDir;
 use tokio::io::AsyncBufReadExt as _;
 use tonic::transport::Endpoint;
@@ -187,49 +186,12 @@ async fn check_recipe(server: &PrivateServer, waiting: &str) {
     assert!(listed.ends_with("no branch is in doubt\n"), "{listed}");
     cluster.wait_all_delivered().await;
     undecided.commit().await.expect_err("the transaction is aborted");
-    check_newer_schema(&url).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn j9_postgres_tables_from_before_the_first_release_are_rejected() {
-    check_tables_from_before_the_first_release(&crate::postgres::SERVER).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn j9_mysql_tables_from_before_the_first_release_are_rejected() {
-    check_tables_from_before_the_first_release(&crate::mysql::SERVER).await;
 }
 
 /// Returns the printed setup, without the part that needs MySQL's command-line client.
 async fn tables_ddl(url: &str) -> String {
     let (script, _) = database(&["schema", url], 0).await;
     script.split("DELIMITER").next().unwrap().to_owned()
-}
-
-/// J9: in those tables, the column `schema_version` was named `version`.
-async fn check_tables_from_before_the_first_release(server: &PrivateServer) {
-    let url = server.create_database("before_release").unwrap();
-    let ddl = tables_ddl(&url).await;
-    sql(&url, &ddl.replace("schema_version", "version")).await;
-    let opened = match url.starts_with("postgres:") {
-        true => PostgresDatabase::open(&url).await.map(drop),
-        false => MySqlDatabase::open(&url).await.map(drop),
-    };
-    for error in [
-        opened.unwrap_err().to_string(),
-        database(&["in-doubt", &url], 1).await.1,
-    ] {
-        assert!(error.contains("created by a build before Synod 0.1.0"), "{error}");
-    }
-}
-
-/// The CLI can use tables that a newer library has migrated, unless that migration is incompatible.
-async fn check_newer_schema(url: &str) {
-    let table = resource_table(url);
-    sql(url, &format!("UPDATE {table} SET schema_version = 99")).await;
-    database(&["in-doubt", url], 0).await;
-    sql(url, &format!("UPDATE {table} SET oldest_compatible_version = 99")).await;
-    assert_snapshot!(database(&["in-doubt", url], 1).await.1);
 }
 
 #[tokio::test]
@@ -517,13 +479,4 @@ async fn console_starts_during_a_database_outage_and_its_commands_work() {
 
     server.start().unwrap();
     console.wait_for_page("/outboxes", &["No queues"]).await;
-}
-
-/// J9: a database that has applied a migration would never see an edit of it. Add a migration instead.
-#[test]
-fn released_migrations_are_unchanged() {
-    let postgres = include_str!("../../../participant/src/stores/postgres/migrations/0001_initial.sql");
-    let mysql = include_str!("../../../participant/src/stores/mysql/migrations/0001_initial.sql");
-    let digests = [postgres, mysql].map(|text| format!("{:.16x}", Sha256::digest(text)));
-    assert_eq!(digests, ["29a937e4fecfe427", "ad9c0cc5ddf4724c"]);
 }

@@ -23,6 +23,7 @@ mod pruning;
 mod retryable_outages;
 mod safe_defaults;
 mod savepoints;
+mod schema;
 mod secrets;
 mod server_defaults;
 mod shop;

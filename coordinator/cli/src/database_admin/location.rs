@@ -129,7 +129,7 @@ impl fmt::Debug for LocationArgs {
 
 impl Location {
     /// Opens the database. Fails, and creates nothing, unless a service has opened it before.
-    pub(super) async fn open(self) -> Result<Store, ResourceError> {
+    async fn open(self) -> Result<Store, ResourceError> {
         Ok(match self {
             Self::Postgres(options, url) => Store::Postgres(options.open_existing(&url).await?),
             Self::MySql(options, url) => Store::MySql(options.open_existing(&url).await?),
@@ -137,6 +137,15 @@ impl Location {
                 drop(RedbFile::open(&path)?.snapshot()?);
                 Store::Redb(RedbDatabase::open(path)?)
             }
+        })
+    }
+
+    /// Like [`open`](Self::open), but accepts SQL tables of any version.
+    pub(super) async fn open_for_recovery(self) -> Result<Store, ResourceError> {
+        Ok(match self {
+            Self::Postgres(options, url) => Store::Postgres(options.open_for_recovery(&url).await?),
+            Self::MySql(options, url) => Store::MySql(options.open_for_recovery(&url).await?),
+            file @ Self::Redb(_) => file.open().await?,
         })
     }
 }

@@ -136,14 +136,18 @@ async fn in_doubt(args: &InDoubtArgs) -> Result<ExitKind, CliError> {
                 branches: snapshot.in_doubt()?,
             }
         }
-        Location::Postgres(options, url) => PreparedBranches::of(&options.open_existing(&url).await?).await?,
-        Location::MySql(options, url) => PreparedBranches::of(&options.open_existing(&url).await?).await?,
+        Location::Postgres(options, url) => {
+            PreparedBranches::of(&options.open_for_recovery(&url).await?).await?
+        }
+        Location::MySql(options, url) => {
+            PreparedBranches::of(&options.open_for_recovery(&url).await?).await?
+        }
     };
     prepared.show(args.json)
 }
 
 async fn resolve(args: &ResolveArgs) -> Result<ExitKind, CliError> {
-    let outcome = match args.location.open().await? {
+    let outcome = match args.location.parse()?.open_for_recovery().await? {
         Store::Postgres(store) => store.resolve_one_phase(args.id).await?,
         Store::MySql(store) => store.resolve_one_phase(args.id).await?,
         Store::Redb(store) => store.resolve_one_phase(args.id).await?,

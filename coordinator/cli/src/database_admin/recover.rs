@@ -31,7 +31,7 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<ExitKind, CliError> {
     // Report invalid flags even if there is nothing to recover.
     args.client.endpoints.addresses()?;
     let until = Instant::now() + Duration::from_secs(args.timeout.into());
-    let opened = timeout_at(until, args.location.parse()?.open()).await;
+    let opened = timeout_at(until, args.location.parse()?.open_for_recovery()).await;
     match opened.map_err(|_| no_response(args))?? {
         Store::Postgres(store) => recover(args, store, until).await,
         Store::MySql(store) => recover(args, store, until).await,

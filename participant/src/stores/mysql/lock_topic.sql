@@ -1,7 +1,7 @@
 -- Waits for the other bulk jobs, and excludes them until the transaction ends. All topics share their key locks, so they
 -- must share this lock too. This is one statement; the command-line client needs another DELIMITER for it.
 CREATE PROCEDURE IF NOT EXISTS synod_lock_topic(locked_topic LONGTEXT CHARACTER SET utf8mb4)
-MODIFIES SQL DATA SQL SECURITY INVOKER COMMENT 'Synod procedure version 1'
+MODIFIES SQL DATA SQL SECURITY INVOKER COMMENT 'Synod procedure version 1, checksum <checksum>'
 BEGIN
     DECLARE topic_bytes LONGBLOB DEFAULT locked_topic;
     DECLARE route_count BIGINT;

@@ -197,6 +197,7 @@ mod preflight;
 mod privileges;
 mod process_list;
 mod row_locks;
+mod schema;
 #[cfg(feature = "agent")]
 mod scripts;
 mod server;

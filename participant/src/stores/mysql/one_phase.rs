@@ -17,6 +17,8 @@ use crate::stores::sql::{
     self, BranchName, ConnectionOwner, PooledConnection, SqlConnection as _, with_timeout,
 };
 
+const UNKNOWN_COLUMN: u16 = 1054;
+
 impl MySqlInner {
     pub(super) async fn commit_one_phase(
         self: Arc<Self>,
@@ -74,7 +76,12 @@ impl MySqlInner {
             "SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED; {select} LIMIT {}",
             gtids.len()
         );
-        for marker in sql::markers_in(&with_timeout(connection.run_script(select)).await?) {
+        let markers = match with_timeout(connection.run_script(select)).await {
+            // Recovery accepts tables from before 0.1.0, which may predate one-phase commits.
+            Err(error) if error_number(&error) == Some(UNKNOWN_COLUMN) => return Ok(()),
+            found => sql::markers_in(&found?),
+        };
+        for marker in markers {
             let is_marked =
                 |(context, ..): &(BranchContext, _, _)| context.branch.gtid.one_phase_marker() == marker;
             let Some(index) = listed.iter().position(is_marked) else {

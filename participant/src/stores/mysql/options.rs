@@ -7,6 +7,7 @@ use futures::future::BoxFuture;
 use sqlx::{MySqlConnection, MySqlPool};
 
 use super::driver::DRIVER;
+use super::schema::MIGRATIONS;
 use super::server::{self, Usage};
 use super::transaction_sql::{TransactionSql, restore_sql};
 use super::{
@@ -14,7 +15,7 @@ use super::{
 };
 use super::{preflight, privileges};
 use crate::resource::ResourceError;
-use crate::stores::sql::{self, ConnectionPool, SqlStore};
+use crate::stores::sql::{self, ConnectionPool, Migrations, OpenMode, SqlStore};
 
 /// Overrides the server's defaults that would leave transactions open, close connections, or truncate or reject the
 /// library's queries. `READ COMMITTED` has neither gap locks nor snapshot conflicts.
@@ -26,8 +27,8 @@ const OVERRIDDEN_DEFAULTS: &str = "SET SESSION autocommit = 1, completion_type =
 #[derive(Clone, Debug)]
 pub struct MySqlOptions {
     name: Option<String>,
-    /// Set by [`open_existing`](Self::open_existing).
-    must_exist: bool,
+    mode: OpenMode,
+    next_migration: Option<&'static str>,
     role: Option<String>,
     max_connections: u32,
     agent_limits: Option<sql::AgentLimits>,
@@ -40,7 +41,8 @@ impl Default for MySqlOptions {
     fn default() -> Self {
         Self {
             name: None,
-            must_exist: false,
+            mode: OpenMode::Service,
+            next_migration: None,
             role: None,
             max_connections: 32,
             agent_limits: None,
@@ -113,12 +115,26 @@ impl MySqlOptions {
         self
     }
 
+    /// Lets Synod's own tests act as a later release, which has one more migration.
+    #[cfg(feature = "simulation")]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn next_migration(mut self, source: &'static str) -> Self {
+        self.next_migration = Some(source);
+        self
+    }
+
+    fn migrations(&self) -> Migrations {
+        Migrations::new(&MIGRATIONS, self.next_migration)
+    }
+
     /// Opens the database at `url` (`mysql://user:password@host:port/database`), and creates or migrates the
     /// `synod_*` tables. The URL can have [several hosts, or be `@FILE`](crate::stores#urls-and-credentials).
     ///
     /// # Errors
-    /// - [`ResourceError::Unavailable`] if the server is unavailable.
-    /// - [`ResourceError::Invalid`] if the server or role is unsuitable. The message says what to change.
+    /// - [`ResourceError::Unavailable`] if the server is unavailable, or a migration stays blocked for a minute.
+    /// - [`ResourceError::Invalid`] if the server or role is unsuitable, or if the tables or routines are neither
+    ///   those of this build nor of a compatible release. The message says what to change.
     pub async fn open(self, url: &str) -> Result<MySqlDatabase, ResourceError> {
         let connector = sql::Connector::from_url(DRIVER, url, &self.after_connect)?;
         let is_pool_used = self.agent_limits.is_none();
@@ -172,15 +188,19 @@ impl MySqlOptions {
             limits.messaging
         });
         let messaging_connections = new_pool(message_sql::SESSION_SETTINGS, 0, messaging_count);
-        let (usage, (report, tables, identity)) = match self.must_exist {
-            true => (
-                Usage::Recovery,
-                preflight::open_existing(&connections, &schema).await?,
+        let migrations = self.migrations();
+        let (usage, (report, tables, identity)) = match self.mode {
+            OpenMode::Service => (
+                Usage::Branches,
+                preflight::open(&connections, &schema, &migrations).await?,
             ),
-            false => (Usage::Branches, preflight::open(&connections, &schema).await?),
+            mode => (
+                Usage::Recovery,
+                preflight::open_existing(&connections, &schema, &migrations, mode).await?,
+            ),
         };
         let flavor = report.flavor;
-        if !self.must_exist {
+        if self.mode == OpenMode::Service {
             let mut connection = connections.acquire().await?;
             if let Some(role) = &self.role {
                 privileges::check_role(&mut connection, flavor, role).await?;
@@ -221,15 +241,25 @@ impl MySqlOptions {
         })
     }
 
-    /// Opens a database that a service has opened before, in order to list or finish its branches. Unlike
+    /// Opens a database that a service has opened before, in order to inspect or administer it. Unlike
     /// [`open`](Self::open), it creates, migrates and writes nothing. Do not run new branches on the result:
     /// the application's tables are not checked, because that check would wait for a blocked `ALTER TABLE`.
     ///
     /// # Errors
     /// Same as [`open`](Self::open). Also returns [`ResourceError::Invalid`] if no service has opened the
-    /// database, or its `synod_*` tables have another version.
+    /// database, or its `synod_*` tables need a migration.
     pub async fn open_existing(mut self, url: &str) -> Result<MySqlDatabase, ResourceError> {
-        self.must_exist = true;
+        self.mode = OpenMode::Administration;
+        self.open(url).await
+    }
+
+    /// Like [`open_existing`](Self::open_existing), but accepts tables of any version or checksum. Use the result only to
+    /// list and finish prepared branches, and to resolve one-phase commits.
+    ///
+    /// # Errors
+    /// Fails if the server or role is unavailable or unsuitable, or if no service has opened the database.
+    pub async fn open_for_recovery(mut self, url: &str) -> Result<MySqlDatabase, ResourceError> {
+        self.mode = OpenMode::Recovery;
         self.open(url).await
     }
 
@@ -237,6 +267,6 @@ impl MySqlOptions {
     /// grants their use to the shared [role](Self::role), or without one to `login` on any host.
     #[must_use]
     pub fn ddl(&self, login: Option<&str>) -> String {
-        privileges::setup_script(self.role.as_deref(), login)
+        privileges::setup_script(&self.migrations(), self.role.as_deref(), login)
     }
 }

@@ -1,4 +1,4 @@
-//! Startup checks and schema migration. Rejects a server that could lose messages or prepared branches in a crash.
+//! Startup checks. Rejects a server that could lose messages or prepared branches in a crash.
 //! The checks for two-phase commit run only when the database is attached, because an outbox needs none.
 
 use std::sync::Arc;
@@ -9,27 +9,19 @@ use sqlx::MySqlConnection;
 use super::flavor::Flavor;
 use super::messages::DIALECT;
 use super::server::{self, ServerReport, Usage};
-use super::{MySqlInner, error_number, phase_two, quoted, row_locks};
+use super::{MySqlInner, error_number, phase_two, quoted, row_locks, schema};
 use crate::resource::ResourceError::{self, Invalid};
 use crate::resource::ResourceIdentity;
 use crate::stores::sql::{
-    ConnectionPool, PooledConnection, ServerAccess, SqlConnection, SqlValue, SystemTables, with_timeout,
+    ConnectionPool, Migrations, OpenMode, PooledConnection, ServerAccess, SqlConnection, SqlValue,
+    SystemTables, with_timeout,
 };
-
-/// Schema migrations. The first creates version 1 of the tables, and so on.
-pub(super) const MIGRATIONS: [&str; 1] = [include_str!("migrations/0001_initial.sql")];
-
-/// The procedures that applications call, each with the statement that creates it. A change must raise the version in
-/// the procedure's `COMMENT`.
-pub(super) const PROCEDURES: [(&str, &str); 2] = [
-    ("synod_publish", include_str!("publish.sql")),
-    ("synod_lock_topic", include_str!("lock_topic.sql")),
-];
 
 /// Validates the server and schema, and creates or migrates the tables.
 pub(super) async fn open(
     connections: &Arc<ConnectionPool<MySqlConnection>>,
     schema: &str,
+    migrations: &Migrations,
 ) -> Result<(ServerReport, SystemTables, ResourceIdentity), ResourceError> {
     let mut connection = connections.acquire().await?;
     let report = check_server(&mut connection, Usage::Messages).await?;
@@ -39,78 +31,29 @@ pub(super) async fn open(
         ));
     }
     let tables = SystemTables::new(&DIALECT, schema, &quoted(schema));
-    if tables.version(&mut connection).await? != MIGRATIONS.len() as u64 {
-        // Several processes may start concurrently. One runs the migration while the others wait.
-        let lock = "SELECT GET_LOCK('synod_resource', 60)".to_owned();
-        let locked = connection.run_script(lock).await?;
-        if locked.value().map(SqlValue::integer) != Some(1) {
-            let text =
-                "timed out after one minute waiting for another process to create the `synod_…` tables"
-                    .to_owned();
-            return Err(ResourceError::Unavailable(text.into()));
-        }
-        tables.migrate(&mut connection, &MIGRATIONS).await?;
-        let unlock = "SELECT RELEASE_LOCK('synod_resource')".to_owned();
-        connection.run_script(unlock).await?;
-    }
+    let version = schema::migrate(&mut connection, &tables, migrations).await?;
     check_privileges(&mut connection, &tables, schema).await?;
     row_locks::insert_key_slots(&mut connection, &tables).await?;
-    create_procedures(&mut connection, &tables, schema).await?;
+    schema::create_procedures(&mut connection, &tables, version).await?;
     let identity = tables.identity(&mut connection).await?;
     connection.recycle();
     Ok((report, tables, identity))
-}
-
-/// Creates the missing procedures, and rejects outdated ones. No migration does, because `mysqldump` omits procedures by
-/// default.
-async fn create_procedures(
-    connection: &mut dyn SqlConnection,
-    tables: &SystemTables,
-    schema: &str,
-) -> Result<(), ResourceError> {
-    let find = "SELECT routine_comment FROM information_schema.routines \
-                WHERE routine_schema = ? AND routine_name = ? AND routine_type = 'PROCEDURE'";
-    for (name, create) in PROCEDURES {
-        let found = connection
-            .run(find.to_owned(), vec![schema.into(), name.into()])
-            .await?;
-        match found.value() {
-            Some(comment) if procedure_version(comment.text()) >= procedure_version(create) => {}
-            // Replacing it here would revoke its grants, and make concurrent calls fail.
-            Some(_) => {
-                return Err(Invalid(format!(
-                    "the procedure `{name}` is outdated; run `DROP PROCEDURE {}.{name}`, create it as \
-                     `synod database schema` prints it, and grant EXECUTE on it again",
-                    quoted(schema)
-                )));
-            }
-            None => match connection.run_script(tables.sql(create)).await {
-                // The library itself does not need it.
-                Err(error @ sqlx::Error::Database(_)) => {
-                    tracing::info!(%error, "cannot create the procedure `{name}`; to publish from SQL, grant CREATE ROUTINE");
-                }
-                created => drop(created?),
-            },
-        }
-    }
-    Ok(())
-}
-
-/// Reads the version from a procedure's comment or definition.
-fn procedure_version(text: &str) -> Option<u32> {
-    let (_, rest) = text.split_once("Synod procedure version ")?;
-    rest.split('\'').next()?.parse().ok()
 }
 
 /// Validates the server and Synod's tables, without writing.
 pub(super) async fn open_existing(
     connections: &Arc<ConnectionPool<MySqlConnection>>,
     schema: &str,
+    migrations: &Migrations,
+    mode: OpenMode,
 ) -> Result<(ServerReport, SystemTables, ResourceIdentity), ResourceError> {
     let mut connection = connections.acquire().await?;
     let report = check_server(&mut connection, Usage::Administration).await?;
     let tables = SystemTables::new(&DIALECT, schema, &quoted(schema));
-    tables.check_existing(&mut connection, &MIGRATIONS).await?;
+    tables.check_opened(&mut connection).await?;
+    if mode != OpenMode::Recovery {
+        schema::require_usable(&mut connection, &tables, migrations).await?;
+    }
     let identity = tables.identity(&mut connection).await?;
     connection.recycle();
     Ok((report, tables, identity))

@@ -3,10 +3,10 @@
 use std::fmt::Write as _;
 
 use super::flavor::Flavor;
-use super::preflight::{MIGRATIONS, PROCEDURES};
+use super::schema::PROCEDURES;
 use super::{error_number, quoted};
 use crate::resource::ResourceError::{self, Invalid};
-use crate::stores::sql::{self, SqlConnection, SqlValue, SystemTables};
+use crate::stores::sql::{Migrations, SqlConnection, SqlValue, SystemTables, with_checksum};
 
 /// The server's error codes for a `CALL`.
 const NO_PROCEDURE: u16 = 1305;
@@ -22,13 +22,13 @@ fn termination_privileges(flavor: Flavor) -> &'static str {
 }
 
 /// See [`MySqlOptions::ddl`](super::MySqlOptions::ddl).
-pub(super) fn setup_script(role: Option<&str>, login: Option<&str>) -> String {
-    let mut script = sql::ddl(&MIGRATIONS);
+pub(super) fn setup_script(migrations: &Migrations, role: Option<&str>, login: Option<&str>) -> String {
+    let mut script = migrations.script();
     for (_, definition) in PROCEDURES {
         _ = writeln!(
             script,
             "\nDELIMITER //\n{} //\nDELIMITER ;",
-            definition.trim_end()
+            with_checksum(definition).trim_end()
         );
     }
     let Some(grantee) = role.or(login).map(quoted) else {

@@ -6,7 +6,7 @@ CREATE PROCEDURE IF NOT EXISTS synod_publish(
     new_key LONGBLOB,
     new_headers LONGTEXT CHARACTER SET utf8mb4,
     due DATETIME(3)
-) MODIFIES SQL DATA SQL SECURITY INVOKER COMMENT 'Synod procedure version 1'
+) MODIFIES SQL DATA SQL SECURITY INVOKER COMMENT 'Synod procedure version 1, checksum <checksum>'
 BEGIN
     DECLARE header_names, header_values, header_name, header_value, problem LONGTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
     DECLARE stored_headers LONGTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin DEFAULT '';

@@ -27,7 +27,7 @@ pub(super) async fn insert_key_slots(
         // Not recursive, because servers limit the number of iterations.
         let numbers = Vec::from_iter((0..KEY_SLOTS.isqrt()).map(|number| format!("SELECT {number}")));
         let insert = format!(
-            "INSERT IGNORE INTO synod_outbox_lock WITH digit (n) AS ({}) \
+            "INSERT IGNORE INTO synod_outbox_lock (slot, locked_count) WITH digit (n) AS ({}) \
              SELECT high.n * {} + low.n AS slot, 0 FROM digit AS high, digit AS low \
              UNION ALL SELECT {BULK_SLOT}, 0 ORDER BY slot",
             numbers.join(" UNION ALL "),

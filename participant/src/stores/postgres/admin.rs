@@ -1,21 +1,32 @@
 //! Entry points for administrative tools such as `synod database`.
 
 use super::messages::DIALECT;
-use super::preflight::{DEFAULT_SCHEMA, MIGRATIONS, grants};
+use super::preflight::DEFAULT_SCHEMA;
 use super::role::{TERMINATION_ROLES, quoted};
+use super::schema::grants;
 use super::{PostgresDatabase, PostgresOptions};
 use crate::resource::ResourceError;
-use crate::stores::sql::{self, SystemTables};
+use crate::stores::sql::{OpenMode, SystemTables};
 
 impl PostgresOptions {
-    /// Opens a database that a service has opened before, in order to list or finish its branches. Unlike
+    /// Opens a database that a service has opened before, in order to inspect or administer it. Unlike
     /// [`open`](Self::open), it creates, migrates and writes nothing.
     ///
     /// # Errors
     /// Same as [`open`](Self::open). Also returns [`ResourceError::Invalid`] if no service has opened the
-    /// database, or its `synod_*` tables have another version.
+    /// database, or its `synod_*` tables need a migration.
     pub async fn open_existing(mut self, url: &str) -> Result<PostgresDatabase, ResourceError> {
-        self.must_exist = true;
+        self.mode = OpenMode::Administration;
+        self.open(url).await
+    }
+
+    /// Like [`open_existing`](Self::open_existing), but accepts tables of any version or checksum. Use the result only to
+    /// list and finish prepared branches, and to resolve one-phase commits.
+    ///
+    /// # Errors
+    /// Fails if the server or role is unavailable or unsuitable, or if no service has opened the database.
+    pub async fn open_for_recovery(mut self, url: &str) -> Result<PostgresDatabase, ResourceError> {
+        self.mode = OpenMode::Recovery;
         self.open(url).await
     }
 
@@ -25,7 +36,7 @@ impl PostgresOptions {
     pub fn ddl(&self, login: Option<&str>) -> String {
         let name = self.schema.as_deref().unwrap_or(DEFAULT_SCHEMA);
         let schema = quoted(name);
-        let objects = SystemTables::new(&DIALECT, name, &schema).sql(&sql::ddl(&MIGRATIONS));
+        let objects = SystemTables::new(&DIALECT, name, &schema).sql(&self.migrations().script());
         let Some(role) = self.role.as_deref().map(quoted) else {
             let grants = login.map_or_else(String::new, |login| grants(&schema, &quoted(login)).join("\n"));
             return format!("CREATE SCHEMA IF NOT EXISTS {schema};\n{objects}\n{grants}\n");

@@ -179,6 +179,7 @@ mod phase_one;
 mod phase_two;
 mod preflight;
 mod role;
+mod schema;
 #[cfg(feature = "agent")]
 mod scripts;
 mod steps;

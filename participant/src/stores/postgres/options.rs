@@ -7,20 +7,21 @@ use futures::future::BoxFuture;
 use sqlx::{PgConnection, PgPool};
 
 use super::driver::DRIVER;
+use super::schema::MIGRATIONS;
 use super::transaction_sql::{self, TransactionSql};
 use super::{
     Isolation, PostgresDatabase, PostgresInner, message_sql, messages, preflight, role, termination,
     transaction,
 };
 use crate::resource::ResourceError;
-use crate::stores::sql::{self, ConnectionPool, SqlConnection as _, SqlStore};
+use crate::stores::sql::{self, ConnectionPool, Migrations, OpenMode, SqlConnection as _, SqlStore};
 
 /// Options for opening a [`PostgresDatabase`].
 #[derive(Clone, Debug)]
 pub struct PostgresOptions {
     name: Option<String>,
-    /// Set by [`open_existing`](Self::open_existing).
-    pub(super) must_exist: bool,
+    pub(super) mode: OpenMode,
+    next_migration: Option<&'static str>,
     pub(super) schema: Option<String>,
     pub(super) role: Option<String>,
     pub(super) max_connections: u32,
@@ -34,7 +35,8 @@ impl Default for PostgresOptions {
     fn default() -> Self {
         Self {
             name: None,
-            must_exist: false,
+            mode: OpenMode::Service,
+            next_migration: None,
             schema: None,
             role: None,
             max_connections: 32,
@@ -141,12 +143,26 @@ impl PostgresOptions {
         self
     }
 
+    /// Lets Synod's own tests act as a later release, which has one more migration.
+    #[cfg(feature = "simulation")]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn next_migration(mut self, source: &'static str) -> Self {
+        self.next_migration = Some(source);
+        self
+    }
+
+    pub(super) fn migrations(&self) -> Migrations {
+        Migrations::new(&MIGRATIONS, self.next_migration)
+    }
+
     /// Opens the database at `url` (`postgres://user:password@host:port/database`), and creates or migrates
     /// the `synod_*` tables. The URL can have [several hosts, or be `@FILE`](crate::stores#urls-and-credentials).
     ///
     /// # Errors
-    /// - [`ResourceError::Unavailable`] if the server is unavailable.
-    /// - [`ResourceError::Invalid`] if the server or role is unsuitable. The message says what to change.
+    /// - [`ResourceError::Unavailable`] if the server is unavailable, or a migration stays blocked for a minute.
+    /// - [`ResourceError::Invalid`] if the server or role is unsuitable, or if the tables or routines are neither
+    ///   those of this build nor of a compatible release. The message says what to change.
     pub async fn open(self, url: &str) -> Result<PostgresDatabase, ResourceError> {
         let connector = sql::Connector::from_url(DRIVER, url, &self.after_connect)?;
         let is_pool_used = self.agent_limits.is_none();

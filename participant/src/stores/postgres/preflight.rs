@@ -1,4 +1,4 @@
-//! Startup checks and schema migration. Rejects a server that could lose messages or prepared branches in a crash.
+//! Startup checks. Rejects a server that could lose messages or prepared branches in a crash.
 //! The checks for two-phase commit run only when the database is attached, because an outbox needs none.
 
 use std::sync::Arc;
@@ -8,16 +8,13 @@ use sqlx::PgConnection;
 use super::messages::DIALECT;
 use super::role::{self, SHARE_A_ROLE};
 use super::transaction_sql::IS_SERVER_READ_ONLY;
-use super::{PostgresInner, PostgresOptions};
+use super::{PostgresInner, PostgresOptions, schema};
 use crate::resource::ResourceError::{self, Invalid};
 use crate::resource::ResourceIdentity;
 use crate::stores::sql::{
-    BranchName, CheckSettings, ConnectionPool, ServerAccess, SqlConnection, SqlValue, SystemTables,
+    BranchName, CheckSettings, ConnectionPool, OpenMode, ServerAccess, SqlConnection, SqlValue, SystemTables,
     with_timeout,
 };
-
-/// Schema migrations. The first creates version 1 of the tables, and so on.
-pub(super) const MIGRATIONS: [&str; 1] = [include_str!("migrations/0001_initial.sql")];
 
 /// Migration tools take unknown tables in the application's schema for drift, and offer to drop them.
 pub(super) const DEFAULT_SCHEMA: &str = "synod";
@@ -35,7 +32,7 @@ pub(super) async fn open(
     check_pooler(connections, &mut connection).await?;
     if let Some(role) = &options.role {
         role::assume(&mut connection, role).await?;
-        if !options.must_exist {
+        if options.mode == OpenMode::Service {
             role::check_logins(
                 &mut connection,
                 options.schema.as_deref().unwrap_or(DEFAULT_SCHEMA),
@@ -44,14 +41,8 @@ pub(super) async fn open(
         }
     }
     check_session(&mut connection, options.role.is_some()).await?;
-    let (schema, tables) = tables(&mut connection, options).await?;
-    match options.must_exist {
-        true => tables.check_existing(&mut connection, &MIGRATIONS).await?,
-        false => {
-            migrate(&mut connection, schema.clone(), &tables).await?;
-            check_routines(&mut connection, schema, &tables).await?;
-        }
-    }
+    let tables = tables(&mut connection, options).await?;
+    schema::open(&mut connection, &tables, &options.migrations(), options.mode).await?;
     let identity = tables.identity(&mut connection).await?;
     connection.recycle();
     Ok((tables, identity))
@@ -63,9 +54,9 @@ pub(super) async fn check_two_phase(inner: &PostgresInner) -> Result<(), Resourc
     with_timeout(async {
         check_server(&mut connection, Some(inner.options.max_connections), "0").await?;
         check_role(&mut connection, &inner.sql_store.identity()).await?;
-        match inner.options.must_exist {
-            true => Ok(()),
-            false => warn_about_objects(&mut connection).await,
+        match inner.options.mode {
+            OpenMode::Service => warn_about_objects(&mut connection).await,
+            OpenMode::Administration | OpenMode::Recovery => Ok(()),
         }
     })
     .await?;
@@ -185,11 +176,11 @@ async fn check_session(
     }
 }
 
-/// Returns the name of the schema, which need not exist yet, and its tables.
+/// Returns the tables of the configured schema, which need not exist yet.
 async fn tables(
     connection: &mut dyn SqlConnection,
     options: &PostgresOptions,
-) -> Result<(SqlValue, SystemTables), ResourceError> {
+) -> Result<SystemTables, ResourceError> {
     if options.schema.is_none() {
         check_search_path(connection).await?;
     }
@@ -200,11 +191,7 @@ async fn tables(
     let Some([name, quoted]) = result.rows.first().map(Vec::as_slice) else {
         return Err(Invalid("the server did not report the schema's name".into()));
     };
-    check_privileges(connection, name, quoted.text()).await?;
-    Ok((
-        name.clone(),
-        SystemTables::new(&DIALECT, name.text(), quoted.text()),
-    ))
+    Ok(SystemTables::new(&DIALECT, name.text(), quoted.text()))
 }
 
 /// Rejects Synod's tables in one of the application's schemas. With new tables beside them, their messages would never
@@ -223,123 +210,6 @@ async fn check_search_path(connection: &mut dyn SqlConnection) -> Result<(), Res
          `{DEFAULT_SCHEMA}`. If a build before Synod 0.1.0 created them, finish their branches, steps and messages \
          with that build, then drop them; otherwise specify the schema (`PostgresOptions::schema` or `--schema`)"
     )))
-}
-
-/// Checks the role's privileges on existing tables. Without any privileges, the tables would appear not to
-/// exist.
-async fn check_privileges(
-    connection: &mut dyn SqlConnection,
-    schema: &SqlValue,
-    quoted: &str,
-) -> Result<(), ResourceError> {
-    let text = "SELECT relname::text, quote_ident(current_user) FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace \
-                WHERE nspname = ? AND starts_with(relname::text, 'synod_') AND CASE relkind \
-                WHEN 'r' THEN NOT (has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(pg_class.oid, 'SELECT') \
-                AND has_table_privilege(pg_class.oid, 'INSERT') AND has_table_privilege(pg_class.oid, 'UPDATE') \
-                AND has_table_privilege(pg_class.oid, 'DELETE')) \
-                WHEN 'S' THEN NOT has_sequence_privilege(pg_class.oid, 'USAGE') ELSE false END LIMIT 1";
-    let result = connection.run(text.to_owned(), vec![schema.clone()]).await?;
-    let Some([table, role]) = result.rows.first().map(Vec::as_slice) else {
-        return Ok(());
-    };
-    let (table, role) = (table.text(), role.text());
-    Err(Invalid(format!(
-        "role {role} lacks privileges on `{table}`; run `{}`",
-        grants(quoted, role).join(" ")
-    )))
-}
-
-/// Returns the statements that let a role use objects that it does not own. Both names are quoted.
-pub(super) fn grants(schema: &str, role: &str) -> [String; 4] {
-    [
-        "USAGE ON",
-        "SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN",
-        "USAGE ON ALL SEQUENCES IN",
-        "EXECUTE ON ALL ROUTINES IN",
-    ]
-    .map(|privileges| format!("GRANT {privileges} SCHEMA {schema} TO {role};"))
-}
-
-/// Returns the name of each function and procedure that the migrations create, once per overload.
-fn routine_names() -> impl Iterator<Item = &'static str> {
-    MIGRATIONS
-        .iter()
-        .flat_map(|migration| migration.lines())
-        .filter_map(|line| {
-            let signature = line
-                .strip_prefix("CREATE FUNCTION ")
-                .or_else(|| line.strip_prefix("CREATE PROCEDURE "))?;
-            signature.trim_start_matches("<schema>.").split('(').next()
-        })
-}
-
-/// Checks that the routines which the library and the SDKs call exist, and that the role may execute them.
-async fn check_routines(
-    connection: &mut dyn SqlConnection,
-    schema: SqlValue,
-    tables: &SystemTables,
-) -> Result<(), ResourceError> {
-    let text = "SELECT proname::text, has_function_privilege(p.oid, 'EXECUTE')::int::bigint, quote_ident(current_user) \
-                FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace WHERE nspname = ?";
-    let mut found: Vec<[SqlValue; 3]> = connection
-        .run(text.to_owned(), vec![schema])
-        .await?
-        .into_arrays()
-        .collect();
-    let schema = tables.quoted_schema();
-    for name in routine_names() {
-        let Some(index) = found.iter().position(|[found, ..]| found.text() == name) else {
-            return Err(Invalid(format!(
-                "the routine `{schema}.{name}` is missing; create it as `synod database schema` prints it"
-            )));
-        };
-        let [_, may_execute, role] = found.swap_remove(index);
-        if may_execute.integer() == 0 {
-            let role = role.text();
-            return Err(Invalid(format!(
-                "role {role} cannot execute `{name}`; run `GRANT EXECUTE ON ALL ROUTINES IN SCHEMA {schema} TO {role}`"
-            )));
-        }
-    }
-    Ok(())
-}
-
-async fn migrate(
-    connection: &mut dyn SqlConnection,
-    schema: SqlValue,
-    tables: &SystemTables,
-) -> Result<(), ResourceError> {
-    if tables.version(connection).await? != MIGRATIONS.len() as u64 {
-        // Several processes may start concurrently. One runs the migration while the others wait.
-        let begin = "BEGIN ISOLATION LEVEL READ COMMITTED; SELECT pg_advisory_xact_lock(hashtextextended('synod_resource', 0))::text";
-        connection.run_script(begin.to_owned()).await?;
-        create_missing_schema(connection, schema, tables).await?;
-        tables.migrate(connection, &MIGRATIONS).await?;
-        connection.run_script("COMMIT".to_owned()).await?;
-    }
-    Ok(())
-}
-
-/// `CREATE SCHEMA IF NOT EXISTS` would require the privilege even if the schema exists.
-async fn create_missing_schema(
-    connection: &mut dyn SqlConnection,
-    schema: SqlValue,
-    tables: &SystemTables,
-) -> Result<(), ResourceError> {
-    let text = "SELECT has_database_privilege(current_database(), 'CREATE')::int::bigint, quote_ident(current_database()), \
-                quote_ident(current_user) WHERE NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = ?)";
-    let missing = connection.run(text.to_owned(), vec![schema]).await?;
-    match missing.rows.first().map(Vec::as_slice) {
-        Some([may_create, database, role]) if may_create.integer() == 0 => {
-            let (schema, database, role) = (tables.quoted_schema(), database.text(), role.text());
-            Err(Invalid(format!(
-                "role {role} cannot create the schema {schema} for the `synod_…` tables; run `GRANT CREATE ON \
-                 DATABASE {database} TO {role}`, or `CREATE SCHEMA {schema} AUTHORIZATION {role}`"
-            )))
-        }
-        Some(_) => tables.create_schema(connection).await,
-        None => Ok(()),
-    }
 }
 
 /// Checks that this role can finish all prepared branches. Only a superuser can, or a role that can become the

@@ -36,8 +36,20 @@ pub(in crate::stores) fn insert_marker_if_sql(
 
 /// Returns the query for a branch's commit marker.
 pub(in crate::stores) fn select_marker_sql(dialect: &Dialect, branch: BranchId) -> String {
-    let select = "SELECT execution FROM synod_branch WHERE gtid = ? AND call_number = ? AND execution = ? AND NOT is_tombstone";
-    dialect.fill(select, &values(branch))
+    let select = format!(
+        "SELECT execution FROM synod_branch WHERE gtid = ? AND call_number = ? AND execution = ?{}",
+        excluding_tombstones(&[branch.gtid])
+    );
+    dialect.fill(&select, &values(branch))
+}
+
+/// Only one-phase commits have tombstones. Leaving the column out for other transactions lets their branches be
+/// recovered in tables from before 0.1.0, which may lack it.
+fn excluding_tombstones(gtids: &[Gtid]) -> &'static str {
+    match gtids.iter().any(|gtid| gtid.is_one_phase()) {
+        true => " AND NOT is_tombstone",
+        false => "",
+    }
 }
 
 /// Returns whether the branch's commit marker exists.
@@ -76,8 +88,9 @@ pub(in crate::stores) async fn read_markers(
 pub(in crate::stores) fn select_markers_sql(dialect: &Dialect, gtids: &[Gtid]) -> String {
     let values: Vec<SqlValue> = gtids.iter().map(|gtid| gtid.to_bytes()[..].into()).collect();
     let select = format!(
-        "SELECT gtid, call_number, execution FROM synod_branch WHERE gtid IN ({}) AND NOT is_tombstone",
-        vec!["?"; values.len()].join(", ")
+        "SELECT gtid, call_number, execution FROM synod_branch WHERE gtid IN ({}){}",
+        vec!["?"; values.len()].join(", "),
+        excluding_tombstones(gtids)
     );
     dialect.fill(&select, &values)
 }
@@ -131,7 +144,7 @@ pub(in crate::stores) async fn forget(
         after = list(std::slice::from_ref(last));
         // Committed first, so that a resolution never takes a deleted marker for one that did not exist.
         let raise_horizon = format!(
-            "INSERT INTO synod_branch_horizon VALUES (1, {after}) {} \
+            "INSERT INTO synod_branch_horizon (singleton, pruned_up_to) VALUES (1, {after}) {} \
              pruned_up_to = greatest(synod_branch_horizon.pruned_up_to, {after})",
             (dialect.on_conflict)("singleton")
         );

@@ -21,6 +21,7 @@ mod primary;
 mod probe;
 mod read_bound;
 mod rebind;
+mod schema;
 #[cfg(all(test, feature = "agent"))]
 pub(super) mod script_samples;
 #[cfg(feature = "agent")]
@@ -64,13 +65,16 @@ pub(super) use pool::{
 pub(super) use read_bound::MAX_BLOCKERS;
 pub(super) use read_bound::ServerBound;
 pub(super) use rebind::rebind;
+#[cfg(feature = "mysql")]
+pub(super) use schema::with_checksum;
+pub(super) use schema::{Migrations, Migrator, OpenMode, SchemaVersion};
 pub(super) use server_check::{CheckSettings, ServerAccess};
 #[cfg(feature = "postgres")]
 pub(super) use statement::unindexed;
 pub(super) use statement::{MessageSql, Statement, duration_value, statement, time_value};
 pub(super) use steps::{insert_intent, list_intents, take_intent};
 pub(crate) use tables::SystemTables;
-pub(super) use tables::{ddl, record_restore_count};
+pub(super) use tables::record_restore_count;
 pub(super) use termination::termination_delay_ms;
 pub(super) use url::{Driver, Parameters, TARGET_SESSION_ATTRS, TlsLevel};
 #[cfg(feature = "agent")]

@@ -1,4 +1,4 @@
-//! Synod's system tables: name qualification, schema migration and the identity row.
+//! Synod's system tables: name qualification and the identity row.
 
 use std::borrow::Cow;
 
@@ -28,6 +28,10 @@ impl SystemTables {
             schema: schema.to_owned(),
             prefix: format!("{quoted}.synod_"),
         }
+    }
+
+    pub(in crate::stores) fn schema(&self) -> &str {
+        &self.schema
     }
 
     pub(in crate::stores) fn quoted_schema(&self) -> &str {
@@ -82,57 +86,42 @@ impl SystemTables {
         connection.run_script(create).await.map(drop).map_err(open_error)
     }
 
-    /// Applies pending migrations. The caller must hold a lock that excludes other processes.
-    ///
-    /// # Errors
-    /// Fails if a newer library has changed the tables incompatibly, or the role is not allowed to create them.
-    pub(crate) async fn migrate(
+    /// Returns those of the named tables that exist.
+    pub(super) async fn existing<'n>(
         &self,
         connection: &mut dyn SqlConnection,
-        migrations: &[&str],
-    ) -> Result<(), ResourceError> {
-        // A dump of the schema alone has the table without its row.
-        if self.exist(connection).await.map_err(open_error)? && self.version(connection).await? == 0 {
-            let (insert, if_absent) = self.dialect.insert_if_absent;
-            let insert = format!("{insert} synod_resource (singleton) VALUES (1) {if_absent}");
-            connection
-                .run_script(self.sql(&insert))
-                .await
-                .map_err(open_error)?;
-        }
-        let (found, known) = (self.version(connection).await?, migrations.len() as u64);
-        if found > known {
-            return self.check_compatible(connection, known).await;
-        }
-        for (version, migration) in (1u64..).zip(migrations).filter(|(version, _)| *version > found) {
-            let text = migration_sql(version, migration);
-            connection.run_script(self.sql(&text)).await.map_err(open_error)?;
-        }
-        Ok(())
+        names: &[&'n str],
+    ) -> Result<Vec<&'n str>, sqlx::Error> {
+        let list = "SELECT table_name FROM information_schema.tables WHERE table_schema = ? AND table_name LIKE 'synod%'";
+        let found = connection
+            .run(list.to_owned(), vec![self.schema().into()])
+            .await?;
+        let exists = |name: &&str| found.rows.iter().flatten().any(|table| table.text() == *name);
+        Ok(names.iter().copied().filter(exists).collect())
     }
 
-    /// Checks, without writing, that a service has opened the database and that no migration is pending.
-    pub(crate) async fn check_existing(
+    /// Gives a table its single row, with the columns' defaults, unless it has one.
+    pub(super) async fn insert_singleton(
         &self,
         connection: &mut dyn SqlConnection,
-        migrations: &[&str],
+        table: &str,
     ) -> Result<(), ResourceError> {
-        let (found, known) = (self.version(connection).await?, migrations.len() as u64);
+        let (insert, if_absent) = self.dialect.insert_if_absent;
+        let insert = self.sql(&format!("{insert} {table} (singleton) VALUES (1) {if_absent}"));
+        connection.run_script(insert).await.map(drop).map_err(open_error)
+    }
+
+    /// Checks, without writing, that a service has opened the database.
+    pub(in crate::stores) async fn check_opened(
+        &self,
+        connection: &mut dyn SqlConnection,
+    ) -> Result<(), ResourceError> {
         let schema = &self.schema;
-        if !self.exist(connection).await? {
+        if self.existing(connection, &["synod_resource"]).await?.is_empty() {
             return Err(ResourceError::Invalid(format!(
                 "there is no table `synod_resource` in `{schema}`; check that the URL, the role and the \
                  schema are those of the service"
             )));
-        }
-        if (1..known).contains(&found) {
-            return Err(ResourceError::Invalid(format!(
-                "the `synod_…` tables have version {found}, but this build expects {known}; use the \
-                 version of Synod that last opened the database"
-            )));
-        }
-        if found > known {
-            self.check_compatible(connection, known).await?;
         }
         let find = "SELECT id FROM synod_resource WHERE id <> ?";
         match self.run(connection, find, vec![[][..].into()]).await?.value() {
@@ -141,52 +130,6 @@ impl SystemTables {
                 "no service has opened the `synod_…` tables in `{schema}` yet; check that the URL and the \
                  schema are those of the service"
             ))),
-        }
-    }
-
-    /// Checks that a library with `known` migrations can use the tables, which a newer one may have migrated. This
-    /// lets an instance restart during a rolling upgrade, and a service be downgraded.
-    async fn check_compatible(
-        &self,
-        connection: &mut dyn SqlConnection,
-        known: u64,
-    ) -> Result<(), ResourceError> {
-        let find = "SELECT oldest_compatible_version FROM synod_resource";
-        let found = self.run(connection, find, vec![]).await?;
-        match found.value().map_or(0, SqlValue::integer) {
-            required if required > known => Err(ResourceError::Invalid(format!(
-                "the `synod_…` tables require schema version {required}, but this build supports only up to \
-                 {known}; upgrade the application"
-            ))),
-            _ => Ok(()),
-        }
-    }
-
-    async fn exist(&self, connection: &mut dyn SqlConnection) -> Result<bool, sqlx::Error> {
-        let is_there =
-            "SELECT count(*) FROM information_schema.tables WHERE table_schema = ? AND table_name = ?";
-        let values = vec![(&*self.schema).into(), "synod_resource".into()];
-        let found = connection.run(is_there.to_owned(), values).await?;
-        Ok(found.value().map_or(0, SqlValue::integer) > 0)
-    }
-
-    /// Returns the schema version, or 0 if the tables do not exist or are empty.
-    pub(crate) async fn version(&self, connection: &mut dyn SqlConnection) -> Result<u64, ResourceError> {
-        if !self.exist(connection).await? {
-            return Ok(0);
-        }
-        // Builds before 0.1.0 lacked one of the two columns.
-        let select = "SELECT schema_version FROM synod_resource WHERE NOT EXISTS (SELECT digest FROM synod_inbox WHERE FALSE)";
-        match self.run(connection, select, vec![]).await {
-            // The SQLSTATEs of PostgreSQL and MySQL for an unknown column.
-            Err(error) if matches!(sql_state(&error).as_deref(), Some("42703" | "42S22")) => {
-                Err(ResourceError::Invalid(format!(
-                    "the `synod_…` tables in `{}` were created by a build before Synod 0.1.0; finish their branches, \
-                     steps and messages with that build, then drop them",
-                    self.schema
-                )))
-            }
-            found => Ok(found?.value().map_or(0, SqlValue::integer)),
         }
     }
 
@@ -245,7 +188,7 @@ fn sql_state(error: &sqlx::Error) -> Option<Cow<'_, str>> {
     error.as_database_error()?.code()
 }
 
-fn open_error(error: sqlx::Error) -> ResourceError {
+pub(super) fn open_error(error: sqlx::Error) -> ResourceError {
     let hint = match sql_state(&error).as_deref() {
         // The SQLSTATEs of PostgreSQL and MySQL for a missing privilege.
         Some("42501" | "42000") => {
@@ -259,18 +202,6 @@ fn open_error(error: sqlx::Error) -> ResourceError {
         what: format!("the `synod_…` tables{hint}"),
         source: error.into(),
     }
-}
-
-fn migration_sql(version: u64, migration: &str) -> String {
-    format!("{migration}\nUPDATE synod_resource SET schema_version = {version} WHERE singleton = 1;\n")
-}
-
-/// Returns all migrations as one script, with unqualified table names.
-pub(in crate::stores) fn ddl(migrations: &[&str]) -> String {
-    let numbered = (1..).zip(migrations);
-    numbered
-        .map(|(version, migration)| migration_sql(version, migration))
-        .collect()
 }
 
 /// Raises the restore count, which is stored in the fencing token table, and returns the highest count.

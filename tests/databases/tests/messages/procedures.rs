@@ -91,7 +91,7 @@ async fn outdated_procedure_is_rejected_and_a_newer_one_is_kept() -> Result<(), 
     let mut connection = connect(&owner_url).await;
     run(
         &mut connection,
-        "ALTER PROCEDURE synod_publish COMMENT 'Synod procedure version 100'",
+        "ALTER PROCEDURE synod_publish COMMENT 'Synod procedure version 100, checksum later'",
     )
     .await?;
     Store::open(&owner_url).await?;

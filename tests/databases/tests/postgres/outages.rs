@@ -1,4 +1,4 @@
-//! PostgreSQL servers that block, stall or have another schema version, and transaction retries.
+//! PostgreSQL servers that block or stall, and transaction retries.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -6,12 +6,11 @@ use std::time::{Duration, Instant};
 use futures::StreamExt as _;
 use sqlx::Connection as _;
 use synod::outbox::{Consumer, Message, Outbox, sink_fn};
-use synod::resource::{FinishResult, ResourceManager as _, RetryAdvice};
+use synod::resource::{FinishResult, ResourceManager as _};
 use synod::stores::postgres::PostgresDatabase;
 use synod::{BoxError, RetryOptions};
 use synod_conformance::PrivateServer;
 use synod_processes::proxy::Proxy;
-use synod_snapshots::assert_snapshot;
 
 use super::{PostgresShop, PostgresTransaction, SELL, SERVER, connect, open, run, text};
 use crate::messages::coordinator;
@@ -110,52 +109,6 @@ async fn checkpoint_with_many_prepared_branches_only_delays_commits() {
     .await;
     assert_eq!(count, (COUNT + 1).to_string());
     assert_eq!(shop.store.in_doubt().await.unwrap(), []);
-}
-
-/// D9: existing tables keep their rows. Tables of a newer version are rejected only if it is incompatible.
-#[tokio::test(flavor = "multi_thread")]
-async fn existing_tables_are_kept_and_an_incompatible_schema_is_rejected() {
-    let url = SERVER.create_database("of_version_1").unwrap();
-    let mut admin = connect(&url).await;
-    let first = include_str!("../../../../participant/src/stores/postgres/migrations/0001_initial.sql");
-    let first = first.replace("<schema>", "synod");
-    let rows = "UPDATE synod.synod_resource SET schema_version = 1, id = decode(repeat('07', 16), 'hex'); \
-                INSERT INTO synod.synod_branch VALUES ('\\x01', 2, 3)";
-    run(
-        &mut admin,
-        &format!("CREATE SCHEMA synod; SET search_path = synod; {first}{rows}"),
-    )
-    .await
-    .unwrap();
-    let store = PostgresDatabase::open(&url).await.unwrap();
-    let identity = store.identity(None).await.unwrap();
-    assert_eq!(identity.resource.0, [7; 16]);
-    assert_eq!(
-        text(&mut admin, "SELECT execution FROM synod.synod_branch").await,
-        "3"
-    );
-    run(
-        &mut admin,
-        "SELECT * FROM synod.synod_fence; UPDATE synod.synod_resource SET schema_version = 99",
-    )
-    .await
-    .unwrap();
-    PostgresDatabase::open(&url).await.unwrap();
-    assert_eq!(
-        text(&mut admin, "SELECT schema_version FROM synod.synod_resource").await,
-        "99"
-    );
-    run(
-        &mut admin,
-        "UPDATE synod.synod_resource SET oldest_compatible_version = 2",
-    )
-    .await
-    .unwrap();
-    let rejection = PostgresDatabase::open(&url)
-        .await
-        .expect_err("the schema is too new");
-    assert_snapshot!(rejection);
-    assert_eq!(rejection.retry_advice(), RetryAdvice::Permanent);
 }
 
 /// Two databases in one transaction. After a conflict in one of them, the work is retried on both, and no

@@ -1,6 +1,16 @@
 -- Timestamps are in UTC. Names are binary strings, so that letter case and trailing spaces are significant.
 -- Every table has a primary key, even with a single row: strictly configured servers require one.
 
+-- The applied migrations. Each adds two columns, whose defaults survive a dump of the schema alone.
+-- Created first, which tells the tables of an interrupted migration from those of an unknown build.
+CREATE TABLE IF NOT EXISTS synod_schema (
+    singleton SMALLINT PRIMARY KEY,
+    checksum_1 VARCHAR(64) NOT NULL DEFAULT '<checksum>',
+    -- A build that knows at least this version can use the tables.
+    oldest_compatible_1 BIGINT NOT NULL DEFAULT 1
+) ENGINE = InnoDB;
+INSERT IGNORE INTO synod_schema (singleton) VALUES (1);
+
 -- Commit markers. A branch inserts its row before it votes, so the row is visible if and only if the branch
 -- committed.
 CREATE TABLE IF NOT EXISTS synod_branch (
@@ -23,7 +33,10 @@ CREATE TABLE IF NOT EXISTS synod_branch_horizon (
 CREATE TABLE IF NOT EXISTS synod_audit_log (
     number BIGINT AUTO_INCREMENT PRIMARY KEY,
     recorded_at DATETIME(3) NOT NULL,
-    message TEXT CHARACTER SET utf8mb4 NOT NULL
+    message TEXT CHARACTER SET utf8mb4 NOT NULL,
+    -- If the action deleted a single message of a global transaction: its gtid, and a JSON array of its copies.
+    gtid VARBINARY(32) NOT NULL DEFAULT '',
+    deleted MEDIUMTEXT CHARACTER SET utf8mb4
 ) ENGINE = InnoDB;
 
 -- One row per queue. A message is published to every consumer that subscribes to its topic.
@@ -148,10 +161,6 @@ CREATE TABLE IF NOT EXISTS synod_fence (
 -- Created last, because each statement commits separately and this table stands for all of them.
 CREATE TABLE synod_resource (
     singleton SMALLINT PRIMARY KEY,
-    -- A migration must also raise the defaults, from which a dump of the schema alone gets its versions.
-    schema_version BIGINT NOT NULL DEFAULT 1,
-    -- A library that knows at least this version can use the tables. A migration raises it only if it must.
-    oldest_compatible_version BIGINT NOT NULL DEFAULT 1,
     id VARBINARY(16) NOT NULL DEFAULT '',
     -- Cluster id of the coordinator that the database is bound to; empty until it is first attached.
     cluster_id VARBINARY(16) NOT NULL DEFAULT '',

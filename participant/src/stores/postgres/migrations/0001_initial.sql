@@ -1,10 +1,6 @@
 -- Every table has a primary key, even with a single row: a publication rejects updates of tables without one.
 CREATE TABLE synod_resource (
     singleton SMALLINT PRIMARY KEY,
-    -- A migration must also raise the defaults, from which a dump of the schema alone gets its versions.
-    schema_version BIGINT NOT NULL DEFAULT 1,
-    -- A library that knows at least this version can use the tables. A migration raises it only if it must.
-    oldest_compatible_version BIGINT NOT NULL DEFAULT 1,
     id BYTEA NOT NULL DEFAULT '',
     -- Cluster id of the coordinator that the database is bound to; empty until it is first attached.
     cluster_id BYTEA NOT NULL DEFAULT '',
@@ -97,7 +93,10 @@ $body$;
 CREATE TABLE synod_audit_log (
     number BIGSERIAL PRIMARY KEY,
     recorded_at TIMESTAMPTZ(3) NOT NULL,
-    message TEXT NOT NULL
+    message TEXT NOT NULL,
+    -- If the action deleted a single message of a global transaction: its gtid, and a JSON array of its copies.
+    gtid TEXT COLLATE "C" NOT NULL DEFAULT '',
+    deleted TEXT
 );
 
 -- One row per queue. A message is published to every consumer that subscribes to its topic.
@@ -373,3 +372,12 @@ CREATE TABLE synod_fence (
     name BYTEA PRIMARY KEY,
     token BIGINT NOT NULL
 );
+
+-- The applied migrations. Each adds two columns, whose defaults survive a dump of the schema alone.
+CREATE TABLE synod_schema (
+    singleton SMALLINT PRIMARY KEY,
+    checksum_1 VARCHAR(64) NOT NULL DEFAULT '<checksum>',
+    -- A build that knows at least this version can use the tables.
+    oldest_compatible_1 BIGINT NOT NULL DEFAULT 1
+);
+INSERT INTO synod_schema (singleton) VALUES (1);
