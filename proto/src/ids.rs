@@ -195,6 +195,13 @@ impl Gtid {
         self.to_one_phase().branch(CallId(0), ExecutionId(0))
     }
 
+    /// Returns the branch id under which a participant without a prepared branch inquires about the transaction (T6).
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn placeholder_branch(self) -> BranchId {
+        self.branch(CallId(u64::MAX), ExecutionId(u64::MAX))
+    }
+
     /// Returns the id of a branch of this transaction.
     #[must_use]
     pub const fn branch(self, call: CallId, execution: ExecutionId) -> BranchId {

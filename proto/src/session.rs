@@ -3,7 +3,7 @@
 
 use crate::auth::Identity;
 use crate::database::Database;
-use crate::history::{Blocker, EncodedReport, HistoryPage, HistoryQuery};
+use crate::history::{Blocker, DeliveryReport, EncodedReport, HistoryPage, HistoryQuery};
 use crate::ids::{
     BranchId, CallId, ClusterId, ExecutionId, Gtid, InstanceId, InstanceTag, ReplicaId, RequestId,
     ResourceId, SharedBranchToken, UnixMillis,
@@ -146,7 +146,7 @@ impl AbortKind {
             Self::Deadline => "The deadline passed",
             Self::Operator => "An operator aborted",
             Self::LockLost => "A required lock was lost",
-            Self::InitiatorLost => "The initiator was lost",
+            Self::InitiatorLost => "The initiator stopped",
         }
     }
 }
@@ -227,7 +227,7 @@ pub enum SessionRequest {
     /// The vote that [`SessionResponse::Prepare`] requested, the same for every retransmission. The
     /// coordinator does not respond to it.
     Voted(BranchVote),
-    /// Asks for the outcome of a prepared branch. Never rejected because of its age.
+    /// Asks for the outcome of a prepared branch, or of a `Gtid::placeholder_branch`. Never rejected because of its age.
     Inquire {
         branch: BranchId,
         resource: ResourceId,
@@ -256,6 +256,11 @@ pub enum SessionRequest {
     },
     /// Has no response.
     Progress(Progress),
+    /// Reports to the leader's history what a database's relays have delivered. Has no response.
+    MessagesDelivered {
+        resource: ResourceId,
+        reports: Vec<DeliveryReport>,
+    },
     Outcome {
         request: RequestId,
         gtid: Gtid,
@@ -353,6 +358,7 @@ impl SessionRequest {
             | Self::Hazard { .. }
             | Self::Proved { .. }
             | Self::Progress(_)
+            | Self::MessagesDelivered { .. }
             | Self::Voted(_) => None,
         }
     }

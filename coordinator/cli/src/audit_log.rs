@@ -18,7 +18,7 @@ pub(super) struct AuditArgs {
 pub(super) fn run(args: &AuditArgs) -> Result<ExitKind, CliError> {
     let page = async |request: v1::ListAuditRecordsRequest| {
         client::call_leader(&args.client.endpoints, async |client| {
-            client.admin.list_audit_records(request).await
+            client.admin.list_audit_records(request.clone()).await
         })
         .await
     };
@@ -32,7 +32,12 @@ pub(super) async fn show(
     mut page: impl AsyncFnMut(v1::ListAuditRecordsRequest) -> Result<v1::ListAuditRecordsResponse, CliError>,
 ) -> Result<ExitKind, CliError> {
     let listed = Listing::collect(count, None, async |before, max_count| {
-        let reply = page(v1::ListAuditRecordsRequest { before, max_count }).await?;
+        let reply = page(v1::ListAuditRecordsRequest {
+            before,
+            max_count,
+            gtid: None,
+        })
+        .await?;
         Ok((reply.records, reply.next_before.map(Some)))
     })
     .await?;

@@ -19,8 +19,8 @@ use crate::store::{HistoryReader, StoreResult};
 /// A leader's crash loses up to this much of its history.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// After a page of this many records, the next one is fetched immediately. The leader fills a page with more.
-const LARGE_PAGE_RECORDS: usize = 128;
+/// After a page of this many records and events, the next one is fetched immediately. The leader fills a page with more.
+const LARGE_PAGE_ENTRIES: usize = 128;
 
 impl ConsoleState {
     /// Returns the error if the store cannot be written, or belongs to another cluster.
@@ -28,14 +28,14 @@ impl ConsoleState {
         let mut source = self.poller.cluster().await;
         loop {
             let (now, latest) = (WallClock::system().now(), self.poller.cluster().await);
-            let mut record_count = 0;
+            let mut entry_count = 0;
             // The pages report an unavailable leader, and a history that has fallen behind.
             if let Ok((cluster_id, page)) = self.next_page(&source).await {
                 if let Err(error) = self.history.bind(cluster_id) {
                     let text = format!("cannot continue the history: {error}");
                     return io::Error::new(io::ErrorKind::InvalidInput, text);
                 }
-                record_count = page.records.len();
+                entry_count = page.records.len() + page.events.len();
                 let console = self.clone();
                 let appending = async { spawn_blocking(move || console.history.append(page, now)).await? };
                 if let Err(error) = appending.await {
@@ -45,10 +45,10 @@ impl ConsoleState {
                 }
             }
             // A leader that has stepped down still has the end of its history.
-            if record_count == 0 {
+            if entry_count == 0 {
                 source = latest;
             }
-            if record_count < LARGE_PAGE_RECORDS {
+            if entry_count < LARGE_PAGE_ENTRIES {
                 sleep(POLL_INTERVAL).await;
             }
         }

@@ -6,12 +6,12 @@ use crate::poller::ClusterView;
 use crate::text::duration;
 use crate::widgets::{Tone, counted, database_name};
 
-/// Time after which an unacknowledged commit, a confirm or a cancel is a problem. Each normally takes milliseconds.
+/// Time after which an unacknowledged commit or a pending message is a problem. Each normally takes milliseconds.
 pub(crate) const OVERDUE_MS: u64 = 10_000;
 
 pub(crate) struct Health {
     pub(crate) tone: Tone,
-    /// The coordinator's most serious problem, followed by that of each database. If there is none, a summary.
+    /// The coordinator's most serious problem, followed by those of each database. If there is none, a summary.
     pub(crate) statements: Vec<Problem>,
 }
 

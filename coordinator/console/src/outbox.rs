@@ -4,7 +4,9 @@ use std::fmt;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use synod_proto::environment::WallClock;
 use synod_proto::ids::Gtid;
+use synod_proto::limits::MAX_PAGE_SIZE;
 use synod_proto::v1;
 use synod_proto::v1::message_admin_client::MessageAdminClient;
 use synod_proto::v1::message_admin_server::MessageAdmin;
@@ -12,6 +14,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use crate::commands::ConnectionFlags;
+use crate::health::OVERDUE_MS;
 use crate::poller::response_within;
 
 /// Timeout of a query. Counting a large backlog takes seconds.
@@ -94,6 +97,28 @@ impl OutboxSource {
         Ok(call!(self, list_messages, request)?.messages)
     }
 
+    /// Returns the largest possible page of the outbox's messages in one state, after a sequence number.
+    pub(crate) async fn messages_in(
+        &self,
+        state: &str,
+        after: u64,
+    ) -> Result<v1::ListMessagesResponse, String> {
+        let request = v1::ListMessagesRequest {
+            state: Some(state.to_owned()),
+            after,
+            max_count: MAX_PAGE_SIZE,
+            ..v1::ListMessagesRequest::default()
+        };
+        call!(self, list_messages, request)
+    }
+
+    pub(crate) async fn audit_log(
+        &self,
+        request: v1::ListAuditRecordsRequest,
+    ) -> Result<v1::ListAuditRecordsResponse, String> {
+        call!(self, list_audit_records, request)
+    }
+
     /// Returns the first page of the undelivered messages that a transaction has published.
     pub(crate) async fn messages_of(&self, gtid: Gtid) -> Result<v1::ListMessagesResponse, String> {
         let request = v1::ListMessagesRequest {
@@ -121,6 +146,11 @@ impl OutboxSource {
         };
         call!(self, get_content, selector)
     }
+}
+
+/// Returns whether something that was due at this time should have happened by now.
+pub(crate) fn is_overdue(due_unix_ms: u64) -> bool {
+    WallClock::system().now().0 >= due_unix_ms.saturating_add(OVERDUE_MS)
 }
 
 pub(crate) fn parse_gtid(bytes: &[u8]) -> Option<Gtid> {

@@ -1,6 +1,6 @@
-//! Checks the services' databases in the background, so that every page knows of dead letters and overdue steps.
+//! Checks the services' databases in the background, so that every page knows of dead, overdue and discarded messages.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -8,11 +8,12 @@ use std::time::Duration;
 use futures::future::join_all;
 use synod_proto::environment::WallClock;
 use synod_proto::ids::Gtid;
-use synod_proto::limits::MAX_PAGE_SIZE;
+use synod_proto::v1;
 use tokio::time::{Instant, sleep};
 
 use crate::health::{OVERDUE_MS, Problem};
-use crate::outbox::{OutboxSource, parse_gtid};
+use crate::outbox::{OutboxSource, is_overdue, parse_gtid};
+use crate::story::MessageFlag;
 use crate::text::duration;
 use crate::widgets::counted;
 
@@ -21,6 +22,9 @@ use crate::widgets::counted;
 const PAUSE_FACTOR: u32 = 10;
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
+
+/// Maximum number of pages of dead letters, and of pending messages, that one check reads: 100,000 messages.
+const MAX_PAGES: usize = 100;
 
 /// The consumer of confirms and cancels.
 const STEPS_CONSUMER: &str = "steps";
@@ -33,9 +37,16 @@ pub(crate) struct OutboxMonitor(Arc<Mutex<Vec<OutboxCheck>>>);
 struct OutboxCheck {
     /// The database's id; empty if it could not be read.
     resource: Vec<u8>,
-    problem: Option<Problem>,
-    /// The transactions of the oldest dead letters.
-    dead_gtids: BTreeSet<Gtid>,
+    problems: Vec<Problem>,
+    flagged: BTreeMap<MessageFlag, BTreeSet<Gtid>>,
+}
+
+/// The transactions of the messages that operators have deleted in one database.
+#[derive(Default)]
+struct KnownDiscards {
+    /// The number of the newest audit record that has been read.
+    read_up_to: u64,
+    gtids: BTreeSet<Gtid>,
 }
 
 impl OutboxMonitor {
@@ -46,10 +57,11 @@ impl OutboxMonitor {
 
     pub(crate) async fn run(&self, sources: &[OutboxSource]) -> Infallible {
         join_all(sources.iter().enumerate().map(async |(index, source)| {
+            let mut discards = KnownDiscards::default();
             loop {
                 let started_at = Instant::now();
-                let check = OutboxCheck::of(source).await;
-                self.checks()[index] = check.unwrap_or_else(|error| OutboxCheck::failed(source, &error));
+                let check = OutboxCheck::of(source, &mut discards).await;
+                self.update(index, source, check);
                 sleep((started_at.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
             }
         }))
@@ -60,7 +72,7 @@ impl OutboxMonitor {
     pub(crate) fn problems(&self) -> Vec<Problem> {
         self.checks()
             .iter()
-            .filter_map(|check| check.problem.clone())
+            .flat_map(|check| check.problems.clone())
             .collect()
     }
 
@@ -68,8 +80,29 @@ impl OutboxMonitor {
         self.checks().iter().any(|check| check.resource == resource)
     }
 
-    pub(crate) fn has_dead_letter(&self, gtid: Gtid) -> bool {
-        self.checks().iter().any(|check| check.dead_gtids.contains(&gtid))
+    /// Returns the flags of any of these transactions.
+    pub(crate) fn flags_of(&self, gtids: &[Gtid]) -> BTreeSet<MessageFlag> {
+        let checks = self.checks();
+        let all = checks.iter().flat_map(|check| &check.flagged);
+        let own = all.filter(|(_, flagged)| gtids.iter().any(|gtid| flagged.contains(gtid)));
+        own.map(|(flag, _)| *flag).collect()
+    }
+
+    /// Returns the transactions with a dead letter, or an overdue message or step. An operator has dealt with a discard.
+    pub(crate) fn needing_attention(&self) -> BTreeSet<Gtid> {
+        let checks = self.checks();
+        let all = checks.iter().flat_map(|check| &check.flagged);
+        let open = all.filter(|(flag, _)| **flag != MessageFlag::Discarded);
+        open.flat_map(|(_, gtids)| gtids).copied().collect()
+    }
+
+    /// An unreadable database keeps its flags, since nothing shows that their causes are gone.
+    fn update(&self, index: usize, source: &OutboxSource, check: Result<OutboxCheck, String>) {
+        let latest = &mut self.checks()[index];
+        *latest = check.unwrap_or_else(|error| OutboxCheck {
+            flagged: std::mem::take(&mut latest.flagged),
+            ..OutboxCheck::failed(source, &error)
+        });
     }
 
     fn checks(&self) -> MutexGuard<'_, Vec<OutboxCheck>> {
@@ -78,54 +111,35 @@ impl OutboxMonitor {
 }
 
 impl OutboxCheck {
-    async fn of(source: &OutboxSource) -> Result<Self, String> {
-        let (name, tries) = (&source.name, source.open_tries(None).await?);
-        let (outbox, inbox) = (source.queues(false).await?, source.queues(true).await?);
-        let dead_count: u64 = outbox.iter().chain(&inbox).map(|queue| queue.dead_count).sum();
-        let dead_letters = match dead_count {
-            0 => Vec::new(),
-            _ => source.dead_letters(false, MAX_PAGE_SIZE).await?,
-        };
-        let steps = outbox.iter().filter(|queue| queue.consumer == STEPS_CONSUMER);
-        let pending_ms = steps
-            .filter_map(|queue| queue.oldest_pending_age_ms)
-            .max()
-            .unwrap_or_default();
-        let first_due = tries.tries.iter().min_by_key(|one| one.deadline_unix_ms);
-        let late_ms = first_due.map_or(0, |one| {
-            WallClock::system().now().0.saturating_sub(one.deadline_unix_ms)
-        });
-        let problem = if dead_count > 0 {
-            let dead_letters = counted(dead_count, "dead letter");
-            Some(Problem::in_outboxes(format!(
-                "the database {name} has {dead_letters}"
-            )))
-        } else if pending_ms >= OVERDUE_MS {
-            let age = duration(pending_ms);
-            Some(Problem::in_outboxes(format!(
-                "a confirm or cancel in the database {name} has been pending for {age}"
-            )))
-        } else {
-            let late = duration(late_ms);
-            let overdue = first_due
-                .filter(|_| late_ms >= OVERDUE_MS)
-                .and_then(|one| parse_gtid(&one.gtid));
-            overdue.map(|gtid| Problem {
-                text: format!(
-                    "a step in the database {name} is neither confirmed nor cancelled {late} after its deadline, because \
-                     its service is down, its transaction is in doubt, or a later step's cancel is pending"
-                ),
-                link: Some(("Show the transaction", format!("/transactions/{gtid}"))),
-            })
-        };
-        Ok(Self {
+    async fn of(source: &OutboxSource, discards: &mut KnownDiscards) -> Result<Self, String> {
+        let tries = source.open_tries(None).await?;
+        let queues = [source.queues(false).await?, source.queues(true).await?].concat();
+        let mut check = Self {
             resource: tries.resource.to_vec(),
-            problem,
-            dead_gtids: dead_letters
-                .iter()
-                .filter_map(|one| parse_gtid(one.gtid.as_ref()?))
-                .collect(),
-        })
+            ..Self::default()
+        };
+        if let Some(problem) = dead_letter_problem(source, &queues) {
+            check.problems.push(problem);
+            check.flag_messages(source, "dead").await?;
+        }
+        if let Some(problem) = overdue_message_problem(source, &queues) {
+            check.problems.push(problem);
+            check.flag_messages(source, "pending").await?;
+        }
+        check.problems.extend(overdue_try_problem(source, &tries.tries));
+        for open in tries
+            .tries
+            .iter()
+            .filter(|open| is_overdue(open.deadline_unix_ms))
+        {
+            check.flag(MessageFlag::Overdue, &open.gtid);
+        }
+        // Last, so that a message that is discarded meanwhile has at least one flag.
+        discards.catch_up(source).await?;
+        check
+            .flagged
+            .insert(MessageFlag::Discarded, discards.gtids.clone());
+        Ok(check)
     }
 
     fn failed(source: &OutboxSource, error: &str) -> Self {
@@ -134,8 +148,101 @@ impl OutboxCheck {
             source.name
         );
         Self {
-            problem: Some(Problem::in_outboxes(text)),
+            problems: vec![Problem::in_outboxes(text)],
             ..Self::default()
         }
     }
+
+    async fn flag_messages(&mut self, source: &OutboxSource, state: &str) -> Result<(), String> {
+        let mut after = 0;
+        for _ in 0..MAX_PAGES {
+            let page = source.messages_in(state, after).await?;
+            for message in &page.messages {
+                if let (Some(flag), Some(gtid)) = (MessageFlag::of(message), &message.gtid) {
+                    self.flag(flag, gtid);
+                }
+            }
+            match page.next_after {
+                Some(next) => after = next,
+                None => return Ok(()),
+            }
+        }
+        self.problems.push(Problem::in_outboxes(format!(
+            "the database {} has too many {state} messages to mark the transactions of all",
+            source.name
+        )));
+        Ok(())
+    }
+
+    fn flag(&mut self, flag: MessageFlag, gtid: &[u8]) {
+        self.flagged.entry(flag).or_default().extend(parse_gtid(gtid));
+    }
+}
+
+impl KnownDiscards {
+    /// Reads the new audit records. That always includes a whole page, because records can commit out of order.
+    async fn catch_up(&mut self, source: &OutboxSource) -> Result<(), String> {
+        let mut request = v1::ListAuditRecordsRequest::default();
+        let mut newest = 0;
+        loop {
+            let page = source.audit_log(request.clone()).await?;
+            for record in &page.records {
+                newest = newest.max(record.number);
+                self.gtids.extend(
+                    record
+                        .deleted
+                        .iter()
+                        .filter_map(|message| parse_gtid(&message.gtid)),
+                );
+            }
+            request.before = page.next_before.filter(|before| *before > self.read_up_to);
+            if request.before.is_none() {
+                self.read_up_to = newest;
+                return Ok(());
+            }
+        }
+    }
+}
+
+fn dead_letter_problem(source: &OutboxSource, queues: &[v1::QueueStatus]) -> Option<Problem> {
+    let count: u64 = queues.iter().map(|queue| queue.dead_count).sum();
+    let text = format!(
+        "the database {} has {}",
+        source.name,
+        counted(count, "dead letter")
+    );
+    (count > 0).then(|| Problem::in_outboxes(text))
+}
+
+fn overdue_message_problem(source: &OutboxSource, queues: &[v1::QueueStatus]) -> Option<Problem> {
+    let oldest = queues.iter().max_by_key(|queue| queue.oldest_pending_age_ms)?;
+    let age_ms = oldest
+        .oldest_pending_age_ms
+        .filter(|age_ms| *age_ms >= OVERDUE_MS)?;
+    let subject = match &*oldest.consumer {
+        STEPS_CONSUMER => "a confirm or cancel".to_owned(),
+        consumer => format!("a message for {consumer}"),
+    };
+    Some(Problem::in_outboxes(format!(
+        "{subject} in the database {} is overdue: it has been pending for {}",
+        source.name,
+        duration(age_ms)
+    )))
+}
+
+fn overdue_try_problem(source: &OutboxSource, tries: &[v1::OpenTry]) -> Option<Problem> {
+    let overdue = tries.iter().filter(|open| is_overdue(open.deadline_unix_ms));
+    let first = overdue.min_by_key(|open| open.deadline_unix_ms)?;
+    let late = duration(WallClock::system().now().0.saturating_sub(first.deadline_unix_ms));
+    Some(Problem {
+        text: format!(
+            "a step in the database {} is neither confirmed nor cancelled {late} after its deadline, because its \
+             service is down, its transaction is in doubt, or a later step's cancel is pending",
+            source.name
+        ),
+        link: Some((
+            "Show the transaction",
+            format!("/transactions/{}", parse_gtid(&first.gtid)?),
+        )),
+    })
 }

@@ -2,7 +2,8 @@
 
 use std::error::Error as _;
 
-use synod_proto::ids::ResourceId;
+use jiff::Timestamp;
+use synod_proto::ids::{ResourceId, UnixMillis};
 use synod_proto::v1;
 use tonic::Status;
 
@@ -10,6 +11,14 @@ use tonic::Status;
 #[must_use]
 pub fn age(now_unix_ms: u64, then_unix_ms: u64) -> String {
     format!("{} ago", duration(now_unix_ms.saturating_sub(then_unix_ms)))
+}
+
+/// Formats a time as in `2026-03-01 14:03:27 UTC`.
+#[must_use]
+pub fn utc(time: UnixMillis) -> String {
+    let timestamp =
+        Timestamp::from_millisecond(time.0.try_into().unwrap_or(i64::MAX)).unwrap_or(Timestamp::MAX);
+    timestamp.strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
 }
 
 /// Formats a duration in its two largest units.

@@ -1,7 +1,7 @@
 //! The elements that pages are built from. `assets/console.css` styles them.
 
 use maud::{Markup, Render, html};
-use synod_proto::environment::WallClock;
+use synod_proto::ids::UnixMillis;
 
 use crate::text;
 
@@ -123,8 +123,9 @@ pub(crate) fn prose(message: &str) -> Markup {
     }
 }
 
-pub(crate) fn ago(unix_ms: u64) -> Markup {
-    html! { span data-unix-ms=(unix_ms) { (text::age(WallClock::system().now().0, unix_ms)) } }
+/// Renders a time in UTC, as in the logs. The script shows the local time on hover.
+pub(crate) fn time(at: UnixMillis) -> Markup {
+    html! { span.time data-unix-ms=(at.0) { (text::utc(at)) } }
 }
 
 /// Renders a count that is normally zero, and highlights any other.
@@ -159,9 +160,13 @@ pub(crate) fn elapsed(duration_us: u64) -> String {
 
 /// Turns an error message into a sentence.
 pub(crate) fn sentence(message: &str) -> String {
-    let mut characters = message.trim_end_matches('.').chars();
+    capitalized(message.trim_end_matches('.')) + "."
+}
+
+pub(crate) fn capitalized(text: &str) -> String {
+    let mut characters = text.chars();
     let first = characters.next().into_iter().flat_map(char::to_uppercase);
-    first.chain(characters).chain(['.']).collect()
+    first.chain(characters).collect()
 }
 
 /// Returns a database's name, or its id if it has none.

@@ -118,6 +118,7 @@ impl Action {
             SessionRequest::Attach {
                 instance: Some(_), ..
             }
+            | SessionRequest::MessagesDelivered { .. }
             | SessionRequest::Progress(_) => Self::RunTransactions,
             SessionRequest::Attach { resources, .. } if resources.is_empty() => Self::OpenSession,
             SessionRequest::Attach { .. } => Self::AttachDatabase,

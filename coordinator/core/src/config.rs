@@ -67,7 +67,7 @@ impl Default for Limits {
             max_resources: 100_000,
             max_retained_bytes: 8 << 20,
             min_checkpoint_bytes: 64 << 20,
-            max_history_bytes: 16 << 20,
+            max_history_bytes: 20 << 20,
         }
     }
 }

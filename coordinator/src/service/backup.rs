@@ -27,6 +27,7 @@ impl CoordinatorService {
         let machine = self.query_leader(SessionEvent::State).await?;
         let mut older = machine.audit_log().page(page.before).peekable();
         let record = |(number, audited): (u64, &AuditRecord)| v1::AuditRecord {
+            deleted: Vec::new(),
             number,
             recorded_at_unix_ms: audited.at.0,
             text: audited.text(),

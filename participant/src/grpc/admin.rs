@@ -227,12 +227,18 @@ impl MessageAdmin for AdminService {
     ) -> Result<Response<v1::ListAuditRecordsResponse>, Status> {
         let request = self.authorize(request, "list audit records")?;
         let max_count = page_size(request.max_count);
-        let records = self.admin(false).audit_log(request.before, max_count).await?;
+        let gtid = parse_gtid(request.gtid.as_deref())?;
+        let records = self
+            .tables
+            .audit_log(gtid, request.before, max_count)
+            .await
+            .map_err(resource_status)?;
         let next_before = records.get(max_count - 1).map(|last| last.number);
         let records = records.into_iter().map(|record| v1::AuditRecord {
             number: record.number,
             recorded_at_unix_ms: record.recorded_at.0,
             text: record.text,
+            deleted: record.deleted.into_iter().map(Into::into).collect(),
         });
         Ok(Response::new(v1::ListAuditRecordsResponse {
             records: records.collect(),

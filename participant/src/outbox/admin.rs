@@ -171,7 +171,7 @@ impl Admin {
             let rows = page.iter().map(row_id).collect();
             let record = format!("{author} {action} {}: {reason}", self.describe(&page));
             let change = AdminChange::Requeue { rows, force };
-            let changed_count = self.tables.change(&change, &record).await?;
+            let changed_count = self.tables.change(&change, &record, &[]).await?;
             if force {
                 tracing::warn!(
                     count = changed_count,
@@ -243,7 +243,7 @@ impl Admin {
         }
         let change = AdminChange::Subscribe(declared_queue(consumer, topic).map_err(AdminError::Invalid)?);
         let record = format!("{author} subscribed {consumer} to {topic}: {reason}");
-        Ok(self.tables.change(&change, &record).await? > 0)
+        Ok(self.tables.change(&change, &record, &[]).await? > 0)
     }
 
     /// Returns the number of messages that [`unsubscribe`](Self::unsubscribe) would delete.
@@ -276,7 +276,7 @@ impl Admin {
             let record = format!("{author} unsubscribed {consumer} from {}: {reason}", queue.topic);
             queue.consumer = self.stored_name(consumer);
             self.tables
-                .change(&AdminChange::Unsubscribe(queue), &record)
+                .change(&AdminChange::Unsubscribe(queue), &record, &[])
                 .await?;
         }
         let mut count = 0;
@@ -308,7 +308,7 @@ impl Admin {
         before: Option<u64>,
         max_count: usize,
     ) -> Result<Vec<AuditRecord>, AdminError> {
-        Ok(self.tables.audit_log(before, max_count).await?)
+        Ok(self.tables.audit_log(None, before, max_count).await?)
     }
 
     /// Returns those rows of one message that are in one of the given states. The result is not empty.
@@ -434,13 +434,21 @@ impl Admin {
             state: messages[0].state,
         };
         let record = format!("{author} {action} {}: {reason}", self.describe(messages));
-        self.tables.change(&change, &record).await
+        // The record of a bulk deletion would be too large with all of its messages.
+        let copies = messages
+            .iter()
+            .filter_map(|copy| copy.queue.published_message(copy.gtid, &copy.id, &copy.key));
+        let deleted = match is_one_message(messages) {
+            true => copies.collect(),
+            false => Vec::new(),
+        };
+        self.tables.change(&change, &record, &deleted).await
     }
 
     /// Describes rows for the audit log. There is at least one.
     fn describe(&self, messages: &[StoredMessage]) -> String {
         let (first, last) = (&messages[0], &messages[messages.len() - 1]);
-        let what = match messages.iter().all(|message| is_same_message(message, first)) {
+        let what = match is_one_message(messages) {
             true if self.side == Side::Inbox => format!("message {} from {}", first.id, first.source),
             true => format!("message {}", first.id),
             false => format!(
@@ -499,7 +507,7 @@ impl MessageState {
 
 /// Rejects rows that have the same id but are not copies of one message.
 fn check_unambiguous(rows: &[StoredMessage]) -> Result<(), AdminError> {
-    if rows.iter().all(|row| is_same_message(row, &rows[0])) {
+    if is_one_message(rows) {
         return Ok(());
     }
     let choice = |row: &StoredMessage| format!("{} (from {})", row.sequence.0, row.source);
@@ -509,6 +517,10 @@ fn check_unambiguous(rows: &[StoredMessage]) -> Result<(), AdminError> {
         rows[0].id,
         choices.join(", ")
     )))
+}
+
+fn is_one_message(rows: &[StoredMessage]) -> bool {
+    rows.iter().all(|row| is_same_message(row, &rows[0]))
 }
 
 /// Ids are not unique across sources, and a faulty producer may even reuse one for another topic or key.

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use synod_participant_core::step::{Intent, Phase};
+use synod_proto::history::{MessagePurpose, PublishedMessage, step_of_topic};
 use synod_proto::ids::{Gtid, MessageId, ResourceId, Sequence, UnixMillis};
 use synod_proto::message::SOURCE_PREFIX;
 
@@ -29,7 +30,7 @@ pub use super::poller::PollerSlot;
 
 use self::sealed::Sealed;
 use super::{DeadLetterPolicy, Delivery, Message, PublishError};
-use crate::resource::{Connection, ResourceError, ResourceManager};
+use crate::resource::{Connection, DeliveryReporter, ResourceError, ResourceManager};
 
 /// Starts the consumer name of an inbox's queues. A publisher never writes to them.
 pub const INBOX_PREFIX: &str = "inbox:";
@@ -86,13 +87,26 @@ pub struct Queue {
 }
 
 impl Queue {
+    /// Describes a message of this queue for its transaction's history. Returns `None` if it has no transaction.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn published_message(&self, gtid: Option<Gtid>, id: &str, key: &[u8]) -> Option<PublishedMessage> {
+        Some(PublishedMessage {
+            gtid: gtid?.original(),
+            id: id.parse().ok()?,
+            consumer: self.consumer.clone(),
+            topic: self.topic.clone(),
+            purpose: match self.step_phase(key) {
+                Some((_, Phase::Confirm)) => MessagePurpose::Confirm,
+                Some(_) => MessagePurpose::Cancel,
+                None => MessagePurpose::Application,
+            },
+        })
+    }
+
     /// Returns the step and the phase of this queue's message with the given key, if it is a confirm or a cancel.
     pub(crate) fn step_phase(&self, key: &[u8]) -> Option<(&str, Phase)> {
-        let step = self
-            .topic
-            .splitn(3, ':')
-            .nth(2)
-            .filter(|_| self.consumer == STEPS_CONSUMER)?;
+        let step = step_of_topic(&self.topic).filter(|_| self.consumer == STEPS_CONSUMER)?;
         Some((
             step,
             if key.is_empty() {
@@ -112,13 +126,31 @@ pub struct DeliveryCounts {
     pub(crate) cancel_count: u64,
 }
 
-/// The [`DeliveryCounts`] that all handles of a database share.
+/// Where the relays of all handles of a database account for their deliveries.
 #[derive(Debug, Default)]
-pub struct DeliveryCounter(Mutex<DeliveryCounts>);
+pub struct DeliveryCounter {
+    counts: Mutex<DeliveryCounts>,
+    /// `None` unless the database is attached to a participant.
+    reporter: Mutex<Option<DeliveryReporter>>,
+}
 
 impl DeliveryCounter {
     pub(crate) fn counts(&self) -> MutexGuard<'_, DeliveryCounts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces the destination of the reports.
+    pub fn set_reporter(&self, reporter: DeliveryReporter) {
+        *self.reporter.lock().unwrap_or_else(PoisonError::into_inner) = Some(reporter);
+    }
+
+    pub(super) fn report(&self, messages: Vec<PublishedMessage>) {
+        if !messages.is_empty()
+            && let Some(DeliveryReporter(report)) =
+                &*self.reporter.lock().unwrap_or_else(PoisonError::into_inner)
+        {
+            report(messages);
+        }
     }
 }
 
@@ -202,13 +234,19 @@ pub trait OutboxTables: Send + Sync {
     async fn content(&self, row: &RowId) -> Result<Option<Delivery>, ResourceError>;
 
     /// Applies an operator's change and appends its audit record, in one transaction. Returns the number of rows that
-    /// it changed.
-    async fn change(&self, change: &AdminChange, audit_record: &str) -> Result<u64, ResourceError>;
+    /// it changed. `deleted` is stored with the record, and belongs to one transaction.
+    async fn change(
+        &self,
+        change: &AdminChange,
+        audit_record: &str,
+        deleted: &[PublishedMessage],
+    ) -> Result<u64, ResourceError>;
 
     /// Returns the database's audit log, newest first, starting below the number `before`. The last 10,000 records are
-    /// retained.
+    /// retained. A gtid selects the deletions of that transaction's messages.
     async fn audit_log(
         &self,
+        gtid: Option<Gtid>,
         before: Option<u64>,
         max_count: usize,
     ) -> Result<Vec<AuditRecord>, ResourceError>;
@@ -397,6 +435,8 @@ pub struct AuditRecord {
     pub recorded_at: UnixMillis,
     /// The author, the action and the reason.
     pub text: String,
+    /// If the action deleted a single message of a global transaction: its copies.
+    pub(crate) deleted: Vec<PublishedMessage>,
 }
 
 /// Encodes the name of the lock on a topic and key.

@@ -125,9 +125,14 @@ impl QueueWorker {
                 Some(first) = runs.next() => {
                     let now = clock.now();
                     let others = std::iter::from_fn(|| runs.next().now_or_never().flatten());
+                    let mut delivered = Vec::new();
                     for (id, result) in [first].into_iter().chain(others) {
+                        for QueuedMessage { gtid, delivery, .. } in core.delivered_by(id, &result) {
+                            delivered.extend(self.queue.published_message(*gtid, &delivery.id, &delivery.key));
+                        }
                         core.on_sent(now, id, result);
                     }
+                    self.counter.report(delivered);
                 }
                 (completion, updated) = &mut operation => {
                     report = updated;

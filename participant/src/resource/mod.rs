@@ -11,6 +11,7 @@
 use std::future::Future;
 use std::ops::{Deref, DerefMut};
 
+use synod_proto::history::PublishedMessage;
 use synod_proto::ids::{BranchId, ClusterId, FencingToken, Gtid, OnePhaseId, ResourceId};
 
 pub use crate::error::{ResourceError, RetryAdvice};
@@ -313,12 +314,26 @@ pub trait ResourceManager: Send + Sync + 'static {
     /// default does nothing.
     fn enforce_deadlines(&self) {}
 
+    /// Connects the relays of a built-in store's outbox to the participant that has attached it.
+    #[doc(hidden)]
+    fn set_delivery_reporter(&self, _reporter: DeliveryReporter) {}
+
     /// Returns who holds the lock that a branch is waiting for, or `None` if it is not waiting or that is unknown. It is
     /// only shown to operators. Called twice per second for each branch of a slow transaction. The default returns
     /// `None`.
     fn blocker(&self, branch: &BranchId) -> impl Future<Output = Option<Blocker>> + Send {
         let _ = branch;
         async { None }
+    }
+}
+
+/// Passes delivered messages on to the leader's history. Never blocks.
+#[doc(hidden)]
+pub struct DeliveryReporter(pub(crate) Box<dyn Fn(Vec<PublishedMessage>) + Send + Sync>);
+
+impl std::fmt::Debug for DeliveryReporter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("DeliveryReporter").finish_non_exhaustive()
     }
 }
 

@@ -7,7 +7,7 @@ use super::resource::ErasedResource;
 use super::shared_branch::SharedBranchRegistry;
 use crate::error::{AttachError, ConnectError};
 use crate::random::fill_random;
-use crate::resource::{BranchContext, ResourceError};
+use crate::resource::{BranchContext, DeliveryReporter, ResourceError};
 use crate::trace::PrepareSpans;
 use std::fmt::Display;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -121,6 +121,26 @@ impl SessionHandle {
 
     pub(crate) fn report_progress(&self, progress: Progress) {
         self.send(SessionCommand::Input(SessionInput::Progress(progress)));
+    }
+
+    /// Returns the reporter for a database's relays. It does not keep the session alive.
+    pub(crate) fn delivery_reporter(&self, resource: ResourceId) -> DeliveryReporter {
+        let commands = self.commands.downgrade();
+        DeliveryReporter(Box::new(move |messages| {
+            if let Some(commands) = commands.upgrade() {
+                let input = SessionInput::MessagesDelivered { resource, messages };
+                let _is_shut_down = commands.send(SessionCommand::Input(input));
+            }
+        }))
+    }
+
+    /// Has the session inquire about the transaction after its deadline, so that the log gets an outcome.
+    pub(crate) fn step_cancelled(&self, gtid: Gtid, resource: ResourceId, deadline: UnixMillis) {
+        self.send(SessionCommand::Input(SessionInput::StepCancelled {
+            gtid,
+            resource,
+            deadline,
+        }));
     }
 
     /// Returns a transaction's status according to the coordinator's replicated log.

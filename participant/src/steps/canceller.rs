@@ -3,13 +3,14 @@
 //! It learns no outcome from the coordinator. Once a process has released a step, the intent is missing if the branch
 //! committed, locked if it is in doubt, and otherwise left to be cancelled.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
 use synod_participant_core::step::{StepId, plan_cancellations};
+use synod_proto::ids::UnixMillis;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -88,7 +89,8 @@ impl<S: StepStore> Canceller<S> {
         }
         self.released().retain(|id| !released.contains(id));
         intents::remove_waiting(&*self.database, &self.topic_of(""), self.policy, &mut plan).await?;
-        let results = stream::iter(plan).map(|id| self.cancel(id));
+        let deadlines = BTreeMap::from_iter(intents.iter().map(|intent| (intent.id, intent.deadline)));
+        let results = stream::iter(plan).map(|id| self.cancel(id, deadlines[&id]));
         let results: Vec<_> = results
             .buffer_unordered(MAX_CONCURRENT_CANCELLATIONS)
             .collect()
@@ -99,7 +101,7 @@ impl<S: StepStore> Canceller<S> {
             .map(|()| intents.len())
     }
 
-    async fn cancel(&self, id: StepId) -> Result<(), ResourceError> {
+    async fn cancel(&self, id: StepId, deadline: UnixMillis) -> Result<(), ResourceError> {
         let cancelling = intents::cancel(&*self.database, &self.topic, self.policy, id, |body| {
             self.topic_of(&dispatch::step_name(body))
         });
@@ -109,6 +111,8 @@ impl<S: StepStore> Canceller<S> {
             .map_err(silent)??
         {
             self.relay.on_published(&topic);
+            let session = self.database.participant().session();
+            session.step_cancelled(id.branch.gtid, self.database.id(), deadline);
         }
         Ok(())
     }

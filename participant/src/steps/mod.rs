@@ -423,7 +423,7 @@ impl<S: StepStore> StoredIntent<S> {
             guards: Vec::new(),
             is_delegated: false,
         };
-        pending.complete(new_branch, |branch| {
+        pending.complete(confirm.is_some(), new_branch, |branch| {
             branch.steps.push((guard.id, confirm));
             branch.guards.push(guard);
         })

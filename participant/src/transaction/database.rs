@@ -114,6 +114,7 @@ impl Participant {
     ) -> Result<Attached<R>, AttachError> {
         let id = self.session().attach(resource).await?;
         manager.enforce_deadlines();
+        manager.set_delivery_reporter(self.session().delivery_reporter(id));
         let name = DatabaseName::new(&manager.name());
         let label = match name.is_empty() {
             true => format!("the branch on database {}", Database { id, name }),

@@ -128,6 +128,14 @@ impl ReportRecorder {
         self.finish_call(call, error, Timeline::default());
     }
 
+    /// Finishes the span of a try that has succeeded.
+    pub(super) fn finish_try(&mut self, call: CallId, has_confirm: bool) {
+        if let Some(span) = self.running.get_mut(&call) {
+            span.needs_no_confirm = !has_confirm;
+        }
+        self.finish(call, None);
+    }
+
     /// Finishes a span, with the timeline from the callee's response.
     pub(super) fn finish_call(&mut self, call: CallId, error: Option<&str>, nested: Timeline) {
         if let Some(span) = self.running.remove(&call) {

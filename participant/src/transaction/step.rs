@@ -78,6 +78,7 @@ impl PendingTry {
     /// Fails if the scope has ended in the meantime.
     pub(crate) fn complete<B: IdleBranch>(
         &mut self,
+        has_confirm: bool,
         new: impl FnOnce(WorkGuard) -> B,
         add: impl FnOnce(&mut B),
     ) -> Result<(), Error> {
@@ -94,7 +95,7 @@ impl PendingTry {
         let ended = state.core.end_step(self.start);
         ended.map_err(|rejected| scope.branch_rejection_error(state, rejected))?;
         self.is_finished = true;
-        state.recorder.finish(self.start.call, None);
+        state.recorder.finish_try(self.start.call, has_confirm);
         let idle = state.idle.entry(branch.call);
         let idle = idle.or_insert_with(|| Box::new(new(scope.work_started(branch, self.resource))));
         add((&mut **idle as &mut dyn Any)

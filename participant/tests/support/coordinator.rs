@@ -202,6 +202,7 @@ impl TestCoordinatorState {
             }
             SessionRequest::Proved { .. }
             | SessionRequest::Progress(_)
+            | SessionRequest::MessagesDelivered { .. }
             | SessionRequest::Intervene { .. }
             | SessionRequest::List { .. }
             | SessionRequest::ListInDoubt { .. }

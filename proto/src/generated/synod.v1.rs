@@ -13,7 +13,7 @@ pub struct SessionRequests {
 pub struct SessionRequest {
     #[prost(
         oneof = "session_request::Request",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13"
     )]
     pub request: ::core::option::Option<session_request::Request>,
 }
@@ -45,6 +45,8 @@ pub mod session_request {
         Proved(super::Proved),
         #[prost(message, tag = "12")]
         Progress(super::Progress),
+        #[prost(message, tag = "13")]
+        MessagesDelivered(super::MessagesDelivered),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -170,6 +172,39 @@ pub struct Progress {
     #[prost(enumeration = "Outcome", optional, tag = "4")]
     pub one_phase: ::core::option::Option<i32>,
 }
+/// Reports to the leader's history what a database's relays have delivered. It is not logged, and has no response.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MessagesDelivered {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub resource: ::prost::bytes::Bytes,
+    /// At most 128.
+    #[prost(message, repeated, tag = "2")]
+    pub reports: ::prost::alloc::vec::Vec<DeliveryReport>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeliveryReport {
+    #[prost(message, optional, tag = "1")]
+    pub message: ::core::option::Option<PublishedMessage>,
+    /// Time from the sink's acknowledgement until this report was sent.
+    #[prost(uint32, tag = "2")]
+    pub age_ms: u32,
+}
+/// One consumer's copy of a message that a global transaction has published.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PublishedMessage {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub gtid: ::prost::bytes::Bytes,
+    /// A 16-byte UUID.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub id: ::prost::bytes::Bytes,
+    /// Both have at most 249 bytes.
+    #[prost(string, tag = "3")]
+    pub consumer: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub topic: ::prost::alloc::string::String,
+    #[prost(enumeration = "MessagePurpose", tag = "5")]
+    pub purpose: i32,
+}
 /// A branch is waiting for a lock in its database.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LockWait {
@@ -249,6 +284,7 @@ pub mod branch_vote {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Inquire {
+    /// An inquirer without a prepared branch sets all bits of the call and the execution.
     #[prost(message, optional, tag = "1")]
     pub branch: ::core::option::Option<BranchId>,
     #[prost(bytes = "bytes", tag = "2")]
@@ -768,6 +804,36 @@ pub struct Ballot {
     pub replica: u32,
     #[prost(uint64, tag = "3")]
     pub start: u64,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum MessagePurpose {
+    Application = 0,
+    /// Of a step, whose topic is `steps:SERVICE:STEP`.
+    Confirm = 1,
+    Cancel = 2,
+}
+impl MessagePurpose {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Application => "MESSAGE_PURPOSE_APPLICATION",
+            Self::Confirm => "MESSAGE_PURPOSE_CONFIRM",
+            Self::Cancel => "MESSAGE_PURPOSE_CANCEL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "MESSAGE_PURPOSE_APPLICATION" => Some(Self::Application),
+            "MESSAGE_PURPOSE_CONFIRM" => Some(Self::Confirm),
+            "MESSAGE_PURPOSE_CANCEL" => Some(Self::Cancel),
+            _ => None,
+        }
+    }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -1594,6 +1660,9 @@ pub struct TimelineSpan {
     /// The idempotency key of a try; otherwise absent.
     #[prost(bytes = "bytes", optional, tag = "8")]
     pub try_key: ::core::option::Option<::prost::bytes::Bytes>,
+    /// Whether this is the successful try of a step without a confirm.
+    #[prost(bool, tag = "9")]
+    pub needs_no_confirm: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadOnlyBranch {
@@ -1940,6 +2009,30 @@ pub struct ListHistoryResponse {
     pub records: ::prost::alloc::vec::Vec<HistoryRecord>,
     #[prost(message, optional, tag = "2")]
     pub coverage: ::core::option::Option<HistoryCoverage>,
+    /// At most 1000, in the order of their arrival. A search returns none.
+    #[prost(message, repeated, tag = "3")]
+    pub events: ::prost::alloc::vec::Vec<HistoryEvent>,
+}
+/// A database's report of progress after a transaction's outcome. A missing one proves nothing.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryEvent {
+    #[prost(message, optional, tag = "1")]
+    pub database: ::core::option::Option<HistoryDatabase>,
+    /// By the leader's clock.
+    #[prost(uint64, tag = "2")]
+    pub at_unix_ms: u64,
+    #[prost(oneof = "history_event::Kind", tags = "3, 4")]
+    pub kind: ::core::option::Option<history_event::Kind>,
+}
+/// Nested message and enum types in `HistoryEvent`.
+pub mod history_event {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Kind {
+        #[prost(message, tag = "3")]
+        BranchCommitted(super::BranchId),
+        #[prost(message, tag = "4")]
+        Delivered(super::PublishedMessage),
+    }
 }
 /// The decisions that the history is complete for. All times are by the leader's clock.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1954,7 +2047,7 @@ pub struct HistoryCoverage {
     #[prost(uint64, optional, tag = "3")]
     pub notable_evicted_up_to_unix_ms: ::core::option::Option<u64>,
     /// In a response to `follow`: the number to continue after. If it has advanced by more than the number of
-    /// records, the others were evicted.
+    /// records and events, the others were evicted.
     #[prost(uint64, tag = "4")]
     pub followed_up_to: u64,
 }
@@ -1994,6 +2087,9 @@ pub struct HistoryRecord {
     /// the replicated log says nothing about the outcome.
     #[prost(bool, tag = "11")]
     pub is_one_phase: bool,
+    /// The number of branches in the commit record; 0 if there is none.
+    #[prost(uint32, tag = "12")]
+    pub branch_count: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HistoryLockWait {
@@ -2040,7 +2136,7 @@ pub struct HistoryReport {
     pub timeline: ::core::option::Option<Timeline>,
 }
 /// Requests a page of an audit log: the coordinator's, or a service's (`MessageAdmin.ListAuditRecords`).
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListAuditRecordsRequest {
     /// Pagination cursor: list only records with a lower number. Absent to start with the latest.
     #[prost(uint64, optional, tag = "1")]
@@ -2048,6 +2144,9 @@ pub struct ListAuditRecordsRequest {
     /// Page size, at most 1000; 0 means the default of 100.
     #[prost(uint32, tag = "2")]
     pub max_count: u32,
+    /// Selects the records whose `deleted` belongs to this transaction. The coordinator ignores it.
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    pub gtid: ::core::option::Option<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListAuditRecordsResponse {
@@ -2057,7 +2156,7 @@ pub struct ListAuditRecordsResponse {
     #[prost(uint64, optional, tag = "2")]
     pub next_before: ::core::option::Option<u64>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AuditRecord {
     /// Increases with each record.
     #[prost(uint64, tag = "1")]
@@ -2068,6 +2167,9 @@ pub struct AuditRecord {
     /// The author, the action and the reason.
     #[prost(string, tag = "3")]
     pub text: ::prost::alloc::string::String,
+    /// If the action deleted a single message of a global transaction: its copies.
+    #[prost(message, repeated, tag = "4")]
+    pub deleted: ::prost::alloc::vec::Vec<PublishedMessage>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListLocksRequest {

@@ -3,12 +3,17 @@
 //! An initiator sends a [`TransactionReport`] beside its proposal, and earlier if it is slow. Any service reports the
 //! [`Blocker`] of a branch that waits for a lock. Like routing hints, a report never enters the
 //! replicated log and cannot change an outcome. The leader keeps it in memory, and serves a [`HistoryQuery`] with
-//! [`HistoryRecord`]s. Their strings come from services and must be escaped for display.
+//! [`HistoryRecord`]s and [`HistoryEvent`]s. Their strings come from services and must be escaped for display.
 
+mod event;
 mod record;
 mod report;
 mod timeline;
 
+pub use event::{
+    DeliveryReport, HistoryEvent, HistoryEventKind, MAX_DELIVERY_REPORTS, MAX_EVENTS, MAX_SIMILAR_EVENTS,
+    MessagePurpose, PublishedMessage, step_of_topic,
+};
 pub use record::{Blocker, HistoryRecord, LockWait, MAX_ATTEMPTS, MAX_LOCK_WAITS};
 pub use report::{EncodedReport, Label, MAX_LABELS, MAX_REPORT_BYTES, ReportSummary, TransactionReport};
 pub use timeline::{DISCARDED, SpanKind, Timeline, TimelineSpan};
@@ -52,11 +57,13 @@ pub enum HistoryFilter {
 }
 
 /// The result of a [`HistoryQuery`].
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HistoryPage {
     /// May be fewer than requested; an empty page ends a search. If several identities have reported on a
     /// transaction, it has one record for each.
     pub records: Vec<HistoryRecord>,
+    /// In the order of their arrival. A search returns none.
+    pub events: Vec<HistoryEvent>,
     pub coverage: HistoryCoverage,
 }
 
@@ -102,7 +109,7 @@ pub struct HistoryCoverage {
     /// The same for slow, aborted and retried transactions.
     pub notable_evicted_up_to: Option<UnixMillis>,
     /// For [`HistoryQuery::Follow`]: the number to continue after. If it has advanced by more than the number of
-    /// records, the others were evicted.
+    /// records and events, the others were evicted.
     pub followed_up_to: u64,
 }
 

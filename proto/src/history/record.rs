@@ -24,6 +24,8 @@ pub struct HistoryRecord {
     /// Whether the initiator has reported a one-phase commit (T15). The decision and its cause are then those in the
     /// report, whatever the replicated log has.
     pub is_one_phase: bool,
+    /// The number of branches in the commit record; 0 if there is none.
+    pub branch_count: u32,
     /// `None` unless the transaction aborted.
     pub cause: Option<AbortCause>,
     /// The database of the branch that the cause names, if the leader knows it.
@@ -116,6 +118,14 @@ impl HistoryRecord {
     #[must_use]
     pub fn timeline(&self) -> Option<&Timeline> {
         self.report.as_ref().map(|report| &report.timeline)
+    }
+
+    /// Returns whether the initiator has reported the end of its work. In an earlier report, a span without an error may
+    /// still be running.
+    #[must_use]
+    pub fn has_final_report(&self) -> bool {
+        let last = self.timeline().and_then(|timeline| timeline.spans.last());
+        last.is_some_and(|last| matches!(last.kind, SpanKind::Decision | SpanKind::OnePhaseCommit))
     }
 
     /// Returns the gtid of the previous attempt.
@@ -220,6 +230,7 @@ impl HistoryRecord {
             (false, true) => self.outcome() != Some(Outcome::Committed),
             _ => !self.is_decided,
         };
+        self.branch_count = self.branch_count.max(other.branch_count);
         if takes_decision {
             self.is_one_phase = other.is_one_phase;
             self.is_decided = other.is_decided;
@@ -253,7 +264,6 @@ impl HistoryRecord {
     /// Orders the reports of one sender: the one with its proposal is the last. Of a proposal that was sent again, the
     /// longest copy has the initiator's whole wait.
     fn progress(&self) -> Option<u64> {
-        let last = self.timeline()?.spans.last()?;
-        matches!(last.kind, SpanKind::Decision | SpanKind::OnePhaseCommit).then_some(self.duration_us)
+        self.has_final_report().then_some(self.duration_us)
     }
 }

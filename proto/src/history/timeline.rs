@@ -17,8 +17,8 @@ const MAX_SPAN_TEXT_BYTES: usize = 120;
 /// Upper bound on the size of a span without its strings, in protobuf and in a report.
 const SPAN_BYTES: usize = 42;
 
-/// The same for a span's `try_key`.
-const TRY_KEY_BYTES: usize = 18;
+/// The same for a span's `try_key` and `needs_no_confirm`.
+const TRY_BYTES: usize = 20;
 
 /// The error of a call that its caller has excluded from the transaction.
 pub const DISCARDED: &str = "discarded by the caller";
@@ -49,6 +49,8 @@ pub struct TimelineSpan {
     pub error: Option<String>,
     /// The idempotency key of a try, which tells apart several executions of one step.
     pub try_key: Option<MessageId>,
+    /// Whether this is the successful try of a step without a confirm.
+    pub needs_no_confirm: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -104,6 +106,7 @@ impl TimelineSpan {
             duration_us,
             error: None,
             try_key: None,
+            needs_no_confirm: false,
         }
     }
 
@@ -137,7 +140,7 @@ impl TimelineSpan {
 
     fn size_bytes(&self) -> usize {
         SPAN_BYTES
-            + self.try_key.map_or(0, |_| TRY_KEY_BYTES)
+            + self.try_key.map_or(0, |_| TRY_BYTES)
             + self.name.len()
             + self.error.as_ref().map_or(0, String::len)
     }

@@ -8,7 +8,7 @@ use super::{
 use crate::database::Database;
 use crate::history::{
     Blocker, HistoryCoverage, HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, Label, LockWait,
-    MAX_LABELS, MAX_LOCK_WAITS, SpanKind, Timeline, TimelineSpan, TransactionReport,
+    MAX_EVENTS, MAX_LABELS, MAX_LOCK_WAITS, SpanKind, Timeline, TimelineSpan, TransactionReport,
 };
 use crate::ids::{MessageId, ResourceId, UnixMillis};
 use crate::limits::MAX_BRANCHES;
@@ -99,9 +99,16 @@ impl TryFrom<v1::Label> for Label {
 }
 
 impl From<HistoryPage> for v1::ListHistoryResponse {
-    fn from(HistoryPage { records, coverage }: HistoryPage) -> Self {
+    fn from(
+        HistoryPage {
+            records,
+            events,
+            coverage,
+        }: HistoryPage,
+    ) -> Self {
         Self {
             records: records.into_iter().map(Into::into).collect(),
+            events: events.into_iter().map(Into::into).collect(),
             coverage: Some(v1::HistoryCoverage {
                 since_unix_ms: coverage.since.0,
                 fast_evicted_up_to_unix_ms: coverage.fast_evicted_up_to.map(|time| time.0),
@@ -119,6 +126,7 @@ impl TryFrom<v1::ListHistoryResponse> for HistoryPage {
         let coverage = present("ListHistoryResponse.coverage", wire.coverage)?;
         Ok(Self {
             records: transactions("ListHistoryResponse.records", wire.records)?,
+            events: read_list("ListHistoryResponse.events", "events", wire.events, MAX_EVENTS)?,
             coverage: HistoryCoverage {
                 since: UnixMillis(coverage.since_unix_ms),
                 fast_evicted_up_to: coverage.fast_evicted_up_to_unix_ms.map(UnixMillis),
@@ -147,6 +155,7 @@ impl From<HistoryRecord> for v1::HistoryRecord {
             cause_database: record.cause_database.map(Into::into),
             is_decided: record.is_decided,
             is_one_phase: record.is_one_phase,
+            branch_count: record.branch_count,
             lock_waits: record.lock_waits.into_iter().map(Into::into).collect(),
             recorded_at_unix_ms: record.recorded_at.0,
             duration_us: record.duration_us,
@@ -172,6 +181,7 @@ impl TryFrom<v1::HistoryRecord> for HistoryRecord {
             cause_database: wire.cause_database.map(TryInto::try_into).transpose()?,
             is_decided: wire.is_decided,
             is_one_phase: wire.is_one_phase,
+            branch_count: wire.branch_count,
             lock_waits: read_list(
                 "HistoryRecord.lock_waits",
                 "lock waits",
@@ -340,6 +350,7 @@ impl From<TimelineSpan> for v1::TimelineSpan {
             duration_us: span.duration_us,
             error: span.error,
             try_key: span.try_key.map(Into::into),
+            needs_no_confirm: span.needs_no_confirm,
         }
     }
 }
@@ -376,6 +387,7 @@ impl TryFrom<v1::TimelineSpan> for TimelineSpan {
                 .try_key
                 .and_then(|key| key[..].try_into().ok())
                 .map(MessageId),
+            needs_no_confirm: wire.needs_no_confirm,
         })
     }
 }

@@ -16,6 +16,7 @@
 //! leader's history, and `locks` the lock service.
 
 mod history;
+mod history_event;
 mod in_doubt;
 mod locks;
 mod message;

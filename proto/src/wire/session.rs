@@ -3,9 +3,10 @@
 use super::shared_branch::shared_branches;
 use super::{
     MalformedMessage, MalformedReason, bytes_limited, cluster_id, database, gtid, gtids, limited, malformed,
-    optional_cluster_id, optional_instance, present, resource, status, text, unknown,
+    optional_cluster_id, optional_instance, present, read_list, resource, status, text, unknown,
 };
 use crate::codec;
+use crate::history::MAX_DELIVERY_REPORTS;
 use crate::ids::{
     BranchId, CallId, ExecutionId, InstanceId, InstanceTag, ReplicaId, RequestId, SharedBranchToken,
     UnixMillis,
@@ -40,6 +41,7 @@ pub fn request_id(wire: &v1::SessionRequest) -> Option<RequestId> {
         | WireRequest::Hazard(_)
         | WireRequest::Proved(_)
         | WireRequest::Progress(_)
+        | WireRequest::MessagesDelivered(_)
         | WireRequest::Voted(_) => None,
     }
 }
@@ -129,6 +131,12 @@ impl From<SessionRequest> for v1::SessionRequest {
                 query_id,
             }),
             SessionRequest::Progress(progress) => WireRequest::Progress(progress.into()),
+            SessionRequest::MessagesDelivered { resource, reports } => {
+                WireRequest::MessagesDelivered(v1::MessagesDelivered {
+                    resource: resource.into(),
+                    reports: reports.into_iter().map(Into::into).collect(),
+                })
+            }
             SessionRequest::Outcome { request, gtid } => WireRequest::Outcome(v1::QueryOutcome {
                 request: request.0,
                 gtid: gtid.into(),
@@ -224,6 +232,15 @@ impl TryFrom<v1::SessionRequest> for SessionRequest {
                 query_id: wire.query_id,
             },
             WireRequest::Progress(wire) => Self::Progress(wire.try_into()?),
+            WireRequest::MessagesDelivered(wire) => Self::MessagesDelivered {
+                resource: resource("MessagesDelivered.resource", &wire.resource)?,
+                reports: read_list(
+                    "MessagesDelivered.reports",
+                    "reports",
+                    wire.reports,
+                    MAX_DELIVERY_REPORTS,
+                )?,
+            },
             WireRequest::Outcome(wire) => Self::Outcome {
                 request: RequestId(wire.request),
                 gtid: gtid("QueryOutcome.gtid", &wire.gtid)?,

@@ -9,10 +9,10 @@ use synod_proto::command::{
     BranchRef, Command, Decide, MAX_DELIVERED_GTIDS, MembershipChange, Proposal, RequiredLock,
 };
 use synod_proto::database::{Database, DatabaseName};
-use synod_proto::history::{Blocker, EncodedReport};
+use synod_proto::history::{Blocker, DeliveryReport, EncodedReport, MessagePurpose, PublishedMessage};
 use synod_proto::ids::{
     BranchId, CallId, ClaimId, ClusterId, ExecutionId, FencingToken, Gtid, Incarnation, InstanceId, LeaseId,
-    ReplicaId, RequestId, ResourceId, SharedBranchToken, UnixMillis, Version,
+    MessageId, ReplicaId, RequestId, ResourceId, SharedBranchToken, UnixMillis, Version,
 };
 use synod_proto::limits::{
     MAX_BRANCHES, MAX_CLAIM_NAMES, MAX_COMMAND_BYTES, MAX_HEADERS, MAX_LEASE_TTL_MS, MAX_MESSAGE_KEY_BYTES,
@@ -388,6 +388,8 @@ pub(crate) fn request() -> impl Strategy<Value = SessionRequest> {
                 one_phase: None
             })
         ),
+        (resource(), proptest::collection::vec(delivery_report(), 0..3))
+            .prop_map(|(resource, reports)| SessionRequest::MessagesDelivered { resource, reports }),
         (request_id(), gtid()).prop_map(|(request, gtid)| SessionRequest::Outcome { request, gtid }),
         (request_id(), gtid()).prop_map(|(request, gtid)| SessionRequest::AwaitDelivery { request, gtid }),
         (request_id(), lock_request()).prop_map(|(request, lock_request)| SessionRequest::Locks {
@@ -687,4 +689,27 @@ pub(crate) fn deliver_response() -> impl Strategy<Value = DeliverResponse> {
         result: error.map_or(Ok(()), Err),
     });
     vec(result, 0..8).prop_map(|results| DeliverResponse { results })
+}
+
+fn delivery_report() -> impl Strategy<Value = DeliveryReport> {
+    let purposes = &[
+        MessagePurpose::Application,
+        MessagePurpose::Confirm,
+        MessagePurpose::Cancel,
+    ][..];
+    let fields = (
+        gtid(),
+        any::<[u8; 16]>(),
+        "[a-z]{1,9}",
+        "[a-z:]{1,9}",
+        proptest::sample::select(purposes),
+    );
+    let message = fields.prop_map(|(gtid, id, consumer, topic, purpose)| PublishedMessage {
+        gtid,
+        id: MessageId(id),
+        consumer,
+        topic,
+        purpose,
+    });
+    (message, any::<u32>()).prop_map(|(message, age_ms)| DeliveryReport { message, age_ms })
 }

@@ -108,6 +108,7 @@ fn fill(directory: &Path, count: u64) -> Result<(), ComparisonError> {
             gtid: Gtid::new(since.plus(number), [0; 10]),
             is_decided: true,
             is_one_phase: false,
+            branch_count: 2,
             cause: None,
             cause_database: None,
             recorded_at: since.plus(number),
@@ -126,7 +127,14 @@ fn fill(directory: &Path, count: u64) -> Result<(), ComparisonError> {
             ..HistoryCoverage::default()
         };
         let records = (end - PAGE_SIZE..end).map(record).collect();
-        store.append(HistoryPage { records, coverage }, since.plus(end))?;
+        store.append(
+            HistoryPage {
+                records,
+                events: Vec::new(),
+                coverage,
+            },
+            since.plus(end),
+        )?;
     }
     Ok(())
 }

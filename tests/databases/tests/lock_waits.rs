@@ -80,16 +80,19 @@ async fn waiter_names_a_local_session() {
     let mut session = connect(&url).await;
     run(&mut session, &format!("BEGIN; {SELL}")).await.unwrap();
     let select = match url.starts_with("postgres:") {
-        true => "SELECT pg_backend_pid()::bigint",
-        false => "SELECT CAST(CONNECTION_ID() AS SIGNED)",
+        true => {
+            "SELECT format('%s (user %s, application %s)', pg_backend_pid(), session_user, \
+             set_config('application_name', 'psql', false))"
+        }
+        false => "SELECT concat(CONNECTION_ID(), ' (user ', substring_index(USER(), '@', 1), ')')",
     };
-    let id: i64 = sqlx::query_scalar(select).fetch_one(&mut session).await.unwrap();
+    let name: String = sqlx::query_scalar(select).fetch_one(&mut session).await.unwrap();
     let (waiter, task) = start_waiter(&store);
     let blocker = eventually("the waiter has a blocker", async || {
         store.blocker(&waiter.branch).await
     })
     .await;
-    assert_eq!(blocker, Blocker::Other(format!("the local session {id}")));
+    assert_eq!(blocker, Blocker::Other(format!("the local session {name}")));
     run(&mut session, "ROLLBACK").await.unwrap();
     task.await.unwrap();
 }

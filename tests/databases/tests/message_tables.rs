@@ -293,9 +293,9 @@ impl<S: InboxStore> Fixture<S> {
         tables.write_results(&queue, &results).await.unwrap();
         assert_eq!(bodies(&self.read(&queue, HoldKey).await), "c1");
 
-        let newest = tables.audit_log(None, 2).await.unwrap();
+        let newest = tables.audit_log(None, None, 2).await.unwrap();
         assert_eq!(
-            tables.audit_log(Some(newest[0].number), 1).await.unwrap(),
+            tables.audit_log(None, Some(newest[0].number), 1).await.unwrap(),
             newest[1..]
         );
         assert_eq!(newest[0].text, "ann's change?");
@@ -515,7 +515,7 @@ impl<S: InboxStore> Fixture<S> {
     }
 
     async fn change(&self, change: AdminChange) -> u64 {
-        self.tables.change(&change, "ann's change?").await.unwrap()
+        self.tables.change(&change, "ann's change?", &[]).await.unwrap()
     }
 }
 

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use synod_processes::cluster::Cluster;
 use synod_processes::console::ConsoleProcess;
 use synod_processes::eventually;
-use synod_processes::process::run;
+use synod_processes::process::{command, run};
 use synod_sdk_tests::wire::Wire;
 use synod_sdk_tests::{Engine, World};
 
@@ -99,10 +99,28 @@ async fn check_executions_of_one_step(world: &World, console: &ConsoleProcess) {
     let checking = async {
         let (mut wire, gtid) = pay_twice("confirmed").await;
         request(&mut wire, json!({ "op": "end" })).await;
-        expect_states(&gtid, ["done", "dead"]).await;
+        expect_states(&gtid, ["confirmed", "dead"]).await;
         let get = ["txn", "get", &gtid, "--database", &world.database_url("a")];
         let printed = String::from_utf8(run(world.cluster.cli_command(None, &get)).await.stdout).unwrap();
         assert_eq!(printed.lines().nth(1), Some("dead letters: 1"), "{printed}");
+
+        let dead = world.cluster.cli(&get).await.1["steps"][1]["message"]["id"].take();
+        let discard = [
+            "outbox",
+            "discard",
+            dead.as_str().unwrap(),
+            "--author=ada",
+            "--reason=paid in cash",
+        ];
+        let mut discard_command = command("synod");
+        discard_command
+            .args(discard)
+            .args(["--database", &world.database_url("a")]);
+        assert!(run(discard_command).await.status.success());
+        expect_states(&gtid, ["confirmed", "discarded"]).await;
+        console
+            .wait_for_page("/transactions?search=confirmed", &["Discarded"])
+            .await;
 
         let (wire, gtid) = pay_twice("retried").await;
         abort(wire, "a conflict").await;

@@ -9,8 +9,8 @@ use serde::Serialize;
 use serde_json::json;
 use std::collections::BTreeMap;
 use synod_proto::history::{
-    Blocker, HistoryCoverage, HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, Label, LockWait,
-    NO_REPORT, TimelineSpan,
+    Blocker, HistoryCoverage, HistoryEvent, HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, Label,
+    LockWait, NO_REPORT, TimelineSpan,
 };
 use synod_proto::ids::{Gtid, UnixMillis};
 use synod_proto::session::Outcome;
@@ -24,6 +24,7 @@ const BAR_WIDTH: u64 = 20;
 pub(super) struct Attempts {
     /// Oldest first.
     pub(super) records: Vec<HistoryRecord>,
+    pub(super) events: Vec<HistoryEvent>,
     /// The labels of the transactions that have blocked them.
     blockers: BTreeMap<Gtid, String>,
     /// Why the transaction or an earlier attempt is missing.
@@ -166,6 +167,7 @@ impl Attempts {
         let note = page.explain_gaps(gtid, outcome, |time| time_and_age(now_unix_ms, time));
         Self {
             records: page.records,
+            events: page.events,
             blockers: BTreeMap::new(),
             note,
         }
@@ -452,6 +454,7 @@ mod tests {
             cause_database: None,
             is_decided: true,
             is_one_phase: false,
+            branch_count: 0,
             lock_waits: Vec::new(),
             recorded_at: UnixMillis(67_000),
             duration_us: 6_000_000,
@@ -466,7 +469,16 @@ mod tests {
             ..HistoryCoverage::default()
         };
         let records = vec![record];
-        let attempts = Attempts::from_page(gtid, None, HistoryPage { records, coverage }, 70_000);
+        let attempts = Attempts::from_page(
+            gtid,
+            None,
+            HistoryPage {
+                records,
+                events: Vec::new(),
+                coverage,
+            },
+            70_000,
+        );
         let expected = format!(
             "\
 2 attempts took 66.00s in total

@@ -294,12 +294,7 @@ fn get(requested: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Resul
         _ => {}
     }
     let story = client::block_on(async {
-        Ok(story::StoryRows::read(
-            &sources.open(&client_args.endpoints)?,
-            (gtid, outcome),
-            &attempts.records,
-        )
-        .await)
+        Ok(story::StoryRows::read(&sources.open(&client_args.endpoints)?, (gtid, outcome), &attempts).await)
     })?;
     let mut found = json!(transaction);
     found["steps"] = json!(story.steps);

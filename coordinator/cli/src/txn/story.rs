@@ -1,11 +1,13 @@
-//! The steps and the undelivered messages that `synod txn get` shows.
+//! The steps and the messages that `synod txn get` shows.
 
+use super::history::Attempts;
 use crate::output::{printable, table};
 use serde::Serialize;
+use std::collections::BTreeMap;
 use synod_console::OutboxSource;
-use synod_console::story::{SourcedMessage, Story};
-use synod_proto::history::HistoryRecord;
-use synod_proto::ids::Gtid;
+use synod_console::story::{MessageFlag, MessageStory, Story};
+use synod_console::text::utc;
+use synod_proto::ids::{Gtid, UnixMillis};
 use synod_proto::session::Outcome;
 
 #[derive(Default)]
@@ -13,7 +15,7 @@ pub(super) struct StoryRows {
     pub(super) steps: Vec<StepRow>,
     pub(super) messages: Vec<MessageRow>,
     pub(super) notes: Vec<String>,
-    dead_letter_count: usize,
+    flag_counts: BTreeMap<MessageFlag, usize>,
 }
 
 #[derive(Serialize)]
@@ -22,7 +24,7 @@ pub(super) struct StepRow {
     gtid: Gtid,
     name: String,
     try_error: Option<String>,
-    phase: Option<String>,
+    phase: Option<&'static str>,
     state: String,
     message: Option<MessageRow>,
 }
@@ -34,6 +36,7 @@ pub(super) struct MessageRow {
     consumer: String,
     topic: String,
     state: String,
+    ended_at_unix_ms: Option<u64>,
     reason: String,
 }
 
@@ -42,31 +45,37 @@ impl StoryRows {
     pub(super) async fn read(
         sources: &[OutboxSource],
         (gtid, outcome): (Gtid, Option<Outcome>),
-        attempts: &[HistoryRecord],
+        attempts: &Attempts,
     ) -> Self {
         let mut rows = Self::default();
-        for (gtid, story) in Story::read_request(sources, gtid, outcome, attempts).await {
+        for (gtid, story) in
+            Story::read_request(sources, (gtid, outcome), &attempts.records, &attempts.events).await
+        {
             rows.steps.extend(story.steps.iter().map(|step| StepRow {
                 gtid,
                 name: step.name.clone(),
                 try_error: step.try_span.and_then(|span| span.error.clone()),
-                phase: step.phase.clone(),
+                phase: step.phase,
                 state: step.state_name().to_owned(),
                 message: step.message().map(MessageRow::from),
             }));
             rows.messages.extend(story.messages.iter().map(MessageRow::from));
-            rows.dead_letter_count += story.dead_letters().count();
+            for flag in story.flags() {
+                *rows.flag_counts.entry(flag).or_default() += 1;
+            }
             rows.notes.extend(story.notes);
         }
         rows
     }
 
-    /// Returns the line that follows the outcome, which alone would suggest that nothing is left to do.
+    /// Returns the lines that follow the outcome, which alone would suggest that nothing is left to do.
     pub(super) fn render_headline(&self) -> String {
-        match self.dead_letter_count {
-            0 => String::new(),
-            count => format!("dead letters: {count}\n"),
-        }
+        let line = |(flag, count): (&MessageFlag, &usize)| match flag {
+            MessageFlag::DeadLetter => format!("dead letters: {count}\n"),
+            MessageFlag::Overdue => format!("overdue: {count}\n"),
+            MessageFlag::Discarded => format!("discarded: {count}\n"),
+        };
+        self.flag_counts.iter().map(line).collect()
     }
 
     pub(super) fn render(&self) -> String {
@@ -75,30 +84,42 @@ impl StoryRows {
                 .message
                 .as_ref()
                 .map(|message| &message.reason)
+                .filter(|reason| !reason.is_empty())
                 .or(step.try_error.as_ref());
-            let phase = step.phase.as_deref().unwrap_or("-");
+            let phase = step.phase.unwrap_or("-");
             let cells = [
                 &*step.name,
                 &step.gtid.to_string(),
                 phase,
                 &step.state,
+                &step.message.as_ref().map(MessageRow::time).unwrap_or_default(),
                 reason.map_or("", String::as_str),
             ];
             Vec::from(cells.map(str::to_owned))
         };
         let message = |one: &MessageRow| {
-            Vec::from([&one.id, &one.topic, &one.consumer, &one.state, &one.reason].map(String::clone))
+            Vec::from(
+                [
+                    &one.id,
+                    &one.topic,
+                    &one.consumer,
+                    &one.state,
+                    &one.time(),
+                    &one.reason,
+                ]
+                .map(String::clone),
+            )
         };
         let mut text = String::new();
         if !self.steps.is_empty() {
             text += &table(
-                &["STEP", "ATTEMPT", "THEN", "STATE", "REASON"],
+                &["STEP", "ATTEMPT", "THEN", "STATE", "TIME", "REASON"],
                 self.steps.iter().map(step),
             );
         }
         if !self.messages.is_empty() {
             text += &table(
-                &["MESSAGE", "TOPIC", "CONSUMER", "STATE", "REASON"],
+                &["MESSAGE", "TOPIC", "CONSUMER", "STATE", "TIME", "REASON"],
                 self.messages.iter().map(message),
             );
         }
@@ -108,16 +129,22 @@ impl StoryRows {
     }
 }
 
-impl From<&SourcedMessage<'_>> for MessageRow {
-    fn from(sourced: &SourcedMessage<'_>) -> Self {
-        let message = sourced.message.clone();
+impl MessageRow {
+    fn time(&self) -> String {
+        self.ended_at_unix_ms.map(UnixMillis).map(utc).unwrap_or_default()
+    }
+}
+
+impl From<&MessageStory<'_>> for MessageRow {
+    fn from(story: &MessageStory<'_>) -> Self {
         Self {
-            database: sourced.database().to_owned(),
-            id: message.id,
-            consumer: message.consumer,
-            topic: message.topic,
-            state: message.state,
-            reason: message.reason,
+            database: story.database.clone(),
+            id: story.message.id.to_string(),
+            consumer: story.message.consumer.clone(),
+            topic: story.message.topic.clone(),
+            state: story.state_name().to_owned(),
+            ended_at_unix_ms: story.ended_at().map(|at| at.0),
+            reason: story.reason().to_owned(),
         }
     }
 }

@@ -1,19 +1,27 @@
-//! The coordinator's audit log.
+//! The audit logs of the coordinator and of the services' databases.
 
 use std::sync::Arc;
 
 use axum::extract::{Query, State};
 use axum::response::Response;
+use futures::future::join_all;
 use maud::{Markup, html};
+use synod_proto::history::PublishedMessage;
+use synod_proto::ids::UnixMillis;
 use synod_proto::v1;
 
-use super::{PAGE_SIZE, respond};
+use super::{PAGE_SIZE, decode, history, respond};
 use crate::poller::{ClusterView, leader_response};
-use crate::widgets::{Column, Row, ago, empty, failure, table};
+use crate::story::{MessageFlag, message_title};
+use crate::widgets::{Column, Row, card, empty, failure, prose, table, time};
 use crate::{ConsoleState, layout};
 
-#[derive(serde::Deserialize)]
+/// Selects an older page of one log.
+#[derive(Default, serde::Deserialize)]
+#[serde(default)]
 pub(crate) struct AuditCursor {
+    /// 0 for the coordinator, which the databases follow.
+    log: usize,
     before: Option<u64>,
 }
 
@@ -22,49 +30,79 @@ pub(crate) async fn page(
     Query(cursor): Query<AuditCursor>,
 ) -> Response {
     let cluster = console.poller.cluster().await;
-    let body = records(&cluster, cursor.before).await;
-    let body = body.unwrap_or_else(|error| failure("the audit log", &error));
-    respond(layout::AUDIT.page(
-        &cluster,
-        "Operator actions on the coordinator, newest first.",
-        &body,
-    ))
+    let logs = (0..=console.outboxes.len()).filter(|log| cursor.before.is_none() || *log == cursor.log);
+    let reading = Vec::from_iter(logs.map(|log| log_card(&console, &cluster, log, cursor.before)));
+    let cards = Vec::from_iter(join_all(reading).await.into_iter().flatten());
+    let body = html! {
+        @for card in &cards { (card) }
+        @if cards.is_empty() {
+            section.card { (empty(
+                "No operator actions",
+                "Commands such as `synod txn resolve`, `synod outbox discard` and `synod member add` are recorded here, \
+                 with their author and reason.",
+            )) }
+        }
+        p.footnote { (prose("The actions in a database are unknown unless it is named with `--database` or `--service`.")) }
+    };
+    let description = "Operator actions on the coordinator and on the services' databases, newest first.";
+    respond(layout::AUDIT.page(&cluster, description, &body))
 }
 
-async fn records(cluster: &ClusterView, before: Option<u64>) -> Result<Markup, String> {
+/// Returns `None` if the log is empty.
+async fn log_card(
+    console: &ConsoleState,
+    cluster: &ClusterView,
+    log: usize,
+    before: Option<u64>,
+) -> Option<Markup> {
     let request = v1::ListAuditRecordsRequest {
         before,
         max_count: PAGE_SIZE,
+        gtid: None,
     };
-    let page = leader_response(cluster.admin()?.list_audit_records(request)).await?;
-    let row = |record: &v1::AuditRecord| Row {
-        id: format!("record-{}", record.number),
-        cells: [
-            html! { (record.text) },
-            ago(record.recorded_at_unix_ms),
-            html! { span.muted { (record.number) } },
-        ],
-        detail: html! {},
+    let (name, page) = match log.checked_sub(1).map(|index| &console.outboxes[index]) {
+        Some(source) => (
+            format!("the database {}", source.name),
+            source.audit_log(request).await,
+        ),
+        None => {
+            let reading = async { leader_response(cluster.admin()?.list_audit_records(request)).await };
+            ("the coordinator".to_owned(), reading.await)
+        }
+    };
+    let page = match page {
+        Ok(page) if page.records.is_empty() => return None,
+        Ok(page) => page,
+        Err(error) => return Some(failure(&format!("the audit log of {name}"), &error)),
     };
     let columns = [
         Column::Text("Action"),
         Column::Number("Recorded"),
         Column::Number("Number"),
     ];
-    Ok(html! {
-        section.card {
-            @if page.records.is_empty() {
-                (empty(
-                    "No operator actions",
-                    "Commands such as `synod txn resolve`, `synod lock release` and `synod member add` are recorded \
-                     here, with their author and reason.",
-                ))
-            } @else {
-                (table(columns, page.records.iter().map(row)))
-            }
-            @if let Some(before) = page.next_before {
-                p.footnote { a href={ "/audit?before=" (before) } { "Older records" } }
-            }
+    let body = html! {
+        (table(columns, page.records.into_iter().map(|record| row(log, record))))
+        @if let Some(before) = page.next_before {
+            p.footnote { a href={ "/audit?log=" (log) "&before=" (before) } { "Older records" } }
         }
-    })
+    };
+    Some(card(&format!("log-{log}"), &format!("On {name}"), "", &body))
+}
+
+fn row(log: usize, record: v1::AuditRecord) -> Row<3> {
+    let deleted = record
+        .deleted
+        .into_iter()
+        .filter_map(|message| decode::<PublishedMessage>(message).ok());
+    Row {
+        id: format!("record-{log}-{}", record.number),
+        cells: [
+            html! { (record.text) },
+            time(UnixMillis(record.recorded_at_unix_ms)),
+            html! { span.muted { (record.number) } },
+        ],
+        detail: html! { @for message in deleted {
+            p { (MessageFlag::Discarded) " " (message_title(&message)) ", from the transaction " (history::link(message.gtid)) }
+        } },
+    }
 }

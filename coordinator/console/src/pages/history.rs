@@ -6,11 +6,11 @@ use std::ops::RangeInclusive;
 use maud::{Markup, html};
 use synod_proto::database::Database;
 use synod_proto::environment::WallClock;
-use synod_proto::history::{Blocker, HistoryRecord, LockWait};
+use synod_proto::history::{Blocker, HistoryRecord, Label, LockWait};
 use synod_proto::ids::{Gtid, UnixMillis};
 use synod_proto::limits::MAX_DEADLINE_MS;
 use synod_proto::session::{
-    AbortCause, BranchStatus, CompletionStatus, InDoubtPage, Outcome, TransactionStatus,
+    AbortCause, AbortKind, BranchStatus, CompletionStatus, InDoubtPage, Outcome, TransactionStatus,
 };
 use synod_proto::v1;
 use synod_proto::wire::MalformedMessage;
@@ -18,7 +18,7 @@ use synod_proto::wire::MalformedMessage;
 use super::timeline;
 use crate::poller::{ClusterView, leader_response};
 use crate::store::{Coverage, HistoryReader, StoreResult};
-use crate::widgets::{Tone, ago, badge, counted, elapsed, notice, prose, query_value};
+use crate::widgets::{Tone, badge, counted, elapsed, notice, prose, query_value, time};
 
 /// A slow transaction reports every second, and the console follows more often. Older news is out of date.
 const MAX_LAG_MS: u64 = 5_000;
@@ -47,7 +47,7 @@ pub(super) async fn in_doubt(
 /// Explains which transactions the history cannot contain.
 pub(super) fn limits(coverage: &Coverage) -> Markup {
     html! {
-        @if let Some(time) = coverage.begins_at { "The history begins " (ago(time.0)) ". " }
+        @if let Some(at) = coverage.begins_at { "The history begins at " (time(at)) ". " }
         "It lacks fast transactions without a branch, call or lock, and the labels of one whose initiator crashed within 1 s."
     }
 }
@@ -69,12 +69,12 @@ pub(super) fn gaps(coverage: &Coverage, period: RangeInclusive<UnixMillis>) -> M
                 strong { "The history has gaps" }
                 @if is_behind {
                     p { @match coverage.begins_at {
-                        Some(_) => { "It ends " (ago(coverage.ends_at.0)) ": the console cannot reach a leader, or is catching up." }
+                        Some(_) => { "It ends at " (time(coverage.ends_at)) ": the console cannot reach a leader, or is catching up." }
                         None => { "The console has not reached a leader yet." }
                     } }
                 }
                 @for [from, to] in gaps.iter().take(MAX_GAPS_SHOWN) {
-                    p { "Transactions may be missing for " (elapsed(to.0.saturating_sub(from.0).saturating_mul(1000))) ", up to " (ago(to.0)) "." }
+                    p { "Transactions may be missing for " (elapsed(to.0.saturating_sub(from.0).saturating_mul(1000))) ", up to " (time(*to)) "." }
                 }
                 @if gaps.len() > MAX_GAPS_SHOWN { p { "And " (counted((gaps.len() - MAX_GAPS_SHOWN) as u64, "earlier gap")) "." } }
                 @if !gaps.is_empty() { p.muted { "A gap is the time around a change of leader, or a time when the console was down for longer than the leader remembers." } }
@@ -97,6 +97,11 @@ pub(super) fn is_running(record: &HistoryRecord) -> bool {
     !record.is_decided
         && !record.is_one_phase
         && WallClock::system().now() <= record.recorded_at.plus(MAX_LAG_MS)
+}
+
+/// Returns whether a lock wait was reported just now.
+pub(super) fn is_waiting(record: &HistoryRecord, wait: &LockWait) -> bool {
+    is_running(record) && record.recorded_at <= wait.seen_at.plus(MAX_WAIT_REPORT_INTERVAL_MS)
 }
 
 pub(super) fn status_badge(status: Option<&TransactionStatus>, record: Option<&HistoryRecord>) -> Markup {
@@ -149,6 +154,12 @@ pub(super) fn abort_summary<'a>(
         let title = format!("{} {} failed", timeline::title(span.kind), span.name);
         return (title, span.error.as_deref().unwrap_or_default());
     }
+    // An initiator that runs and is connected proposes an outcome by its deadline.
+    let has_missed_deadline = cause.kind == AbortKind::Deadline
+        && record.is_some_and(|record| record.is_decided && !record.has_final_report());
+    if has_missed_deadline || cause.kind == AbortKind::InitiatorLost {
+        return ("Aborted: the initiator stopped".to_owned(), &cause.text);
+    }
     let summary = cause.kind.summary();
     match record.and_then(|record| record.cause_database.as_ref()) {
         Some(database) => (format!("{summary} in {}", database.name_or_id()), &cause.text),
@@ -158,7 +169,8 @@ pub(super) fn abort_summary<'a>(
 
 pub(super) fn abort_line(cause: &AbortCause, record: Option<&HistoryRecord>) -> Markup {
     let (title, message) = abort_summary(cause, record);
-    html! { (title) @if !message.is_empty() { ": " (message) } }
+    let separator = if title.contains(": ") { "; " } else { ": " };
+    html! { (title) @if !message.is_empty() { (separator) (message) } }
 }
 
 /// A record of each transaction that has blocked another, if the history has one.
@@ -180,14 +192,12 @@ impl Blockers {
 
     /// Says behind whom a transaction has waited.
     pub(super) fn explain(&self, record: &HistoryRecord, wait: &LockWait) -> Markup {
-        let is_current =
-            is_running(record) && record.recorded_at <= wait.seen_at.plus(MAX_WAIT_REPORT_INTERVAL_MS);
         html! {
-            @if is_current { "Waiting" } @else { "Waited" } " for a lock in " (wait.database.name_or_id()) ", behind "
+            @if is_waiting(record, wait) { "Waiting" } @else { "Waited" } " for a lock in " (wait.database.name_or_id()) ", behind "
             @match &wait.blocker {
                 Blocker::Transaction(gtid) if *gtid == record.gtid => { "another of its own branches" }
                 Blocker::Transaction(gtid) => {
-                    "the transaction " (link(*gtid)) " " @if let Some(blocker) = self.0.get(gtid) { (labels(blocker)) }
+                    "the transaction " (link(*gtid)) " " @if let Some(blocker) = self.0.get(gtid) { (labels(blocker.labels())) }
                 }
                 Blocker::Other(text) => { (prose(text)) }
             }
@@ -200,14 +210,21 @@ pub(super) fn link(gtid: Gtid) -> Markup {
     html! { a href={ "/transactions/" (gtid) } { code { (gtid) } } }
 }
 
-/// Renders a record's labels, each as a link that searches for it.
-pub(super) fn labels(record: &HistoryRecord) -> Markup {
-    let labels = record.labels();
+/// Renders the name of a transaction: its first label, or else its gtid.
+pub(super) fn title(gtid: Gtid, labels: &[Label]) -> Markup {
+    html! { @match labels.first() {
+        Some(label) => { span.name title=(label.to_string()) { span.muted { (label.key()) "=" } (label.value()) } }
+        None => { code { (gtid.to_string()) } }
+    } }
+}
+
+/// Renders labels, each as a link that searches for it.
+pub(super) fn labels(labels: &[Label]) -> Markup {
     html! {
         @if !labels.is_empty() {
             span.labels {
                 @for label in labels {
-                    a.label href={ "/transactions?search=" (query_value(&label.to_string())) } {
+                    a.label title=(label.to_string()) href={ "/transactions?search=" (query_value(&label.to_string())) } {
                         span { (label.key()) "=" } (label.value())
                     }
                 }

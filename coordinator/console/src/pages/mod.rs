@@ -6,6 +6,7 @@ mod history;
 pub(crate) mod locks;
 pub(crate) mod outboxes;
 pub(crate) mod overview;
+mod selection;
 mod story;
 mod timeline;
 pub(crate) mod transaction;

@@ -6,16 +6,18 @@ use axum::extract::State;
 use axum::response::Response;
 use futures::future::join_all;
 use maud::{Markup, html};
+use synod_proto::ids::UnixMillis;
 use synod_proto::v1;
 
 use super::{PAGE_SIZE, history, respond};
 use crate::commands::{action, command};
+use crate::health::OVERDUE_MS;
 use crate::outbox::{OutboxSource, parse_gtid};
-use crate::story::message_title;
+use crate::story::{MessageFlag, message_title, published};
 use crate::text::{duration, queue_notes};
 use crate::widgets::{
-    Column, Row, Tone, ago, badge, card, empty, failure, highlighted, number, prose, query_value, sentence,
-    table,
+    Column, Row, Tone, badge, card, empty, failure, highlighted, number, prose, query_value, sentence, table,
+    time,
 };
 use crate::{ConsoleState, layout};
 
@@ -128,6 +130,8 @@ fn queue_row(card_id: &str, queue: &v1::QueueStatus, is_inbox: bool) -> Row<7> {
         badge(Tone::Warning, "No relay")
     } else if queue.first_failure.is_some() || !queue.relay_error.is_empty() {
         badge(Tone::Warning, "Retrying")
+    } else if queue.oldest_pending_age_ms >= Some(OVERDUE_MS) {
+        html! { (MessageFlag::Overdue) }
     } else {
         badge(Tone::Good, "Delivering")
     };
@@ -159,11 +163,11 @@ fn dead_letter_row(card_id: &str, message: &v1::StoredMessage, detail: &Markup) 
             html! { (message.topic) },
             html! { (String::from_utf8_lossy(&message.key)) },
             html! { (message.attempt_count) },
-            html! { @if let Some(unix_ms) = message.time_unix_ms { (ago(unix_ms)) } },
+            html! { @if let Some(unix_ms) = message.time_unix_ms { (time(UnixMillis(unix_ms))) } },
         ],
         detail: html! {
-            @if let Some(gtid) = message.gtid.as_deref().and_then(parse_gtid) {
-                p { "This is " (message_title(message)) ", from the transaction " (history::link(gtid)) }
+            @if let Some(origin) = message.gtid.as_deref().and_then(|gtid| published(parse_gtid(gtid)?, message)) {
+                p { "This is " (message_title(&origin)) ", from the transaction " (history::link(origin.gtid)) }
             }
             (detail)
         },

@@ -9,7 +9,7 @@ use synod_proto::environment::WallClock;
 use synod_proto::v1::{DatabaseStatus, StatusResponse};
 
 use super::respond;
-use super::transactions::{Selection, search_form};
+use super::selection::search_field;
 use crate::chart::charts;
 use crate::commands::{ConnectionFlags, action, command};
 use crate::health::{Health, is_stalled};
@@ -39,7 +39,7 @@ pub(crate) async fn page(State(console): State<Arc<ConsoleState>>) -> Response {
                 p { (prose(&sentence(&statement.text))) @if let Some((title, path)) = &statement.link { " " a href=(path) { (title) } } }
             }
         })) }
-        div.toolbar id="toolbar" { (search_form(&Selection::default())) }
+        div.toolbar id="toolbar" { form action="/transactions" role="search" { (search_field("")) } }
         (warnings(&cluster, &console.flags))
         (charts(&cluster.samples))
         (replicas(&cluster))

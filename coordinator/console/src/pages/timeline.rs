@@ -1,17 +1,20 @@
 //! Timelines of a transaction's spans, and of the attempts of a request.
 
 use maud::{Markup, html};
-use synod_proto::history::{HistoryRecord, NO_REPORT, SpanKind, TimelineSpan};
+use synod_proto::history::{
+    HistoryEvent, HistoryEventKind, HistoryRecord, NO_REPORT, SpanKind, TimelineSpan,
+};
 use synod_proto::ids::Gtid;
 
 use super::history::abort_line;
-use crate::widgets::{Tone, ago, counted, elapsed, sentence};
+use crate::story::{DeliveryState, Story, message_title};
+use crate::widgets::{Tone, counted, elapsed, sentence, time};
 
 /// Deeper spans are indented no further.
 const MAX_INDENT: u8 = 4;
 
-/// Renders one attempt: the transaction, and below it each call, branch and prepare.
-pub(super) fn spans(record: &HistoryRecord) -> Markup {
+/// Renders one attempt: the transaction, and below it each call, branch and prepare, and then its [`events`].
+pub(super) fn spans(record: &HistoryRecord, events: &Markup) -> Markup {
     let spans = record.timeline().map_or(&[][..], |timeline| &timeline.spans);
     let ends = spans
         .iter()
@@ -32,12 +35,56 @@ pub(super) fn spans(record: &HistoryRecord) -> Markup {
                 }
             }
         }
+        (events)
         @if record.report.is_none() {
             p.footnote { (sentence(NO_REPORT)) }
-        } @else if !record.is_decided {
-            p.footnote { "The timeline ends with the last report of progress, " (ago(record.recorded_at.0)) "." }
+        } @else if !record.has_final_report() {
+            p.footnote { "The spans are from the initiator's last report of progress. Some may not have finished." }
         } @else if omitted_count > 0 {
             p.footnote { "The report omits " (counted(omitted_count.into(), "short span")) "." }
+        }
+    }
+}
+
+/// Continues a timeline from the decision. It has no bars, because a delivery may take minutes longer than everything else.
+pub(super) fn events(record: Option<&HistoryRecord>, events: &[&HistoryEvent], story: &Story<'_>) -> Markup {
+    let decision = record.and_then(|record| Some((record.recorded_at, record.outcome()?)));
+    let mut rows = Vec::from_iter(decision.map(|(at, outcome)| (at, format!("The transaction {outcome}"))));
+    for event in events {
+        let database = event.database.name_or_id();
+        let text = match &event.kind {
+            HistoryEventKind::BranchCommitted(_) => format!("A branch committed in {database}"),
+            HistoryEventKind::Delivered(message) => {
+                format!("Delivered {}, from {database}", message_title(message))
+            }
+        };
+        rows.push((event.at, text));
+    }
+    for message in story.all_messages() {
+        if let DeliveryState::Discarded(at, _) = message.state {
+            rows.push((at, format!("Discarded {}", message_title(&message.message))));
+        }
+    }
+    rows.sort_by_key(|(at, _)| *at);
+    let commit_count = events
+        .iter()
+        .filter(|event| event.kind.message().is_none())
+        .count();
+    let branch_count = record.map_or(0, |record| record.branch_count as usize);
+    html! {
+        @if !rows.is_empty() {
+            div.timeline {
+                @for (at, text) in &rows {
+                    @let delay_ms = decision.map_or(0, |(decided_at, _)| at.0.saturating_sub(decided_at.0));
+                    div.event {
+                        span { (text) } span.muted { (time(*at)) }
+                        span.number { @if delay_ms > 0 { "+" (elapsed(delay_ms.saturating_mul(1000))) } }
+                    }
+                }
+                @if commit_count < branch_count {
+                    p.muted { "Unknown: the history has no report of a commit from " (branch_count - commit_count) " of its " (branch_count) " branches." }
+                }
+            }
         }
     }
 }

@@ -6,21 +6,29 @@ use std::sync::Arc;
 use axum::extract::{Path, State};
 use axum::response::Response;
 use maud::{Markup, html};
-use synod_proto::history::HistoryRecord;
+use synod_proto::history::{HistoryRecord, Label};
 use synod_proto::ids::Gtid;
-use synod_proto::session::{BranchStatus, CompletionStatus, InDoubtState, TransactionStatus};
+use synod_proto::session::{BranchStatus, CompletionStatus, InDoubtState, Outcome, TransactionStatus};
 
 use super::history::{self, Blockers};
 use super::{not_found, respond, story, timeline};
 use crate::commands::{ConnectionFlags, action};
 use crate::health::is_stalled;
 use crate::poller::ClusterView;
-use crate::story::{Story, is_branch_of_steps, message_title};
-use crate::widgets::{Column, Row, Tone, ago, badge, card, counted, failure, notice, sentence, table};
+use crate::story::{Story, is_branch_of_steps};
+use crate::widgets::{Column, Row, Tone, badge, card, counted, failure, notice, table, time};
 use crate::{ConsoleState, layout};
 
 /// Number of in-doubt transactions that are searched for an undecided one. It is the RPC's largest page.
 const IN_DOUBT_SEARCH_COUNT: u32 = 1000;
+
+#[derive(Default)]
+struct Details {
+    labels: Vec<Label>,
+    /// Follow the title.
+    badges: Markup,
+    body: Markup,
+}
 
 pub(crate) async fn page(State(console): State<Arc<ConsoleState>>, Path(gtid): Path<String>) -> Response {
     let Ok(gtid) = Gtid::parse_any(&gtid) else {
@@ -28,46 +36,50 @@ pub(crate) async fn page(State(console): State<Arc<ConsoleState>>, Path(gtid): P
     };
     let cluster = console.poller.cluster().await;
     let details = details(&console, &cluster, gtid).await;
-    let (status, body) = details.unwrap_or_else(|error| (html! {}, failure("the transaction", &error)));
+    let Details { labels, badges, body } = details.unwrap_or_else(|error| Details {
+        body: failure("the transaction", &error),
+        ..Details::default()
+    });
     let content = html! {
         header {
-            p { a href="/transactions" { "Transactions" } " /" }
-            div.title { h1 { code { (gtid.to_string()) } } (status) }
+            p { a href="/transactions" { "Transactions" } " / " @if !labels.is_empty() { code { (gtid.to_string()) } } }
+            div.title { h1 { (history::title(gtid, &labels)) } (badges) }
         }
         (body)
     };
-    respond(layout::TRANSACTIONS.document(&cluster, &format!("Transaction {gtid}"), &content))
+    let title = labels
+        .first()
+        .map_or_else(|| format!("Transaction {gtid}"), Label::to_string);
+    respond(layout::TRANSACTIONS.document(&cluster, &title, &content))
 }
 
-/// Returns the badges for the title, and the rest of the page.
-async fn details(
-    console: &ConsoleState,
-    cluster: &ClusterView,
-    requested: Gtid,
-) -> Result<(Markup, Markup), String> {
+async fn details(console: &ConsoleState, cluster: &ClusterView, requested: Gtid) -> Result<Details, String> {
     let gtid = requested.original();
     // The history is shown even while the coordinator is unavailable.
     let current = history::status(cluster, gtid).await;
     let reading = console.read_history(move |reader| {
         let mut attempts = reader.attempts(gtid)?;
         attempts.retain(|record| record.is_valid_for(requested));
-        Ok((Blockers::of(reader, attempts.iter())?, attempts))
+        let mut events = Vec::new();
+        for gtid in BTreeSet::from_iter(attempts.iter().map(|record| record.gtid).chain([gtid])) {
+            events.extend(reader.events(gtid)?);
+        }
+        Ok((Blockers::of(reader, attempts.iter())?, attempts, events))
     });
-    let ((blockers, attempts), coverage) = (reading.await?, console.history.coverage());
+    let (blockers, attempts, events) = reading.await?;
+    let coverage = console.history.coverage();
     // There is one record for each identity that has reported on the transaction.
     let records: Vec<_> = attempts.iter().filter(|record| record.gtid == gtid).collect();
     let record = records.first().copied();
     // The log may call a one-phase commit undecided or aborted (T15).
     let is_one_phase = requested.is_one_phase() || record.is_some_and(|record| record.is_one_phase);
     let status = current.as_ref().ok().filter(|_| !is_one_phase);
-    let stories = Story::read_request(
-        &console.outboxes,
-        gtid,
-        history::outcome(status, record),
-        &attempts,
-    )
-    .await;
-    let dead_letters = Vec::from_iter(stories.iter().flat_map(|(_, story)| story.dead_letters()));
+    let outcome = history::outcome(status, record);
+    let stories = Story::read_request(&console.outboxes, (gtid, outcome), &attempts, &events).await;
+    let messages = Vec::from_iter(stories.iter().flat_map(|(_, story)| story.all_messages()));
+    let flags = BTreeSet::from_iter(stories.iter().flat_map(|(_, story)| story.flags()));
+    let own_events = Vec::from_iter(events.iter().filter(|event| event.kind.gtid() == gtid));
+    let own_events = timeline::events(record, &own_events, &stories[0].1);
     let progress = match status {
         Some(TransactionStatus::Committed {
             branches,
@@ -104,27 +116,22 @@ async fn details(
                 p { "Only one of them began it. Each report follows, with its sender's name on the timeline." }
             }))
         }
-        @for message in &dead_letters {
-            (notice(Tone::Critical, &html! {
-                strong { (sentence(&format!("{} is a dead letter", message_title(message))).trim_end_matches('.')) }
-                p { (message.reason) }
-            }))
-        }
+        @for warning in messages.into_iter().filter_map(story::warning) { (warning) }
         @for (index, record) in records.iter().enumerate() {
             @let reporter = record.reporter.as_ref().map_or("", |reporter| reporter.as_str());
             (explanation(status, Some(record), &lock_waits(&attempts, gtid, &blockers)))
             section.card id={ "facts-" (index) } { (facts(gtid, status, Some(record))) }
-            (card(&format!("timeline-{index}"), "Timeline", reporter, &timeline::spans(record)))
+            (card(&format!("timeline-{index}"), "Timeline", reporter, &timeline::spans(record, &own_events)))
         }
         @if records.is_empty() {
             (explanation(status, None, &html! {}))
             section.card id="facts" { (facts(gtid, status, None)) }
             @if status != Some(&TransactionStatus::Undecided) {
-                (card("timeline", "Timeline", "", &missing("This transaction is not in the history")))
+                (card("timeline", "Timeline", "", &html! { (missing("This transaction is not in the history")) (own_events) }))
             }
         }
         @if record.is_none_or(|record| !record.is_decided) { (history::gaps(&coverage, gtid.began_at()..=gtid.began_at())) }
-        (story::cards(console, &stories, &attempts).await)
+        (story::cards(console, &stories, &attempts, outcome == Some(Outcome::Committed)).await)
         @if attempts.len() > records.len() {
             (card("attempts", "Attempts", "Each attempt is a transaction of its own", &timeline::attempts(&attempts, gtid)))
         }
@@ -135,9 +142,10 @@ async fn details(
     };
     let badges = html! {
         (history::status_badge(status, record))
-        @if !dead_letters.is_empty() { (badge(Tone::Critical, "Dead letter")) }
+        @for flag in flags { (flag) }
     };
-    Ok((badges, body))
+    let labels = record.map_or_else(Vec::new, |record| record.labels().to_vec());
+    Ok(Details { labels, badges, body })
 }
 
 /// Names each blocker of the request once, with the latest attempt that it blocked.
@@ -151,10 +159,17 @@ fn lock_waits(attempts: &[HistoryRecord], current: Gtid, blockers: &Blockers) ->
             .rev()
             .filter(|(_, wait)| seen.insert((wait.database.id, &wait.blocker))),
     );
+    let (tone, title) = match waits
+        .iter()
+        .any(|(record, wait)| history::is_waiting(record, wait))
+    {
+        true => (Tone::Warning, "Blocked by a lock"),
+        false => (Tone::Neutral, "Earlier lock waits"),
+    };
     html! {
         @if !waits.is_empty() {
-            div id="lock-waits" { (notice(Tone::Warning, &html! {
-                strong { "Blocked by a lock" }
+            div id="lock-waits" { (notice(tone, &html! {
+                strong { (title) }
                 @for (record, wait) in waits {
                     p {
                         @if let Some(report) = record.report.as_ref().filter(|_| record.gtid != current) {
@@ -187,14 +202,13 @@ fn explanation(
             }))
         }
         (lock_waits)
-        @if let Some(bottleneck) = record.filter(|one| one.is_decided && one.lock_waits.is_empty()).and_then(timeline::bottleneck) {
+        @if let Some(bottleneck) = record.filter(|one| one.has_final_report() && one.lock_waits.is_empty()).and_then(timeline::bottleneck) {
             (notice(Tone::Warning, &html! { strong { "This transaction was slow" } p { (bottleneck) "." } }))
         }
         @if status == Some(&TransactionStatus::Expired) && history::outcome(status, record).is_none() {
             (notice(Tone::Neutral, &html! {
                 strong { "The outcome is no longer known" }
                 p { "The coordinator keeps an outcome for ten minutes by default, or until every database has acknowledged it." }
-                @if record.is_some() { p { "Unless the history has a gap at that time, its initiator stopped, and it was rolled back." } }
             }))
         }
     }
@@ -204,7 +218,7 @@ fn facts(gtid: Gtid, status: Option<&TransactionStatus>, record: Option<&History
     let report = record.and_then(|record| record.report.as_ref());
     let retried = record.filter(|record| record.total_us() > record.duration_us);
     let facts = [
-        ("Began", ago(gtid.began_at().0)),
+        ("Began", time(gtid.began_at())),
         (
             "Duration",
             html! { @if let Some(record) = record { (history::duration(record, record.duration_us)) } },
@@ -218,7 +232,10 @@ fn facts(gtid: Gtid, status: Option<&TransactionStatus>, record: Option<&History
             html! { @if let Some(record) = retried { (history::duration(record, record.total_us())) } },
         ),
         ("Databases", html! { (history::databases(status, record)) }),
-        ("Labels", record.map_or_else(|| html! {}, history::labels)),
+        (
+            "Labels",
+            history::labels(record.map_or(&[], HistoryRecord::labels)),
+        ),
     ];
     html! {
         dl.facts { @for (name, value) in &facts { @if !value.0.is_empty() { div { dt { (name) } dd { (value) } } } } }
@@ -334,7 +351,7 @@ async fn undecided(
             @match record {
                 Some(record) if history::is_running(record) => { p { "The transaction is still running." } }
                 Some(record) => { p {
-                    "It last reported its progress " (ago(record.recorded_at.0)) ", so its initiator has probably stopped. "
+                    "It last reported its progress at " (time(record.recorded_at)) ", so its initiator has probably stopped. "
                     "In that case, its branches roll back and its steps are cancelled, even if no outcome is ever recorded."
                 } }
                 None if waiting.is_empty() => { p { "The transaction may still be running, or it never reached the coordinator, which a one-phase commit need not." } }

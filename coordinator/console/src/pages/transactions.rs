@@ -1,248 +1,250 @@
 //! The list of transactions, with its search and filters.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::extract::{Query, State};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use futures::future::join_all;
 use maud::{Markup, html};
-use synod_proto::history::{HistoryFilter, HistoryRecord, Label};
-use synod_proto::ids::{Gtid, UnixMillis};
+use synod_proto::history::{HistoryFilter, HistoryRecord};
+use synod_proto::ids::Gtid;
+use synod_proto::limits::MAX_PAGE_SIZE;
 use synod_proto::session::{InDoubtState, InDoubtTransaction, TransactionStatus};
 
 use super::history::{self, Blockers, link};
+use super::selection::{Filter, Selection};
 use super::transaction::waiting_reason;
 use super::{PAGE_SIZE, respond, timeline};
+use crate::health::Health;
+use crate::outbox::is_overdue;
 use crate::poller::ClusterView;
-use crate::store::{Search, StoreResult};
-use crate::widgets::{Column, Row, Tone, ago, badge, counted, failure, icon, query_value, table};
+use crate::store::{HistoryReader, LabelPattern, Search, StoreResult};
+use crate::story::MessageFlag;
+use crate::widgets::{
+    Column, Row, Tone, badge, card, counted, failure, notice, prose, sentence, table, time,
+};
 use crate::{ConsoleState, layout};
 
-#[derive(Clone, Default, serde::Deserialize)]
-#[serde(default)]
-pub(crate) struct Selection {
-    /// A gtid, a label as `KEY=VALUE`, or the value of any label.
-    search: String,
-    filter: Filter,
-    /// The last gtid of the previous page.
-    after: String,
-}
-
-#[derive(Clone, Copy, Default, PartialEq, Eq, serde::Deserialize)]
-#[serde(rename_all = "kebab-case")]
-enum Filter {
-    #[default]
-    All,
-    Aborted,
-    Slow,
-    InDoubt,
-}
-
-impl Filter {
-    /// Returns the value of the query parameter, and the title.
-    fn names(self) -> (&'static str, &'static str) {
-        match self {
-            Self::All => ("all", "All"),
-            Self::Aborted => ("aborted", "Aborted"),
-            Self::Slow => ("slow", "Slow"),
-            Self::InDoubt => ("in-doubt", "In doubt"),
-        }
-    }
-}
-
-impl Selection {
-    /// Returns the address of the first page with this filter. In-doubt transactions cannot be searched by label.
-    fn url(&self, filter: Filter) -> String {
-        let url = format!("/transactions?filter={}", filter.names().0);
-        match self.search.is_empty() || filter == Filter::InDoubt {
-            true => url,
-            false => format!("{url}&search={}", query_value(&self.search)),
-        }
-    }
-
-    fn next_page(&self, last: Gtid) -> Markup {
-        html! { a href={ (self.url(self.filter)) "&after=" (last.to_string()) } { "Next page" } }
-    }
+/// A page of the history.
+struct SearchResult {
+    /// For each row, the records of one transaction.
+    rows: Vec<Vec<HistoryRecord>>,
+    /// For each row, all attempts of its request.
+    attempts: Vec<Vec<Gtid>>,
+    blockers: Blockers,
+    /// Those of the oldest transactions in [`Search::among`] that the history lacks.
+    unrecorded: Vec<Gtid>,
 }
 
 pub(crate) async fn page(
     State(console): State<Arc<ConsoleState>>,
     Query(selection): Query<Selection>,
 ) -> Response {
-    let search = selection.search.trim();
-    if let Ok(gtid) = Gtid::parse_any(search) {
-        // An order's id may be a UUID of the same version.
-        let by_label = Search {
-            label: Some((search.to_owned(), None)),
-            filter: HistoryFilter::All,
-            after: None,
-        };
-        let found = console
-            .read_history(move |reader| reader.search(&by_label, 1))
-            .await;
-        if found.is_ok_and(|found| found.is_empty()) {
-            return Redirect::to(&format!("/transactions/{gtid}")).into_response();
-        }
+    let text = selection.text().to_owned();
+    let label = console
+        .read_history(move |reader| {
+            (!text.is_empty())
+                .then(|| reader.label_pattern(&text))
+                .transpose()
+        })
+        .await;
+    // An order's id may be a UUID of the same version as a gtid.
+    if let (Ok(gtid), Ok(Some(LabelPattern::Prefix(_)))) = (Gtid::parse_any(selection.text()), &label) {
+        return Redirect::to(&format!("/transactions/{gtid}")).into_response();
     }
     let cluster = console.poller.cluster().await;
     let results = match selection.filter {
         Filter::InDoubt => in_doubt(&cluster, &selection)
             .await
             .map(|results| (results, html! {})),
-        Filter::All => recorded(&console, &cluster, &selection, HistoryFilter::All).await,
-        Filter::Aborted => recorded(&console, &cluster, &selection, HistoryFilter::Aborted).await,
-        Filter::Slow => recorded(&console, &cluster, &selection, HistoryFilter::Slow).await,
+        _ => async { recorded(&console, &cluster, &selection, label?).await }.await,
     };
     let body = html! {
-        (toolbar(&selection))
+        (selection.toolbar())
+        @if selection.filter == Filter::Attention { (health_notice(&cluster)) }
         @match results {
-            Ok((results, gaps)) => { section.card id="results" { (results) } (gaps) }
+            Ok((results, remarks)) => { section.card id="results" { (results) } (remarks) }
             Err(error) => { (failure("the transactions", &error)) }
         }
     };
-    let description = match selection.filter {
-        Filter::All => "One row for each request, with its last attempt, newest first.",
-        Filter::Aborted => "Aborts and their causes, newest first.",
-        Filter::Slow => "Transactions that took at least 1 s with their earlier attempts, newest first.",
-        Filter::InDoubt => "Transactions that a database has prepared and not finished, oldest first.",
-    };
-    respond(layout::TRANSACTIONS.page(&cluster, description, &body))
+    respond(layout::TRANSACTIONS.page(&cluster, selection.filter.description(), &body))
 }
 
-fn toolbar(selection: &Selection) -> Markup {
-    html! {
-        div.toolbar id="toolbar" {
-            nav aria-label="Filters" {
-                @for filter in [Filter::All, Filter::Aborted, Filter::Slow, Filter::InDoubt] {
-                    a href=(selection.url(filter)) aria-current=[(filter == selection.filter).then_some("true")] {
-                        (filter.names().1)
-                    }
-                }
-            }
-            (search_form(selection))
+/// Repeats the overview's statements, which include the databases that the console cannot vouch for.
+fn health_notice(cluster: &ClusterView) -> Markup {
+    let Health { tone, statements } = Health::of(cluster);
+    notice(
+        tone,
+        &html! { @for statement in &statements { p { (prose(&sentence(&statement.text))) } } },
+    )
+}
+
+async fn needing_attention(cluster: &ClusterView) -> Result<BTreeSet<Gtid>, String> {
+    let mut gtids = cluster.outboxes.needing_attention();
+    // The page reports a missing leader, and the databases' problems remain worth listing.
+    if cluster.leader().is_ok() {
+        let page = history::in_doubt(cluster, None, MAX_PAGE_SIZE).await?;
+        let in_doubt = page.transactions.iter().map(|transaction| transaction.gtid);
+        gtids.extend(in_doubt.filter(|gtid| is_overdue(gtid.began_at().0)));
+    }
+    Ok(gtids)
+}
+
+impl SearchResult {
+    fn read(reader: &HistoryReader, search: &Search) -> StoreResult<Self> {
+        let rows = reader.search(search, PAGE_SIZE as usize)?;
+        let mut attempts = Vec::new();
+        for records in &rows {
+            attempts.push(Vec::from_iter(
+                reader.attempts(records[0].gtid)?.iter().map(|one| one.gtid),
+            ));
         }
+        let mut unrecorded = Vec::new();
+        let candidates = search
+            .among
+            .iter()
+            .flatten()
+            .filter(|gtid| search.began_in.contains(&gtid.began_at()));
+        for &gtid in candidates.take(MAX_PAGE_SIZE as usize) {
+            if reader.get(gtid)?.is_empty() {
+                unrecorded.push(gtid);
+            }
+        }
+        unrecorded.truncate(PAGE_SIZE as usize);
+        Ok(Self {
+            blockers: Blockers::of(reader, rows.iter().flatten())?,
+            rows,
+            attempts,
+            unrecorded,
+        })
     }
 }
 
-pub(super) fn search_form(selection: &Selection) -> Markup {
-    html! {
-        form action="/transactions" role="search" {
-            (icon("M7 2.5a4.5 4.5 0 1 0 0 9 4.5 4.5 0 0 0 0-9M10.3 10.3l3.2 3.2"))
-            input id="search" type="search" name="search" value=(selection.search) aria-label="Search by label or gtid"
-                placeholder="Find a transaction: o-17, order=o-17 or a gtid" autocomplete="off" spellcheck="false";
-            @if selection.filter != Filter::InDoubt {
-                input type="hidden" name="filter" value=(selection.filter.names().0);
-            }
-        }
-    }
-}
-
-/// Returns a page of the history with one row for each request, and its gaps.
+/// Returns a page of the history with one row for each request, and remarks on what it lacks.
 async fn recorded(
     console: &ConsoleState,
     cluster: &ClusterView,
     selection: &Selection,
-    filter: HistoryFilter,
+    label: Option<LabelPattern>,
 ) -> Result<(Markup, Markup), String> {
-    let (text, after) = (
-        selection.search.trim().to_owned(),
-        selection.after.parse::<Gtid>().ok(),
-    );
-    let is_search = !text.is_empty();
-    let reading = console.read_history(move |reader| {
-        let search = |label| reader.search(&Search { label, filter, after }, PAGE_SIZE as usize);
-        let mut found = match text.parse::<Label>() {
-            Ok(label) => search(Some((
-                label.value().trim().to_owned(),
-                Some(label.key().to_owned()),
-            )))?,
-            Err(_) => Vec::new(),
-        };
-        // A bare value may contain `=` too.
-        if found.is_empty() {
-            found = search(
-                Label::new("any", text)
-                    .filter(|_| is_search)
-                    .map(|label| (label.value().to_owned(), None)),
-            )?;
-        }
-        let attempts = found.iter().map(|records| {
-            let attempts = reader.attempts(records[0].gtid)?;
-            Ok(Vec::from_iter(attempts.iter().map(|one| one.gtid)))
-        });
-        let attempts = attempts.collect::<StoreResult<Vec<_>>>()?;
-        Ok((Blockers::of(reader, found.iter().flatten())?, found, attempts))
-    });
-    let ((blockers, found, attempts), coverage) = (reading.await?, console.history.coverage());
-    let last = found.get(PAGE_SIZE as usize - 1).map(|records| records[0].gtid);
+    let label_remark = selection.explain(label.as_ref());
+    let (began_in, after) = (selection.period()?, selection.after());
+    let search = Search {
+        label,
+        filter: match selection.filter {
+            Filter::Aborted => HistoryFilter::Aborted,
+            Filter::Slow => HistoryFilter::Slow,
+            _ => HistoryFilter::All,
+        },
+        among: match selection.filter {
+            Filter::Attention => Some(needing_attention(cluster).await?),
+            _ => None,
+        },
+        began_in: began_in.clone(),
+        after,
+    };
+    let found = console
+        .read_history(move |reader| SearchResult::read(reader, &search))
+        .await?;
+    let coverage = console.history.coverage();
+    let last = found
+        .rows
+        .get(PAGE_SIZE as usize - 1)
+        .map(|records| records[0].gtid);
     let period =
-        last.map_or(UnixMillis(0), Gtid::began_at)..=after.map_or(UnixMillis(u64::MAX), Gtid::began_at);
-    let (limits, gaps) = (history::limits(&coverage), history::gaps(&coverage, period));
-    if found.is_empty() {
-        let title = match filter {
-            _ if after.is_some() => "No more transactions",
-            _ if is_search => "The history has no such transaction",
-            HistoryFilter::Slow => "The history has no slow transactions",
-            HistoryFilter::Aborted => "No recent aborts",
-            HistoryFilter::All => "No recent transactions",
-        };
-        return Ok((html! { div.empty { h3 { (title) } p { (limits) } } }, gaps));
+        last.map_or(*began_in.start(), Gtid::began_at)..=after.map_or(*began_in.end(), Gtid::began_at);
+    let limits = history::limits(&coverage);
+    let remarks = html! { (unrecorded(cluster, &found.unrecorded)) (history::gaps(&coverage, period)) };
+    if found.rows.is_empty() {
+        return Ok((
+            html! { div.empty { h3 { (selection.empty_title()) } p { (limits) } } },
+            remarks,
+        ));
     }
-    // The history does not know whether a commit has been delivered, or what was decided in a gap.
-    let statuses = join_all(found.iter().map(async |records| match records[0].cause {
+    // The history does not know whether a commit is still being delivered, or what was decided in a gap.
+    let statuses = join_all(found.rows.iter().map(async |records| match records[0].cause {
         Some(_) => None,
         None if records[0].is_one_phase => None,
         None => history::status(cluster, records[0].gtid).await.ok(),
-    }));
+    }))
+    .await;
     let rows = found
+        .rows
         .iter()
-        .zip(statuses.await)
-        .zip(attempts)
+        .zip(statuses)
+        .zip(&found.attempts)
         .map(|((records, status), attempts)| {
-            let has_dead_letter = attempts
-                .iter()
-                .any(|gtid| cluster.outboxes.has_dead_letter(*gtid));
-            recorded_row(records, status.as_ref(), has_dead_letter, &blockers)
+            recorded_row(
+                records,
+                status.as_ref(),
+                &cluster.outboxes.flags_of(attempts),
+                &found.blockers,
+            )
         });
     let columns = [
         Column::Short("Transaction"),
         Column::Short("Outcome"),
-        Column::Text("Labels"),
         Column::Text("Databases"),
         Column::Number("Duration"),
         Column::Number("Began"),
     ];
     let results = html! {
+        (label_remark)
         (table(columns, rows))
         p.footnote { @if let Some(last) = last { (selection.next_page(last)) " · " } (limits) }
     };
-    Ok((results, gaps))
+    Ok((results, remarks))
+}
+
+fn unrecorded(cluster: &ClusterView, gtids: &[Gtid]) -> Markup {
+    let row = |&gtid: &Gtid| Row {
+        id: format!("txn-{gtid}"),
+        cells: [
+            link(gtid),
+            html! { @for flag in cluster.outboxes.flags_of(&[gtid]) { (flag) " " } },
+            time(gtid.began_at()),
+        ],
+        detail: html! {},
+    };
+    let columns = [
+        Column::Short("Transaction"),
+        Column::Short("Messages"),
+        Column::Number("Began"),
+    ];
+    html! { @if !gtids.is_empty() {
+        (card("unrecorded", "Not in the history", "The oldest that need attention; their labels are unknown", &table(columns, gtids.iter().map(row))))
+    } }
 }
 
 /// There is one record for each identity that has reported on the transaction.
 fn recorded_row(
     records: &[HistoryRecord],
     status: Option<&TransactionStatus>,
-    has_dead_letter: bool,
+    flags: &BTreeSet<MessageFlag>,
     blockers: &Blockers,
-) -> Row<6> {
+) -> Row<5> {
     let record = &records[0];
+    let gtid = record.display_gtid();
     let attempt = record.report.as_ref().map_or(1, |report| report.attempt);
     Row {
         id: format!("txn-{}", record.gtid),
         cells: [
-            link(record.display_gtid()),
+            html! {
+                a href={ "/transactions/" (gtid.to_string()) } { strong { (history::title(gtid, record.labels())) } }
+                @if !record.labels().is_empty() { br; code.muted { (gtid.to_string()) } }
+            },
             html! {
                 (history::status_badge(status, Some(record)))
-                @if has_dead_letter { " " (badge(Tone::Critical, "Dead letter")) }
+                @for flag in flags { " " (flag) }
                 @if attempt > 1 { span.muted { " attempt " (attempt) } }
             },
-            history::labels(record),
             html! { (history::databases(status, Some(record))) },
             html! { span class=[record.is_slow().then_some("toned warning")] { (history::duration(record, record.total_us())) } },
-            html! { span.muted { (ago(record.gtid.began_at().0)) } },
+            html! { span.muted { (time(gtid.began_at())) } },
         ],
         detail: html! {
+            (history::labels(record.labels().get(1..).unwrap_or_default()))
             @if let Some(cause) = history::abort_cause(status, Some(record)) {
                 p.muted { (history::abort_line(cause, Some(record))) }
             } @else if let Some(bottleneck) = timeline::bottleneck(record).filter(|_| record.lock_waits.is_empty()) {
@@ -257,10 +259,10 @@ fn recorded_row(
 }
 
 async fn in_doubt(cluster: &ClusterView, selection: &Selection) -> Result<Markup, String> {
-    let page = history::in_doubt(cluster, selection.after.parse().ok(), PAGE_SIZE).await?;
+    let page = history::in_doubt(cluster, selection.after(), PAGE_SIZE).await?;
     let limits = html! {
-        "An undecided transaction is listed only if one of its branches has inquired since this leader took over, "
-        (ago(page.inquiries_since.0)) "."
+        "An undecided transaction is listed only if one of its branches has inquired since this leader took over at "
+        (time(page.inquiries_since)) "."
         @if page.inquiries_dropped_count > 0 {
             " For lack of capacity, the leader has dropped " (counted(page.inquiries_dropped_count, "inquiry request")) "."
         }
@@ -312,7 +314,7 @@ fn in_doubt_row(cluster: &ClusterView, transaction: &InDoubtTransaction) -> Row<
             link(transaction.gtid),
             state,
             html! { (names.join(", ")) },
-            ago(since.0),
+            time(*since),
         ],
         detail,
     }

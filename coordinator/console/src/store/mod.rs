@@ -2,11 +2,13 @@
 //!
 //! | table | key | value |
 //! |---|---|---|
-//! | `transactions` | gtid | its records, as a `ListHistoryResponse` |
+//! | `transactions` | gtid | its records and events, as a `ListHistoryResponse` |
 //! | `index` | [`Term`], gtid | none |
 //! | `state` | none | [`FORMAT`] and [`Coverage`] |
 //!
 //! A gtid starts with its time, so the first transaction is the one to delete, and a search reads backwards.
+
+mod search;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -22,9 +24,11 @@ use redb::{
     Database, Durability, ReadOnlyTable, ReadableDatabase as _, ReadableTable, Table, TableDefinition,
 };
 use serde::{Deserialize, Serialize};
-use synod_proto::history::{HistoryCoverage, HistoryFilter, HistoryPage, HistoryRecord, MAX_ATTEMPTS};
+use synod_proto::history::{HistoryEvent, HistoryFilter, HistoryPage, HistoryRecord, MAX_ATTEMPTS};
 use synod_proto::ids::{ClusterId, Gtid, UnixMillis};
 use synod_proto::{codec, v1};
+
+pub(crate) use search::{LabelPattern, Search};
 
 type IndexKey = (&'static str, &'static str, u128);
 
@@ -32,7 +36,9 @@ const TRANSACTIONS: TableDefinition<'_, u128, &[u8]> = TableDefinition::new("tra
 const INDEX: TableDefinition<'_, IndexKey, ()> = TableDefinition::new("index");
 const STATE: TableDefinition<'_, (), &[u8]> = TableDefinition::new("state");
 
-const FORMAT: u8 = 1;
+/// A stable format: a release that changes it must convert the files of earlier ones. Format 1 predates 0.1.0, and had no
+/// events.
+const FORMAT: u8 = 2;
 
 /// Bounds the memory for the file's pages. The operating system caches the rest.
 const CACHE_BYTES: usize = 32 << 20;
@@ -51,9 +57,6 @@ const MAX_DELETIONS_PER_WRITE: usize = 2_000;
 
 /// Beyond this number, the oldest gaps are merged.
 const MAX_GAPS: usize = 256;
-
-/// Maximum number of keys under which a bare value is searched.
-const MAX_KEYS: usize = 16;
 
 /// A label's trimmed value, and its key. Without a key, it is a filter's name, or the gtid of the previous attempt.
 type Term = (String, String);
@@ -90,16 +93,6 @@ pub(crate) struct Coverage {
     pub(crate) gaps: Vec<[UnixMillis; 2]>,
     row_bytes: u64,
     cluster_id: Option<ClusterId>,
-}
-
-/// Selects transactions.
-#[derive(Clone, Debug)]
-pub(crate) struct Search {
-    /// A label's value, and its key if that was given.
-    pub(crate) label: Option<(String, Option<String>)>,
-    pub(crate) filter: HistoryFilter,
-    /// Pagination cursor: the last gtid of the previous page.
-    pub(crate) after: Option<Gtid>,
 }
 
 /// A consistent view of the store.
@@ -181,7 +174,7 @@ impl HistoryStore {
         let (mut coverage, mut synced_at) = lock().clone();
         coverage.advance(&page, now);
         let is_sync_due = synced_at.is_none_or(|time| time.elapsed() >= SYNC_INTERVAL);
-        if is_sync_due || !page.records.is_empty() {
+        if is_sync_due || !page.records.is_empty() || !page.events.is_empty() {
             let mut tx = self.database.begin_write()?;
             // A console may share its disk with a replica, whose syncs must not wait for many of ours.
             tx.set_durability(if is_sync_due {
@@ -195,9 +188,7 @@ impl HistoryStore {
                 index: tx.open_table(INDEX)?,
                 coverage: &mut coverage,
             };
-            page.records
-                .into_iter()
-                .try_for_each(|record| writer.insert(record))?;
+            writer.merge(page)?;
             writer.enforce(self.limits, now)?;
             drop(writer);
             tx.open_table(STATE)?
@@ -240,7 +231,15 @@ impl HistoryStore {
 }
 
 impl Coverage {
-    fn advance(&mut self, HistoryPage { records, coverage }: &HistoryPage, now: UnixMillis) {
+    fn advance(
+        &mut self,
+        HistoryPage {
+            records,
+            events,
+            coverage,
+        }: &HistoryPage,
+        now: UnixMillis,
+    ) {
         if coverage.since != self.position.0 {
             // The previous leader may have decided more after its last response.
             match self.begins_at {
@@ -250,15 +249,16 @@ impl Coverage {
             self.position = (coverage.since, 0);
             self.ends_at = self.ends_at.max(coverage.since);
         }
-        let is_complete = coverage.followed_up_to == self.position.1.saturating_add(records.len() as u64);
+        let entry_count = (records.len() + events.len()) as u64;
+        let is_complete = coverage.followed_up_to == self.position.1.saturating_add(entry_count);
         let evicted_up_to = coverage.fast_evicted_up_to.max(coverage.notable_evicted_up_to);
         if let Some(end) = evicted_up_to.filter(|end| !is_complete && self.ends_at <= *end) {
             self.add_gap(self.ends_at, end);
         }
         self.position.1 = coverage.followed_up_to;
-        self.ends_at = self
-            .ends_at
-            .max(records.last().map_or(now, |last| last.recorded_at));
+        let last_record_at = records.last().map(|last| last.recorded_at);
+        let last_event_at = events.last().map(|last| last.at);
+        self.ends_at = self.ends_at.max(last_record_at.max(last_event_at).unwrap_or(now));
     }
 
     fn add_gap(&mut self, from: UnixMillis, to: UnixMillis) {
@@ -273,13 +273,31 @@ impl Coverage {
 }
 
 impl HistoryWriter<'_> {
-    fn insert(&mut self, record: HistoryRecord) -> StoreResult<()> {
-        let key = key_of(record.gtid);
-        let mut records = self.remove(key)?;
-        record.merge_into(&mut records);
-        let terms = terms_of(&records);
-        let coverage = HistoryCoverage::default();
-        let value = v1::ListHistoryResponse::from(HistoryPage { records, coverage }).encode_to_vec();
+    /// Merges a page into the rows, and writes each of them once.
+    fn merge(&mut self, page: HistoryPage) -> StoreResult<()> {
+        let mut news: BTreeMap<Gtid, HistoryPage> = BTreeMap::new();
+        for record in page.records {
+            news.entry(record.gtid).or_default().records.push(record);
+        }
+        for event in page.events {
+            news.entry(event.kind.gtid()).or_default().events.push(event);
+        }
+        for (gtid, HistoryPage { records, events, .. }) in news {
+            let mut row = self.remove(key_of(gtid))?;
+            for record in records {
+                record.merge_into(&mut row.records);
+            }
+            for event in events {
+                event.merge_into(&mut row.events);
+            }
+            self.insert(key_of(gtid), row)?;
+        }
+        Ok(())
+    }
+
+    fn insert(&mut self, key: u128, row: HistoryPage) -> StoreResult<()> {
+        let terms = terms_of(&row.records);
+        let value = v1::ListHistoryResponse::from(row).encode_to_vec();
         self.transactions.insert(key, &*value)?;
         for (value, name) in &terms {
             self.index.insert((&**value, &**name, key), ())?;
@@ -288,12 +306,12 @@ impl HistoryWriter<'_> {
         Ok(())
     }
 
-    fn remove(&mut self, key: u128) -> StoreResult<Vec<HistoryRecord>> {
+    fn remove(&mut self, key: u128) -> StoreResult<HistoryPage> {
         let Some(stored) = self.transactions.remove(key)? else {
-            return Ok(Vec::new());
+            return Ok(HistoryPage::default());
         };
-        let records = decode(stored.value())?;
-        let terms = terms_of(&records);
+        let row = decode(stored.value())?;
+        let terms = terms_of(&row.records);
         for (value, name) in &terms {
             self.index.remove((&**value, &**name, key))?;
         }
@@ -301,7 +319,7 @@ impl HistoryWriter<'_> {
             .coverage
             .row_bytes
             .saturating_sub(row_bytes(stored.value(), &terms));
-        Ok(records)
+        Ok(row)
     }
 
     fn enforce(&mut self, limits: HistoryLimits, now: UnixMillis) -> StoreResult<()> {
@@ -326,16 +344,14 @@ impl HistoryWriter<'_> {
 impl HistoryReader {
     /// Returns a transaction's records, of which there is one for each reporter.
     pub(crate) fn get(&self, gtid: Gtid) -> StoreResult<Vec<HistoryRecord>> {
-        let stored = self.transactions.get(key_of(gtid))?;
-        let mut records = stored.map_or(Ok(Vec::new()), |stored| decode(stored.value()))?;
+        let mut records = self.row(key_of(gtid))?.records;
         let previous = gtid.to_string();
         for entry in self
             .index
             .range((&*previous, "", 0)..=(&*previous, "", u128::MAX))?
             .take(MAX_ATTEMPTS)
         {
-            let stored = self.transactions.get(entry?.0.value().2)?;
-            let later = stored.map_or(Ok(Vec::new()), |stored| decode(stored.value()))?;
+            let later = self.row(entry?.0.value().2)?.records;
             for next in later.iter().filter(|next| next.previous() == Some(gtid)) {
                 records
                     .iter_mut()
@@ -367,81 +383,16 @@ impl HistoryReader {
         Ok(found.into_values().flatten().collect())
     }
 
-    /// Returns the records of the newest matching transactions. Of a request's attempts that match, it has only the last.
-    pub(crate) fn search(&self, search: &Search, max_count: usize) -> StoreResult<Vec<Vec<HistoryRecord>>> {
-        // A transaction matches if it has a term of each clause.
-        let mut clauses = Vec::from_iter(filter_term(search.filter).map(|term| vec![term]));
-        clauses.extend(match search.label.clone() {
-            Some((value, Some(key))) => Some(vec![(value, key)]),
-            Some((value, None)) => Some(self.terms_with_value(&value)?),
-            None => None,
-        });
-        let matches = |terms: BTreeSet<Term>| {
-            clauses
-                .iter()
-                .all(|any| any.iter().any(|term| terms.contains(term)))
-        };
-        let (mut found, mut below) = (Vec::new(), search.after.map_or(u128::MAX, key_of));
-        while found.len() < max_count
-            && let Some(key) = self.last_match(&clauses, below)?
-        {
-            below = key;
-            let records = self.get(gtid_of(key)?)?;
-            let mut is_superseded = true;
-            for record in &records {
-                let next = record.next.map(|next| self.get(next)).transpose()?;
-                is_superseded &= next.is_some_and(|next| matches(terms_of(&next)));
-            }
-            if !is_superseded {
-                found.push(records);
-            }
-        }
-        Ok(found)
+    /// Returns a transaction's events, which it may have without a record.
+    pub(crate) fn events(&self, gtid: Gtid) -> StoreResult<Vec<HistoryEvent>> {
+        Ok(self.row(key_of(gtid))?.events)
     }
 
-    /// Returns the greatest key below `below` that matches. Each clause in turn skips to its own next key, so a
-    /// common term costs no more than the rare one.
-    fn last_match(&self, clauses: &[Vec<Term>], mut below: u128) -> StoreResult<Option<u128>> {
-        if clauses.is_empty() {
-            return Ok(self
-                .transactions
-                .range(..below)?
-                .next_back()
-                .transpose()?
-                .map(|(key, _)| key.value()));
+    fn row(&self, key: u128) -> StoreResult<HistoryPage> {
+        match self.transactions.get(key)? {
+            Some(stored) => decode(stored.value()),
+            None => Ok(HistoryPage::default()),
         }
-        let (mut candidate, mut agreed_count) = (None, 0);
-        for terms in clauses.iter().cycle() {
-            let mut last = None;
-            for (value, name) in terms {
-                let entry = self
-                    .index
-                    .range((&**value, &**name, 0)..(&**value, &**name, below))?
-                    .next_back();
-                last = last.max(entry.transpose()?.map(|(key, _)| key.value().2));
-            }
-            agreed_count = if last == candidate { agreed_count + 1 } else { 1 };
-            candidate = last;
-            match candidate {
-                Some(key) if agreed_count < clauses.len() => below = key + 1,
-                _ => break,
-            }
-        }
-        Ok(candidate)
-    }
-
-    fn terms_with_value(&self, value: &str) -> StoreResult<Vec<Term>> {
-        let mut terms: Vec<Term> = Vec::new();
-        while terms.len() < MAX_KEYS {
-            let after = (value, terms.last().map_or("", |(_, key)| key), u128::MAX);
-            match self.index.range(after..)?.next().transpose()? {
-                Some((entry, _)) if entry.value().0 == value => {
-                    terms.push((value.to_owned(), entry.value().1.to_owned()));
-                }
-                _ => break,
-            }
-        }
-        Ok(terms)
     }
 }
 
@@ -487,8 +438,8 @@ fn row_bytes(value: &[u8], terms: &BTreeSet<Term>) -> u64 {
     (ROW_BYTES + value.len() + index_bytes) as u64
 }
 
-fn decode(value: &[u8]) -> StoreResult<Vec<HistoryRecord>> {
-    Ok(HistoryPage::try_from(v1::ListHistoryResponse::decode(value)?)?.records)
+fn decode(value: &[u8]) -> StoreResult<HistoryPage> {
+    Ok(HistoryPage::try_from(v1::ListHistoryResponse::decode(value)?)?)
 }
 
 fn key_of(gtid: Gtid) -> u128 {
@@ -500,4 +451,4 @@ fn gtid_of(key: u128) -> StoreResult<Gtid> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

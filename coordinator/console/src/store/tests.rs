@@ -1,4 +1,5 @@
-use synod_proto::history::TransactionReport;
+use synod_proto::history::{HistoryCoverage, HistoryEventKind, TransactionReport};
+use synod_proto::ids::{CallId, ExecutionId, ResourceId};
 use synod_proto::session::{AbortCause, AbortKind};
 
 use super::*;
@@ -8,15 +9,16 @@ const LIMITS: HistoryLimits = HistoryLimits {
     max_bytes: 16 << 20,
 };
 
-fn gtid(unix_ms: u64) -> Gtid {
+pub(crate) fn gtid(unix_ms: u64) -> Gtid {
     Gtid::new(UnixMillis(unix_ms), [0; 10])
 }
 
-fn commit(unix_ms: u64, labels: &[&str]) -> HistoryRecord {
+pub(crate) fn commit(unix_ms: u64, labels: &[&str]) -> HistoryRecord {
     HistoryRecord {
         gtid: gtid(unix_ms),
         is_decided: true,
         is_one_phase: false,
+        branch_count: 2,
         cause: None,
         cause_database: None,
         recorded_at: UnixMillis(unix_ms),
@@ -54,24 +56,40 @@ fn append(store: &HistoryStore, since: u64, records: Vec<HistoryRecord>, now: u6
         ..HistoryCoverage::default()
     };
     store
-        .append(HistoryPage { records, coverage }, UnixMillis(now))
+        .append(
+            HistoryPage {
+                records,
+                events: Vec::new(),
+                coverage,
+            },
+            UnixMillis(now),
+        )
         .unwrap();
 }
 
-/// Pages through a search, and returns the times of the gtids.
 fn search(store: &HistoryStore, text: &str, filter: HistoryFilter) -> Vec<u64> {
-    let (key, value) = text
-        .split_once('=')
-        .map_or((None, text), |(key, value)| (Some(key.to_owned()), value));
-    let label = (!text.is_empty()).then(|| (value.to_owned(), key));
-    let (mut search, mut found) = (
+    run(
+        store,
         Search {
-            label,
             filter,
-            after: None,
+            ..by_text(store, text)
         },
-        Vec::new(),
-    );
+    )
+}
+
+fn by_text(store: &HistoryStore, text: &str) -> Search {
+    Search {
+        label: (!text.is_empty()).then(|| store.reader().unwrap().label_pattern(text).unwrap()),
+        filter: HistoryFilter::All,
+        among: None,
+        began_in: UnixMillis(0)..=UnixMillis(u64::MAX),
+        after: None,
+    }
+}
+
+/// Pages through a search, and returns the times of the gtids.
+fn run(store: &HistoryStore, mut search: Search) -> Vec<u64> {
+    let mut found = Vec::new();
     loop {
         let page = store.reader().unwrap().search(&search, 2).unwrap();
         found.extend(page.iter().map(|records| records[0].gtid.began_at().0));
@@ -104,9 +122,68 @@ fn search_combines_a_label_or_a_value_with_a_filter() {
         ("shop=a", HistoryFilter::Aborted, &[6, 1]),
         ("aborted", HistoryFilter::All, &[4]),
         ("8", HistoryFilter::All, &[]),
+        ("7*", HistoryFilter::All, &[5, 3, 2, 1]),
+        ("order=7*", HistoryFilter::All, &[5, 2, 1]),
+        ("order=", HistoryFilter::Aborted, &[1]),
+        ("abo", HistoryFilter::All, &[4]),
     ] {
         assert_eq!(search(&store, text, filter), expected, "{text} {filter:?}");
     }
+}
+
+#[test]
+fn time_range_and_list_of_gtids_hide_no_attempt_behind_one_that_they_exclude() {
+    let store = HistoryStore::in_memory();
+    let records = vec![
+        commit(1, &["order=6"]),
+        abort(2, &["order=7"]),
+        retry(2, commit(3, &["order=7"])),
+    ];
+    append(&store, 1, records, 10);
+    for text in ["", "7", "order="] {
+        let began_in = UnixMillis(2)..=UnixMillis(2);
+        assert_eq!(
+            run(
+                &store,
+                Search {
+                    began_in,
+                    ..by_text(&store, text)
+                }
+            ),
+            [2]
+        );
+        let among = Some(BTreeSet::from([gtid(2), gtid(9)]));
+        assert_eq!(
+            run(
+                &store,
+                Search {
+                    among,
+                    ..by_text(&store, text)
+                }
+            ),
+            [2]
+        );
+    }
+}
+
+#[test]
+fn event_is_kept_once_even_if_it_precedes_its_record() {
+    let store = HistoryStore::in_memory();
+    let event = |at| HistoryEvent {
+        database: ResourceId([1; 16]).into(),
+        at: UnixMillis(at),
+        kind: HistoryEventKind::BranchCommitted(gtid(1).branch(CallId(1), ExecutionId(1))),
+    };
+    for at in [2, 3] {
+        let page = HistoryPage {
+            events: vec![event(at)],
+            ..HistoryPage::default()
+        };
+        store.append(page, UnixMillis(at)).unwrap();
+    }
+    assert_eq!(search(&store, "", HistoryFilter::All), [0; 0]);
+    append(&store, 1, vec![commit(1, &[])], 4);
+    assert_eq!(store.reader().unwrap().events(gtid(1)).unwrap(), [event(2)]);
 }
 
 #[test]
@@ -206,7 +283,14 @@ fn gaps_are_recorded_and_survive_a_restart() {
     };
     let records = vec![commit(61, &[])];
     store
-        .append(HistoryPage { records, coverage }, UnixMillis(91))
+        .append(
+            HistoryPage {
+                records,
+                events: Vec::new(),
+                coverage,
+            },
+            UnixMillis(91),
+        )
         .unwrap();
     assert_eq!(
         store.coverage().gaps,

@@ -84,17 +84,20 @@ impl LeaderState {
         // Before a restore, another branch may have received an outcome that is now lost. An operator must
         // resolve it.
         let may_be_lost = cx.machine.outcomes().may_be_lost(branch.gtid);
-        if may_be_lost && !self.inquiries.unresolved.contains(branch.gtid) {
-            self.restore_recovery.start_new_query();
+        // A placeholder holds no locks, and must never become a branch of an operator's `CommitLost`.
+        if branch != branch.gtid.placeholder_branch() {
+            if may_be_lost && !self.inquiries.unresolved.contains(branch.gtid) {
+                self.restore_recovery.start_new_query();
+            }
+            self.inquiries
+                .unresolved
+                .note(cx.now.wall, watermark, branch, resource, deadline);
         }
-        self.inquiries
-            .unresolved
-            .note(cx.now.wall, watermark, branch, resource, deadline);
         let is_past_deadline = self.deadline_clock(cx).time_for(branch.gtid) >= deadline;
         let cause = if may_be_lost {
             None
         } else if is_past_deadline {
-            let text = "a prepared branch inquired, and no outcome was decided by the deadline";
+            let text = "a participant inquired, and no outcome was decided by the deadline";
             Some(AbortCause::new(AbortKind::Deadline, text))
         } else if self.initiators.is_lost(branch.gtid) {
             let text =

@@ -61,6 +61,7 @@ impl LeaderState {
             SessionRequest::Inquire { resource, .. }
             | SessionRequest::Acknowledge { resource, .. }
             | SessionRequest::Hazard { resource, .. }
+            | SessionRequest::MessagesDelivered { resource, .. }
             | SessionRequest::Proved { resource, .. } => *resource,
             SessionRequest::Decide { .. }
             | SessionRequest::PrepareAndDecide { .. }

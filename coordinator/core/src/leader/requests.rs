@@ -16,6 +16,7 @@ use alloc::vec::Vec;
 use synod_proto::auth::{Principal, Role};
 use synod_proto::command::Command;
 use synod_proto::database::Database;
+use synod_proto::history::HistoryEventKind;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, RequestId, ResourceId, SessionId};
 use synod_proto::limits::MAX_RESOURCES;
 use synod_proto::session::{
@@ -64,8 +65,12 @@ impl LeaderState {
             cx.effects.respond(session, response);
             return Ok(());
         }
-        // Progress is sent again soon, and must not take the place of a request that has to wait.
-        if !self.is_serving && !matches!(request, SessionRequest::Progress(_)) {
+        // A report for the history must not take the place of a request that has to wait.
+        let is_report = matches!(
+            request,
+            SessionRequest::Progress(_) | SessionRequest::MessagesDelivered { .. }
+        );
+        if !self.is_serving && !is_report {
             return self.parked.push((session, principal), request, &cx.config.limits);
         }
         if let Err(denial) = ownership {
@@ -131,6 +136,9 @@ impl LeaderState {
                 self.restore_recovery.on_proved(resource, query_id);
             }
             SessionRequest::Progress(progress) => self.record_progress(cx, principal, progress),
+            SessionRequest::MessagesDelivered { resource, reports } => {
+                self.record_deliveries(cx, resource, reports);
+            }
             SessionRequest::Outcome { request, gtid } => {
                 self.check_not_from_future(cx, gtid)?;
                 self.read(cx, (session, request), ReadQuery::Outcome(gtid));
@@ -324,9 +332,14 @@ impl LeaderState {
     }
 
     fn on_acknowledge(&mut self, cx: &mut LeaderContext<'_>, branch: BranchId, resource: ResourceId) {
-        if !self.finish(cx, branch, CompletionSource::Database(resource))
-            && !self.note_proof(cx, branch, resource)
-        {
+        if self.finish(cx, branch, CompletionSource::Database(resource)) {
+            self.record_event(
+                cx,
+                resource,
+                cx.now.wall,
+                HistoryEventKind::BranchCommitted(branch),
+            );
+        } else if !self.note_proof(cx, branch, resource) {
             // The branch already acknowledged, possibly to a previous leader, or this is not its database.
             cx.ignore(IgnoreReason::UnknownDelivery);
         }

@@ -27,6 +27,14 @@
 //! [`poll_operation`](Relay::poll_operation).
 
 mod read_bound;
+/// An error must leave a message to which it applies, whatever a faulty sink reports.
+fn count_delivered(run_len: usize, result: &Result<(), SendError>) -> usize {
+    match result {
+        Ok(()) => run_len,
+        Err(error) => error.delivered_count.min(run_len - 1),
+    }
+}
+
 #[cfg(test)]
 mod tests;
 mod types;
@@ -494,10 +502,7 @@ impl Relay {
             }
         }
         self.adjust_run_len(len, now.duration_since(sent_at));
-        // An error must leave a message to which it applies, whatever a faulty sink reports.
-        let delivered_count = result
-            .as_ref()
-            .map_or_else(|error| error.delivered_count.min(len - 1), |()| len);
+        let delivered_count = count_delivered(len, &result);
         if delivered_count > 0 {
             (self.failing_since, self.delivered_at) = (None, now);
         }
@@ -514,6 +519,19 @@ impl Relay {
             Err(error) => self.on_send_error(now, &lane.messages[0], error),
         }
         self.end_lane(&lane);
+    }
+
+    /// Returns the messages of a run that a result acknowledges, of whose content only the id and the key remain.
+    ///
+    /// # Panics
+    /// Panics unless it is called before [`on_sent`](Self::on_sent).
+    pub fn delivered_by(
+        &self,
+        run: RunId,
+        result: &Result<(), SendError>,
+    ) -> impl Iterator<Item = &QueuedMessage> {
+        let run = &self.in_flight[&run];
+        run.lane.messages.range(..count_delivered(run.len, result))
     }
 
     /// Completes [`Operation::Write`].

@@ -9,6 +9,7 @@ use synod_proto::ids::Sequence;
 /// The id is the sequence number.
 fn message(sequence: u64, key: &str) -> QueuedMessage {
     QueuedMessage {
+        gtid: None,
         sequence: Sequence(sequence),
         delivery: Delivery::new("", sequence.to_string(), "")
             .with_key(Bytes::copy_from_slice(key.as_bytes())),

@@ -4,7 +4,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use bytes::Bytes;
 use core::time::Duration;
-use synod_proto::ids::Sequence;
+use synod_proto::ids::{Gtid, Sequence};
 use synod_proto::message::Delivery;
 
 /// How long the messages of a process that has died stay [reserved](Failure::reservation).
@@ -67,6 +67,8 @@ pub struct QueuedMessage {
     pub sequence: Sequence,
     /// Its `attempt` is one more than the recorded [`Failure::attempt_count`].
     pub delivery: Delivery,
+    /// The global transaction that published it, if any.
+    pub gtid: Option<Gtid>,
     /// The recorded [`Failure::failed_count`].
     pub failed_count: u32,
     /// How often an operator has requeued the message.

@@ -17,6 +17,7 @@
 //! | `probe.rs` | detection of a silent leader, and the search for its successor |
 //! | `outage.rs` | rejection of new work while there is no leader |
 //! | `requests.rs` | requests and their responses |
+//! | `reports.rs` | delivered messages and cancelled steps, for the leader's history |
 //! | `shutdown.rs` | what a shutdown waits for |
 //! | `branches/mod.rs` | in-doubt branches: listings, inquiries |
 //! | `branches/delivery.rs` | deliveries, resource manager results, acknowledgements |
@@ -28,6 +29,7 @@ mod branches;
 mod connection;
 mod outage;
 mod probe;
+mod reports;
 mod requests;
 mod shutdown;
 mod types;
@@ -47,6 +49,7 @@ use connection::SessionConnection;
 use core::hash::{Hash, Hasher};
 use outage::Availability;
 use probe::LeaderMonitor;
+use reports::PendingReports;
 use requests::PendingRequest;
 use shutdown::Lifecycle;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, RequestId, ResourceId, UnixMillis};
@@ -61,6 +64,8 @@ enum SessionTimer {
     Request(RequestId),
     Branch(BranchId),
     List(ResourceId),
+    Reports,
+    StepInquiry(Gtid),
 }
 
 #[derive(Clone, Debug)]
@@ -94,6 +99,7 @@ pub struct Session {
     /// Transactions known to be decided. This is only an optimization; the set is bounded and evicts the
     /// oldest first.
     decided: BTreeSet<Gtid>,
+    reports: PendingReports,
     lifecycle: Lifecycle,
 }
 
@@ -130,6 +136,7 @@ impl Session {
             branches: BTreeMap::new(),
             missing: BTreeSet::new(),
             decided: BTreeSet::new(),
+            reports: PendingReports::default(),
             lifecycle: Lifecycle::Running,
         }
     }
@@ -187,6 +194,14 @@ impl Session {
             SessionInput::Progress(progress) => {
                 self.send(SessionRequest::Progress(progress), &mut effects);
             }
+            SessionInput::MessagesDelivered { resource, messages } => {
+                self.on_messages_delivered(now, resource, messages);
+            }
+            SessionInput::StepCancelled {
+                gtid,
+                resource,
+                deadline,
+            } => self.on_step_cancelled(now, gtid, resource, deadline),
             SessionInput::Ended { branch } => self.on_ended(branch, &mut effects),
             SessionInput::Listed { resource, branches } => {
                 self.on_listed(now, resource, branches, &mut effects);
@@ -210,7 +225,10 @@ impl Session {
             }
             SessionInput::AddressesUpdated(addresses) => self.on_addresses_updated(addresses),
             SessionInput::Drain => self.on_drain(now, &mut effects),
-            SessionInput::Close => self.on_close(&mut effects),
+            SessionInput::Close => {
+                self.send_reports(now, &mut effects);
+                self.on_close(&mut effects);
+            }
             SessionInput::Tick => {}
         }
         while let Some(timer) = self.timers.pop_due(now.monotonic) {
@@ -220,6 +238,8 @@ impl Session {
                 SessionTimer::Request(request) => self.on_request_timer(now, request, &mut effects),
                 SessionTimer::Branch(branch) => self.on_branch_timer(now, branch, &mut effects),
                 SessionTimer::List(resource) => self.on_list_timer(now, resource, &mut effects),
+                SessionTimer::Reports => self.send_reports(now, &mut effects),
+                SessionTimer::StepInquiry(gtid) => self.on_step_inquiry_timer(now, gtid, &mut effects),
             }
         }
         self.monitor_leader(now);
@@ -282,6 +302,11 @@ impl Session {
             }
             SessionResponse::Locks { request, body } => {
                 self.on_reply(now, request, CallerReply::Locks(body), effects);
+            }
+            SessionResponse::InquiryResponse { branch, result }
+                if branch == branch.gtid.placeholder_branch() =>
+            {
+                self.on_step_inquiry_response(branch.gtid, result);
             }
             SessionResponse::InquiryResponse { branch, result } => {
                 self.on_inquiry_response(now, branch, result, effects);

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use core::fmt;
 use core::time::Duration;
 use synod_proto::database::Database;
-use synod_proto::history::EncodedReport;
-use synod_proto::ids::{BranchId, ClusterId, Gtid, ResourceId, SharedBranchToken};
+use synod_proto::history::{EncodedReport, PublishedMessage};
+use synod_proto::ids::{BranchId, ClusterId, Gtid, ResourceId, SharedBranchToken, UnixMillis};
 use synod_proto::locks::{self, LockServiceRequest};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{
@@ -210,6 +210,17 @@ pub enum SessionInput {
     Voted(BranchVote),
     /// A transaction is slow. This is sent only if there is a leader, and is not repeated.
     Progress(Progress),
+    /// A relay of this database has delivered messages of global transactions.
+    MessagesDelivered {
+        resource: ResourceId,
+        messages: Vec<PublishedMessage>,
+    },
+    /// This process has queued the cancel of one of the transaction's steps.
+    StepCancelled {
+        gtid: Gtid,
+        resource: ResourceId,
+        deadline: UnixMillis,
+    },
     /// A branch ended without being prepared: it was rolled back or read-only.
     Ended { branch: BranchId },
     /// The result of [`SessionEffect::List`]; `None` if the listing failed.

@@ -15,9 +15,10 @@ use tokio::time::Instant;
 
 use super::MySqlDatabase;
 use super::flavor::Flavor;
+use super::process_list::client_of;
 use crate::resource::ResourceManager as _;
 use crate::spawn_on_drop::spawn_on_drop;
-use crate::stores::sql::{self, gtid_hex, last_in_chain};
+use crate::stores::sql::{self, gtid_hex, last_in_chain, local_session};
 
 /// The branches whose blocker was asked for, and when.
 pub(super) type SlowBranches = Mutex<BTreeMap<BranchId, Instant>>;
@@ -97,9 +98,16 @@ impl MySqlDatabase {
                 .integers()
                 .next()?
                 == 1;
+            let asking = database
+                .inner
+                .sql_store
+                .check(|connection| client_of(connection, holder));
+            let (user, program) = asking.await.ok()?;
             Some(Blocker::Other(match is_ours {
-                true => format!("the session {holder}, which runs a handler or another process's branch"),
-                false => format!("the local session {holder}"),
+                true => format!(
+                    "the session {holder} (user {user}), which runs a handler or another process's branch"
+                ),
+                false => local_session(holder, &user, &program),
             }))
         })
         .await

@@ -215,11 +215,12 @@ use sqlx::{MySqlConnection, MySqlPool};
 use synod_proto::ids::{BranchId, ClusterId, Gtid, OnePhaseId};
 
 use crate::resource::{
-    Blocker, BranchContext, BranchState, Continuation, FinishResult, InDoubtBranch, OnePhaseOutcome,
-    OnePhaseResult, PrepareResult, ResourceError, ResourceIdentity, ResourceManager, Watermark,
+    Blocker, BranchContext, BranchState, Continuation, DeliveryReporter, FinishResult, InDoubtBranch,
+    OnePhaseOutcome, OnePhaseResult, PrepareResult, ResourceError, ResourceIdentity, ResourceManager,
+    Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
-use crate::stores::sql::{self, BranchName, SqlStore};
+use crate::stores::sql::{self, BranchName, SqlStore, SystemDatabase as _};
 use crate::stores::{Identify, Rebind};
 
 pub use crate::stores::sql::Isolation;
@@ -471,6 +472,10 @@ impl ResourceManager for MySqlDatabase {
 
     async fn blocker(&self, branch: &BranchId) -> Option<Blocker> {
         self.find_blocker(*branch).await
+    }
+
+    fn set_delivery_reporter(&self, reporter: DeliveryReporter) {
+        self.inner.sql_store.counter().set_reporter(reporter);
     }
 
     fn enforce_deadlines(&self) {

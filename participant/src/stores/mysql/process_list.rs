@@ -10,6 +10,7 @@ use crate::stores::sql::{QueryFuture, SqlConnection as _};
 struct Process {
     /// The server's id for the connection.
     id: u64,
+    user: String,
     schema: Option<String>,
     is_idle: bool,
 }
@@ -20,6 +21,7 @@ async fn list(connection: &mut MySqlConnection) -> Result<Vec<Process>, sqlx::Er
     let processes = rows.iter().map(|row| {
         Ok(Process {
             id: row.try_get_unchecked("Id")?,
+            user: String::from_utf8_lossy(row.try_get_unchecked("User").unwrap_or_default()).into_owned(),
             schema: row.try_get_unchecked("db")?,
             is_idle: row.try_get_unchecked::<&str, _>("Command")? == "Sleep",
         })
@@ -35,6 +37,28 @@ pub(super) fn other_connections(connection: &mut MySqlConnection) -> QueryFuture
         let processes = list(connection).await?.into_iter();
         let others = processes.filter(|process| process.id != own_id && process.schema == schema);
         Ok(others.map(|process| process.id).collect())
+    })
+}
+
+/// Returns a connection's user, and the program that its client has named. Each is empty if it is unknown.
+pub(super) fn client_of(connection: &mut MySqlConnection, id: u64) -> QueryFuture<'_, (String, String)> {
+    Box::pin(async move {
+        let process = list(connection)
+            .await?
+            .into_iter()
+            .find(|process| process.id == id);
+        let select = format!(
+            "SELECT coalesce(attr_value, '') FROM performance_schema.session_connect_attrs \
+             WHERE processlist_id = {id} AND attr_name = 'program_name'"
+        );
+        let program = match connection.run_script(select).await {
+            Ok(found) => found.value().map(|name| name.text().to_owned()),
+            // The privilege to read that table is optional.
+            Err(sqlx::Error::Database(_)) => None,
+            Err(error) => return Err(error),
+        };
+        let user = process.map(|process| process.user);
+        Ok((user.unwrap_or_default(), program.unwrap_or_default()))
     })
 }
 

@@ -5,10 +5,10 @@ use synod_proto::history::Blocker;
 use synod_proto::ids::Gtid;
 
 use super::PostgresInner;
-use crate::stores::sql::last_in_chain;
+use crate::stores::sql::{last_in_chain, local_session};
 
-/// Returns the process ids of each waiter and its blocker, and their names. A prepared transaction has the id 0, and is
-/// found through the other locks of the lock's owner.
+/// Returns the process ids of each waiter and its blocker, their names, and the blocker's user. A prepared transaction
+/// has the id 0, and is found through the other locks of the lock's owner.
 const LOCK_WAITS: &str = "WITH locks AS MATERIALIZED (SELECT pid, granted, virtualtransaction AS owner, transactionid, \
      (locktype, database, relation, page, tuple, virtualxid, transactionid, classid, objid, objsubid)::text AS target \
      FROM pg_locks WHERE NOT granted OR pid IS NULL), \
@@ -16,7 +16,8 @@ const LOCK_WAITS: &str = "WITH locks AS MATERIALIZED (SELECT pid, granted, virtu
      FROM locks WHERE NOT granted) \
      SELECT waits.pid::bigint, blocker::bigint, waiter.application_name::text, coalesce(holder.application_name, \
      (SELECT min(gid) FROM locks AS held JOIN locks AS own USING (owner) JOIN pg_prepared_xacts \
-     ON transaction = own.transactionid WHERE held.granted AND held.target = waits.target), '') \
+     ON transaction = own.transactionid WHERE held.granted AND held.target = waits.target), ''), \
+     coalesce(holder.usename::text, '') \
      FROM waits JOIN pg_stat_activity AS waiter USING (pid) LEFT JOIN pg_stat_activity AS holder ON holder.pid = blocker \
      WHERE blocker IS NOT NULL AND waiter.datname = current_database()";
 
@@ -30,8 +31,7 @@ impl PostgresInner {
         let name = wait[3].text();
         let (gtid, other) = match wait[1].integer() {
             0 => (prepared_gtid(name), format!("the prepared transaction `{name}`")),
-            pid if name.is_empty() => (None, format!("the local session {pid}")),
-            pid => (published_gtid(name), format!("the local session {pid} ({name})")),
+            pid => (published_gtid(name), local_session(pid, wait[4].text(), name)),
         };
         Some(gtid.map_or(Blocker::Other(other), Blocker::Transaction))
     }

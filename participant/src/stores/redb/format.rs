@@ -5,7 +5,7 @@
 //! | `synod:identity` | a name | format version, resource id, cluster id, watermark, the file's path |
 //! | `synod:prepared` | branch id (32 bytes) | [`PreparedRow`] |
 //! | `synod:marker` | branch id | [`OutcomeMarker`]: proof of the branch's outcome |
-//! | `synod:audit_log` | number | time and text of an audit record |
+//! | `synod:audit_log` | number | time and text of an audit record, and the messages that it deleted |
 //! | `synod:counter` | a name | the next sequence number or audit record number |
 //! | `synod:outbox*`, `synod:inbox*` | see [`outbox`](super::outbox) and [`inbox`](super::inbox) | undelivered messages and deduplication rows |
 //! | any other name | user-defined | user-defined |

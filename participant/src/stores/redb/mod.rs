@@ -71,8 +71,8 @@ use synod_proto::ids::{BranchId, ClusterId, FencingToken, Gtid, UnixMillis};
 
 use crate::outbox::store::DeliveryCounter;
 use crate::resource::{
-    Blocker, BranchContext, BranchState, FencingStore, FinishResult, InDoubtBranch, PrepareResult,
-    ResourceError, ResourceIdentity, ResourceManager, Watermark,
+    Blocker, BranchContext, BranchState, DeliveryReporter, FencingStore, FinishResult, InDoubtBranch,
+    PrepareResult, ResourceError, ResourceIdentity, ResourceManager, Watermark,
 };
 use crate::stores::{RESTORE_COUNT_KEY, Rebind, check_cluster_id};
 use format::{AccessError, PreparedRow, byte_count};
@@ -455,6 +455,10 @@ impl ResourceManager for RedbDatabase {
         self.claim_path().await?;
         // A file is open only once, so all its handles are clones.
         Ok(format!("{:p}", self.inner))
+    }
+
+    fn set_delivery_reporter(&self, reporter: DeliveryReporter) {
+        self.inner.counter.set_reporter(reporter);
     }
 
     fn name(&self) -> String {

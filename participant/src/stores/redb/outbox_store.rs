@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use synod_participant_core::step::Intent;
 use synod_proto::codec;
+use synod_proto::history::PublishedMessage;
 use synod_proto::ids::{Gtid, MessageId, ResourceId, UnixMillis};
 
 use super::format::AccessError;
@@ -268,11 +269,17 @@ impl OutboxTables for RedbOutboxTables {
             .await
     }
 
-    async fn change(&self, change: &AdminChange, audit_record: &str) -> Result<u64, ResourceError> {
+    async fn change(
+        &self,
+        change: &AdminChange,
+        audit_record: &str,
+        deleted: &[PublishedMessage],
+    ) -> Result<u64, ResourceError> {
         let (request, audit_record) = (change.clone(), audit_record.to_owned());
+        let deleted = deleted.to_vec();
         let writing = self
             .0
-            .write_system_tables(move |tx, now| write::change(tx, &request, &audit_record, now));
+            .write_system_tables(move |tx, now| write::change(tx, &request, &audit_record, &deleted, now));
         let changed_count = writing.await?;
         if let AdminChange::Unsubscribe(queue) = change {
             self.leases().remove(queue);
@@ -282,11 +289,12 @@ impl OutboxTables for RedbOutboxTables {
 
     async fn audit_log(
         &self,
+        gtid: Option<Gtid>,
         before: Option<u64>,
         max_count: usize,
     ) -> Result<Vec<AuditRecord>, ResourceError> {
         self.0
-            .read(move |snapshot| Ok(audit_log(snapshot.tx(), before, max_count)?))
+            .read(move |snapshot| Ok(audit_log(snapshot.tx(), gtid, before, max_count)?))
             .await
     }
 }

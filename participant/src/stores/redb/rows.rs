@@ -236,7 +236,7 @@ impl<'tx> RedbWriteBatch<'tx> {
         // The watermark and fencing tokens belong to the old coordinator.
         self.identity.remove(NAME_WATERMARK)?;
         self.tx.delete_table(ByteTable::new(FENCE))?;
-        append_audit_record(self.tx, self.now, &rebind.audit_record())?;
+        append_audit_record(self.tx, self.now, &rebind.audit_record(), &[])?;
         self.is_dirty = true;
         Ok(Ok(self.bound_to(rebind.to)))
     }
@@ -263,7 +263,7 @@ impl<'tx> RedbWriteBatch<'tx> {
             }
             delete_messages(self.tx)?;
         }
-        self.work(|tx, now| append_audit_record(tx, now, audit))
+        self.work(|tx, now| append_audit_record(tx, now, audit, &[]))
     }
 
     pub(super) fn forget(&mut self, watermark: &Watermark) -> Result<u64, AccessError> {

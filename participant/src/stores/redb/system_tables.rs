@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use ::redb::{ReadTransaction, ReadableTable, TableDefinition, WriteTransaction};
 use synod_proto::codec;
-use synod_proto::ids::UnixMillis;
+use synod_proto::history::PublishedMessage;
+use synod_proto::ids::{Gtid, UnixMillis};
 
-use super::format::{AccessError, ByteTable, CorruptRow, read_row};
+use super::format::{AccessError, ByteTable, CorruptRow};
 use crate::outbox::store::AuditRecord;
 
 /// Maximum number of rows deleted or released by one local transaction, so that other requests can run
@@ -33,19 +34,25 @@ pub(super) fn append_audit_record(
     tx: &WriteTransaction,
     now: UnixMillis,
     text: &str,
+    deleted: &[PublishedMessage],
 ) -> Result<(), AccessError> {
     let number = next_counter(tx, COUNTER_AUDIT_LOG)?;
     let mut records = tx.open_table(AUDIT_LOG)?;
-    records.insert(&number.to_be_bytes()[..], &codec::encode(&(now, text))[..])?;
+    let mut row = codec::encode(&(now, text)).to_vec();
+    for message in deleted {
+        codec::append(message, &mut row);
+    }
+    records.insert(&number.to_be_bytes()[..], &row[..])?;
     if number > MAX_AUDIT_RECORDS {
         records.remove(&(number - MAX_AUDIT_RECORDS).to_be_bytes()[..])?;
     }
     Ok(())
 }
 
-/// Returns audit records, newest first, starting below the number `before`.
+/// See [`OutboxTables::audit_log`](crate::outbox::store::OutboxTables::audit_log).
 pub(super) fn audit_log(
     tx: &ReadTransaction,
+    gtid: Option<Gtid>,
     before: Option<u64>,
     max_count: usize,
 ) -> Result<Vec<AuditRecord>, AccessError> {
@@ -53,13 +60,23 @@ pub(super) fn audit_log(
     let end = before.map(u64::to_be_bytes);
     let end = end.as_ref().map_or(Unbounded, |end| Excluded(&end[..]));
     let mut records = Vec::new();
-    for row in table.range::<&[u8]>((Unbounded, end))?.rev().take(max_count) {
+    for row in table.range::<&[u8]>((Unbounded, end))?.rev() {
+        if records.len() == max_count {
+            break;
+        }
         let (number, record) = row?;
-        let (recorded_at, text) = read_row("synod:audit_log", record.value())?;
+        let corrupt = |_| CorruptRow::new("synod:audit_log", "it cannot be decoded");
+        let mut rest = record.value();
+        let (recorded_at, text) = codec::take(&mut rest).map_err(corrupt)?;
+        let deleted: Vec<PublishedMessage> = codec::decode_all(rest).map_err(corrupt)?;
+        if gtid.is_some_and(|gtid| deleted.iter().all(|message| message.gtid != gtid)) {
+            continue;
+        }
         records.push(AuditRecord {
             number: last_number("synod:audit_log", number.value())?,
             recorded_at,
             text,
+            deleted,
         });
     }
     Ok(records)

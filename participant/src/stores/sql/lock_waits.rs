@@ -49,6 +49,17 @@ where
     }
 }
 
+/// Names a session that runs no global transaction. The server may know neither its user nor its application.
+pub(in crate::stores) fn local_session(id: u64, user: &str, application: &str) -> String {
+    let details = [("user", user), ("application", application)].into_iter();
+    let known = details.filter(|(_, value)| !value.is_empty());
+    let known = Vec::from_iter(known.map(|(name, value)| format!("{name} {value}")));
+    match known.is_empty() {
+        true => format!("the local session {id}"),
+        false => format!("the local session {id} ({})", known.join(", ")),
+    }
+}
+
 /// Follows a wait past the sessions that are waiting themselves, such as those ahead in the same queue.
 pub(in crate::stores) fn last_in_chain<'a>(
     waits: &'a [Vec<SqlValue>],

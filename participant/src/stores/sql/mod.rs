@@ -51,7 +51,7 @@ pub(crate) use database::AgentLimits;
 pub(super) use database::{Dialect, MESSAGING_CONNECTIONS, SqlStore, SystemDatabase};
 pub(super) use foreign_branches::ForeignBranches;
 pub(super) use inbox::{DEDUP_TIME_COLUMNS, dedup_times_sql, horizon_sql, in_lock_order, prune};
-pub(super) use lock_waits::last_in_chain;
+pub(super) use lock_waits::{last_in_chain, local_session};
 pub(super) use one_phase::commit_error;
 pub(super) use outbox::SqlOutboxTables;
 #[cfg(feature = "postgres")]

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use synod_participant_core::step::Intent;
+use synod_proto::history::PublishedMessage;
 use synod_proto::ids::{Gtid, ResourceId, Sequence};
 
 use super::outbox_rows::{
@@ -496,7 +497,12 @@ impl OutboxTables for SqlOutboxTables {
             .map(|message| message.delivery))
     }
 
-    async fn change(&self, change: &AdminChange, audit_record: &str) -> Result<u64, ResourceError> {
+    async fn change(
+        &self,
+        change: &AdminChange,
+        audit_record: &str,
+        deleted: &[PublishedMessage],
+    ) -> Result<u64, ResourceError> {
         let change = match change {
             AdminChange::Requeue { rows, force } => statement!(
                 "UPDATE ? SET is_dead = FALSE, is_forced = ?, attempt_count = 0, failed_count = 0, reason = NULL, \
@@ -513,17 +519,18 @@ impl OutboxTables for SqlOutboxTables {
         };
         let statements = self
             .sql
-            .count_changes(change, audit_log::append_sql(self.sql, audit_record));
+            .count_changes(change, audit_log::append_sql(self.sql, audit_record, deleted));
         let changed = self.database.run_messaging(statements).await?;
         Ok(changed.value().map_or(0, SqlValue::integer))
     }
 
     async fn audit_log(
         &self,
+        gtid: Option<Gtid>,
         before: Option<u64>,
         max_count: usize,
     ) -> Result<Vec<AuditRecord>, ResourceError> {
-        audit_log::read(&*self.database, before, max_count).await
+        audit_log::read(&*self.database, gtid, before, max_count).await
     }
 }
 

@@ -84,12 +84,12 @@ pub(super) fn park_sql(
 pub(super) fn queued_columns(sql: &dyn MessageSql) -> Statement {
     statement!(
         "sequence, source, id, topic, message_key, headers, body, ?, attempt_count, failed_count, requeue_count, \
-         is_forced",
+         is_forced, gtid",
         time_column(sql)
     )
 }
 
-pub(super) fn queued_message(row: [SqlValue; 12]) -> Result<QueuedMessage, ResourceError> {
+pub(super) fn queued_message(row: [SqlValue; 13]) -> Result<QueuedMessage, ResourceError> {
     let [
         sequence,
         source,
@@ -103,6 +103,7 @@ pub(super) fn queued_message(row: [SqlValue; 12]) -> Result<QueuedMessage, Resou
         failed_count,
         requeue_count,
         is_forced,
+        gtid,
     ] = row;
     let sequence = Sequence(sequence.integer());
     let headers = serde_json::from_str(headers.text()).map_err(|error| {
@@ -120,6 +121,7 @@ pub(super) fn queued_message(row: [SqlValue; 12]) -> Result<QueuedMessage, Resou
             .with_time(decode_time(&time))
             .with_attempt(decode_count(&attempt_count).saturating_add(1))
             .with_forced(is_forced.integer() == 1),
+        gtid: gtid.text().parse().ok(),
         failed_count: decode_count(&failed_count),
         requeue_count: decode_count(&requeue_count),
     })

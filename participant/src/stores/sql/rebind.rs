@@ -50,7 +50,7 @@ pub(in crate::stores) async fn rebind(
         // The fencing tokens and the restore count belong to the old coordinator.
         "UPDATE synod_fence SET token = 0 WHERE name >= ''".to_owned(),
     ];
-    let audit = audit_log::append_sql(database.dialect().messages, &rebind.audit_record());
+    let audit = audit_log::append_sql(database.dialect().messages, &rebind.audit_record(), &[]);
     script.extend(audit.map(|statement| database.dialect().fill(&statement.sql, &statement.values)));
     database.change(&script).await?;
     store.identity(Some(rebind.to)).await?;

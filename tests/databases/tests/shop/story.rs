@@ -46,7 +46,10 @@ async fn console_explains_a_disconnect_a_failed_call_and_a_crash() {
     place(&shop, "placed").await;
     assert_eq!(order(&shop, "declined", "tok_declined").await, Some(402));
     wait_until_delivered(&shop).await;
-    for (id, phase) in [("placed", "confirm"), ("declined", "cancel")] {
+    for (id, phase, state) in [
+        ("placed", "confirm", "confirmed"),
+        ("declined", "cancel", "cancelled"),
+    ] {
         let (_, listed) = shop
             .cluster
             .cli(&["txn", "list", "--label", &format!("order={id}")])
@@ -58,11 +61,11 @@ async fn console_explains_a_disconnect_a_failed_call_and_a_crash() {
             "--database",
             &shop.databases["orders"],
         ];
-        let step = &shop.cluster.cli(&get).await.1["steps"][0];
-        assert_eq!(
-            [&step["name"], &step["phase"], &step["state"]],
-            ["payment", phase, "done"]
-        );
+        eventually("the delivery is reported", async || {
+            let step = &shop.cluster.cli(&get).await.1["steps"][0];
+            ([&step["name"], &step["phase"], &step["state"]] == ["payment", phase, state]).then_some(())
+        })
+        .await;
     }
     let scrapes = [0, 1].map(async |number| {
         Scrape::take(&shop.ports[&("orders", number)].address())
@@ -115,8 +118,7 @@ async fn console_explains_a_disconnect_a_failed_call_and_a_crash() {
         )
         .await;
 
-    // The try waits, so the crash leaves an intent and no prepared branch. An earlier cancel must not wait as well,
-    // because the overview shows one problem for each database.
+    // The try waits, so the crash leaves an intent and no prepared branch.
     wait_until_delivered(&shop).await;
     let mut payments = shop.connect("payments").await;
     sqlx::raw_sql("BEGIN; LOCK TABLE ledger")

@@ -16,8 +16,8 @@ use synod_processes::process::{ChildProcess, command};
 use shop::{MARKUP, Shop};
 use webdriver::{Browser, ENTER, TAB};
 
-/// Upper bound on the tab stops that precede an element.
-const MAX_TAB_STOPS: usize = 30;
+/// Upper bound on the tab stops that precede an element. Each part of a date is one.
+const MAX_TAB_STOPS: usize = 50;
 
 /// The steps share a cluster and a browser, which are slow to start.
 #[tokio::test(flavor = "multi_thread")]
@@ -98,7 +98,7 @@ async fn every_page_renders(browser: &Browser, shop: &Shop) {
         format!("order={MARKUP}"),
         format!("the card {MARKUP} was declined"),
     );
-    let pages: [(&str, &str, &[&str]); 12] = [
+    let pages: [(&str, &str, &[&str]); 15] = [
         ("overview", "/", &["has 1 dead letter", "ledger<i>"]),
         ("transactions", "/transactions", &["order=o-16", &label]),
         ("aborted", "/transactions?filter=aborted", &[&declined]),
@@ -109,8 +109,23 @@ async fn every_page_renders(browser: &Browser, shop: &Shop) {
             &["Nothing is in doubt"],
         ),
         (
+            "prefix",
+            "/transactions?search=o-1&from=2020-01-01T00:00",
+            &["No exact match", "order=o-16", "order=o-17"],
+        ),
+        (
+            "time-range",
+            "/transactions?to=2020-01-01T00:00",
+            &["The history has no such transaction"],
+        ),
+        (
+            "attention",
+            "/transactions?filter=attention",
+            &["has 1 dead letter"],
+        ),
+        (
             "no-match",
-            "/transactions?search=order%3Do-1",
+            "/transactions?search=order%3Do-2",
             &["The history has no such transaction"],
         ),
         (
@@ -176,7 +191,7 @@ async fn keyboard_reaches_pages_and_commands(browser: &Browser, shop: &Shop) {
     browser
         .wait_for("location.search.includes('o-17') && document.readyState === 'complete'")
         .await;
-    activate(browser, &shop.slow.to_string()).await;
+    activate(browser, "order=o-17").await;
     browser.wait_for_text("This transaction was slow").await;
 
     browser.open(&format!("{}/locks", shop.url)).await;

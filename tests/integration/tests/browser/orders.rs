@@ -3,8 +3,10 @@
 
 use serde_json::{Value, json};
 use synod::TransactionOptions;
+use synod::outbox::{Admin, MessageFilter, MessageState};
+use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
-use synod_processes::process::ChildProcess;
+use synod_processes::process::{ChildProcess, Signal};
 use synod_processes::{STEP_TIMEOUT, eventually};
 
 use crate::deployment::ShopDeployment;
@@ -31,7 +33,10 @@ async fn operator_finds_a_dead_capture_a_blocker_and_an_order_from_before_a_fail
     operator.browser.wait_for_text("The cluster is healthy").await;
     healthy_order(&operator, &shop).await;
     dead_capture(&operator, &shop).await;
+    discarded_capture(&operator, &shop).await;
     blocked_order(&operator, &shop).await;
+    unshipped_order(&operator, &mut shop).await;
+    voided_order(&operator, &mut shop).await;
 
     let leader = shop.cluster.leader().await;
     shop.cluster.kill(leader).await;
@@ -41,7 +46,12 @@ async fn operator_finds_a_dead_capture_a_blocker_and_an_order_from_before_a_fail
     assert_eq!(operator.console.terminate().await, Some(0));
     (operator.console, operator.url) = start_console(&shop).await;
     operator.open_order("A1").await;
-    for text in ["Committed", "Try of the step payment", "Done"] {
+    for text in [
+        "Committed",
+        "Try of the step payment",
+        "Confirmed",
+        "Delivered the message",
+    ] {
         operator.browser.wait_for_text(text).await;
     }
     operator.browser.save("order-before-failover").await;
@@ -53,8 +63,21 @@ async fn operator_finds_a_dead_capture_a_blocker_and_an_order_from_before_a_fail
 async fn healthy_order(operator: &Operator, shop: &ShopDeployment) {
     place_with_retries(shop, "o-17").await;
     operator.open_order("o-17").await;
-    let is_confirmed = "[...document.querySelectorAll('td')].some((cell) => cell.innerText === 'Done')";
-    operator.browser.wait_for(is_confirmed).await;
+    operator.expect("h1", &["order=o-17"]).await;
+    operator.expect("#steps", &["Confirmed", "UTC"]).await;
+    operator
+        .expect("#messages", &["shipping", "Delivered", "UTC"])
+        .await;
+    operator
+        .expect(
+            "#timeline-0",
+            &[
+                "A branch committed in orders",
+                "A branch committed in inventory",
+                "Delivered the confirm of the step payment",
+            ],
+        )
+        .await;
     operator.save_wide_and_narrow("order-healthy").await;
     operator.browser.open(&operator.url).await;
 }
@@ -94,6 +117,92 @@ async fn dead_capture(operator: &Operator, shop: &ShopDeployment) {
     browser.wait_for(&format!("location.pathname === {path}")).await;
 }
 
+/// Continues on the page of the dead capture.
+async fn discarded_capture(operator: &Operator, shop: &ShopDeployment) {
+    let admin = Admin::outbox(&PostgresDatabase::open(&shop.databases["orders"]).await.unwrap());
+    let dead = admin
+        .list(&MessageFilter::default().state(MessageState::Dead))
+        .await
+        .unwrap();
+    admin
+        .discard(&dead[0].id, None, "ada", "paid by invoice")
+        .await
+        .unwrap();
+
+    let words = [
+        "ada discarded",
+        "paid by invoice",
+        "confirm of the step payment",
+        "UTC",
+    ];
+    operator.expect("#main > .notice", &words).await;
+    operator.expect(".title", &["Committed", "Discarded"]).await;
+    operator.expect("#steps", &["Discarded"]).await;
+    operator.expect_none(&["Confirmed", "Dead letter"]).await;
+    operator.save_wide_and_narrow("order-discarded").await;
+
+    operator.open("/audit").await;
+    operator.expect("#log-1", &words).await;
+    operator.expect("#log-1 .badge", &["Discarded"]).await;
+    operator.save_wide_and_narrow("audit-discarded").await;
+    operator.open("/transactions?search=A2").await;
+    operator.expect("#results", &["Discarded"]).await;
+}
+
+async fn unshipped_order(operator: &Operator, shop: &mut ShopDeployment) {
+    let shipping = [("shipping", 0), ("shipping", 1)];
+    shop.kill_instances(&shipping).await;
+    place_with_retries(shop, "A5").await;
+    operator.open("/").await;
+    operator
+        .expect("#health", &["A message for shipping", "is overdue"])
+        .await;
+    operator.expect("#cluster", &["Degraded"]).await;
+    operator.open("/transactions?filter=attention").await;
+    operator.expect("#results", &["order=A5", "Overdue"]).await;
+    operator.expect_none(&["order=A1", "order=A2"]).await;
+    operator.save_wide_and_narrow("orders-needing-attention").await;
+
+    operator.open_order("A5").await;
+    operator.expect("#messages", &["shipping", "Overdue"]).await;
+    operator.expect_none(&["Delivered the message"]).await;
+    operator.save_wide_and_narrow("order-unshipped").await;
+    shop.start_instances(&shipping).await;
+    operator.expect("#messages", &["shipping", "Delivered"]).await;
+}
+
+/// The initiator is killed after its try, while it waits for the reservation. No branch has prepared.
+async fn voided_order(operator: &Operator, shop: &mut ShopDeployment) {
+    let inventory = [("inventory", 0), ("inventory", 1)];
+    for instance in &inventory {
+        shop.running[instance].signal(Signal::STOP);
+    }
+    // The client stays connected, or the service would abort the transaction.
+    tokio::spawn(order(shop, "A6").send());
+    eventually("the order has reported its call", async || {
+        let (_, listed) = shop.cluster.cli(&["txn", "list", "--label", "order=A6"]).await;
+        listed.to_string().contains("/reservations").then_some(())
+    })
+    .await;
+    let orders = [("orders", 0), ("orders", 1)];
+    shop.kill_instances(&[orders, inventory].concat()).await;
+    shop.start_instances(&orders).await;
+
+    operator.open_order("A6").await;
+    operator.expect("#steps", &["Cancelled", "UTC"]).await;
+    operator
+        .expect("#main > .notice", &["Aborted: the initiator stopped"])
+        .await;
+    operator.expect_none(&["Undecided", "Confirmed"]).await;
+    operator.save_wide_and_narrow("order-voided").await;
+    let select = "SELECT operation FROM ledger WHERE reference = 'A6' ORDER BY operation";
+    let operations: Vec<String> = sqlx::query_scalar(select)
+        .fetch_all(&mut shop.connect("payments").await)
+        .await
+        .unwrap();
+    assert_eq!(operations, ["authorize", "void"]);
+}
+
 async fn blocked_order(operator: &Operator, shop: &ShopDeployment) {
     let participant = shop.cluster.participant().await;
     let holder = participant.begin_with(TransactionOptions::default().deadline(10 * STEP_TIMEOUT));
@@ -122,6 +231,7 @@ async fn blocked_order(operator: &Operator, shop: &ShopDeployment) {
     ] {
         browser.wait_for_text(text).await;
     }
+    operator.expect_none(&["Blocked by a lock"]).await;
     operator.save_wide_and_narrow("order-blocked").await;
     browser.click("#lock-waits a").await;
     browser.wait_for_text("The transaction is still running").await;
@@ -147,6 +257,29 @@ impl Operator {
         self.browser
             .wait_for("location.pathname.startsWith('/transactions/')")
             .await;
+    }
+
+    async fn open(&self, path: &str) {
+        self.browser.open(&format!("{}{path}", self.url)).await;
+    }
+
+    /// Waits until the first element that matches a CSS selector has all of these texts.
+    async fn expect(&self, selector: &str, texts: &[&str]) {
+        let shown = format!("document.querySelector({})?.innerText", json!(selector));
+        self.browser
+            .wait_for(&format!(
+                "{}.every((text) => {shown}.includes(text))",
+                json!(texts)
+            ))
+            .await;
+    }
+
+    async fn expect_none(&self, texts: &[&str]) {
+        let page = self.browser.evaluate("document.body.innerText").await.to_string();
+        assert!(
+            !texts.iter().any(|text| page.contains(text)),
+            "one of {texts:?} is on {page}"
+        );
     }
 
     async fn save_wide_and_narrow(&self, name: &str) {
@@ -184,13 +317,12 @@ async fn place_with_retries(shop: &ShopDeployment, id: &str) {
 }
 
 async fn place(shop: &ShopDeployment, id: &str) -> u16 {
+    order(shop, id).send().await.unwrap().status().as_u16()
+}
+
+fn order(shop: &ShopDeployment, id: &str) -> reqwest::RequestBuilder {
     let order = json!({ "id": id, "sku": "nut", "quantity": 1, "card": "tok_visa" });
     post(&shop.urls["orders"], "orders", &order)
-        .send()
-        .await
-        .unwrap()
-        .status()
-        .as_u16()
 }
 
 fn post(url: &str, path: &str, body: &Value) -> reqwest::RequestBuilder {

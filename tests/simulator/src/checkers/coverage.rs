@@ -57,6 +57,8 @@ const REQUIRED: &[CoveragePoint] = &[
     ("sent", "snapshot chunk request"),
     ("request", "proposal with a report"),
     ("request", "progress of a slow transaction"),
+    ("request", "report of delivered messages"),
+    ("request", "inquiry about a cancelled step"),
     ("request", "shared branches with a report"),
     ("response", "attached"),
     ("response", "decided committed"),

@@ -20,12 +20,16 @@ pub fn report() -> EncodedReport {
     report.encode(1_000)
 }
 
-/// Returns the coverage point of a request that has a report.
+/// Returns the coverage point of a request that is sent for the history, or has a report.
 pub(super) fn on_request(request: &SessionRequest) -> Option<&'static str> {
     let (report, point) = match request {
         SessionRequest::Decide { report, .. } => (report, "proposal with a report"),
         SessionRequest::PrepareAndDecide { report, .. } => (report, "shared branches with a report"),
         SessionRequest::Progress(progress) => (&progress.report, "progress of a slow transaction"),
+        SessionRequest::MessagesDelivered { .. } => return Some("report of delivered messages"),
+        SessionRequest::Inquire { branch, .. } if *branch == branch.gtid.placeholder_branch() => {
+            return Some("inquiry about a cancelled step");
+        }
         _ => return None,
     };
     has_marker(report.as_bytes()).then_some(point)

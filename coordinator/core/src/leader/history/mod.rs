@@ -1,12 +1,13 @@
 //! The leader's history of decided and slow transactions, with their initiators' reports. See [`synod_proto::history`].
 //!
-//! It is diagnostic state: no decision reads it, and each leader starts its own. It consists of three ring buffers.
-//! Fast commits are nearly all of the traffic and have one to themselves, and so has the progress of slow
-//! transactions. Neither can evict the slow, aborted and retried transactions in the third.
+//! It is diagnostic state: no decision reads it, and each leader starts its own. It consists of four ring buffers.
+//! Fast commits are nearly all of the traffic and have one to themselves, and so have the progress of slow
+//! transactions and the events after outcomes. None can evict the slow, aborted and retried transactions in the fourth.
 //!
 //! Recording only appends, and has no index to maintain. A transaction may therefore have several entries: for its
 //! progress, for its decision, and for each request that arrived afterwards with a report. `query` scans and merges them.
 
+mod events;
 mod query;
 mod ring;
 
@@ -14,16 +15,20 @@ use super::{LeaderContext, LeaderState};
 use crate::time::Timestamp;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
+use events::{EventEntry, EventRing};
 use ring::{AbortDetails, EntryKind, HistoryEntry, HistoryRing};
 use synod_proto::auth::{Identity, Principal};
-use synod_proto::history::{EncodedReport, ReportSummary, TransactionReport};
+use synod_proto::history::{
+    DeliveryReport, EncodedReport, HistoryEventKind, ReportSummary, TransactionReport,
+};
 use synod_proto::ids::{Gtid, ResourceId, UnixMillis};
 use synod_proto::limits::MAX_BRANCHES;
 use synod_proto::routing::RoutedBranch;
 use synod_proto::session::{AbortCause, AbortKind, Decision, OnePhaseOutcome, Progress};
 
-/// Progress gets this fraction of the history's size. The other two rings share the rest equally.
-const PROGRESS_DIVISOR: usize = 8;
+/// Progress and events get these fractions of the history's size. The other two rings share the rest equally.
+const PROGRESS_DIVISOR: usize = 10;
+const EVENTS_DIVISOR: usize = 5;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
@@ -33,6 +38,7 @@ pub(crate) struct History {
     progress: HistoryRing,
     fast: HistoryRing,
     notable: HistoryRing,
+    events: EventRing,
 }
 
 /// A report that is waiting for its transaction's outcome.
@@ -77,7 +83,10 @@ impl History {
     }
 
     pub(super) fn size_bytes(&self) -> usize {
-        self.progress.size_bytes() + self.fast.size_bytes() + self.notable.size_bytes()
+        self.progress.size_bytes()
+            + self.fast.size_bytes()
+            + self.notable.size_bytes()
+            + self.events.size_bytes()
     }
 
     /// Appends an entry to its ring. `max_bytes` is the size of the whole history.
@@ -85,10 +94,14 @@ impl History {
         let progress_bytes = max_bytes / PROGRESS_DIVISOR;
         let ring = match entry.kind {
             EntryKind::Progress(_) => return self.progress.push(entry, report, progress_bytes),
-            EntryKind::Commit if entry.previous().is_none() && !entry.is_slow() => &mut self.fast,
-            EntryKind::Commit | EntryKind::Abort(_) => &mut self.notable,
+            EntryKind::Commit { .. } if entry.previous().is_none() && !entry.is_slow() => &mut self.fast,
+            EntryKind::Commit { .. } | EntryKind::Abort(_) => &mut self.notable,
         };
-        ring.push(entry, report, (max_bytes - progress_bytes) / 2);
+        ring.push(
+            entry,
+            report,
+            (max_bytes - progress_bytes - max_bytes / EVENTS_DIVISOR) / 2,
+        );
     }
 
     fn next_number(&mut self) -> u64 {
@@ -106,7 +119,7 @@ impl LeaderState {
         self.is_serving.then(|| core::mem::take(&mut self.history))
     }
 
-    /// Appends a decision to the history. `branches` are those of the proposal, and are read only after an abort.
+    /// Appends a decision to the history. `branches` are those of the proposal.
     pub(super) fn record_history(
         &mut self,
         cx: &LeaderContext<'_>,
@@ -119,7 +132,9 @@ impl LeaderState {
             return;
         }
         let kind = match event.decision {
-            Decision::Committed => EntryKind::Commit,
+            Decision::Committed => EntryKind::Commit {
+                branch_count: branches.count(),
+            },
             Decision::Aborted(cause) => EntryKind::Abort(self.abort_details(event.gtid, cause, branches)),
             Decision::Mismatch | Decision::Expired | Decision::Done => return,
         };
@@ -154,7 +169,7 @@ impl LeaderState {
         let encoded = report.encoded.as_bytes();
         let kind = match progress.one_phase {
             None | Some(OnePhaseOutcome::Unknown) => EntryKind::Progress(progress.lock_wait.map(Box::new)),
-            Some(OnePhaseOutcome::Committed) => EntryKind::Commit,
+            Some(OnePhaseOutcome::Committed) => EntryKind::Commit { branch_count: 0 },
             Some(OnePhaseOutcome::Aborted) => {
                 let reason = TransactionReport::decode(encoded)
                     .unwrap_or_default()
@@ -175,6 +190,37 @@ impl LeaderState {
         };
         self.history
             .push(entry, encoded, cx.config.limits.max_history_bytes);
+    }
+
+    pub(super) fn record_deliveries(
+        &mut self,
+        cx: &LeaderContext<'_>,
+        resource: ResourceId,
+        reports: Vec<DeliveryReport>,
+    ) {
+        for DeliveryReport { message, age_ms } in reports {
+            if self.check_not_from_future(cx, message.gtid).is_ok() {
+                let at = cx.now.wall.minus(age_ms.into());
+                self.record_event(cx, resource, at, HistoryEventKind::Delivered(Box::new(message)));
+            }
+        }
+    }
+
+    pub(super) fn record_event(
+        &mut self,
+        cx: &LeaderContext<'_>,
+        resource: ResourceId,
+        at: UnixMillis,
+        kind: HistoryEventKind,
+    ) {
+        let entry = EventEntry {
+            number: self.history.next_number(),
+            resource,
+            at,
+            kind,
+        };
+        let max_bytes = cx.config.limits.max_history_bytes / EVENTS_DIVISOR;
+        self.history.events.push(entry, max_bytes);
     }
 
     /// Collects the databases of an aborted transaction, which its outcome record does not have.

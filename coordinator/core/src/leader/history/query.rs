@@ -10,8 +10,8 @@ use crate::state_machine::queries::page_length;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use synod_proto::history::{
-    HistoryCoverage, HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, Label, LockWait, MAX_ATTEMPTS,
-    SpanKind, TimelineSpan, TransactionReport,
+    HistoryCoverage, HistoryEvent, HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, Label, LockWait,
+    MAX_ATTEMPTS, MAX_EVENTS, SpanKind, TimelineSpan, TransactionReport,
 };
 use synod_proto::ids::{Gtid, UnixMillis};
 
@@ -22,10 +22,14 @@ const MAX_PAGE_ITEMS: usize = 8_192;
 
 impl History {
     pub(crate) fn query(&self, query: &HistoryQuery, databases: &DatabaseRegistry) -> HistoryPage {
-        let mut followed_up_to = 0;
-        let records = match query {
+        let mut result = match query {
             HistoryQuery::Attempts(gtid) => {
-                page(self.records_of(&self.attempts(*gtid), databases).into_values())
+                let attempts = self.attempts(*gtid);
+                HistoryPage {
+                    records: page(self.records_of(&attempts, databases).into_values()),
+                    events: self.events_of(&attempts, databases),
+                    ..HistoryPage::default()
+                }
             }
             HistoryQuery::Search {
                 labels,
@@ -35,30 +39,53 @@ impl History {
             } => {
                 let max_count = page_length(*max_count).min(MAX_PAGE_RECORDS);
                 let found = self.search(labels, *filter, *after, max_count);
-                page(self.records_of(&found, databases).into_values().rev())
+                HistoryPage {
+                    records: page(self.records_of(&found, databases).into_values().rev()),
+                    ..HistoryPage::default()
+                }
             }
             HistoryQuery::Follow { since, after } => {
-                let after = if *since == self.since { *after } else { 0 };
-                let rings = [&self.progress, &self.fast, &self.notable];
-                let mut entries = Vec::from_iter(
-                    rings
-                        .iter()
-                        .flat_map(|ring| ring.after(after).take(MAX_PAGE_RECORDS)),
-                );
-                entries.sort_unstable_by_key(|stored| stored.entry.number);
-                let records = page(entries.iter().map(|stored| [record(*stored, databases)]));
-                let last = entries[..records.len()].last();
-                followed_up_to = last.map_or(self.entry_count, |stored| stored.entry.number);
-                records
+                self.follow(if *since == self.since { *after } else { 0 }, databases)
             }
         };
-        let coverage = HistoryCoverage {
+        result.coverage = HistoryCoverage {
             since: self.since,
             fast_evicted_up_to: self.fast.evicted_up_to(),
             notable_evicted_up_to: self.notable.evicted_up_to(),
-            followed_up_to,
+            ..result.coverage
         };
-        HistoryPage { records, coverage }
+        result
+    }
+
+    /// Returns what has a number above `after`, up to the one at which the records or the events fill a page.
+    fn follow(&self, after: u64, databases: &DatabaseRegistry) -> HistoryPage {
+        let last_event = self.events.after(after).nth(MAX_EVENTS - 1);
+        let mut followed_up_to = last_event.map_or(self.entry_count, |event| event.number);
+        // One entry more than fits shows where a full page ends.
+        let rings = [&self.progress, &self.fast, &self.notable];
+        let mut entries = Vec::from_iter(
+            rings
+                .iter()
+                .flat_map(|ring| ring.after(after).take(MAX_PAGE_RECORDS + 1)),
+        );
+        entries.retain(|stored| stored.entry.number <= followed_up_to);
+        entries.sort_unstable_by_key(|stored| stored.entry.number);
+        let records = page(entries.iter().map(|stored| [record(*stored, databases)]));
+        if let Some(omitted) = entries.get(records.len()) {
+            followed_up_to = omitted.entry.number - 1;
+        }
+        let events = self
+            .events
+            .after(after)
+            .take_while(|event| event.number <= followed_up_to);
+        HistoryPage {
+            records,
+            events: events.map(|event| event.to_event(databases)).collect(),
+            coverage: HistoryCoverage {
+                followed_up_to,
+                ..HistoryCoverage::default()
+            },
+        }
     }
 
     /// Returns whether this position is in this history, and before its end.
@@ -145,6 +172,18 @@ impl History {
         chains.chain([gtid]).collect()
     }
 
+    fn events_of(&self, gtids: &BTreeSet<Gtid>, databases: &DatabaseRegistry) -> Vec<HistoryEvent> {
+        let entries = self
+            .events
+            .after(0)
+            .filter(|entry| gtids.contains(&entry.kind.gtid()));
+        let mut events = Vec::new();
+        for entry in entries.take(MAX_EVENTS) {
+            entry.to_event(databases).merge_into(&mut events);
+        }
+        events
+    }
+
     fn records_of(
         &self,
         gtids: &BTreeSet<Gtid>,
@@ -224,6 +263,10 @@ fn record(stored: StoredEntry<'_>, databases: &DatabaseRegistry) -> HistoryRecor
         gtid: entry.gtid,
         is_decided,
         is_one_phase: entry.is_one_phase,
+        branch_count: match entry.kind {
+            EntryKind::Commit { branch_count } => branch_count.try_into().unwrap_or(u32::MAX),
+            EntryKind::Progress(_) | EntryKind::Abort(_) => 0,
+        },
         cause: abort.map(|abort| abort.cause.clone()),
         cause_database: abort.and_then(|abort| Some(databases.get(abort.cause_database?))),
         recorded_at: entry.recorded_at,

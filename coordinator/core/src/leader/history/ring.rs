@@ -30,7 +30,9 @@ pub(super) struct HistoryEntry {
 pub(super) enum EntryKind {
     /// With a lock wait, if there is one.
     Progress(Option<Box<(ResourceId, Blocker)>>),
-    Commit,
+    Commit {
+        branch_count: usize,
+    },
     Abort(Box<AbortDetails>),
 }
 
@@ -45,7 +47,7 @@ impl HistoryEntry {
     pub(super) fn abort(&self) -> Option<&AbortDetails> {
         match &self.kind {
             EntryKind::Abort(details) => Some(details),
-            EntryKind::Progress(_) | EntryKind::Commit => None,
+            EntryKind::Progress(_) | EntryKind::Commit { .. } => None,
         }
     }
 
@@ -79,7 +81,7 @@ impl HistoryEntry {
                 Blocker::Other(text) => size_of_val(&**wait) + text.len(),
                 Blocker::Transaction(_) => size_of_val(&**wait),
             },
-            EntryKind::Progress(None) | EntryKind::Commit => 0,
+            EntryKind::Progress(None) | EntryKind::Commit { .. } => 0,
         };
         size_of::<(Self, Range<u64>)>() + boxed_bytes
     }

@@ -4,8 +4,10 @@ use super::voting::{hosted, request as prepare_and_decide, voting};
 use super::*;
 use synod_proto::auth::{Role, Subject};
 use synod_proto::history::{
-    Blocker, HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord, SLOW_US, SpanKind, TransactionReport,
+    Blocker, DeliveryReport, HistoryEventKind, HistoryFilter, HistoryPage, HistoryQuery, HistoryRecord,
+    MessagePurpose, PublishedMessage, SLOW_US, SpanKind, TransactionReport,
 };
+use synod_proto::ids::MessageId;
 use synod_proto::session::{Progress, Vote};
 
 fn report(label: &str, previous: Option<Gtid>) -> TransactionReport {
@@ -42,6 +44,24 @@ pub(super) fn lock_wait(gtid: Gtid, blocker: Gtid) -> SessionRequest {
         lock_wait: Some((DATABASE, Blocker::Transaction(blocker))),
         one_phase: None,
     })
+}
+
+/// Reports deliveries that took place 5 ms ago.
+fn deliveries(gtid: Gtid, purpose: MessagePurpose, count: u8) -> SessionRequest {
+    let report = |number| DeliveryReport {
+        message: PublishedMessage {
+            gtid,
+            id: MessageId([number; 16]),
+            consumer: "shipping".into(),
+            topic: "orders".into(),
+            purpose,
+        },
+        age_ms: 5,
+    };
+    SessionRequest::MessagesDelivered {
+        resource: DATABASE,
+        reports: (0..count).map(report).collect(),
+    }
 }
 
 fn gtids(records: &[HistoryRecord]) -> Vec<Gtid> {
@@ -235,6 +255,76 @@ fn follower_gets_each_entry_once_and_can_tell_that_some_were_evicted() {
     bench.decide_with(&of(at(200, 1), commit(&[1])), EncodedReport::NONE);
     let page = bench.history(HistoryQuery::Follow { since, after });
     assert_eq!((page.records.len(), page.coverage.followed_up_to), (0, after + 1));
+}
+
+#[test]
+fn only_acknowledged_commits_and_reported_deliveries_become_events() {
+    let mut bench = serving();
+    bench.decide_with(&commit(&[1, 2]), EncodedReport::NONE);
+    let machine = bench.replica.machine().clone();
+    for branch in [branch(1), branch(1), branch(3)] {
+        bench.request_and_sync(
+            SESSION,
+            SessionRequest::Acknowledge {
+                branch,
+                resource: DATABASE,
+            },
+        );
+    }
+    for (purpose, count) in [
+        (MessagePurpose::Application, 128),
+        (MessagePurpose::Confirm, 1),
+        (MessagePurpose::Confirm, 1),
+    ] {
+        assert_eq!(
+            bench.request_and_sync(SESSION, deliveries(gtid(), purpose, count)),
+            []
+        );
+    }
+    assert_eq!(*bench.replica.machine(), machine);
+    let page = bench.history(HistoryQuery::Attempts(gtid()));
+    let [first, messages @ .., last] = &page.events[..] else {
+        panic!("{page:?}")
+    };
+    assert_eq!(page.records[0].branch_count, 2);
+    assert_eq!(first.kind, HistoryEventKind::BranchCommitted(branch(1)));
+    assert_eq!(messages.len(), 100);
+    assert_eq!(
+        (last.kind.message().unwrap().purpose, last.at),
+        (MessagePurpose::Confirm, bench.now.wall.minus(5))
+    );
+}
+
+#[test]
+fn follower_gets_each_event_once_whichever_kind_of_entry_fills_its_page() {
+    for events_per_record in [1, 7] {
+        let mut bench = serving();
+        for gtid in (0..300).map(|offset_ms| at(offset_ms, 1)) {
+            bench.send_request(progress(gtid, report("order=17", None)));
+            bench.send_request(deliveries(gtid, MessagePurpose::Application, events_per_record));
+        }
+        let (mut since, mut after) = (UnixMillis(1), 0);
+        for _ in 0..3 {
+            let page = bench.history(HistoryQuery::Follow { since, after });
+            since = page.coverage.since;
+            after += (page.records.len() + page.events.len()) as u64;
+            assert_eq!(page.coverage.followed_up_to, after);
+        }
+        assert_eq!(after, 300 * (1 + u64::from(events_per_record)));
+    }
+}
+
+#[test]
+fn t6_inquiry_without_a_branch_logs_the_abort_after_the_deadline_and_is_never_in_doubt() {
+    let mut bench = serving();
+    let inquiry = inquire(gtid().placeholder_branch(), WALL.plus(10_000));
+    bench.request_and_sync(SESSION, inquiry.clone());
+    assert_eq!(bench.attempts(gtid()), []);
+    bench.wait_and_sync(11_000_000);
+    bench.request_and_sync(SESSION, inquiry);
+    let [aborted] = bench.attempts(gtid()).try_into().unwrap();
+    assert_eq!(aborted.cause.unwrap().kind, AbortKind::Deadline);
+    assert_eq!(aborted.databases, []);
 }
 
 #[test]

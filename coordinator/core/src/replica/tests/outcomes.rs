@@ -125,7 +125,7 @@ fn b9_commit_after_an_inquiry_abort_is_aborted() {
         bench.sync(&out).responses,
         [inquiry_response(branch(1), InquiryResult::Aborted)]
     );
-    let text = "a prepared branch inquired, and no outcome was decided by the deadline";
+    let text = "a participant inquired, and no outcome was decided by the deadline";
     let aborted = Decision::Aborted(AbortCause::new(AbortKind::Deadline, text));
     assert_eq!(
         bench.decide(1, &commit(&[1])),

@@ -15,6 +15,7 @@ mod denials;
 mod failover;
 mod lost_initiator;
 mod random;
+mod reports;
 mod requests;
 
 pub(super) const CLUSTER_ID: ClusterId = ClusterId([1; 16]);

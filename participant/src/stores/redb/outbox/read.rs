@@ -48,11 +48,13 @@ impl QueueReader {
             }
             if row.is_ready(now) && !excluded_rows.contains(&(sequence, &*row.id)) {
                 let (failed_count, requeue_count) = (row.failed_count, row.requeue_count);
+                let gtid = row.gtid;
                 let delivery = self.delivery(row)?;
                 byte_count += delivery.body.len();
                 messages.push(QueuedMessage {
                     sequence,
                     delivery,
+                    gtid,
                     failed_count,
                     requeue_count,
                 });

@@ -2,6 +2,7 @@
 
 use ::redb::WriteTransaction;
 use serde::{Deserialize, Serialize};
+use synod_proto::history::PublishedMessage;
 use synod_proto::ids::{Sequence, UnixMillis};
 
 use super::tables::{MessageContent, MessageRow, QueueWriter, RowState};
@@ -100,6 +101,7 @@ pub(crate) fn change(
     tx: &WriteTransaction,
     change: &AdminChange,
     audit_record: &str,
+    deleted: &[PublishedMessage],
     now: UnixMillis,
 ) -> Result<u64, AccessError> {
     let mut tables = QueueWriter::for_writing(tx)?;
@@ -133,7 +135,7 @@ pub(crate) fn change(
         AdminChange::Subscribe(queue) => changed_count = tables.subscribe(queue)?.into(),
         AdminChange::Unsubscribe(queue) => changed_count = tables.unsubscribe(queue)?.into(),
     }
-    append_audit_record(tx, now, audit_record)?;
+    append_audit_record(tx, now, audit_record, deleted)?;
     Ok(changed_count)
 }
 

@@ -7,8 +7,8 @@ use prost::Message;
 use synod_processes::certificates::identity;
 use synod_proto::command::{Command, Decide, Proposal, RequiredLock};
 use synod_proto::database::{Database, DatabaseName};
-use synod_proto::history::{Blocker, EncodedReport};
-use synod_proto::ids::{FencingToken, Gtid, RequestId, Version};
+use synod_proto::history::{Blocker, DeliveryReport, EncodedReport, MessagePurpose, PublishedMessage};
+use synod_proto::ids::{FencingToken, Gtid, MessageId, RequestId, Version};
 use synod_proto::locks::{ListKind, LockCommand, LockServiceRequest};
 use synod_proto::routing::RoutingHints;
 use synod_proto::session::{AbortCause, AbortKind, BranchVote, Progress, SessionRequest, Vote};
@@ -381,6 +381,19 @@ fn database_requests() -> Vec<Row> {
                 lock_wait: Some((target.resource(), Blocker::Transaction(target.voting))),
                 one_phase: None,
             }))
+        }),
+        row("messages_delivered", OWNER, Effect::Write, |target| {
+            let message = PublishedMessage {
+                gtid: target.undecided,
+                id: MessageId([1; 16]),
+                consumer: "shipping".to_owned(),
+                topic: "orders".to_owned(),
+                purpose: MessagePurpose::Application,
+            };
+            session(SessionRequest::MessagesDelivered {
+                resource: target.resource(),
+                reports: vec![DeliveryReport { message, age_ms: 0 }],
+            })
         }),
         row("inquire: undecided", OWNER_OR_OPERATOR, Effect::Write, |target| {
             session(target.inquire(target.undecided))

@@ -57,6 +57,7 @@ pub(super) struct TargetState {
     in_doubt: Vec<v1::InDoubtTransaction>,
     /// Of the undecided transaction.
     lock_waits: Vec<v1::HistoryLockWait>,
+    events: Vec<v1::HistoryEvent>,
     /// During a restore: whether the database has yet to report.
     is_unreported: Option<bool>,
     /// Names and owners.
@@ -191,19 +192,25 @@ impl Target {
         };
         let audit_page = v1::ListAuditRecordsRequest {
             before: None,
+            gtid: None,
             max_count: 1,
         };
         let attempts = v1::ListHistoryRequest {
             gtid: Some(self.undecided.into()),
             ..Default::default()
         };
-        let attempts = admin.list_history(attempts).await.unwrap().into_inner().records;
+        let attempts = admin.list_history(attempts).await.unwrap().into_inner();
         let leases = self.leases(matrix).await.into_iter();
         TargetState {
             outcomes,
             committed,
             in_doubt: in_doubt.transactions,
-            lock_waits: attempts.into_iter().flat_map(|one| one.lock_waits).collect(),
+            events: attempts.events,
+            lock_waits: attempts
+                .records
+                .into_iter()
+                .flat_map(|one| one.lock_waits)
+                .collect(),
             is_unreported: in_doubt
                 .restore
                 .map(|restore| restore.unreported.iter().any(|one| self.is_own(&one.resource))),

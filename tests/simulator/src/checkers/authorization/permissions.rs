@@ -23,9 +23,10 @@ pub(super) fn role_permits(role: Role, request: &SessionRequest) -> bool {
         | SessionRequest::Acknowledge { .. }
         | SessionRequest::Hazard { .. }
         | SessionRequest::Proved { .. } => OWNERS,
-        SessionRequest::PrepareAndDecide { .. } | SessionRequest::Voted(_) | SessionRequest::Progress(_) => {
-            &[Service]
-        }
+        SessionRequest::PrepareAndDecide { .. }
+        | SessionRequest::Voted(_)
+        | SessionRequest::Progress(_)
+        | SessionRequest::MessagesDelivered { .. } => &[Service],
         SessionRequest::Decide { command, .. } => match Decide::decode(command).map(|one| one.proposal) {
             Ok(Proposal::Abort { cause, .. }) => match cause.kind {
                 AbortKind::Operator => &[Operator],
@@ -62,6 +63,7 @@ pub(super) fn databases(request: &SessionRequest) -> Vec<ResourceId> {
         SessionRequest::Inquire { resource, .. }
         | SessionRequest::Acknowledge { resource, .. }
         | SessionRequest::Hazard { resource, .. }
+        | SessionRequest::MessagesDelivered { resource, .. }
         | SessionRequest::Proved { resource, .. } => vec![*resource],
         _ => Vec::new(),
     }

@@ -247,7 +247,7 @@ impl Workload for MessagingWorkload {
 /// Returns the messages that a sender's audit log lists as discarded for a consumer.
 fn discarded(store: &RedbDatabase, consumer: &str) -> Result<BTreeSet<String>, ResourceError> {
     let tables = store.outbox_tables();
-    let records = tables.audit_log(None, 10_000).now_or_never();
+    let records = tables.audit_log(None, None, 10_000).now_or_never();
     let records = records.expect("a simulated database does not wait")?;
     let reason = format!("{DISCARD_REASON} {consumer} ");
     let ids = records.iter().filter_map(|record| {

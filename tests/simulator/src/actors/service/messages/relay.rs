@@ -17,7 +17,8 @@ use synod::outbox::{Delivery, SendError, SendErrorKind};
 use synod::resource::ResourceError;
 use synod_coordinator_core::random::Random;
 use synod_participant_core::Timestamp;
-use synod_participant_core::relay::{Operation, Relay, RelayResults, RunId};
+use synod_participant_core::relay::{Operation, QueuedMessage, Relay, RelayResults, RunId};
+use synod_participant_core::session::SessionInput;
 use synod_proto::ids::Sequence;
 
 /// Share of the runs that arrive again much later, as from a relay that was paused, in parts per million.
@@ -152,7 +153,19 @@ impl SimRelay {
             },
         });
         self.in_flight.borrow_mut().remove(&id);
+        self.report_deliveries(process, id, &result);
         self.core.borrow_mut().on_sent(process.now(), id, result);
+    }
+
+    fn report_deliveries(&self, process: &ProcessState, id: RunId, result: &Result<(), SendError>) {
+        let mut messages = Vec::new();
+        for QueuedMessage { gtid, delivery, .. } in self.core.borrow().delivered_by(id, result) {
+            messages.extend(self.queue.published_message(*gtid, &delivery.id, &delivery.key));
+        }
+        if !messages.is_empty() {
+            let resource = process.own_store().resource;
+            process.input(SessionInput::MessagesDelivered { resource, messages });
+        }
     }
 
     /// Calls the inbox. Without a response, the call times out or its connection breaks.

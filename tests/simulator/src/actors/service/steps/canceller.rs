@@ -10,6 +10,7 @@ use synod::outbox::DeadLetterPolicy;
 use synod::resource::{BranchState, ResourceError, ResourceManager as _};
 use synod::steps::StepStore as _;
 use synod::steps::simulation;
+use synod_participant_core::session::SessionInput;
 use synod_participant_core::step::{StepId, plan_cancellations};
 
 /// The interval between two rounds is drawn up to this, so that rounds coincide with every stage of a step.
@@ -62,7 +63,15 @@ impl SimSteps {
                     topic_of(id)
                 });
             self.count(match cancelling.await? {
-                Some(_) => self.cause_of_cancellation(&id, &released),
+                Some(_) => {
+                    let intent = intents.iter().find(|intent| intent.id == id);
+                    process.input(SessionInput::StepCancelled {
+                        gtid: id.branch.gtid,
+                        resource: store.resource,
+                        deadline: intent.expect("only an intent is cancelled").deadline,
+                    });
+                    self.cause_of_cancellation(&id, &released)
+                }
                 None => match store.redb.status(&branch).await? {
                     BranchState::Prepared => "canceller skipped an in-doubt intent",
                     _ => "canceller found an intent taken",
