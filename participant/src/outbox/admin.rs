@@ -19,6 +19,10 @@ use crate::transaction::AsDatabase;
 /// Number of rows that one transaction changes. Keeps it short, since relays may wait for its locks.
 const PAGE_SIZE: usize = 500;
 
+/// Number of messages of global transactions that get their own audit record when a consumer is unsubscribed, so that
+/// their transactions show the discard. Many more would evict the rest of the audit log.
+const MAX_ITEMIZED_DISCARDS: usize = 500;
+
 /// Inspects and changes the messages stored in a database. It implements `synod outbox` and `synod inbox`.
 ///
 /// It works on the tables, so it can be used in any process, whether or not a relay is running. Each change is written
@@ -280,6 +284,7 @@ impl Admin {
                 .await?;
         }
         let mut count = 0;
+        let mut itemized_count = 0;
         for state in [MessageState::Scheduled, MessageState::Pending, MessageState::Dead] {
             let mut filter = MessageFilter {
                 consumer: Some(consumer.to_owned()),
@@ -291,7 +296,18 @@ impl Admin {
             let mut page = self.page(&filter).await?;
             while let Some(last) = page.last() {
                 filter.after = last.sequence;
-                count += self.delete(&page, "discarded", author, reason).await?;
+                let mut bulk = Vec::new();
+                for message in page {
+                    if message.gtid.is_some() && itemized_count < MAX_ITEMIZED_DISCARDS {
+                        itemized_count += 1;
+                        count += self.delete(&[message], "discarded", author, reason).await?;
+                    } else {
+                        bulk.push(message);
+                    }
+                }
+                if !bulk.is_empty() {
+                    count += self.delete(&bulk, "discarded", author, reason).await?;
+                }
                 page = self.page(&filter).await?;
             }
         }

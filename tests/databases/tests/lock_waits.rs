@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use synod::outbox::{Admin, Consumer, Message, MessageFilter, Outbox, sink_fn};
+use synod::outbox::{Admin, Consumer, Message, MessageFilter, Outbox, OutboxStore as _, sink_fn};
 use synod::resource::{Blocker, BranchContext, ResourceManager as _};
 use synod_processes::eventually;
 use tokio::task::JoinHandle;
@@ -142,5 +142,18 @@ async fn message_has_the_gtid_of_its_own_branch_only() {
             .into_iter()
             .map(|message| message.gtid);
         assert_eq!(Vec::from_iter(gtids), expected);
+    }
+
+    // Each discard is found by its transaction.
+    assert_eq!(
+        admin
+            .unsubscribe("billing", None, "ada", "retired")
+            .await
+            .unwrap(),
+        5
+    );
+    for (selected, count) in [(first, 2), (second, 2), (None, 6)] {
+        let records = store.outbox_tables().audit_log(selected, None, 10).await.unwrap();
+        assert_eq!(records.len(), count, "{records:?}");
     }
 }

@@ -150,7 +150,11 @@ pub async fn wait_for_listener(process: &mut process::ChildProcess, address: &st
     .await;
 }
 
-async fn eventually_within<T>(limit: Duration, what: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
+pub async fn eventually_within<T>(
+    limit: Duration,
+    what: &str,
+    mut poll: impl AsyncFnMut() -> Option<T>,
+) -> T {
     let deadline = Instant::now() + limit;
     loop {
         // A poll that times out is treated as `None`.

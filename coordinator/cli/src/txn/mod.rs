@@ -16,7 +16,7 @@ use history::Attempts;
 use serde::Serialize;
 use serde_json::json;
 use std::fmt;
-use synod_console::story::is_branch_of_steps;
+use synod_console::story::{Story, UNLOGGED_COMMIT, is_branch_of_steps};
 use synod_proto::history::{HistoryFilter, HistoryRecord, Label};
 use synod_proto::ids::{CallId, DECIDED_BY_DATABASE, ExecutionId, Gtid};
 use synod_proto::session::{
@@ -275,13 +275,22 @@ fn get(requested: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Resul
             },
         };
     }
+    let record = attempts.records.iter().find(|record| record.gtid == gtid);
+    let story = client::block_on(async {
+        let sources = sources.open(&client_args.endpoints)?;
+        let stories =
+            Story::read_request(&sources, (gtid, outcome), &attempts.records, &attempts.events).await;
+        match stories[0].1.contradicts(&status, record) {
+            true => Err(CliError::new(ExitKind::NoOutcome, UNLOGGED_COMMIT)),
+            false => Ok(story::StoryRows::new(stories)),
+        }
+    })?;
     let shown = one_phase.map_or(gtid, HistoryRecord::display_gtid);
     let mut transaction = transaction(shown, status.clone(), None);
     if !is_logged_commit && !client_args.json {
         let manner = if is_one_phase { " in one phase" } else { "" };
         print(&format!("{shown}: {}{manner}\n", transaction.status))?;
     }
-    let record = attempts.records.iter().find(|record| record.gtid == gtid);
     let root_cause = record.and_then(history::root_cause);
     match &status {
         TransactionStatus::Committed { branches, .. } => {
@@ -293,9 +302,6 @@ fn get(requested: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Resul
         TransactionStatus::Undecided if record.is_none() => attempts.note = None,
         _ => {}
     }
-    let story = client::block_on(async {
-        Ok(story::StoryRows::read(&sources.open(&client_args.endpoints)?, (gtid, outcome), &attempts).await)
-    })?;
     let mut found = json!(transaction);
     found["steps"] = json!(story.steps);
     found["messages"] = json!(story.messages);

@@ -1,14 +1,11 @@
 //! The steps and the messages that `synod txn get` shows.
 
-use super::history::Attempts;
 use crate::output::{printable, table};
 use serde::Serialize;
 use std::collections::BTreeMap;
-use synod_console::OutboxSource;
 use synod_console::story::{MessageFlag, MessageStory, Story};
 use synod_console::text::utc;
 use synod_proto::ids::{Gtid, UnixMillis};
-use synod_proto::session::Outcome;
 
 #[derive(Default)]
 pub(super) struct StoryRows {
@@ -41,16 +38,10 @@ pub(super) struct MessageRow {
 }
 
 impl StoryRows {
-    /// Reads the story of a transaction, and the steps of its request's other attempts.
-    pub(super) async fn read(
-        sources: &[OutboxSource],
-        (gtid, outcome): (Gtid, Option<Outcome>),
-        attempts: &Attempts,
-    ) -> Self {
+    /// Takes the story of a transaction, and those of its request's other attempts.
+    pub(super) fn new(stories: Vec<(Gtid, Story<'_>)>) -> Self {
         let mut rows = Self::default();
-        for (gtid, story) in
-            Story::read_request(sources, (gtid, outcome), &attempts.records, &attempts.events).await
-        {
+        for (gtid, story) in stories {
             rows.steps.extend(story.steps.iter().map(|step| StepRow {
                 gtid,
                 name: step.name.clone(),

@@ -210,12 +210,14 @@ pub(super) fn link(gtid: Gtid) -> Markup {
     html! { a href={ "/transactions/" (gtid) } { code { (gtid) } } }
 }
 
-/// Renders the name of a transaction: its first label, or else its gtid.
+/// Renders the name of a transaction: its labels, or else its gtid.
 pub(super) fn title(gtid: Gtid, labels: &[Label]) -> Markup {
-    html! { @match labels.first() {
-        Some(label) => { span.name title=(label.to_string()) { span.muted { (label.key()) "=" } (label.value()) } }
-        None => { code { (gtid.to_string()) } }
-    } }
+    html! {
+        @if labels.is_empty() { code { (gtid.to_string()) } }
+        span.names { @for label in labels {
+            span.name title=(label.to_string()) { span.muted { (label.key()) "=" } (label.value()) }
+        } }
+    }
 }
 
 /// Renders labels, each as a link that searches for it.

@@ -2,6 +2,7 @@
 
 use std::ops::RangeInclusive;
 
+use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use maud::{Markup, html};
@@ -70,10 +71,9 @@ impl Selection {
         self.after.parse().ok()
     }
 
-    /// Includes all of the last second, because pages show no milliseconds.
     pub(super) fn period(&self) -> Result<RangeInclusive<UnixMillis>, String> {
-        let from = parse_time(&self.from)?.unwrap_or(UnixMillis(0));
-        let to = parse_time(&self.to)?.map_or(UnixMillis(u64::MAX), |to| to.plus(999));
+        let from = parse_time(&self.from)?.map_or(UnixMillis(0), |from| *from.start());
+        let to = parse_time(&self.to)?.map_or(UnixMillis(u64::MAX), |to| *to.end());
         match from <= to {
             true => Ok(from..=to),
             false => Err("the time range ends before it begins".to_owned()),
@@ -156,20 +156,53 @@ pub(super) fn search_field(text: &str) -> Markup {
     html! {
         (icon("M7 2.5a4.5 4.5 0 1 0 0 9 4.5 4.5 0 0 0 0-9M10.3 10.3l3.2 3.2"))
         input id="search" type="search" name="search" value=(text) aria-label="Search by label, prefix or gtid"
-            placeholder="Find a transaction: o-17, order=o-1* or a gtid" autocomplete="off" spellcheck="false";
+            placeholder="Find o-17, order=o-1* or a gtid" autocomplete="off" spellcheck="false";
     }
 }
 
-fn parse_time(text: &str) -> Result<Option<UnixMillis>, String> {
+/// Returns the period that a text names: a day, a minute or a second. With an offset, it names an instant.
+fn parse_time(text: &str) -> Result<Option<RangeInclusive<UnixMillis>>, String> {
     if text.is_empty() {
         return Ok(None);
     }
-    let timestamp = text
-        .parse::<DateTime>()
-        .and_then(|time| Offset::UTC.to_timestamp(time));
-    let timestamp =
-        timestamp.map_err(|_| format!("`{text}` is not a time in UTC such as `2026-03-01T14:00`"))?;
-    Ok(Some(UnixMillis(
-        timestamp.as_millisecond().try_into().unwrap_or(0),
-    )))
+    let (start, length_ms) = match text.parse::<Timestamp>() {
+        Ok(instant) => (Ok(instant), 1),
+        Err(_) => {
+            let length_ms = match text.matches(':').count() {
+                0 => 86_400_000,
+                1 => 60_000,
+                _ => 1_000,
+            };
+            (
+                text.parse::<DateTime>()
+                    .and_then(|time| Offset::UTC.to_timestamp(time)),
+                length_ms,
+            )
+        }
+    };
+    let start = start.map_err(|_| format!("`{text}` is not a time such as `2026-03-01T14:00`"))?;
+    let start = UnixMillis(start.as_millisecond().try_into().unwrap_or(0));
+    Ok(Some(start..=start.plus(length_ms - 1)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_covers_its_last_unit_and_respects_an_offset() {
+        for (text, start, end) in [
+            ("1970-01-01", 0, 86_399_999),
+            ("1970-01-01T00:01", 60_000, 119_999),
+            ("1970-01-01 00:00:02", 2_000, 2_999),
+            ("1970-01-01T01:01+01:00", 60_000, 60_000),
+        ] {
+            assert_eq!(
+                parse_time(text),
+                Ok(Some(UnixMillis(start)..=UnixMillis(end))),
+                "{text}"
+            );
+        }
+        assert!(parse_time("yesterday").is_err());
+    }
 }

@@ -58,7 +58,9 @@ pub(super) fn events(record: Option<&HistoryRecord>, events: &[&HistoryEvent], s
                 format!("Delivered {}, from {database}", message_title(message))
             }
         };
-        rows.push((event.at, text));
+        // A one-phase commit is reported afterwards, so its messages can overtake it.
+        let committed_at = decision.filter(|_| record.is_some_and(|record| record.is_one_phase));
+        rows.push((committed_at.map_or(event.at, |(at, _)| event.at.max(at)), text));
     }
     for message in story.all_messages() {
         if let DeliveryState::Discarded(at, _) = message.state {

@@ -15,8 +15,8 @@ use super::{not_found, respond, story, timeline};
 use crate::commands::{ConnectionFlags, action};
 use crate::health::is_stalled;
 use crate::poller::ClusterView;
-use crate::story::{Story, is_branch_of_steps};
-use crate::widgets::{Column, Row, Tone, badge, card, counted, failure, notice, table, time};
+use crate::story::{Story, UNLOGGED_COMMIT, is_branch_of_steps};
+use crate::widgets::{Column, Row, Tone, badge, card, counted, failure, notice, sentence, table, time};
 use crate::{ConsoleState, layout};
 
 /// Number of in-doubt transactions that are searched for an undecided one. It is the RPC's largest page.
@@ -76,10 +76,21 @@ async fn details(console: &ConsoleState, cluster: &ClusterView, requested: Gtid)
     let status = current.as_ref().ok().filter(|_| !is_one_phase);
     let outcome = history::outcome(status, record);
     let stories = Story::read_request(&console.outboxes, (gtid, outcome), &attempts, &events).await;
+    let own_story = &stories[0].1;
+    let is_contradicted = status.is_some_and(|status| own_story.contradicts(status, record));
+    let (status, record, records) = match is_contradicted {
+        true => (None, None, Vec::new()),
+        false => (status, record, records),
+    };
     let messages = Vec::from_iter(stories.iter().flat_map(|(_, story)| story.all_messages()));
-    let flags = BTreeSet::from_iter(stories.iter().flat_map(|(_, story)| story.flags()));
+    let mut flags = BTreeSet::from_iter(stories.iter().flat_map(|(_, story)| story.flags()));
+    // A database that cannot be read now keeps the flags of its last check.
+    if !own_story.notes.is_empty() {
+        let gtids = Vec::from_iter(stories.iter().map(|(gtid, _)| *gtid));
+        flags.extend(cluster.outboxes.flags_of(&gtids));
+    }
     let own_events = Vec::from_iter(events.iter().filter(|event| event.kind.gtid() == gtid));
-    let own_events = timeline::events(record, &own_events, &stories[0].1);
+    let own_events = timeline::events(record, &own_events, own_story);
     let progress = match status {
         Some(TransactionStatus::Committed {
             branches,
@@ -110,6 +121,7 @@ async fn details(console: &ConsoleState, cluster: &ClusterView, requested: Gtid)
                 }
             }))
         }
+        @if is_contradicted { (notice(Tone::Warning, &html! { p { (sentence(UNLOGGED_COMMIT)) } })) }
         @if records.len() > 1 {
             (notice(Tone::Warning, &html! {
                 strong { "Several identities reported on this transaction" }
@@ -132,7 +144,7 @@ async fn details(console: &ConsoleState, cluster: &ClusterView, requested: Gtid)
         }
         @if record.is_none_or(|record| !record.is_decided) { (history::gaps(&coverage, gtid.began_at()..=gtid.began_at())) }
         (story::cards(console, &stories, &attempts, outcome == Some(Outcome::Committed)).await)
-        @if attempts.len() > records.len() {
+        @if attempts.iter().any(|attempt| attempt.gtid != gtid) {
             (card("attempts", "Attempts", "Each attempt is a transaction of its own", &timeline::attempts(&attempts, gtid)))
         }
         @if attempts.iter().filter_map(HistoryRecord::previous).any(is_missing) {
@@ -216,7 +228,9 @@ fn explanation(
 
 fn facts(gtid: Gtid, status: Option<&TransactionStatus>, record: Option<&HistoryRecord>) -> Markup {
     let report = record.and_then(|record| record.report.as_ref());
-    let retried = record.filter(|record| record.total_us() > record.duration_us);
+    let retried = record.filter(|record| {
+        report.is_some_and(|report| report.attempt > 1) && record.total_us() > record.duration_us
+    });
     let facts = [
         ("Began", time(gtid.began_at())),
         (

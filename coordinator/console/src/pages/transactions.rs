@@ -184,7 +184,7 @@ async fn recorded(
         });
     let columns = [
         Column::Short("Transaction"),
-        Column::Short("Outcome"),
+        Column::Text("Outcome"),
         Column::Text("Databases"),
         Column::Number("Duration"),
         Column::Number("Began"),
@@ -226,6 +226,7 @@ fn recorded_row(
 ) -> Row<5> {
     let record = &records[0];
     let gtid = record.display_gtid();
+    let has_current_timeline = record.has_final_report() || history::is_running(record);
     let attempt = record.report.as_ref().map_or(1, |report| report.attempt);
     Row {
         id: format!("txn-{}", record.gtid),
@@ -244,10 +245,9 @@ fn recorded_row(
             html! { span.muted { (time(gtid.began_at())) } },
         ],
         detail: html! {
-            (history::labels(record.labels().get(1..).unwrap_or_default()))
             @if let Some(cause) = history::abort_cause(status, Some(record)) {
                 p.muted { (history::abort_line(cause, Some(record))) }
-            } @else if let Some(bottleneck) = timeline::bottleneck(record).filter(|_| record.lock_waits.is_empty()) {
+            } @else if let Some(bottleneck) = timeline::bottleneck(record).filter(|_| has_current_timeline && record.lock_waits.is_empty()) {
                 p.muted { (bottleneck) }
             }
             @if let Some(wait) = record.lock_waits.last() { p.muted { (blockers.explain(record, wait)) } }

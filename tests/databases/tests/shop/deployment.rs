@@ -41,6 +41,14 @@ pub(super) struct ShopDeployment {
 impl ShopDeployment {
     /// All instances start at once, on empty databases.
     pub(super) async fn start(is_mixed: bool, mysql: PrivateServer) -> Self {
+        Self::with_cluster(is_mixed, mysql, |cluster| cluster).await
+    }
+
+    pub(super) async fn with_cluster(
+        is_mixed: bool,
+        mysql: PrivateServer,
+        configure: fn(Cluster) -> Cluster,
+    ) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let postgres = PrivateServer::postgres().unwrap();
         let names = Vec::from_iter(
@@ -63,6 +71,8 @@ impl ShopDeployment {
             urls.insert(service, format!("http://{}", balancer.address));
             balancers.push(balancer);
         }
+        let mut cluster = configure(Cluster::new("shop", directory.path()));
+        cluster.start_all().await;
         let mut shop = Self {
             is_mixed,
             running: BTreeMap::new(),
@@ -70,7 +80,7 @@ impl ShopDeployment {
             urls,
             _balancers: balancers,
             databases,
-            cluster: Cluster::start("shop", directory.path()).await,
+            cluster,
             postgres,
             mysql,
             directory,

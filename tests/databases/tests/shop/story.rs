@@ -3,7 +3,7 @@
 
 use futures::FutureExt as _;
 use serde_json::json;
-use synod_processes::cluster::REPLICAS;
+use synod_processes::cluster::{Cluster, REPLICAS};
 use synod_processes::console::ConsoleProcess;
 use synod_processes::eventually;
 use synod_processes::metrics::Scrape;
@@ -40,7 +40,9 @@ async fn wait_until_delivered(shop: &ShopDeployment) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs MariaDB"]
 async fn console_explains_a_disconnect_a_failed_call_and_a_crash() {
-    let mut shop = ShopDeployment::start(false, crate::start_mysql().unwrap()).await;
+    // An election would clear the leader's history.
+    let mut shop =
+        ShopDeployment::with_cluster(false, crate::start_mysql().unwrap(), Cluster::with_stable_leader).await;
     let console =
         ConsoleProcess::start(&shop.cluster, None, &["--database", &shop.databases["orders"]]).await;
     place(&shop, "placed").await;

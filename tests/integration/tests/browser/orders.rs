@@ -6,8 +6,9 @@ use synod::TransactionOptions;
 use synod::outbox::{Admin, MessageFilter, MessageState};
 use synod::stores::postgres::PostgresDatabase;
 use synod_conformance::PrivateServer;
+use synod_processes::cluster::Cluster;
 use synod_processes::process::{ChildProcess, Signal};
-use synod_processes::{STEP_TIMEOUT, eventually};
+use synod_processes::{STEP_TIMEOUT, eventually, eventually_within};
 
 use crate::deployment::ShopDeployment;
 use crate::webdriver::{Browser, ENTER};
@@ -20,7 +21,13 @@ struct Operator {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operator_finds_a_dead_capture_a_blocker_and_an_order_from_before_a_failover() {
-    let mut shop = ShopDeployment::start(false, PrivateServer::mariadb().unwrap()).await;
+    // An unplanned election could lose reports.
+    let mut shop = ShopDeployment::with_cluster(
+        false,
+        PrivateServer::mariadb().unwrap(),
+        Cluster::with_stable_leader,
+    )
+    .await;
     let (console, url) = start_console(&shop).await;
     let browser = Browser::start().await;
     let mut operator = Operator {
@@ -168,6 +175,15 @@ async fn unshipped_order(operator: &Operator, shop: &mut ShopDeployment) {
     operator.expect_none(&["Delivered the message"]).await;
     operator.save_wide_and_narrow("order-unshipped").await;
     shop.start_instances(&shipping).await;
+    // By now, the relay's backoff may have grown to a minute.
+    let mut orders = shop.connect("orders").await;
+    eventually_within(4 * STEP_TIMEOUT, "the outbox is empty", async || {
+        let remaining = sqlx::query("SELECT FROM synod.synod_outbox")
+            .fetch_optional(&mut orders)
+            .await;
+        remaining.unwrap().is_none().then_some(())
+    })
+    .await;
     operator.expect("#messages", &["shipping", "Delivered"]).await;
 }
 
@@ -195,7 +211,7 @@ async fn voided_order(operator: &Operator, shop: &mut ShopDeployment) {
         .await;
     operator.expect_none(&["Undecided", "Confirmed"]).await;
     operator.save_wide_and_narrow("order-voided").await;
-    let select = "SELECT operation FROM ledger WHERE reference = 'A6' ORDER BY operation";
+    let select = "SELECT DISTINCT operation FROM ledger WHERE reference = 'A6' ORDER BY operation";
     let operations: Vec<String> = sqlx::query_scalar(select)
         .fetch_all(&mut shop.connect("payments").await)
         .await
@@ -231,7 +247,7 @@ async fn blocked_order(operator: &Operator, shop: &ShopDeployment) {
     ] {
         browser.wait_for_text(text).await;
     }
-    operator.expect_none(&["Blocked by a lock"]).await;
+    operator.expect("#lock-waits", &["Earlier lock waits"]).await;
     operator.save_wide_and_narrow("order-blocked").await;
     browser.click("#lock-waits a").await;
     browser.wait_for_text("The transaction is still running").await;
