@@ -150,6 +150,7 @@ pub async fn wait_for_listener(process: &mut process::ChildProcess, address: &st
     .await;
 }
 
+/// Like [`eventually`], with another time limit.
 pub async fn eventually_within<T>(
     limit: Duration,
     what: &str,
