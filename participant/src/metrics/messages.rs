@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
-use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::metrics::counter::ConstCounter;
 use synod_proto::database::DatabaseName;
 use synod_proto::environment::WallClock;
 use tokio::sync::watch;
@@ -21,7 +21,7 @@ use super::encode_family;
 use crate::error::BoxError;
 use crate::inbox::{GAP_TOPIC, Inbox};
 use crate::outbox::QueueStatus;
-use crate::outbox::store::{DeliveryCounter, INBOX_PREFIX, OutboxStore, Side};
+use crate::outbox::store::{DeliveryRecorder, INBOX_PREFIX, OutboxStore, Side};
 use crate::pruning::Pruner;
 use crate::steps::{Barrier, BarrierStore};
 use crate::transaction::AsDatabase;
@@ -54,7 +54,7 @@ pub struct MessageMetrics {
 #[derive(Debug)]
 struct Sampler {
     latest: watch::Receiver<QueueSample>,
-    counter: Arc<DeliveryCounter>,
+    recorder: Arc<DeliveryRecorder>,
     _task: AbortOnDropHandle<Infallible>,
 }
 
@@ -204,7 +204,7 @@ impl Collector for MessageMetrics {
 
 impl MessageMetrics {
     fn encode_deliveries(&self, samples: &[QueueSample], encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let counts = Vec::from_iter(self.samplers.iter().map(|one| one.counter.counts().clone()));
+        let counts = Vec::from_iter(self.samplers.iter().map(|one| one.recorder.counts().clone()));
         let mut deliveries = BTreeMap::<_, u64>::new();
         let mut steps = BTreeMap::<_, (u64, u64, Duration)>::new();
         for (sample, counts) in samples.iter().zip(&counts) {
@@ -291,10 +291,10 @@ impl Sampler {
             oldest_open_try_age: Duration::ZERO,
         });
         let _task = AbortOnDropHandle::new(tokio::spawn(sample_forever(store.clone(), sender)));
-        let counter = store.outbox_tables().counter().clone();
+        let recorder = store.outbox_tables().recorder().clone();
         Self {
             latest,
-            counter,
+            recorder,
             _task,
         }
     }

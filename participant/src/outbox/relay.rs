@@ -36,7 +36,7 @@ impl Relay {
         let mut workers = BTreeMap::new();
         for consumer in consumers {
             for queue in consumer.queues() {
-                let worker = QueueWorker::new(queue.clone(), consumer, tables.counter());
+                let worker = QueueWorker::new(queue.clone(), consumer, tables.recorder());
                 workers.insert(queue, Arc::new(worker));
             }
         }

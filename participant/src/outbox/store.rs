@@ -126,15 +126,15 @@ pub struct DeliveryCounts {
     pub(crate) cancel_count: u64,
 }
 
-/// Where the relays of all handles of a database account for their deliveries.
+/// Counts the deliveries of a database's relays, and reports them to the history. All handles of the database share it.
 #[derive(Debug, Default)]
-pub struct DeliveryCounter {
+pub struct DeliveryRecorder {
     counts: Mutex<DeliveryCounts>,
     /// `None` unless the database is attached to a participant.
     reporter: Mutex<Option<DeliveryReporter>>,
 }
 
-impl DeliveryCounter {
+impl DeliveryRecorder {
     pub(crate) fn counts(&self) -> MutexGuard<'_, DeliveryCounts> {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -162,8 +162,8 @@ pub trait OutboxTables: Send + Sync {
         None
     }
 
-    /// Returns the counter of this database's relays.
-    fn counter(&self) -> &Arc<DeliveryCounter>;
+    /// Returns the recorder of this database's relays.
+    fn recorder(&self) -> &Arc<DeliveryRecorder>;
 
     /// Returns the id of the database.
     async fn resource(&self) -> Result<ResourceId, ResourceError>;

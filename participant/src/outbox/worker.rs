@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::poller::{Poller, QueueLease};
 use super::send_spans::SendSpans;
 use super::sink::{DynSink, catch_panic};
-use super::store::{DeliveryCounter, Queue};
+use super::store::{DeliveryRecorder, Queue};
 use super::{Consumer, Delivery, SendError};
 use crate::clock::Clock;
 use crate::error::text::error_message;
@@ -33,7 +33,7 @@ pub(super) struct QueueWorker {
     sink: Arc<dyn DynSink>,
     options: RelayOptions,
     timeout: Duration,
-    counter: Arc<DeliveryCounter>,
+    recorder: Arc<DeliveryRecorder>,
     /// A transaction of this process has published to the queue.
     pub(super) published: Notify,
 }
@@ -56,15 +56,15 @@ struct ErrorReport {
 type OperationResult = (Option<Completion>, ErrorReport);
 
 impl QueueWorker {
-    pub(super) fn new(queue: Queue, consumer: &Consumer, counter: &Arc<DeliveryCounter>) -> Self {
+    pub(super) fn new(queue: Queue, consumer: &Consumer, recorder: &Arc<DeliveryRecorder>) -> Self {
         // A series that starts at 0 shows the first delivery as an increase.
-        counter
+        recorder
             .counts()
             .by_consumer
             .entry(queue.consumer.clone())
             .or_default();
         Self {
-            counter: counter.clone(),
+            recorder: recorder.clone(),
             queue,
             sink: consumer.sink.clone(),
             options: consumer.options.clone(),
@@ -132,7 +132,7 @@ impl QueueWorker {
                         }
                         core.on_sent(now, id, result);
                     }
-                    self.counter.report(delivered);
+                    self.recorder.report(delivered);
                 }
                 (completion, updated) = &mut operation => {
                     report = updated;
@@ -173,7 +173,7 @@ impl QueueWorker {
             .run(sending.map(|sent| sent.unwrap_or_else(timed_out)))
             .await;
         if sent.is_ok() {
-            let mut counts = self.counter.counts();
+            let mut counts = self.recorder.counts();
             *counts.by_consumer.entry(self.queue.consumer.clone()).or_default() += count;
             counts.confirm_count += confirm_count;
             counts.cancel_count += cancel_count;

@@ -475,7 +475,7 @@ impl ResourceManager for MySqlDatabase {
     }
 
     fn set_delivery_reporter(&self, reporter: DeliveryReporter) {
-        self.inner.sql_store.counter().set_reporter(reporter);
+        self.inner.sql_store.recorder().set_reporter(reporter);
     }
 
     fn enforce_deadlines(&self) {

@@ -69,7 +69,7 @@ use ::redb::WriteTransaction;
 use bytes::Bytes;
 use synod_proto::ids::{BranchId, ClusterId, FencingToken, Gtid, UnixMillis};
 
-use crate::outbox::store::DeliveryCounter;
+use crate::outbox::store::DeliveryRecorder;
 use crate::resource::{
     Blocker, BranchContext, BranchState, DeliveryReporter, FencingStore, FinishResult, InDoubtBranch,
     PrepareResult, ResourceError, ResourceIdentity, ResourceManager, Watermark,
@@ -132,7 +132,7 @@ struct RedbInner {
     core: Arc<RedbCore>,
     writer: RedbWriter,
     leases: Mutex<RelayLeases>,
-    counter: Arc<DeliveryCounter>,
+    recorder: Arc<DeliveryRecorder>,
 }
 
 impl RedbInner {
@@ -210,7 +210,7 @@ impl RedbDatabase {
                 core,
                 writer,
                 leases: Mutex::default(),
-                counter: Arc::default(),
+                recorder: Arc::default(),
             }),
         })
     }
@@ -458,7 +458,7 @@ impl ResourceManager for RedbDatabase {
     }
 
     fn set_delivery_reporter(&self, reporter: DeliveryReporter) {
-        self.inner.counter.set_reporter(reporter);
+        self.inner.recorder.set_reporter(reporter);
     }
 
     fn name(&self) -> String {

@@ -21,7 +21,7 @@ use super::system_tables::{audit_log, millis};
 use super::{RedbDatabase, RedbTransaction};
 use crate::outbox::store::sealed::Sealed;
 use crate::outbox::store::{
-    AdminChange, AuditRecord, DeliveryCounter, Failure, INBOX_PREFIX, MessageFilter, OutboxStore,
+    AdminChange, AuditRecord, DeliveryRecorder, Failure, INBOX_PREFIX, MessageFilter, OutboxStore,
     OutboxTables, Queue, QueueStatus, QueuedMessage, ReadRequest, RelayResults, RowId, Side, StoredMessage,
     lock_name, source_of,
 };
@@ -116,8 +116,8 @@ impl RedbOutboxTables {
 
 #[tonic::async_trait]
 impl OutboxTables for RedbOutboxTables {
-    fn counter(&self) -> &Arc<DeliveryCounter> {
-        &self.0.inner.counter
+    fn recorder(&self) -> &Arc<DeliveryRecorder> {
+        &self.0.inner.recorder
     }
 
     async fn resource(&self) -> Result<ResourceId, ResourceError> {

@@ -13,7 +13,7 @@ use super::{
     CheckSettings, ConnectionPool, MessageSql, PooledConnection, QueryResult, SqlConnection, SqlValue,
     Statement, SystemTables, now, with_timeout,
 };
-use crate::outbox::store::{DeliveryCounter, PollerSlot};
+use crate::outbox::store::{DeliveryRecorder, PollerSlot};
 use crate::resource::{BranchContext, ResourceError, ResourceIdentity};
 use crate::stores::check_cluster_id;
 
@@ -115,7 +115,7 @@ pub(in crate::stores) trait SystemDatabase: Send + Sync {
 
     fn poller(&self) -> &PollerSlot;
 
-    fn counter(&self) -> &Arc<DeliveryCounter>;
+    fn recorder(&self) -> &Arc<DeliveryRecorder>;
 
     fn resource(&self) -> ResourceId;
 
@@ -144,7 +144,7 @@ pub(in crate::stores) struct SqlStore<C: Connection> {
     pub(super) runtime: tokio::runtime::Handle,
     pub(super) deadline_task: Once,
     poller: PollerSlot,
-    counter: Arc<DeliveryCounter>,
+    recorder: Arc<DeliveryRecorder>,
     pub(super) lock_waits: LockWaitCache,
 }
 
@@ -180,7 +180,7 @@ where
             runtime: tokio::runtime::Handle::current(),
             deadline_task: Once::new(),
             poller: PollerSlot::default(),
-            counter: Arc::default(),
+            recorder: Arc::default(),
             lock_waits: LockWaitCache::default(),
         })
     }
@@ -263,8 +263,8 @@ where
         &self.poller
     }
 
-    fn counter(&self) -> &Arc<DeliveryCounter> {
-        &self.counter
+    fn recorder(&self) -> &Arc<DeliveryRecorder> {
+        &self.recorder
     }
 
     fn resource(&self) -> ResourceId {

@@ -19,7 +19,7 @@ use super::{
     statement, steps,
 };
 use crate::outbox::store::{
-    AdminChange, AuditRecord, DeliveryCounter, Failure, MAX_OPEN_TRIES, MessageFilter, MessageState,
+    AdminChange, AuditRecord, DeliveryRecorder, Failure, MAX_OPEN_TRIES, MessageFilter, MessageState,
     OutboxTables, PollerSlot, Queue, QueueStatus, QueuedMessage, ReadRequest, RelayResults, RowId,
     STEPS_CONSUMER, Side, StoredMessage,
 };
@@ -194,8 +194,8 @@ impl OutboxTables for SqlOutboxTables {
         Some(self.database.poller())
     }
 
-    fn counter(&self) -> &Arc<DeliveryCounter> {
-        self.database.counter()
+    fn recorder(&self) -> &Arc<DeliveryRecorder> {
+        self.database.recorder()
     }
 
     async fn resource(&self) -> Result<ResourceId, ResourceError> {
