@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use synod::outbox::{Consumer, Message, Outbox, sink_fn};
 use synod::resource::OnePhaseOutcome::{Aborted, Committed, Unknown};
 use synod::resource::{
     BranchContext, OnePhaseOutcome, OnePhaseResult, ResourceError, ResourceManager, Watermark,
@@ -346,6 +347,42 @@ async fn t15_log_never_answers_for_a_one_phase_commit() {
             .await;
         assert!(!page.contains("stuck"), "{page}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn t15_unreported_commit_with_a_message_is_never_shown_as_aborted() {
+    let shop = ProxiedShop::new(&SERVER).await;
+    let consumer = Consumer::new("shipping", sink_fn(async |_| Ok(()))).topic("sales");
+    let outbox = Outbox::builder(&shop.store).consumer(consumer);
+    let outbox = outbox.open_without_relay().await.unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::new("unreported", directory.path()).with_stable_leader();
+    cluster.start_all().await;
+    cluster.leader().await;
+
+    // Without a participant, the leader gets no report.
+    let mut sale = shop.begin_sale().await;
+    let gtid = sale.context.branch.gtid.to_string();
+    outbox
+        .publish(&mut sale.tx, Message::new("sales", "bolt"))
+        .await
+        .unwrap();
+    shop.commit(sale).await.unwrap();
+    let resolve = [
+        "txn", "resolve", &gtid, "--abort", "--author", "ada", "--reason", "stuck",
+    ];
+    let (code, text) = output_of(cluster.cli_command(None, &resolve)).await;
+    assert_eq!(code, Some(0), "{text}");
+
+    let shown = "has probably committed";
+    let console = ConsoleProcess::start(&cluster, None, &["--database", &shop.url]).await;
+    for path in ["/transactions", &format!("/transactions/{gtid}")] {
+        let page = console.wait_for_page(path, &["Unknown", shown]).await;
+        assert!(!page.contains("stuck"), "{page}");
+    }
+    let get = ["txn", "get", &gtid, "--database", &shop.url];
+    let (_, text) = output_of(cluster.cli_command(None, &get)).await;
+    assert!(text.contains(shown) && !text.contains("stuck"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

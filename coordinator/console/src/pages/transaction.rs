@@ -228,9 +228,7 @@ fn explanation(
 
 fn facts(gtid: Gtid, status: Option<&TransactionStatus>, record: Option<&HistoryRecord>) -> Markup {
     let report = record.and_then(|record| record.report.as_ref());
-    let retried = record.filter(|record| {
-        report.is_some_and(|report| report.attempt > 1) && record.total_us() > record.duration_us
-    });
+    let retried = record.filter(|record| record.total_us() > record.duration_us);
     let facts = [
         ("Began", time(gtid.began_at())),
         (

@@ -145,7 +145,8 @@ impl<'a> Story<'a> {
         steps.chain(self.messages.iter().filter_map(MessageStory::flag))
     }
 
-    async fn read(
+    /// Reads the story of one attempt.
+    pub(crate) async fn read(
         sources: &'a [OutboxSource],
         (gtid, outcome): (Gtid, Option<Outcome>),
         record: Option<&'a HistoryRecord>,
