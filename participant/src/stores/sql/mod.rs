@@ -77,7 +77,7 @@ pub(crate) use tables::SystemTables;
 pub(super) use tables::record_restore_count;
 pub(super) use termination::termination_delay_ms;
 pub(super) use url::{Driver, Parameters, TARGET_SESSION_ATTRS, TlsLevel};
-#[cfg(feature = "agent")]
+#[cfg(feature = "mysql")]
 pub(crate) use work::Enlistment;
 pub(super) use work::{ConnectionOwner, SAVEPOINT, release_sql, work_error};
 #[cfg(feature = "postgres")]
