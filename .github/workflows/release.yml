@@ -67,4 +67,6 @@ jobs:
           (cd dist && sha256sum -- synod* >SHA256SUMS)
           awk -v version="${GITHUB_REF_NAME#v}" '/^## / { is_wanted = $2 == version; next } is_wanted' .github/CHANGELOG.md >notes.md
           test -s notes.md
-          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes-file notes.md dist/*
+          is_candidate=false
+          [[ $GITHUB_REF_NAME != *-rc.* ]] || is_candidate=true
+          gh release create "$GITHUB_REF_NAME" --draft --prerelease="$is_candidate" --verify-tag --notes-file notes.md dist/*

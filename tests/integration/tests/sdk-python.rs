@@ -97,13 +97,10 @@ async fn public_api_matches_its_listing() {
 
 #[tokio::test]
 async fn tutorial_works_in_an_empty_project() {
+    let version = env!("CARGO_PKG_VERSION").replace("-rc.", "rc");
     let tutorial = Tutorial {
         readme: README,
-        package: &installed(concat!(
-            "synod_sdk-",
-            env!("CARGO_PKG_VERSION"),
-            "-py3-none-any.whl"
-        )),
+        package: &installed(&format!("synod_sdk-{version}-py3-none-any.whl")),
         prepare: &format!("export PIP_CONSTRAINT={ROOT}/tests/sdk/python/requirements.txt PIP_NO_COMPILE=0"),
         activate: "source .venv/bin/activate",
         test_summary: "1 passed",
