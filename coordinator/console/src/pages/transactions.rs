@@ -196,12 +196,12 @@ async fn recorded(
 }
 
 /// Returns whether an operator has aborted a transaction whose [messages show a commit](Story::contradicts). Only an
-/// operator can put an abort of a one-phase commit in the log, so the other rows cost no query.
+/// operator can put an abort of a one-phase commit in the log, and a report settles it, so the other rows cost no query.
 async fn is_contradicted(console: &ConsoleState, record: &HistoryRecord) -> Result<bool, String> {
     let Some(cause) = record
         .cause
         .clone()
-        .filter(|cause| cause.kind == AbortKind::Operator)
+        .filter(|cause| cause.kind == AbortKind::Operator && record.report.is_none())
     else {
         return Ok(false);
     };
