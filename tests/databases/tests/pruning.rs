@@ -24,10 +24,15 @@ async fn check_markers<S: ResourceManager>(
     let tx = store.begin(&in_doubt).await.unwrap();
     store.prepare(&in_doubt, tx).await.unwrap();
     let middle = in_doubt.branch.gtid.began_at().0;
-    let gtid = |number| Gtid::new(UnixMillis(middle - count / 2 + number), [1; 10]);
+    // The prepared branch shares its gtid with expired markers, like a superseded execution that awaits its rollback.
+    let gtid = |number| match number == count / 2 {
+        true => in_doubt.branch.gtid,
+        false => Gtid::new(UnixMillis(middle - count / 2 + number), [1; 10]),
+    };
     let rows = (0..=count).flat_map(|number| {
         let gtid = bytes(u128::from_be_bytes(gtid(number).to_bytes()));
-        [1, 2, 3].map(|call| format!("({gtid}, {call}, 1)"))
+        // The largest execution id is stored as -1, and differs from that of the prepared branch.
+        [1, 2, 3].map(|call| format!("({gtid}, {call}, -1)"))
     });
     sql(
         url,

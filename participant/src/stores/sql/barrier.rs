@@ -5,6 +5,7 @@ use std::time::Duration;
 use synod_participant_core::step::barrier::StepState;
 use synod_proto::ids::UnixMillis;
 
+use super::delete_by_key::delete_by_key;
 use super::inbox::raise_horizon_sql;
 use super::outbox::MAX_STATEMENT_ROWS;
 use super::{QueryResult, SqlValue, SystemDatabase, duration_value, statement};
@@ -61,11 +62,14 @@ pub(in crate::stores) async fn prune_barrier(
     };
     let invalid = || ResourceError::Invalid(format!("invalid id {:?} in synod_barrier", newest.text()));
     let horizon = horizon_after(newest.text().as_bytes()).ok_or_else(invalid)?;
-    let mut statements = raise_horizon_sql(database, barrier, horizon);
-    statements.push(statement!(
-        "DELETE FROM synod_barrier WHERE barrier = ? AND id <= ?",
-        barrier,
-        newest
-    ));
-    Ok(database.run_messaging(statements).await?.rows_affected)
+    let raise_horizon = raise_horizon_sql(database, barrier, horizon);
+    database.run_messaging(raise_horizon).await?;
+
+    let is_expired = statement!("barrier = ? AND id <= ?", barrier, newest);
+    if database.dialect().may_delete_range {
+        let delete = statement!("DELETE FROM synod_barrier WHERE ?", is_expired);
+        Ok(database.run_messaging(vec![delete]).await?.rows_affected)
+    } else {
+        delete_by_key(database, "synod_barrier", &["barrier", "id"], is_expired).await
+    }
 }

@@ -3,8 +3,9 @@
 
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid};
 
+use super::delete_by_key::delete_by_key;
 use super::outbox::MAX_STATEMENT_ROWS;
-use super::{Dialect, QueryResult, SqlValue, Statement, SystemDatabase, statement};
+use super::{Dialect, QueryResult, SqlValue, SystemDatabase, statement};
 use crate::resource::{ResourceError, Watermark};
 
 pub(super) fn values(branch: BranchId) -> [SqlValue; 3] {
@@ -131,14 +132,12 @@ pub(in crate::stores) async fn forget(
             "gtid > {after} AND gtid NOT IN ({kept}) AND {}",
             dialect.is_prunable
         );
-        let mut select = format!(
+        let piece = format!(
             "SELECT gtid FROM synod_branch WHERE {is_left} AND gtid < {end} ORDER BY gtid LIMIT {MAX_STATEMENT_ROWS}"
         );
-        if dialect.may_delete_range {
-            select = format!("SELECT gtid FROM ({select}) AS piece ORDER BY gtid DESC LIMIT 1");
-        }
-        let expired = database.change(&[select]).await?.rows.concat();
-        let Some(last) = expired.last() else {
+        let select_last = format!("SELECT gtid FROM ({piece}) AS piece ORDER BY gtid DESC LIMIT 1");
+        let found = database.change(&[select_last]).await?;
+        let Some(last) = found.value() else {
             return Ok(deleted_count);
         };
         after = list(std::slice::from_ref(last));
@@ -149,18 +148,13 @@ pub(in crate::stores) async fn forget(
             (dialect.on_conflict)("singleton")
         );
         database.change(&[raise_horizon]).await?;
-        let deleted = if dialect.may_delete_range {
-            let delete = format!("DELETE FROM synod_branch WHERE {is_left} AND gtid <= {after}");
-            database.change(&[delete]).await?
+        let is_in_piece = format!("{is_left} AND gtid <= {after}");
+        deleted_count += if dialect.may_delete_range {
+            let delete = format!("DELETE FROM synod_branch WHERE {is_in_piece}");
+            database.change(&[delete]).await?.rows_affected
         } else {
-            // For a list of keys, MariaDB may scan the table in spite of an index hint.
-            let is_key = |gtid| statement!(dialect.fill("gtid = ?", gtid));
-            let deletes = expired
-                .chunks(1)
-                .map(|gtid| dialect.messages.delete("synod_branch", is_key(gtid)));
-            let script = statement!("START TRANSACTION; ?; COMMIT", Statement::join("; ", deletes));
-            database.run_messaging(vec![script]).await?
+            let primary_key = ["gtid", "call_number", "execution"];
+            delete_by_key(database, "synod_branch", &primary_key, statement!(is_in_piece)).await?
         };
-        deleted_count += deleted.rows_affected;
     }
 }

@@ -10,6 +10,7 @@ mod connection;
 mod connector;
 mod copies;
 mod database;
+mod delete_by_key;
 mod foreign_branches;
 mod inbox;
 mod lock_waits;

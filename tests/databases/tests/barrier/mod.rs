@@ -222,6 +222,7 @@ macro_rules! sql_provider {
             tests!(
                 sql: c4_handler_that_ends_its_transaction_fails,
                 t13_request_that_waits_for_pruning_sees_the_horizon,
+                t13_pruning_does_not_wait_for_a_newer_row,
                 hung_handler_loses_its_lock,
             );
         }

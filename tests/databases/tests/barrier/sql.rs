@@ -72,6 +72,28 @@ pub(super) async fn t13_request_that_waits_for_pruning_sees_the_horizon<S: SqlPr
     assert_eq!(duplicate.await, Expired);
 }
 
+/// Locks the row that follows the last expired one, as a running handler does. The test uses no handler, because in
+/// MySQL a serializable one also holds a read lock on the horizon, for which pruning must wait.
+pub(super) async fn t13_pruning_does_not_wait_for_a_newer_row<S: SqlProvider>(stores: &[S; 2], name: &str) {
+    let barrier = open(&stores[0], name).await;
+    let (old, recent) = (step_at(1000), new_step());
+    for id in [old, recent] {
+        assert!(matches!(send(&barrier, id, Try).await, Receipt(_)));
+    }
+    let stored_name = format!("barrier:{name}");
+    let lock = format!(
+        "SELECT 1 FROM {}synod_barrier WHERE barrier = '{stored_name}' AND id = '{recent}' FOR UPDATE",
+        S::SCHEMA
+    );
+    let prune = async {
+        let retention = Duration::from_secs(3600);
+        assert_eq!(stores[1].prune_steps(&stored_name, retention).await.unwrap(), 1);
+    };
+    stores[0].run_around(lock, prune, "SELECT 1".to_owned()).await;
+    assert_eq!(send(&barrier, old, Confirm).await, Expired);
+    assert_eq!(send(&barrier, recent, Confirm).await, Done);
+}
+
 pub(super) async fn hung_handler_loses_its_lock<S: SqlProvider>(stores: &[S; 2], name: &str) {
     let hasty = Barrier::builder(&stores[0], name).handler_timeout(Duration::from_millis(200));
     let (hasty, patient) = (hasty.open().await.unwrap(), open(&stores[1], name).await);
