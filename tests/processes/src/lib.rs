@@ -55,6 +55,10 @@ use tokio::time::{Instant, sleep, timeout};
 /// Timeout of a single test step. It is generous because the machine may be busy with a build.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Timeout for a startup that takes seconds of CPU time, as that of a JVM or a new database server does. A busy machine
+/// stretches it to minutes.
+pub const STARTUP_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// Interval between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(15);
 
@@ -137,16 +141,12 @@ pub async fn eventually<T>(what: &str, poll: impl AsyncFnMut() -> Option<T>) -> 
     eventually_within(STEP_TIMEOUT, what, poll).await
 }
 
-/// Waits until a process listens. A JVM may start slowly on a busy machine. Panics if the process exits.
+/// Waits until a process listens. Panics if the process exits, or after [`STARTUP_TIMEOUT`].
 pub async fn wait_for_listener(process: &mut process::ChildProcess, address: &str) {
-    eventually_within(
-        20 * STEP_TIMEOUT,
-        &format!("a listener at {address}"),
-        async || {
-            assert!(!process.has_exited(), "it has exited:\n{}", process.log_output());
-            tokio::net::TcpStream::connect(address).await.ok()
-        },
-    )
+    eventually_within(STARTUP_TIMEOUT, &format!("a listener at {address}"), async || {
+        assert!(!process.has_exited(), "it has exited:\n{}", process.log_output());
+        tokio::net::TcpStream::connect(address).await.ok()
+    })
     .await;
 }
 

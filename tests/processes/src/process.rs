@@ -169,11 +169,17 @@ impl ChildProcess {
 
     /// Waits for the next line, which must start with `prefix`, and returns the remainder.
     pub async fn line(&mut self, prefix: &str) -> String {
-        let line = match timeout(STEP_TIMEOUT, self.lines.next_line()).await {
+        self.line_within(STEP_TIMEOUT, prefix).await
+    }
+
+    /// Like [`line`](Self::line), with another time limit.
+    pub async fn line_within(&mut self, limit: Duration, prefix: &str) -> String {
+        let line = match timeout(limit, self.lines.next_line()).await {
             Ok(line) => line.expect("stdout is UTF-8"),
             Err(_) => panic!(
-                "{} printed nothing within {STEP_TIMEOUT:?}; expected `{prefix}`",
-                self.name
+                "{} printed nothing within {limit:?}; expected `{prefix}`. Its log:\n{}",
+                self.name,
+                self.log_output()
             ),
         };
         let Some(line) = line else {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use synod::Participant;
 use synod_processes::process::{ChildProcess, ReservedPort, Signal, binary, command, command_in_path, run};
-use synod_processes::{eventually, wait_for_listener};
+use synod_processes::{STARTUP_TIMEOUT, eventually, wait_for_listener};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
@@ -102,7 +102,7 @@ impl DevCluster {
         let mut dev = ChildProcess::start("dev", dev, directory);
         let (mut exports, mut database_url, mut coordinators) = (String::new(), None, None);
         while coordinators.is_none() || !exports.contains("SYNOD_AGENT") {
-            let line = dev.line("").await;
+            let line = dev.line_within(STARTUP_TIMEOUT, "").await;
             if let Some(addresses) = line.strip_prefix("ready ") {
                 coordinators = Some(addresses.to_owned());
             }

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use serde_json::json;
 use synod_conformance::PrivateServer;
-use synod_processes::eventually;
 use synod_processes::process::{self, ChildProcess, Signal, binary, command, command_in_path};
+use synod_processes::{STARTUP_TIMEOUT, eventually};
 use synod_sdk_tests::sql::Sql;
 use synod_sdk_tests::wire::Wire;
 use tokio::net::TcpStream;
@@ -110,7 +110,7 @@ fn has_server_directory(parent: &Path) -> bool {
 async fn read_exports(dev: &mut ChildProcess) -> BTreeMap<String, String> {
     let mut exports = BTreeMap::new();
     while !exports.contains_key("SYNOD_AGENT") {
-        let line = dev.line("").await;
+        let line = dev.line_within(STARTUP_TIMEOUT, "").await;
         if let Some((name, value)) = line.strip_prefix("export ").and_then(|rest| rest.split_once('=')) {
             exports.insert(name.to_owned(), value.to_owned());
         }
