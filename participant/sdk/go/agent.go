@@ -24,7 +24,7 @@ import (
 )
 
 const (
-	protocolVersion = 1
+	protocolVersion = 2
 	maxIdleChannels = 32
 	// For connecting, and for a request that the agent answers from memory.
 	agentTimeout = 5 * time.Second
@@ -40,6 +40,7 @@ type request map[string]any
 // reply has the fields of every reply.
 type reply struct {
 	branchScripts
+	Seq                                          uint64
 	Error, Message, Reason                       string
 	Status                                       int
 	Nonce, Proof, GTID, Call, ID, Token, Outcome string
@@ -49,8 +50,6 @@ type reply struct {
 	DelayMS                                      *int64 `json:"delay_ms"`
 	Visible                                      bool
 	Branches                                     map[string]*branchScripts
-	Commit                                       map[string][]string
-	ExpectedReceipt                              string `json:"expected_receipt"`
 	Headers                                      map[string]string
 	Output                                       *string
 	Delivery                                     *delivery `json:"-"`
@@ -76,11 +75,15 @@ func (r *reply) UnmarshalJSON(data []byte) error {
 type channel struct {
 	net.Conn
 	lines *bufio.Reader
+	// The number of the latest request.
+	seq uint64
 }
 
-// request returns the reply even if it is an error. If none arrives it closes the channel, because a late one would be
-// taken for the next.
+// request returns the reply even if it is an error. If no reply arrives, or one to another request does, it closes the
+// channel.
 func (ch *channel) request(ctx context.Context, req request, wait time.Duration) (r reply, err error) {
+	ch.seq++
+	req["seq"] = ch.seq
 	line, err := json.Marshal(req)
 	if err != nil {
 		return r, err
@@ -99,8 +102,15 @@ func (ch *channel) request(ctx context.Context, req request, wait time.Duration)
 	if line, err = ch.lines.ReadBytes('\n'); err == nil {
 		err = r.UnmarshalJSON(line)
 	}
+	// An agent of protocol version 1 does not number the reply with which it rejects this SDK.
+	isRejectedHello := req["op"] == "hello" && r.Error != ""
+	if err == nil && r.Seq != ch.seq && !isRejectedHello {
+		err = fmt.Errorf("request %d got the reply to request %d", ch.seq, r.Seq)
+	}
 	if err != nil {
 		ch.Close()
+		// A later request must not read what is left in the buffer.
+		ch.lines.Reset(ch.Conn)
 		return reply{}, lost(err)
 	}
 	if r.Error == "" {
@@ -206,7 +216,7 @@ func (c *Client) dial(ctx context.Context, address string) (*channel, error) {
 	if err != nil {
 		return nil, lost(err)
 	}
-	ch := &channel{conn, bufio.NewReader(conn)}
+	ch := &channel{Conn: conn, lines: bufio.NewReader(conn)}
 	if err := ch.handshake(ctx, target.User.Username()); err != nil {
 		ch.Close()
 		return nil, err

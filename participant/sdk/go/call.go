@@ -36,7 +36,6 @@ func Call(
 	if err != nil {
 		return err
 	}
-	s.disclose()
 	// The call's own context must not interrupt the agent, or the call could not be discarded.
 	call, err := s.request(s.ctx, request{"op": "call", "method": method, "target": target})
 	if err != nil {

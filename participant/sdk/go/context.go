@@ -19,11 +19,9 @@ func InTransaction(ctx context.Context) bool {
 }
 
 // GTID returns the id of the context's global transaction, which is the same in all services, or "" without one.
-//
-// A transaction whose work calls GTID always commits in two phases. If the id is needed only afterwards, use [Result].
 func GTID(ctx context.Context) string {
 	if s := scopeOf(ctx); s != nil {
-		return s.disclose()
+		return s.gtid
 	}
 	return ""
 }

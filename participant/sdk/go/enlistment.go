@@ -3,20 +3,16 @@ package synod
 import (
 	"context"
 	"fmt"
-	"sync/atomic"
 )
 
 // enlistment is a [Branch] with the state that Synod keeps about it.
 type enlistment struct {
-	scope   *scope
-	pool    *Pool
-	branch  Branch
-	scripts branchScripts
-	report  branchReport
-	// The begin script is waiting for the first statement.
-	isDeferred atomic.Bool
-	// The end script has succeeded.
-	hasEnded bool
+	scope      *scope
+	pool       *Pool
+	branch     Branch
+	scripts    branchScripts
+	report     branchReport
+	hasSentEnd bool
 
 	// A lock on the connection and the fields below. It is a channel, so that waiting for it can be cancelled.
 	busy chan struct{}
@@ -59,46 +55,6 @@ func (e *enlistment) use(ctx context.Context, action func(context.Context) error
 	return action(ctx)
 }
 
-// beginIfDeferred has begin run the begin script, unless that has run. The caller holds the lock.
-func (e *enlistment) beginIfDeferred(ctx context.Context, begin func(context.Context, Scripts) error) (err error) {
-	if !e.isDeferred.Load() {
-		return nil
-	}
-	// A statement that was cancelled in advance does not fail the scope.
-	if err := ctx.Err(); err != nil {
-		return err
-	}
-	s := e.scope
-	timeout := s.remaining()
-	if !s.areOffersFresh() {
-		err = e.requestScripts(s.ctx)
-	}
-	if err == nil {
-		err = begin(ctx, e.scripts.Scripts)
-	}
-	if err != nil {
-		s.failToEnlist(ctx, err, timeout)
-		return s.fail(err)
-	}
-	e.isDeferred.Store(false)
-	return nil
-}
-
-// beginIfUnused begins a deferred branch on which the work has run no statement.
-func (e *enlistment) beginIfUnused() error {
-	s := e.scope
-	s.mu.Lock()
-	isStillRunning := s.runningCount > 0
-	s.mu.Unlock()
-	if !e.isDeferred.Load() {
-		return nil
-	}
-	if isStillRunning {
-		return errStillRunning
-	}
-	return e.use(s.ctx, func(ctx context.Context) error { return e.beginIfDeferred(ctx, e.branch.Begin) })
-}
-
 // execSavepoint runs a statement on a savepoint. If that fails, the state of the branch is unknown, so the scope aborts.
 func (e *enlistment) execSavepoint(ctx context.Context, statement string) error {
 	err := e.branch.Exec(ctx, statement)
@@ -116,14 +72,16 @@ func (e *enlistment) hasSavepoints() bool {
 	return len(e.savepoints) > 0
 }
 
-// end runs the end script, and closes the branch if that fails.
+// end runs the end script, and closes the branch.
 func (e *enlistment) end() error {
 	receipt, err := e.runEndScript()
 	if err != nil {
 		return rollBack(err, e)
 	}
 	e.report.Receipt = receipt
-	e.hasEnded = true
+	ctx, cancel := context.WithTimeout(context.Background(), rollbackWait)
+	defer cancel()
+	e.close(ctx, nil)
 	return nil
 }
 
@@ -137,20 +95,13 @@ func (e *enlistment) runEndScript() (receipt string, err error) {
 	if e.scope.remaining() == 0 {
 		return "", errDeadline
 	}
+	e.hasSentEnd = true
 	receipt, err = e.branch.End(e.scope.ctx, e.scripts.End, e.scripts.Receipt)
 	if isTransaction := e.scope.gtid != ""; isTransaction && err == nil {
 		// If the driver cancels PostgreSQL's wait for a synchronous standby, the script succeeds without being durable.
 		err = context.Cause(e.scope.ctx)
 	}
 	return receipt, err
-}
-
-// commit runs phase 2, closes the branch, and reports whether the script has succeeded.
-func (e *enlistment) commit(ctx context.Context, script []string) bool {
-	defer e.close(ctx, nil)
-	e.lock()
-	defer e.unlock()
-	return len(script) > 0 && e.branch.Commit(ctx, script) == nil
 }
 
 func (e *enlistment) close(ctx context.Context, failure error) (wasLost bool) {

@@ -20,6 +20,7 @@ var (
 	// ErrUsage means that the application did something that could break atomicity.
 	ErrUsage = fmt.Errorf("%w by a misuse", ErrAborted)
 	// ErrInDoubt means that the transaction may have committed. Call [Client.Resolve] before repeating the work.
+	// From a [Barrier], it means that the standby has not confirmed the commit. Repeat the request in that case.
 	ErrInDoubt = errors.New("synod: in doubt")
 )
 
@@ -36,7 +37,7 @@ type Error struct {
 	// Reason is empty, "deadline", "sibling" (another call of the same transaction holds the lock), or a barrier's
 	// "cancelled", "confirmed", "not_tried", "mismatch" or "expired".
 	Reason string
-	// GTID names a transaction that is in doubt.
+	// GTID names a transaction that is in doubt. It is empty for a barrier.
 	GTID string
 
 	cause error
@@ -57,7 +58,7 @@ func (e *Error) Is(target error) bool {
 // HTTPStatus returns the status for a failed request: 503 if it may be repeated, and 500 for an unknown error or once a
 // step may have run.
 func HTTPStatus(err error) int {
-	if errors.Is(err, ErrInDoubt) {
+	if errors.Is(err, ErrInDoubt) && !isUnconfirmedBarrier(err) {
 		// It may be joined with a retryable error, but must not be repeated.
 		return http.StatusInternalServerError
 	}
@@ -98,6 +99,9 @@ func hasKind(err, kind error) bool {
 	return ok && own.Kind == kind
 }
 
+// isUnconfirmedBarrier reports whether err itself is a barrier's [ErrInDoubt], whose request is safe to repeat.
+func isUnconfirmedBarrier(err error) bool { return hasKind(err, ErrInDoubt) && err.(*Error).GTID == "" }
+
 func isLost(err error) bool {
 	own, ok := err.(*Error)
 	return ok && own.isLost
@@ -110,9 +114,8 @@ var (
 		"wait for the scope's goroutines, or give independent work context.WithoutCancel(synod.Outside(ctx))")
 	errStillRunning = misuse("the work returned while a nested Transact or a statement was still running; " +
 		"wait for the goroutines that it starts")
-	errNoScope      = misuse("the context has no transaction; use that of Transact, a route that joins, a consumer or a barrier")
-	errWrongReceipt = errors.New("the commit returned the result of another statement; check the driver and any proxy")
-	errPanic        = errors.New("the work panicked")
+	errNoScope = misuse("the context has no transaction; use that of Transact, a route that joins, a consumer or a barrier")
+	errPanic   = errors.New("the work panicked")
 )
 
 // appError is an error as the agent takes it. The agent classifies a database's codes.

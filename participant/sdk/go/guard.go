@@ -39,15 +39,6 @@ var (
 // error instead if the scope has failed or ended, and [sql.ErrTxDone] if the local transaction has. query is the
 // statement's SQL, or empty if it has none.
 func (g *Guard) Run(ctx context.Context, query string, execute func(ctx context.Context) error) error {
-	return g.RunWithBegin(ctx, query, g.enlistment.branch.Begin, execute)
-}
-
-// RunWithBegin is like [Guard.Run], for a [Pool] with DefersBegin. If the branch has yet to begin, it calls begin in place
-// of the branch's Begin, directly before execute. begin may send the statement together with the script, provided that the
-// server skips it after an error. It must return the script's own result, and leave the statement's to execute.
-func (g *Guard) RunWithBegin(
-	ctx context.Context, query string, begin func(context.Context, Scripts) error, execute func(ctx context.Context) error,
-) error {
 	return g.use(ctx, func(ctx context.Context) error {
 		if beginTransaction.MatchString(query) || chainTransaction.MatchString(query) {
 			return g.Fail(errOwnBegin)
@@ -55,9 +46,6 @@ func (g *Guard) RunWithBegin(
 		isAmongOthers := g.markOthersInterleaved()
 		if (g.isInterleaved || isAmongOthers && g.parent == nil) && rollbackToSavepoint.MatchString(query) {
 			return g.Fail(errInterleaved)
-		}
-		if err := g.enlistment.beginIfDeferred(ctx, begin); err != nil {
-			return err
 		}
 		g.enlistment.lastError = execute(ctx)
 		return g.enlistment.lastError
@@ -80,9 +68,6 @@ func (g *Guard) Begin(ctx context.Context) (*Guard, error) {
 	e := g.enlistment
 	var local *Guard
 	err := g.use(ctx, func(ctx context.Context) error {
-		if err := e.beginIfDeferred(ctx, e.branch.Begin); err != nil {
-			return err
-		}
 		name := fmt.Sprint("synod_local_", len(e.savepoints))
 		if err := e.execSavepoint(ctx, "SAVEPOINT "+name); err != nil {
 			return err

@@ -32,8 +32,6 @@ type Pool struct {
 	// Classify recognizes the driver's errors with [errors.As] or [errors.Is], and returns the zero value for others. It is
 	// optional: Synod itself knows network errors, driver.ErrBadConn, and errors with a method `SQLState() string`.
 	Classify func(err error) ErrorClass
-	// DefersBegin lets Synod delay a branch's begin script until its first statement; see [Guard.RunWithBegin].
-	DefersBegin bool
 
 	mu sync.Mutex
 	// The scopes that hold a slot, which is the right to one connection.
@@ -65,11 +63,9 @@ type Branch interface {
 	// End runs the end script. If receiptQuery is not empty and can be sent in one string with the script, End returns
 	// its value as a decimal number. Otherwise it does not send the query, and returns "".
 	End(ctx context.Context, script []string, receiptQuery string) (receipt string, err error)
-	// Commit runs the script of phase 2, outside any transaction. It is called only after End has returned a receipt.
-	Commit(ctx context.Context, script []string) error
 	// Close returns the connection to its pool without an open transaction, or destroys it. It reports whether the loss
 	// of this connection has caused the failure, if there is one. It must destroy the connection if a failure follows End,
-	// or if any script has failed, since it may lead to a former primary. PostgreSQL's rejection of Commit is harmless.
+	// or if any script has failed, since it may lead to a former primary.
 	Close(ctx context.Context, failure error) (wasLost bool)
 }
 
@@ -194,15 +190,8 @@ func (p *Pool) connectAndBegin(ctx context.Context, e *enlistment) error {
 		p.releaseSlot(s)
 		return err
 	}
-	wereOffered, err := e.takeScripts(ctx)
-	if err != nil {
+	if err := e.takeScripts(ctx); err != nil {
 		return rollBack(err, e)
-	}
-	// Only offered scripts can be replaced if the first statement comes late.
-	if p.DefersBegin && wereOffered {
-		e.isDeferred.Store(true)
-		BeforeEnd(s.ctx, e.beginIfUnused)
-		return nil
 	}
 	if err := e.branch.Begin(ctx, e.scripts.Scripts); err != nil {
 		return rollBack(err, e)

@@ -57,16 +57,13 @@ type scope struct {
 	beforeEnd    []func() error
 	afterAbort   []func()
 
-	// Held while the agent is asked for a one-phase commit, so that the gtid cannot be disclosed meanwhile.
-	identity sync.Mutex
-	// The id that the application sees: the gtid, until a one-phase commit replaces it.
-	publicID string
-	// The gtid may be known elsewhere, so the outcome must be in the replicated log.
-	isDisclosed bool
+	// Set when the scope has ended.
+	outcome Outcome
 
-	requesting     sync.Mutex
-	channel        *channel
-	hasLostChannel bool
+	requesting sync.Mutex
+	channel    *channel
+	// The reply to `end` has arrived.
+	isChannelReusable bool
 
 	enlisting sync.Mutex
 	branches  []*enlistment
@@ -85,7 +82,6 @@ func (c *Client) newScope(ctx context.Context, kind scopeKind, ch *channel, open
 		openedAt: now,
 		deadline: now.Add(timeout),
 		offers:   opening.Branches,
-		publicID: opening.GTID,
 		reports:  map[string]*branchReport{},
 		channel:  ch,
 	}
@@ -109,12 +105,9 @@ func (c *Client) newScope(ctx context.Context, kind scopeKind, ch *channel, open
 func (s *scope) run(work func(context.Context) error) (ending reply, err error) {
 	err = errPanic
 	defer func() {
-		var failure error
-		ending, failure, err = s.conclude(err)
-		// A consumer or barrier without a failure has committed already, whatever the agent replies.
-		agentHasAborted := s.gtid != "" && err != nil && !errors.Is(err, ErrInDoubt)
+		ending, _, err = s.conclude(err)
 		hooks := s.takeAbortHooks()
-		if failure != nil || agentHasAborted {
+		if s.outcome == Aborted {
 			for _, hook := range hooks {
 				hook()
 			}
@@ -222,14 +215,6 @@ func (s *scope) failToEnlist(ctx context.Context, err error, timeout time.Durati
 	isUnreachable := described.Code == "" && !errors.As(err, new(*Error)) && ctx.Err() == nil
 	described.Retryable = described.Retryable || isUnreachable
 	s.enlistFailure.CompareAndSwap(nil, described)
-}
-
-// disclose returns the transaction's id, and rules out a one-phase commit unless that has begun.
-func (s *scope) disclose() string {
-	s.identity.Lock()
-	defer s.identity.Unlock()
-	s.isDisclosed = true
-	return s.publicID
 }
 
 func (s *scope) remaining() time.Duration { return max(time.Until(s.deadline), 0) }

@@ -30,9 +30,8 @@ type branchReport struct {
 	Receipt string `json:"receipt,omitempty"`
 }
 
-// takeScripts gives the enlistment its scripts, and reports whether they came with the scope's opening reply. The caller
-// holds the scope's enlisting lock.
-func (e *enlistment) takeScripts(ctx context.Context) (wereOffered bool, err error) {
+// takeScripts gives the enlistment its scripts. The caller holds the scope's enlisting lock.
+func (e *enlistment) takeScripts(ctx context.Context) error {
 	s := e.scope
 	database := e.pool.Database
 	if database == "" && len(s.offers) == 1 {
@@ -41,23 +40,22 @@ func (e *enlistment) takeScripts(ctx context.Context) (wereOffered bool, err err
 		}
 	}
 	if s.reports[database] != nil {
-		return false, misuse(fmt.Sprintf("this scope has enlisted another connection to the database `%s`; "+
+		return misuse(fmt.Sprintf("this scope has enlisted another connection to the database `%s`; "+
 			"use that one, or name the other database", database))
 	}
 
-	wereOffered = s.offers[database] != nil && s.areOffersFresh()
-	if wereOffered {
-		e.scripts = *s.offers[database]
+	if offer := s.offers[database]; offer != nil && time.Since(s.openedAt) < offerLifetime {
+		e.scripts = *offer
 	} else if err := e.requestScripts(ctx); err != nil {
-		return false, err
+		return err
 	}
 	e.report.StartUS = time.Since(s.openedAt).Microseconds()
 	s.reports[database] = &e.report
 	if e.scripts.Engine != e.pool.Engine {
-		return false, misuse(fmt.Sprintf("the pool is for %s, but the agent's database is %s; "+
+		return misuse(fmt.Sprintf("the pool is for %s, but the agent's database is %s; "+
 			"check the database name with which the pool is registered", e.pool.Engine, e.scripts.Engine))
 	}
-	return wereOffered, nil
+	return nil
 }
 
 func (e *enlistment) requestScripts(ctx context.Context) error {
@@ -67,5 +65,3 @@ func (e *enlistment) requestScripts(ctx context.Context) error {
 	}
 	return err
 }
-
-func (s *scope) areOffersFresh() bool { return time.Since(s.openedAt) < offerLifetime }

@@ -79,7 +79,6 @@ func (step Step[Input, Output]) try(ctx context.Context, c *Client, input Input)
 		return output, err
 	}
 	ctx = cancelWith(ctx, s.ctx)
-	s.disclose()
 	s.ranStep.Store(true)
 	intent, err := s.request(ctx, withDatabase(step.Database, request{"op": "try", "step": step.Name, "input": encoded}))
 	if err != nil {
@@ -131,8 +130,8 @@ type BarrierRequest struct {
 
 // Barrier handles a step's request as its provider: at most once, and only in a legal order. handle must enlist its
 // database. A duplicate of a try gets the first result, and the other phases return the zero value. A cancel without a try
-// succeeds without handle. A late try gets an [Error] with a Reason. After [ErrRetryable] it may have run, and is safe
-// to repeat.
+// succeeds without handle. A late try gets an [Error] with a Reason. After [ErrRetryable] or [ErrInDoubt] it may have run,
+// and is safe to repeat.
 func Barrier[Output any](
 	ctx context.Context, c *Client, req BarrierRequest, handle func(ctx context.Context) (Output, error),
 ) (output Output, err error) {

@@ -32,9 +32,30 @@ type Options struct {
 	MaxAttempts int
 }
 
-// Result describes a transaction that has committed.
+// Outcome is what is known about a transaction.
+type Outcome int
+
+// The outcomes of a transaction.
+const (
+	// Pending means that the transaction has not ended, as when a nested Transact returns.
+	Pending Outcome = iota
+	// Committed means that all of the transaction's work takes effect.
+	Committed
+	// Aborted means that none of it does.
+	Aborted
+	// InDoubt means that the transaction may have committed. Call [Client.Resolve] before repeating the work.
+	InDoubt
+)
+
+func (o Outcome) String() string {
+	return [...]string{"pending", "committed", "aborted", "in doubt"}[o]
+}
+
+// Result describes how a transaction has ended. It is valid with an error too.
 type Result struct {
-	// GTID is the transaction's id. After a one-phase commit, only an agent of its database can resolve it.
+	// Outcome is that of the last attempt. All earlier attempts have aborted.
+	Outcome Outcome
+	// GTID is the id of the last attempt, or empty if none could begin.
 	GTID string
 	// Visible is false if some of the transaction's writes may not be readable yet. They are durable in either case.
 	Visible bool
@@ -42,13 +63,13 @@ type Result struct {
 
 // Transact runs work once in a global transaction, and commits if work returns nil.
 //
-// Cancelling ctx aborts the transaction. If the commit has begun by then, Transact still waits for the outcome. Any error
-// but [ErrInDoubt] means that the transaction has aborted. The error of work is returned as it is, or wrapped in an
-// [Error] if Synod knows more.
+// Cancelling ctx aborts the transaction. If the commit has begun by then, Transact still waits for the outcome. The result
+// has that [Outcome], also with an error. Do not infer it from ctx.Err, or from the error of an errgroup around Transact.
+// The error of work is returned as it is, or wrapped in an [Error] if Synod knows more. If work panics, Transact aborts the
+// transaction before the panic continues.
 //
-// If ctx has a transaction already, work becomes part of it, and its result is not yet committed or visible. The outer
+// If ctx has a transaction already, work becomes part of it, and its outcome is [Pending]. The outer
 // transaction aborts if work fails, or is still running when the outer work returns. Use [Outside] for an independent one.
-// The nested result has the [GTID], so the outer transaction commits in two phases.
 func (c *Client) Transact(ctx context.Context, work func(ctx context.Context) error) (Result, error) {
 	return c.TransactWith(ctx, Options{}, work)
 }
@@ -56,7 +77,7 @@ func (c *Client) Transact(ctx context.Context, work func(ctx context.Context) er
 // TransactWith is [Client.Transact] with options. Inside another transaction, that one's options apply instead.
 func (c *Client) TransactWith(ctx context.Context, options Options, work func(ctx context.Context) error) (Result, error) {
 	if err := checkCarrier(ctx); err != nil {
-		return Result{}, err
+		return Result{Outcome: Aborted}, err
 	}
 	if bindingOf(ctx).scope != nil {
 		return Result{GTID: GTID(ctx)}, joinOuter(ctx, work)
@@ -95,7 +116,6 @@ func Lock(ctx context.Context, name string) (token uint64, err error) {
 	if err != nil {
 		return 0, err
 	}
-	s.disclose()
 	r, err := s.request(cancelWith(ctx, s.ctx), request{"op": "lock", "name": name})
 	if err != nil {
 		return 0, err
@@ -115,14 +135,16 @@ type initiator struct {
 }
 
 func (txn *initiator) run(ctx context.Context, work func(context.Context) error) (Result, error) {
+	result := Result{Outcome: Aborted}
 	for {
 		s, err := txn.begin(ctx)
 		if err != nil {
-			return Result{}, err
+			return result, err
 		}
 		ending, err := s.run(work)
-		if err == nil {
-			return Result{GTID: s.publicID, Visible: ending.Visible}, nil
+		result = Result{Outcome: s.outcome, GTID: s.gtid, Visible: ending.Visible}
+		if result.Outcome != Aborted {
+			return result, err
 		}
 		txn.attempts++
 		txn.previous = s.gtid
@@ -130,11 +152,11 @@ func (txn *initiator) run(ctx context.Context, work func(context.Context) error)
 
 		delay, mayRetry := txn.askForRetry(ctx, err)
 		if !mayRetry {
-			return Result{}, err
+			return result, err
 		}
-		txn.client.config.Logger.DebugContext(ctx, "retrying a transaction", "gtid", s.publicID, "error", err)
+		txn.client.config.Logger.DebugContext(ctx, "retrying a transaction", "gtid", s.gtid, "error", err)
 		if !sleep(ctx, delay) {
-			return Result{}, errors.Join(err, context.Cause(ctx))
+			return result, errors.Join(err, context.Cause(ctx))
 		}
 	}
 }

@@ -8,6 +8,7 @@ use synod_processes::process::{binary, command};
 use synod_sdk_tests::tutorial::{Tutorial, shell, succeed};
 use synod_sdk_tests::{World, grpc, sdk_tests};
 use tokio::process::Command;
+use tokio::sync::Mutex;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 const README: &str = include_str!("../../../participant/sdk/go/README.md");
@@ -54,26 +55,36 @@ async fn grpc_calls_work_with_tonic() {
     grpc::check(&World::start(pgx_with_sqlc::ADAPTER).await).await;
 }
 
-#[tokio::test]
-async fn lints_and_own_tests_pass() {
-    let directory = Path::new(ROOT).join("tests/sdk/go");
-    succeed(shell(&directory, "./lint")).await;
+/// Held by the tests that generate ent's client in the SDK's directory.
+static GENERATED_CODE: Mutex<()> = Mutex::const_new(());
 
-    let (postgres, mariadb) = (
-        PrivateServer::postgres().unwrap(),
-        PrivateServer::mariadb().unwrap(),
+#[tokio::test]
+async fn own_tests_pass() {
+    let _generating = GENERATED_CODE.lock().await;
+    let mariadb = PrivateServer::mariadb().unwrap();
+    let mut tests = shell(
+        &Path::new(ROOT).join("participant/sdk/go"),
+        "go test -race -v -timeout=20m ./...",
     );
-    // The second command uses the oldest supported version of pgx.
-    let mut checks = shell(
-        &directory,
-        "go test -race -count=1 -p=1 synod.example/synod/... ./...
-         go -C ../../../participant/sdk/go/synodpgx test -count=1",
-    );
-    checks
-        .env("POSTGRES_URL", postgres.create_database("drivers").unwrap())
-        .env("MYSQL_URL", mariadb.create_database("own").unwrap())
+    tests
+        .env("MYSQL_URL", mariadb.url())
         .env("SYNOD_BINARY", binary("synod"));
-    succeed(checks).await;
+    let output = succeed(tests).await;
+    assert!(!output.contains("--- SKIP"), "{output}");
+    // One from each module that has tests.
+    for name in [
+        "ExampleRegisterStep",
+        "ExampleEnlist",
+        "TestLocalTransactionIsASavepoint/mysql",
+    ] {
+        assert!(output.contains(&format!("--- PASS: {name} ")), "{output}");
+    }
+}
+
+#[tokio::test]
+async fn lints_pass() {
+    let _generating = GENERATED_CODE.lock().await;
+    succeed(shell(&Path::new(ROOT).join("tests/sdk/go"), "./lint")).await;
 }
 
 #[tokio::test]

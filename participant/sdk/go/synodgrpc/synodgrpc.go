@@ -143,6 +143,8 @@ func toStatus(err error) error {
 	switch {
 	case !errors.As(err, &own):
 		return err
+	case errors.Is(err, synod.ErrInDoubt):
+		return status.Error(codes.Unknown, err.Error())
 	case own.Kind == synod.ErrRetryable:
 		return status.Error(codes.Aborted, own.Message)
 	case own.Reason == "deadline":

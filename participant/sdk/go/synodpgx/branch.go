@@ -5,7 +5,6 @@ import (
 	"errors"
 	"io"
 	"strings"
-	"sync/atomic"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -16,12 +15,10 @@ import (
 
 // branch implements [synod.Branch].
 type branch struct {
-	pool     *poolGuard
-	guard    *synod.Guard
-	borrowed *pgxpool.Conn
-	conn     *pgx.Conn
-	// Whether the begin script has succeeded.
-	hasBegun        atomic.Bool
+	pool            *poolGuard
+	guard           *synod.Guard
+	borrowed        *pgxpool.Conn
+	conn            *pgx.Conn
 	hasSentEnd      bool
 	hasScriptFailed bool
 	// Nil unless the work has asked for large objects, which pgx offers only on a Tx of its own.
@@ -60,7 +57,6 @@ func (g *poolGuard) ensureClosedTx(ctx context.Context, conn *pgx.Conn) error {
 
 func (b *branch) Begin(ctx context.Context, scripts synod.Scripts) error {
 	_, err := b.runScript(ctx, "BEGIN;"+strings.Join(scripts.Begin, ";"))
-	b.hasBegun.Store(err == nil)
 	return b.checkScript(err)
 }
 
@@ -85,12 +81,6 @@ func (b *branch) End(ctx context.Context, script []string, receiptQuery string) 
 		return "", errors.New("synodpgx: the end script returned no receipt; check any proxy")
 	}
 	return string(last.Rows[0][0]), nil
-}
-
-func (b *branch) Commit(ctx context.Context, script []string) error {
-	// pgx itself closes the connection after any error but the server's rejection.
-	_, err := b.runScript(ctx, strings.Join(script, ";"))
-	return err
 }
 
 func (b *branch) Close(ctx context.Context, failure error) (wasLost bool) {

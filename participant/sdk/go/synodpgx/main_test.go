@@ -9,12 +9,15 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	dev, err := synodtest.Run(os.Stderr)
-	if err != nil {
-		log.Fatal(err)
+	// The core module's tests share their `synod dev`.
+	if os.Getenv("SYNOD_TEST_ENDPOINTS") == "" {
+		dev, err := synodtest.Run(os.Stderr)
+		if err != nil {
+			log.Fatal(err)
+		}
+		defer dev.Stop()
+		os.Setenv("SYNOD_AGENT", dev.Agent)
+		os.Setenv("DATABASE_URL", dev.DatabaseURL)
 	}
-	defer dev.Stop()
-	os.Setenv("SYNOD_AGENT", dev.Agent)
-	os.Setenv("DATABASE_URL", dev.DatabaseURL)
 	m.Run()
 }

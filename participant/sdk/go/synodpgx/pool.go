@@ -29,10 +29,6 @@ type poolGuard struct {
 	branches sync.Map
 	// A Tx that rejects everything. It is set before the first branch exists.
 	closedTx atomic.Pointer[pgx.Tx]
-	// The limit of each connection's prepared first statements.
-	maxPrepared int
-	// The names of prepared statements that look like SQL, such as "select user".
-	ambiguousNames sync.Map
 }
 
 func (g *poolGuard) TraceAcquireStart(
@@ -51,13 +47,6 @@ func (g *poolGuard) TraceBatchStart(ctx context.Context, conn *pgx.Conn, data pg
 
 func (g *poolGuard) TraceCopyFromStart(ctx context.Context, conn *pgx.Conn, data pgx.TraceCopyFromStartData) context.Context {
 	return g.admit(g.Tracer.TraceCopyFromStart(ctx, conn, data), conn, "")
-}
-
-func (g *poolGuard) TracePrepareStart(ctx context.Context, conn *pgx.Conn, data pgx.TracePrepareStartData) context.Context {
-	if data.Name != data.SQL && ordinaryStatement.MatchString(data.Name) {
-		g.ambiguousNames.Store(data.Name, true)
-	}
-	return g.Tracer.TracePrepareStart(ctx, conn, data)
 }
 
 func (g *poolGuard) TraceQueryEnd(ctx context.Context, conn *pgx.Conn, data pgx.TraceQueryEndData) {

@@ -31,7 +31,7 @@ func RegisterConfig(ctx context.Context, config *pgxpool.Config, database ...str
 		return nil, fmt.Errorf("synodpgx: a pool has one database, but was given the names %q", database)
 	}
 	config = config.Copy()
-	guard := &poolGuard{Tracer: multitracer.New(), maxPrepared: config.ConnConfig.StatementCacheCapacity}
+	guard := &poolGuard{Tracer: multitracer.New()}
 	if previous, ok := config.ConnConfig.Tracer.(*poolGuard); ok {
 		// The configuration was copied from another registered pool.
 		guard.Tracer = previous.Tracer
@@ -44,8 +44,6 @@ func RegisterConfig(ctx context.Context, config *pgxpool.Config, database ...str
 		Database: cmp.Or(database...),
 		MaxConns: func() int { return int(config.MaxConns) },
 		Connect:  guard.connectBranch,
-		// Another mode suggests a pooler that lacks prepared statements or pipelining.
-		DefersBegin: config.ConnConfig.DefaultQueryExecMode == pgx.QueryExecModeCacheStatement && guard.maxPrepared > 0,
 	}
 	if err := guard.registration.CheckLimit(); err != nil {
 		return nil, err
@@ -57,8 +55,7 @@ func RegisterConfig(ctx context.Context, config *pgxpool.Config, database ...str
 
 // Enlist returns the transaction on a registered pool that is part of the context's scope. It suits sqlc's New and WithTx.
 // Synod ends it, so its Commit and Rollback abort the scope. Afterwards it rejects statements. Like any pgx.Tx, it is not
-// for concurrent use. Do not keep its Conn. The branch may begin only with the first statement, which then reports a
-// failure to do so.
+// for concurrent use. Do not keep its Conn.
 //
 // Its Begin creates a savepoint. The scope aborts if such a local transaction is left open, or is rolled back after other
 // code has used the outer transaction in the meantime.

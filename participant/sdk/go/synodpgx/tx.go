@@ -31,10 +31,6 @@ func (tx *enlistedTx) Commit(context.Context) error   { return translate(tx.guar
 func (tx *enlistedTx) Rollback(context.Context) error { return translate(tx.guard.Rollback()) }
 
 func (tx *enlistedTx) Exec(ctx context.Context, query string, args ...any) (tag pgconn.CommandTag, err error) {
-	if tx.branch.canPipeline(query, args) {
-		first := &firstStatement{branch: tx.branch, sql: query, args: args, skipsPrepare: len(args) == 0}
-		return first.exec(ctx, tx.guard)
-	}
 	err = tx.run(ctx, query, func(ctx context.Context) (err error) {
 		tag, err = tx.branch.conn.Exec(ctx, query, args...)
 		return err
@@ -43,10 +39,6 @@ func (tx *enlistedTx) Exec(ctx context.Context, query string, args ...any) (tag 
 }
 
 func (tx *enlistedTx) Query(ctx context.Context, query string, args ...any) (rows pgx.Rows, err error) {
-	if tx.branch.canPipeline(query, args) {
-		first := &firstStatement{branch: tx.branch, sql: query, args: args}
-		return first.query(ctx, tx.guard)
-	}
 	err = tx.run(ctx, query, func(ctx context.Context) (err error) {
 		rows, err = tx.branch.conn.Query(ctx, query, args...)
 		return err
@@ -59,10 +51,6 @@ func (tx *enlistedTx) Query(ctx context.Context, query string, args ...any) (row
 }
 
 func (tx *enlistedTx) QueryRow(ctx context.Context, query string, args ...any) (row pgx.Row) {
-	if tx.branch.canPipeline(query, args) {
-		rows, _ := tx.Query(ctx, query, args...)
-		return firstRow{rows}
-	}
 	err := tx.run(ctx, query, func(ctx context.Context) error {
 		row = tx.branch.conn.QueryRow(ctx, query, args...)
 		return nil
@@ -102,14 +90,7 @@ func (tx *enlistedTx) Prepare(ctx context.Context, name, query string) (prepared
 	return prepared, err
 }
 
-// Conn begins the branch or closes the connection, because a statement on its PgConn would otherwise commit on its own.
-func (tx *enlistedTx) Conn() *pgx.Conn {
-	b := tx.branch
-	if !b.hasBegun.Load() && tx.run(context.Background(), "", func(context.Context) error { return nil }) != nil {
-		b.guard.Cleanup(func() error { return b.conn.Close(context.Background()) })
-	}
-	return b.conn
-}
+func (tx *enlistedTx) Conn() *pgx.Conn { return tx.branch.conn }
 
 func (tx *enlistedTx) LargeObjects() pgx.LargeObjects {
 	b := tx.branch

@@ -75,15 +75,6 @@ func (b *branch) End(ctx context.Context, script []string, receiptQuery string) 
 	return b.runWithReceipt(ctx, script, receiptQuery)
 }
 
-func (b *branch) Commit(ctx context.Context, script []string) error {
-	err := b.runScript(ctx, script)
-	var rejection interface{ SQLState() string }
-	if b.isPostgres() && errors.As(err, &rejection) {
-		return err
-	}
-	return b.checkScript(err)
-}
-
 func (b *branch) Close(ctx context.Context, failure error) (wasLost bool) {
 	defer b.pool.retire(b.handle)
 	defer b.borrowed.Close()

@@ -55,6 +55,8 @@ type Dev struct {
 	Agent string
 	// DatabaseURL names the database of the temporary PostgreSQL server, if there is one.
 	DatabaseURL string
+	// Endpoints has the addresses of the replicas, for `synod agent --endpoints`.
+	Endpoints string
 
 	process *exec.Cmd
 	output  io.Reader
@@ -92,10 +94,13 @@ func Run(log io.Writer, databases ...string) (_ *Dev, err error) {
 		err = process.Start()
 	}
 	if err != nil {
-		return nil, fmt.Errorf("cannot run `synod dev`; set SYNOD_BINARY: %w", err)
+		return nil, fmt.Errorf("cannot run `synod dev`; put synod in PATH, or set SYNOD_BINARY: %w", err)
 	}
 	dev := &Dev{process: process, output: output, secrets: secrets}
 	for lines := bufio.NewScanner(output); lines.Scan(); {
+		if endpoints, ok := strings.CutPrefix(lines.Text(), "listening "); ok && dev.Endpoints == "" {
+			dev.Endpoints = endpoints
+		}
 		if url, ok := strings.CutPrefix(lines.Text(), "export DATABASE_URL="); ok {
 			dev.DatabaseURL = url
 		}

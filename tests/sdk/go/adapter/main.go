@@ -112,10 +112,13 @@ func move(_ any, ctx context.Context, read func(any) error, intercept grpc.Unary
 }
 
 func respond(ctx context.Context, w http.ResponseWriter, r *http.Request) {
-	response := map[string]any{"outcome": "committed"}
+	response := map[string]any{}
 	err := route(ctx, r.URL.Path, decode[body](r.Body), response)
-	if err != nil {
-		response["outcome"], response["message"] = "aborted", err.Error()
+	if err == nil {
+		response["outcome"] = cmp.Or[any](response["outcome"], "committed")
+	} else {
+		response["outcome"] = cmp.Or[any](response["outcome"], "aborted")
+		response["message"] = err.Error()
 		response["status"] = synod.HTTPStatus(err)
 	}
 	var own *synod.Error
@@ -134,7 +137,8 @@ func route(ctx context.Context, path string, b body, response map[string]any) (e
 	switch path {
 	case "/initiate":
 		result, err := initiate(ctx, b)
-		if err == nil {
+		response["outcome"] = result.Outcome.String()
+		if result.Outcome == synod.Committed {
 			response["visible"], response["gtid"] = result.Visible, result.GTID
 		}
 		return err

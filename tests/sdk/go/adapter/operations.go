@@ -31,7 +31,7 @@ type operation struct {
 	Spawn, Foreign                     []operation
 	Sleep                              int
 	Status                             *int
-	Ignore, Discard, GTID              bool
+	Ignore, Discard                    bool
 }
 
 func work(ctx context.Context, ops []operation, attempt int) error {
@@ -68,8 +68,6 @@ func perform(ctx context.Context, op operation, attempt int) error {
 		return errorOf(payment(ctx, op.Step))
 	case op.Lock != "":
 		return errorOf(synod.Lock(ctx, op.Lock))
-	case op.GTID:
-		synod.GTID(ctx)
 	case op.Note != "":
 		return note(op.Note, "")
 	case op.Sleep != 0:

@@ -1,4 +1,4 @@
-// Package internal is shared by the adapter, the load generator and the tests.
+// Package internal is shared by the adapter and the load generator.
 package internal
 
 import (

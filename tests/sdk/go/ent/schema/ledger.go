@@ -1,7 +1,7 @@
 // Package schema is the input from which ent generates the parent directory.
 package schema
 
-//go:generate go run -mod=mod entgo.io/ent/cmd/ent generate --feature sql/execquery .
+//go:generate go tool ent generate --feature sql/execquery .
 
 import (
 	"entgo.io/ent"

@@ -124,3 +124,127 @@ func TestPgxOutsideDoesNotCommitAfterWaitingForItsOwnBranch(t *testing.T) {
 	f.expectError(err, context.DeadlineExceeded, "")
 	f.expectRows()
 }
+
+type pgxWork func(ctx context.Context, tx pgx.Tx) error
+
+func enlistedIn(pool *pgxpool.Pool, work pgxWork) func(context.Context) error {
+	return func(ctx context.Context) error {
+		tx, err := synodpgx.Enlist(ctx, pool)
+		if err != nil {
+			return err
+		}
+		return work(ctx, tx)
+	}
+}
+
+func newPgxPool(t *testing.T, configure func(*pgxpool.Config)) *pgxpool.Pool {
+	config := internal.Must(pgxpool.ParseConfig(internal.DSN(urls[synod.Postgres])))
+	configure(config)
+	pool := internal.Must(synodpgx.RegisterConfig(t.Context(), config, "postgres"))
+	t.Cleanup(pool.Close)
+	return pool
+}
+
+func TestPgxFirstStatementOfAnyKindSharesTheOutcome(t *testing.T) {
+	const insert = "INSERT INTO log VALUES ($1) RETURNING id"
+	f := newFixture(t, "pgx")
+	pool := newPgxPool(t, func(config *pgxpool.Config) {
+		config.AfterConnect = func(ctx context.Context, conn *pgx.Conn) error {
+			return errorOf(conn.Prepare(ctx, "select user", insertSQL("name")))
+		}
+	})
+	exec := func(query string, args ...any) pgxWork {
+		return func(ctx context.Context, tx pgx.Tx) error { return errorOf(tx.Exec(ctx, query, args...)) }
+	}
+	for id, work := range map[string]pgxWork{
+		"plain":    exec(insertSQL("plain")),
+		"parts":    exec("SELECT 1; " + insertSQL("parts")),
+		"argument": exec(insert, "argument"),
+		"named":    exec("INSERT INTO log VALUES (@id)", pgx.NamedArgs{"id": "named"}),
+		"name":     exec("select user"),
+		"copied":   copyRow,
+		"batch":    sendBatch,
+		"row":      func(ctx context.Context, tx pgx.Tx) error { return tx.QueryRow(ctx, insert, "row").Scan(new(string)) },
+		"rows": func(ctx context.Context, tx pgx.Tx) error {
+			rows, _ := tx.Query(ctx, insert, "rows")
+			for rows.Next() {
+			}
+			return rows.Err()
+		},
+		"no rows": func(ctx context.Context, tx pgx.Tx) error {
+			f.expectError(tx.QueryRow(ctx, insertSQL("no rows")).Scan(), pgx.ErrNoRows, "")
+			return nil
+		},
+		"raw": func(ctx context.Context, tx pgx.Tx) error {
+			return tx.Conn().PgConn().Exec(ctx, insertSQL("raw")).Close()
+		},
+		"local tx": func(ctx context.Context, tx pgx.Tx) error {
+			return pgx.BeginFunc(ctx, tx, func(local pgx.Tx) error { return exec(insert, "local tx")(ctx, local) })
+		},
+		"late": func(ctx context.Context, tx pgx.Tx) error {
+			time.Sleep(1100 * time.Millisecond)
+			return exec(insert, "late")(ctx, tx)
+		},
+	} {
+		f.expectSuccess(f.run(enlistedIn(pool, work)))
+		f.expectRows(id)
+		f.expectError(f.run(enlistedIn(pool, func(ctx context.Context, tx pgx.Tx) error {
+			f.expectSuccess(work(ctx, tx))
+			return errFailed
+		})), errFailed, "")
+		f.expectRows()
+	}
+	f.expectSuccess(f.run(enlistedIn(pool, func(context.Context, pgx.Tx) error { return nil })))
+}
+
+func TestPgxLargeObjectsEndWithTheirScope(t *testing.T) {
+	f, pool := newPgxFixture(t)
+	for _, failure := range []error{errFailed, nil} {
+		var objects pgx.LargeObjects
+		f.expectError(f.run(enlistedIn(pool, func(ctx context.Context, tx pgx.Tx) error {
+			objects = tx.LargeObjects()
+			// The second time, this would fail if the first had committed.
+			f.expectSuccess(errorOf(objects.Create(ctx, 4711)))
+			return failure
+		})), failure, "")
+		f.expectError(objects.Unlink(t.Context(), 4711), pgx.ErrTxClosed, "")
+	}
+	internal.Must(f.pool.Exec("SELECT lo_unlink(oid) FROM pg_largeobject_metadata"))
+}
+
+func TestPgxFailedBeginScriptFailsTheScopeEvenIfItIsIgnored(t *testing.T) {
+	f := newFixture(t, "pgx")
+	var conn *pgx.Conn
+	pool := newPgxPool(t, func(config *pgxpool.Config) {
+		// Such a session counts as a read-only server.
+		config.ConnConfig.RuntimeParams["default_transaction_read_only"] = "on"
+		config.AfterConnect = func(_ context.Context, opened *pgx.Conn) error {
+			conn = opened
+			return nil
+		}
+	})
+	f.expectError(f.run(func(ctx context.Context) error {
+		synodpgx.Enlist(ctx, pool)
+		return nil
+	}), synod.ErrRetryable, "writable primary")
+	<-conn.PgConn().CleanupDone()
+	f.expectRows()
+}
+
+func TestPgxRawConnectionOfAFailedScopeCannotWrite(t *testing.T) {
+	f, pool := newPgxFixture(t)
+	f.expectError(f.run(enlistedIn(pool, func(ctx context.Context, tx pgx.Tx) error {
+		synod.Fail(ctx, errFailed)
+		return tx.Conn().PgConn().Exec(t.Context(), insertSQL("raw")).Close()
+	})), errFailed, "")
+	f.expectRows()
+}
+
+func TestPgxSlowFirstStatementIsNotAnOutage(t *testing.T) {
+	f, pool := newPgxFixture(t)
+	work := enlistedIn(pool, func(ctx context.Context, tx pgx.Tx) error { return errorOf(tx.Exec(ctx, "SELECT pg_sleep(60)")) })
+	_, err := f.client.TransactWith(t.Context(), synod.Options{Deadline: 6 * time.Second}, work)
+	if !errors.Is(err, context.DeadlineExceeded) || errors.Is(err, synod.ErrRetryable) {
+		t.Error(err)
+	}
+}

@@ -97,8 +97,8 @@ func TestBarrierInATryGetsTheLastConnection(t *testing.T) {
 }
 
 func TestConsumerCannotWriteOnThePool(t *testing.T) {
-	for _, driver := range []string{"pgx", "mysql"} {
-		f := newFixture(t, driver)
+	withEachDriver(t, func(f fixture) {
+		topic := "careless." + f.driver
 		retried := make(chan error, 10)
 		handle := func(ctx context.Context, message synod.Message) error {
 			err := insert(ctx, internal.Must(synodsql.Enlist(ctx, f.pool)), "enlisted")
@@ -109,13 +109,13 @@ func TestConsumerCannotWriteOnThePool(t *testing.T) {
 			}
 			return nil
 		}
-		f.client.Consume(synod.Consumer{Topic: "careless", Database: string(f.engine), Handle: handle})
+		f.client.Consume(synod.Consumer{Topic: topic, Database: string(f.engine), Handle: handle})
 		stop := f.client.StartWorkers(t.Context())
 		tx := internal.Must(f.pool.BeginTx(t.Context(), nil))
-		f.expectSuccess(synodsql.Publish(t.Context(), tx, f.engine, synod.Event{Topic: "careless"}))
+		f.expectSuccess(synodsql.Publish(t.Context(), tx, f.engine, synod.Event{Topic: topic}))
 		f.expectSuccess(tx.Commit())
 		f.expectSuccess(<-retried)
 		stop()
 		f.expectRows("enlisted")
-	}
+	})
 }

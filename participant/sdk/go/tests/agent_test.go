@@ -1,8 +1,7 @@
-package synod_test
+package tests
 
 import (
 	"bufio"
-	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -16,7 +15,6 @@ import (
 	"time"
 
 	"synod.example/synod"
-	"synod.example/synod/synodtest"
 )
 
 func TestAgentMustProveThatItKnowsTheToken(t *testing.T) {
@@ -29,8 +27,8 @@ func TestAgentMustProveThatItKnowsTheToken(t *testing.T) {
 			return
 		}
 		defer conn.Close()
-		for requests := bufio.NewScanner(conn); requests.Scan(); {
-			fmt.Fprintln(conn, "{}")
+		for seq, requests := 1, bufio.NewScanner(conn); requests.Scan(); seq++ {
+			fmt.Fprintf(conn, `{"seq": %d}`+"\n", seq)
 		}
 	}()
 	expectFailure(t, synod.Config{Agent: "tcp://token@" + impostor.Addr().String()}, "does not know the token")
@@ -43,14 +41,15 @@ func TestAddressWithParametersIsRejected(t *testing.T) {
 func TestTLSAdmitsOnlyTheAgentsOwnIdentity(t *testing.T) {
 	directory := t.TempDir()
 	command := func(arguments string) *exec.Cmd {
-		binary := exec.Command(cmp.Or(os.Getenv("SYNOD_BINARY"), "synod"), strings.Fields(arguments)...)
+		binary := exec.Command(synodBinary, strings.Fields(arguments)...)
 		binary.Dir = directory
 		return binary
 	}
 	for _, arguments := range []string{"init shop", "issue service orders --host 127.0.0.1", "issue service other"} {
 		check(t, command("cert "+arguments).Run())
 	}
-	_, databaseURL := synodtest.StartPostgres(t)
+	databaseURL, drop := createDatabase(urls[synod.Postgres])
+	defer drop()
 	agent := command("agent --name=a --listen=127.0.0.1:0 --tls-dir=certs/service/orders --database=" + databaseURL)
 	output, err := agent.StdoutPipe()
 	check(t, err)

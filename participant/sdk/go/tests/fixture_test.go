@@ -1,4 +1,3 @@
-// Package tests checks what the harness cannot express through an adapter.
 package tests
 
 import (
@@ -6,32 +5,16 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
-	"os"
 	"slices"
 	"strings"
 	"testing"
 
-	"github.com/gin-gonic/gin"
-
 	"synod-tests/internal"
 	"synod.example/synod"
 	"synod.example/synod/synodsql"
-	"synod.example/synod/synodtest"
 )
 
-var (
-	urls      = map[synod.Engine]string{synod.Postgres: os.Getenv("POSTGRES_URL"), synod.MySQL: os.Getenv("MYSQL_URL")}
-	agent     string
-	errFailed = errors.New("the work failed")
-)
-
-func TestMain(m *testing.M) {
-	gin.SetMode(gin.TestMode)
-	dev := internal.Must(synodtest.Run(os.Stderr, "postgres="+urls[synod.Postgres], "mysql="+urls[synod.MySQL]))
-	defer dev.Stop()
-	agent = dev.Agent
-	m.Run()
-}
+var errFailed = errors.New("the work failed")
 
 // fixture has an empty table `log`.
 type fixture struct {
@@ -39,17 +22,18 @@ type fixture struct {
 	client *synod.Client
 	driver string
 	engine synod.Engine
-	// Otherwise the work reads its gtid, and so commits in two phases.
-	allowsOnePhase bool
 	// A registered pool of 2. Its next borrower gets the connection that was returned last.
 	pool         *sql.DB
 	unregistered *sql.DB
 }
 
 func newFixture(t *testing.T, driver string) fixture {
-	f := fixture{T: t, client: synod.New(synod.Config{Agent: agent}), driver: driver, engine: synod.Postgres}
+	f := fixture{T: t, client: synod.New(synod.Config{Agent: "unix://" + agentSocket}), driver: driver, engine: synod.Postgres}
 	if driver == "mysql" {
 		f.engine = synod.MySQL
+	}
+	if urls[f.engine] == "" {
+		t.Skip("MYSQL_URL is not set")
 	}
 	f.pool = internal.Register(driver, urls[f.engine], string(f.engine), 2)
 	f.unregistered = internal.Must(sql.Open(driver, internal.DSN(urls[f.engine])))
@@ -66,11 +50,6 @@ func newFixture(t *testing.T, driver string) fixture {
 func withEachDriver(t *testing.T, check func(fixture)) {
 	for _, driver := range []string{"pgx", "postgres", "mysql"} {
 		t.Run(driver, func(t *testing.T) { check(newFixture(t, driver)) })
-		t.Run(driver+" in one phase", func(t *testing.T) {
-			f := newFixture(t, driver)
-			f.allowsOnePhase = true
-			check(f)
-		})
 	}
 }
 
@@ -79,7 +58,6 @@ type sqlWork func(ctx context.Context, db *sql.DB) error
 // enlisted returns work that passes the enlisted handle on.
 func (f fixture) enlisted(work sqlWork) func(context.Context) error {
 	return func(ctx context.Context) error {
-		f.choosePhases(ctx)
 		db, err := synodsql.Enlist(ctx, f.pool)
 		if err != nil {
 			return err
@@ -91,16 +69,7 @@ func (f fixture) enlisted(work sqlWork) func(context.Context) error {
 func (f fixture) transact(work sqlWork) error { return f.run(f.enlisted(work)) }
 
 func (f fixture) run(work func(context.Context) error) error {
-	return errorOf(f.client.Transact(f.Context(), func(ctx context.Context) error {
-		f.choosePhases(ctx)
-		return work(ctx)
-	}))
-}
-
-func (f fixture) choosePhases(ctx context.Context) {
-	if !f.allowsOnePhase {
-		synod.GTID(ctx)
-	}
+	return errorOf(f.client.Transact(f.Context(), work))
 }
 
 // expectRows compares and empties the table. It also checks that a local write on the pool takes effect.

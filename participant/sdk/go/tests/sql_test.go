@@ -55,14 +55,19 @@ func TestUnsupportedPoolIsNamed(t *testing.T) {
 		return f.run(func(ctx context.Context) error { return errorOf(synodsql.Enlist(ctx, pool)) })
 	}
 	f.expectMisuse(enlist(f.unregistered), "(with a *stdlib.Driver) that is not a registered pool")
-	misnamed := internal.Register("pgx", urls[synod.Postgres], "mysql", 2)
-	defer misnamed.Close()
-	f.expectMisuse(enlist(misnamed), "the agent's database is mysql")
 	f.pool.SetMaxOpenConns(1)
 	f.expectMisuse(enlist(f.pool), "at least 2")
 	if _, err := synodsql.Register("mysql", "/"); !strings.Contains(fmt.Sprint(err), "*mysql.MySQLDriver") {
 		t.Error(err)
 	}
+}
+
+func TestPoolOfAnotherEngineIsRejected(t *testing.T) {
+	f := newFixture(t, "mysql")
+	misnamed := internal.Register("pgx", urls[synod.Postgres], "mysql", 2)
+	defer misnamed.Close()
+	enlist := func(ctx context.Context) error { return errorOf(synodsql.Enlist(ctx, misnamed)) }
+	f.expectMisuse(f.run(enlist), "the agent's database is mysql")
 }
 
 // Cancels at ever later moments, until that is too late.
@@ -71,12 +76,14 @@ func TestCancellationGivesTheExactOutcome(t *testing.T) {
 		work := f.enlisted(func(ctx context.Context, db *sql.DB) error { return insert(ctx, db, "work") })
 		for delay, commits := 100*time.Microsecond, 0; commits < 3; delay += delay / 8 {
 			ctx, cancel := context.WithTimeout(f.Context(), delay)
-			_, err := f.client.Transact(ctx, work)
+			result, err := f.client.Transact(ctx, work)
 			cancel()
 			if err == nil {
 				commits++
+				f.expectOutcome(result, err, synod.Committed)
 				f.expectRows("work")
 			} else {
+				f.expectOutcome(result, err, synod.Aborted)
 				f.expectRows()
 			}
 		}

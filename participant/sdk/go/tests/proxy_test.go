@@ -1,0 +1,71 @@
+package tests
+
+import (
+	"encoding/json"
+	"net"
+	"os"
+	"path/filepath"
+
+	"synod-tests/internal"
+	"synod.example/synod"
+)
+
+type message = map[string]any
+
+// replyFilter takes the agent's reply to a request, and returns what the SDK gets instead. With nil, the SDK is disconnected.
+type replyFilter func(op string, reply message) []message
+
+// proxiedClient returns a client that reaches the agent through a filter.
+func (f fixture) proxiedClient(filter replyFilter) *synod.Client {
+	// The path of the test's own directory can be too long for a socket.
+	directory := internal.Must(os.MkdirTemp(filepath.Dir(agentSocket), ""))
+	listener := internal.Must(net.Listen("unix", filepath.Join(directory, "proxy.sock")))
+	f.Cleanup(func() { listener.Close() })
+	go func() {
+		for {
+			sdk, err := listener.Accept()
+			if err != nil {
+				return
+			}
+			go forward(sdk, filter)
+		}
+	}()
+	client := synod.New(synod.Config{Agent: "unix://" + listener.Addr().String()})
+	f.Cleanup(client.Close)
+	return client
+}
+
+func forward(sdk net.Conn, filter replyFilter) {
+	defer sdk.Close()
+	agent := internal.Must(net.Dial("unix", agentSocket))
+	defer agent.Close()
+	requests, replies := json.NewDecoder(sdk), json.NewDecoder(agent)
+	for {
+		var request, reply message
+		if requests.Decode(&request) != nil || json.NewEncoder(agent).Encode(request) != nil || replies.Decode(&reply) != nil {
+			return
+		}
+		filtered := filter(request["op"].(string), reply)
+		if filtered == nil {
+			return
+		}
+		for _, reply := range filtered {
+			json.NewEncoder(sdk).Encode(reply)
+		}
+	}
+}
+
+// onReplyTo returns a filter that changes only the replies to one kind of request.
+func onReplyTo(wanted string, change func(reply message) []message) replyFilter {
+	return func(op string, reply message) []message {
+		if op == wanted {
+			return change(reply)
+		}
+		return []message{reply}
+	}
+}
+
+// errorReply returns an error with the number of this reply.
+func errorReply(reply message, kind string) []message {
+	return []message{{"seq": reply["seq"], "error": kind, "status": 500, "message": "from the proxy"}}
+}
