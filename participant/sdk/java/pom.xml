@@ -16,10 +16,21 @@
     <module>spring-boot-starter</module>
   </modules>
 
+  <profiles>
+    <!-- With -DskipTests, Maven does not even download the libraries that the tests use. -->
+    <profile>
+      <id>tests</id>
+      <activation><property><name>!skipTests</name></property></activation>
+      <modules><module>tests</module></modules>
+    </profile>
+  </profiles>
+
   <properties>
     <maven.compiler.release>17</maven.compiler.release>
     <maven.compiler.parameters>true</maven.compiler.parameters>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
+    <!-- All tests are in the module `tests`, so -Dtest matches none in the others. -->
+    <surefire.failIfNoSpecifiedTests>false</surefire.failIfNoSpecifiedTests>
     <!-- One jar serves both generations of Spring Boot. It is compiled against the older one. -->
     <spring-boot.version>3.5.16</spring-boot.version>
     <spring-boot-4.version>4.2.0</spring-boot-4.version>

@@ -67,36 +67,44 @@ async fn grpc_calls_work_with_tonic() {
 }
 
 #[tokio::test]
-async fn own_tests_pass_on_boot_3() {
-    run_own_tests("boot3").await;
+async fn own_tests_pass() {
+    run_own_tests("").await;
 }
 
 #[tokio::test]
-async fn own_tests_pass_on_boot_4() {
-    run_own_tests("boot4").await;
+async fn suite_passes_on_boot_3() {
+    run_own_tests(&format!("-Dboot3 -Djvm={:?}", installed("boot3/jdk/bin/java"))).await;
 }
 
-async fn run_own_tests(project: &str) {
-    let (postgres, mariadb) = (
-        PrivateServer::postgres().unwrap(),
-        PrivateServer::mariadb().unwrap(),
-    );
-    let mut checks = shell(
-        &installed(project),
-        &format!("mvn --batch-mode --quiet --activate-profiles {project} test '-DargLine={JAVA_OPTIONS}'"),
-    );
-    checks
-        .env("POSTGRES_URL", postgres.url())
+/// Maven itself keeps the system's JDK and certificates.
+#[tokio::test]
+async fn suite_passes_on_the_newest_jdk() {
+    let programs = installed("boot4/jdk/bin");
+    let options =
+        format!("-P '!before-jdk21' -Djvm={programs:?}/java -Dtests.fork -Dtests.javac={programs:?}/javac");
+    run_own_tests(&options).await;
+}
+
+/// Runs them in a copy, because concurrent builds cannot share a directory.
+async fn run_own_tests(options: &str) {
+    let mariadb = PrivateServer::mariadb().unwrap();
+    let copy = tempfile::tempdir().unwrap();
+    let sdk = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../participant/sdk/java");
+    let script = format!("tar -cC {sdk:?} --exclude target . | tar -x; mvn --batch-mode {options} test");
+    let mut tests = shell(copy.path(), &script);
+    tests
         .env("MYSQL_URL", mariadb.url())
         .env("SYNOD_BINARY", binary("synod"));
-    succeed(checks).await;
+    let output = succeed(tests).await;
+    let total = output.lines().rfind(|line| line.contains("Tests run: "));
+    assert!(total.is_some_and(|line| line.ends_with("Skipped: 0")), "{output}");
 }
 
 #[tokio::test]
 async fn reference_builds() {
     succeed(shell(
         &installed("sdk"),
-        "mvn --batch-mode --quiet javadoc:javadoc",
+        "mvn --batch-mode --quiet -DskipTests javadoc:javadoc",
     ))
     .await;
 }

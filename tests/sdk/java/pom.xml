@@ -1,9 +1,9 @@
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>example.synod</groupId>
-  <artifactId>synod-tests</artifactId>
+  <artifactId>synod-adapters</artifactId>
   <version>0.1.0</version>
-  <description>The adapters, the load generator, and the tests that need a database</description>
+  <description>The adapters and the load generator</description>
 
   <properties>
     <maven.compiler.release>17</maven.compiler.release>
@@ -28,22 +28,6 @@
       <dependencies>
         <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-web</artifactId></dependency>
       </dependencies>
-      <build>
-        <plugins>
-          <plugin>
-            <artifactId>maven-compiler-plugin</artifactId>
-            <configuration>
-              <testExcludes>
-                <!-- These do not use the starter, and need a newer JUnit. -->
-                <exclude>**/CommitTest.java</exclude>
-                <exclude>**/JdbcTest.java</exclude>
-                <!-- @ImportHttpServices is new in Spring Boot 4. -->
-                <exclude>**/HttpServiceTest.java</exclude>
-              </testExcludes>
-            </configuration>
-          </plugin>
-        </plugins>
-      </build>
     </profile>
     <profile>
       <id>boot4</id>
@@ -56,7 +40,6 @@
       </properties>
       <dependencies>
         <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-webmvc</artifactId></dependency>
-        <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-flyway</artifactId><scope>test</scope></dependency>
       </dependencies>
     </profile>
   </profiles>
@@ -83,16 +66,6 @@
     <dependency><groupId>io.grpc</groupId><artifactId>grpc-netty-shaded</artifactId><version>1.84.1</version></dependency>
     <dependency><groupId>io.grpc</groupId><artifactId>grpc-stub</artifactId><version>1.84.1</version></dependency>
     <dependency><groupId>com.google.protobuf</groupId><artifactId>protobuf-java</artifactId><version>4.36.2</version></dependency>
-    <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-actuator</artifactId><scope>test</scope></dependency>
-    <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-test</artifactId><scope>test</scope></dependency>
-    <dependency><groupId>org.flywaydb</groupId><artifactId>flyway-database-postgresql</artifactId><scope>test</scope></dependency>
-    <dependency><groupId>org.flywaydb</groupId><artifactId>flyway-mysql</artifactId><scope>test</scope></dependency>
-    <dependency><groupId>org.hibernate.orm</groupId><artifactId>hibernate-envers</artifactId><scope>test</scope></dependency>
-    <dependency><groupId>org.hibernate.orm</groupId><artifactId>hibernate-jcache</artifactId><scope>test</scope></dependency>
-    <dependency><groupId>com.github.ben-manes.caffeine</groupId><artifactId>jcache</artifactId><scope>test</scope></dependency>
-    <dependency><groupId>org.springframework.cloud</groupId><artifactId>spring-cloud-starter-circuitbreaker-resilience4j</artifactId><scope>test</scope></dependency>
-    <dependency><groupId>org.springframework.cloud</groupId><artifactId>spring-cloud-starter-loadbalancer</artifactId><scope>test</scope></dependency>
-    <dependency><groupId>org.springframework.retry</groupId><artifactId>spring-retry</artifactId><version>2.0.12</version><scope>test</scope></dependency>
   </dependencies>
 
   <build>
@@ -102,7 +75,6 @@
         <artifactId>maven-compiler-plugin</artifactId><version>3.16.0</version>
         <configuration><compilerArgs><arg>-J-XX:TieredStopAtLevel=1</arg></compilerArgs></configuration>
       </plugin>
-      <plugin><artifactId>maven-surefire-plugin</artifactId><version>3.6.1</version></plugin>
       <plugin><artifactId>maven-dependency-plugin</artifactId><version>3.11.0</version></plugin>
     </plugins>
   </build>

@@ -6,6 +6,7 @@ import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.json.JsonMapper;
 import com.zaxxer.hikari.HikariDataSource;
 import example.synod.AbortedException;
+import example.synod.AfterCommitException;
 import example.synod.Committed;
 import example.synod.Event;
 import example.synod.InDoubtException;
@@ -71,7 +72,7 @@ public abstract class Operations implements Step<String, Void> {
     }
 
     /** Returns a Druid pool with the settings of one that has not started. */
-    public static DruidDataSource druidLike(HikariDataSource settings) {
+    private static DruidDataSource druidLike(HikariDataSource settings) {
         DruidDataSource pool = new DruidDataSource();
         pool.setUrl(settings.getJdbcUrl());
         pool.setUsername(settings.getUsername());
@@ -154,6 +155,7 @@ public abstract class Operations implements Step<String, Void> {
 
     private String outcomeOf(Exception error) {
         if (error instanceof InDoubtException) return "in_doubt";
+        if (error instanceof AfterCommitException) return "committed";
         if (isRetryable(error)) return "retry";
         String reason = error instanceof AbortedException own ? own.reason() : null;
         return reason == null || reason.equals("sibling") ? "aborted" : reason;
@@ -253,7 +255,6 @@ public abstract class Operations implements Step<String, Void> {
         if (op.has("lock")) {
             Transaction.current().orElseThrow().lock(op.path("lock").asText());
         }
-        if (op.has("gtid")) Transaction.current().orElseThrow().gtid();
         if (op.has("note")) note(op.path("note").asText(), "");
         if (op.has("sleep")) Thread.sleep(op.path("sleep").asLong());
         if (op.has("fail") && (attempt == 1 || op.path("fail").asText().equals("permanent"))) {

@@ -17,16 +17,12 @@ public final class LibraryFilter implements AutoConfigurationImportFilter, Envir
             ".dynamic.",
             "feign",
             ".cloud.",
-            "flyway",
-            "Flyway",
             "jooq",
             "Jooq",
             "jpa",
             "Jpa",
             "mybatis",
-            ".mybatisplus.",
-            "resilience4j",
-            ".resilience4j.");
+            ".mybatisplus.");
 
     private List<String> libraries;
 

@@ -18,8 +18,6 @@ final class Branch {
      * destroyed.
      */
     private static final int ROLLBACK_WAIT_MS = 500;
-    /** How long phase 2 may take before it is left to the agent. */
-    private static final int COMMIT_WAIT_MS = 1_000;
 
     private enum State {
         IDLE,
@@ -204,7 +202,7 @@ final class Branch {
         statements.add(statement);
     }
 
-    /** Takes the end script from the reply to {@code output} or {@code one_phase}. */
+    /** Takes the end script from the reply to {@code output}. */
     void replaceEndScript(Reply reply) {
         endReply = reply;
     }
@@ -223,18 +221,6 @@ final class Branch {
         borrow();
         receipt = runner.end(endReply);
         state = State.ENDED;
-    }
-
-    /** Runs phase 2 with this database's script. */
-    void commit(Reply scripts) throws SQLException {
-        connection.setNetworkTimeout(Runnable::run, COMMIT_WAIT_MS);
-        if (runner.isPostgres) {
-            // Without an open transaction, these send nothing.
-            connection.setReadOnly(readOnly);
-            connection.setAutoCommit(true);
-        }
-        if (!scripts.has(runner.database)) throw new SQLException("the agent sent no commit script for " + pool);
-        runner.commit(scripts.get(runner.database));
     }
 
     /** Returns the connection to its pool after rolling back any open transaction, or destroys it. */

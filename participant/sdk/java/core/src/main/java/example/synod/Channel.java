@@ -37,6 +37,10 @@ final class Channel {
     private final SocketChannel socket;
     private final BufferedReader input;
     private final OutputStream output;
+    /** The number of the latest request. */
+    private long seq;
+
+    private volatile boolean isClosed;
 
     /** No reply arrived, so the agent may or may not have processed the request. */
     static final class AgentLostException extends RetryableException {
@@ -52,10 +56,13 @@ final class Channel {
     }
 
     /**
-     * Returns the reply, even if it is an error. If none arrives, it closes the channel, because a late reply would be
-     * taken for the next request's.
+     * Returns the reply, even if it is an error. If no reply arrives, or one to another request does, it closes the
+     * channel.
      */
     Reply exchange(Request request, long waitMs) {
+        // The buffer may still hold replies, which must not be used.
+        if (isClosed) throw new AgentLostException("the connection is closed");
+        request.with("seq", ++seq);
         byte[] line = (JSON.encode(request.fields) + "\n").getBytes(UTF_8);
         // A pending interrupt would close the socket, and leave a commit in doubt.
         boolean wasInterrupted = Thread.interrupted();
@@ -63,9 +70,7 @@ final class Channel {
         var timeout = Timers.schedule(this::close, waitMs);
         try {
             write(line);
-            String reply = input.readLine();
-            if (reply == null) throw new EOFException("it closed the connection");
-            return new Reply(JSON.decode(reply, Object.class));
+            return readReplyTo(request);
         } catch (IOException | RuntimeException error) {
             close();
             throw new AgentLostException(
@@ -74,6 +79,19 @@ final class Channel {
             timeout.cancel(false);
             if (wasInterrupted) Thread.currentThread().interrupt();
         }
+    }
+
+    private Reply readReplyTo(Request request) throws IOException {
+        String line = input.readLine();
+        if (line == null) throw new EOFException("it closed the connection");
+        Reply reply = new Reply(JSON.decode(line, Object.class));
+        // An agent of protocol version 1 does not number the reply with which it rejects this SDK.
+        boolean isRejectedHello = request.fields.get("op").equals("hello") && reply.has("error");
+        long replySeq = reply.get("seq").asLong();
+        if (replySeq != seq && !isRejectedHello) {
+            throw new IOException("request " + seq + " got the reply to request " + replySeq);
+        }
+        return reply;
     }
 
     private void write(byte[] line) {
@@ -86,14 +104,16 @@ final class Channel {
 
     Reply request(Request request, long waitMs) {
         Reply reply = exchange(request, waitMs);
-        if (reply.get("error").asString().equals("in_doubt") && request.fields.get("gtid") instanceof String gtid) {
-            throw new InDoubtException(gtid, reply.get("message").asString());
+        if (reply.get("error").asString().equals("in_doubt")) {
+            throw new InDoubtException(
+                    (String) request.fields.get("gtid"), reply.get("message").asString());
         }
         if (reply.has("error")) throw failure(reply, null);
         return reply;
     }
 
     void close() {
+        isClosed = true;
         try {
             socket.close();
         } catch (IOException ignored) {

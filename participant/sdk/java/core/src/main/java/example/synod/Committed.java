@@ -4,7 +4,7 @@ package example.synod;
  * The result of a transaction that has committed.
  *
  * @param value what the work returned
- * @param gtid the transaction's id. After a one-phase commit, only an agent of its database can resolve it.
+ * @param gtid the transaction's id
  * @param visible false if some of the writes may not be readable yet. They are durable, and will become readable.
  * @param <T> the type of the value
  */

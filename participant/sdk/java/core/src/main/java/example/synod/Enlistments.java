@@ -37,11 +37,6 @@ final class Enlistments {
         return scripts;
     }
 
-    /** An agent that has offered no scripts does not know one-phase commit. */
-    boolean allowOnePhase() {
-        return offers.isPresent() && byDatabase.size() == 1;
-    }
-
     /** Returns the field {@code branches} of a request, or null if the agent expects none. */
     Map<String, Object> report() {
         if (!offers.isPresent()) return null;

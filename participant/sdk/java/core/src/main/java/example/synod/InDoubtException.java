@@ -1,16 +1,19 @@
 package example.synod;
 
-/** The transaction may have committed. Call {@link Synod#resolve} before repeating the work. */
+/**
+ * The transaction may have committed. Call {@link Synod#resolve} before repeating the work. From a barrier, it means
+ * that the standby has not confirmed the commit; repeat the request in that case.
+ */
 public final class InDoubtException extends SynodException {
     private final String gtid;
 
     InDoubtException(String gtid, Object problem) {
         // The problem is not the cause, where a handler for a retryable error would find it.
-        super(gtid + " may have committed: " + problem, 500, null);
+        super((gtid == null ? "the handler" : gtid) + " may have committed: " + problem, gtid == null ? 503 : 500, null);
         this.gtid = gtid;
     }
 
-    /** Returns the transaction's id. */
+    /** Returns the transaction's id, or null for a consumer or barrier. */
     public String gtid() {
         return gtid;
     }

@@ -15,8 +15,11 @@ final class Initiator {
     private final TransactionOptions options;
     private final long beganAtNs = System.nanoTime();
     private int attempts;
-    private String previousGtid;
     private boolean ranStep;
+    /** Whether another attempt may follow an abort. */
+    private volatile boolean mayRetry;
+    /** Null until an attempt has begun. */
+    volatile Scope latestAttempt;
 
     Initiator(Synod synod, TransactionOptions options) {
         this.synod = synod;
@@ -30,17 +33,32 @@ final class Initiator {
             // The step may have run in an earlier attempt than the one that has failed last.
             if (ranStep) SynodException.afterStep(error);
             throw error;
+        } finally {
+            mayRetry = false;
         }
     }
 
+    Transaction.Outcome outcome() {
+        // This is read first, because the latest attempt no longer changes once it is true.
+        boolean isLastAttempt = !mayRetry;
+        Scope.Outcome outcome = latestAttempt.outcome;
+        if (outcome == null) return Transaction.Outcome.PENDING;
+        return switch (outcome) {
+            case COMMITTED -> Transaction.Outcome.COMMITTED;
+            case ABORTED -> isLastAttempt ? Transaction.Outcome.ABORTED : Transaction.Outcome.PENDING;
+            case UNKNOWN -> Transaction.Outcome.IN_DOUBT;
+        };
+    }
+
     private <T, E extends Throwable> Committed<T> runAttempts(Work<T, E> work) throws E {
-        boolean mayRetry = options.maxAttempts() > 1 && synod.framework.allowsRetry();
+        mayRetry = options.maxAttempts() > 1 && synod.framework.allowsRetry();
         while (true) {
             Scope scope = new Scope(synod, Scope.Kind.INITIATOR, null, new HashMap<>());
             scope.open(() -> sendWithBackoff(() -> beginRequest(scope)));
             scope.isRetry = attempts > 0;
             attempts++;
-            previousGtid = scope.gtid;
+            scope.initiator = this;
+            latestAttempt = scope;
             try {
                 T value = scope.run(work);
                 return new Committed<>(value, scope.gtid, scope.isVisible());
@@ -88,7 +106,7 @@ final class Initiator {
                 .with("labels", options.labels())
                 .with("headers", scope.traceHeaders)
                 .with("retries", attempts)
-                .with("previous", previousGtid);
+                .with("previous", attempts == 0 ? null : latestAttempt.gtid);
     }
 
     private Request retryRequest() {

@@ -48,8 +48,10 @@ public final class Scope {
     /** The id of each failed call, by its exception. */
     final Map<Throwable, String> failedCalls = Collections.synchronizedMap(new IdentityHashMap<>());
 
-    /** The id that the application sees. A one-phase commit replaces it. */
+    /** Only an initiator and a callee have one. */
     volatile String gtid;
+    /** Null unless this is an attempt of an initiator. */
+    Initiator initiator;
 
     Enlistments enlistments;
     /** Set during {@link Synod#outside}, whose work must not reach this scope's branches. */
@@ -59,10 +61,11 @@ public final class Scope {
 
     /** Whether a step may have run. Until the reply to {@code end} says otherwise, each call counts as one. */
     volatile boolean ranStep;
-    /** The agent's reply to {@code end}, or to the {@code finish} of a one-phase commit. */
+    /** The agent's reply to {@code end}. */
     Reply ending = Reply.ABSENT;
 
-    Outcome outcome = Outcome.ABORTED;
+    /** Null while the work runs. */
+    volatile Outcome outcome;
     /** Set while a framework commits a local transaction. */
     Runnable onLocalCommit;
     /** The database that records a message or a barrier's request. */
@@ -78,14 +81,8 @@ public final class Scope {
      * Serializes the requests and the end of the scope. Another thread may report a call's result, or fail the scope.
      */
     private final ReentrantLock requesting = new ReentrantLock();
-    /** Held while the agent is asked for a one-phase commit, so that the gtid cannot be disclosed meanwhile. */
-    private final ReentrantLock identity = new ReentrantLock();
 
-    /** The gtid may be known elsewhere, so the outcome must be in the replicated log. */
-    private boolean isDisclosed;
-
-    private boolean isOnePhase;
-    private List<Branch> enlisted = List.of();
+    private boolean hasSentEndScripts;
     private volatile boolean isVisible;
     private Channel channel;
     private Throwable expectedAfterCommit;
@@ -272,17 +269,6 @@ public final class Scope {
         return isVisible;
     }
 
-    /** Returns the transaction's id, and rules out a one-phase commit unless that has begun. */
-    String disclose() {
-        identity.lock();
-        try {
-            isDisclosed = true;
-            return gtid;
-        } finally {
-            identity.unlock();
-        }
-    }
-
     /** Returns whether the attempt has aborted, and the agent has not ruled out that another may succeed. */
     boolean canBeRetried() {
         return outcome == Outcome.ABORTED && !ending.get("error").asString().equals("failed");
@@ -438,7 +424,7 @@ public final class Scope {
         requesting.lock();
         try {
             hasEnded = true;
-            failure = isOnePhase ? concludeOnePhase() : report();
+            failure = report();
             if (ranStep) SynodException.afterStep(failure);
         } finally {
             requesting.unlock();
@@ -454,50 +440,9 @@ public final class Scope {
         if (output != null) branchOf(recorder).replaceEndScript(request(new Request("output").with("output", output)));
         checkOpen();
         for (Branch branch : branches.values()) branch.finishWork();
-        enlisted = branches.values().stream().filter(Branch::isEnlisted).toList();
-        if (kind == Kind.INITIATOR && enlistments.allowOnePhase()) askForOnePhase();
         if (remainingMs() < 0) throw expiry(null);
-        new EndingBranches(enlisted).runEndScripts();
-    }
-
-    /** If the agent agrees, the scope has ended, and its branch's end script commits. */
-    private void askForOnePhase() {
-        requesting.lock();
-        identity.lock();
-        try {
-            if (isDisclosed) return;
-            Reply reply = request(new Request("one_phase").with("branches", enlistments.report()));
-            if (!reply.has("id")) return;
-            hasEnded = true;
-            isOnePhase = true;
-            gtid = reply.get("id").asString();
-            enlisted.get(0).replaceEndScript(reply);
-        } finally {
-            identity.unlock();
-            requesting.unlock();
-        }
-    }
-
-    /** Like {@link #report}, after a one-phase script. Even one that has failed may have committed. */
-    private Throwable concludeOnePhase() {
-        Branch branch = enlisted.get(0);
-        branch.release();
-        boolean hasExpired = remainingMs() < 0;
-        boolean hasReceipt = branch.receipt != null;
-        if (!hasReceipt) {
-            try {
-                ending = channel.exchange(
-                        new Request("finish").with("error", Channel.describe(failure)), outcomeWaitMs());
-            } catch (RuntimeException | Error interruption) {
-                channel.close();
-                return resolve();
-            }
-        }
-        synod.agent.release(channel);
-        isVisible = hasReceipt || ending.get("visible").asBoolean(false);
-        String error = ending.get("error").asString();
-        boolean hasAborted = !error.isEmpty() && !error.equals("in_doubt");
-        return hasAborted && failure != null ? concludeFailure(error, hasExpired) : concludeSuccess(error);
+        hasSentEndScripts = true;
+        EndScripts.run(branches.values().stream().filter(Branch::isEnlisted).toList());
     }
 
     /**
@@ -505,6 +450,9 @@ public final class Scope {
      */
     private Throwable report() {
         boolean hasExpired = remainingMs() < 0;
+        // The end script of a consumer or barrier commits, and may have done so even if it has failed.
+        boolean mayHaveCommitted = recorder != null && hasSentEndScripts;
+        outcome = failure == null || mayHaveCommitted ? Outcome.UNKNOWN : Outcome.ABORTED;
         try {
             sendEnd();
         } catch (RuntimeException | Error interruption) {
@@ -512,40 +460,23 @@ public final class Scope {
             return concludeWithoutReply(interruption);
         }
         boolean belongsToWorker = kind == Kind.CONSUMER || kind == Kind.STEP;
-        if (ending.has("commit") && !isVisible) finishPhaseTwo();
-        else if (!belongsToWorker) synod.agent.release(channel);
+        if (!belongsToWorker) synod.agent.release(channel);
         ranStep = ending.get("ran_step").asBoolean(ranStep);
         String error = ending.get("error").asString();
+        if (error.equals("in_doubt") && gtid == null) {
+            // A handler has committed, and the standby has not confirmed it. There is no gtid to resolve.
+            return new InDoubtException(null, ending.get("message").asString());
+        }
         return failure == null ? concludeSuccess(error) : concludeFailure(error, hasExpired);
     }
 
-    /** Sends {@code end}, and runs phase 2 if the reply leaves that to the branches' connections. */
     private void sendEnd() {
-        EndingBranches prepared = new EndingBranches(enlisted);
-        try {
-            Request request = new Request("end")
-                    .with("branches", enlistments.report())
-                    .with("error", enlistFailure != null ? enlistFailure : Channel.describe(failure));
-            if (failure == null && kind == Kind.INITIATOR && prepared.hold()) request.with("holds_connections", true);
-            else prepared.release();
-            ending = channel.exchange(request, failure == null ? outcomeWaitMs() : 2 * Channel.TIMEOUT_MS);
-            isVisible = ending.has("commit")
-                    ? prepared.commit(ending.get("commit"))
-                    : ending.get("visible").asBoolean(false);
-        } finally {
-            prepared.release();
-        }
-    }
-
-    /** The transaction has committed, so an error only leaves the visibility unknown. */
-    private void finishPhaseTwo() {
-        try {
-            Reply reply = channel.request(new Request("finish"), 2 * Channel.TIMEOUT_MS);
-            isVisible = reply.get("visible").asBoolean(false);
-            synod.agent.release(channel);
-        } catch (RuntimeException | Error interruption) {
-            channel.close();
-        }
+        branches.values().forEach(Branch::release);
+        Request request = new Request("end")
+                .with("branches", enlistments.report())
+                .with("error", enlistFailure != null ? enlistFailure : Channel.describe(failure));
+        ending = channel.exchange(request, failure == null ? outcomeWaitMs() : 2 * Channel.TIMEOUT_MS);
+        isVisible = ending.get("visible").asBoolean(false);
     }
 
     private long outcomeWaitMs() {
@@ -568,7 +499,7 @@ public final class Scope {
         }
         if (error.equals("in_doubt") && kind == Kind.INITIATOR) return resolve();
         // The `end` script of a consumer or barrier has committed, regardless of the reply.
-        if (recorder != null) outcome = Outcome.COMMITTED;
+        outcome = recorder == null ? Outcome.ABORTED : Outcome.COMMITTED;
         return Channel.failure(ending, null);
     }
 
@@ -576,6 +507,7 @@ public final class Scope {
     private Throwable concludeFailure(String error, boolean hasExpired) {
         // A barrier succeeds despite the failure if a duplicate did the work.
         if (error.isEmpty()) return kind == Kind.BARRIER ? null : failure;
+        outcome = Outcome.ABORTED;
         if (error.equals("retry") || ending.has("reason")) return Channel.failure(ending, failure);
         return hasExpired ? expiry(failure) : failure;
     }
@@ -583,12 +515,12 @@ public final class Scope {
     private Throwable resolve() {
         try {
             if (!synod.agent.resolve(gtid)) {
+                outcome = Outcome.ABORTED;
                 return new RetryableException(gtid + " aborted, because its commit got no response", null);
             }
             outcome = Outcome.COMMITTED;
             return null;
         } catch (InDoubtException error) {
-            outcome = Outcome.UNKNOWN;
             return error;
         }
     }

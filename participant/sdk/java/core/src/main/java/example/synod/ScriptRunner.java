@@ -9,7 +9,6 @@ import java.util.List;
 
 /** Runs the agent's scripts on a connection, each in one round trip if the driver allows that. */
 final class ScriptRunner {
-    final String database;
     final boolean isPostgres;
 
     private final Connection connection;
@@ -21,7 +20,6 @@ final class ScriptRunner {
     ScriptRunner(Connection connection, Reply scripts) {
         this.connection = connection;
         this.scripts = scripts;
-        this.database = scripts.get("database").asString(null);
         this.isPostgres = scripts.get("engine").asString().equals("postgres");
         this.isCompound = scripts.get("compound").asBoolean(false);
     }
@@ -48,24 +46,9 @@ final class ScriptRunner {
         String lastValue = run(statements);
         if (!hasReceipt) return null;
 
-        // In two-phase commit, only the agent knows the value.
-        String expected = reply.get("expected_receipt").asString(lastValue);
-        hasFailed = lastValue == null || !lastValue.equals(expected);
-        if (hasFailed) {
-            throw new SQLException(
-                    "the end script returned the result of another statement; check the driver and any proxy");
-        }
+        hasFailed = lastValue == null;
+        if (hasFailed) throw new SQLException("the end script returned no receipt; check the driver and any proxy");
         return lastValue;
-    }
-
-    void commit(Reply script) throws SQLException {
-        try {
-            run(statementsOf(script));
-        } catch (SQLException error) {
-            // PostgreSQL rejects the statement if the agent was faster, which leaves the connection clean.
-            hasFailed = !isPostgres || Channel.isConnectionError(error);
-            throw error;
-        }
     }
 
     /** Undoes the begin script and the work on MySQL. Returns false if the agent has no script for that. */

@@ -164,7 +164,8 @@ public final class Synod implements AutoCloseable {
 
     /**
      * Runs the work in a global transaction on this thread, and commits it unless it throws. The work runs once, unless
-     * the options {@linkplain TransactionOptions#withMaxAttempts allow more}.
+     * the options {@linkplain TransactionOptions#withMaxAttempts allow more}. {@link Transaction#outcome} has the
+     * outcome, whichever exception reaches the caller.
      *
      * @throws InDoubtException if it may have committed, as after an interrupt during the commit. The interrupt stays
      *     pending.
@@ -319,7 +320,6 @@ public final class Synod implements AutoCloseable {
                 // The try gets the same input as the confirm or cancel, so that the loss of a field shows at once.
                 I decoded = json.decode(stored, inputType);
                 scope.ranStep = true;
-                scope.disclose();
                 Reply intent = scope.request(new Request("try")
                         .with("database", database)
                         .with("step", name)
@@ -345,6 +345,7 @@ public final class Synod implements AutoCloseable {
      * @param input everything else that the handler takes from the request; a duplicate must have the same JSON
      * @throws AbortedException with a {@link AbortedException#reason reason} for a request in an illegal order. After a
      *     {@link RetryableException} the handler may have committed, and the request is safe to repeat.
+     * @throws InDoubtException if the standby has not confirmed the commit. The request is safe to repeat.
      */
     public <T, E extends Throwable> T barrier(
             DataSource dataSource, String id, Step.Phase phase, Object input, Class<T> outputType, Work<T, E> handler)

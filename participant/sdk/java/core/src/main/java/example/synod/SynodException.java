@@ -1,7 +1,6 @@
 package example.synod;
 
 import java.util.Objects;
-import java.util.Optional;
 import java.util.stream.Stream;
 
 /** The base of Synod's errors. Only an {@link AbortedException} means that the transaction has no effect. */
@@ -18,9 +17,12 @@ public abstract class SynodException extends RuntimeException {
         return status;
     }
 
-    /** Returns the outermost of Synod's errors among an exception and its causes, since a library may wrap it. */
-    public static Optional<SynodException> find(Throwable error) {
-        return within(error).findFirst();
+    /**
+     * Returns the {@link #status} of the outermost of Synod's errors among an exception and its causes, or 500 if there
+     * is none. Use {@link Transaction#outcome} to find out whether the transaction has committed.
+     */
+    public static int statusOf(Throwable error) {
+        return within(error).findFirst().map(SynodException::status).orElse(500);
     }
 
     /** Changes the statuses within an error that follows a step, so that no proxy runs the step again. */

@@ -11,6 +11,21 @@ public final class Transaction {
     /** The interceptors add this header to a response when it arrives. It holds the id for {@link #discard(String)}. */
     public static final String CALL_HEADER = "synod-call";
 
+    /** What is known about a transaction. */
+    public enum Outcome {
+        /** The work is running or may run again, or this service is a callee, which never learns the outcome. */
+        PENDING,
+        /** All of the transaction's work takes effect. */
+        COMMITTED,
+        /** None of the work takes effect, and no retry follows. */
+        ABORTED,
+        /**
+         * The commit has been requested, and no agent has reported its result. If the transaction has ended like this,
+         * call {@link Synod#resolve}.
+         */
+        IN_DOUBT
+    }
+
     private final Scope scope;
 
     private Transaction(Scope scope) {
@@ -25,11 +40,20 @@ public final class Transaction {
     }
 
     /**
-     * Returns the global transaction id, which is the same in all services. A transaction whose work calls this always
-     * commits in two phases. After the commit, it returns {@link Committed#gtid}.
+     * Returns the global transaction id, which is the same in all services. Each attempt has its own, and this
+     * is that of the latest.
      */
     public String gtid() {
-        return scope.disclose();
+        return latestAttempt().gtid;
+    }
+
+    /**
+     * Returns the outcome over all attempts. It is final before {@link Synod#transaction} or an annotated method returns
+     * or throws. Any thread can ask. An exception that is not Synod's, such as that of a future which was cancelled or
+     * has timed out, says nothing about the outcome.
+     */
+    public Outcome outcome() {
+        return scope.initiator == null ? Outcome.PENDING : scope.initiator.outcome();
     }
 
     /**
@@ -37,12 +61,11 @@ public final class Transaction {
      * commit; see {@link Committed#visible}.
      */
     public boolean visible() {
-        return scope.isVisible();
+        return latestAttempt().isVisible();
     }
 
     /** Waits for a lock, and returns its fencing token. The transaction commits only while its initiator holds it. */
     public long lock(String name) {
-        scope.disclose();
         return scope.request(new Request("lock").with("name", name))
                 .get("token")
                 .asLong();
@@ -74,8 +97,11 @@ public final class Transaction {
 
     /** Begins a call to a service that joins. The target describes it in error messages. */
     public OutgoingCall beginCall(String method, String target) {
-        scope.disclose();
         return new OutgoingCall(
                 scope, scope.request(new Request("call").with("method", method).with("target", target)));
+    }
+
+    private Scope latestAttempt() {
+        return scope.initiator == null ? scope : scope.initiator.latestAttempt;
     }
 }

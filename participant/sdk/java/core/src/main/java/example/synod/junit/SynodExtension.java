@@ -11,17 +11,20 @@ import org.junit.jupiter.api.extension.TestInstancePreConstructCallback;
 
 /**
  * Runs a real cluster and agent with {@code synod dev}, on free ports, and sets the system property
- * {@code synod.agent}. The binary is {@code SYNOD_BINARY}, or {@code synod} in the path.
+ * {@code synod.agent}. The binary is {@code SYNOD_BINARY}, or {@code synod} in the path. For a further agent, the
+ * property {@code synod.test.endpoints} has the addresses of the replicas.
  *
  * <p>Test classes with the same databases share it, as they share a Spring context. After the last, it finishes all
  * branches.
  */
 public final class SynodExtension implements BeforeAllCallback, TestInstancePreConstructCallback {
+    private static final String LISTENING = "listening ";
     private static final String EXPORT_AGENT = "export SYNOD_AGENT=";
     private static final String EXPORT_JDBC_URL = "export JDBC_DATABASE_URL=";
 
     private final List<String> command = new ArrayList<>(List.of(
             System.getenv().getOrDefault("SYNOD_BINARY", "synod"), "dev", "--ports=0,0,0", "--listen=127.0.0.1:0"));
+    private volatile DevAgent agent;
 
     /**
      * Takes each database as {@code postgres://…} or {@code mysql://…}, or as {@code NAME=URL}. Without one, it also
@@ -35,9 +38,13 @@ public final class SynodExtension implements BeforeAllCallback, TestInstancePreC
     @Override
     public void beforeAll(ExtensionContext context) {
         var store = context.getRoot().getStore(ExtensionContext.Namespace.create(SynodExtension.class));
-        DevAgent agent = store.getOrComputeIfAbsent(command, key -> start(), DevAgent.class);
-        System.setProperty("synod.agent", agent.address);
-        if (agent.jdbcUrl != null) System.setProperty("synod.test.jdbc-url", agent.jdbcUrl);
+        agent = store.getOrComputeIfAbsent(command, key -> runningAgent(), DevAgent.class);
+        agent.setProperties();
+    }
+
+    /** Starts the cluster and sets the system properties now, for a static initializer that needs them. */
+    public void start() {
+        runningAgent().setProperties();
     }
 
     /** With one instance per class, Spring starts its context before {@code beforeAll}. */
@@ -46,7 +53,12 @@ public final class SynodExtension implements BeforeAllCallback, TestInstancePreC
         beforeAll(context);
     }
 
-    private DevAgent start() {
+    private synchronized DevAgent runningAgent() {
+        if (agent == null || !agent.process.isAlive()) agent = launch();
+        return agent;
+    }
+
+    private DevAgent launch() {
         try {
             Process process = new ProcessBuilder(command)
                     .redirectError(ProcessBuilder.Redirect.INHERIT)
@@ -55,17 +67,19 @@ public final class SynodExtension implements BeforeAllCallback, TestInstancePreC
             Runtime.getRuntime().addShutdownHook(new Thread(() -> stop(process)));
             BufferedReader output = process.inputReader();
             String jdbcUrl = null;
+            String endpoints = null;
             for (String line; (line = output.readLine()) != null; ) {
+                if (line.startsWith(LISTENING) && endpoints == null) endpoints = line.substring(LISTENING.length());
                 if (line.startsWith(EXPORT_JDBC_URL)) {
                     jdbcUrl = line.substring(EXPORT_JDBC_URL.length()).replace("'", "");
                 }
                 if (line.startsWith(EXPORT_AGENT)) {
-                    return new DevAgent(process, line.substring(EXPORT_AGENT.length()), jdbcUrl);
+                    return new DevAgent(process, line.substring(EXPORT_AGENT.length()), endpoints, jdbcUrl);
                 }
             }
             throw new IllegalStateException("`synod dev` exited; its error is on stderr");
         } catch (IOException error) {
-            throw new IllegalStateException("cannot run `synod dev`; set SYNOD_BINARY", error);
+            throw new IllegalStateException("cannot run `synod dev`; put synod in PATH, or set SYNOD_BINARY", error);
         }
     }
 
@@ -75,7 +89,14 @@ public final class SynodExtension implements BeforeAllCallback, TestInstancePreC
         process.onExit().join();
     }
 
-    private record DevAgent(Process process, String address, String jdbcUrl) implements AutoCloseable {
+    private record DevAgent(Process process, String address, String endpoints, String jdbcUrl)
+            implements AutoCloseable {
+        void setProperties() {
+            System.setProperty("synod.agent", address);
+            System.setProperty("synod.test.endpoints", endpoints);
+            if (jdbcUrl != null) System.setProperty("synod.test.jdbc-url", jdbcUrl);
+        }
+
         @Override
         public void close() {
             stop(process);

@@ -42,7 +42,7 @@ final class StatusResolver implements HandlerExceptionResolver, WebMvcConfigurer
             HttpServletRequest request, HttpServletResponse response, Object handler, Exception error) {
         // In a route that joins, JoinFilter responds after the vote.
         if (Scope.current() != null || response.isCommitted()) return null;
-        SynodException own = SynodException.find(error).orElseGet(() -> attachedToConflict(error));
+        SynodException own = within(error, SynodException.class).findFirst().orElseGet(() -> attachedToConflict(error));
         if (own == null) return null;
 
         if (own.status() >= 500) LOG.log(Level.ERROR, "the request for " + request.getRequestURI() + " failed", error);
@@ -56,12 +56,18 @@ final class StatusResolver implements HandlerExceptionResolver, WebMvcConfigurer
 
     /** {@link GlobalTransactionInterceptor} throws Spring's exception for a conflict, with Synod's as suppressed. */
     private static SynodException attachedToConflict(Throwable error) {
-        return Stream.iterate(error, Objects::nonNull, Throwable::getCause)
-                .limit(MAX_CAUSES)
-                .filter(TransientDataAccessException.class::isInstance)
+        return within(error, TransientDataAccessException.class)
                 .flatMap(conflict -> Stream.of(conflict.getSuppressed()))
-                .flatMap(suppressed -> SynodException.find(suppressed).stream())
+                .flatMap(suppressed -> within(suppressed, SynodException.class))
                 .findFirst()
                 .orElse(null);
+    }
+
+    /** Returns the exceptions of a type among an exception and its causes, outermost first. */
+    private static <T> Stream<T> within(Throwable error, Class<T> type) {
+        return Stream.iterate(error, Objects::nonNull, Throwable::getCause)
+                .limit(MAX_CAUSES)
+                .filter(type::isInstance)
+                .map(type::cast);
     }
 }

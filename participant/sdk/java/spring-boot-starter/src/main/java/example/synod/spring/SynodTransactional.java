@@ -10,8 +10,10 @@ import java.lang.annotation.Target;
  * Makes a method's transaction global. Keep its {@code @Transactional}, whose propagation, isolation and timeout still
  * apply. Inside another global transaction, the method becomes part of that one, unless it {@code REQUIRES_NEW}.
  *
- * <p>Every exception aborts the transaction, also a checked one, unless {@code noRollbackFor} names it. Only
- * {@link example.synod.InDoubtException} and {@link example.synod.AfterCommitException} report another outcome.
+ * <p>Every exception that the method's body throws aborts the transaction, also a checked one, unless
+ * {@code noRollbackFor} names it. The caller can also get an exception after a commit, for example from a timeout around
+ * the call. To know the {@linkplain example.synod.Transaction#outcome outcome}, have the method store
+ * {@link example.synod.Transaction#current} where its caller can read it.
  *
  * <p>If the writes are not {@linkplain example.synod.Transaction#visible visible} when the method returns, a warning is
  * logged.

@@ -10,7 +10,6 @@ import com.zaxxer.hikari.HikariDataSource;
 import example.synod.Committed;
 import example.synod.Synod;
 import example.synod.Transaction;
-import example.synod.junit.SynodExtension;
 import example.synod.spring.SynodAutoConfiguration;
 import example.synod.spring.SynodJoin;
 import example.synod.spring.SynodListener;
@@ -69,14 +68,17 @@ import org.springframework.web.bind.annotation.RestController;
 
 /** What needs an application context of its own. */
 class StartupTest {
-    static final String POSTGRES = Databases.create("POSTGRES", "startup");
-    static final String CALLEE = Databases.create("POSTGRES", "callee");
-    static final String LATE = Databases.create("POSTGRES", "late");
-    static final String MYSQL = Databases.create("MYSQL", "startup");
+    static final String POSTGRES = Databases.postgres("startup");
+    static final String CALLEE = Databases.postgres("callee");
+    static final String LATE = Databases.postgres("late");
+    static final String MYSQL = Databases.mysql("startup");
 
     @RegisterExtension
-    static SynodExtension synod =
-            new SynodExtension("postgres=" + POSTGRES, "mysql=" + MYSQL, "callee=" + CALLEE, "late=" + LATE);
+    static TestAgent agent = new TestAgent()
+            .with("postgres", POSTGRES)
+            .with("mysql", MYSQL)
+            .with("callee", CALLEE)
+            .with("late", LATE);
 
     static ApplicationContextRunner on(String url, Class<?>... configurations) {
         return new ApplicationContextRunner()
@@ -94,9 +96,19 @@ class StartupTest {
     }
 
     @Test
-    void flywayMigratesBeforeAndAfterTheAgent(@TempDir Path migrations) throws IOException {
+    void flywayMigratesPostgresAfterTheAgent(@TempDir Path migrations) throws IOException {
+        migrate(migrations, POSTGRES, POSTGRES);
+    }
+
+    @Test
+    @NeedsMySql
+    void flywayMigratesMySqlBeforeAndAfterTheAgent(@TempDir Path migrations) throws IOException {
+        migrate(migrations, MYSQL, MYSQL, Databases.mysql("without_agent"));
+    }
+
+    private static void migrate(Path migrations, String... urls) throws IOException {
         Files.writeString(migrations.resolve("V1__create.sql"), "CREATE TABLE migrated (id INT)");
-        for (String url : new String[] {POSTGRES, POSTGRES, MYSQL, MYSQL, Databases.create("MYSQL", "without_agent")}) {
+        for (String url : urls) {
             on(url, Boot.FLYWAY)
                     .withPropertyValues("spring.flyway.locations=filesystem:" + migrations)
                     .run(context ->
@@ -328,6 +340,7 @@ class StartupTest {
     }
 
     @Test
+    @NeedsMySql
     void connectionThatIsBorrowedLateStillBelongsToItsTransaction() {
         HikariDataSource pool = Databases.pool(LATE);
         pool.setAutoCommit(false);

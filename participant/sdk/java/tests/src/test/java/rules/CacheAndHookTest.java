@@ -9,7 +9,6 @@ import example.synod.AfterCommitException;
 import example.synod.Scope;
 import example.synod.Synod;
 import example.synod.Work;
-import example.synod.junit.SynodExtension;
 import example.synod.spring.SynodTransactional;
 import java.io.IOException;
 import java.util.ArrayList;
@@ -42,10 +41,10 @@ import org.springframework.transaction.event.TransactionalEventListener;
         webEnvironment = SpringBootTest.WebEnvironment.NONE,
         properties = "logging.level.root=warn")
 class CacheAndHookTest {
-    static final String URL = Databases.create("POSTGRES", "caches");
+    static final String URL = Databases.postgres("caches");
 
     @RegisterExtension
-    static SynodExtension dev = new SynodExtension(URL);
+    static TestAgent agent = new TestAgent(URL);
 
     @Autowired
     Synod synod;
@@ -115,7 +114,6 @@ class CacheAndHookTest {
         @Transactional
         @CachePut(cacheNames = "prices", key = "#result.missing")
         public int updateWithFailingAdvice(int cents) {
-            Databases.requireTwoPhases();
             return update(cents);
         }
     }
@@ -156,7 +154,6 @@ class CacheAndHookTest {
         for (IntConsumer update : updates()) {
             int before = prices.get();
             synod.transaction(() -> {
-                Databases.requireTwoPhases();
                 update.accept(before + 1);
                 assertThat(CompletableFuture.supplyAsync(prices::get).join()).isEqualTo(before);
                 return null;

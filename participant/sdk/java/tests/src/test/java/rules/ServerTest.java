@@ -10,7 +10,6 @@ import example.synod.Transaction;
 import example.synod.Work;
 import example.synod.grpc.SynodClientInterceptor;
 import example.synod.grpc.SynodServerInterceptor;
-import example.synod.junit.SynodExtension;
 import example.synod.spring.SynodJoin;
 import example.synod.spring.SynodRequestInterceptor;
 import example.synod.spring.SynodTransactional;
@@ -67,10 +66,10 @@ import org.springframework.web.servlet.ModelAndView;
         webEnvironment = SpringBootTest.WebEnvironment.RANDOM_PORT,
         properties = "logging.level.root=warn")
 class ServerTest {
-    static final String URL = Databases.create("POSTGRES", "server");
+    static final String URL = Databases.postgres("server");
 
     @RegisterExtension
-    static SynodExtension dev = new SynodExtension(URL);
+    static TestAgent agent = new TestAgent(URL);
 
     @Autowired
     Synod synod;

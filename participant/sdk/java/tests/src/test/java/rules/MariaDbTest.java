@@ -1,17 +1,17 @@
 package rules;
 
-import example.synod.junit.SynodExtension;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.extension.RegisterExtension;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
 
-@Import(PostgresTest.Pool.class)
-class PostgresTest extends SpringRules {
-    static final String URL = Databases.create("POSTGRES", "rules");
+@Import(MariaDbTest.Pool.class)
+@NeedsMySql
+class MariaDbTest extends SpringRules {
+    static final String URL = Databases.mysql("rules");
 
     @RegisterExtension
-    static SynodExtension synod = new SynodExtension(URL);
+    static TestAgent agent = new TestAgent(URL);
 
     static class Pool {
         @Bean
@@ -22,11 +22,11 @@ class PostgresTest extends SpringRules {
 
     @Override
     String isolationSql() {
-        return "SHOW transaction_isolation";
+        return "SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */";
     }
 
     @Override
     String isEnlistedSql() {
-        return "SELECT current_setting('application_name') LIKE 'synod:%'";
+        return "SELECT @@innodb_lock_wait_timeout <> @@global.innodb_lock_wait_timeout";
     }
 }

@@ -47,7 +47,6 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.function.Executable;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.EnumSource;
-import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.beans.factory.annotation.Qualifier;
 import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
@@ -90,9 +89,6 @@ import org.springframework.transaction.support.TransactionTemplate;
             "spring.jpa.properties.hibernate.javax.cache.missing_cache_strategy=create"
         })
 abstract class SpringRules {
-    /** How the transactions of {@link Service} commit. */
-    static volatile int phaseCount;
-
     static final List<String> EVENTS = new CopyOnWriteArrayList<>();
     static ApplicationEventPublisher publisher;
 
@@ -174,14 +170,12 @@ abstract class SpringRules {
         @SynodTransactional(labels = "kind=#work.class.simpleName")
         @Transactional
         void global(Executable work) throws Throwable {
-            if (phaseCount == 2) Databases.requireTwoPhases();
             work.execute();
         }
 
         @SynodTransactional(maxAttempts = 3)
         @Transactional
         void retrying(Executable work) throws Throwable {
-            if (phaseCount == 2) Databases.requireTwoPhases();
             work.execute();
         }
 
@@ -194,14 +188,12 @@ abstract class SpringRules {
         @SynodTransactional
         @Transactional(isolation = Isolation.SERIALIZABLE, timeout = 1)
         void strict(Executable work) throws Throwable {
-            if (phaseCount == 2) Databases.requireTwoPhases();
             work.execute();
         }
 
         @SynodTransactional
         @Transactional(propagation = Propagation.REQUIRES_NEW)
         void anotherGlobal(Executable work) throws Throwable {
-            if (phaseCount == 2) Databases.requireTwoPhases();
             work.execute();
         }
 
@@ -218,7 +210,6 @@ abstract class SpringRules {
         @SynodTransactional
         @Transactional(noRollbackFor = FileNotFoundException.class)
         void lenient(Executable work) throws Throwable {
-            if (phaseCount == 2) Databases.requireTwoPhases();
             work.execute();
         }
 
@@ -260,7 +251,6 @@ abstract class SpringRules {
     void reset(@Autowired ApplicationEventPublisher events) {
         jdbc.execute("CREATE TABLE IF NOT EXISTS log (name VARCHAR(50) PRIMARY KEY)");
         jdbc.execute("DELETE FROM log");
-        phaseCount = 2;
         publisher = events;
         EVENTS.clear();
     }
@@ -300,10 +290,8 @@ abstract class SpringRules {
                 .toList();
     }
 
-    @ParameterizedTest
-    @ValueSource(ints = {1, 2})
-    void lastFlushAuditRowsCacheAndListenersFollowTheOutcome(int phases) throws Throwable {
-        phaseCount = phases;
+    @Test
+    void lastFlushAuditRowsCacheAndListenersFollowTheOutcome() throws Throwable {
         long id = newAccount();
         long other = newAccount();
         Executable work = () -> {
@@ -410,10 +398,8 @@ abstract class SpringRules {
         assertThat(List.of(state(id), state(separate.id))).containsOnly(List.of(0, 0, 1));
     }
 
-    @ParameterizedTest
-    @ValueSource(ints = {1, 2})
-    void entityThatAnAfterCommitCallbackSavesIsCommitted(int phases) throws Throwable {
-        phaseCount = phases;
+    @Test
+    void entityThatAnAfterCommitCallbackSavesIsCommitted() throws Throwable {
         Account account = new Account();
         var callback = new TransactionSynchronization() {
             @Override
@@ -438,10 +424,8 @@ abstract class SpringRules {
         assertThat(log()).isEmpty();
     }
 
-    @ParameterizedTest
-    @ValueSource(ints = {1, 2})
-    void entitiesLookUnsavedAfterAnAbort(int phases) throws Throwable {
-        phaseCount = phases;
+    @Test
+    void entitiesLookUnsavedAfterAnAbort() throws Throwable {
         long id = newAccount();
         Account persisted = new Account();
         Map<String, Account> others = new HashMap<>();
@@ -522,10 +506,8 @@ abstract class SpringRules {
         assertThat(log()).containsExactly("one", "two");
     }
 
-    @ParameterizedTest
-    @ValueSource(ints = {1, 2})
-    void afterCommitCallbackCanStillLoadAndCannotClaimAnAbort(int phases) throws Throwable {
-        phaseCount = phases;
+    @Test
+    void afterCommitCallbackCanStillLoadAndCannotClaimAnAbort() throws Throwable {
         long id = newAccount();
         factory.getCache().evictAll();
         assertThatThrownBy(() -> service.global(() -> {
@@ -556,10 +538,8 @@ abstract class SpringRules {
 
     abstract String isEnlistedSql();
 
-    @ParameterizedTest
-    @ValueSource(ints = {1, 2})
-    void isolationAndTimeoutApplyAndLeaveThePoolUnchanged(int phases) throws Throwable {
-        phaseCount = phases;
+    @Test
+    void isolationAndTimeoutApplyAndLeaveThePoolUnchanged() throws Throwable {
         String usual = jdbc.queryForObject(isolationSql(), String.class);
         assertThatThrownBy(() -> service.strict(() -> {
                     assertThat(jdbc.queryForObject(isolationSql(), String.class))

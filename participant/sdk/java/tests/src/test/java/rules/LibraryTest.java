@@ -4,7 +4,6 @@ import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.assertj.core.api.Assertions.catchThrowable;
 
-import adapter.Operations;
 import com.alibaba.druid.pool.DruidDataSource;
 import com.baomidou.mybatisplus.core.mapper.BaseMapper;
 import com.baomidou.mybatisplus.extension.toolkit.Db;
@@ -12,7 +11,6 @@ import example.synod.RegisteredPool;
 import example.synod.RetryableException;
 import example.synod.Synod;
 import example.synod.Transaction;
-import example.synod.junit.SynodExtension;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.List;
@@ -29,11 +27,12 @@ import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.transaction.support.TransactionTemplate;
 
 /** MyBatis-Plus, jOOQ and Druid, as their own starters configure them. */
+@NeedsMySql
 class LibraryTest {
-    static final String URL = Databases.create("MYSQL", "libraries");
+    static final String URL = Databases.mysql("libraries");
 
     @RegisterExtension
-    static SynodExtension dev = new SynodExtension(URL);
+    static TestAgent agent = new TestAgent(URL);
 
     static class Item {
         Integer id;
@@ -142,7 +141,7 @@ class LibraryTest {
 
     @Test
     void druidMustNotReclaimTheConnectionOfABranch() {
-        try (DruidDataSource pool = Operations.druidLike(Databases.pool(URL))) {
+        try (DruidDataSource pool = Databases.druid(URL)) {
             pool.setRemoveAbandoned(true);
             pool.setRemoveAbandonedTimeout(10);
             assertThatThrownBy(() -> Synod.register(pool)).hasMessageContaining("removeAbandonedTimeout");
@@ -151,7 +150,7 @@ class LibraryTest {
 
     @Test
     void exhaustedDruidPoolIsRetryable() throws SQLException {
-        try (DruidDataSource druid = Operations.druidLike(Databases.pool(URL));
+        try (DruidDataSource druid = Databases.druid(URL);
                 Synod synod = Synod.builder().build()) {
             RegisteredPool pool = Synod.register(druid);
             List<Connection> borrowed = List.of(pool.getConnection(), pool.getConnection(), pool.getConnection());

@@ -32,7 +32,7 @@ import org.springframework.boot.test.context.runner.ApplicationContextRunner;
 /** The connection to the agent. */
 class AgentTest {
     @RegisterExtension
-    static SynodExtension synod = new SynodExtension();
+    static SynodExtension cluster = TestAgent.CLUSTER;
 
     @Test
     void extensionWithoutADatabaseRunsATemporaryOne() throws Exception {
@@ -48,8 +48,9 @@ class AgentTest {
             thread.submit(() -> {
                 try (Socket socket = impostor.accept()) {
                     var requests = new BufferedReader(new InputStreamReader(socket.getInputStream(), UTF_8));
-                    while (requests.readLine() != null) {
-                        socket.getOutputStream().write("{\"nonce\": \"0\", \"proof\": \"0\"}\n".getBytes(UTF_8));
+                    for (int seq = 1; requests.readLine() != null; seq++) {
+                        String reply = "{\"seq\": " + seq + ", \"nonce\": \"0\", \"proof\": \"0\"}\n";
+                        socket.getOutputStream().write(reply.getBytes(UTF_8));
                     }
                 }
                 return null;
@@ -68,7 +69,7 @@ class AgentTest {
         for (String arguments : List.of("init shop", "issue service orders --host 127.0.0.1", "issue service other")) {
             assertThat(start(directory, "cert " + arguments).waitFor()).isZero();
         }
-        String database = Databases.create("POSTGRES", "tls");
+        String database = Databases.postgres("tls");
         Process agent = start(
                 directory, "agent --name=a --listen=127.0.0.1:0 --tls-dir=certs/service/orders --database=" + database);
         try {
@@ -86,7 +87,11 @@ class AgentTest {
                                         "spring.ssl.bundle.pem.agent.keystore.certificate=" + files + "/tls.crt",
                                         "spring.ssl.bundle.pem.agent.keystore.private-key=" + files + "/tls.key",
                                         "spring.ssl.bundle.pem.agent.truststore.certificate=" + files + "/ca.crt")
-                                .run(context -> assertEventuallyFails(context.getBean(Synod.class), message));
+                                .run(context -> {
+                                    Synod client = context.getBean(Synod.class);
+                                    if (identity.equals("orders")) awaitHandshake(client);
+                                    assertFails(client, message);
+                                });
                     });
         } finally {
             agent.destroy();
@@ -94,8 +99,11 @@ class AgentTest {
     }
 
     /** On a busy machine, a JVM's first TLS handshake can time out. */
-    private static void assertEventuallyFails(Synod client, String message) {
-        await().pollInSameThread().atMost(Duration.ofMinutes(1)).untilAsserted(() -> assertFails(client, message));
+    private static void awaitHandshake(Synod client) {
+        await().pollInSameThread()
+                .atMost(Duration.ofMinutes(1))
+                .ignoreExceptions()
+                .untilAsserted(client::ping);
     }
 
     private static void assertFails(Synod client, String message) {
@@ -104,7 +112,7 @@ class AgentTest {
     }
 
     private static Process start(Path directory, String arguments) throws IOException {
-        List<String> command = new ArrayList<>(List.of(System.getenv("SYNOD_BINARY")));
+        List<String> command = new ArrayList<>(List.of(TestAgent.BINARY));
         command.addAll(List.of(arguments.split(" ")));
         return new ProcessBuilder(command)
                 .directory(directory.toFile())

@@ -18,7 +18,7 @@ final class Boot {
     @EnableAutoConfiguration
     static class Application {}
 
-    /** Returns an application with these {@linkplain adapter.spring.LibraryFilter libraries}. */
+    /** Returns an application with these {@linkplain rules.LibraryFilter libraries}. */
     static ApplicationContextRunner with(String libraries) {
         return new ApplicationContextRunner()
                 .withUserConfiguration(Application.class)

@@ -1,12 +1,10 @@
 package rules;
 
 import static org.assertj.core.api.Assertions.assertThat;
-import static org.assertj.core.api.Assertions.assertThatNoException;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.assertj.core.api.Assertions.catchThrowable;
 import static org.awaitility.Awaitility.await;
 
-import adapter.Operations;
 import com.zaxxer.hikari.HikariDataSource;
 import example.synod.AbortedException;
 import example.synod.Event;
@@ -18,7 +16,6 @@ import example.synod.Transaction;
 import example.synod.TransactionOptions;
 import example.synod.UsageException;
 import example.synod.Work;
-import example.synod.junit.SynodExtension;
 import example.synod.pool.ConnectionPool;
 import java.io.IOException;
 import java.sql.Connection;
@@ -29,7 +26,6 @@ import java.sql.Statement;
 import java.time.Duration;
 import java.util.Collections;
 import java.util.List;
-import java.util.Map;
 import java.util.UUID;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
@@ -39,43 +35,34 @@ import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 import java.util.concurrent.FutureTask;
 import org.junit.jupiter.api.AfterEach;
-import org.junit.jupiter.api.Assumptions;
 import org.junit.jupiter.api.Test;
-import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.api.function.Executable;
-import org.junit.jupiter.params.ParameterizedClass;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.beans.BeanUtils;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
-import org.springframework.jdbc.support.JdbcUtils;
 
 /** The guards of the core, without Spring's transactions. */
-@ParameterizedClass
-@ValueSource(strings = {"postgres", "mysql"})
-class JdbcTest {
-    static final Map<String, String> URLS =
-            Map.of("postgres", Databases.create("POSTGRES", "jdbc"), "mysql", Databases.create("MYSQL", "jdbc"));
-
-    @RegisterExtension
-    static SynodExtension dev = new SynodExtension("postgres=" + URLS.get("postgres"), "mysql=" + URLS.get("mysql"));
-
+abstract class JdbcRules {
     final Synod synod = Synod.builder().build();
     final String database;
     final HikariDataSource original;
     final RegisteredPool pool;
     final JdbcTemplate jdbc;
 
-    JdbcTest(String database) {
+    JdbcRules(String database, String url) {
         this.database = database;
-        this.original = Databases.pool(URLS.get(database));
+        this.original = Databases.pool(url);
         this.pool = Synod.register(original, database);
         this.jdbc = new JdbcTemplate(pool);
         jdbc.execute("CREATE TABLE IF NOT EXISTS log (name VARCHAR(50) PRIMARY KEY)");
         jdbc.execute("DELETE FROM log");
     }
+
+    /** Returns the name of a new schema, which MySQL calls a database. */
+    abstract String createSchema();
 
     @AfterEach
     void close() throws IOException {
@@ -97,31 +84,6 @@ class JdbcTest {
     }
 
     @Test
-    void poolThatBlocksPastTheTimeoutCostsAMessageNoAttempt() throws InterruptedException {
-        Assumptions.assumeTrue(database.equals("postgres"));
-        String failure = "SELECT failed_count FROM synod.synod_outbox WHERE reason ~ 'timed out|in time'";
-        var isAvailable = new CompletableFuture<Void>();
-        var blocking = new DelegatingDataSource(original) {
-            @Override
-            public Connection getConnection() throws SQLException {
-                isAvailable.join();
-                return super.getConnection();
-            }
-        };
-        RegisteredPool blocked = Synod.register(ConnectionPool.of(blocking, 3), database);
-        synod.consume("blocked", blocked, 1, Duration.ofSeconds(5), message -> {});
-        synod.startWorkers();
-        try {
-            jdbc.execute("SELECT synod.publish('blocked', 'body')");
-            Callable<List<Long>> counts = () -> jdbc.queryForList(failure, Long.class);
-            List<Long> recorded = await().atMost(Duration.ofMinutes(1)).until(counts, found -> !found.isEmpty());
-            assertThat(recorded).containsExactly(0L);
-        } finally {
-            isAvailable.complete(null);
-        }
-    }
-
-    @Test
     void enlistedConnectionIsRejectedOutsideAndOnAnotherThread() {
         assertRejected("get another connection", () -> {
             Connection enlisted = pool.enlist();
@@ -137,13 +99,12 @@ class JdbcTest {
 
     @Test
     void schemaBelongsToTheConnectionThatSelectedIt() throws SQLException {
-        jdbc.execute("CREATE SCHEMA IF NOT EXISTS tenant");
-        jdbc.execute("DROP TABLE IF EXISTS tenant.log");
-        jdbc.execute("CREATE TABLE tenant.log (name VARCHAR(50) PRIMARY KEY)");
+        String schema = createSchema();
+        jdbc.execute("CREATE TABLE " + schema + ".log (name VARCHAR(50) PRIMARY KEY)");
         synod.transaction(() -> {
             Connection tenant = pool.enlist();
-            if (database.equals("postgres")) tenant.setSchema("tenant");
-            else tenant.setCatalog("tenant");
+            if (database.equals("postgres")) tenant.setSchema(schema);
+            else tenant.setCatalog(schema);
             write(tenant, "first");
             write(pool.enlist(), "shared");
             Savepoint savepoint = tenant.setSavepoint();
@@ -151,37 +112,9 @@ class JdbcTest {
             tenant.rollback(savepoint);
             return write(tenant, "second");
         });
-        assertThat(jdbc.queryForList("SELECT name FROM tenant.log ORDER BY name", String.class))
+        assertThat(jdbc.queryForList("SELECT name FROM " + schema + ".log ORDER BY name", String.class))
                 .containsExactly("first", "second");
         assertThat(log()).containsExactly("shared");
-    }
-
-    @ParameterizedTest
-    @ValueSource(strings = {"nothing", "statement", "rows"})
-    void unreadErrorOfAStreamingProcedureAborts(String closed) throws IOException {
-        Assumptions.assumeTrue(database.equals("mysql"));
-        jdbc.execute("""
-                CREATE PROCEDURE IF NOT EXISTS write_twice(second VARCHAR(50))
-                BEGIN INSERT INTO log VALUES ('a'); SELECT 1; INSERT INTO log VALUES (second); END""");
-        try (RegisteredPool mysql = Synod.register(Operations.pool("mysql", URLS.get(database), 2), database)) {
-            assertThatThrownBy(() -> synod.transaction(() -> stream(mysql, "CALL write_twice('a')", closed)))
-                    .hasMessageContaining("Duplicate entry");
-            assertThat(log()).isEmpty();
-            assertThatNoException()
-                    .isThrownBy(() -> synod.transaction(() -> stream(mysql, "CALL write_twice('b')", "statement")));
-            assertThat(log()).containsExactly("a", "b");
-        }
-    }
-
-    private static Void stream(RegisteredPool pool, String sql, String closed) throws SQLException {
-        Databases.requireTwoPhases();
-        PreparedStatement statement = pool.enlist().prepareStatement(sql);
-        statement.setFetchSize(Integer.MIN_VALUE);
-        statement.execute();
-        // As in JdbcTemplate, these ignore errors.
-        if (closed.equals("statement")) JdbcUtils.closeStatement(statement);
-        if (closed.equals("rows")) JdbcUtils.closeResultSet(statement.getResultSet());
-        return null;
     }
 
     @ParameterizedTest
@@ -353,26 +286,8 @@ class JdbcTest {
         assertThat(log()).containsExactly("other");
     }
 
-    @Test
-    void transactionReplayIsRejected() {
-        Assumptions.assumeTrue(database.equals("mysql"));
-        RegisteredPool replaying = registerUnpooled("?transactionReplay=true");
-        assertRejected("transactionReplay", () -> write(replaying.enlist(), "replayed"));
-    }
-
-    @Test
-    void errorAfterTheFirstResultOfAProcedureAborts() {
-        Assumptions.assumeTrue(database.equals("mysql"));
-        jdbc.execute("CREATE PROCEDURE half() "
-                + "BEGIN INSERT INTO log VALUES ('half'); SELECT 1; SIGNAL SQLSTATE '45000'; END");
-        assertThatThrownBy(() ->
-                        synod.transaction(() -> pool.enlist().createStatement().execute("CALL half()")))
-                .isInstanceOf(SQLException.class);
-        assertThat(log()).isEmpty();
-    }
-
     /** Asserts that a misuse aborts the transaction, although the work swallows its error. */
-    private void assertRejected(String message, Executable misuse) {
+    void assertRejected(String message, Executable misuse) {
         Work<?, SQLException> work = () -> {
             write(pool.enlist(), "enlisted");
             return catchThrowable(misuse::execute);
@@ -383,18 +298,17 @@ class JdbcTest {
         assertThat(log()).isEmpty();
     }
 
-    private RegisteredPool registerUnpooled(String options) {
+    RegisteredPool registerUnpooled(String options) {
         var source = new DriverManagerDataSource(
                 original.getJdbcUrl() + options, original.getUsername(), original.getPassword());
         return Synod.register(ConnectionPool.of(source, Integer.MAX_VALUE), database);
     }
 
-    private List<String> log() {
+    List<String> log() {
         return jdbc.queryForList("SELECT name FROM log", String.class);
     }
 
-    private static int write(Connection connection, String name) throws SQLException {
-        Databases.requireTwoPhases();
+    static int write(Connection connection, String name) throws SQLException {
         try (Statement statement = connection.createStatement()) {
             return statement.executeUpdate("INSERT INTO log VALUES ('" + name + "')");
         }

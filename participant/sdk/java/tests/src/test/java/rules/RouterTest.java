@@ -16,7 +16,6 @@ import com.zaxxer.hikari.HikariDataSource;
 import example.synod.Event;
 import example.synod.Message;
 import example.synod.Synod;
-import example.synod.junit.SynodExtension;
 import example.synod.spring.Outbox;
 import example.synod.spring.SynodAutoConfiguration;
 import example.synod.spring.SynodListener;
@@ -40,13 +39,14 @@ import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.transaction.annotation.Transactional;
 
 /** baomidou's dynamic-datasource, with pools that it creates and with pools that are beans. */
+@NeedsMySql
 class RouterTest {
-    static final String A = Databases.create("POSTGRES", "router");
-    static final String B = Databases.create("MYSQL", "router");
+    static final String A = Databases.postgres("router");
+    static final String B = Databases.mysql("router");
     static final String NAMED_POOLS = "synod.pools-behind.dataSource=a,b";
 
     @RegisterExtension
-    static SynodExtension dev = new SynodExtension("a=" + A, "b=" + B);
+    static TestAgent agent = new TestAgent().with("a", A).with("b", B);
 
     final ApplicationContextRunner withoutPools = new ApplicationContextRunner()
             .withConfiguration(AutoConfigurations.of(
@@ -104,7 +104,6 @@ class RouterTest {
 
         @SynodTransactional
         public void global(Runnable work) {
-            Databases.requireTwoPhases();
             work.run();
         }
 

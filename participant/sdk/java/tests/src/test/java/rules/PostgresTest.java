@@ -1,17 +1,16 @@
 package rules;
 
-import example.synod.junit.SynodExtension;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.extension.RegisterExtension;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
 
-@Import(MariaDbTest.Pool.class)
-class MariaDbTest extends SpringRules {
-    static final String URL = Databases.create("MYSQL", "rules");
+@Import(PostgresTest.Pool.class)
+class PostgresTest extends SpringRules {
+    static final String URL = Databases.postgres("rules");
 
     @RegisterExtension
-    static SynodExtension synod = new SynodExtension(URL);
+    static TestAgent agent = new TestAgent(URL);
 
     static class Pool {
         @Bean
@@ -22,11 +21,11 @@ class MariaDbTest extends SpringRules {
 
     @Override
     String isolationSql() {
-        return "SELECT @@tx_isolation";
+        return "SHOW transaction_isolation";
     }
 
     @Override
     String isEnlistedSql() {
-        return "SELECT @@innodb_lock_wait_timeout <> @@global.innodb_lock_wait_timeout";
+        return "SELECT current_setting('application_name') LIKE 'synod:%'";
     }
 }

@@ -54,7 +54,7 @@ class ConfigurationTest {
         new WebApplicationContextRunner()
                 .withUserConfiguration(Boot.Application.class, Service.class)
                 .withPropertyValues("synod.enabled=false")
-                .withPropertyValues(Databases.properties("spring.datasource", Databases.create("POSTGRES", "disabled")))
+                .withPropertyValues(Databases.properties("spring.datasource", Databases.postgres("disabled")))
                 .run(context -> {
                     assertThat(context).doesNotHaveBean("synodHealthIndicator");
                     Synod synod = context.getBean(Synod.class);

@@ -3,9 +3,7 @@ package rules;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.awaitility.Awaitility.await;
 
-import adapter.Operations;
 import example.synod.Synod;
-import example.synod.junit.SynodExtension;
 import example.synod.spring.SynodJoin;
 import feign.Retryer;
 import java.time.Duration;
@@ -44,10 +42,10 @@ import org.springframework.web.bind.annotation.RestController;
             "resilience4j.timelimiter.instances.GuardedimpatientString.timeout-duration=1s"
         })
 abstract class CloudApplication {
-    static final String URL = Databases.create("POSTGRES", "cloud");
+    static final String URL = Databases.postgres("cloud");
 
     @RegisterExtension
-    static SynodExtension dev = new SynodExtension(URL);
+    static TestAgent agent = new TestAgent(URL);
 
     /** What the callee does after its write. It returns the response's status. */
     static volatile IntSupplier callee;
@@ -104,7 +102,7 @@ abstract class CloudApplication {
     static class Beans {
         @Bean
         DataSource dataSource() {
-            return Operations.pool("postgresql", URL, 5);
+            return Databases.pool("postgresql", URL, 5);
         }
 
         /** It repeats a request whose response has the header Retry-After. */
