@@ -249,16 +249,18 @@ install_java() {
     export MAVEN_OPTS='-XX:TieredStopAtLevel=1 -XX:+UseSerialGC'
 }
 
-# Installs the oldest supported Go, which downloads and runs the newest unless GOTOOLCHAIN is `local`. The race detector needs cgo.
+install_oldest_go() { prepend_from_conda_forge go-1.22 go-nocgo=1.22; }
+
+# Any Go that knows GOTOOLCHAIN downloads and runs the newest, unless that variable is `local`. The race detector needs cgo.
 install_go() {
-    prepend_from_conda_forge go-1.22 go-nocgo=1.22
+    [ -n "$(env -u GOTOOLCHAIN go env GOTOOLCHAIN 2>/dev/null)" ] || install_oldest_go
     unset GOROOT
     export GOTOOLCHAIN=go1.27.3 CGO_ENABLED=1 CC=cc
 }
 
 # create_python_environment DIRECTORY VERSION: creates a virtual environment with the Python SDK's locked test packages.
 create_python_environment() {
-    local prefix requirements=tests/sdk/python/requirements.txt
+    local prefix requirements=participant/sdk/python/tests/requirements.txt
     prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/python-$2")
     install_from_conda_forge "$prefix" "python=$2"
     ! cmp -s "$requirements" "$1/requirements-$2.txt" || return 0
@@ -267,39 +269,37 @@ create_python_environment() {
     cp "$requirements" "$1/requirements-$2.txt"
 }
 
-# Builds the SDK's wheel, and installs it in SDK_PYTHON/venv, which has the oldest supported Python, and in SDK_PYTHON/newest.
+# Builds the SDK's wheel, and installs it in SDK_PYTHON/venv, which has the oldest supported Python.
 install_sdk-python() {
-    local name
     export SDK_PYTHON
     SDK_PYTHON=$(realpath -m "${CARGO_TARGET_DIR:-target}/sdk/python")
-    install_python # The tutorial uses the system's.
     append_mysql_to_path
-    # mysqlclient has no wheels for Linux.
-    pkg-config --exists libmariadb || pkg-config --exists mysqlclient || install_packages libmariadb-dev pkg-config
     create_python_environment "$SDK_PYTHON/venv" 3.11
-    create_python_environment "$SDK_PYTHON/newest" 3.15
     rm -f "$SDK_PYTHON"/*.whl
     "$SDK_PYTHON/venv/bin/pip" wheel --quiet --no-build-isolation --wheel-dir "$SDK_PYTHON" participant/sdk/python
-    for name in venv newest; do
-        "$SDK_PYTHON/$name/bin/pip" install --quiet --force-reinstall "$SDK_PYTHON"/*.whl
-    done
+    "$SDK_PYTHON/venv/bin/pip" install --quiet --force-reinstall "$SDK_PYTHON"/*.whl
+}
+
+# Installs the wheel in SDK_PYTHON/newest too, with mysqlclient.
+install_other_runtimes_of_sdk-python() {
+    install_python # The tutorial uses the system's.
+    create_python_environment "$SDK_PYTHON/newest" 3.15
+    # mysqlclient has no wheels for Linux, so the SDK's own tests do not require it.
+    pkg-config --exists libmariadb || pkg-config --exists mysqlclient || install_packages libmariadb-dev pkg-config
+    "$SDK_PYTHON/newest/bin/pip" install --quiet mysqlclient==2.3.2
+    "$SDK_PYTHON/newest/bin/pip" install --quiet --force-reinstall "$SDK_PYTHON"/*.whl
 }
 
 # Builds the SDK's tarball in SDK_TYPESCRIPT/sdk, and installs it with the locked packages in SDK_TYPESCRIPT/adapter.
-# The oldest supported Node.js is in PATH, and NEWEST_NODE names the newest.
+# The oldest supported Node.js is in PATH.
 install_sdk-typescript() {
-    local name newest
-    [ -n "${SDK_PYTHON:-}" ] || install_sdk-python # One test uses both.
+    local name
     export SDK_TYPESCRIPT
     SDK_TYPESCRIPT=$(realpath -m "${CARGO_TARGET_DIR:-target}/sdk/typescript")
+    append_mysql_to_path
     install_node
-    newest=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/nodejs-26.10")
-    install_from_conda_forge "$newest" nodejs=26.10
-    export NEWEST_NODE=$newest/bin/node
-    mkdir -p "$SDK_TYPESCRIPT"/{sdk,adapter}
-    rm -rf "$SDK_TYPESCRIPT"/{sdk/{dist,src,test,*.tgz},adapter/{*.ts,nest,next,tutorial}}
-    cp -r participant/sdk/typescript/. "$SDK_TYPESCRIPT/sdk"
-    cp -r tests/sdk/typescript/. "$SDK_TYPESCRIPT/adapter"
+    copy_node_project participant/sdk/typescript "$SDK_TYPESCRIPT/sdk"
+    copy_node_project tests/sdk/typescript "$SDK_TYPESCRIPT/adapter"
     for name in sdk adapter; do
         cmp -s "$SDK_TYPESCRIPT/$name"/{package-lock.json,node_modules/.installed} || (
             cd "$SDK_TYPESCRIPT/$name" && npm ci --silent --ignore-scripts && cp package-lock.json node_modules/.installed)
@@ -310,7 +310,23 @@ install_sdk-typescript() {
     env -C "$SDK_TYPESCRIPT/adapter" npm run --silent generate
 }
 
-# Installs the SDK's jars in the local Maven repository, and builds the adapters in SDK_JAVA/boot3 and SDK_JAVA/boot4. Adds MySQL to PATH.
+# NEWEST_NODE names the newest Node.js.
+install_other_runtimes_of_sdk-typescript() {
+    local newest
+    newest=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/nodejs-26.10")
+    install_from_conda_forge "$newest" nodejs=26.10
+    export NEWEST_NODE=$newest/bin/node
+    [ -n "${SDK_PYTHON:-}" ] || install_sdk-python # One test uses both.
+}
+
+# copy_node_project SOURCE DIRECTORY: replaces the directory's files with the project's, but keeps its installed packages.
+copy_node_project() {
+    mkdir -p "$2"
+    find "$2" -name node_modules -prune -o ! -type d -exec rm {} +
+    tar -cC "$1" --dereference --exclude={node_modules,dist,generated,.next,'*.tgz'} . | tar -xC "$2"
+}
+
+# Installs the SDK's jars in the local Maven repository, and builds the adapters in SDK_JAVA/boot4. Adds MySQL to PATH.
 install_sdk-java() {
     export SDK_JAVA
     SDK_JAVA=$(realpath -m "${CARGO_TARGET_DIR:-target}/sdk/java")
@@ -318,10 +334,12 @@ install_sdk-java() {
     install_java
     rm -rf "$SDK_JAVA" && mkdir -p "$SDK_JAVA"
     cp -r participant/sdk/java "$SDK_JAVA/sdk"
-    mvn --batch-mode --quiet --file "$SDK_JAVA/sdk" install
-    build_java_adapters boot3 17
+    rm -rf "$SDK_JAVA"/sdk/*/target
+    mvn --batch-mode --quiet --file "$SDK_JAVA/sdk" -DskipTests install
     build_java_adapters boot4 25
 }
+
+install_other_runtimes_of_sdk-java() { build_java_adapters boot3 17; }
 
 # build_java_adapters PROFILE JDK: builds them in SDK_JAVA/PROFILE, whose link `jdk` leads to that version of the JDK.
 build_java_adapters() {
@@ -339,8 +357,11 @@ install_sdk-go() {
     SDK_GO=$(realpath -m "${CARGO_TARGET_DIR:-target}/sdk/go")
     append_mysql_to_path
     install_go
+    go -C tests/sdk/go generate ./ent/schema
     go -C tests/sdk/go build -race -o "$SDK_GO/" ./adapter
 }
+
+install_other_runtimes_of_sdk-go() { install_oldest_go; }
 
 install_production() {
     install_sdk-python
