@@ -60,34 +60,32 @@ fn in_environment(environment: &str, script: &str) -> Command {
 }
 
 #[tokio::test]
-async fn lints_and_own_tests_pass() {
-    let server = PrivateServer::postgres().unwrap();
-    let mariadb = PrivateServer::mariadb().unwrap();
-    let script = format!(
-        "ruff check --no-cache; ruff format --check --no-cache; mypy --cache-dir {:?}; pytest",
-        installed("mypy"),
-    );
-    let mut checks = in_environment(OLDEST, &script);
-    checks
-        .env("SERVER_URL", server.url())
-        .env("MYSQL_URL", mariadb.create_database("own").unwrap());
-    succeed(checks).await;
+async fn own_tests_pass() {
+    pass_with_mariadb(in_environment(OLDEST, "pytest")).await;
 }
 
-/// Django's settings are global, so each driver needs a process of its own.
 #[tokio::test]
-async fn django_tests_pass_with_the_mysql_drivers() {
+async fn django_tests_pass_with_mysqlclient_on_the_newest_python() {
+    let script = "pytest tests/test_django.py tests/test_django_guide.py tests/test_interfaces.py";
+    let mut pytest = in_environment(NEWEST, script);
+    pytest.env("DJANGO_DRIVER", "mysqlclient");
+    pass_with_mariadb(pytest).await;
+}
+
+async fn pass_with_mariadb(mut pytest: Command) {
     let mariadb = PrivateServer::mariadb().unwrap();
-    for (environment, driver) in [(OLDEST, "pymysql"), (NEWEST, "mysqlclient")] {
-        let mut tests = in_environment(
-            environment,
-            "pytest tests/test_django*.py tests/test_interfaces.py",
-        );
-        tests
-            .env("DJANGO_DRIVER", driver)
-            .env("MYSQL_URL", mariadb.create_database(driver).unwrap());
-        succeed(tests).await;
-    }
+    pytest.env("MYSQL_URL", mariadb.create_database("own").unwrap());
+    let output = succeed(pytest).await;
+    assert!(!output.contains("SKIPPED"), "{output}");
+}
+
+#[tokio::test]
+async fn lints_pass() {
+    let script = format!(
+        "ruff check --no-cache; ruff format --check --no-cache; mypy --cache-dir {:?}",
+        installed("mypy"),
+    );
+    succeed(in_environment(OLDEST, &script)).await;
 }
 
 #[tokio::test]
@@ -101,7 +99,9 @@ async fn tutorial_works_in_an_empty_project() {
     let tutorial = Tutorial {
         readme: README,
         package: &installed(&format!("synod_sdk-{version}-py3-none-any.whl")),
-        prepare: &format!("export PIP_CONSTRAINT={ROOT}/tests/sdk/python/requirements.txt PIP_NO_COMPILE=0"),
+        prepare: &format!(
+            "export PIP_CONSTRAINT={ROOT}/participant/sdk/python/tests/requirements.txt PIP_NO_COMPILE=0"
+        ),
         activate: "source .venv/bin/activate",
         test_summary: "1 passed",
     };

@@ -139,8 +139,6 @@ async def perform(op, attempt, hooks):
             await call(url, ops, op.get("discard"))
         case {"step": input}:
             await payment(input)
-        case {"gtid": True}:
-            assert synod.AsyncTransaction.current().gtid
         case {"lock": name}:
             await synod.AsyncTransaction.current().lock(name)
         case {"note": name}:
@@ -215,20 +213,25 @@ async def spawn(ops):
 
 
 async def initiate(body):
-    task = kept["initiator"] = asyncio.create_task(run_transaction(body))
-    return await asyncio.wait_for(task, body["cancel_after_ms"] / 1000 if "cancel_after_ms" in body else None)
+    attempts = []
+    task = kept["initiator"] = asyncio.create_task(run_transaction(body, attempts))
+    try:
+        return await asyncio.wait_for(task, body["cancel_after_ms"] / 1000 if "cancel_after_ms" in body else None)
+    except (Exception, asyncio.CancelledError) as error:
+        return failure(error, attempts)
 
 
-async def run_transaction(body):
+async def run_transaction(body, attempts):
     hooks = []
 
     @client.transactional(**options(body))
     async def attempt():
+        attempts.append(synod.AsyncTransaction.current())
         hooks.clear()
         await work(body["ops"], hooks=hooks)
-        return synod.AsyncTransaction.current()
 
-    txn = await attempt()
+    await attempt()
+    txn = attempts[-1]
     # psycopg has no hooks of its own.
     for name in hooks:
         await run_hook(name)

@@ -242,8 +242,6 @@ def perform(op, attempt, hooks):
             call(url, ops, op.get("discard"))
         case {"step": input}:
             payment(input)
-        case {"gtid": True}:
-            assert synod.Transaction.current().gtid
         case {"lock": name}:
             synod.Transaction.current().lock(name)
         case {"note": event}:
@@ -317,7 +315,11 @@ def spawn(ops):
 
 def initiate(body):
     kept["initiator"] = threading.get_ident()
-    return run_transaction(body)
+    attempts = []
+    try:
+        return run_transaction(body, attempts)
+    except Exception as error:
+        return failure(error, attempts)
 
 
 def interrupt(thread_id):
@@ -325,17 +327,18 @@ def interrupt(thread_id):
     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread_id), ctypes.py_object(RuntimeError))
 
 
-def run_transaction(body):
+def run_transaction(body, attempts):
     hooks = []
 
     @client.transactional(**options(body))
     def attempt():
+        attempts.append(synod.Transaction.current())
         hooks.clear()
         with work_limit:
             work(body["ops"], hooks=hooks)
-        return synod.Transaction.current()
 
-    txn = attempt()
+    attempt()
+    txn = attempts[-1]
     # psycopg has no hooks of its own.
     for name in hooks:
         run_hook(name)

@@ -1,6 +1,7 @@
 """What the blocking and the async adapter share. `../README.md` specifies an adapter."""
 
 import os
+from collections.abc import Sequence
 from typing import Any
 
 import synod
@@ -50,14 +51,16 @@ class Undo(Exception):
     """Rolls a local transaction back."""
 
 
-def failure(error: BaseException) -> dict[str, object]:
-    if in_doubt := synod.InDoubtError.find(error):
-        return {"outcome": "in_doubt", "message": repr(error), "gtid": in_doubt.gtid}
-    outcomes = {synod.RetryableError: "retry", synod.DeadlineExceededError: "deadline"}
+def failure(error: BaseException, attempts: Sequence[Any] = ()) -> dict[str, object]:
+    """Describe an error. If a transaction has begun, its object has the outcome, whatever the error is."""
+    details = {"message": repr(error), "status": getattr(error, "status", 500)}
+    if attempts and (txn := attempts[0]).outcome != "aborted":
+        return details | {"outcome": txn.outcome, "gtid": txn.gtid, "visible": txn.visible}
+    outcomes = {synod.InDoubtError: "in_doubt", synod.RetryableError: "retry", synod.DeadlineExceededError: "deadline"}
     outcome = next((name for kind, name in outcomes.items() if isinstance(error, kind)), "aborted")
     if isinstance(error, synod.BarrierError):
         outcome = error.reason
-    return {"outcome": outcome, "message": repr(error), "status": getattr(error, "status", 500)}
+    return details | {"outcome": outcome}
 
 
 def reset(client: synod.Client | synod.AsyncClient) -> dict[str, str]:

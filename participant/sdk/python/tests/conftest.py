@@ -1,54 +1,117 @@
-"""`SERVER_URL` names a PostgreSQL server that can prepare, and `MYSQL_URL` a MariaDB or MySQL database."""
+"""All tests share one `synod dev --postgres`. Those for MySQL and MariaDB need `MYSQL_URL`, and share a second."""
 
+import asyncio
 import contextlib
 import os
+import shutil
+import sysconfig
+import time
 import uuid
+from unittest import mock
 
 import psycopg
 import pytest
-from psycopg_pool import ConnectionPool
+from psycopg_pool import AsyncConnectionPool, ConnectionPool
 from sqlalchemy import NullPool, create_engine, make_url, text
 from support import IS_MYSQL, AgentProxy, registered_engine
 
 import synod.psycopg
+from synod.testing import dev_agent
+
+STARTUP_TIMEOUT = 120
 
 
-class CommitDeclinedError(Exception):
-    """On a busy machine, the agent can take over the commit that a test wanted to observe. That test runs again."""
+def pytest_configure():
+    name = os.environ.get("SYNOD_BINARY", "synod")
+    binary = shutil.which(name)
+    if binary is None:
+        raise pytest.UsageError(f"cannot find `{name}`; install it, or set SYNOD_BINARY to its path")
+    # Some tests run it in another directory.
+    os.environ["SYNOD_BINARY"] = os.path.abspath(binary)
+    # The tests must never reach the contributor's own database.
+    os.environ.pop("DATABASE_URL", None)
+    # Finds `synod-workers` and `uvicorn` in a virtual environment that has not been activated.
+    os.environ["PATH"] = sysconfig.get_path("scripts") + os.pathsep + os.environ["PATH"]
 
 
-def pytest_itemcollected(item):
-    if {"proxy", "service"} & set(item.fixturenames):
-        item.add_marker(pytest.mark.flaky(reruns=20, only_rerun=CommitDeclinedError.__name__))
+def pytest_collection_modifyitems(items):
+    """Leave Django's tests for the other engine to the other process; see `test_django_mysql.py`."""
+    other_engine = "postgres_only" if IS_MYSQL else "mysql_only"
+    items[:] = [item for item in items if not item.get_closest_marker(other_engine)]
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item):
-    proxy = item.funcargs["service"].proxy if "service" in item.funcargs else item.funcargs.get("proxy")
-    try:
-        yield
-        assert not (proxy and proxy.has_missed_reply)
-    except (Exception, pytest.fail.Exception) as error:
-        if proxy and proxy.has_declined:
-            raise CommitDeclinedError from error
-        raise
+@contextlib.contextmanager
+def ready_agent(*databases):
+    """Run `synod dev`, and wait until its agent has a coordinator. Yield its variables instead of setting them."""
+    with contextlib.ExitStack() as stack:
+        with mock.patch.dict(os.environ):
+            wait_for_coordinator(stack.enter_context(dev_agent(*databases)))
+            variables = dict(os.environ)
+        yield variables
 
 
-def create_database() -> str:
-    name = f"test_{uuid.uuid4().hex}"
-    with psycopg.connect(f"{os.environ['SERVER_URL']}/postgres", autocommit=True) as conn:
-        conn.execute(f"CREATE DATABASE {name}")
-    return f"{os.environ['SERVER_URL']}/{name}"
+def wait_for_coordinator(address):
+    ends_at = time.monotonic() + STARTUP_TIMEOUT
+    with contextlib.closing(synod.Client(address)) as client:
+        while True:
+            try:
+                with client.transaction():
+                    return
+            except synod.RetryableError:
+                if time.monotonic() > ends_at:
+                    raise
 
 
 @pytest.fixture(scope="session")
-def synod_database_url() -> str:
-    return os.environ["MYSQL_URL"] if IS_MYSQL else create_database()
+def postgres_variables():
+    with ready_agent() as variables:
+        yield variables
+
+
+@pytest.fixture(scope="session")
+def mysql_server_url():
+    return os.environ.get("MYSQL_URL") or pytest.skip("set MYSQL_URL to test with MySQL or MariaDB")
+
+
+@pytest.fixture(scope="session")
+def mysql_url(mysql_server_url):
+    """Create a temporary database on that server."""
+    name = f"synod_test_{uuid.uuid4().hex}"
+    url = make_url(mysql_server_url)
+    with create_engine(url.set(drivername="mysql+pymysql"), poolclass=NullPool).connect() as conn:
+        conn.execute(text(f"CREATE DATABASE {name}"))
+        yield url.set(database=name).render_as_string(hide_password=False)
+        conn.execute(text(f"DROP DATABASE {name}"))
+
+
+@pytest.fixture(scope="session")
+def mysql_agent(mysql_url):
+    with ready_agent(mysql_url) as variables:
+        yield variables["SYNOD_AGENT"]
+
+
+@pytest.fixture(scope="session")
+def synod_database_url(request):
+    fixture = request.getfixturevalue
+    return fixture("mysql_url") if IS_MYSQL else fixture("postgres_variables")["DATABASE_URL"]
+
+
+@pytest.fixture(scope="session")
+def synod_agent(request):
+    fixture = request.getfixturevalue
+    address = fixture("mysql_agent") if IS_MYSQL else fixture("postgres_variables")["SYNOD_AGENT"]
+    os.environ["SYNOD_AGENT"] = address
+    return address
 
 
 @pytest.fixture
-def empty_database_url() -> str:
-    return create_database()
+def empty_database_url(postgres_variables):
+    """Create a database that no agent has used."""
+    name = f"test_{uuid.uuid4().hex}"
+    url = postgres_variables["DATABASE_URL"]
+    with psycopg.connect(url, autocommit=True) as conn:
+        conn.execute(f"CREATE DATABASE {name}")
+    return f"{url.rpartition('/')[0]}/{name}"
 
 
 @pytest.fixture(autouse=True)
@@ -56,19 +119,6 @@ def forget_misplaced_marks():
     """A misplaced `join` would fail the startup of every later application in this process."""
     yield
     synod._marks._unrouted.clear()
-
-
-@pytest.fixture(autouse=True)
-def phases(request, monkeypatch):
-    """Make a single branch prepare too, unless the test is marked with `in_one_phase` or `in_both_ways`."""
-
-    async def decline(scope):
-        pass
-
-    count = getattr(request, "param", 2)
-    if count == 2:
-        monkeypatch.setattr("synod._scope.Scope._request_one_phase", decline)
-    return count
 
 
 @pytest.fixture
@@ -126,3 +176,15 @@ def pool(synod_database_url):
     with ConnectionPool(synod_database_url, min_size=3, kwargs={"autocommit": True}, open=False) as pool:
         synod.psycopg.register(pool)
         yield pool
+
+
+@pytest.fixture
+def run_async(synod_agent, synod_database_url):
+    """Return a function that runs `main(client, pool)` in an event loop."""
+
+    async def with_pool(main):
+        async with AsyncConnectionPool(synod_database_url, min_size=3, open=False) as pool:
+            synod.psycopg.register(pool)
+            return await main(synod.AsyncClient(), pool)
+
+    return lambda main: asyncio.run(with_pool(main))

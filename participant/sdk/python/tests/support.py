@@ -5,10 +5,10 @@ import socket
 import socketserver
 import subprocess
 import threading
+import time
 from urllib.parse import urlsplit
 
 import httpx
-import pytest
 import uvicorn
 from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -29,8 +29,7 @@ OPEN_ACCOUNT = "INSERT INTO accounts (balance) VALUES (5)"
 RAW_TRANSACTIONS = [["BEGIN", DEBIT], ["ROLLBACK AND CHAIN", DEBIT, "COMMIT"]]
 FAILING = "SELECT * FROM no_such_table"
 
-in_one_phase = pytest.mark.parametrize("phases", [1], indirect=True)
-in_both_ways = pytest.mark.parametrize("phases", [1, 2], indirect=True)
+WITHHOLD = object()
 
 
 class Base(DeclarativeBase):
@@ -49,7 +48,10 @@ class Abort(Exception):
 
 
 class AgentProxy(socketserver.ThreadingTCPServer):
-    """Records the requests to an agent. A function in `on_reply` may change or delay the replies to its `op`."""
+    """Records the requests to an agent.
+
+    A function in `on_request` or `on_reply` may change or delay the messages of its `op`, or return `WITHHOLD`.
+    """
 
     daemon_threads = True
 
@@ -58,31 +60,34 @@ class AgentProxy(socketserver.ThreadingTCPServer):
         self.agent = urlsplit(address)
         self.address = f"tcp://{self.agent.username}@127.0.0.1:{self.server_address[1]}"
         self.ops = []
-        self.replies = {}
+        self.requests = {}
+        self.on_request = {}
         self.on_reply = {}
-        # Whether the agent has declined to let the application commit, as it does for a slow transaction.
-        self.has_declined = False
-        # Whether that has kept a function in `on_reply` from injecting its fault.
-        self.has_missed_reply = False
         threading.Thread(target=self.serve_forever, args=[0.02], daemon=True).start()
 
-    def replace_commit(self, sql):
-        self.on_reply["end"] = lambda reply: reply.update(commit={name: [sql] for name in reply["commit"]})
+    def edit_end_script(self, edit):
+        """Call `edit` with each script that prepares a branch, whether it is offered or requested."""
+
+        def edit_offers(reply):
+            for scripts in filter(None, reply.get("branches", {}).values()):
+                edit(scripts["end"])
+
+        self.on_reply.update(begin=edit_offers, branch=lambda reply: edit(reply["end"]))
 
     def finish_request(self, application, _):
         with socket.create_connection((self.agent.hostname, self.agent.port)) as agent, agent.makefile() as lines:
-            for request in application.makefile("rb"):
-                op = json.loads(request)["op"]
+            for request in map(json.loads, application.makefile("rb")):
+                op = request["op"]
                 self.ops.append(op)
-                agent.sendall(request)
-                reply = self.replies[op] = json.loads(lines.readline())
-                has_committed = b"holds_connections" in request and "commit" not in reply and "error" not in reply
-                if has_committed or (op == "one_phase" and not reply):
-                    self.has_declined = True
-                    self.has_missed_reply |= op in self.on_reply
-                elif op in self.on_reply:
-                    self.on_reply[op](reply)
-                application.sendall(json.dumps(reply).encode() + b"\n")
+                self.requests[op] = request
+                if self._forward(request, self.on_request.get(op), agent):
+                    self._forward(json.loads(lines.readline()), self.on_reply.get(op), application)
+
+    def _forward(self, message, intercept, receiver):
+        if intercept and intercept(message) is WITHHOLD:
+            return False
+        receiver.sendall(json.dumps(message).encode() + b"\n")
+        return True
 
     def server_close(self):
         self.shutdown()
@@ -117,6 +122,13 @@ def running(command, **options):
             yield process
         finally:
             process.kill()
+
+
+def wait_until(condition):
+    ends_at = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < ends_at
+        time.sleep(0.02)
 
 
 def conflict():

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from psycopg_pool import ConnectionPool
+from support import DEBIT
 
 import synod
 from synod import _agent
@@ -21,8 +22,38 @@ def test_wrong_token_and_version_are_named(synod_agent, monkeypatch):
     with pytest.raises(synod.AbortedError, match="wrong token"):
         synod.Client(synod_agent.replace("tcp://", "tcp://x")).transactional(lambda: None)()
     monkeypatch.setattr(_agent, "VERSION", 7)
-    with pytest.raises(synod.AbortedError, match=r"version 7 .* version 1"):
+    with pytest.raises(synod.AbortedError, match=r"version 7 .* version 2"):
         synod.Client().transactional(lambda: None)()
+
+
+def test_older_agents_rejection_is_reported_without_a_number(proxy):
+    proxy.on_reply["hello"] = lambda reply: reply.update(seq=None, error="failed", message="too new", status=500)
+    with pytest.raises(synod.AbortedError, match=r"^too new$"), synod.Client(proxy.address).transaction():
+        pass
+
+
+@pytest.mark.parametrize("seq", [1, None])
+def test_mismatched_reply_to_the_commit_is_resolved_on_a_new_connection(proxy, pool, balances, seq):
+    proxy.on_reply["end"] = lambda reply: reply.update(seq=seq, error="failed", message="stale", status=500)
+    with synod.Client(proxy.address).transaction() as txn:
+        enlist(pool).execute(DEBIT)
+        gtid = txn.gtid
+    assert proxy.ops[-4:] == ["end", "hello", "authenticate", "resolve"]
+    assert (txn.outcome, txn.gtid, balances()) == ("committed", gtid, [90])
+
+
+def test_connection_with_a_mismatched_reply_is_not_reused(proxy, run_async):
+    async def main(*_):
+        client = synod.AsyncClient(proxy.address)
+        with pytest.raises(synod.RetryableError, match="got a reply with the number 1"):
+            async with client.transaction() as txn:
+                await txn.lock("mismatch")
+        async with client.transaction():
+            pass
+
+    proxy.on_reply["lock"] = lambda reply: reply.update(seq=1)
+    run_async(main)
+    assert proxy.ops[-5:] == ["lock", "hello", "authenticate", "begin", "end"]
 
 
 def test_address_with_parameters_is_rejected():
@@ -39,7 +70,7 @@ def test_agent_must_prove_that_it_knows_the_token(monkeypatch):
         with listener.accept()[0].makefile("rw") as stream:
             for reply in ({"nonce": VECTOR["agent_nonce"]}, {"proof": VECTOR["sdk_proof"]}):
                 received.append(json.loads(stream.readline()))
-                print(json.dumps(reply), file=stream, flush=True)
+                print(json.dumps(reply | {"seq": len(received)}), file=stream, flush=True)
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         threading.Thread(target=impersonate, args=[listener]).start()

@@ -1,9 +1,7 @@
-"""The commit on the application's connection, with each of SQLAlchemy's drivers."""
+"""The scripts on the application's connection, with each of SQLAlchemy's drivers."""
 
 import asyncio
 import contextlib
-import os
-import time
 
 import pytest
 from sqlalchemy import create_engine, event, inspect, make_url, select, text
@@ -11,11 +9,10 @@ from sqlalchemy.exc import IntegrityError, ResourceClosedError
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from sqlalchemy.util import greenlet_spawn
-from support import FAILING, Abort, AgentProxy, in_both_ways, in_one_phase
+from support import FAILING, Abort, AgentProxy, wait_until
 
 import synod
 from synod.sqlalchemy import async_enlist, enlist, register
-from synod.testing import dev_agent
 
 POSTGRES = ["postgresql+psycopg", "postgresql+psycopg_async", "postgresql+asyncpg"]
 MYSQL = ["mysql+pymysql", "mysql+aiomysql"]
@@ -81,23 +78,22 @@ class Service:
     def session_id(self):
         return self.query("SELECT pg_backend_pid()" if self.is_postgres else "SELECT CONNECTION_ID()")
 
+    def wait_for_checkin(self, *_):
+        wait_until(lambda: self.engine.pool.checkedout() == 0)
+
     def assert_saved(self, is_saved):
+        wait_until(lambda: not self.query("SELECT 1 FROM pg_prepared_xacts" if self.is_postgres else "XA RECOVER"))
         row_count = self.query("SELECT count(*) FROM items")
         assert (row_count, self.hook_count, inspect(self.item).has_identity) == (is_saved,) * 3
 
 
-@pytest.fixture(scope="module")
-def mysql_agent(synod_agent):
-    with dev_agent(os.environ["MYSQL_URL"]) as address:
-        yield address
-
-
 @pytest.fixture(params=POSTGRES + MYSQL)
-def service(request, synod_agent, synod_database_url, mysql_agent):
+def service(request):
     is_postgres = request.param in POSTGRES
-    url = make_url(synod_database_url if is_postgres else os.environ["MYSQL_URL"]).set(drivername=request.param)
-    with AgentProxy(synod_agent if is_postgres else mysql_agent) as proxy, asyncio.Runner() as runner:
-        service = Service(url, proxy, runner)
+    agent = request.getfixturevalue("synod_agent" if is_postgres else "mysql_agent")
+    url = make_url(request.getfixturevalue("synod_database_url" if is_postgres else "mysql_url"))
+    with AgentProxy(agent) as proxy, asyncio.Runner() as runner:
+        service = Service(url.set(drivername=request.param), proxy, runner)
         service.call(Base.metadata.drop_all, service.engine)
         service.call(Base.metadata.create_all, service.engine)
         yield service
@@ -105,16 +101,16 @@ def service(request, synod_agent, synod_database_url, mysql_agent):
         service.call(service.engine.dispose)
 
 
-@in_both_ways
-def test_commit_has_a_receipt_and_leaves_an_ordinary_connection(service, phases):
+def test_commit_has_a_receipt_and_leaves_an_ordinary_connection(service):
     session_id = service.session_id()
-    txn = service.transact(service.save)
-    if phases == 1:
-        assert (txn.gtid, service.proxy.ops[-1]) == (service.proxy.replies["one_phase"]["id"], "one_phase")
-    else:
-        assert "commit" in service.proxy.replies["end"]
-    # Only a commit that has timed out may cost the connection.
-    assert service.session_id() == session_id or "finish" in service.proxy.ops
+    # The commit can succeed only if the connection does not wait for the outcome.
+    service.proxy.on_request["end"] = service.wait_for_checkin
+    service.transact(service.save)
+    [branch] = service.proxy.requests["end"]["branches"].values()
+    # On MySQL, a receipt needs multi-statement strings, which PyMySQL does not enable.
+    dialect = service.engine.dialect
+    assert ("receipt" in branch) == (dialect.driver != "pymysql" or dialect.is_mariadb)
+    assert service.session_id() == session_id
     service.query("DELETE FROM items")
     service.assert_saved(True)
 
@@ -129,7 +125,6 @@ def test_branch_has_the_engines_isolation_level_and_can_stream(service):
     assert service.query("SHOW transaction_isolation") == "repeatable read"
 
 
-@in_both_ways
 @pytest.mark.parametrize("service", POSTGRES, indirect=True)
 def test_setting_of_a_begin_listener_is_part_of_the_branch(service):
     def work(db):
@@ -141,46 +136,20 @@ def test_setting_of_a_begin_listener_is_part_of_the_branch(service):
     service.assert_saved(True)
 
 
-@in_one_phase
-def test_script_that_fails_after_its_commit_is_a_success(service):
+@pytest.mark.parametrize("position", ["first", "after a result", "last"])
+def test_script_that_fails_raises_its_error_and_closes_its_connection(service, position):
+    def edit(script):
+        script.insert(len(script) if position == "last" else 0, FAILING)
+        if position == "after a result":
+            script.insert(0, "SELECT 1")
+
     session_id = service.session_id()
-    service.proxy.on_reply["one_phase"] = lambda reply: reply["end"].append(FAILING)
-    service.transact(service.save)
-    service.assert_saved(True)
-    assert service.session_id() != session_id
-
-
-@in_one_phase
-@pytest.mark.parametrize("before", [[], ["SELECT 1"]])
-def test_script_that_fails_before_its_commit_raises_its_error(service, before):
-    service.proxy.on_reply["one_phase"] = lambda reply: reply.update(end=[*before, FAILING, *reply["end"]])
+    service.proxy.edit_end_script(edit)
     with pytest.raises(Exception, match="no_such_table") as caught:
         service.transact(service.save)
     assert not isinstance(caught.value, synod.SynodError)
     service.assert_saved(False)
-
-
-@pytest.mark.parametrize("hangs", [False, True])
-def test_agent_finishes_a_failed_phase_two(service, hangs):
-    session_id = service.session_id()
-    sleep = "SELECT pg_sleep(100)" if service.is_postgres else "SELECT sleep(100)"
-    service.proxy.replace_commit(sleep if hangs else FAILING)
-    service.transact(service.save)
-    assert service.proxy.ops[-1] == "finish"
-    service.assert_saved(True)
-    if service.is_postgres and not hangs:
-        assert service.session_id() == session_id
-
-
-def test_late_outcome_frees_the_connection(service):
-    def wait_for_checkin(reply):
-        while service.engine.pool.checkedout():
-            time.sleep(0.02)
-
-    service.proxy.on_reply["end"] = wait_for_checkin
-    service.transact(service.save)
-    assert service.proxy.ops[-1] == "finish"
-    service.assert_saved(True)
+    assert service.session_id() != session_id
 
 
 @pytest.mark.parametrize("failure", ["exception", "flush", "rollback"])
@@ -192,20 +161,17 @@ def test_failed_work_keeps_its_connection(service, failure):
             raise Abort
         getattr(db, failure)()
 
-    def keeps_connection():
-        session_id = service.session_id()
-        with pytest.raises((Abort, IntegrityError, synod.UsageError)):
-            service.transact(work)
-        return service.session_id() == session_id
-
-    # The agent terminates a connection whose rollback is slow.
-    assert any(keeps_connection() for _ in range(3))
+    # The agent would terminate a connection that is still rolling back.
+    service.proxy.on_request["end"] = service.wait_for_checkin
+    session_id = service.session_id()
+    with pytest.raises((Abort, IntegrityError, synod.UsageError)):
+        service.transact(work)
+    assert service.session_id() == session_id
     service.assert_saved(False)
     service.transact(service.save)
     service.assert_saved(True)
 
 
-@in_both_ways
 @pytest.mark.filterwarnings("ignore:transaction already deassociated")
 @pytest.mark.parametrize("method", ["close", "rollback"])
 def test_work_that_ends_its_connections_transaction_does_not_pass_it_on(service, method):
@@ -245,24 +211,18 @@ def test_connection_that_was_lost_in_the_pool_is_a_retryable_error(service):
     service.transact(service.save)
 
 
-@in_both_ways
 @pytest.mark.parametrize("service", [*POSTGRES[1:], "mysql+aiomysql"], indirect=True)
-def test_cancelled_commit_leaves_a_working_pool(service, phases):
+def test_cancelled_prepare_leaves_a_working_pool(service):
     loop = service.runner.get_loop()
     sleep = "SELECT pg_sleep(100)" if service.is_postgres else "SELECT sleep(100)"
-    tasks = []
 
-    def work(db):
-        tasks.append(asyncio.current_task())
-        service.save(db)
+    @event.listens_for(service.engine, "before_cursor_execute")
+    def cancel_during_the_script(connection, cursor, statement, *_):
+        if sleep in statement:
+            loop.call_later(0.1, asyncio.current_task().cancel)
 
-    def stall(reply):
-        for script in [reply["end"]] if phases == 1 else reply["commit"].values():
-            script.insert(0, sleep)
-        loop.call_soon_threadsafe(loop.call_later, 0.3, tasks[0].cancel)
-
-    service.proxy.on_reply["one_phase" if phases == 1 else "end"] = stall
-    with contextlib.suppress(asyncio.CancelledError):
-        service.transact(work)
+    service.proxy.edit_end_script(lambda script: script.insert(0, sleep))
+    with pytest.raises(asyncio.CancelledError):
+        service.transact(service.save)
     service.proxy.on_reply.clear()
     service.transact(lambda db: db.add(Item(id=2)))

@@ -26,17 +26,12 @@ from support import (
     call_unavailable_service,
     conflict,
     django_database,
-    in_both_ways,
-    in_one_phase,
     serve,
 )
 
 import synod.django
 
 urlpatterns = []
-
-postgres_only = pytest.mark.skipif(IS_MYSQL, reason="needs PostgreSQL")
-mysql_only = pytest.mark.skipif(not IS_MYSQL, reason="needs MySQL or MariaDB")
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -87,9 +82,14 @@ def execute(sql):
 
 @pytest.mark.parametrize(
     "first_use",
-    ["atomic", pytest.param("copy", marks=postgres_only), "earlier cursor", "on_commit", "select_for_update"],
+    [
+        "atomic",
+        pytest.param("copy", marks=pytest.mark.postgres_only),
+        "earlier cursor",
+        "on_commit",
+        "select_for_update",
+    ],
 )
-@in_both_ways
 def test_any_first_use_joins(client, wallets, balances, first_use):
     def work(earlier_cursor):
         match first_use:
@@ -114,7 +114,6 @@ def test_any_first_use_joins(client, wallets, balances, first_use):
     assert balances() == [100, 5]
 
 
-@in_both_ways
 def test_message_of_an_aborted_transaction_is_not_delivered(client):
     received = queue.Queue()
     client.consumer("django")(lambda message: received.put(message.body))
@@ -316,7 +315,7 @@ def test_raw_transaction_fails_the_scope(client, balances, statements):
     assert balances() == [100]
 
 
-@postgres_only
+@pytest.mark.postgres_only
 @pytest.mark.parametrize("debug", [False, True])
 def test_earlier_cursor_enlists_for_copy_and_stream(client, balances, debug):
     with override_settings(DEBUG=debug), connection.cursor() as cursor:
@@ -330,7 +329,6 @@ def test_earlier_cursor_enlists_for_copy_and_stream(client, balances, debug):
     assert balances() == [100]
 
 
-@in_both_ways
 @pytest.mark.parametrize("mistake", [lambda: transaction.set_rollback(True), lambda: connection.close()])
 def test_broken_atomic_block_does_not_commit(client, balances, mistake):
     with pytest.raises(ProgrammingError), client.transaction():
@@ -339,24 +337,25 @@ def test_broken_atomic_block_does_not_commit(client, balances, mistake):
     assert balances() == [100]
 
 
-@in_one_phase
-@pytest.mark.parametrize("commits", [False, True])
-def test_objects_and_hooks_follow_the_outcome_of_a_failed_script(proxy, wallets, balances, commits):
-    proxy.on_reply["one_phase"] = lambda reply: reply["end"].insert(len(reply["end"]) if commits else 0, FAILING)
-    outcome = contextlib.nullcontext() if commits else pytest.raises(ProgrammingError)
-    with outcome, synod.Client(proxy.address).transaction():
+def test_objects_and_hooks_follow_a_failed_prepare(proxy, wallets, balances):
+    proxy.edit_end_script(lambda script: script.insert(0, FAILING))
+    with pytest.raises(ProgrammingError), synod.Client(proxy.address).transaction():
         wallet = wallets.create(balance=5)
         transaction.on_commit(lambda: execute(DEBIT))
-    assert (wallet.pk, balances()) == ((2, [90, 5]) if commits else (None, [100]))
+    assert (wallet.pk, balances()) == (None, [100])
 
 
-@pytest.mark.parametrize("sql", [FAILING, "SELECT sleep(100)" if IS_MYSQL else "SELECT pg_sleep(100)"])
-def test_hooks_run_after_a_failed_phase_two(proxy, wallets, balances, sql):
-    proxy.replace_commit(sql)
-    with synod.Client(proxy.address).transaction():
+@pytest.mark.parametrize("is_resolved", [False, True])
+def test_commit_in_doubt_keeps_its_objects_and_runs_hooks_once_resolved(proxy, wallets, balances, is_resolved):
+    proxy.on_reply["end"] = lambda reply: reply.update(error="in_doubt")
+    if not is_resolved:
+        proxy.on_reply["resolve"] = lambda reply: reply.update(error="failed", message="injected", status=500)
+    result = contextlib.nullcontext() if is_resolved else pytest.raises(synod.InDoubtError)
+    with result, synod.Client(proxy.address).transaction() as txn:
         wallet = wallets.create(balance=5)
         transaction.on_commit(lambda: execute(DEBIT))
-    assert (proxy.ops[-1], wallet.pk, balances()) == ("finish", 2, [90, 5])
+    assert wallet.pk == 2
+    assert (txn.outcome, balances()) == (("committed", [90, 5]) if is_resolved else ("in_doubt", [100, 5]))
 
 
 def test_first_use_may_read_the_servers_version(client, balances):
@@ -371,7 +370,6 @@ def test_first_use_may_read_the_servers_version(client, balances):
     assert balances() == [90]
 
 
-@in_both_ways
 def test_savepoints_work_and_leave_an_ordinary_connection(client, wallets, balances):
     connection.ensure_connection()
     with client.transaction():
@@ -410,7 +408,7 @@ def test_manual_transaction_is_not_taken_over(client, balances):
         execute(DEBIT)
 
 
-@mysql_only
+@pytest.mark.mysql_only
 @pytest.mark.parametrize("fate", ["closed", "kept", "dropped", "followed"])
 def test_error_after_a_procedures_first_result_fails_the_scope(client, wallets, balances, fate):
     execute("DROP PROCEDURE IF EXISTS half")

@@ -13,7 +13,7 @@ from psycopg import IsolationLevel
 from psycopg_pool import AsyncConnectionPool
 from sqlalchemy import Column, Integer, MetaData, Table, event, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
-from support import django_database, registered_engine
+from support import django_database, registered_engine, wait_until
 
 import synod
 from synod import asgi
@@ -31,6 +31,10 @@ class Order(Base):
     __tablename__ = "orders"
     id: Mapped[int] = mapped_column(primary_key=True)
     quantity: Mapped[int]
+
+
+def wait_for_phase_two(conn):
+    wait_until(lambda: conn.scalar(text("SELECT count(*) FROM pg_prepared_xacts")) == 0)
 
 
 @pytest.mark.filterwarnings("error::sqlalchemy.exc.SAWarning")
@@ -61,6 +65,7 @@ def test_second_call_writes_the_same_objects_again(synod_agent, synod_database_u
         work()
     work()
     with engine.connect() as conn:
+        wait_for_phase_two(conn)
         assert conn.execute(text("SELECT * FROM orders ORDER BY id")).all() == [(1, 0), (2, 5)]
     assert (len(attempts), changed.quantity) == (2, 5)
 
@@ -154,6 +159,7 @@ def test_savepoint_is_undone_and_fires_no_hook(synod_agent, synod_database_url):
             db.execute(text("INSERT INTO numbers VALUES (3)"))
         events.append("worked")
     with engine.connect() as conn:
+        wait_for_phase_two(conn)
         assert conn.scalars(text("SELECT n FROM numbers ORDER BY n")).all() == [1, 3]
     assert events == ["worked", "committed"]
 

@@ -80,13 +80,13 @@ def test_connection_whose_rollback_was_rejected_returns_clean(client, pool, bala
 
 def test_inner_transaction_in_doubt_is_not_the_outer_outcome(client):
     inner = synod.InDoubtError("inner may have committed", "inner")
-    with pytest.raises(synod.AbortedError) as aborted, client.transaction(), synod.outside():
-        raise inner
-    assert aborted.value.__cause__ is inner
-    assert synod.InDoubtError.find(aborted.value) is None
-    with pytest.raises(SystemExit) as interrupted, client.transaction(), synod.outside():
+    for raised in (inner, ExceptionGroup("tasks", [synod.RetryableError("a conflict"), inner])):
+        with pytest.raises(synod.AbortedError) as aborted, client.transaction() as txn, synod.outside():
+            raise raised
+        assert (type(aborted.value), aborted.value.__cause__, txn.outcome) == (synod.AbortedError, raised, "aborted")
+    with pytest.raises(SystemExit), client.transaction() as txn, synod.outside():
         raise SystemExit from inner
-    assert synod.InDoubtError.find(interrupted.value) is None
+    assert txn.outcome == "aborted"
 
 
 @pytest.mark.parametrize("raised", [Abort, SystemExit])

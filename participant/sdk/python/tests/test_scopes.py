@@ -2,62 +2,21 @@
 
 import asyncio
 import contextlib
-import pickle
-import signal
-import socket
-import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
-from urllib.parse import urlsplit
 
 import httpx
 import psycopg
 import pytest
-from psycopg_pool import AsyncConnectionPool, ConnectionPool
-from support import DEBIT, OPEN_ACCOUNT, RAW_TRANSACTIONS, UNENLISTED, Abort, in_both_ways, in_one_phase
+from psycopg_pool import ConnectionPool
+from support import DEBIT, OPEN_ACCOUNT, RAW_TRANSACTIONS, UNENLISTED, Abort
 
 import synod.httpx
 from synod.psycopg import async_enlist, enlist, register
 from synod.wsgi import SynodMiddleware
 
 
-@pytest.fixture
-def run_async(synod_agent, synod_database_url):
-    """Return a function that runs `main(client, pool)` in an event loop."""
-
-    async def with_pool(main):
-        async with AsyncConnectionPool(synod_database_url, min_size=3, open=False) as pool:
-            register(pool)
-            return await main(synod.AsyncClient(), pool)
-
-    return lambda main: asyncio.run(with_pool(main))
-
-
 async def debit(pool):
     await (await async_enlist(pool)).execute(DEBIT)
-
-
-@contextlib.contextmanager
-def interrupting_proxy(address, interrupt):
-    """Relay one connection to the agent. Call `interrupt` instead of passing on the reply to the commit."""
-    agent = urlsplit(address)
-
-    def relay(listener):
-        with (
-            listener.accept()[0].makefile("rwb", buffering=0) as application,
-            socket.create_connection((agent.hostname, agent.port)).makefile("rwb", buffering=0) as upstream,
-        ):
-            for request in application:
-                upstream.write(request)
-                reply = upstream.readline()
-                if b'"op": "end"' in request:
-                    interrupt()
-                else:
-                    application.write(reply)
-
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        threading.Thread(target=relay, args=[listener], daemon=True).start()
-        yield f"tcp://{agent.username}@127.0.0.1:{listener.getsockname()[1]}"
 
 
 def test_cursor_from_before_the_scope_is_guarded(client, pool, balances):
@@ -175,110 +134,6 @@ def test_queue_worker_never_joins_the_scope_that_started_it(run_async, balances,
     assert balances() == ([90] if is_outside else [100])
 
 
-@pytest.mark.parametrize(("raised", "reported"), [(Abort, synod.InDoubtError), (SystemExit, SystemExit)])
-def test_signal_during_the_commit_gives_the_gtid(client, synod_agent, pool, balances, raised, reported):
-    def on_signal(*_):
-        raise raised
-
-    previous = signal.signal(signal.SIGUSR1, on_signal)
-    main_thread = threading.get_ident()
-    with (
-        interrupting_proxy(synod_agent, lambda: signal.pthread_kill(main_thread, signal.SIGUSR1)) as address,
-        pytest.raises(reported) as caught,
-        synod.Client(address).transaction(),
-    ):
-        enlist(pool).execute(DEBIT)
-    signal.signal(signal.SIGUSR1, previous)
-    assert client.resolve(pickle.loads(pickle.dumps(caught.value)).gtid)
-    assert balances() == [90]
-
-
-def test_timeout_during_the_commit_gives_the_gtid(client, synod_agent, run_async, balances):
-    async def main(_, pool):
-        loop = asyncio.get_running_loop()
-        async with asyncio.timeout(None) as timeout:
-            with interrupting_proxy(synod_agent, lambda: loop.call_soon_threadsafe(timeout.reschedule, 0)) as address:
-                await synod.AsyncClient(address).transactional(debit)(pool)
-
-    with pytest.raises(TimeoutError) as caught:
-        run_async(main)
-    assert client.resolve(synod.InDoubtError.find(caught.value).gtid)
-    assert balances() == [90]
-
-
-@pytest.fixture
-def stall_one_phase(proxy, synod_database_url):
-    """Return a function that makes the script hang before or after its commit, and then calls `interrupt`."""
-
-    def watch(sleep, interrupt):
-        sleeping = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND strpos(query, %s) > 0"
-        with psycopg.connect(synod_database_url, autocommit=True) as conn:
-            while not conn.execute(sleeping, [sleep]).fetchone():
-                time.sleep(0.02)
-        interrupt()
-
-    def stall(commits, interrupt):
-        def edit(reply):
-            sleep = f"SELECT pg_sleep(100), '{reply['id']}'"
-            reply["end"].insert(len(reply["end"]) if commits else 0, sleep)
-            threading.Thread(target=watch, args=[sleep, interrupt], daemon=True).start()
-
-        proxy.on_reply["one_phase"] = edit
-
-    return stall
-
-
-@in_one_phase
-@pytest.mark.parametrize("commits", [False, True])
-def test_keyboard_interrupt_in_one_phase_gives_the_id(client, proxy, stall_one_phase, pool, balances, commits):
-    previous = signal.signal(signal.SIGUSR1, signal.default_int_handler)
-    stall_one_phase(commits, lambda: signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1))
-    with pytest.raises(KeyboardInterrupt) as caught, synod.Client(proxy.address).transaction() as txn:
-        enlist(pool).execute(DEBIT)
-    signal.signal(signal.SIGUSR1, previous)
-    assert synod.InDoubtError.find(caught.value).gtid == txn.gtid == proxy.replies["one_phase"]["id"]
-    assert (client.resolve(txn.gtid), balances()) == (commits, [90 if commits else 100])
-
-
-@in_one_phase
-@pytest.mark.parametrize("commits", [False, True])
-def test_cancellation_in_one_phase_gives_the_id(client, proxy, stall_one_phase, run_async, balances, commits):
-    async def main(_, pool):
-        loop = asyncio.get_running_loop()
-        async with asyncio.timeout(None) as timeout:
-            stall_one_phase(commits, lambda: loop.call_soon_threadsafe(timeout.reschedule, 0))
-            await synod.AsyncClient(proxy.address).transactional(debit)(pool)
-
-    with pytest.raises(TimeoutError) as caught:
-        run_async(main)
-    assert client.resolve(synod.InDoubtError.find(caught.value).gtid) == commits
-    assert balances() == [90 if commits else 100]
-
-
-@in_one_phase
-@pytest.mark.parametrize("commits", [False, True])
-def test_deadline_in_one_phase_gives_the_outcome(proxy, stall_one_phase, run_async, balances, commits):
-    stall_one_phase(commits, lambda: None)
-    with contextlib.nullcontext() if commits else pytest.raises(synod.DeadlineExceededError):
-        run_async(lambda _, pool: synod.AsyncClient(proxy.address).transactional(deadline=5)(debit)(pool))
-    assert balances() == [90 if commits else 100]
-
-
-@in_one_phase
-def test_gtid_that_was_read_never_commits_in_one_phase(proxy, pool, balances):
-    client = synod.Client(proxy.address)
-    with client.transaction() as txn:
-        enlist(pool).execute(DEBIT)
-        gtid = txn.gtid
-    assert (txn.gtid, client.resolve(gtid)) == (gtid, True)
-
-    proxy.on_reply["one_phase"] = lambda reply: txn.gtid
-    with pytest.raises(synod.RetryableError), client.transaction() as txn:
-        enlist(pool).execute(DEBIT)
-    assert balances() == [90]
-
-
-@in_both_ways
 def test_scripts_work_with_the_pools_own_settings(client, synod_database_url, balances):
     def configure(conn):
         conn.isolation_level = psycopg.IsolationLevel.SERIALIZABLE

@@ -1,7 +1,6 @@
 import asyncio
 import contextlib
 import gc
-import os
 import time
 
 import psycopg
@@ -18,13 +17,11 @@ from support import (
     Abort,
     Account,
     call_unavailable_service,
-    in_both_ways,
     registered_engine,
 )
 
 import synod
 from synod.sqlalchemy import async_enlist, enlist, publish, register
-from synod.testing import dev_agent
 
 
 def test_register_names_what_it_rejects(engine):
@@ -84,7 +81,6 @@ def test_tenant_never_gets_the_session_of_another(client, engine):
 
 
 @pytest.mark.parametrize("commits", [True, False])
-@in_both_ways
 def test_helpers_commit_only_flushes(client, engine, balances, commits):
     class OwnSession(Session):
         pass
@@ -186,7 +182,6 @@ def test_inserted_object_looks_new_after_an_abort(client, engine, balances, meth
     assert inspect(account).transient
 
 
-@in_both_ways
 def test_updated_object_is_readable_after_the_commit(client, engine, balances):
     with client.transaction():
         account = enlist(engine).get(Account, 1)
@@ -195,7 +190,6 @@ def test_updated_object_is_readable_after_the_commit(client, engine, balances):
 
 
 @pytest.mark.parametrize("driver", ["postgresql+asyncpg", "postgresql+psycopg_async"])
-@in_both_ways
 def test_async_session_suits_existing_helpers(synod_database_url, balances, driver):
     class OwnSession(AsyncSession):
         pass
@@ -216,8 +210,8 @@ def test_async_session_suits_existing_helpers(synod_database_url, balances, driv
     assert balances() == [90, 5]
 
 
-def test_error_after_a_procedures_first_result_fails_the_scope():
-    engine = registered_engine(os.environ["MYSQL_URL"], "mysql+pymysql")
+def test_error_after_a_procedures_first_result_fails_the_scope(mysql_url, mysql_agent):
+    engine = registered_engine(mysql_url, "mysql+pymysql")
     with engine.begin() as connection:
         connection.exec_driver_sql("DROP TABLE IF EXISTS halves")
         connection.exec_driver_sql("DROP PROCEDURE IF EXISTS half")
@@ -225,10 +219,9 @@ def test_error_after_a_procedures_first_result_fails_the_scope():
         connection.exec_driver_sql(
             "CREATE PROCEDURE half() BEGIN INSERT INTO halves VALUES (1); SELECT 1; INSERT INTO halves VALUES (1); END"
         )
-    with dev_agent(os.environ["MYSQL_URL"]):
-        for consume in ("all", "scalar", "close", "keys"):
-            with pytest.raises((synod.UsageError, DBAPIError), match="Duplicate"), synod.Client().transaction():
-                getattr(enlist(engine).execute(text("CALL half()")), consume)()
+    for consume in ("all", "scalar", "close", "keys"):
+        with pytest.raises((synod.UsageError, DBAPIError), match="Duplicate"), synod.Client(mysql_agent).transaction():
+            getattr(enlist(engine).execute(text("CALL half()")), consume)()
     with engine.connect() as connection:
         assert connection.scalar(text("SELECT count(*) FROM halves")) == 0
 
@@ -280,7 +273,6 @@ def test_pool_that_blocks_past_the_timeout_costs_a_message_no_attempt(client, en
     assert recorded == (0,)
 
 
-@in_both_ways
 def test_deferred_constraint_raises_sqlalchemys_error(client, engine, balances):
     with pytest.raises(IntegrityError), client.transaction():
         enlist(engine).execute(text("ALTER TABLE accounts ADD UNIQUE (balance) INITIALLY DEFERRED"))

@@ -17,6 +17,7 @@ from ._errors import (
     SynodError,
     UsageError,
 )
+from ._outcome import Outcome
 from ._steps import AsyncStep, Step, StepContext
 from ._transaction import AsyncCall, AsyncTransaction, Call, Transaction
 from ._workers import Message
@@ -33,6 +34,7 @@ __all__ = [
     "DeadlineExceededError",
     "InDoubtError",
     "Message",
+    "Outcome",
     "PermanentError",
     "RetryableError",
     "Step",

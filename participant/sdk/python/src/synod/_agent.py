@@ -10,17 +10,14 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from ._errors import InDoubtError, RetryableError, UsageError, from_reply
-from ._io import Action, Endpoint, Runtime, Stream
+from ._errors import RetryableError, UsageError, from_reply, in_doubt_from_reply
+from ._io import Endpoint, Runtime, Stream
 
-VERSION = 1
+VERSION = 2
 DEFAULT_ADDRESS = "unix:///run/synod/agent.sock"
 
 # For connecting, and for a request that the agent answers from memory.
 TIMEOUT = 5.0
-
-# How long an initiator keeps its database connections while it waits for the outcome.
-HOLD_TIMEOUT = 0.25
 
 MAX_IDLE_CHANNELS = 32
 
@@ -34,44 +31,49 @@ class AgentLostError(RetryableError):
 class Channel:
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
+        self._seq = 0
+        self._is_lost = False
 
-    async def exchange(self, op: str, timeout: float, on_delay: Action | None = None, /, **fields: Any) -> Reply:
-        """Return the reply, even if it is an error. If it takes longer than `HOLD_TIMEOUT`, first run `on_delay`."""
-        request = json.dumps({"op": op, **fields}).encode() + b"\n"
+    async def exchange(self, op: str, timeout: float, /, **fields: Any) -> Reply:
+        """Return the reply, even if it is an error."""
+        # A closed stream may still have lines in its buffer.
+        if self._is_lost:
+            raise AgentLostError("lost the connection to the agent in an earlier request")
+        request = json.dumps({"op": op, "seq": self._seq + 1, **fields}).encode() + b"\n"
         try:
+            self._seq += 1
             self.stream.send(request, timeout)
-            reply: Reply = json.loads(await self._receive(timeout, on_delay) or _closed())
+            return self._parse_reply(op, await self.stream.receive(timeout))
         except BaseException as error:
-            # A late reply would be taken for that of the next request.
+            self._is_lost = True
             self.stream.close()
             if isinstance(error, OSError | ValueError):
                 raise AgentLostError(f"lost the connection to the agent: {error!r}") from error
             raise
-        return reply
 
     async def request(self, op: str, timeout: float, /, **fields: Any) -> Reply:
         reply = await self.exchange(op, timeout, **fields)
-        if reply.get("error") == "in_doubt" and "gtid" in fields:
-            raise InDoubtError(reply["message"], fields["gtid"])
+        if reply.get("error") == "in_doubt" and op in ("barrier", "resolve"):
+            raise in_doubt_from_reply(reply)
         if "error" in reply:
             raise from_reply(reply)
         return reply
 
-    async def _receive(self, timeout: float, on_delay: Action | None) -> bytes:
-        if on_delay:
-            try:
-                return await self.stream.receive(HOLD_TIMEOUT)
-            except TimeoutError:
-                await on_delay()
-        return await self.stream.receive(timeout)
+    def _parse_reply(self, op: str, line: bytes) -> Reply:
+        if not line:
+            raise ConnectionResetError("the agent closed the connection")
+        reply = json.loads(line)
+        if not isinstance(reply, dict):
+            raise ValueError("the reply is not a JSON object")
+        # An older agent does not number its replies, and its error names both versions.
+        is_rejected_hello = op == "hello" and "error" in reply
+        if reply.get("seq") != self._seq and not is_rejected_hello:
+            raise ValueError(f"request {self._seq} got a reply with the number {reply.get('seq')}")
+        return reply
 
 
 def to_milliseconds(seconds: float | None) -> int | None:
     return None if seconds is None else max(round(seconds * 1000), 1)
-
-
-def _closed() -> bytes:
-    raise ConnectionResetError("the agent closed the connection")
 
 
 class Agent:

@@ -92,6 +92,8 @@ class _BaseClient:
                 return await initiator.run(checked_work, max_attempts)
             except ErrorResponse as error:
                 return error.response
+            finally:
+                initiator.progress.finish()
 
         mark = ViewMark(joins=False, is_async=self._is_async, run=run_in_transaction, may_retry=max_attempts > 1)
         return decorate(function, mark)
@@ -150,8 +152,9 @@ class Client(_BaseClient):
         `deadline` limits one attempt and `timeout` all of them, in seconds; the agent's defaults are 30 and 60.
         `labels` gets the function's arguments. Called inside a transaction, the function becomes part of that one.
 
-        An exception means that the transaction has aborted, unless `InDoubtError.find` returns an error for it.
-        It also aborts if the function returns a server framework's response with a status of 400 or above.
+        The transaction aborts if the function raises, or returns a server framework's response with a status of 400 or
+        above. But the caller can also get a timeout or a cancellation during the commit. To learn the outcome in that
+        case, keep `Transaction.current()` in the function, and read its `outcome` afterwards.
         """
         if work is None:
             return lambda work: self.transactional(work, **options)
@@ -164,14 +167,18 @@ class Client(_BaseClient):
     ) -> Iterator[Transaction]:
         """Like `transactional`, for a block, which cannot be retried. It must not be in a generator."""
         _reject_generator()
-        manager = Initiator(self._agent, labels=labels, deadline=deadline, timeout=timeout).attempt()
+        initiator = Initiator(self._agent, labels=labels, deadline=deadline, timeout=timeout)
+        manager = initiator.attempt()
         scope = run(manager.__aenter__())
         try:
             yield Transaction(scope)
         except BaseException as error:
             run(manager.__aexit__(type(error), error, error.__traceback__))
             raise
-        run(manager.__aexit__(None, None, None))
+        else:
+            run(manager.__aexit__(None, None, None))
+        finally:
+            initiator.progress.finish()
 
     def join(self, view: Callable[P, T]) -> Callable[P, T]:
         """Make a view part of its caller's transaction. Any status but 2xx rolls it back.
@@ -211,7 +218,8 @@ class Client(_BaseClient):
         return `None`. A cancel without a try succeeds without the handler. Raises `BarrierError` for a late try.
         The handler fails after `timeout` seconds, by default 20.
 
-        After a `RetryableError` or an interruption, the handler may have committed. Repeating the request is safe.
+        After an `InDoubtError`, a `RetryableError` or an interruption, the handler may have committed. Repeating the
+        request is safe.
         """
         return run(guard(self._agent, database, step_id, phase, input, lambda: invoke(handler), timeout))  # type: ignore[no-any-return]
 
@@ -241,7 +249,8 @@ class Client(_BaseClient):
 class AsyncClient(_BaseClient):
     """Like `Client`, for asyncio. The work is cancelled at its deadline.
 
-    Cancelling a task aborts its transaction, unless the commit has begun; see `InDoubtError.find`.
+    Cancelling a task aborts its transaction, unless the commit has begun. Only `AsyncTransaction.outcome` shows
+    which of the two has happened; the exception does not.
     """
 
     def __init__(self, address: str | None = None, *, tls: ssl.SSLContext | None = None) -> None:
@@ -272,8 +281,12 @@ class AsyncClient(_BaseClient):
         self, *, labels: Mapping[str, str] | None = None, deadline: float | None = None, timeout: float | None = None
     ) -> AsyncIterator[AsyncTransaction]:
         _reject_generator()
-        async with Initiator(self._agent, labels=labels, deadline=deadline, timeout=timeout).attempt() as scope:
-            yield AsyncTransaction(scope)
+        initiator = Initiator(self._agent, labels=labels, deadline=deadline, timeout=timeout)
+        try:
+            async with initiator.attempt() as scope:
+                yield AsyncTransaction(scope)
+        finally:
+            initiator.progress.finish()
 
     def join(self, view: Callable[P, Awaitable[T]]) -> Callable[P, Async[T]]:
         return self._join(view)

@@ -38,8 +38,8 @@ class Branch(abc.ABC):
     """A scope's local transaction, on a connection from the application's pool.
 
     The scope calls `begin` and `run` with the agent's begin script, and lets the application work. It then calls
-    `flush`, `finish`, `run` with the end script and possibly the commit script, `close` and `settle`. After an error,
-    it skips to `close`; on MySQL and MariaDB, it first calls `run` with the rollback script.
+    `flush`, `finish`, `run` with the end script, `close` and `settle`. After an error, it skips to `close`; on MySQL
+    and MariaDB, it first calls `run` with the rollback script.
     For a blocking library, the coroutines block and never suspend.
     """
 
@@ -61,7 +61,8 @@ class Branch(abc.ABC):
     async def run(self, sql: str, *, timeout: float | None) -> str | None:
         """Run SQL without parameters, and without beginning a transaction. See "Scripts" in the agent protocol.
 
-        Read all results, and return the value in the last row, if there is one. Raise after `timeout` seconds.
+        Read all results, and return the value in the last row, if there is one. Raise after `timeout` seconds, which
+        is set only for the rollback script of MySQL and MariaDB.
         """
 
     def receipt_statement(self, query: str) -> str:
@@ -83,7 +84,10 @@ class Branch(abc.ABC):
         """
 
     def settle(self, *, aborted: bool) -> None:  # noqa: B027
-        """Update an ORM's objects to match the outcome, without I/O. Called only after `close(failed=False)`."""
+        """Update an ORM's objects to match the outcome, without I/O. Called only after `close(failed=False)`.
+
+        `aborted` is true only if the abort is known. It is false after a callee's vote, and if the outcome is in doubt.
+        """
 
     def check_statement(self) -> None:
         """Call this before each statement. It raises if the scope has ended, or the caller is not part of it."""

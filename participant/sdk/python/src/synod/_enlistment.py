@@ -8,16 +8,12 @@ import time
 from ._agent import Reply
 from ._context import is_managing_branch, setting
 from ._database import Branch
-from ._errors import describe
 from ._slots import Slot
 
 logger = logging.getLogger("synod")
 
 # After this many seconds, a connection that has not rolled back is closed instead.
 ROLLBACK_TIMEOUT = 5.0
-
-# The classes of SQLSTATE with which PostgreSQL may end a session.
-_DISCONNECTS = ("08", "57")
 
 
 class Enlistment:
@@ -27,7 +23,7 @@ class Enlistment:
         self.database = ""
         self.end_script: list[str] = []
         self.receipt: str | None = None
-        # Whether the branch is prepared or may have committed. Its ORM's objects then wait for the outcome.
+        # Whether the branch is prepared, or a handler's has committed. Its ORM's objects then wait for the outcome.
         self.has_ended = False
         self._slot = slot
         self._scripts: Reply = {}
@@ -47,30 +43,6 @@ class Enlistment:
         else:
             await self._run(self.end_script)
         self.has_ended = True
-
-    async def commit_in_one_phase(self, plan: Reply) -> bool:
-        """Return whether a receipt proves the commit. Otherwise, and after an error, the outcome is unknown."""
-        self.end_script = plan["end"]
-        self.branch.must_destroy = True
-        self.has_ended = True
-        await self.end()
-        is_proven = self.receipt == str(plan["expected_receipt"])
-        self.branch.must_destroy = self._joins_statements and not is_proven
-        return is_proven
-
-    async def commit(self, script: list[str], ends_at: float) -> bool:
-        """Run phase 2, and return whether it has succeeded."""
-        if time.monotonic() >= ends_at:
-            return False
-        try:
-            await self._run(script, ends_at)
-        except Exception as error:
-            logger.debug("cannot commit the branch; the agent will", exc_info=True)
-            code = describe(error).get("code")
-            if self.branch.engine == "postgres" and code and not code.startswith(_DISCONNECTS):
-                self.branch.must_destroy = False
-            return False
-        return True
 
     async def close(self) -> None:
         """Give up the connection, and roll the branch back unless it has ended. Errors are only logged."""

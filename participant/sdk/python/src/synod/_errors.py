@@ -36,26 +36,18 @@ class BarrierError(AbortedError):
 
 
 class InDoubtError(SynodError):
-    """The transaction may have committed. Pass `gtid` to `Client.resolve` before repeating the work."""
+    """The transaction may have committed. Pass `gtid` to `Client.resolve` before repeating the work.
 
-    def __init__(self, message: str, gtid: str) -> None:
+    A barrier's local transaction has no gtid. Repeat its request instead, which is safe.
+    """
+
+    def __init__(self, message: str, gtid: str | None = None) -> None:
         super().__init__(message)
         self.gtid = gtid
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Keep the gtid when a task queue or a process pool pickles the error."""
         return type(self), (str(self), self.gtid)
-
-    @staticmethod
-    def find(error: BaseException) -> "InDoubtError | None":
-        """Return the in-doubt error among an exception and its causes.
-
-        A cancellation, `KeyboardInterrupt` or `SystemExit` that interrupts a commit keeps its type, and has this
-        error as its cause. So does, indirectly, the `TimeoutError` of `asyncio.timeout`. The search ends at an
-        `AbortedError`, whose causes can only concern another transaction.
-        """
-        outcome = next((cause for cause in causes(error) if isinstance(cause, InDoubtError | AbortedError)), None)
-        return outcome if isinstance(outcome, InDoubtError) else None
 
 
 class UsageError(SynodError):
@@ -106,6 +98,12 @@ def from_reply(reply: Mapping[str, Any]) -> AbortedError:
         error = BarrierError(message, reason)
     else:
         error = AbortedError(message)
+    error.status = reply["status"]
+    return error
+
+
+def in_doubt_from_reply(reply: Mapping[str, Any]) -> InDoubtError:
+    error = InDoubtError(reply["message"])
     error.status = reply["status"]
     return error
 

@@ -11,7 +11,8 @@ from ._context import in_scope, in_transaction, incoming, require
 from ._enlistment import logger
 from ._errors import AbortedError, InDoubtError, RetryableError, SynodError, UsageError, after_step, from_reply
 from ._io import Asyncio
-from ._scope import END_GRACE, Scope, choose_error
+from ._outcome import Progress
+from ._scope import END_GRACE, Scope
 from ._tracing import trace_headers
 
 T = TypeVar("T")
@@ -24,7 +25,10 @@ MAX_BACKOFF = 1.0
 
 
 class Initiator:
-    """One request of the application for a transaction, with all its attempts."""
+    """One request of the application for a transaction, with all its attempts.
+
+    The caller must call `progress.finish` before it returns or raises.
+    """
 
     def __init__(
         self,
@@ -35,6 +39,7 @@ class Initiator:
         timeout: float | None,
         arguments: Sequence[object] = (),
     ) -> None:
+        self.progress = Progress()
         self._agent = agent
         self._labels = {key: str(value) for key, value in (labels or {}).items()}
         self._deadline = deadline
@@ -52,6 +57,9 @@ class Initiator:
                 async with self.attempt():
                     return await work()
             except RetryableError:
+                # A signal handler can raise any error after the commit.
+                if self.progress.outcome is not None:
+                    raise
                 # No attempt has begun if the work is nested in another transaction, or if `begin` has timed out.
                 if max_attempts == 1 or self._attempt_count == count_before:
                     raise
@@ -100,9 +108,11 @@ class Initiator:
             labels=self._labels,
             headers=trace_headers(),
             retries=self._attempt_count,
-            previous=self._latest.gtid if self._latest else None,
+            previous=self.progress.gtid or None,
         )
         scope = Scope(self._agent, channel, "initiator", opening)
+        self.progress.gtid = opening["gtid"]
+        scope.progress = self.progress
         scope.arguments = self._arguments
         scope.is_retry = self._attempt_count > 0
         self._latest = scope
@@ -138,96 +148,52 @@ class Initiator:
 
 def _as_aborted(error: BaseException) -> BaseException:
     """Keep the in-doubt error of an independent transaction from looking like the outcome of the one around it."""
-    in_doubt = InDoubtError.find(error)
-    if in_doubt is None:
+    in_doubt = error.subgroup(InDoubtError) if isinstance(error, ExceptionGroup) else error
+    if not isinstance(in_doubt, InDoubtError | ExceptionGroup):
         return error
     aborted = AbortedError(f"aborted, because an independent transaction is in doubt: {in_doubt}")
-    if isinstance(error, InDoubtError | ExceptionGroup):
-        aborted.__cause__ = error
-        return aborted
-    # A cancellation, an exit and the application's own error keep their types.
-    aborted.__cause__ = error.__cause__
-    error.__cause__ = aborted
-    if not isinstance(error, Exception):
-        vars(error).pop("gtid", None)
-    return error
+    aborted.__cause__ = error
+    return aborted
 
 
 async def _commit(scope: Scope) -> None:
     """Commit a prepared scope. A signal handler or a cancellation can raise any exception at any point of this."""
+    progress = scope.progress
     try:
-        try:
-            abort = await (_commit_in_one_phase(scope, scope.one_phase) if scope.one_phase else _decide(scope))
-            scope.has_committed = abort is None
-        finally:
-            scope.disconnect()
-            await scope.close_branches()
-        if abort is None:
-            if not scope.is_visible:
-                logger.warning("%s has committed, but its writes may not be readable yet", scope.id)
-            await scope.after_commit()
-            return
+        await _decide(scope)
+        if not progress.is_visible:
+            logger.warning("%s has committed, but its writes may not be readable yet", progress.gtid)
+        await scope.after_commit()
     except BaseException as error:
-        scope.settle(aborted=not scope.has_committed)
-        if isinstance(error, InDoubtError):
+        scope.disconnect()
+        scope.settle(aborted=progress.outcome is None)
+        if progress.outcome != "in_doubt" or isinstance(error, InDoubtError):
             raise
-        in_doubt = InDoubtError(f"{scope.id} may have committed: {error!r} interrupted its commit", scope.id)
+        message = f"{progress.gtid} may have committed: {error!r} interrupted its commit"
         if isinstance(error, Exception):
-            raise in_doubt from error
+            raise InDoubtError(message, progress.gtid) from error
         # A cancellation or an exit must keep its type, and often ends up unreported.
-        logger.warning("%s", in_doubt)
-        vars(error)["gtid"] = scope.id
-        raise error from in_doubt
-    scope.settle(aborted=True)
-    raise abort
+        logger.warning("%s", message)
+        raise
 
 
-async def _decide(scope: Scope) -> BaseException | None:
-    """Request the commit, and run phase 2 if the agent says so. Return the cause if the transaction has aborted."""
-    reply = await _or_in_doubt(scope.end())
-    if "commit" not in reply:
-        return await _outcome(scope, reply, None)
-    scope.has_committed = True
-    if await scope.commit_branches(reply["commit"]):
-        scope.is_visible = True
-        scope.release_channel()
-    else:
-        scope.is_visible = (await _or_in_doubt(scope.finish())).get("visible", False)
-    return None
-
-
-async def _commit_in_one_phase(scope: Scope, plan: Reply) -> BaseException | None:
-    """Like `_decide`. Without the expected receipt, only the agent can tell whether the script has committed."""
+async def _decide(scope: Scope) -> None:
+    """Request the commit, and record its outcome. Raise unless the transaction has committed."""
+    progress = scope.progress
+    progress.outcome = "in_doubt"
     try:
-        is_proven = await scope.commit_in_one_phase(plan)
-    except Exception as error:
-        return await _outcome(scope, await _or_in_doubt(scope.finish(error)), error)
-    if not is_proven:
-        return await _outcome(scope, await _or_in_doubt(scope.finish()), None)
-    scope.is_visible = True
-    scope.release_channel()
-    return None
-
-
-async def _or_in_doubt(request: Awaitable[Reply]) -> Reply:
-    try:
-        return await request
+        reply = await scope.end()
     except AgentLostError:
-        return {"error": "in_doubt"}
-
-
-async def _outcome(scope: Scope, reply: Reply, script_error: Exception | None) -> BaseException | None:
-    if "error" not in reply:
-        scope.is_visible = reply["visible"]
-        return None
-    if reply["error"] != "in_doubt":
-        return from_reply(reply) if script_error is None else choose_error(reply, script_error)
-    await scope.close_branches()
-    if await resolve(scope.agent, scope.id):
-        return None
-    aborted = RetryableError(f"{scope.id} aborted, because its commit got no response")
-    aborted.__cause__ = script_error
-    return aborted
+        reply = {"error": "in_doubt"}
+    if reply.get("error") == "in_doubt":
+        if not await resolve(scope.agent, progress.gtid):
+            progress.outcome = None
+            raise RetryableError(f"{progress.gtid} aborted, because its commit got no response")
+    elif "error" in reply:
+        progress.outcome = None
+        raise from_reply(reply)
+    progress.outcome = "committed"
+    progress.is_visible = reply.get("visible", False)
 
 
 async def resolve(agent: Agent, gtid: str) -> bool:

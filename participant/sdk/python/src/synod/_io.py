@@ -17,12 +17,11 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, TypeVar
 
 from ._errors import UsageError
 
 T = TypeVar("T")
-R = TypeVar("R")
 Action = Callable[[], Coroutine[Any, Any, None]]
 
 # A message of 512 KiB as base64, or a script with it in hexadecimal.
@@ -45,7 +44,7 @@ class Stream(Protocol):
     def send(self, line: bytes, timeout: float) -> None: ...
 
     async def receive(self, timeout: float) -> bytes:
-        """Return the next line, or what was read before the end of the stream. A `TimeoutError` loses no data."""
+        """Return the next line, or what was read before the end of the stream."""
 
     def is_usable(self) -> bool: ...
 
@@ -63,7 +62,7 @@ class Runtime(Protocol):
     def schedule(self, seconds: float, action: Action) -> Callable[[], object]:
         """Run `action` after a delay, even if the caller is blocked. Return a function that cancels the wait."""
 
-    async def run_each(self, action: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
+    async def run_each(self, action: Callable[[T], Awaitable[None]], items: Sequence[T]) -> None:
         """Run an action for each item, concurrently if that needs no threads. None is running when this raises."""
 
     def new_lock(self) -> AbstractAsyncContextManager[Any]: ...
@@ -128,8 +127,9 @@ class Blocking:
         timer.start()
         return timer.cancel
 
-    async def run_each(self, action: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
-        return [await action(item) for item in items]
+    async def run_each(self, action: Callable[[T], Awaitable[None]], items: Sequence[T]) -> None:
+        for item in items:
+            await action(item)
 
     def new_lock(self) -> AbstractAsyncContextManager[Any]:
         return _ThreadLock()
@@ -169,14 +169,13 @@ class Asyncio:
     def schedule(self, seconds: float, action: Action) -> Callable[[], object]:
         return asyncio.get_running_loop().call_later(seconds, lambda: self._spawn(action())).cancel
 
-    async def run_each(self, action: Callable[[T], Awaitable[R]], items: Sequence[T]) -> list[R]:
+    async def run_each(self, action: Callable[[T], Awaitable[None]], items: Sequence[T]) -> None:
         if len(items) == 1:
-            return [await action(items[0])]
+            return await action(items[0])
         results = await asyncio.gather(*map(action, items), return_exceptions=True)
         for result in results:
             if isinstance(result, BaseException):
                 raise result
-        return cast(list[R], results)
 
     def new_lock(self) -> AbstractAsyncContextManager[Any]:
         return asyncio.Lock()
@@ -237,12 +236,12 @@ class _SocketStream:
     async def receive(self, timeout: float) -> bytes:
         self._socket.settimeout(timeout)
         received = self._received
-        while not received.endswith(b"\n") and len(received) < MAX_LINE_BYTES:
+        while b"\n" not in received and len(received) < MAX_LINE_BYTES:
             if not (chunk := self._socket.recv(1 << 16)):
                 break
             received += chunk
-        self._received = bytearray()
-        return bytes(received)
+        line, newline, self._received = received.partition(b"\n")
+        return bytes(line + newline)
 
     def is_usable(self) -> bool:
         return self._socket.fileno() >= 0

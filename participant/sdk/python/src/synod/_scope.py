@@ -11,16 +11,15 @@ from ._agent import TIMEOUT, Agent, AgentLostError, Channel, Reply, to_milliseco
 from ._context import Membership, is_managing_branch, membership, setting, suspended
 from ._database import Branch, Database, Hook, outside, registered_databases
 from ._enlistment import Enlistment, logger
-from ._errors import DeadlineExceededError, RetryableError, UsageError, describe, from_reply
-from ._io import Action, Asyncio
+from ._errors import DeadlineExceededError, UsageError, describe, from_reply
+from ._io import Asyncio
+from ._outcome import Progress
 from ._slots import Slot, Slots
 
 # After the deadline, the agent may still wait 15 s for an outcome.
 END_GRACE = 20.0
 # How long the scripts in the reply to `begin` or `join` can be used, since their timeouts are relative.
 OFFER_LIFETIME = 1.0
-# How long phase 2 may take before it is left to the agent.
-COMMIT_TIMEOUT = 1.0
 
 Kind = Literal["initiator", "callee", "consumer", "step", "barrier"]
 Connect = Callable[[float], Awaitable[Branch]]
@@ -33,14 +32,11 @@ class Scope:
         self.agent = agent
         self.channel = channel
         self.kind = kind
-        self.gtid: str = opening.get("gtid", "")
-        # The agent's reply to `one_phase`, if it has agreed.
-        self.one_phase: Reply | None = None
+        # An initiator replaces this with that of all its attempts. No other scope learns an outcome.
+        self.progress = Progress(opening.get("gtid", ""))
         self.is_async = isinstance(agent.runtime, Asyncio)
         self.thread = threading.current_thread()
         self.is_open = True
-        self.has_committed = False
-        self.is_visible = False
         # Whether a step may have run. Until the reply to `end` says otherwise, each call counts as one.
         self.ran_step = False
         # The arguments of the decorated function, if there is one.
@@ -60,8 +56,6 @@ class Scope:
         self._deadline: float = self._opened_at + opening["timeout_ms"] / 1000
         self._owns_channel = True
         self._offers: dict[str, Reply | None] = opening.get("branches", {})
-        # False once anything but the agent may know of the transaction.
-        self._allows_one_phase = kind == "initiator" and "branches" in opening
         # The field `branches` of `end`. It has each database whose scripts were taken, even if they have failed.
         self._branch_reports: dict[str, dict[str, Any]] = {}
         # The first error that prevents the commit even if the work returns normally.
@@ -74,16 +68,6 @@ class Scope:
         self._hooks: list[Hook] = []
         self._request_lock = agent.runtime.new_lock()
         self._enlist_lock = agent.runtime.new_lock()
-
-    @property
-    def id(self) -> str:
-        """The id that results and errors show, and that `resolve` takes."""
-        return self.one_phase["id"] if self.one_phase else self.gtid
-
-    def reveal_id(self) -> str:
-        # `_request_one_phase` accesses the two in the opposite order, so that no thread gets the gtid unnoticed.
-        self._allows_one_phase = False
-        return self.id
 
     @property
     def remaining(self) -> float:
@@ -138,8 +122,6 @@ class Scope:
         return ticket
 
     async def request(self, op: str, /, **fields: Any) -> Reply:
-        if op in ("call", "try", "lock"):
-            self._allows_one_phase = False
         async with self._request_lock:
             self.check_open()
             return await self.channel.request(op, self.remaining + TIMEOUT, **fields)
@@ -224,7 +206,7 @@ class Scope:
         try:
             scripts = self._offer_for(database) or await self.request("branch", database=database.name)
             self.check_open()
-            enlistment.database = scripts.get("database", database.name or "")
+            enlistment.database = scripts["database"]
             self._record_branch(enlistment.database)
             if scripts["engine"] != enlistment.branch.engine:
                 raise UsageError(f"the connection is to {enlistment.branch.engine}, the agent's to {scripts['engine']}")
@@ -276,54 +258,21 @@ class Scope:
             raise
 
     async def prepare(self, *, output: str | None = None) -> None:
-        """Run each branch's end script, or roll all back. `output` is the result of a barrier's try.
-
-        An initiator's branches may keep their connections for the commit. With `one_phase`, the script has yet to run.
-        """
+        """Run each branch's end script, or roll all back. `output` is the result of a barrier's try."""
         try:
             async with self.activate():
                 await self._finish_work(output)
                 self._unsettled = list(self._enlisted.values())
-                if self._allows_one_phase and len(self._enlisted) == 1:
-                    await self._request_one_phase()
-                if self.one_phase:
-                    return
                 await self.agent.runtime.run_each(self._end_branch, self._unsettled)
-            if self.kind != "initiator" or not all(enlistment.receipt for enlistment in self._unsettled):
-                await self.close_branches()
+            await self.close_branches()
         except BaseException:
             self.settle(aborted=True)
             raise
-
-    async def _request_one_phase(self) -> None:
-        async with self._request_lock:
-            reply = await self.channel.request("one_phase", self.remaining + TIMEOUT, branches=self._branch_reports)
-        if "id" not in reply:
-            return
-        self.one_phase = reply
-        if not self._allows_one_phase:
-            # The coordinator would report that gtid as aborted, so the transaction must abort.
-            raise RetryableError("another task or thread read the gtid during the commit; read it in the work")
 
     async def _end_branch(self, enlistment: Enlistment) -> None:
         await enlistment.end()
         if enlistment.receipt:
             self._branch_reports[enlistment.database]["receipt"] = enlistment.receipt
-
-    async def commit_in_one_phase(self, plan: Reply) -> bool:
-        [enlistment] = self._enlisted.values()
-        async with self.activate():
-            return await enlistment.commit_in_one_phase(plan)
-
-    async def commit_branches(self, scripts: dict[str, list[str]]) -> bool:
-        """Run phase 2 on the connections that are still held. Return whether that has committed every branch."""
-        held = {enlistment.database: enlistment for enlistment in self._enlisted.values()}
-        ends_at = time.monotonic() + COMMIT_TIMEOUT
-
-        async def commit(name: str) -> bool:
-            return name in held and await held[name].commit(scripts[name], ends_at)
-
-        return all(await self.agent.runtime.run_each(commit, list(scripts)))
 
     async def _finish_work(self, output: str | None) -> None:
         self.check_open()
@@ -399,31 +348,17 @@ class Scope:
         fields: dict[str, Any] = {"error": None if error is None else self._enlist_failure or describe(error)}
         if self.kind in ("initiator", "callee"):
             fields["branches"] = self._branch_reports
-        if self.kind == "initiator" and self._enlisted:
-            return await self._conclude("end", timeout, self.close_branches, holds_connections=True, **fields)
-        return await self._conclude("end", timeout, None, **fields)
-
-    async def finish(self, error: BaseException | None = None) -> Reply:
-        """Leave a commit to the agent, and return its reply, which may be an error."""
-        await self.close_branches()
-        timeout = self.remaining + END_GRACE
-        return await self._conclude("finish", timeout, None, error=None if error is None else describe(error))
-
-    async def _conclude(self, op: str, timeout: float, on_delay: Action | None, /, **fields: Any) -> Reply:
         try:
             async with self._request_lock:
-                reply = await self.channel.exchange(op, timeout, on_delay, **fields)
+                reply = await self.channel.exchange("end", timeout, **fields)
         except BaseException:
             self.disconnect()
             raise
         self.ran_step = reply.get("ran_step", self.ran_step)
-        if self.kind not in ("consumer", "step") and "commit" not in reply:
-            self.release_channel()
+        if self.kind not in ("consumer", "step"):
+            self._owns_channel = False
+            self.agent.release(self.channel)
         return reply
-
-    def release_channel(self) -> None:
-        self._owns_channel = False
-        self.agent.release(self.channel)
 
     def disconnect(self) -> None:
         if self._owns_channel:
@@ -438,7 +373,7 @@ class Scope:
             self.disconnect()
             return error
         try:
-            return choose_error(await (self.finish(error) if self.one_phase else self.end(error)), error)
+            return choose_error(await self.end(error), error)
         except AgentLostError:
             return error
 

@@ -9,7 +9,7 @@ from typing import Any, Generic, Literal, TypeVar
 from ._agent import Agent, AgentLostError, Reply, to_milliseconds
 from ._context import ambient_scope, require
 from ._database import outside
-from ._errors import AbortedError, UsageError, describe, from_reply
+from ._errors import AbortedError, UsageError, describe, from_reply, in_doubt_from_reply
 from ._io import run
 from ._scope import Scope, choose_error
 
@@ -128,6 +128,8 @@ async def guard(
             reply = await scope.end(error)
         except AgentLostError:
             raise error from None
+        if reply.get("error") == "in_doubt":
+            raise in_doubt_from_reply(reply) from error
         # A reply without an error means that a concurrent duplicate has done the work.
         if "error" in reply:
             raise choose_error(reply, error)  # noqa: B904
@@ -137,7 +139,7 @@ async def guard(
     else:
         await scope.after_commit()
         if "error" in (reply := await scope.end()):
-            raise from_reply(reply)
+            raise in_doubt_from_reply(reply) if reply["error"] == "in_doubt" else from_reply(reply)
     return json.loads(reply["output"])
 
 

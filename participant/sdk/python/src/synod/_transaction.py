@@ -8,6 +8,7 @@ from ._agent import Reply
 from ._context import require
 from ._errors import AbortedError, UsageError, causes, describe, is_unsent
 from ._io import run
+from ._outcome import Outcome
 from ._scope import Scope
 
 VOTES_HEADER = "synod-votes-bin"
@@ -79,12 +80,18 @@ class _BaseTransaction:
 
     @property
     def gtid(self) -> str:
-        """The global transaction id, which is the same in all services.
+        """The global transaction id, which is the same in all services. After a retry, it is the latest attempt's."""
+        return self._scope.progress.gtid
 
-        Reading it before the commit rules out a one-phase commit. After such a commit, it is an id that only the
-        database's agents can resolve.
+    @property
+    def outcome(self) -> Outcome | None:
+        """The outcome, which is set before a result, an exception or a cancellation reaches the initiator's caller.
+
+        It is None while the work runs or may be retried, and always in a called service, which does not learn it.
+        From the request to commit until the agent's reply it is `"in_doubt"`. If it stays so, pass `gtid` to
+        `Client.resolve`. All attempts of a transaction have the same outcome, which is that of the last one.
         """
-        return self._scope.reveal_id()
+        return self._scope.progress.outcome
 
     @property
     def visible(self) -> bool:
@@ -92,7 +99,7 @@ class _BaseTransaction:
 
         False after a commit is not an error: the writes are durable, and become readable shortly.
         """
-        return self._scope.is_visible
+        return self._scope.progress.is_visible
 
     async def _discard(self, call: str | _Response | BaseException) -> None:
         call_id: str | None

@@ -1,10 +1,9 @@
 """Runs the agent's scripts on a connection of psycopg 3, for each integration that is built on that driver.
 
-This uses `Connection.pgconn`. A cursor would first send `BEGIN`, which costs a round trip and rules out phase 2. It
-would also apply the application's row factory, and might prepare the script.
+This uses `Connection.pgconn`. A cursor would first send `BEGIN`, which costs a round trip. It would also apply the
+application's row factory, and might prepare the script.
 """
 
-import time
 from typing import Any
 
 import psycopg
@@ -33,11 +32,9 @@ def begin_statements(conn: AnyConnection) -> list[str]:
     return [f"BEGIN ISOLATION LEVEL {conn.isolation_level.name.replace('_', ' ')}"]
 
 
-async def run_script(conn: AnyConnection, sql: str, timeout: float | None) -> str | None:
+async def run_script(conn: AnyConnection, sql: str) -> str | None:
     """Implement `Branch.run`."""
     operation = _execute(conn, sql)
-    if timeout is not None:
-        operation = _until(time.monotonic() + timeout, operation)
     if isinstance(conn, AsyncConnection):
         return await conn.wait(operation)
     return conn.wait(operation)
@@ -52,18 +49,3 @@ def _execute(conn: AnyConnection, sql: str) -> PQGen[str | None]:
             raise error_from_result(result, encoding)
     value = results[-1].get_value(0, 0) if results[-1].ntuples else None
     return None if value is None else value.decode(encoding)
-
-
-def _until(ends_at: float, operation: PQGen[str | None]) -> PQGen[str | None]:
-    """Limit an operation. psycopg resumes it every 100 ms, even if the server is silent."""
-    try:
-        wanted = next(operation)
-        while time.monotonic() < ends_at:
-            wanted = operation.send((yield wanted))
-    except StopIteration as stop:
-        return stop.value  # type: ignore[no-any-return]
-    raise _ScriptTimeoutError("the server did not respond in time")
-
-
-class _ScriptTimeoutError(Exception):
-    """Stands in for `TimeoutError`, which psycopg would report as a closed socket."""

@@ -160,7 +160,7 @@ class _PsycopgBranch(Branch):
         return libpq.begin_statements(self.conn)
 
     async def run(self, sql: str, *, timeout: float | None) -> str | None:
-        return await libpq.run_script(self.conn, sql, timeout)
+        return await libpq.run_script(self.conn, sql)
 
     async def finish(self) -> list[Hook]:
         await self._close_cursors()

@@ -36,7 +36,7 @@ class PostgresBranch(DjangoBranch):
         # This raises if the driver's connection has been returned to its pool.
         self._connection.ensure_connection()
         with self._connection.wrap_database_errors:
-            return await libpq.run_script(self._driver, sql, timeout)
+            return await libpq.run_script(self._driver, sql)
 
     def _enter_atomic(self) -> None:
         transaction.atomic(self._connection.alias).__enter__()

@@ -12,7 +12,7 @@ from sqlalchemy.orm.exc import ObjectDeletedError
 
 from .. import UsageError
 from ..integration import Branch, Hook, check_object_saved
-from ._drivers import Driver, driver_for, engine_name
+from ._drivers import Driver, MySqlDriver, driver_for, engine_name
 
 T = TypeVar("T")
 
@@ -68,7 +68,7 @@ class SessionBranch(Branch):
         return await self._call(self._begin)
 
     async def run(self, sql: str, *, timeout: float | None) -> str | None:
-        if timeout is not None:
+        if timeout is not None and isinstance(self._driver, MySqlDriver):
             return await self._call(self._driver.run_within, sql, timeout)
         value = await self._call(self._driver.run, sql)
         self.has_uncommitted_writes = False

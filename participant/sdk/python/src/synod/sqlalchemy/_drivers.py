@@ -36,7 +36,7 @@ def engine_name(dialect: Dialect) -> EngineName:
 
 def driver_for(connection: Connection) -> "Driver":
     classes: dict[str, type[Driver]] = {"psycopg": _Psycopg, "asyncpg": _Asyncpg, "aiomysql": _Aiomysql}
-    return classes.get(connection.dialect.driver, _MySql)(connection)
+    return classes.get(connection.dialect.driver, MySqlDriver)(connection)
 
 
 def intercept_driver(engine: Engine) -> None:
@@ -93,19 +93,13 @@ class Driver(abc.ABC):
         values: list[str | None] = []
 
         def execute() -> None:
-            values.append(self._complete(self._execute(sql, None)))
+            values.append(self._complete(self._execute(sql)))
 
         options = {"no_parameters": True, "stream_results": False, _EXECUTE_OPTION: execute}
         self._connection.exec_driver_sql(sql, execution_options=options).close()
         if not values:
             raise UsageError("a `do_execute_no_params` listener has taken over a script; let it call the dialect")
         return values[-1]
-
-    def run_within(self, sql: str, timeout: float) -> str | None:
-        """Run a script whose errors the application does not see, whatever the state of SQLAlchemy's transaction."""
-        if not self._pooled.is_valid:
-            raise UsageError("the enlisted connection has been closed")
-        return self._complete(self._execute(sql, timeout))
 
     def receipt_statement(self, query: str) -> str:
         return query
@@ -121,7 +115,7 @@ class Driver(abc.ABC):
     def _begin(self) -> list[str]: ...
 
     @abc.abstractmethod
-    async def _execute(self, sql: str, timeout: float | None) -> str | None: ...
+    async def _execute(self, sql: str) -> str | None: ...
 
     def _complete(self, coroutine: Coroutine[Any, Any, T]) -> T:
         if self._connection.dialect.is_async:
@@ -135,10 +129,10 @@ class _Psycopg(Driver):
 
         return libpq.begin_statements(self._native)
 
-    async def _execute(self, sql: str, timeout: float | None) -> str | None:
+    async def _execute(self, sql: str) -> str | None:
         from .. import libpq
 
-        return await libpq.run_script(self._native, sql, timeout)
+        return await libpq.run_script(self._native, sql)
 
 
 class _Asyncpg(Driver):
@@ -149,7 +143,7 @@ class _Asyncpg(Driver):
     def roll_back(self) -> None:
         super().roll_back()
         if self._is_in_transaction:
-            self._complete(self._execute("ROLLBACK", None))
+            self._complete(self._execute("ROLLBACK"))
 
     def reset(self) -> bool:
         self._dbapi.autocommit = False
@@ -169,7 +163,7 @@ class _Asyncpg(Driver):
         self._dbapi.autocommit = True
         return [f"BEGIN ISOLATION LEVEL {level.replace('_', ' ')}" if level else "BEGIN"]
 
-    async def _execute(self, sql: str, timeout: float | None) -> str | None:
+    async def _execute(self, sql: str) -> str | None:
         receipt = None
 
         def on_message(_: object, logged: Any) -> None:
@@ -179,7 +173,7 @@ class _Asyncpg(Driver):
 
         try:
             self._native.add_log_listener(on_message)
-            await self._native.execute(sql, timeout=timeout)
+            await self._native.execute(sql)
         except (asyncio.CancelledError, TimeoutError):
             # SQLAlchemy would wait for the server to close the connection.
             self._native.terminate()
@@ -194,10 +188,16 @@ class _Asyncpg(Driver):
         return receipt
 
 
-class _MySql(Driver):
+class MySqlDriver(Driver):
     def __init__(self, connection: Connection) -> None:
         super().__init__(connection)
         self.allows_multi_statements = mysql.allows_multi_statements(self._native)
+
+    def run_within(self, sql: str, timeout: float) -> str | None:
+        """Run the rollback script, whatever the state of SQLAlchemy's transaction."""
+        if not self._pooled.is_valid:
+            raise UsageError("the enlisted connection has been closed")
+        return self._complete(self._execute_within(sql, timeout))
 
     def roll_back(self) -> None:
         """Send nothing. An XA transaction rejects ROLLBACK, and the scripts that end one leave nothing to roll back."""
@@ -208,15 +208,13 @@ class _MySql(Driver):
     def _begin(self) -> list[str]:
         return []
 
-    async def _execute(self, sql: str, timeout: float | None) -> str | None:
-        if timeout is None:
-            return await self._read_all_results(sql)
+    async def _execute_within(self, sql: str, timeout: float) -> str | None:
         if not self._connection.dialect.is_async:
             return mysql.run_script_in_thread(self._native, sql, timeout, abandon=self._abandon)
         async with asyncio.timeout(timeout):
-            return await self._read_all_results(sql)
+            return await self._execute(sql)
 
-    async def _read_all_results(self, sql: str) -> str | None:
+    async def _execute(self, sql: str) -> str | None:
         return await mysql.run_script(self._native, sql)
 
     def _abandon(self) -> None:
@@ -225,14 +223,14 @@ class _MySql(Driver):
         self._connection.invalidate()
 
 
-class _Aiomysql(_MySql):
-    async def _read_all_results(self, sql: str) -> str | None:
+class _Aiomysql(MySqlDriver):
+    async def _execute(self, sql: str) -> str | None:
         async def skip() -> None:
             pass
 
         # The prepare causes a harmless warning on MariaDB, which the cursor would fetch in another round trip.
         self._native.show_warnings = skip
         try:
-            return await super()._read_all_results(sql)
+            return await super()._execute(sql)
         finally:
             del self._native.show_warnings
