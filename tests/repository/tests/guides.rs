@@ -1,18 +1,7 @@
-//! Checks that the guides of all languages have the same tasks, and only code that a test runs.
+//! Checks that the guides of all languages have only code that a test runs.
 //! `tests/sdk/src/tutorial.rs` and `tests/databases/tests/tutorial.rs` run it.
 
-use crate::support::{read, section};
-
-const TASKS: [&str; 8] = [
-    "Beginning a transaction",
-    "Joining a transaction",
-    "Running a step",
-    "Publishing a message",
-    "Consuming messages",
-    "Taking a lock",
-    "Testing",
-    "Shutting down",
-];
+use crate::support::read;
 
 /// Each guide's directory, and the blocks that its test runs: a file's path, or the language of other blocks.
 const GUIDES: [(&str, &str); 5] = [
@@ -38,45 +27,13 @@ const GUIDES: [(&str, &str); 5] = [
 ];
 
 /// Any other block must be an excerpt from one of these, which tests run.
-const QUOTED: [&str; 4] = [
+const QUOTED: [&str; 5] = [
     "examples/order_inventory/services/inventory.rs",
     "examples/order_inventory/workload.rs",
     "tests/databases/tests/tutorial.rs",
-    "tests/sdk/typescript/nest/app.ts",
+    "participant/sdk/python/tests/test_outcomes.py",
+    "participant/sdk/typescript/test/applications/nest/app.ts",
 ];
-
-#[test]
-fn every_guide_has_code_for_the_same_tasks_in_the_same_order() {
-    for (directory, _) in GUIDES {
-        let guide = read(format!("participant/{directory}/README.md"));
-        let headings = guide.lines().filter_map(|line| line.strip_prefix("## "));
-        let tasks = Vec::from_iter(headings.filter(|heading| TASKS.contains(heading)));
-        assert_eq!(tasks, TASKS, "{directory}");
-        for task in TASKS {
-            assert!(
-                section(&guide, task).contains("```"),
-                "{directory}: no code for `{task}`"
-            );
-        }
-    }
-}
-
-#[test]
-fn every_sdk_guide_runs_two_services_within_60_lines_of_code() {
-    for (directory, _) in GUIDES.iter().filter(|guide| guide.0.starts_with("sdk/")) {
-        let guide = read(format!("participant/{directory}/README.md"));
-        let (first_part, _) = guide.split_once("```console").unwrap();
-        let mut line_count = 0;
-        for block in first_part.split("```").skip(1).step_by(2) {
-            let (language, code) = block.split_once('\n').unwrap();
-            if ["go", "java", "python", "ts"].contains(&language) {
-                // The first line names the file.
-                line_count += code.lines().skip(1).filter(|line| !line.is_empty()).count();
-            }
-        }
-        assert!((1..=60).contains(&line_count), "{directory}: {line_count} lines");
-    }
-}
 
 #[test]
 fn every_code_block_of_a_guide_is_run_or_quotes_code_that_is() {

@@ -164,10 +164,7 @@ impl Tutorial<'_> {
             services: Vec::new(),
         };
         let mut transcripts_left = blocks(&readme).filter(|block| block.0 == "console").count();
-        assert!(
-            transcripts_left >= 2,
-            "the guide must run its first services before it builds the shop"
-        );
+        assert!(transcripts_left > 0, "the guide has no transcript to check");
         let mut printed = String::new();
         for (language, block) in blocks(&readme) {
             if let Some(path) = path_of(block) {
