@@ -207,10 +207,10 @@ pub use error::{
 };
 pub use session::{Participant, ParticipantBuilder};
 pub use synod_proto::ids::{
-    BranchId, CallId, ClusterId, ExecutionId, Gtid, MessageId, OnePhaseId, ResourceId, Sequence, UnixMillis,
+    BranchId, CallId, ClusterId, ExecutionId, Gtid, MessageId, ResourceId, Sequence, UnixMillis,
 };
 pub use synod_proto::session::{AbortCause, AbortKind, BranchStatus, CompletionStatus, TransactionStatus};
 pub use transaction::{
     AsDatabase, Attached, BranchTransaction, Committed, Error, InDoubt, RetryOptions, Transaction,
-    TransactionHandle, TransactionOptions,
+    TransactionHandle, TransactionOptions, TransactionOutcome,
 };

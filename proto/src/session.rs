@@ -303,7 +303,7 @@ pub enum SessionRequest {
     },
 }
 
-/// Describes a slow transaction or a one-phase commit for the leader's history. It is not logged, and may be lost.
+/// Describes a slow transaction for the leader's history. It is not logged, and may be lost.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Progress {
     pub gtid: Gtid,
@@ -311,19 +311,6 @@ pub struct Progress {
     pub report: EncodedReport,
     /// A database in which a branch is waiting for a lock.
     pub lock_wait: Option<(ResourceId, Blocker)>,
-    /// Set if the transaction was left to its database.
-    pub one_phase: Option<OnePhaseOutcome>,
-}
-
-/// What is known of a one-phase commit (T15).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum OnePhaseOutcome {
-    /// The transaction has committed durably.
-    Committed,
-    /// The transaction has not committed, and never will.
-    Aborted,
-    /// There is no proof of either outcome.
-    Unknown,
 }
 
 /// Selects the transactions to list from the outcome table, and their order.

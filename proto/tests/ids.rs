@@ -3,7 +3,7 @@
 use crate::strategies::{cluster_id, gtid, resource};
 use proptest::prelude::*;
 use synod_proto::ids::{
-    CallId, ClusterId, ClusterName, ExecutionId, Gtid, Incarnation, OnePhaseId, ResourceId, UnixMillis,
+    CallId, ClusterId, ClusterName, ExecutionId, Gtid, Incarnation, ResourceId, UnixMillis,
 };
 
 /// The largest timestamp that fits the 48 bits of a UUIDv7 (RFC 9562, section 5.7), in the year 10889.
@@ -41,10 +41,10 @@ proptest! {
     /// Only the version and variant bits of the 16 bytes are validated.
     #[test]
     fn only_version_and_variant_are_checked(bytes in any::<[u8; 16]>()) {
-        let is_valid = matches!(bytes[6] >> 4, 7 | 8) && bytes[8] >> 6 == 0b10;
+        let is_version_7 = bytes[6] >> 4 == 7 && bytes[8] >> 6 == 0b10;
         match Gtid::from_bytes(bytes) {
-            Ok(gtid) => prop_assert!(is_valid && gtid.to_bytes() == bytes),
-            Err(_) => prop_assert!(!is_valid),
+            Ok(gtid) => prop_assert!(is_version_7 && gtid.to_bytes() == bytes),
+            Err(_) => prop_assert!(!is_version_7),
         }
     }
 
@@ -128,13 +128,4 @@ fn t17_gtid_carries_the_sequence_and_the_tag_of_its_initiator() {
     let gtid = Gtid::for_initiator(UnixMillis(1_645_557_742_000), instance.tag(), 0xf123, u32::MAX);
     assert_eq!(gtid.to_string(), "017f22e2-79b0-7123-bfff-ffffa1b2c3d4");
     assert_eq!(gtid.initiator(), instance.tag());
-}
-
-#[test]
-fn t15_only_the_one_phase_form_of_a_gtid_makes_a_one_phase_id() {
-    let (gtid, resource) = (Gtid::new(UnixMillis(7), [0xff; 10]), ResourceId([1; 16]));
-    let id = OnePhaseId::new(gtid, resource);
-    assert_eq!(id.to_string().parse(), Ok(id));
-    assert_eq!(Gtid::parse_any(&id.to_string()).map(Gtid::original), Ok(gtid));
-    assert!(format!("{gtid}@{resource}").parse::<OnePhaseId>().is_err());
 }

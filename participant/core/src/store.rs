@@ -4,8 +4,8 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
-use synod_proto::ids::{BranchId, ClusterId, Gtid, OnePhaseId, UnixMillis};
-use synod_proto::session::{OnePhaseOutcome, Vote};
+use synod_proto::ids::{BranchId, ClusterId, Gtid, UnixMillis};
+use synod_proto::session::Vote;
 
 /// The data that a resource manager persists with a branch: everything another process needs to finish it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,25 +65,4 @@ pub struct Watermark {
     pub up_to: UnixMillis,
     /// Transactions below the watermark that this database has not acknowledged yet.
     pub unfinished: Vec<Gtid>,
-}
-
-/// What a database holds after it has tried to insert a tombstone under the key of a one-phase commit's marker (T15).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OnePhaseEvidence {
-    /// Whether the key has the tombstone, and not the marker.
-    pub is_tombstone: bool,
-    /// The highest gtid whose marker may have been deleted. It must be read after the insert.
-    pub pruned_up_to: Option<Gtid>,
-}
-
-impl OnePhaseEvidence {
-    /// Returns the outcome that this proves. A tombstone may have taken the place of a pruned marker.
-    #[must_use]
-    pub fn outcome(self, id: OnePhaseId) -> OnePhaseOutcome {
-        match self.is_tombstone {
-            false => OnePhaseOutcome::Committed,
-            true if Some(id.gtid()) <= self.pruned_up_to => OnePhaseOutcome::Unknown,
-            true => OnePhaseOutcome::Aborted,
-        }
-    }
 }

@@ -148,22 +148,9 @@ impl ScopeBranch {
             .scripts()
             .branch_scripts(branch.enlistment, &branch.context)?;
         Ok(ScriptSet {
-            receipt: Some(branch.receipt_query()),
+            receipt: Some(branch.receipt_query(database.scripts())),
             ..database.describe(scripts)
         })
-    }
-
-    /// Ends the application's connection if the branch is still open on it.
-    pub(super) async fn terminate(self, has_ended: bool) {
-        if !has_ended {
-            sleep(TERMINATION_GRACE).await;
-        }
-        // After an error, the deadline that the transaction has published ends it.
-        _ = self
-            .database
-            .scripts()
-            .terminate(self.branch.enlistment.tag)
-            .await;
     }
 
     async fn roll_back(self, has_ended: bool) {

@@ -9,7 +9,7 @@ use synod_proto::net::Io;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::protocol::{Failure, Request, VERSION};
+use super::protocol::{Failure, NumberedRequest, Request, VERSION};
 use super::reply::{self, Reply, ScopeReport};
 use crate::random::random_id;
 
@@ -32,6 +32,10 @@ pub struct Client {
     line: Vec<u8>,
     max_line_bytes: usize,
     retire_at: Option<Instant>,
+    /// The number of the latest request.
+    seq: u64,
+    /// Whether that request has had no reply yet.
+    is_reply_due: bool,
 }
 
 impl std::fmt::Debug for Client {
@@ -49,6 +53,8 @@ impl Client {
             line: Vec::new(),
             max_line_bytes: MAX_HANDSHAKE_LINE_BYTES,
             retire_at: None,
+            seq: 0,
+            is_reply_due: false,
         };
         client.handshake(token).await.ok()?;
         client.max_line_bytes = MAX_LINE_BYTES;
@@ -68,12 +74,7 @@ impl Client {
             return Err(self.reject("the first request must be `hello`").await);
         };
         if version != VERSION {
-            let text = format!(
-                "the SDK implements version {version} of the protocol, but the agent (synod {}) version {VERSION}; \
-                 upgrade the older one",
-                env!("CARGO_PKG_VERSION")
-            );
-            return Err(self.reject(&text).await);
+            return Err(self.reject(&version_mismatch(version)).await);
         }
         let Some(token) = token else {
             return self.send(Ok(Reply::Hello { version, nonce: None })).await;
@@ -101,7 +102,19 @@ impl Client {
         let line = std::mem::take(&mut self.line);
         let problem = match (read, line.last()) {
             (Ok(_), Some(b'\n')) => match serde_json::from_slice(&line) {
-                Ok(request) => return Ok(request),
+                Ok(NumberedRequest {
+                    seq: Some(seq),
+                    request,
+                }) => {
+                    self.seq = seq;
+                    self.is_reply_due = true;
+                    return Ok(request);
+                }
+                Ok(NumberedRequest {
+                    request: Request::Hello { version, .. },
+                    ..
+                }) if version != VERSION => version_mismatch(version),
+                Ok(_) => "malformed request: missing field `seq`".to_owned(),
                 Err(error) => format!("malformed request: {error}"),
             },
             _ if line.len() == self.max_line_bytes => format!("a request has at most {} bytes", line.len()),
@@ -134,7 +147,7 @@ impl Client {
     }
 
     pub(super) async fn send(&mut self, result: Result<Reply, Failure>) -> Result<(), ConnectionClosed> {
-        self.write(&reply::encode(&result, None)).await
+        self.reply(&result, None).await
     }
 
     /// Sends the reply to a transaction's `end`.
@@ -143,7 +156,22 @@ impl Client {
         result: Result<Reply, Failure>,
         report: ScopeReport,
     ) -> Result<(), ConnectionClosed> {
-        self.write(&reply::encode(&result, Some(&report))).await
+        self.reply(&result, Some(&report)).await
+    }
+
+    /// A reply that is not due belongs to the next request: a malformed one, or one that a shutdown cannot wait for. It is
+    /// the connection's last, so no request ever gets two.
+    async fn reply(
+        &mut self,
+        result: &Result<Reply, Failure>,
+        report: Option<&ScopeReport>,
+    ) -> Result<(), ConnectionClosed> {
+        if std::mem::take(&mut self.is_reply_due) {
+            return self.write(&reply::encode(self.seq, result, report)).await;
+        }
+        self.write(&reply::encode(self.seq.wrapping_add(1), result, report))
+            .await?;
+        Err(ConnectionClosed)
     }
 
     async fn write(&mut self, line: &[u8]) -> Result<(), ConnectionClosed> {
@@ -170,6 +198,14 @@ impl Client {
         _ = self.send(Err(Failure::invalid(problem))).await;
         ConnectionClosed
     }
+}
+
+fn version_mismatch(version: u32) -> String {
+    format!(
+        "the SDK implements version {version} of the protocol, but the agent (synod {}) version {VERSION}; \
+         upgrade the older one",
+        env!("CARGO_PKG_VERSION")
+    )
 }
 
 /// Returns the HMAC-SHA-256 of `SIDE:SDK_NONCE:AGENT_NONCE`, in hexadecimal.

@@ -7,13 +7,12 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use serde_json::value::RawValue;
-use synod_proto::ids::{BranchId, OnePhaseId, ResourceId};
+use synod_proto::ids::BranchId;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::fingerprint::Fingerprints;
-use super::phase_two::{ApplicationCommits, DelegatingResource};
 use super::protocol::AppError;
 use super::reply::{ScriptSet, millis};
 use crate::error::BoxError;
@@ -22,7 +21,7 @@ use crate::metrics::MessageMetrics;
 use crate::outbox::store::Queue;
 use crate::outbox::{Consumer, Outbox};
 use crate::random::random_u64;
-use crate::resource::{BranchContext, OnePhaseOutcome, PrepareResult, ResourceError};
+use crate::resource::{BranchContext, PrepareResult, ResourceError};
 use crate::session::{Participant, WorkGuard};
 use crate::steps::external::{BarrierPlan, FinishTry, TryRequest};
 use crate::steps::{Barrier, BarrierError, BarrierStore, Phase, StepId, StepStore, Steps};
@@ -50,9 +49,18 @@ pub(super) struct ExternalBranch {
     /// Two random numbers, whose sum the server returns at the end of the `end` script (T24).
     receipt_terms: [u64; 2],
     /// Set if the SDK has reported a receipt.
-    is_receipt_valid: OnceLock<bool>,
+    receipt: OnceLock<Receipt>,
     /// Until it is set, only this agent could vote for the branch, and may therefore roll it back (T8).
     has_voted: AtomicBool,
+}
+
+/// What a receipt shows about the `end` script.
+#[derive(Clone, Copy)]
+enum Receipt {
+    Prepared,
+    /// The server has synchronous standbys, which may or may not have the branch (T25).
+    PreparedOnPrimary,
+    Invalid,
 }
 
 impl ExternalBranch {
@@ -62,23 +70,25 @@ impl ExternalBranch {
             enlistment,
             // With 15 digits, the sum is exact in any driver's number type.
             receipt_terms: [random_u64() >> 16, random_u64() >> 16],
-            is_receipt_valid: OnceLock::new(),
+            receipt: OnceLock::new(),
             has_voted: AtomicBool::new(false),
         })
     }
 
-    pub(super) fn receipt_query(&self) -> String {
+    pub(super) fn receipt_query(&self, store: &dyn ScriptStore) -> String {
         let [first, second] = self.receipt_terms;
+        let needs_confirmation = store.needs_confirmation_sql();
         // Some drivers cache a parser for each column name, and the session may have `sql_select_limit = 0`.
-        format!("SELECT {first} + {second} AS receipt LIMIT 1")
-    }
-
-    pub(super) fn expected_receipt(&self) -> String {
-        self.receipt_terms.iter().sum::<u64>().to_string()
+        format!("SELECT {first} + {second} + {needs_confirmation} AS receipt LIMIT 1")
     }
 
     pub(super) fn on_receipt(&self, receipt: &str) {
-        _ = self.is_receipt_valid.set(receipt == self.expected_receipt());
+        let sum: u64 = self.receipt_terms.iter().sum();
+        _ = self.receipt.set(match receipt.parse::<u64>() {
+            Ok(value) if value == sum => Receipt::Prepared,
+            Ok(value) if value == sum + 1 => Receipt::PreparedOnPrimary,
+            _ => Receipt::Invalid,
+        });
     }
 }
 
@@ -86,12 +96,7 @@ impl ExternalBranch {
 pub(super) trait Database: Send + Sync {
     fn name(&self) -> String;
 
-    /// Returns `None` without a coordinator.
-    fn id(&self) -> Option<ResourceId>;
-
     fn scripts(&self) -> &dyn ScriptStore;
-
-    fn commits(&self) -> &Arc<ApplicationCommits>;
 
     fn describe(&self, scripts: Scripts) -> ScriptSet {
         ScriptSet {
@@ -122,8 +127,6 @@ pub(super) trait Database: Send + Sync {
 
     /// Frees the locks of a branch, whatever the application has done, unless it has voted.
     async fn roll_back(&self, branch: &ExternalBranch) -> Result<(), ResourceError>;
-
-    async fn resolve_one_phase(&self, id: OnePhaseId) -> Result<OnePhaseOutcome, ResourceError>;
 
     /// Returns the branches that are prepared at some moment during this call.
     async fn prepared(&self) -> Result<Arc<BTreeSet<BranchId>>, ResourceError>;
@@ -163,7 +166,6 @@ pub(super) struct SqlDatabase<S: Store> {
     barrier: Barrier<S>,
     fingerprints: Arc<Fingerprints<S>>,
     listing: Arc<BranchListing>,
-    commits: Arc<ApplicationCommits>,
     _refreshing: AbortOnDropHandle<()>,
 }
 
@@ -190,15 +192,9 @@ impl<S: Store> SqlDatabase<S> {
         service: &str,
         participant: Option<&Participant>,
     ) -> Result<Self, BoxError> {
-        let commits = ApplicationCommits::start(store.clone());
         let mut attached = None;
         if let Some(participant) = participant {
-            let manager = Arc::new(store.clone());
-            let resource = Arc::new(DelegatingResource {
-                store: manager.clone(),
-                commits: commits.clone(),
-            });
-            let database = participant.attach_through(resource, manager).await?;
+            let database = participant.attach(store.clone()).await?;
             let steps = Steps::builder(&database, service).open().await?;
             attached = Some((database, steps));
         }
@@ -210,7 +206,6 @@ impl<S: Store> SqlDatabase<S> {
             service: service.to_owned(),
             attached,
             fingerprints,
-            commits,
             listing: Arc::default(),
         })
     }
@@ -244,34 +239,37 @@ impl<S: Store> UnverifiedBranch<S> {
     /// Votes only for a branch that has its receipt, or that the agent's own connection lists as prepared (T24).
     async fn verify(&self) -> Result<PrepareResult, ResourceError> {
         let branch = &self.branch;
-        let problem = match branch.is_receipt_valid.get() {
-            Some(true) => None,
-            Some(false) => {
-                Some("its receipt is not the result of the `end` script; the driver may be out of sync")
-            }
-            None if self.is_listed().await? => None,
-            None => Some(
-                "its branch is not prepared; its SDK must run the `end` script on the connection that ran `begin`",
-            ),
-        };
-        if let Some(problem) = problem {
-            return Err(ResourceError::Invalid(format!(
-                "the application reported success, but {problem}"
-            )));
-        }
+        let left = self.database.participant().time_until(branch.context.deadline);
+        let proven = tokio::time::timeout(left, self.prove_prepared()).await;
+        proven.map_err(|_| ResourceError::DeadlineExceeded)??;
         self.database
             .remember_prepared(branch.enlistment, &branch.context);
         branch.has_voted.store(true, Ordering::Release);
         Ok(PrepareResult::Durable)
     }
 
-    async fn is_listed(&self) -> Result<bool, ResourceError> {
-        let context = &self.branch.context;
-        let left = self.database.participant().time_until(context.deadline);
-        let listed = tokio::time::timeout(left, self.listing.read(&*self.database)).await;
-        Ok(listed
-            .map_err(|_| ResourceError::DeadlineExceeded)??
-            .contains(&context.branch))
+    async fn prove_prepared(&self) -> Result<(), ResourceError> {
+        let branch = &self.branch;
+        let invalid =
+            |problem| ResourceError::Invalid(format!("the application reported success, but {problem}"));
+        match branch.receipt.get() {
+            Some(Receipt::Prepared) => Ok(()),
+            Some(Receipt::PreparedOnPrimary) => self.database.confirm_prepare(branch.enlistment).await,
+            Some(Receipt::Invalid) => Err(invalid(
+                "its receipt is not the result of the `end` script; the driver may be out of sync",
+            )),
+            None => {
+                let listed = self.listing.read(&*self.database).await?;
+                // Also if it is not listed: a branch that a failover has lost is not the SDK's fault.
+                self.database.confirm_prepare(branch.enlistment).await?;
+                match listed.contains(&branch.context.branch) {
+                    true => Ok(()),
+                    false => Err(invalid(
+                        "its branch is not prepared; its SDK must run the `end` script on the connection that ran `begin`",
+                    )),
+                }
+            }
+        }
     }
 }
 
@@ -294,16 +292,8 @@ impl<S: Store> Database for SqlDatabase<S> {
         self.store.name()
     }
 
-    fn id(&self) -> Option<ResourceId> {
-        self.attached.as_ref().map(|(database, _)| database.id())
-    }
-
     fn scripts(&self) -> &dyn ScriptStore {
         &self.store
-    }
-
-    fn commits(&self) -> &Arc<ApplicationCommits> {
-        &self.commits
     }
 
     async fn enlist(&self, left: Duration) -> Result<Enlistment, ResourceError> {
@@ -371,10 +361,6 @@ impl<S: Store> Database for SqlDatabase<S> {
         Err(ResourceError::Busy {
             branch: branch.context.branch,
         })
-    }
-
-    async fn resolve_one_phase(&self, id: OnePhaseId) -> Result<OnePhaseOutcome, ResourceError> {
-        self.store.resolve_one_phase(id).await
     }
 
     async fn prepared(&self) -> Result<Arc<BTreeSet<BranchId>>, ResourceError> {

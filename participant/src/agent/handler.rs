@@ -14,8 +14,8 @@ use super::queue::Worker;
 use super::reply::{JobDescription, Reply, millis};
 use super::service::Service;
 use crate::inbox::DEFAULT_HANDLER_TIMEOUT;
-use crate::steps::Phase;
 use crate::steps::external::BarrierPlan;
+use crate::steps::{BarrierError, Phase};
 use crate::stores::sql::Enlistment;
 use crate::stores::sql::scripts::Record;
 
@@ -92,12 +92,7 @@ pub(super) async fn guard(
             Ok(parsed) => parsed,
             Err(failure) => return client.send(Err(failure)).await,
         };
-    let plan = async || {
-        database
-            .plan_request(id, phase, &input)
-            .await
-            .map_err(Failure::of_barrier)
-    };
+    let plan = || database.plan_request(id, phase, &input);
     let done = |output: &[u8]| {
         let output = str::from_utf8(output)
             .ok()
@@ -109,7 +104,7 @@ pub(super) async fn guard(
     let (barrier, row) = match client.attend(plan()).await? {
         Ok(BarrierPlan::Run(barrier, row)) => (barrier, row),
         Ok(BarrierPlan::Done(output)) => return client.send(Ok(done(&output))).await,
-        Err(failure) => return client.send(Err(failure)).await,
+        Err(error) => return client.send(Err(Failure::of_barrier(error))).await,
     };
     let handler = Handler::new(
         service,
@@ -120,13 +115,18 @@ pub(super) async fn guard(
     let error = handler.run(client, None, drop).await?;
     // The reply follows from the barrier's row, not from the handler's result. If a concurrent duplicate has written the
     // row, this handler has failed, but the request has succeeded.
-    let reply = client.attend(plan()).await?.and_then(|plan| match (plan, error) {
-        (BarrierPlan::Done(output), _) => Ok(done(&output)),
-        (BarrierPlan::Run(..), Some(error)) => Err(error.into()),
-        (BarrierPlan::Run(..), None) => Err(Failure::invalid(
+    let may_have_committed = !error.as_ref().is_some_and(AppError::precedes_work);
+    let reply = match (client.attend(plan()).await?, error) {
+        (Ok(BarrierPlan::Done(output)), _) => Ok(done(&output)),
+        (Ok(BarrierPlan::Run(..)), Some(error)) => Err(error.into()),
+        (Ok(BarrierPlan::Run(..)), None) => Err(Failure::invalid(
             "the handler reported success, but committed nothing; it must enlist its database",
         )),
-    });
+        (Err(BarrierError::Resource(cause)), _) if may_have_committed => {
+            Err(Failure::barrier_in_doubt(cause))
+        }
+        (Err(error), _) => Err(Failure::of_barrier(error)),
+    };
     client.send(reply).await
 }
 

@@ -8,32 +8,29 @@
 //! |---|---|
 //! | `protocol.rs` | requests and errors |
 //! | `reply.rs` | replies |
+//! | `schema.rs` | the test that generates the JSON Schema of both |
 //! | `retry.rs` | whether, and when, an SDK runs its work again |
 //! | `connection.rs` | framing and the handshake |
 //! | `fingerprint.rs` | the server that an application's connection must lead to |
-//! | `phase_two.rs` | the proof of commits that the application runs |
 //! | `database.rs` | a database, and the vote for a branch that the application has prepared |
 //! | `queue.rs` | messages, confirms and cancels that wait for a worker |
 //! | `workers.rs` | how many workers are connected, idle and busy |
 //! | `service.rs` | what all connections share |
 //! | `branch.rs` | the branches of one scope |
-//! | `one_phase.rs` | the outcome of a one-phase commit |
-//! | `commit.rs` | an initiator's commit, and `resolve` |
-//! | `transaction.rs` | the scope of an initiator or callee |
+//! | `transaction.rs` | the scope of an initiator or callee, and `resolve` |
 //! | `handler.rs` | the scope of a worker or a barrier |
 
 mod branch;
-mod commit;
 mod connection;
 mod database;
 mod fingerprint;
 mod handler;
-mod one_phase;
-mod phase_two;
 mod protocol;
 mod queue;
 mod reply;
 mod retry;
+#[cfg(test)]
+mod schema;
 mod service;
 mod transaction;
 mod workers;
@@ -55,7 +52,6 @@ use crate::session::Participant;
 use crate::stores::mysql::MySqlOptions;
 use crate::stores::postgres::PostgresOptions;
 use crate::stores::sql::AgentLimits;
-use commit::PendingCommit;
 use connection::ConnectionClosed;
 use database::{Database, SqlDatabase};
 use protocol::Request;
@@ -256,12 +252,7 @@ impl Agent {
     pub async fn serve(&self, mut client: Client) {
         let _connected = GaugeGuard::new(&self.client_count);
         let mut worker = None;
-        let mut pending = None;
-        while self
-            .serve_request(&mut client, &mut worker, &mut pending)
-            .await
-            .is_ok()
-        {}
+        while self.serve_request(&mut client, &mut worker).await.is_ok() {}
     }
 
     /// Completes a shutdown. `clients` ends when all calls of [`serve`](Self::serve) have returned.
@@ -286,43 +277,22 @@ impl Agent {
         &self,
         client: &mut Client,
         worker: &mut Option<Worker>,
-        pending: &mut Option<PendingCommit>,
     ) -> Result<(), ConnectionClosed> {
         let service = &self.service;
-        let shutdown = async {
-            service.shutdown.cancelled().await;
-            if let Some(PendingCommit::OnePhase(commit)) = pending {
-                service
-                    .drain_ended
-                    .run_until_cancelled(commit.await_last_request())
-                    .await;
-            }
-        };
         let request = tokio::select! {
             biased;
-            () = shutdown => return Err(ConnectionClosed),
+            () = service.shutdown.cancelled() => return Err(ConnectionClosed),
             request = client.receive_unless_retired() => request?,
         };
-        let request = match (request, pending.take()) {
-            (Request::Finish { error }, Some(commit)) => {
-                let finished = client.attend(commit.finish(error)).await?;
-                return client.send(finished).await;
-            }
-            _ if service.shutdown.is_cancelled() => return Err(ConnectionClosed),
-            (request, _) => request,
-        };
         match (request, &worker) {
-            (Request::Begin(begin), _) => {
-                *pending = Box::pin(transaction::initiate(service, client, begin)).await?;
-                Ok(())
-            }
+            (Request::Begin(begin), _) => Box::pin(transaction::initiate(service, client, begin)).await,
             (Request::Join { method, headers }, _) => {
                 Box::pin(transaction::join(service, client, &method, headers)).await
             }
             (Request::Barrier(request), _) => Box::pin(handler::guard(service, client, request)).await,
             (Request::Next, Some(worker)) => Box::pin(handler::run_job(service, client, worker)).await,
             (Request::Resolve { gtid }, _) => {
-                let resolved = client.attend(commit::resolve(service, &gtid)).await?;
+                let resolved = client.attend(transaction::resolve(service, &gtid)).await?;
                 client.send(resolved).await
             }
             (Request::Retry(request), _) => client.send(Ok(retry::decide(&request))).await,

@@ -13,13 +13,15 @@ use synod_proto::text::{redact_urls, truncate_text};
 use crate::error::sql::{is_outage_before_work, is_transient_code};
 use crate::error::text::error_message;
 use crate::error::{ErrorClass, http_status};
+use crate::resource::ResourceError;
 use crate::steps::{BarrierError, Phase, StepId};
 use crate::stores::mysql::READ_ONLY_SERVER;
 use crate::stores::postgres::{DROPPED_LOGIN, NOT_PRIMARY};
+use crate::stores::sql::Unconfirmed;
 use crate::transaction::TransactionHandle;
 
 /// The version of the protocol. `participant/sdk/protocol.md` says when it changes.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 
 /// A database that had less time than this to begin a transaction may only be busy.
 const MIN_ENLIST_TIMEOUT_MS: u64 = 2000;
@@ -29,7 +31,20 @@ pub(super) const TIMER_SLACK: Duration = Duration::from_millis(5);
 
 pub(super) type Headers = BTreeMap<String, String>;
 
+/// A line that an SDK sends.
 #[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(super) struct NumberedRequest {
+    /// 1 for a connection's first request, and then one more for each. The reply echoes it.
+    // Optional here, so that the `hello` of an older SDK gets an explanation.
+    #[cfg_attr(test, schemars(required))]
+    pub(super) seq: Option<u64>,
+    #[serde(flatten)]
+    pub(super) request: Request,
+}
+
+#[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(tag = "op", rename_all = "snake_case")]
 pub(super) enum Request {
     Hello {
@@ -48,11 +63,7 @@ pub(super) enum Request {
         headers: Headers,
     },
     Resolve {
-        /// A gtid, or the id of a one-phase commit.
         gtid: String,
-    },
-    Finish {
-        error: Option<AppError>,
     },
     Retry(RetryRequest),
     Subscribe {
@@ -87,6 +98,7 @@ pub(super) enum Request {
         input: String,
     },
     Tried {
+        #[cfg_attr(test, schemars(with = "String"))]
         id: StepId,
         output: Option<String>,
         error: Option<AppError>,
@@ -97,14 +109,9 @@ pub(super) enum Request {
     Output {
         output: String,
     },
-    OnePhase {
-        branches: BranchReports,
-    },
     End {
         error: Option<AppError>,
         branches: Option<BranchReports>,
-        /// Whether the initiator can run phase 2.
-        holds_connections: Option<bool>,
     },
 }
 
@@ -112,6 +119,7 @@ pub(super) enum Request {
 pub(super) type BranchReports = BTreeMap<String, BranchReport>;
 
 #[derive(Debug, Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub(super) struct BranchReport {
     /// Counted from the reply that opened the scope.
@@ -120,6 +128,7 @@ pub(super) struct BranchReport {
 }
 
 #[derive(Debug, Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub(super) struct Begin {
     /// The time for this attempt.
@@ -137,6 +146,7 @@ pub(super) struct Begin {
 }
 
 #[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(super) struct RetryRequest {
     /// The number of times that the work has run.
     pub(super) attempts: NonZeroU32,
@@ -148,9 +158,12 @@ pub(super) struct RetryRequest {
 }
 
 #[derive(Debug, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(super) struct BarrierRequest {
     pub(super) database: Option<String>,
+    #[cfg_attr(test, schemars(with = "String"))]
     pub(super) id: StepId,
+    #[cfg_attr(test, schemars(schema_with = "super::schema::phase"))]
     pub(super) phase: Phase,
     pub(super) input: String,
     pub(super) timeout_ms: Option<u64>,
@@ -158,6 +171,7 @@ pub(super) struct BarrierRequest {
 
 /// What a worker handles.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Subject {
     Topic(String),
@@ -167,6 +181,7 @@ pub(super) enum Subject {
 
 /// An error in the application.
 #[derive(Debug, Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub(super) struct AppError {
     pub(super) message: String,
@@ -259,6 +274,7 @@ impl Error for AppError {
 
 /// The error in a reply.
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(super) struct Failure {
     pub(super) error: FailureKind,
     /// The HTTP status with which the application should respond.
@@ -270,6 +286,7 @@ pub(super) struct Failure {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub(super) enum FailureKind {
     Retry,
@@ -311,6 +328,16 @@ impl Failure {
         self
     }
 
+    /// Unlike a transaction, the request is safe to repeat, and the repetition reports its result.
+    pub(super) fn barrier_in_doubt(cause: impl Display) -> Self {
+        Self {
+            error: FailureKind::InDoubt,
+            ..Self::retry(format!(
+                "the step's request may have taken effect, so repeat it: {cause}"
+            ))
+        }
+    }
+
     pub(super) fn of_barrier(error: BarrierError) -> Self {
         let reason = match error {
             BarrierError::Cancelled => "cancelled",
@@ -318,6 +345,9 @@ impl Failure {
             BarrierError::NotTried => "not_tried",
             BarrierError::Mismatch => "mismatch",
             BarrierError::Expired => "expired",
+            BarrierError::Resource(ResourceError::Unavailable(cause)) if cause.is::<Unconfirmed>() => {
+                return Self::barrier_in_doubt(cause);
+            }
             error => return error.into(),
         };
         Self::new(StatusCode::CONFLICT, error).because(reason)

@@ -11,9 +11,10 @@ use crate::stores::sql::scripts::Scripts;
 
 /// The reply to a request that has succeeded. On the wire it has only its fields, because the client knows what it asked.
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(untagged)]
 pub(super) enum Reply {
-    /// With braces, because a variant without them would be encoded as `null`.
+    // With braces, because a variant without them would be encoded as `null`.
     Empty {},
     Hello {
         version: u32,
@@ -26,6 +27,7 @@ pub(super) enum Reply {
     },
     /// Opens the scope of an initiator or a callee.
     Transaction {
+        #[cfg_attr(test, schemars(with = "String"))]
         gtid: Gtid,
         timeout_ms: u64,
         branches: BTreeMap<String, Option<ScriptSet>>,
@@ -47,6 +49,7 @@ pub(super) enum Reply {
         timeout_ms: u64,
     },
     Try {
+        #[cfg_attr(test, schemars(with = "String"))]
         id: StepId,
         key: String,
     },
@@ -55,15 +58,6 @@ pub(super) enum Reply {
     },
     Committed {
         visible: bool,
-        /// The scripts of phase 2 by database, if the application is to run it.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        commit: Option<BTreeMap<String, Vec<String>>>,
-    },
-    /// Lets the application commit its only branch.
-    OnePhase {
-        id: String,
-        end: Vec<String>,
-        expected_receipt: String,
     },
     Resolved {
         outcome: ResolvedOutcome,
@@ -78,17 +72,9 @@ pub(super) enum Reply {
     },
 }
 
-impl Reply {
-    pub(super) fn committed(visible: bool) -> Self {
-        Self::Committed {
-            visible,
-            commit: None,
-        }
-    }
-}
-
 /// What an SDK needs to run a local transaction.
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(super) struct ScriptSet {
     pub(super) database: String,
     pub(super) engine: &'static str,
@@ -101,6 +87,7 @@ pub(super) struct ScriptSet {
 }
 
 #[derive(Clone, Copy, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub(super) enum ResolvedOutcome {
     Committed,
@@ -109,6 +96,7 @@ pub(super) enum ResolvedOutcome {
 
 /// The message, confirm or cancel that a worker is to handle.
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub(super) enum JobDescription {
     Message {
@@ -124,7 +112,9 @@ pub(super) enum JobDescription {
         attempt: u32,
     },
     Step {
+        #[cfg_attr(test, schemars(with = "String"))]
         id: StepId,
+        #[cfg_attr(test, schemars(schema_with = "super::schema::phase"))]
         phase: Phase,
         /// The idempotency key of this phase.
         key: String,
@@ -136,6 +126,7 @@ pub(super) enum JobDescription {
 
 /// The fields that the reply to a transaction's `end` has, whether it reports a success or an error.
 #[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(super) struct ScopeReport {
     /// Whether a step may have run.
     pub(super) ran_step: bool,
@@ -144,10 +135,11 @@ pub(super) struct ScopeReport {
     pub(super) headers: Option<Headers>,
 }
 
-/// Returns a reply as one line of JSON.
-pub(super) fn encode(result: &Result<Reply, Failure>, report: Option<&ScopeReport>) -> Vec<u8> {
+/// Returns the reply to the request with this number as one line of JSON.
+pub(super) fn encode(seq: u64, result: &Result<Reply, Failure>, report: Option<&ScopeReport>) -> Vec<u8> {
     #[derive(Serialize)]
     struct Line<'a> {
+        seq: u64,
         #[serde(flatten)]
         reply: Option<&'a Reply>,
         #[serde(flatten)]
@@ -157,6 +149,7 @@ pub(super) fn encode(result: &Result<Reply, Failure>, report: Option<&ScopeRepor
     }
 
     let line = Line {
+        seq,
         reply: result.as_ref().ok(),
         failure: result.as_ref().err(),
         report,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use serde_json::value::RawValue;
 use synod_proto::ids::{CallId, Gtid};
@@ -10,11 +11,9 @@ use tokio::time::{Instant, timeout};
 use tracing::Instrument as _;
 
 use super::branch::{ScopeBranch, ScopeBranches};
-use super::commit::{PendingCommit, commit};
 use super::connection::{Client, ConnectionClosed};
-use super::one_phase::PendingOnePhase;
 use super::protocol::{AppError, Begin, Failure, FailureKind, Headers, Request, TIMER_SLACK};
-use super::reply::{Reply, ScopeReport, millis};
+use super::reply::{Reply, ResolvedOutcome, ScopeReport, millis};
 use super::retry;
 use super::service::Service;
 use crate::call::{CONTEXT_HEADER, OutgoingCall, VOTES_HEADER};
@@ -23,7 +22,7 @@ use crate::steps::external::{FinishTry, TryRequest};
 use crate::steps::{Phase, StepId};
 use crate::trace::headers::{TRACEPARENT, TRACESTATE, read_from_request};
 use crate::trace::spans;
-use crate::transaction::{Error, OnePhaseCommit, Transaction, TransactionHandle, TransactionOptions};
+use crate::transaction::{Error, Transaction, TransactionHandle, TransactionOptions};
 
 /// How long the reply to a failed `end` waits for the rollbacks, so that the next attempt finds the rows free.
 const ROLLBACK_WAIT: Duration = Duration::from_secs(1);
@@ -47,10 +46,7 @@ struct Work<'a> {
 /// How the application's work has ended.
 enum WorkEnd {
     /// Its branches are prepared, as far as the SDK knows.
-    Prepared {
-        holds_connections: bool,
-    },
-    OnePhase(OnePhaseCommit),
+    Prepared,
     Failed(AppError),
     /// It has succeeded, but one of its branches cannot join the transaction.
     Rejected(Failure),
@@ -61,21 +57,18 @@ pub(super) async fn initiate(
     service: &Service,
     client: &mut Client,
     begin: Begin,
-) -> Result<Option<PendingCommit>, ConnectionClosed> {
-    // An outage of the coordinator does not prevent a one-phase commit.
+) -> Result<(), ConnectionClosed> {
     let admitted = service.participant().and_then(|participant| {
-        participant.check_running()?;
+        participant.check_available()?;
         Ok((participant, retry::attempt_deadline(&begin)?))
     });
     let (participant, options) = match admitted {
         Ok((participant, deadline)) => (participant, TransactionOptions::default().deadline(deadline)),
-        Err(failure) => return client.send(Err(failure)).await.map(|()| None),
+        Err(failure) => return client.send(Err(failure)).await,
     };
     let earlier = (
         begin.retries,
-        begin
-            .previous
-            .and_then(|previous| Gtid::parse_any(&previous).ok()),
+        begin.previous.and_then(|previous| previous.parse().ok()),
         Duration::from_millis(begin.elapsed_ms),
     );
     let span = spans::agent(read_from_request(&header_map(&begin.headers)).as_ref());
@@ -87,26 +80,15 @@ pub(super) async fn initiate(
     let mut work = Work::new(service, &handle, Some(&txn), begin.headers);
     let ended = work.run(client).await;
     // The locks are held until the outcome.
-    let (branches, locks) = work.close();
+    let (branches, _locks) = work.close();
     let failure = match ended {
-        Ok(WorkEnd::OnePhase(commit)) => {
-            let (pending, reply) = PendingOnePhase::start(&handle, commit, branches.begun[0].clone());
-            client.send(Ok(reply)).await?;
-            return Ok(Some(PendingCommit::OnePhase(pending)));
-        }
-        Ok(WorkEnd::Prepared { holds_connections }) => {
-            // A lock passes to its next holder only after the acknowledgements, which the application's commit would delay.
-            let held = match holds_connections && locks.is_empty() {
-                true => &branches.begun[..],
-                false => &[],
-            };
-            match commit(txn, held).instrument(span).await {
-                Ok((reply, pending)) => {
-                    return send_end(client, &handle, Ok(reply), None).await.map(|()| pending);
-                }
-                Err(failure) => Ok(failure),
+        Ok(WorkEnd::Prepared) => match txn.commit().instrument(span).await {
+            Ok(committed) => {
+                let visible = committed.is_visible();
+                return send_end(client, &handle, Ok(Reply::Committed { visible }), None).await;
             }
-        }
+            Err(error) => Ok(error.into()),
+        },
         Ok(WorkEnd::Failed(error)) => {
             _ = timeout(ROLLBACK_WAIT, txn.abort(&error.to_string())).await;
             Ok(explain(&handle, &branches.begun, &error).await)
@@ -121,8 +103,17 @@ pub(super) async fn initiate(
         }
     };
     _ = timeout(ROLLBACK_WAIT, branches.roll_back(failure.is_ok())).await;
-    send_end(client, &handle, Err(failure?), None).await?;
-    Ok(None)
+    send_end(client, &handle, Err(failure?), None).await
+}
+
+/// Serves `resolve`.
+pub(super) async fn resolve(service: &Service, gtid: &str) -> Result<Reply, Failure> {
+    let gtid: Gtid = gtid.parse().map_err(Failure::invalid)?;
+    let outcome = match service.participant()?.resolve(gtid).await? {
+        true => ResolvedOutcome::Committed,
+        false => ResolvedOutcome::Aborted,
+    };
+    Ok(Reply::Resolved { outcome })
 }
 
 const DISCONNECTED: &str = "the application disconnected from its agent";
@@ -153,8 +144,7 @@ pub(super) async fn join(
     // The error is classified before the votes are taken, which say whether it is retryable.
     let working = async {
         let failure = match work.run(client).await? {
-            WorkEnd::Prepared { .. } => return Ok(None),
-            WorkEnd::OnePhase(_) => unreachable!("only an initiator can commit"),
+            WorkEnd::Prepared => return Ok(None),
             WorkEnd::Failed(error) => explain(&call, &work.branches.begun, &error).await,
             WorkEnd::Rejected(failure) => failure,
         };
@@ -167,7 +157,7 @@ pub(super) async fn join(
         Ok(failure) => failure.as_ref().map(|failure| failure.message.clone()),
         Err(ConnectionClosed) => Some(DISCONNECTED.to_owned()),
     };
-    let (served, headers) = accepted.serve(working, cause).await;
+    let (served, headers) = accepted.serve_to_completion(working.map(Ok), cause).await;
     let (branches, _) = work.close();
     let reply = match served {
         Ok(Ok(None)) => Ok(Ok(Reply::Empty {})),
@@ -199,10 +189,7 @@ async fn explain(txn: &TransactionHandle, branches: &[ScopeBranch], error: &AppE
     }
     // The agent has terminated the application's connections, which makes their errors look transient.
     if txn.scope().remaining().is_zero() {
-        return Error::DeadlineExceeded {
-            gtid: txn.scope().gtid(),
-        }
-        .into();
+        return Error::DeadlineExceeded { gtid: txn.gtid() }.into();
     }
     for ScopeBranch { database, branch } in branches.iter().filter(|_| error.is_lock_timeout()) {
         let id = branch.context.branch;
@@ -252,7 +239,7 @@ impl<'a> Work<'a> {
     async fn run(&mut self, client: &mut Client) -> Result<WorkEnd, ConnectionClosed> {
         let _open = self.service.open_scope();
         let opening = Reply::Transaction {
-            gtid: self.txn.scope().gtid(),
+            gtid: self.txn.gtid(),
             timeout_ms: self.remaining_ms(),
             branches: self.branches.offer(self.service),
         };
@@ -283,37 +270,23 @@ impl<'a> Work<'a> {
                     continue;
                 }
             };
-            let reply = match (request, self.initiator) {
-                (
-                    Request::End {
-                        error,
-                        branches,
-                        holds_connections,
-                    },
-                    _,
-                ) => {
-                    let reported = self.branches.on_reported(branches.unwrap_or_default()).await;
-                    return Ok(match (error, reported) {
-                        (Some(error), _) => WorkEnd::Failed(error),
-                        (None, Err(failure)) => WorkEnd::Rejected(failure),
-                        (None, Ok(())) => WorkEnd::Prepared {
-                            holds_connections: holds_connections == Some(true),
-                        },
-                    });
+            if let Request::End { error, branches } = request {
+                let reported = self.branches.on_reported(branches.unwrap_or_default()).await;
+                return Ok(match (error, reported) {
+                    (Some(error), _) => WorkEnd::Failed(error),
+                    (None, Err(failure)) => WorkEnd::Rejected(failure),
+                    (None, Ok(())) => WorkEnd::Prepared,
+                });
+            }
+            // The scope's expiry interrupts only this request. The scope still ends with the application's `end`.
+            let scope = self.txn.scope();
+            let reply = match client.attend(scope.run(self.handle(request))).await? {
+                Ok(Ok(Some(reply))) => Ok(reply),
+                Ok(Ok(None)) => {
+                    return Err(client.reject("this request is not valid in a transaction").await);
                 }
-                (Request::OnePhase { branches }, Some(txn)) => {
-                    let reported = self.branches.on_reported(branches).await;
-                    if reported.is_ok()
-                        && let Some(commit) = txn.close_for_one_phase()
-                    {
-                        return Ok(WorkEnd::OnePhase(commit));
-                    }
-                    reported.map(|()| Reply::Empty {})
-                }
-                (request, _) => match client.attend(self.handle(request)).await?.transpose() {
-                    Some(reply) => reply,
-                    None => return Err(client.reject("this request is not valid in a transaction").await),
-                },
+                Ok(Err(failure)) => Err(failure),
+                Err(expired) => Err(expired.into()),
             };
             client.send(reply).await?;
         }
@@ -454,9 +427,7 @@ impl<'a> Work<'a> {
             let acquiring = timeout(txn.scope().remaining(), acquiring);
             let acquired = txn.scope().record_lock_wait(&name, acquiring).await;
             let lock = acquired
-                .map_err(|_| Error::DeadlineExceeded {
-                    gtid: txn.scope().gtid(),
-                })?
+                .map_err(|_| Error::DeadlineExceeded { gtid: txn.gtid() })?
                 .map_err(lock_failure)?;
             self.locks.insert(name.clone(), lock);
         }

@@ -159,22 +159,27 @@ impl AcceptedCall {
     /// deadline, or if it reported success although the call cannot commit. A handler that holds no guard is
     /// not cancelled.
     pub async fn serve<T>(
-        mut self,
+        self,
         handler: impl Future<Output = T>,
+        failure: impl FnOnce(&T) -> Option<String>,
+    ) -> (Result<T, Error>, HeaderMap) {
+        let scope = self.extension.handle.scope().clone();
+        let handler = std::pin::pin!(scope.run(handler));
+        self.serve_to_completion(handler, failure).await
+    }
+
+    /// Like [`serve`](Self::serve), but never cancels the handler.
+    pub(crate) async fn serve_to_completion<T>(
+        mut self,
+        handler: impl Future<Output = Result<T, Error>>,
         failure: impl FnOnce(&T) -> Option<String>,
     ) -> (Result<T, Error>, HeaderMap) {
         let scope = self.extension.handle.scope().clone();
         // Not created with the call, because a middleware's span may be current only while the future is polled.
         let span = spans::incoming_call(scope.gtid(), &self.name, self.caller.as_ref());
         scope.span().start(span.clone());
-        let mut result = match scope
-            .run(crate::panic::catch(handler).instrument(span.clone()))
-            .await
-        {
-            Ok(Ok(response)) => Ok(response),
-            Ok(Err(panic)) => Err(Error::Panicked(panic)),
-            Err(interrupted) => Err(interrupted),
-        };
+        let caught = crate::panic::catch(handler).instrument(span.clone()).await;
+        let mut result = caught.unwrap_or_else(|panic| Err(Error::Panicked(panic)));
         let mut message = result.as_ref().ok().and_then(failure);
         if result.is_ok() && message.is_none() {
             result = prepare(scope.clone()).instrument(span).await.and(result);

@@ -42,7 +42,7 @@ impl TransactionHandle {
         let span = self
             .scope()
             .span()
-            .child(|| spans::outgoing_call(self.scope().gtid(), name, target));
+            .child(|| spans::outgoing_call(self.gtid(), name, target));
         let mut span = PendingSpan::new(span);
         let target = Arc::<str>::from(target);
         Ok(OutgoingCall {

@@ -92,7 +92,7 @@ impl Queue {
     #[must_use]
     pub fn published_message(&self, gtid: Option<Gtid>, id: &str, key: &[u8]) -> Option<PublishedMessage> {
         Some(PublishedMessage {
-            gtid: gtid?.original(),
+            gtid: gtid?,
             id: id.parse().ok()?,
             consumer: self.consumer.clone(),
             topic: self.topic.clone(),

@@ -12,7 +12,7 @@ use std::future::Future;
 use std::ops::{Deref, DerefMut};
 
 use synod_proto::history::PublishedMessage;
-use synod_proto::ids::{BranchId, ClusterId, FencingToken, Gtid, OnePhaseId, ResourceId};
+use synod_proto::ids::{BranchId, ClusterId, FencingToken, Gtid, ResourceId};
 
 pub use crate::error::{ResourceError, RetryAdvice};
 pub use synod_participant_core::store::{
@@ -20,7 +20,7 @@ pub use synod_participant_core::store::{
 };
 pub use synod_proto::database::{Database, DatabaseName};
 pub use synod_proto::history::Blocker;
-pub use synod_proto::session::{OnePhaseOutcome, Outcome};
+pub use synod_proto::session::Outcome;
 
 /// The identity stored in a database.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,15 +55,6 @@ pub enum Continuation {
     SameCall,
     /// Another call of a shared branch. It must not inherit a role, a setting or a deferred check.
     OtherCall,
-}
-
-/// The result of a [one-phase commit](ResourceManager::commit_one_phase) that was sent to the database.
-#[derive(Debug)]
-pub enum OnePhaseResult {
-    /// The branch has committed durably.
-    Committed,
-    /// The branch may have committed, or may still do so. The error is the cause if it turns out to have aborted.
-    InDoubt(ResourceError),
 }
 
 /// The adapter through which a database takes part in two-phase commit. One value represents one database and
@@ -132,12 +123,6 @@ pub enum OnePhaseResult {
 /// 16. The count stored by `record_restore_count` MUST be durable when the call returns, and never decrease. A store
 ///     may choose not to store it.
 ///
-/// **One-phase commit**, which is optional
-/// 17. `commit_one_phase` MUST make the checks of `prepare`, and commit the branch together with its
-///     [marker](OnePhaseId::marker). `in_doubt` MUST never list that branch.
-/// 18. `resolve_one_phase` MUST return only a durable outcome. After `Aborted`, a commit that is still in flight MUST
-///     fail. It MUST return `Unknown` instead if `forget` may have deleted the marker.
-///
 /// # Example: a custom resource manager
 /// This store rewrites a whole file on every change and has a single lock for all rows. It is slow, but
 /// satisfies the contract. The `synod-conformance` crate can verify that for any store, and the library's
@@ -204,38 +189,6 @@ pub trait ResourceManager: Send + Sync + 'static {
     /// # Errors
     /// After an error it is unknown whether the rollback took effect; retry the call.
     fn abort(&self, branch: &BranchId) -> impl Future<Output = Result<FinishResult, ResourceError>> + Send;
-
-    /// Returns whether the store implements one-phase commit. The default is `false`.
-    fn supports_one_phase(&self) -> bool {
-        false
-    }
-
-    /// Commits a transaction's only branch without preparing it.
-    ///
-    /// # Errors
-    /// After an error, the branch has not committed and never will.
-    fn commit_one_phase(
-        &self,
-        context: &BranchContext,
-        tx: Self::Transaction,
-    ) -> impl Future<Output = Result<OnePhaseResult, ResourceError>> + Send {
-        let _ = (context, tx);
-        async { Err(one_phase_unsupported()) }
-    }
-
-    /// Settles a one-phase commit of any process: it aborts, unless it has committed. The outcome becomes unknown about
-    /// ten minutes after the transaction began, when its marker may have been deleted.
-    ///
-    /// # Errors
-    /// Returns [`ResourceError::Invalid`] if the id belongs to another database. After any other error the commit is still
-    /// in doubt, for example because it is running; retry the call.
-    fn resolve_one_phase(
-        &self,
-        id: OnePhaseId,
-    ) -> impl Future<Output = Result<OnePhaseOutcome, ResourceError>> + Send {
-        let _ = id;
-        async { Err(one_phase_unsupported()) }
-    }
 
     /// Returns the state of a branch.
     ///
@@ -335,10 +288,6 @@ impl std::fmt::Debug for DeliveryReporter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("DeliveryReporter").finish_non_exhaustive()
     }
-}
-
-pub(crate) fn one_phase_unsupported() -> ResourceError {
-    ResourceError::Invalid("this database never commits in one phase".to_owned())
 }
 
 /// A resource manager that can check the fencing tokens of [locks](crate::locks).

@@ -115,10 +115,6 @@ impl SessionHandle {
         let _unawaited = self.submit(proposal, self.outcome_timeout);
     }
 
-    pub(crate) fn outcome_timeout(&self) -> Duration {
-        self.outcome_timeout
-    }
-
     pub(crate) fn report_progress(&self, progress: Progress) {
         self.send(SessionCommand::Input(SessionInput::Progress(progress)));
     }
@@ -167,12 +163,6 @@ impl SessionHandle {
     pub(crate) async fn await_applied(&self, gtid: Gtid, timeout: Duration) -> bool {
         let reply = self.request(CallerRequest::AwaitApplied(gtid), timeout).await;
         reply.delivered().is_ok()
-    }
-
-    /// Returns the branches for which [`await_applied`](Self::await_applied) would wait.
-    #[cfg(feature = "agent")]
-    pub(crate) fn unapplied_branches(&self, gtid: Gtid) -> Vec<BranchId> {
-        self.shared.core().unapplied_branches(gtid).collect()
     }
 
     /// Sends a request about leases, locks or values.

@@ -24,8 +24,7 @@ mod stream;
 
 pub(crate) use handle::{SessionHandle, SessionOptions, WorkGuard};
 pub use participant::{Participant, ParticipantBuilder};
-pub(crate) use recorder::{AttemptResult, Timer};
-pub(crate) use resource::ErasedResource;
+pub(crate) use recorder::AttemptResult;
 pub(crate) use shared_branch::{BranchTaskHandle, SharedBranchRegistry, branch_of};
 #[cfg(feature = "grpc")]
 pub(crate) use stream::endpoint;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use synod_participant_core::session::SessionConfig;
 use synod_participant_core::shared_branch::SharedBranchLimits;
 use synod_proto::environment::WallClock;
-use synod_proto::ids::{BranchId, DECIDED_BY_DATABASE, Gtid, ResourceId, UnixMillis};
+use synod_proto::ids::{BranchId, Gtid, ResourceId, UnixMillis};
 use synod_proto::net::Connector;
 use synod_proto::session::TransactionStatus;
 
@@ -255,8 +255,7 @@ impl Participant {
     ///
     /// An outage begins after about 5 s without a leader, and is logged as a warning. Until it ends, new
     /// transactions, branches and calls fail with [`Error::Unavailable`](crate::Error::Unavailable) before
-    /// they lock anything, except for a branch that can commit in [one phase](crate::Transaction::commit). Prepared
-    /// branches keep waiting for their outcomes.
+    /// they lock anything. Prepared branches keep waiting for their outcomes.
     ///
     /// **Use this as a readiness probe only if the service can do nothing without the coordinator.** All
     /// instances lose the coordinator at the same time, so the probe would also stop their reads, local
@@ -269,13 +268,8 @@ impl Participant {
     /// Returns the status of a transaction according to the coordinator's replicated log.
     ///
     /// # Errors
-    /// Returns an error if no leader responds. The query can be retried. It always fails for a
-    /// [one-phase commit](Gtid::is_one_phase), which is not in the log.
+    /// Returns an error if no leader responds. The query can be retried.
     pub async fn outcome(&self, gtid: Gtid) -> Result<TransactionStatus, OutcomeError> {
-        if gtid.is_one_phase() {
-            let source = format!("it {DECIDED_BY_DATABASE}").into();
-            return Err(OutcomeError { gtid, source });
-        }
         let outcome = self.session.outcome(gtid).await;
         outcome.map_err(|source| OutcomeError {
             gtid,

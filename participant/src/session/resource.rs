@@ -6,16 +6,13 @@ use crate::resource::{
 };
 use futures::future::BoxFuture;
 use synod_proto::database::DatabaseName;
-use synod_proto::ids::{BranchId, ClusterId, Gtid, OnePhaseId};
-use synod_proto::session::{OnePhaseOutcome, Outcome};
+use synod_proto::ids::{BranchId, ClusterId, Gtid};
+use synod_proto::session::Outcome;
 
 /// The resource manager operations that the session needs, with the transaction type erased.
 pub(crate) trait ErasedResource: Send + Sync + 'static {
     /// Commits or rolls back a prepared branch. The core decides how to handle an error.
     fn finish(&self, branch: BranchId, outcome: Outcome) -> BoxFuture<'_, Result<FinishResult, String>>;
-
-    /// See [`ResourceManager::resolve_one_phase`].
-    fn settle(&self, id: OnePhaseId) -> BoxFuture<'_, Result<OnePhaseOutcome, ResourceError>>;
 
     /// Lists the database's prepared branches from all processes.
     fn list(&self) -> BoxFuture<'_, Result<Vec<InDoubtBranch>, ResourceError>>;
@@ -51,10 +48,6 @@ impl<R: ResourceManager> ErasedResource for R {
             };
             finished.map_err(|error| error_message(&error))
         })
-    }
-
-    fn settle(&self, id: OnePhaseId) -> BoxFuture<'_, Result<OnePhaseOutcome, ResourceError>> {
-        Box::pin(self.resolve_one_phase(id))
     }
 
     fn list(&self) -> BoxFuture<'_, Result<Vec<InDoubtBranch>, ResourceError>> {

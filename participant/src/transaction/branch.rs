@@ -14,9 +14,9 @@ use super::scope::{IdleBranch, NOT_ENDED, PendingBranch};
 use super::shared_branch::{self, SharedBranchLoan};
 use super::{Attached, Error, Scope};
 use crate::resource::{
-    BranchContext, Connection, Continuation, OnePhaseResult, PrepareResult, ResourceError, ResourceManager,
+    BranchContext, Connection, Continuation, PrepareResult, ResourceError, ResourceManager,
 };
-use crate::session::{ErasedResource, WorkGuard};
+use crate::session::WorkGuard;
 use crate::trace::{PendingSpan, spans};
 
 /// The local transaction of a branch, returned by [`TransactionHandle::begin`](crate::TransactionHandle::begin).
@@ -156,19 +156,6 @@ impl<R: ResourceManager> IdleBranch for IdleTransaction<R> {
             let prepared = resource.prepare(&context, tx).await;
             drop(work);
             prepared
-        })
-    }
-
-    fn local_database(&self) -> Option<Arc<dyn ErasedResource>> {
-        Some(self.branch.resource.manager())
-    }
-
-    fn commit_one_phase(self: Box<Self>) -> BoxFuture<'static, Result<OnePhaseResult, ResourceError>> {
-        let Self { tx, branch } = *self;
-        Box::pin(async move {
-            let result = branch.resource.commit_one_phase(&branch.context, tx).await;
-            drop(branch.work);
-            result
         })
     }
 }

@@ -12,7 +12,7 @@ use crate::locks::FenceError;
 use crate::resource::{
     BranchContext, Connection, FencingStore, PrepareResult, ResourceError, ResourceManager,
 };
-use crate::session::{ErasedResource, Participant};
+use crate::session::Participant;
 use crate::trace::{PendingSpan, spans};
 
 /// A database that is [attached](Participant::attach) to the participant, so that branches can
@@ -103,16 +103,7 @@ impl Participant {
     /// [copy](crate::stores::Identify) that still has its original's identity. See [`AttachError`] for other errors.
     pub async fn attach<R: ResourceManager>(&self, database: R) -> Result<Attached<R>, AttachError> {
         let manager = Arc::new(database);
-        self.attach_through(manager.clone(), manager).await
-    }
-
-    /// Like [`attach`](Self::attach), but the session reaches the database through `resource`.
-    pub(crate) async fn attach_through<R: ResourceManager>(
-        &self,
-        resource: Arc<dyn ErasedResource>,
-        manager: Arc<R>,
-    ) -> Result<Attached<R>, AttachError> {
-        let id = self.session().attach(resource).await?;
+        let id = self.session().attach(manager.clone()).await?;
         manager.enforce_deadlines();
         manager.set_delivery_reporter(self.session().delivery_reporter(id));
         let name = DatabaseName::new(&manager.name());

@@ -81,7 +81,7 @@ pub enum Error {
     Unavailable(BoxError),
     /// The coordinator or this process is at capacity. Back off before retrying.
     Overloaded(String),
-    /// The outcome *aborted* was recorded, by the coordinator or by the database of a one-phase commit.
+    /// The coordinator recorded the outcome *aborted*.
     Aborted {
         /// The global transaction id.
         gtid: Gtid,

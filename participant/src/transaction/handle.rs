@@ -6,7 +6,7 @@ use http::StatusCode;
 use synod_participant_core::scope::BranchMode;
 use synod_proto::ids::{CallId, Gtid};
 
-use super::{Attached, BranchTransaction, Error, Scope};
+use super::{Attached, BranchTransaction, Error, Scope, TransactionOutcome};
 use crate::error::{is_repeated_by_proxies, is_retryable_http_status};
 use crate::resource::ResourceManager;
 
@@ -31,12 +31,29 @@ impl TransactionHandle {
     }
 
     /// Returns the global transaction id, which is the same in all services and their logs.
-    ///
-    /// Reading it rules out a [one-phase commit](crate::Transaction::commit), because the coordinator must then know the
-    /// outcome. [Labels](crate::Transaction::label) have no such cost.
     #[must_use]
     pub fn gtid(&self) -> Gtid {
-        self.scope.state().core.votes.reveal_gtid()
+        self.scope.gtid()
+    }
+
+    /// Returns what the initiator knows about the outcome. It is `None` while the work is running, and always in a handler.
+    ///
+    /// Dropping a future, as `tokio::time::timeout` and `select!` do, does not stop a commit that has begun. So a timeout
+    /// does not mean that the transaction has aborted. Keep a clone of the handle, and ask it. If the outcome is still in
+    /// doubt, [`Participant::outcome`](crate::Participant::outcome) queries the coordinator.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use synod::{Transaction, TransactionHandle, TransactionOutcome};
+    /// # async fn example(txn: Transaction) {
+    /// let handle = TransactionHandle::clone(&txn);
+    /// let result = tokio::time::timeout(Duration::from_secs(2), txn.commit()).await;
+    /// let may_run_again = handle.outcome() == Some(TransactionOutcome::Aborted);
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn outcome(&self) -> Option<TransactionOutcome> {
+        self.scope.outcome.get()
     }
 
     /// Returns the status with which to respond in place of `status`. Once a [step](crate::steps) may have run, 502, 503 and

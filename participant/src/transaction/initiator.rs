@@ -5,11 +5,10 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use synod_participant_core::session::RequestError;
 use synod_participant_core::transaction::CommitSubmission;
 use synod_proto::history::{Label, MAX_LABELS};
-use synod_proto::ids::{Gtid, OnePhaseId};
+use synod_proto::ids::Gtid;
 use synod_proto::limits::{DEFAULT_DEADLINE_MS, MAX_DEADLINE_MS, MAX_REQUIRED_LOCKS};
 use synod_proto::random::Random;
 use synod_proto::session::{AbortCause, AbortKind, Decision, Rejection};
@@ -17,7 +16,7 @@ use synod_proto::text::redact_urls;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
-use super::one_phase::LocalCommit;
+use super::outcome::{OutcomeCell, TransactionOutcome};
 use super::scope::PrepareBatch;
 use super::{Error, Scope, TransactionHandle};
 use crate::error::text::impl_debug_as_display;
@@ -76,24 +75,18 @@ impl TransactionOptions {
 impl Participant {
     /// Fails during a coordinator outage or a shutdown, when new work would only hold locks.
     pub(crate) fn check_available(&self) -> Result<(), Error> {
-        self.check_running()?;
-        let outage = self.session().outage();
-        outage.map_or(Ok(()), |outage| Err(Error::Unavailable(outage.into())))
-    }
-
-    /// Fails during a shutdown.
-    pub(crate) fn check_running(&self) -> Result<(), Error> {
         if self.session().is_shutting_down() {
             return Err(Error::Unavailable(
                 "this process is shutting down its session".into(),
             ));
         }
-        Ok(())
+        let outage = self.session().outage();
+        outage.map_or(Ok(()), |outage| Err(Error::Unavailable(outage.into())))
     }
 
     /// Begins a global transaction with the default options. The gtid is generated locally, so no round trip
     /// is needed. If this process has not yet reached the coordinator or has [lost it](Self::is_ready), the
-    /// transaction rejects all work that cannot commit in [one phase](Transaction::commit); begin a new one later.
+    /// transaction rejects all branches and calls; begin a new one later.
     ///
     /// Prefer [`transaction`](Self::transaction), which also commits, retries and resolves.
     pub fn begin(&self) -> Transaction {
@@ -103,9 +96,7 @@ impl Participant {
     /// Begins a global transaction with the given options.
     pub fn begin_with(&self, options: TransactionOptions) -> Transaction {
         let txn = self.begin_without_span(options);
-        txn.scope()
-            .span()
-            .start(spans::transaction(Some(txn.scope().gtid())));
+        txn.scope().span().start(spans::transaction(Some(txn.gtid())));
         txn
     }
 
@@ -214,7 +205,7 @@ impl Transaction {
             state.recorder.label(label)
         });
         if !is_added {
-            tracing::warn!(gtid = %self.scope().gtid(), key, "ignoring a label: its key is invalid, or the transaction \
+            tracing::warn!(gtid = %self.gtid(), key, "ignoring a label: its key is invalid, or the transaction \
                  already has {MAX_LABELS}");
         }
     }
@@ -250,12 +241,8 @@ impl Transaction {
     /// A transaction that began no branch, made no call and required no lock succeeds without waiting for the
     /// coordinator, which has a record of it only if it had a label and took more than 1 s.
     ///
-    /// Dropping the future after its first poll does not cancel the commit.
-    ///
-    /// # One-phase commit
-    /// A transaction with a single branch, in an SQL database, commits there directly: without a prepare, a log entry
-    /// or the coordinator. That requires that it has no call, step or required lock, that its
-    /// [`gtid`](TransactionHandle::gtid) was not read, and that it was not reported as slow or as waiting for a lock.
+    /// Dropping the future after its first poll does not cancel the commit. [`TransactionHandle::outcome`] then has the
+    /// result.
     ///
     /// # Errors
     /// See [`Error`]. [`Error::InDoubt`] must be resolved.
@@ -267,28 +254,16 @@ impl Transaction {
         Ok(committed)
     }
 
-    /// Like [`commit`](Self::commit), but leaves [`Committed::wait_until_visible`] to the caller.
-    #[cfg(feature = "agent")]
-    pub(crate) async fn commit_without_waiting(self) -> Result<Committed, Error> {
-        let span = self.scope().span();
-        let committed = self.decide().await.inspect_err(|error| span.fail(error))?;
-        span.succeed();
-        Ok(committed)
-    }
-
     /// Commits without waiting for any database. Must be called at most once.
     pub(super) async fn decide(&self) -> Result<Committed, Error> {
-        let scope = self.scope();
-        let deciding = if let Some(committing) = scope.commit_in_one_phase() {
-            committing.left_future()
-        } else {
-            let deciding = prepare_and_decide(scope.clone(), scope.close(), self.visibility_timeout);
-            record_commit(scope.participant().clone(), deciding).right_future()
-        };
-        let span = PendingSpan::new(scope.span().child(|| spans::commit(scope.gtid())));
+        let (scope, batch) = (self.scope().clone(), self.scope().close());
+        scope.outcome.set(TransactionOutcome::InDoubt);
+        let deciding = prepare_and_decide(scope, batch, self.visibility_timeout);
+        let deciding = record_commit(self.scope().clone(), deciding);
+        let span = PendingSpan::new(self.scope().span().child(|| spans::commit(self.gtid())));
         let decided = tokio::spawn(span.run(deciding).in_current_span()).await;
         decided.map_err(|error| Error::Unknown {
-            gtid: scope.visible_gtid(),
+            gtid: self.gtid(),
             message: panic_message(error),
         })?
     }
@@ -308,7 +283,7 @@ impl Transaction {
     }
 
     pub(super) async fn abort_by_ref(&self, reason: &str) -> Result<(), AbortError> {
-        let gtid = self.scope().gtid();
+        let gtid = self.gtid();
         self.record_abort();
         let cause = AbortCause::new(AbortKind::Requested, redact_urls(reason));
         let Some(decide) = self.scope().abort(Some(cause)) else {
@@ -338,6 +313,7 @@ impl Transaction {
     }
 
     fn record_abort(&self) {
+        self.scope().outcome.set(TransactionOutcome::Aborted);
         let recorder = self.scope().participant().session().recorder();
         recorder.count_attempt(AttemptResult::Aborted);
     }
@@ -380,11 +356,10 @@ async fn prepare_and_decide(
             commit_result(committed, decision)
         }
         Err(RequestError::NoResponse { last_status }) => Err(Error::InDoubt(InDoubt {
-            decider: Decider::Log(Arc::new(UnansweredCommit {
-                commit,
-                submitted_at,
-                if_committed: committed,
-            })),
+            commit: Box::new(commit),
+            submitted_at,
+            if_committed: committed,
+            outcome: scope.outcome.clone(),
             last: last_status,
         })),
         Err(failure) => {
@@ -396,18 +371,30 @@ async fn prepare_and_decide(
 
 /// Records the duration and the result of a commit.
 async fn record_commit(
-    participant: Participant,
+    scope: Arc<Scope>,
     commit: impl Future<Output = Result<Committed, Error>>,
 ) -> Result<Committed, Error> {
-    let recorder = participant.session().recorder();
+    let recorder = scope.participant().session().recorder();
     let _timer = recorder.time_commit();
     let result = commit.await;
-    recorder.count_attempt(match result {
-        Ok(_) => AttemptResult::Committed,
-        Err(Error::InDoubt(_) | Error::Unknown { .. } | Error::Mismatch { .. }) => AttemptResult::InDoubt,
-        Err(_) => AttemptResult::CommitFailed,
+    let outcome = outcome_of(&result);
+    scope.outcome.set(outcome);
+    recorder.count_attempt(match outcome {
+        TransactionOutcome::Committed => AttemptResult::Committed,
+        TransactionOutcome::InDoubt => AttemptResult::InDoubt,
+        TransactionOutcome::Aborted => AttemptResult::CommitFailed,
     });
     result
+}
+
+fn outcome_of(commit: &Result<Committed, Error>) -> TransactionOutcome {
+    match commit {
+        Ok(_) => TransactionOutcome::Committed,
+        Err(Error::InDoubt(_) | Error::Unknown { .. } | Error::Mismatch { .. }) => {
+            TransactionOutcome::InDoubt
+        }
+        Err(_) => TransactionOutcome::Aborted,
+    }
 }
 
 /// Converts the coordinator's decision into the result of a commit.
@@ -467,18 +454,7 @@ pub struct Committed {
 }
 
 impl Committed {
-    pub(super) fn in_one_phase(gtid: Gtid, participant: &Participant) -> Self {
-        Self {
-            gtid,
-            branch_count: 0,
-            is_visible: true,
-            visibility_timeout: Duration::ZERO,
-            participant: participant.clone(),
-        }
-    }
-
-    /// Returns the global transaction id. After a one-phase commit it has [another form](Gtid::is_one_phase), which
-    /// `synod txn get` and the console accept, but [`Participant::outcome`] does not.
+    /// Returns the global transaction id.
     #[must_use]
     pub fn gtid(&self) -> Gtid {
         self.gtid
@@ -492,7 +468,7 @@ impl Committed {
         self.is_visible
     }
 
-    pub(crate) async fn wait_until_visible(mut self) -> Self {
+    pub(super) async fn wait_until_visible(mut self) -> Self {
         let session = self.participant.session();
         self.is_visible =
             self.branch_count == 0 || session.await_applied(self.gtid, self.visibility_timeout).await;
@@ -529,62 +505,29 @@ impl Committed {
 /// [`resolve`](Self::resolve) to get the outcome.
 #[derive(Clone)]
 pub struct InDoubt {
-    decider: Decider,
-    /// The most recent error.
-    last: String,
-}
-
-/// The only place that can know an outcome.
-#[derive(Clone)]
-enum Decider {
-    Log(Arc<UnansweredCommit>),
-    Database(Arc<LocalCommit>),
-}
-
-struct UnansweredCommit {
-    commit: CommitSubmission,
+    commit: Box<CommitSubmission>,
     submitted_at: Instant,
     if_committed: Committed,
+    outcome: OutcomeCell,
+    /// The session's most recent error.
+    last: String,
 }
 
 /// Initial and maximum backoff between attempts to resolve.
 const RESOLVE_BACKOFF_INITIAL: Duration = Duration::from_millis(100);
 const MAX_RESOLVE_BACKOFF: Duration = Duration::from_secs(5);
 
-pub(super) fn resolve_backoff(attempt: u32) -> Duration {
-    Random::new(random_u64()).backoff(attempt, RESOLVE_BACKOFF_INITIAL, MAX_RESOLVE_BACKOFF)
-}
-
 impl InDoubt {
-    pub(super) fn in_database(commit: LocalCommit, last: String) -> Self {
-        let decider = Decider::Database(Arc::new(commit));
-        Self { decider, last }
-    }
-
     /// Returns the global transaction id.
     #[must_use]
     pub fn gtid(&self) -> Gtid {
-        match &self.decider {
-            Decider::Log(commit) => commit.if_committed.gtid,
-            Decider::Database(commit) => commit.id().gtid(),
-        }
+        self.if_committed.gtid
     }
 
-    /// Returns the id of a one-phase commit, with which any process can
-    /// [resolve](crate::resource::ResourceManager::resolve_one_phase) it in its database. The coordinator cannot.
-    #[must_use]
-    pub fn one_phase_id(&self) -> Option<OnePhaseId> {
-        match &self.decider {
-            Decider::Log(_) => None,
-            Decider::Database(commit) => Some(commit.id()),
-        }
-    }
-
-    /// Resends the commit request until the outcome is known. The request is idempotent. A one-phase commit is not
-    /// resent: it aborts, unless it has committed.
+    /// Resends the commit request until the outcome is known. The request is idempotent.
     ///
-    /// This waits indefinitely while no coordinator quorum is reachable, or the database of a one-phase commit is not.
-    /// Wrap it in a timeout, and call it again if that expires.
+    /// This waits indefinitely while no coordinator quorum is reachable. Wrap it in a timeout, and call it
+    /// again if that expires.
     ///
     /// # Errors
     /// Returns [`Error::Aborted`] if the transaction aborted. May also return [`Error::Mismatch`]
@@ -595,21 +538,18 @@ impl InDoubt {
 
     /// Resolves without waiting for any database.
     pub(super) async fn decide(&self) -> Result<Committed, Error> {
-        let span = PendingSpan::new(spans::resolve(self.gtid().original()));
-        match &self.decider {
-            Decider::Log(commit) => span.run(commit.resend()).await,
-            Decider::Database(commit) => span.run(commit.resolve()).await,
-        }
+        let span = PendingSpan::new(spans::resolve(self.gtid()));
+        let result = span.run(self.resend_commit()).await;
+        self.outcome.set(outcome_of(&result));
+        result
     }
-}
 
-impl UnansweredCommit {
-    async fn resend(&self) -> Result<Committed, Error> {
-        let gtid = self.if_committed.gtid;
+    async fn resend_commit(&self) -> Result<Committed, Error> {
+        let gtid = self.gtid();
         let mut attempt = 0;
         loop {
             let wait_us = u64::try_from(self.submitted_at.elapsed().as_micros()).unwrap_or(u64::MAX);
-            let mut commit = self.commit.clone();
+            let mut commit = CommitSubmission::clone(&self.commit);
             commit.report = commit.report.delayed_by(wait_us);
             match self.if_committed.participant.session().commit(&commit).await {
                 Ok(Decision::Done) => {}
@@ -628,7 +568,9 @@ impl UnansweredCommit {
                 }
                 Err(_) => {}
             }
-            tokio::time::sleep(resolve_backoff(attempt)).await;
+            let delay =
+                Random::new(random_u64()).backoff(attempt, RESOLVE_BACKOFF_INITIAL, MAX_RESOLVE_BACKOFF);
+            tokio::time::sleep(delay).await;
             attempt += 1;
         }
     }
@@ -638,10 +580,12 @@ impl_debug_as_display!(InDoubt);
 
 impl fmt::Display for InDoubt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let id = self
-            .one_phase_id()
-            .map_or_else(|| self.gtid().to_string(), |id| id.to_string());
-        write!(f, "the outcome of {id} is not known yet: {}", self.last)
+        write!(
+            f,
+            "the outcome of {} is not known yet: {}",
+            self.gtid(),
+            self.last
+        )
     }
 }
 

@@ -3,7 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `initiator.rs` | [`Transaction`]: begin, commit and abort |
-//! | `one_phase.rs` | the commit of a single branch without the coordinator |
+//! | `outcome.rs` | [`TransactionOutcome`]: what an initiator knows, even if its commit was cancelled |
 //! | `handle.rs` | [`TransactionHandle`]: the operations that initiators and handlers have in common |
 //! | `database.rs` | [`Attached`], an attached database |
 //! | `branch.rs` | [`BranchTransaction`], the guard of a local transaction |
@@ -21,7 +21,7 @@ mod error;
 mod external;
 mod handle;
 mod initiator;
-mod one_phase;
+mod outcome;
 mod progress;
 mod report;
 pub(crate) mod retry;
@@ -35,8 +35,7 @@ pub use database::{AsDatabase, Attached};
 pub use error::Error;
 pub use handle::TransactionHandle;
 pub use initiator::{Committed, InDoubt, Transaction, TransactionOptions};
-#[cfg(feature = "agent")]
-pub(crate) use one_phase::OnePhaseCommit;
+pub use outcome::TransactionOutcome;
 pub use retry::RetryOptions;
 pub(crate) use scope::{IdleBranch, PendingCall, Scope};
 pub(crate) use step::PendingTry;

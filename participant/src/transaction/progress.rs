@@ -90,9 +90,7 @@ impl Scope {
         loop {
             let branches = self.state().watched.clone();
             join_all(branches.iter().map(async |branch| {
-                if let Ok(Some(blocker)) = crate::panic::catch(branch.database.find(branch.id)).await
-                    && self.state().core.votes.mark_reported()
-                {
+                if let Ok(Some(blocker)) = crate::panic::catch(branch.database.find(branch.id)).await {
                     self.send_progress(EncodedReport::NONE, Some((branch.resource, blocker)));
                 }
             }))
@@ -107,7 +105,6 @@ impl Scope {
             gtid: self.gtid(),
             report,
             lock_wait,
-            one_phase: None,
         });
     }
 }

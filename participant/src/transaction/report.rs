@@ -17,8 +17,6 @@ const UNFINISHED: &str = "still running when the work ended";
 
 pub(super) struct ReportRecorder {
     began_at: Instant,
-    /// Stops the clock, for a report that is made later.
-    pub(super) ended_at: Option<Instant>,
     /// A call or a branch has at most one span at a time.
     running: BTreeMap<CallId, TimelineSpan>,
     finished: Timeline,
@@ -43,7 +41,7 @@ impl EarlierAttempts {
     pub(super) fn elsewhere(count: u32, previous: Option<Gtid>, elapsed: std::time::Duration) -> Self {
         Self {
             count,
-            first_began_at: Instant::now().checked_sub(elapsed).filter(|_| count > 0),
+            first_began_at: Instant::now().checked_sub(elapsed),
             previous,
             labels: Vec::new(),
         }
@@ -54,7 +52,6 @@ impl ReportRecorder {
     pub(super) fn new() -> Self {
         Self {
             began_at: Instant::now(),
-            ended_at: None,
             running: BTreeMap::new(),
             finished: Timeline::default(),
             call_starts_us: Vec::new(),
@@ -216,7 +213,6 @@ impl ReportRecorder {
     }
 
     fn elapsed_us(&self) -> u32 {
-        let elapsed = self.ended_at.unwrap_or_else(Instant::now) - self.began_at;
-        u32::try_from(elapsed.as_micros()).unwrap_or(u32::MAX)
+        u32::try_from(self.began_at.elapsed().as_micros()).unwrap_or(u32::MAX)
     }
 }

@@ -168,6 +168,10 @@ impl Participant {
     /// [`resolve_timeout`](RetryOptions::resolve_timeout). The work runs again only if the transaction is known
     /// to have aborted.
     ///
+    /// # Cancellation
+    /// If this future is dropped, for example by a timeout, the transaction may commit nevertheless. To find out, have the
+    /// work keep a clone of its handle, and read its [`outcome`](crate::TransactionHandle::outcome).
+    ///
     /// # Errors
     /// Returns the work's error unchanged, or an [`Error`] from the commit or the deadline, converted with `From`.
     /// If a step may have run, a conflict, an outage or an expired deadline is replaced by [`Error::AfterStep`].
@@ -209,7 +213,7 @@ impl Participant {
         loop {
             let txn = Arc::new(self.begin_without_span(options.transaction.limit_deadline(remaining())));
             txn.scope().state().recorder.follow(earlier);
-            let attempt = span.start_attempt(txn.scope().span(), txn.scope().gtid(), attempt_count);
+            let attempt = span.start_attempt(txn.scope().span(), txn.gtid(), attempt_count);
             let working = attempt.in_scope(|| work(txn.clone())).instrument(attempt.clone());
             let worked = txn.scope().run(working).await;
             let (error, class) = match worked.unwrap_or_else(|interrupted| Err(interrupted.into())) {
@@ -238,7 +242,7 @@ impl Participant {
                     // After a timeout, the abort continues in the background.
                     let wait = remaining().max(MIN_ABORT_WAIT);
                     let aborted = tokio::time::timeout(wait, txn.abort_by_ref(&reason)).await;
-                    tracing::debug!(gtid = %txn.scope().gtid(), attempt_count, %reason, ?aborted, "an attempt failed");
+                    tracing::debug!(gtid = %txn.gtid(), attempt_count, %reason, ?aborted, "an attempt failed");
                     (error, class)
                 }
             };
@@ -256,7 +260,7 @@ impl Participant {
             }
             if delay.is_none() || remaining().is_zero() {
                 return Err(if has_run_step {
-                    after_step(txn.scope().gtid(), error)
+                    after_step(txn.gtid(), error)
                 } else {
                     error
                 });

@@ -4,7 +4,7 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
@@ -17,22 +17,21 @@ use synod_participant_core::transaction::{
 };
 use synod_proto::command::{Proposal, RequiredLock};
 use synod_proto::history::{SpanKind, Timeline};
-use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, OnePhaseId, ResourceId, UnixMillis};
+use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid, ResourceId, UnixMillis};
 use synod_proto::session::{AbortCause, AbortKind, Decision, Rejection};
 use synod_proto::text::redact_urls;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
+use super::outcome::OutcomeCell;
 use super::progress::WatchedBranch;
 use super::report::{EarlierAttempts, ReportRecorder};
 use super::{Attached, Error};
 use crate::error::is_retryable;
 use crate::error::text::error_message;
 use crate::random::random_u64;
-use crate::resource::{
-    BranchContext, OnePhaseResult, PrepareResult, ResourceError, ResourceManager, one_phase_unsupported,
-};
-use crate::session::{ErasedResource, Participant, WorkGuard};
+use crate::resource::{BranchContext, PrepareResult, ResourceError, ResourceManager};
+use crate::session::{Participant, WorkGuard};
 use crate::trace::ScopeSpan;
 
 /// Rollback reason for a branch whose transaction was decided before the branch could prepare.
@@ -61,16 +60,6 @@ pub(crate) trait IdleBranch: Any + Send {
     }
 
     fn prepare(self: Box<Self>) -> BoxFuture<'static, Result<PrepareResult, ResourceError>>;
-
-    /// Returns the database, if this process holds the application's local transaction.
-    fn local_database(&self) -> Option<Arc<dyn ErasedResource>> {
-        None
-    }
-
-    /// Only for a branch with a [`local_database`](Self::local_database).
-    fn commit_one_phase(self: Box<Self>) -> BoxFuture<'static, Result<OnePhaseResult, ResourceError>> {
-        Box::pin(async { Err(one_phase_unsupported()) })
-    }
 }
 
 pub(crate) struct Scope {
@@ -78,8 +67,6 @@ pub(crate) struct Scope {
     gtid: Gtid,
     deadline: UnixMillis,
     is_initiator: bool,
-    /// Set once the outcome is left to a database.
-    pub(super) one_phase: OnceLock<OnePhaseId>,
     state: Mutex<ScopeState>,
     /// Cancelled by the session when the transaction is decided without this scope's branches.
     pub(super) decided: CancellationToken,
@@ -88,6 +75,8 @@ pub(crate) struct Scope {
     /// Cancelled when the scope expires while a guard is alive, which only cancelling the work can release.
     interrupted: CancellationToken,
     span: ScopeSpan,
+    /// Set only at the initiator.
+    pub(super) outcome: OutcomeCell,
 }
 
 pub(super) struct ScopeState {
@@ -129,7 +118,7 @@ pub(crate) struct PrepareBatch(Vec<(PendingPrepare, Box<dyn IdleBranch>)>);
 impl std::fmt::Debug for Scope {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Scope")
-            .field("gtid", &self.visible_gtid())
+            .field("gtid", &self.gtid)
             .finish_non_exhaustive()
     }
 }
@@ -154,7 +143,6 @@ impl Scope {
             gtid: core.votes.gtid(),
             deadline: core.votes.deadline(),
             is_initiator,
-            one_phase: OnceLock::new(),
             state: Mutex::new(ScopeState {
                 core,
                 calls: BTreeMap::new(),
@@ -170,6 +158,7 @@ impl Scope {
             decided: CancellationToken::new(),
             expired: CancellationToken::new(),
             interrupted: CancellationToken::new(),
+            outcome: OutcomeCell::default(),
             span: ScopeSpan::default(),
         })
     }
@@ -180,11 +169,6 @@ impl Scope {
 
     pub(crate) fn gtid(&self) -> Gtid {
         self.gtid
-    }
-
-    /// Returns the gtid for an error, which can also occur after a one-phase commit.
-    pub(super) fn visible_gtid(&self) -> Gtid {
-        self.one_phase.get().map_or(self.gtid, |id| id.gtid())
     }
 
     pub(super) fn is_initiator(&self) -> bool {
@@ -242,10 +226,6 @@ impl Scope {
         mode: BranchMode,
     ) -> Result<(PendingBranch, BranchStart, Option<Box<dyn IdleBranch>>), Error> {
         let (mut state, resource) = (self.state(), database.id());
-        if database.supports_one_phase() && self.participant.session().attached_cluster_id(resource).is_some()
-        {
-            state.core.allow_one_phase(resource);
-        }
         let start = state.core.begin(resource, mode, || ExecutionId(random_u64()));
         let start = start.map_err(|rejected| self.branch_rejection_error(&state, rejected))?;
         let (BranchStart::New(id) | BranchStart::Continue(id) | BranchStart::Shared(id)) = start;
@@ -287,12 +267,7 @@ impl Scope {
         if session.is_decided(self.gtid) {
             return Err(self.expiry_error(&Expiry::Revoked(ALREADY_DECIDED.to_owned())));
         }
-        // Without a coordinator, the core has accepted only a branch that can commit in one phase.
-        let involves_coordinator = self.state().core.votes.involves_coordinator();
-        match involves_coordinator {
-            true => self.participant.check_available()?,
-            false => self.participant.check_running()?,
-        }
+        self.participant.check_available()?;
         let cluster_id = session.attached_cluster_id(resource).ok_or_else(|| {
             if let Some(Rejection::Denied { text }) = session.rejection(resource) {
                 return Error::Invalid(text);
@@ -579,8 +554,7 @@ impl Scope {
 
     pub(super) fn for_next_attempt(&self) -> EarlierAttempts {
         let state = self.state();
-        let is_in_history = !state.core.votes.is_empty() || self.one_phase.get().is_some();
-        let gtid = is_in_history.then_some(self.gtid);
+        let gtid = (!state.core.votes.is_empty()).then_some(self.gtid);
         state.recorder.for_next_attempt(gtid)
     }
 
@@ -639,7 +613,7 @@ impl Scope {
                 )
             }),
             CallRejection::Closed | CallRejection::RolledBack => Error::Closed {
-                gtid: self.visible_gtid(),
+                gtid: self.gtid,
                 message: rejected.to_string(),
             },
             rejected => Error::Invalid(rejected.to_string()),
@@ -677,7 +651,7 @@ impl ScopeState {
     }
 
     /// Returns the cause for a branch's abort vote, and adds the database's name to a database error.
-    pub(super) fn record_branch_failure(&mut self, call: CallId, error: &mut Error) -> String {
+    fn record_branch_failure(&mut self, call: CallId, error: &mut Error) -> String {
         let cause = redact_urls(&error_message(error));
         self.recorder.finish(call, Some(&cause));
         let branch = &self.record_failure(call, is_retryable(error)).target;
@@ -698,7 +672,7 @@ impl ScopeState {
     }
 
     /// Stops the watchdog, and releases the idle local transactions and their databases.
-    pub(super) fn on_closed(&mut self) {
+    fn on_closed(&mut self) {
         if let Some(watchdog) = self.watchdog.take() {
             watchdog.abort();
         }

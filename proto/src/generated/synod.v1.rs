@@ -158,7 +158,7 @@ pub struct Decide {
     #[prost(bytes = "bytes", tag = "4")]
     pub report: ::prost::bytes::Bytes,
 }
-/// Describes a slow transaction or a one-phase commit for the leader's history. It is not logged, and has no response.
+/// Describes a slow transaction for the leader's history. It is not logged, and has no response.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Progress {
     #[prost(bytes = "bytes", tag = "1")]
@@ -168,9 +168,6 @@ pub struct Progress {
     pub report: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "3")]
     pub lock_wait: ::core::option::Option<LockWait>,
-    /// Present after a one-phase commit; unspecified if the initiator does not know its outcome.
-    #[prost(enumeration = "Outcome", optional, tag = "4")]
-    pub one_phase: ::core::option::Option<i32>,
 }
 /// Reports to the leader's history what a database's relays have delivered. It is not logged, and has no response.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1703,8 +1700,6 @@ pub enum SpanKind {
     PrepareSteps = 8,
     /// An agent's wait for a fenced lock.
     Lock = 9,
-    /// The commit of a transaction's only branch, without a prepare.
-    OnePhaseCommit = 10,
 }
 impl SpanKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1723,7 +1718,6 @@ impl SpanKind {
             Self::Try => "SPAN_KIND_TRY",
             Self::PrepareSteps => "SPAN_KIND_PREPARE_STEPS",
             Self::Lock => "SPAN_KIND_LOCK",
-            Self::OnePhaseCommit => "SPAN_KIND_ONE_PHASE_COMMIT",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1739,7 +1733,6 @@ impl SpanKind {
             "SPAN_KIND_TRY" => Some(Self::Try),
             "SPAN_KIND_PREPARE_STEPS" => Some(Self::PrepareSteps),
             "SPAN_KIND_LOCK" => Some(Self::Lock),
-            "SPAN_KIND_ONE_PHASE_COMMIT" => Some(Self::OnePhaseCommit),
             _ => None,
         }
     }
@@ -2083,10 +2076,6 @@ pub struct HistoryRecord {
     /// At most 8.
     #[prost(message, repeated, tag = "10")]
     pub lock_waits: ::prost::alloc::vec::Vec<HistoryLockWait>,
-    /// Whether the initiator has reported a one-phase commit. `is_decided` and `cause` are then its database's, and
-    /// the replicated log says nothing about the outcome.
-    #[prost(bool, tag = "11")]
-    pub is_one_phase: bool,
     /// The number of branches in the commit record; 0 if there is none.
     #[prost(uint32, tag = "12")]
     pub branch_count: u32,

@@ -3,7 +3,7 @@
 use super::{Label, SLOW_US, SpanKind, Timeline, TimelineSpan, TransactionReport};
 use crate::auth::Identity;
 use crate::database::Database;
-use crate::ids::{Gtid, OnePhaseId, UnixMillis};
+use crate::ids::{Gtid, UnixMillis};
 use crate::session::{AbortCause, AbortKind, Outcome};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -21,12 +21,9 @@ pub const MAX_LOCK_WAITS: usize = 8;
 pub struct HistoryRecord {
     pub gtid: Gtid,
     pub is_decided: bool,
-    /// Whether the initiator has reported a one-phase commit (T15). The decision and its cause are then those in the
-    /// report, whatever the replicated log has.
-    pub is_one_phase: bool,
     /// The number of branches in the commit record; 0 if there is none.
     pub branch_count: u32,
-    /// `None` unless the transaction aborted.
+    /// The cause in the replicated log; `None` unless the transaction aborted.
     pub cause: Option<AbortCause>,
     /// The database of the branch that the cause names, if the leader knows it.
     pub cause_database: Option<Database>,
@@ -85,30 +82,6 @@ impl HistoryRecord {
         })
     }
 
-    /// Returns the gtid to show. A one-phase commit's has the form that the coordinator rejects, so that a reader who
-    /// copies it cannot obtain an outcome from the log (T15).
-    #[must_use]
-    pub fn display_gtid(&self) -> Gtid {
-        match self.is_one_phase {
-            true => self.gtid.to_one_phase(),
-            false => self.gtid,
-        }
-    }
-
-    /// Returns the id with which its database resolves a one-phase commit, if the report names that database.
-    #[must_use]
-    pub fn one_phase_id(&self) -> Option<OnePhaseId> {
-        let spans = &self.report.as_ref().filter(|_| self.is_one_phase)?.timeline.spans;
-        let commit = spans.iter().find(|span| span.kind == SpanKind::OnePhaseCommit)?;
-        Some(OnePhaseId::new(self.gtid, commit.resource?))
-    }
-
-    /// Returns `false` if `requested` names a one-phase commit, and this record has only the log's view of it.
-    #[must_use]
-    pub fn is_valid_for(&self, requested: Gtid) -> bool {
-        self.is_one_phase || self.gtid.to_one_phase() != requested
-    }
-
     #[must_use]
     pub fn labels(&self) -> &[Label] {
         self.report.as_ref().map_or(&[], |report| &report.labels)
@@ -125,7 +98,7 @@ impl HistoryRecord {
     #[must_use]
     pub fn has_final_report(&self) -> bool {
         let last = self.timeline().and_then(|timeline| timeline.spans.last());
-        last.is_some_and(|last| matches!(last.kind, SpanKind::Decision | SpanKind::OnePhaseCommit))
+        last.is_some_and(|last| last.kind == SpanKind::Decision)
     }
 
     /// Returns the gtid of the previous attempt.
@@ -179,17 +152,7 @@ impl HistoryRecord {
     ///
     /// Any service that knows a gtid can report on it. A forged report becomes a further record under the forger's
     /// name, and cannot replace or hide the initiator's.
-    pub fn merge_into(mut self, records: &mut Vec<Self>) {
-        if self.report.is_none() {
-            self.retract_one_phase();
-        }
-        // No other service knows of a one-phase commit. If two report on it, the claim may be forged to hide an abort.
-        for known in records.iter_mut().filter(|known| known.report.is_some()) {
-            if self.report.is_some() && self.reporter != known.reporter {
-                known.retract_one_phase();
-                self.retract_one_phase();
-            }
-        }
+    pub fn merge_into(self, records: &mut Vec<Self>) {
         records.iter_mut().for_each(|known| known.learn_from(&self));
         let Some(first) = records.first() else {
             return records.push(self);
@@ -215,24 +178,10 @@ impl HistoryRecord {
         }
     }
 
-    fn retract_one_phase(&mut self) {
-        if core::mem::take(&mut self.is_one_phase) {
-            self.is_decided = false;
-            self.cause = None;
-        }
-    }
-
     /// Takes over what does not depend on the reporter.
     fn learn_from(&mut self, other: &Self) {
-        let takes_decision = match (self.is_one_phase, other.is_one_phase) {
-            (true, false) => false,
-            // An operator can log the abort of any gtid, but only the initiator its commit.
-            (false, true) => self.outcome() != Some(Outcome::Committed),
-            _ => !self.is_decided,
-        };
         self.branch_count = self.branch_count.max(other.branch_count);
-        if takes_decision {
-            self.is_one_phase = other.is_one_phase;
+        if !self.is_decided {
             self.is_decided = other.is_decided;
             self.cause.clone_from(&other.cause);
             self.cause_database.clone_from(&other.cause_database);

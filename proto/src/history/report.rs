@@ -190,9 +190,7 @@ impl ReportSummary {
     #[must_use]
     pub fn split(encoded: &[u8]) -> Option<(Self, &[u8])> {
         let mut rest = encoded.strip_prefix(&[FORMAT])?;
-        let mut summary: Self = codec::take(&mut rest).ok()?;
-        summary.previous = summary.previous.map(Gtid::original);
-        Some((summary, rest))
+        Some((codec::take(&mut rest).ok()?, rest))
     }
 }
 

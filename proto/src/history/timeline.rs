@@ -72,8 +72,6 @@ pub enum SpanKind {
     PrepareSteps,
     /// An agent's wait for a fenced lock.
     Lock,
-    /// The commit of a transaction's only branch, without a prepare.
-    OnePhaseCommit,
 }
 
 impl fmt::Display for SpanKind {
@@ -88,7 +86,6 @@ impl fmt::Display for SpanKind {
             Self::Try => "try",
             Self::PrepareSteps => "prepare steps",
             Self::Lock => "lock",
-            Self::OnePhaseCommit => "one-phase commit",
         })
     }
 }

@@ -12,9 +12,12 @@ use crate::history::{
 };
 use crate::ids::{MessageId, ResourceId, UnixMillis};
 use crate::limits::MAX_BRANCHES;
-use crate::session::{OnePhaseOutcome, Progress};
+use crate::session::Progress;
 use crate::text::truncate_text;
 use crate::v1;
+
+/// A reserved value of `SpanKind`, which a console may still have in the history that an earlier build has stored.
+const RETIRED_COMMIT_SPAN: i32 = 10;
 
 /// Maximum number of spans in a timeline, including those that the leader appends.
 const MAX_SPANS: usize = 64;
@@ -154,7 +157,6 @@ impl From<HistoryRecord> for v1::HistoryRecord {
             cause: record.cause.map(Into::into),
             cause_database: record.cause_database.map(Into::into),
             is_decided: record.is_decided,
-            is_one_phase: record.is_one_phase,
             branch_count: record.branch_count,
             lock_waits: record.lock_waits.into_iter().map(Into::into).collect(),
             recorded_at_unix_ms: record.recorded_at.0,
@@ -180,7 +182,6 @@ impl TryFrom<v1::HistoryRecord> for HistoryRecord {
             cause: wire.cause.map(TryInto::try_into).transpose()?,
             cause_database: wire.cause_database.map(TryInto::try_into).transpose()?,
             is_decided: wire.is_decided,
-            is_one_phase: wire.is_one_phase,
             branch_count: wire.branch_count,
             lock_waits: read_list(
                 "HistoryRecord.lock_waits",
@@ -208,11 +209,6 @@ impl From<Progress> for v1::Progress {
             gtid: progress.gtid.into(),
             report: progress.report.0,
             lock_wait: progress.lock_wait.map(encode_lock_wait),
-            one_phase: progress.one_phase.map(|outcome| match outcome {
-                OnePhaseOutcome::Committed => v1::Outcome::Committed.into(),
-                OnePhaseOutcome::Aborted => v1::Outcome::Aborted.into(),
-                OnePhaseOutcome::Unknown => v1::Outcome::Unspecified.into(),
-            }),
         }
     }
 }
@@ -225,11 +221,6 @@ impl TryFrom<v1::Progress> for Progress {
             gtid: gtid("Progress.gtid", &wire.gtid)?,
             report: wire.report.into(),
             lock_wait: wire.lock_wait.map(decode_lock_wait).transpose()?,
-            one_phase: wire.one_phase.map(|outcome| match outcome.try_into() {
-                Ok(v1::Outcome::Committed) => OnePhaseOutcome::Committed,
-                Ok(v1::Outcome::Aborted) => OnePhaseOutcome::Aborted,
-                Ok(v1::Outcome::Unspecified) | Err(_) => OnePhaseOutcome::Unknown,
-            }),
         })
     }
 }
@@ -341,7 +332,6 @@ impl From<TimelineSpan> for v1::TimelineSpan {
                 SpanKind::Try => v1::SpanKind::Try,
                 SpanKind::PrepareSteps => v1::SpanKind::PrepareSteps,
                 SpanKind::Lock => v1::SpanKind::Lock,
-                SpanKind::OnePhaseCommit => v1::SpanKind::OnePhaseCommit,
             }),
             resource: span.resource.map(Into::into).unwrap_or_default(),
             name: span.name,
@@ -372,7 +362,7 @@ impl TryFrom<v1::TimelineSpan> for TimelineSpan {
                 Ok(v1::SpanKind::Try) => SpanKind::Try,
                 Ok(v1::SpanKind::PrepareSteps) => SpanKind::PrepareSteps,
                 Ok(v1::SpanKind::Lock) => SpanKind::Lock,
-                Ok(v1::SpanKind::OnePhaseCommit) => SpanKind::OnePhaseCommit,
+                Err(_) if wire.kind == RETIRED_COMMIT_SPAN => SpanKind::Decision,
                 Ok(v1::SpanKind::Unspecified) | Err(_) => {
                     return Err(unknown("TimelineSpan.kind", wire.kind));
                 }

@@ -27,9 +27,7 @@ mod status;
 mod unary;
 
 use crate::database::{Database, DatabaseName};
-use crate::ids::{
-    CallId, ClusterId, DECIDED_BY_DATABASE, ExecutionId, Gtid, InstanceId, ReplicaId, ResourceId,
-};
+use crate::ids::{CallId, ClusterId, ExecutionId, Gtid, InstanceId, ReplicaId, ResourceId};
 use crate::limits::{MAX_BRANCHES, MAX_PAGE_SIZE, MAX_TEXT_BYTES};
 use crate::session::Rejection;
 use crate::text::AuditInfo;
@@ -66,8 +64,6 @@ pub enum MalformedReason {
     Length { expected: usize, actual: usize },
     /// The 16 bytes are not a version 7 UUID.
     InvalidGtid,
-    /// The gtid has the one-phase form, which the log never decides (T15).
-    OnePhaseGtid,
     /// A name is too long or contains control characters.
     InvalidName,
     /// The string is neither a SPIFFE ID nor a DNS name.
@@ -108,7 +104,6 @@ impl fmt::Display for MalformedReason {
             Self::InvalidIdentity => f.write_str("is neither a SPIFFE ID nor a DNS name"),
             Self::InvalidLabelKey => f.write_str("is empty, too long or contains `=`"),
             Self::InvalidGtid => f.write_str("is not a gtid (UUID version 7)"),
-            Self::OnePhaseGtid => f.write_str(DECIDED_BY_DATABASE),
             Self::Unknown { value } => write!(f, "has the unknown value {value}"),
             Self::Limit { unit, max, actual } => write!(f, "has {actual} {unit}, more than {max}"),
             Self::Duplicate { call, execution } => {
@@ -167,11 +162,7 @@ fn uuid_bytes(field: &'static str, bytes: &Bytes) -> Result<[u8; 16], MalformedM
 }
 
 fn gtid(field: &'static str, bytes: &Bytes) -> Result<Gtid, MalformedMessage> {
-    match Gtid::from_bytes(uuid_bytes(field, bytes)?) {
-        Ok(gtid) if gtid.is_one_phase() => Err(malformed(field, MalformedReason::OnePhaseGtid)),
-        Ok(gtid) => Ok(gtid),
-        Err(_) => Err(malformed(field, MalformedReason::InvalidGtid)),
-    }
+    Gtid::from_bytes(uuid_bytes(field, bytes)?).map_err(|_| malformed(field, MalformedReason::InvalidGtid))
 }
 
 fn cluster_id(field: &'static str, bytes: &Bytes) -> Result<ClusterId, MalformedMessage> {

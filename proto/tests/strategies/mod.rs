@@ -384,8 +384,7 @@ pub(crate) fn request() -> impl Strategy<Value = SessionRequest> {
             |(gtid, report, lock_wait)| SessionRequest::Progress(Progress {
                 gtid,
                 report,
-                lock_wait,
-                one_phase: None
+                lock_wait
             })
         ),
         (resource(), proptest::collection::vec(delivery_report(), 0..3))

@@ -107,7 +107,6 @@ fn fill(directory: &Path, count: u64) -> Result<(), ComparisonError> {
         HistoryRecord {
             gtid: Gtid::new(since.plus(number), [0; 10]),
             is_decided: true,
-            is_one_phase: false,
             branch_count: 2,
             cause: None,
             cause_database: None,

@@ -51,10 +51,7 @@ pub(crate) async fn load(args: &LoadArgs) -> Result<serde_json::Value, Compariso
 
 /// Begins a transaction for [`commit_until_visible`].
 pub(crate) fn begin(participant: &Participant) -> Transaction {
-    let txn = participant.begin_with(TransactionOptions::default().visibility_timeout(VISIBILITY_TIMEOUT));
-    // These benchmarks measure two-phase commit, even with one database.
-    let _ = txn.gtid();
-    txn
+    participant.begin_with(TransactionOptions::default().visibility_timeout(VISIBILITY_TIMEOUT))
 }
 
 /// Commits, and fails unless every database shows the changes, so that unfinished work is never counted.

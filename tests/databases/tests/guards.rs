@@ -61,10 +61,8 @@ impl AttachedShop {
 
     fn begin(&self, deadline: Duration) -> Transaction {
         let options = TransactionOptions::default().deadline(deadline);
-        crate::in_two_phases(
-            self.participant
-                .begin_with(options.visibility_timeout(STEP_TIMEOUT)),
-        )
+        self.participant
+            .begin_with(options.visibility_timeout(STEP_TIMEOUT))
     }
 
     /// Sells a bolt in a new transaction that has a short deadline, and returns it with its guard.
@@ -455,7 +453,6 @@ async fn deadlock_victim_is_retried_through_the_applications_error_type() {
         let options = RetryOptions::default().transaction(options);
         shop.participant
             .transaction_with(options, async |txn| {
-                let _two_phases = txn.gtid();
                 let mut tx = txn.begin(&shop.database).await?;
                 run(&mut tx, first).await?;
                 if attempt_count.fetch_add(1, Ordering::Relaxed) < 2 {

@@ -103,7 +103,7 @@ impl TwoInstances {
 }
 
 fn begin(participant: &Participant) -> Transaction {
-    crate::in_two_phases(participant.begin_with(TransactionOptions::default().deadline(LONG_TIMEOUT)))
+    participant.begin_with(TransactionOptions::default().deadline(LONG_TIMEOUT))
 }
 
 /// Runs `handler` at `server` as a call of the transaction, with the real headers but no transport.

@@ -39,7 +39,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use sqlx::{AssertSqlSafe, Connection as _, MySqlConnection, PgConnection, Row as _};
 use synod::resource::BranchContext;
-use synod::{BranchId, CallId, ClusterId, ExecutionId, Gtid, Transaction, UnixMillis};
+use synod::{BranchId, CallId, ClusterId, ExecutionId, Gtid, UnixMillis};
 use synod_conformance::PrivateServer;
 
 pub const CLUSTER_ID: ClusterId = ClusterId([7; 16]);
@@ -129,12 +129,6 @@ pub fn branch(left: Duration) -> BranchContext {
         cluster_id: CLUSTER_ID,
         deadline: millis(now + left),
     }
-}
-
-/// Makes a transaction prepare even a single branch, by reading its gtid (T15).
-pub fn in_two_phases(txn: Transaction) -> Transaction {
-    let _ = txn.gtid();
-    txn
 }
 
 /// Retries an operation until it succeeds. After a server restart, calls fail until the broken connections

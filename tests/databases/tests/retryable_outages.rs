@@ -54,10 +54,7 @@ async fn check_every_path<R: ResourceManager>(
             .unwrap();
         accepted.join().begin_shared(&database).await.map(drop)
     };
-    let [dedicated, shared, queued, new, new_shared] =
-        [(); 5].map(|()| crate::in_two_phases(participant.begin()));
-    let one_phase = participant.begin();
-    one_phase.begin(&database).await.unwrap().end();
+    let [dedicated, shared, queued, new, new_shared] = [(); 5].map(|()| participant.begin());
     dedicated.begin(&database).await.unwrap().end();
     shared.begin_shared(&database).await.unwrap().end();
     let mut working = queued.begin_shared(&database).await.unwrap();
@@ -76,7 +73,6 @@ async fn check_every_path<R: ResourceManager>(
         ("commit after begin", new.commit().await.map(drop)),
         ("begin_shared", begin_in_call(&new_shared).await),
         ("second call on a shared branch", begin_in_call(&new_shared).await),
-        ("one-phase commit", one_phase.commit().await.map(drop)),
         ("prepare", dedicated.commit().await.map(drop)),
         ("prepare of a shared branch", shared.commit().await.map(drop)),
     ];

@@ -32,6 +32,6 @@ fn seeds() -> Vec<Vec<u8>> {
     let sessions = vectors["sessions"].as_object().expect("an object").values();
     let exchanges = sessions.flat_map(|session| session.as_array().expect("an array"));
     exchanges
-        .map(|one| format!("{{\"op\":\"hello\",\"version\":1}}\n{}\n", one["send"]).into_bytes())
+        .map(|one| format!("{{\"op\":\"hello\",\"seq\":1,\"version\":2}}\n{}\n", one["send"]).into_bytes())
         .collect()
 }

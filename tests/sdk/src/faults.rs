@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use synod_processes::process::{Signal, send_signal};
-use synod_processes::proxy::RequestFault;
 use synod_processes::{assert_fastest_run_within, eventually};
 use tokio::time::sleep;
 
@@ -26,17 +25,6 @@ const POINTS: [(usize, Point); 9] = [
     (0, Request("result")),
     (0, Request("end")),
     (0, Reply("end")),
-];
-
-/// The points of a commit that the application runs, each with the transaction's number of branches. `None` is after the
-/// response, before the agent has read the commit markers.
-const COMMIT_POINTS: [(usize, Option<Point>); 6] = [
-    (2, Some(Reply("end"))),
-    (2, None),
-    (1, Some(Request("one_phase"))),
-    (1, Some(Reply("one_phase"))),
-    (1, Some(Request("finish"))),
-    (1, None),
 ];
 
 const DEADLINE_MS: u64 = 3000;
@@ -65,7 +53,7 @@ fn transfer(url: &str, id: &str) -> Value {
     json!({ "ops": ops, "deadline_ms": DEADLINE_MS, "max_attempts": 1 })
 }
 
-/// Writes its id, which starts with `1` or `2`, to that many databases. Its application runs the commit.
+/// Writes its id, which starts with `1` or `2`, to that many databases.
 fn local_transfer(id: &str) -> Value {
     let mut ops = vec![insert("a", id)];
     ops.extend(id.starts_with('2').then(|| insert("b", id)));
@@ -252,61 +240,6 @@ pub async fn check_each_point(world: &mut World, party: Party) {
         }
     }
     world.verify(&outcomes).await;
-    check_each_commit_point(world, party).await;
-}
-
-pub async fn check_each_commit_point(world: &mut World, party: Party) {
-    let mut outcomes = Outcomes::new();
-    for (branch_count, point) in COMMIT_POINTS {
-        for is_kill in [false, true] {
-            // On a busy machine, a transaction can miss its deadline, or be too slow for one phase.
-            for attempt in 1.. {
-                assert!(attempt < 20, "{point:?} was not reached: {outcomes:?}");
-                let id = format!("{branch_count}-{party:?}-{}", outcomes.len());
-                let (is_reached, response) = disrupt_commit(world, &id, point, party, is_kill).await;
-                outcomes.insert(id, response);
-                world.taps[0].disarm();
-                world.proxy.disarm();
-                world.recover().await;
-                if is_reached {
-                    break;
-                }
-            }
-        }
-    }
-    world.verify_outcomes(&outcomes).await;
-}
-
-/// Runs a [`local_transfer`]. Returns whether it has reached the point, and its response.
-async fn disrupt_commit(
-    world: &mut World,
-    id: &str,
-    point: Option<Point>,
-    party: Party,
-    is_kill: bool,
-) -> (bool, Value) {
-    let running = world.initiate(0, &local_transfer(id));
-    let Some(point) = point else {
-        let response = running.await;
-        world.disrupt(party, 0, is_kill, || {}).await;
-        return (true, response);
-    };
-    let reaching = async {
-        let tap = &world.taps[0];
-        if point == Request("finish") {
-            let allowed = tap.stop_at(Reply("one_phase")).await.unwrap();
-            world.proxy.arm(RequestFault::LoseResponse, |_| true);
-            _ = allowed.send(());
-        }
-        tap.stop_at(point).await.unwrap()
-    };
-    let mut running = tokio::spawn(running);
-    let held = tokio::select! {
-        held = reaching => held,
-        response = &mut running => return (false, response.unwrap()),
-    };
-    world.disrupt(party, 0, is_kill, || _ = held.send(())).await;
-    (true, running.await.unwrap())
 }
 
 pub async fn check_at_random(world: &mut World, fault_count: u32) {

@@ -1,7 +1,6 @@
 //! The harness that every SDK passes: two instances of an *adapter* service, two agents, a cluster and real databases.
 //! `README.md` specifies the adapter.
 
-mod commits;
 pub mod faults;
 pub mod grpc;
 pub mod logins;
@@ -11,7 +10,9 @@ pub mod relay;
 pub mod round_trips;
 pub mod rules;
 mod safety;
+pub mod schema;
 pub mod sql;
+pub mod standby;
 pub mod support;
 mod tap;
 pub mod tutorial;

@@ -1,10 +1,11 @@
-//! What an SDK does at a switchover (rule 17), behind a gateway (rule 18), and when its agent shuts down.
+//! What an SDK does at a switchover (rule 17), behind a gateway (rule 18), with the reply to another request (rule 19),
+//! and when its agent shuts down.
 
 use serde_json::{Value, json};
 use synod_processes::eventually;
 
-use crate::rules::{insert, read_gtid, return_to_first_agent};
-use crate::safety::{new_id, refused_call, run};
+use crate::rules::{insert, return_to_first_agent};
+use crate::safety::{error_reply, new_id, refused_call, row_count, run};
 use crate::tap::Point;
 use crate::{Engine, World};
 
@@ -42,10 +43,7 @@ pub(crate) async fn check_failed_scripts(world: &World) {
         };
         world.taps[0].replace_scripts(scripts);
         let message = world
-            .expect(
-                outcome,
-                json!([read_gtid(), { "sql": "SELECT 1", "database": "a" }]),
-            )
+            .expect(outcome, json!([{ "sql": "SELECT 1", "database": "a" }]))
             .await;
         world.taps[0].disarm();
         // A pooler keeps its own connection to the server.
@@ -104,6 +102,30 @@ pub(crate) async fn check_statuses(world: &World) {
     assert_eq!(world.peer.count_notes(&format!("try {id}")), 3, "{response}");
 }
 
+/// The reply to an earlier request says nothing about this one, whether it reports a failure or a success.
+pub(crate) async fn check_reply_numbers(world: &World) {
+    let success = json!({ "visible": true, "ran_step": false });
+    for (point, mut stale, outcome) in [
+        (Point::Reply("end"), error_reply("failed", 500), "committed"),
+        (Point::Request("end"), success, "retry"),
+        (Point::Reply("lock"), error_reply("failed", 500), "retry"),
+    ] {
+        let id = new_id();
+        stale["seq"] = 1.into();
+        world.taps[0].reply_at(point, stale);
+        world
+            .expect(outcome, json!([{ "lock": id }, insert("a", &id)]))
+            .await;
+        assert_eq!(
+            row_count(world, &id).await,
+            usize::from(outcome == "committed"),
+            "{point:?}"
+        );
+        world.expect("committed", json!([insert("a", &new_id())])).await;
+        return_to_first_agent(world).await;
+    }
+}
+
 /// Work that outlasts the drain of the only agent is reported as aborted, although no agent is left to resolve it.
 pub async fn check_end_of_drain(world: &mut World) {
     for agent in world.agents.iter_mut().filter_map(Option::take) {
@@ -115,10 +137,10 @@ pub async fn check_end_of_drain(world: &mut World) {
     return_to_first_agent(world).await;
     let id = new_id();
     let hold = world.peer.hold.write().await;
-    // Only the second finds out through its database.
+    // Those with a branch find out through their databases.
     let running = [
         json!([{ "note": id }]),
-        json!([read_gtid(), insert("a", &id), { "note": id }]),
+        json!([insert("a", &id), { "note": id }]),
         json!([insert("b", &id), { "note": id }]),
     ];
     let running = running.map(|ops| tokio::spawn(run(world, ops)));

@@ -8,9 +8,10 @@ use synod_processes::eventually;
 use synod_processes::process::Signal;
 
 use crate::tap::Point;
-use crate::{Adapter, Engine, World, commits, outages, round_trips, safety};
+use crate::world::HeldTransaction;
+use crate::{Adapter, Engine, World, outages, round_trips, safety};
 
-pub const RULE_COUNT: u32 = 20;
+pub const RULE_COUNT: u32 = 19;
 
 pub(crate) fn insert(database: &str, id: &str) -> Value {
     json!({ "sql": format!("INSERT INTO ledger VALUES ('{id}')"), "database": database })
@@ -18,11 +19,6 @@ pub(crate) fn insert(database: &str, id: &str) -> Value {
 
 pub(crate) fn count(id: u32) -> Value {
     json!({ "sql": format!("UPDATE counters SET count = count + 1 WHERE id = {id}"), "database": "a" })
-}
-
-/// Makes a transaction commit in two phases, even if it has only one branch.
-pub(crate) fn read_gtid() -> Value {
-    json!({ "gtid": true })
 }
 
 /// Runs every case, and checks the limits on round trips that Synod's own integrations keep.
@@ -48,6 +44,7 @@ pub fn cases(world: &World) -> Vec<(String, LocalBoxFuture<'_, ()>)> {
         case("conflicts", conflicts_are_retried_or_explained(world)),
         case("messages", messages_steps_and_locks_work(world)),
         case("barrier", barrier_orders_the_phases(world)),
+        case("release", connections_do_not_wait_for_the_outcome(world)),
         case("pool", small_pool_meets_every_deadline(world)),
     ]);
     cases
@@ -153,10 +150,7 @@ pub async fn check_rule(world: &World, rule: u32) {
             ] {
                 world.taps[0].cut_at(point);
                 world
-                    .expect(
-                        outcome,
-                        json!([read_gtid(), insert("a", &format!("{id}{outcome}"))]),
-                    )
+                    .expect(outcome, json!([insert("a", &format!("{id}{outcome}"))]))
                     .await;
             }
             expect_rows([1, 0]).await;
@@ -206,8 +200,7 @@ pub async fn check_rule(world: &World, rule: u32) {
         }
         17 => outages::check_failed_scripts(world).await,
         18 => outages::check_statuses(world).await,
-        19 => commits::check_phase_two(world).await,
-        20 => commits::check_one_phase(world).await,
+        19 => outages::check_reply_numbers(world).await,
         _ => safety::check_rule(world, rule).await,
     }
 }
@@ -301,19 +294,10 @@ async fn misuse_fails_loudly(world: &World) {
         misuses.push(ignored("SELECT 1 / 0"));
     } else if world.adapter.engine == Engine::MariaDb {
         let unchecked = ignored("SET unique_checks = 0, foreign_key_checks = 0");
-        for ops in [
-            json!([count(0), unchecked]),
-            json!([read_gtid(), count(0), unchecked]),
-        ] {
-            let message = world.expect("aborted", ops).await;
-            assert!(message.contains("silently undo"), "{message}");
-        }
+        let message = world.expect("aborted", json!([count(0), unchecked])).await;
+        assert!(message.contains("silently undo"), "{message}");
     }
-    // With its last write on `a`, a transaction commits in one phase.
-    let cases = misuses
-        .iter()
-        .flat_map(|misuse| [(misuse, "a", [3, 0]), (misuse, "b", [2, 1])]);
-    for (number, (misuse, last_database, counts)) in cases.enumerate() {
+    for (number, misuse) in misuses.iter().enumerate() {
         let [prefix, first, second] = ["", "-1", "-2"].map(|suffix| format!("misuse-{number}{suffix}"));
         let later = ignored(&format!("INSERT INTO ledger VALUES ('{second}')"));
         let ops = json!([
@@ -321,11 +305,11 @@ async fn misuse_fails_loudly(world: &World) {
             misuse,
             later,
             ignored("COMMIT"),
-            insert(last_database, &prefix)
+            insert("b", &prefix)
         ]);
         let response = world.initiate(0, &json!({ "ops": ops, "max_attempts": 1 })).await;
         let expected = if response["outcome"] == "committed" {
-            counts
+            [2, 1]
         } else {
             [0, 0]
         };
@@ -468,6 +452,28 @@ async fn barrier_orders_the_phases(world: &World) {
         world.ledgers("barrier-").await[0],
         ["barrier-1-confirm", "barrier-1-try"]
     );
+}
+
+/// More transactions than the pool has connections can wait for their outcomes, and none of them commits early.
+async fn connections_do_not_wait_for_the_outcome(world: &World) {
+    let mut waiting = Vec::new();
+    for _ in 0..3 {
+        let body = |id: &str| json!({ "ops": [insert("a", id)] });
+        waiting.push(world.run_until(Point::Request("end"), body).await);
+    }
+    for transaction in &waiting {
+        let select = format!("SELECT id FROM ledger WHERE id = '{}'", transaction.id);
+        assert_eq!(world.query("a", &select).await, [""; 0]);
+    }
+    let mut ids = Vec::new();
+    for HeldTransaction { id, held, running } in waiting {
+        held.send(()).unwrap();
+        assert_eq!(running.await.unwrap()["outcome"], "committed");
+        ids.push(id);
+    }
+    for id in ids {
+        assert_eq!(safety::row_count(world, &id).await, 1);
+    }
 }
 
 async fn small_pool_meets_every_deadline(world: &World) {

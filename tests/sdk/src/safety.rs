@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use synod_processes::eventually;
 
 use crate::World;
-use crate::rules::{insert, read_gtid, return_to_first_agent};
+use crate::rules::{insert, return_to_first_agent};
 use crate::tap::Point;
 use crate::world::HeldTransaction;
 
@@ -268,7 +268,7 @@ async fn unmarked_route_rejects_a_transaction(world: &World) {
 }
 
 async fn interrupted_commit_is_not_reported_as_aborted(world: &World) {
-    let body = |id: &str| json!({ "ops": [read_gtid(), insert("a", id)] });
+    let body = |id: &str| json!({ "ops": [insert("a", id)] });
     let HeldTransaction { id, held, running } = world.run_until(Point::Reply("end"), body).await;
     let interrupted = world.post(0, "interrupt", &json!({})).await;
     assert_eq!(interrupted["outcome"], "committed", "{interrupted}");
@@ -291,7 +291,7 @@ async fn commit_in_doubt_is_resolved_or_reported(world: &World) {
         tap.reply_at(Point::Reply("end"), error_reply("in_doubt", 500));
         let kind = if can_resolve { "in_doubt" } else { "failed" };
         tap.reply_at(Point::Request("resolve"), error_reply(kind, 500));
-        let body = json!({ "ops": [{ "note": id }, read_gtid(), insert("a", &id)], "max_attempts": 5 });
+        let body = json!({ "ops": [{ "note": id }, insert("a", &id)], "max_attempts": 5 });
         let response = world.initiate(0, &body).await;
         match can_resolve {
             true => assert_eq!(response["outcome"], "committed", "{response}"),
@@ -309,13 +309,13 @@ async fn result_says_whether_writes_are_visible(world: &World) {
             Point::Reply("end"),
             json!({ "visible": is_visible, "ran_step": false }),
         );
-        let response = run(world, json!([read_gtid(), insert("a", &new_id())])).await;
+        let response = run(world, json!([insert("a", &new_id())])).await;
         assert_eq!(response["outcome"], "committed", "{response}");
         assert_eq!(response["visible"], is_visible, "{response}");
     }
 
     let id = new_id();
-    let response = run(world, json!([read_gtid(), insert("a", &id)])).await;
+    let response = run(world, json!([insert("a", &id)])).await;
     let rows = world
         .query("a", &format!("SELECT id FROM ledger WHERE id = '{id}'"))
         .await;

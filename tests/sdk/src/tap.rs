@@ -1,14 +1,16 @@
-//! A proxy between an adapter and its agent, which can stop at a point of the protocol, or replace a reply.
+//! A proxy between an adapter and its agent, which can stop at a point of the protocol, or replace a reply. It checks
+//! all traffic against the protocol's schema.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use serde_json::Value;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::oneshot;
 
+use crate::schema;
 use crate::wire::Wire;
 
 /// A line that is about to be forwarded.
@@ -23,21 +25,17 @@ pub(crate) type Held = oneshot::Sender<()>;
 
 type Breakpoint = (Point, oneshot::Sender<Held>);
 
-#[derive(Clone, Debug)]
-pub(crate) struct Exchange {
-    pub(crate) request: Value,
-    pub(crate) reply: Value,
-}
-
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tap {
     breakpoint: Arc<Mutex<Option<Breakpoint>>>,
     replacements: Arc<Mutex<Vec<(Point, Value)>>>,
     scripts: Arc<Mutex<Option<Value>>>,
     version: Arc<Mutex<Option<u32>>>,
-    latest_scope: Arc<Mutex<Vec<Exchange>>>,
+    latest_scope: Arc<Mutex<Vec<Value>>>,
     /// The values of `timeout_ms` in the requests `subscribe` and `barrier`.
     handler_timeouts: Arc<Mutex<BTreeSet<u64>>>,
+    /// The first violation of the schema.
+    violation: Arc<OnceLock<String>>,
 }
 
 impl Tap {
@@ -64,7 +62,8 @@ impl Tap {
         drop(self.stop_at(point));
     }
 
-    /// Sends `reply` to the next connection that reaches this point. At a request, the agent does not receive it.
+    /// Sends `reply` to the next connection that reaches this point. At a request, the agent does not receive it. The reply
+    /// gets the request's `seq`, unless it has one.
     pub(crate) fn reply_at(&self, point: Point, reply: Value) {
         self.replacements.lock().unwrap().push((point, reply));
     }
@@ -79,13 +78,17 @@ impl Tap {
         *self.version.lock().unwrap() = Some(version);
     }
 
-    /// Returns what the agent has received and replied since the latest `begin`, including that.
-    pub(crate) fn latest_scope(&self) -> Vec<Exchange> {
+    /// Returns the requests that the agent has served since the latest `begin`, including that.
+    pub(crate) fn latest_scope(&self) -> Vec<Value> {
         self.latest_scope.lock().unwrap().clone()
     }
 
     pub(crate) fn handler_timeouts(&self) -> BTreeSet<u64> {
         self.handler_timeouts.lock().unwrap().clone()
+    }
+
+    pub(crate) fn violation(&self) -> Option<&String> {
+        self.violation.get()
     }
 
     pub(crate) fn disarm(&self) {
@@ -105,6 +108,7 @@ impl Tap {
                 // The agent has closed the connection, possibly after a last reply.
                 () = agent.interrupted() => return app.write(&agent.read().await?.to_string()).await,
             };
+            self.note_violation(schema::check_request(&request));
             if request["op"] == "hello"
                 && let Some(version) = *self.version.lock().unwrap()
             {
@@ -120,34 +124,38 @@ impl Tap {
             let is_request = |point| !is_worker && matches!(point, Point::Request(op) if request["op"] == op);
             let is_reply = |point| !is_worker && matches!(point, Point::Reply(op) if request["op"] == op);
             self.pass(is_request).await?;
-            if let Some(reply) = self.take_replacement(is_request) {
+            if let Some(reply) = self.take_replacement(&request, is_request) {
                 app.write(&reply.to_string()).await?;
                 continue;
             }
             let mut reply = tokio::select! {
                 biased;
-                reply = agent.request(&request) => reply?,
+                reply = agent.exchange(&request) => reply?,
                 () = app.interrupted() => return Ok(()),
             };
+            self.note_violation(schema::check_reply(&request, &reply));
             if !is_worker && request["op"] != "hello" {
-                self.record(&request, &reply);
+                self.record(&request);
                 self.edit_scripts(&mut reply);
             }
             self.pass(is_reply).await?;
-            let reply = self.take_replacement(is_reply).unwrap_or(reply);
+            let reply = self.take_replacement(&request, is_reply).unwrap_or(reply);
             app.write(&reply.to_string()).await?;
         }
     }
 
-    fn record(&self, request: &Value, reply: &Value) {
-        let mut exchanges = self.latest_scope.lock().unwrap();
-        if request["op"] == "begin" {
-            exchanges.clear();
+    fn note_violation(&self, checked: Result<(), String>) {
+        if let Err(violation) = checked {
+            _ = self.violation.set(violation);
         }
-        exchanges.push(Exchange {
-            request: request.clone(),
-            reply: reply.clone(),
-        });
+    }
+
+    fn record(&self, request: &Value) {
+        let mut requests = self.latest_scope.lock().unwrap();
+        if request["op"] == "begin" {
+            requests.clear();
+        }
+        requests.push(request.clone());
     }
 
     fn edit_scripts(&self, reply: &mut Value) {
@@ -163,10 +171,14 @@ impl Tap {
         }
     }
 
-    fn take_replacement(&self, is_here: impl Fn(Point) -> bool) -> Option<Value> {
+    fn take_replacement(&self, request: &Value, is_here: impl Fn(Point) -> bool) -> Option<Value> {
         let mut replacements = self.replacements.lock().unwrap();
         let index = replacements.iter().position(|(point, _)| is_here(*point))?;
-        Some(replacements.remove(index).1)
+        let (_, mut reply) = replacements.remove(index);
+        if reply["seq"].is_null() {
+            reply["seq"] = request["seq"].clone();
+        }
+        Some(reply)
     }
 
     async fn pass(&self, is_here: impl Fn(Point) -> bool) -> io::Result<()> {

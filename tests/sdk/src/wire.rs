@@ -7,38 +7,69 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 
+/// The version of the protocol that the harness implements.
+pub const VERSION: u32 = 2;
+
 #[derive(Debug)]
-pub struct Wire(BufReader<UnixStream>);
+pub struct Wire {
+    stream: BufReader<UnixStream>,
+    request_count: u64,
+}
 
 impl Wire {
     pub fn new(stream: UnixStream) -> Self {
-        Self(BufReader::new(stream))
+        Self {
+            stream: BufReader::new(stream),
+            request_count: 0,
+        }
     }
 
     pub async fn connect(path: &Path) -> io::Result<Self> {
         let mut wire = Self::new(UnixStream::connect(path).await?);
-        wire.request(&json!({ "op": "hello", "version": 1 })).await?;
+        wire.request(&json!({ "op": "hello", "version": VERSION }))
+            .await?;
         Ok(wire)
     }
 
+    /// Numbers a request, and returns its reply without the number. Fails if the reply has another one.
     pub async fn request(&mut self, request: &Value) -> io::Result<Value> {
+        let request = self.numbered(request);
+        let mut reply = self.exchange(&request).await?;
+        if reply["seq"] != request["seq"] {
+            self.stream.shutdown().await?;
+            return Err(io::Error::other(format!("{reply} is not the reply to {request}")));
+        }
+        reply.as_object_mut().expect("it has a field").remove("seq");
+        Ok(reply)
+    }
+
+    /// Gives a request the connection's next number.
+    pub fn numbered(&mut self, request: &Value) -> Value {
+        self.request_count += 1;
+        let mut request = request.clone();
+        request["seq"] = self.request_count.into();
+        request
+    }
+
+    /// Sends a request as it is, and returns the next line.
+    pub async fn exchange(&mut self, request: &Value) -> io::Result<Value> {
         // An agent that has shut down may have sent its reply in advance.
         _ = self.write(&request.to_string()).await;
         self.read().await
     }
 
     pub async fn write(&mut self, line: &str) -> io::Result<()> {
-        self.0.write_all(format!("{line}\n").as_bytes()).await
+        self.stream.write_all(format!("{line}\n").as_bytes()).await
     }
 
     pub async fn read(&mut self) -> io::Result<Value> {
         let mut line = String::new();
-        self.0.read_line(&mut line).await?;
+        self.stream.read_line(&mut line).await?;
         Ok(serde_json::from_str(&line)?)
     }
 
     /// Returns when the other side has closed the connection or sent something.
     pub(crate) async fn interrupted(&mut self) {
-        _ = self.0.fill_buf().await;
+        _ = self.stream.fill_buf().await;
     }
 }

@@ -196,6 +196,19 @@ impl World {
         self.agents[index].insert(agent).line("listening").await;
     }
 
+    /// Restarts the first agent, with a proxy between it and its database `a`.
+    pub async fn proxy_first_agent(&mut self) -> Proxy {
+        let proxy = Proxy::to(&self.login_url(0, "a")).await;
+        let url = match self.adapter.engine {
+            Engine::Postgres => proxy.url.clone(),
+            _ => format!("{}?ssl-mode=disabled", proxy.url),
+        };
+        self.agents[0].take().unwrap().kill().await;
+        self.start_agent_with(0, &[("SYNOD_DATABASES__A__URL", &url)])
+            .await;
+        proxy
+    }
+
     pub async fn start_apps(&mut self) {
         self.spawn_app(0);
         self.start_app(1).await;
@@ -331,6 +344,13 @@ impl World {
         both
     }
 
+    /// Panics if a line between an adapter and its agent has violated the protocol's schema.
+    fn check_traffic(&self) {
+        if let Some(violation) = self.taps.iter().find_map(Tap::violation) {
+            panic!("{violation}");
+        }
+    }
+
     /// Prints the end of each adapter's and agent's log to stderr.
     pub fn print_logs(&self) {
         for process in self.apps.iter().chain(&self.agents).flatten() {
@@ -345,6 +365,8 @@ impl Drop for World {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.print_logs();
+        } else {
+            self.check_traffic();
         }
     }
 }

@@ -218,11 +218,11 @@ async fn tls_connection_is_closed_before_the_expiry_but_not_within_a_scope() {
         .unwrap();
     let connector = synod::tls::Tls::from_dir(files).unwrap().connector();
     let mut io = BufReader::new(connector.open(url.trim_start_matches("tls://")).await.unwrap());
-    let barrier = json!({ "op": "barrier", "id": id, "phase": "try", "input": "1" });
+    let barrier = json!({ "seq": 2, "op": "barrier", "id": id, "phase": "try", "input": "1" });
     for (request, pause) in [
-        (json!({ "op": "hello", "version": 1 }), Duration::ZERO),
+        (json!({ "seq": 1, "op": "hello", "version": 2 }), Duration::ZERO),
         (barrier, LIFETIME / 2),
-        (json!({ "op": "end" }), Duration::ZERO),
+        (json!({ "seq": 3, "op": "end" }), Duration::ZERO),
     ] {
         io.write_all(format!("{request}\n").as_bytes()).await.unwrap();
         assert_ne!(io.read_line(&mut String::new()).await.unwrap(), 0, "{request}");

@@ -2,6 +2,7 @@
 
 mod credentials;
 mod dev;
+mod durability;
 mod history;
 mod logins;
 mod operation;
@@ -16,7 +17,7 @@ use synod_sdk_tests::faults::{self, Party};
 use synod_sdk_tests::{Adapter, Engine, World, outages, round_trips, rules};
 
 /// The ways in which `sdk_adapter` can be broken, each with the rule that it violates.
-const DEFECTS: [(u32, &str); 38] = [
+const DEFECTS: [(u32, &str); 33] = [
     (1, "flushes-elsewhere"),
     (1, "takes-another-result"),
     (1, "omits-branch"),
@@ -49,12 +50,7 @@ const DEFECTS: [(u32, &str); 38] = [
     (17, "hides-enlisting"),
     (18, "invites-proxy"),
     (18, "trusts-lost-calls"),
-    (19, "holds-connections"),
-    (19, "reports-failed-phase-two"),
-    (20, "forgets-gtid-was-read"),
-    (20, "keeps-gtid"),
-    (20, "trusts-failed-commit"),
-    (20, "ignores-receipt"),
+    (19, "ignores-reply-number"),
 ];
 
 fn adapter(engine: Engine) -> Adapter {
@@ -110,11 +106,8 @@ async fn t24_agent_can_fail_at_each_point() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL and MariaDB"]
-async fn t24_commit_by_the_application_survives_faults_on_mysql() {
-    let mut world = World::start(adapter(mysql())).await;
-    for party in [Party::Application, Party::Agent, Party::Database] {
-        faults::check_each_commit_point(&mut world, party).await;
-    }
+async fn t24_agent_can_fail_at_each_point_on_mysql() {
+    faults::check_each_point(&mut World::start(adapter(mysql())).await, Party::Agent).await;
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use synod_processes::eventually;
 use synod_sdk_tests::sql::{Sql, join_script};
 use synod_sdk_tests::wire::Wire;
-use synod_sdk_tests::{Engine, World};
+use synod_sdk_tests::{Engine, World, schema};
 use tokio::net::UnixStream;
 
 use crate::adapter;
@@ -45,6 +45,9 @@ async fn check_vectors(world: &World) {
                 matches(&exchange["receive"], &reply),
                 "{name}: {request} got {reply}"
             );
+            if exchange["send"]["seq"].is_u64() {
+                schema::check_reply(&exchange["send"], &reply).unwrap();
+            }
             for (field, value) in reply.as_object().unwrap() {
                 previous[field] = value.clone();
             }
@@ -62,11 +65,15 @@ async fn enlist(world: &World, url: &str, id: &str) -> (Wire, Sql, String) {
 
 /// Like [`enlist`], in the scope that the request `opening` opens.
 async fn enlist_in(world: &World, opening: Value, url: &str, id: &str) -> (Wire, Sql, String) {
-    let (mut wire, mut sql) = (
-        Wire::connect(&world.socket(0)).await.unwrap(),
-        Sql::connect(url).await.unwrap(),
-    );
+    let mut wire = Wire::connect(&world.socket(0)).await.unwrap();
     wire.request(&opening).await.unwrap();
+    let (sql, end) = insert_in_branch(&mut wire, url, id).await;
+    (wire, sql, end)
+}
+
+/// Like [`enlist`], in an open scope.
+async fn insert_in_branch(wire: &mut Wire, url: &str, id: &str) -> (Sql, String) {
+    let mut sql = Sql::connect(url).await.unwrap();
     let scripts = wire
         .request(&json!({ "op": "branch", "database": "a" }))
         .await
@@ -78,7 +85,7 @@ async fn enlist_in(world: &World, opening: Value, url: &str, id: &str) -> (Wire,
     ))
     .await
     .unwrap();
-    (wire, sql, script("end"))
+    (sql, script("end"))
 }
 
 /// An SDK rolls back at the deadline, and when it gives up a request to its agent. If the agent terminated the
@@ -173,63 +180,123 @@ async fn t24_agent_believes_no_client() {
     }
 }
 
-/// Returns the reply to `one_phase` for a branch that has inserted this id, and its joined script.
-async fn ask_for_one_phase(world: &World, deadline_ms: u64, id: &str) -> (Wire, Sql, Value, String) {
-    // On a busy machine, the agent may report the transaction as running first.
-    eventually("the agent allows a one-phase commit", async || {
-        let begin = json!({ "op": "begin", "deadline_ms": deadline_ms });
-        let (mut wire, sql, _) = enlist_in(world, begin, &world.login_url(0, "a"), id).await;
+#[test]
+fn t24_schema_rejects_what_the_protocol_does_not_have() {
+    let request = json!({ "seq": 2, "op": "lock", "name": "stock" });
+    schema::check_request(&request).unwrap();
+    schema::check_reply(&request, &json!({ "seq": 2, "token": "7" })).unwrap();
+    for wrong in [
+        json!({ "op": "lock", "name": "stock" }),
+        json!({ "seq": 2, "op": "lock" }),
+        json!({ "seq": 2, "op": "begin", "deadline": 5 }),
+        json!({ "seq": 2, "op": "finish" }),
+    ] {
+        schema::check_request(&wrong).expect_err(&wrong.to_string());
+    }
+    for wrong in [
+        json!({ "seq": 1, "token": "7" }),
+        json!({ "seq": 2, "token": 7 }),
+        json!({ "seq": 2, "visible": true }),
+    ] {
+        schema::check_reply(&request, &wrong).expect_err(&wrong.to_string());
+    }
+}
+
+/// A callee's scope used to end at its deadline, with a reply to an `end` that the application had not sent.
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn t24_request_that_waits_until_the_deadline_gets_one_reply() {
+    let mut world = World::without_apps(adapter(Engine::Postgres)).await;
+    let proxy = world.proxy_first_agent().await;
+    proxy.stall(|_| true);
+    let connect = async |agent| Wire::connect(&world.socket(agent)).await.unwrap();
+    eventually(
+        "the agent offers no scripts for the stalled database",
+        async || {
+            let opening = connect(0).await.request(&json!({ "op": "begin" })).await.unwrap();
+            opening["branches"]["a"].is_null().then_some(())
+        },
+    )
+    .await;
+
+    let check = async |is_callee: bool| {
+        let mut opening = json!({ "op": "begin", "deadline_ms": 3000 });
+        let mut caller = connect(1).await;
+        let mut wire = connect(0).await;
+        if is_callee {
+            caller.request(&opening).await.unwrap();
+            let call = json!({ "op": "call", "method": "POST", "target": "http://stock/" });
+            let call = caller.request(&call).await.unwrap();
+            opening = json!({ "op": "join", "method": "POST", "headers": call["headers"] });
+        }
+        let reply = wire.request(&opening).await.unwrap();
+        assert!(reply["gtid"].is_string(), "{reply}");
+
         let reply = wire
-            .request(&json!({ "op": "one_phase", "branches": {} }))
+            .request(&json!({ "op": "branch", "database": "a" }))
             .await
             .unwrap();
-        let script = join_script(&reply, reply.get("end")?, false);
-        Some((wire, sql, reply, script))
-    })
-    .await
+        assert!(
+            reply["error"].is_string() && reply["ran_step"].is_null(),
+            "{reply}"
+        );
+        let reply = wire
+            .request(&json!({ "op": "end", "error": { "message": "no branch" } }))
+            .await
+            .unwrap();
+        assert!(
+            reply["error"].is_string() && reply["ran_step"] == false,
+            "{reply}"
+        );
+        let reply = wire.request(&json!({ "op": "begin" })).await.unwrap();
+        assert!(reply["gtid"].is_string(), "{reply}");
+    };
+    // The request's timer races with the scope's, so there are several callees.
+    futures::future::join_all((0..10).map(|index| check(index > 0))).await;
 }
 
 #[tokio::test]
 #[ignore = "harness"]
-async fn t15_agent_enforces_the_deadline_of_a_one_phase_commit_and_needs_no_coordinator() {
+async fn t15_log_decides_a_transaction_with_one_branch() {
     let mut world = World::without_apps(adapter(Engine::Postgres)).await;
-    let (mut wire, mut sql, _, script) = ask_for_one_phase(&world, 4000, "paused").await;
-    // This waits for the row's lock.
-    world.query("a", "INSERT INTO ledger VALUES ('paused')").await;
-    sql.run(&script).await.unwrap_err();
-    let reply = wire.request(&json!({ "op": "finish" })).await.unwrap();
-    assert_eq!(reply["reason"], "deadline", "{reply}");
+    let url = world.login_url(0, "a");
+    for outcome in ["committed", "aborted"] {
+        let mut wire = Wire::connect(&world.socket(0)).await.unwrap();
+        let opening = wire.request(&json!({ "op": "begin" })).await.unwrap();
+        let (mut sql, script) = insert_in_branch(&mut wire, &url, outcome).await;
+        sql.run(&script).await.unwrap();
+        let gtid = opening["gtid"].as_str().unwrap();
+        if outcome == "aborted" {
+            let mut other = Wire::connect(&world.socket(1)).await.unwrap();
+            other
+                .request(&json!({ "op": "resolve", "gtid": gtid }))
+                .await
+                .unwrap();
+        }
+        let reply = wire.request(&json!({ "op": "end" })).await.unwrap();
+        assert_eq!(reply["error"].is_null(), outcome == "committed", "{reply}");
+        assert_eq!(
+            world.cluster.cli(&["txn", "get", gtid]).await.1["status"],
+            outcome
+        );
+    }
+    assert_eq!(world.ledgers("").await[0], ["committed"]);
 
     for replica in 1..=3 {
         world.cluster.kill(replica).await;
     }
-    eventually("the agent rejects calls", async || {
-        let mut wire = Wire::connect(&world.socket(0)).await.unwrap();
-        wire.request(&json!({ "op": "begin" })).await.unwrap();
-        let call = json!({ "op": "call", "method": "POST", "target": "http://stock/" });
-        (wire.request(&call).await.unwrap()["error"] == "retry").then_some(())
-    })
+    eventually(
+        "the agent rejects transactions before they lock a row",
+        async || {
+            let mut wire = Wire::connect(&world.socket(0)).await.unwrap();
+            let reply = wire.request(&json!({ "op": "begin" })).await.unwrap();
+            (reply["error"] == "retry").then_some(())
+        },
+    )
     .await;
-    let (_wire, mut sql, reply, script) = ask_for_one_phase(&world, 30_000, "alone").await;
-    sql.run(&script).await.unwrap();
-    let mut other = Wire::connect(&world.socket(1)).await.unwrap();
-    let resolved = other
-        .request(&json!({ "op": "resolve", "gtid": reply["id"] }))
-        .await
-        .unwrap();
-    assert_eq!(resolved["outcome"], "committed", "{resolved}");
-
-    // A branch that needs two phases does not wait for the coordinator with its rows locked.
-    let (mut wire, mut sql, script) = enlist(&world, &world.login_url(0, "a"), "prepared").await;
-    sql.run(&script).await.unwrap();
-    assert_eq!(
-        wire.request(&json!({ "op": "end" })).await.unwrap()["error"],
-        "retry"
-    );
-    assert_eq!(world.ledgers("").await[0], ["alone", "paused"]);
 }
 
-/// With a binary log, a crash leaves a one-phase commit in this state; see `findings`.
+/// With a binary log, a crash leaves a handler's `XA COMMIT … ONE PHASE` in this state; see `findings`.
 #[tokio::test]
 #[ignore = "needs PostgreSQL and MariaDB"]
 async fn t24_agent_commits_a_handler_that_mariadb_has_left_prepared() {

@@ -17,7 +17,7 @@ use synod_simulator::run::{RunSpec, resource, simulate_with};
 use synod_simulator::script::{TestSession, branch, commit, gtid, named, started};
 use synod_simulator::trace::TraceDetail;
 use synod_simulator::workloads::WorkloadSizes;
-use synod_simulator::workloads::bank::{BankWorkload, REQUIRED_OF_ONE_PHASE};
+use synod_simulator::workloads::bank::BankWorkload;
 use synod_simulator::world::{World, WorldSetup};
 
 /// Runs only the bank workload for 20 s per seed, and returns its coverage counters.
@@ -32,12 +32,8 @@ fn run_seeds(seed_count: u64, adapt: impl Fn(&mut RunSpec)) -> BTreeMap<&'static
         spec.sizes = WorkloadSizes::draw(seed);
         spec.limits.max_outcomes = Limits::default().max_outcomes;
         spec.setup.client_network.loss_ppm = 0;
-        spec.sizes.has_one_phase = false;
         adapt(&mut spec);
-        let mut bank = BankWorkload::new(seed, spec.sizes.bank);
-        if spec.sizes.has_one_phase {
-            bank.enable_one_phase();
-        }
+        let bank = BankWorkload::new(seed, spec.sizes.bank);
         let history = bank.history();
         let (result, _world) = simulate_with(&spec, vec![Box::new(bank)]);
         result.unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
@@ -85,18 +81,6 @@ fn transfers_commit_without_faults() {
     let counts = run_seeds(6, |_| {});
     assert!(counts["committed"] > 60, "{counts:?}");
     for what in ["vote: read-only", "call discarded", "commit rejected locally"] {
-        assert!(counts.contains_key(what), "{what}: {counts:?}");
-    }
-}
-
-#[test]
-fn t15_one_phase_commits_stay_out_of_the_log_and_resolve_exactly() {
-    let counts = run_seeds(4, |spec| {
-        spec.sizes.has_one_phase = true;
-        spec.setup.client_network.loss_ppm = 30_000;
-        inject_every(spec, 1_300_000, |_, service| Fault::CrashActor(service));
-    });
-    for what in REQUIRED_OF_ONE_PHASE {
         assert!(counts.contains_key(what), "{what}: {counts:?}");
     }
 }

@@ -14,27 +14,21 @@ use crate::service::AuditInfoArgs;
 use location::Location;
 use serde_json::json;
 use std::collections::BTreeMap;
+use synod::ClusterId;
 use synod::resource::{Database, DatabaseName};
-use synod::resource::{
-    InDoubtBranch, OnePhaseOutcome, Outcome, ResourceError, ResourceIdentity, ResourceManager,
-};
+use synod::resource::{InDoubtBranch, Outcome, ResourceError, ResourceIdentity, ResourceManager};
 use synod::stores::redb::RedbFile;
 use synod::stores::{Identify, Provenance, Rebind};
-use synod::{ClusterId, OnePhaseId};
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum DatabaseSubcommand {
-    /// List the database's prepared branches. Decides nothing, and does not contact the coordinator.
+    /// List the database's prepared branches. Changes nothing, and does not contact the coordinator.
     InDoubt(InDoubtArgs),
     /// Finish the database's prepared branches with the coordinator's outcomes. Run this before a migration.
     ///
     /// Exits with 0 once the branches that were prepared at its start are finished, or lists the remaining ones
     /// and exits with 1. Instances of the service may keep running.
     Recover(recover::RecoverArgs),
-    /// Settle a one-phase commit that is in doubt. It aborts unless it has committed.
-    ///
-    /// Exits with 7 if the outcome is no longer known. Does not contact the coordinator.
-    Resolve(ResolveArgs),
     /// Bind a stopped service's database to another coordinator cluster.
     Rebind(RebindArgs),
     /// Give a copy of a database its own identity, or declare a database that has moved to be the original.
@@ -56,14 +50,6 @@ pub(super) struct InDoubtArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
-}
-
-#[derive(Debug, clap::Args)]
-pub(super) struct ResolveArgs {
-    #[command(flatten)]
-    location: LocationArgs,
-    /// The id in the in-doubt error, as GTID@RESOURCE.
-    id: OnePhaseId,
 }
 
 #[derive(Debug, clap::Args)]
@@ -113,7 +99,6 @@ pub(super) fn run(subcommand: DatabaseSubcommand) -> Result<ExitKind, CliError> 
     match subcommand {
         DatabaseSubcommand::InDoubt(args) => block_on(in_doubt(&args)),
         DatabaseSubcommand::Recover(args) => block_on(recover::run(&args)),
-        DatabaseSubcommand::Resolve(args) => block_on(resolve(&args)),
         DatabaseSubcommand::Rebind(args) => block_on(rebind(&args)),
         DatabaseSubcommand::Identify(args) => block_on(identify(&args)),
         DatabaseSubcommand::SetOwner(args) => block_on(owner::run(args)),
@@ -144,24 +129,6 @@ async fn in_doubt(args: &InDoubtArgs) -> Result<ExitKind, CliError> {
         }
     };
     prepared.show(args.json)
-}
-
-async fn resolve(args: &ResolveArgs) -> Result<ExitKind, CliError> {
-    let outcome = match args.location.parse()?.open_for_recovery().await? {
-        Store::Postgres(store) => store.resolve_one_phase(args.id).await?,
-        Store::MySql(store) => store.resolve_one_phase(args.id).await?,
-        Store::Redb(store) => store.resolve_one_phase(args.id).await?,
-    };
-    let (text, exit) = match outcome {
-        OnePhaseOutcome::Committed => ("committed", ExitKind::Success),
-        OnePhaseOutcome::Aborted => ("aborted", ExitKind::Success),
-        OnePhaseOutcome::Unknown => (
-            "unknown, because its marker may have been pruned",
-            ExitKind::NoOutcome,
-        ),
-    };
-    output::print(&format!("{}: {text}\n", args.id))?;
-    Ok(exit)
 }
 
 async fn rebind(args: &RebindArgs) -> Result<ExitKind, CliError> {

@@ -35,8 +35,6 @@ pub(super) struct Attempts {
 pub(super) struct HistoryRow {
     gtid: Gtid,
     status: String,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    is_one_phase: bool,
     began_at_unix_ms: u64,
     decided_at_unix_ms: Option<u64>,
     duration_us: u64,
@@ -99,7 +97,7 @@ pub(super) fn list(
         let next = page.records.last().map(|last| Some(last.gtid));
         Ok((page.records, next))
     };
-    let listed = client::block_on(Listing::collect(count, after.map(Gtid::original), page))?;
+    let listed = client::block_on(Listing::collect(count, after, page))?;
     let now_unix_ms = now_unix_ms();
     let note = coverage.explain_search(filter, |time| time_and_age(now_unix_ms, time));
     let text = match listed.rows.is_empty() {
@@ -108,9 +106,7 @@ pub(super) fn list(
     };
     let rows: Vec<_> = listed.rows.iter().cloned().map(HistoryRow::from).collect();
     let found = json!({ "transactions": rows, "history_note": format!("the history is incomplete: {note}") });
-    listed.show(client_args.json, found, &text, |last| {
-        Some(last.display_gtid().to_string())
-    })
+    listed.show(client_args.json, found, &text, |last| Some(last.gtid.to_string()))
 }
 
 async fn query(query: HistoryQuery, client_args: &ClientArgs) -> Result<HistoryPage, CliError> {
@@ -132,13 +128,6 @@ impl Attempts {
                 ..Self::default()
             },
         }
-    }
-
-    /// Returns the record of this transaction's one-phase commit, if it has reported one.
-    pub(super) fn one_phase(&self, gtid: Gtid) -> Option<&HistoryRecord> {
-        self.records
-            .iter()
-            .find(|record| record.gtid == gtid && record.is_one_phase)
     }
 
     fn with_blockers(mut self, client_args: &ClientArgs) -> Self {
@@ -205,7 +194,7 @@ fn render_list(records: &[HistoryRecord], now_unix_ms: u64) -> String {
         let bottlenecks = record.bottlenecks().into_iter();
         let cause = record.cause.as_ref();
         vec![
-            record.display_gtid().to_string(),
+            record.gtid.to_string(),
             status(record),
             age(now_unix_ms, record.gtid.began_at().0),
             attempt(record),
@@ -254,7 +243,6 @@ fn render_attempt(record: &HistoryRecord, blockers: &BTreeMap<Gtid, String>, now
             "labels",
             Some(join(record.labels().iter().map(ToString::to_string))),
         ),
-        ("one-phase id", record.one_phase_id().map(|id| id.to_string())),
         ("root cause", root_cause(record)),
         ("cause", cause),
         (
@@ -305,7 +293,7 @@ fn render_attempt(record: &HistoryRecord, blockers: &BTreeMap<Gtid, String>, now
     let (number, took) = (attempt(record), precise_duration(record.duration_us));
     let heading = format!(
         "attempt {number}: {} {} after {took}\n",
-        record.display_gtid(),
+        record.gtid,
         status(record)
     );
     lines
@@ -329,11 +317,9 @@ fn span_cells(span: &TimelineSpan, total_us: u64) -> Vec<String> {
 }
 
 fn status(record: &HistoryRecord) -> String {
-    match record.outcome() {
-        Some(outcome) => outcome.to_string(),
-        None if record.is_one_phase => "unknown".to_owned(),
-        None => "undecided".to_owned(),
-    }
+    record
+        .outcome()
+        .map_or_else(|| "undecided".to_owned(), |outcome| outcome.to_string())
 }
 
 pub(super) fn root_cause(record: &HistoryRecord) -> Option<String> {
@@ -367,7 +353,6 @@ fn time_and_age(now_unix_ms: u64, time: UnixMillis) -> String {
 
 impl From<HistoryRecord> for HistoryRow {
     fn from(record: HistoryRecord) -> Self {
-        let gtid = record.display_gtid();
         let (status, total_us) = (status(&record), record.total_us());
         let root_cause = record.root_cause().cloned().map(Into::into);
         let lock_wait = |wait: LockWait| LockWaitRow {
@@ -390,9 +375,8 @@ impl From<HistoryRecord> for HistoryRow {
             omitted_span_count: report.timeline.omitted_count,
         });
         Self {
-            gtid,
+            gtid: record.gtid,
             status,
-            is_one_phase: record.is_one_phase,
             began_at_unix_ms: record.gtid.began_at().0,
             decided_at_unix_ms: record.is_decided.then_some(record.recorded_at.0),
             root_cause,
@@ -453,7 +437,6 @@ mod tests {
             cause: Some(AbortCause::new(AbortKind::Operator, "ada:\tstuck")),
             cause_database: None,
             is_decided: true,
-            is_one_phase: false,
             branch_count: 0,
             lock_waits: Vec::new(),
             recorded_at: UnixMillis(67_000),

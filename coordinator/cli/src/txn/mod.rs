@@ -16,9 +16,9 @@ use history::Attempts;
 use serde::Serialize;
 use serde_json::json;
 use std::fmt;
-use synod_console::story::{Story, UNLOGGED_COMMIT, is_branch_of_steps};
-use synod_proto::history::{HistoryFilter, HistoryRecord, Label};
-use synod_proto::ids::{CallId, DECIDED_BY_DATABASE, ExecutionId, Gtid};
+use synod_console::story::{Story, is_branch_of_steps};
+use synod_proto::history::{HistoryFilter, Label};
+use synod_proto::ids::{CallId, ExecutionId, Gtid};
 use synod_proto::session::{
     AbortCause, BranchStatus, CompletionStatus, Decision, Outcome, TransactionStatus, TransactionSummary,
 };
@@ -32,7 +32,6 @@ pub(super) enum TxnSubcommand {
     /// Exits with 7 if it is undecided or has expired.
     Get {
         /// The global transaction id.
-        #[arg(value_parser = Gtid::parse_any)]
         gtid: Gtid,
         #[command(flatten)]
         sources: SourceArgs,
@@ -71,7 +70,6 @@ pub(super) enum TxnSubcommand {
     #[command(group = clap::ArgGroup::new("action").required(true).args(["abort", "commit", "settle"]))]
     Resolve {
         /// The global transaction id.
-        #[arg(value_parser = Gtid::parse_any)]
         gtid: Gtid,
         /// Propose an abort. A committed transaction stays committed.
         #[arg(long)]
@@ -236,61 +234,32 @@ pub(super) fn run(subcommand: TxnSubcommand) -> Result<ExitKind, CliError> {
     }
 }
 
-fn get(requested: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Result<ExitKind, CliError> {
-    let gtid = requested.original();
-    let mut status: TransactionStatus =
+fn get(gtid: Gtid, sources: &SourceArgs, client_args: &ClientArgs) -> Result<ExitKind, CliError> {
+    let status: TransactionStatus =
         client::block_on(client::call_leader(&client_args.endpoints, async |client| {
             let request = v1::OutcomeRequest { gtid: gtid.into() };
             client.coordinator.outcome(request).await
         }))?
         .try_into()
         .map_err(unreadable)?;
-    let mut outcome = match &status {
+    let outcome = match &status {
         TransactionStatus::Committed { .. } => Some(Outcome::Committed),
         TransactionStatus::Aborted(_) => Some(Outcome::Aborted),
         TransactionStatus::Undecided | TransactionStatus::Expired => None,
     };
-    // Print a logged commit first, because the history may have to wait for a leader.
-    let is_logged_commit = outcome == Some(Outcome::Committed) && !requested.is_one_phase();
-    if is_logged_commit && !client_args.json {
-        print(&format!("{gtid}: committed\n"))?;
+    let mut transaction = transaction(gtid, status.clone(), None);
+    // Print the outcome first, because the history may have to wait for a leader.
+    if !client_args.json {
+        print(&format!("{gtid}: {}\n", transaction.status))?;
     }
     let mut attempts = Attempts::of(gtid, outcome, client_args);
-    // The log may call a one-phase commit undecided or aborted (T15).
-    let one_phase = attempts.one_phase(gtid).filter(|_| !is_logged_commit);
-    let is_one_phase = requested.is_one_phase() || one_phase.is_some();
-    if is_one_phase {
-        let Some(record) = one_phase.filter(|record| record.is_decided) else {
-            return Err(match one_phase.and_then(HistoryRecord::one_phase_id) {
-                Some(id) => decided_by_database(ExitKind::NoOutcome, id),
-                None => decided_by_database(ExitKind::NoOutcome, requested),
-            });
-        };
-        outcome = record.outcome();
-        status = match &record.cause {
-            Some(cause) => TransactionStatus::Aborted(cause.clone()),
-            None => TransactionStatus::Committed {
-                branches: Vec::new(),
-                read_only_count: 0,
-            },
-        };
-    }
     let record = attempts.records.iter().find(|record| record.gtid == gtid);
     let story = client::block_on(async {
         let sources = sources.open(&client_args.endpoints)?;
         let stories =
             Story::read_request(&sources, (gtid, outcome), &attempts.records, &attempts.events).await;
-        match stories[0].1.contradicts(&status, record) {
-            true => Err(CliError::new(ExitKind::NoOutcome, UNLOGGED_COMMIT)),
-            false => Ok(story::StoryRows::new(stories)),
-        }
+        Ok(story::StoryRows::new(stories))
     })?;
-    let shown = one_phase.map_or(gtid, HistoryRecord::display_gtid);
-    let mut transaction = transaction(shown, status.clone(), None);
-    if !is_logged_commit && !client_args.json {
-        let manner = if is_one_phase { " in one phase" } else { "" };
-        print(&format!("{shown}: {}{manner}\n", transaction.status))?;
-    }
     let root_cause = record.and_then(history::root_cause);
     match &status {
         TransactionStatus::Committed { branches, .. } => {
@@ -390,13 +359,6 @@ pub(super) async fn decide(
 }
 
 fn resolve(gtid: Gtid, action: Action, operator: &OperatorArgs) -> Result<ExitKind, CliError> {
-    if gtid.is_one_phase()
-        || Attempts::of(gtid, None, &operator.client)
-            .one_phase(gtid)
-            .is_some()
-    {
-        return Err(decided_by_database(ExitKind::Failed, gtid));
-    }
     let decision = client::block_on(decide(gtid, action, operator))?;
     let is_done = matches!(
         (&decision, &action),
@@ -418,10 +380,6 @@ fn resolve(gtid: Gtid, action: Action, operator: &OperatorArgs) -> Result<ExitKi
         "expired" => ExitKind::NoOutcome,
         _ => ExitKind::Failed,
     })
-}
-
-fn decided_by_database(kind: ExitKind, id: impl fmt::Display) -> CliError {
-    CliError::new(kind, format!("{id} {DECIDED_BY_DATABASE}"))
 }
 
 fn unreadable(malformed: MalformedMessage) -> CliError {

@@ -94,9 +94,7 @@ pub(super) fn outcome(status: Option<&TransactionStatus>, record: Option<&Histor
 
 /// Returns whether a transaction without an outcome has reported its progress just now.
 pub(super) fn is_running(record: &HistoryRecord) -> bool {
-    !record.is_decided
-        && !record.is_one_phase
-        && WallClock::system().now() <= record.recorded_at.plus(MAX_LAG_MS)
+    !record.is_decided && WallClock::system().now() <= record.recorded_at.plus(MAX_LAG_MS)
 }
 
 /// Returns whether a lock wait was reported just now.
@@ -107,9 +105,6 @@ pub(super) fn is_waiting(record: &HistoryRecord, wait: &LockWait) -> bool {
 pub(super) fn status_badge(status: Option<&TransactionStatus>, record: Option<&HistoryRecord>) -> Markup {
     match (status, outcome(status, record)) {
         (Some(TransactionStatus::Committed { branches, .. }), _) => delivery_badge(branches),
-        (_, Some(Outcome::Committed)) if record.is_some_and(|record| record.is_one_phase) => {
-            badge(Tone::Good, "Committed in one phase")
-        }
         (_, Some(Outcome::Committed)) => badge(Tone::Good, "Committed"),
         (_, Some(Outcome::Aborted)) => badge(Tone::Critical, "Aborted"),
         _ if record.is_some_and(is_running) => badge(Tone::Accent, "Running"),

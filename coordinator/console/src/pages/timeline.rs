@@ -58,9 +58,7 @@ pub(super) fn events(record: Option<&HistoryRecord>, events: &[&HistoryEvent], s
                 format!("Delivered {}, from {database}", message_title(message))
             }
         };
-        // A one-phase commit is reported afterwards, so its messages can overtake it.
-        let committed_at = decision.filter(|_| record.is_some_and(|record| record.is_one_phase));
-        rows.push((committed_at.map_or(event.at, |(at, _)| event.at.max(at)), text));
+        rows.push((event.at, text));
     }
     for message in story.all_messages() {
         if let DeliveryState::Discarded(at, _) = message.state {
@@ -113,7 +111,7 @@ pub(super) fn attempts(attempts: &[HistoryRecord], current: Gtid) -> Markup {
                 };
                 div.span.(outcome_tone(record)) {
                     div {
-                        @if record.gtid == current { strong { (title) } } @else { a href={ "/transactions/" (record.display_gtid().to_string()) } { (title) } }
+                        @if record.gtid == current { strong { (title) } } @else { a href={ "/transactions/" (record.gtid.to_string()) } { (title) } }
                         span.muted { " " (record.outcome().map_or_else(|| "undecided".to_owned(), |outcome| outcome.to_string())) }
                     }
                     (bar(start_us(record), record.duration_us, total_us))
@@ -155,7 +153,6 @@ pub(super) fn title(kind: SpanKind) -> &'static str {
         SpanKind::SharedBranch => "Shared branch in",
         SpanKind::Prepare => "Prepare in",
         SpanKind::PrepareSteps => "Prepare of the steps' branch in",
-        SpanKind::OnePhaseCommit => "One-phase commit in",
         SpanKind::Try => "Try of the step",
         SpanKind::Call => "Call",
         SpanKind::Lock => "Waiting for the lock",
@@ -167,11 +164,9 @@ pub(super) fn title(kind: SpanKind) -> &'static str {
 fn span_tone(span: &TimelineSpan) -> Tone {
     match span.kind {
         _ if span.error.is_some() => Tone::Critical,
-        SpanKind::Branch
-        | SpanKind::SharedBranch
-        | SpanKind::Prepare
-        | SpanKind::PrepareSteps
-        | SpanKind::OnePhaseCommit => Tone::Accent,
+        SpanKind::Branch | SpanKind::SharedBranch | SpanKind::Prepare | SpanKind::PrepareSteps => {
+            Tone::Accent
+        }
         SpanKind::LeaderWait | SpanKind::Lock => Tone::Warning,
         SpanKind::Call | SpanKind::Try | SpanKind::Decision => Tone::Neutral,
     }

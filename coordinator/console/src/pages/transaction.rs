@@ -15,8 +15,8 @@ use super::{not_found, respond, story, timeline};
 use crate::commands::{ConnectionFlags, action};
 use crate::health::is_stalled;
 use crate::poller::ClusterView;
-use crate::story::{Story, UNLOGGED_COMMIT, is_branch_of_steps};
-use crate::widgets::{Column, Row, Tone, badge, card, counted, failure, notice, sentence, table, time};
+use crate::story::{Story, is_branch_of_steps};
+use crate::widgets::{Column, Row, Tone, badge, card, counted, failure, notice, table, time};
 use crate::{ConsoleState, layout};
 
 /// Number of in-doubt transactions that are searched for an undecided one. It is the RPC's largest page.
@@ -31,7 +31,7 @@ struct Details {
 }
 
 pub(crate) async fn page(State(console): State<Arc<ConsoleState>>, Path(gtid): Path<String>) -> Response {
-    let Ok(gtid) = Gtid::parse_any(&gtid) else {
+    let Ok(gtid) = gtid.parse::<Gtid>() else {
         return not_found(State(console)).await;
     };
     let cluster = console.poller.cluster().await;
@@ -53,13 +53,12 @@ pub(crate) async fn page(State(console): State<Arc<ConsoleState>>, Path(gtid): P
     respond(layout::TRANSACTIONS.document(&cluster, &title, &content))
 }
 
-async fn details(console: &ConsoleState, cluster: &ClusterView, requested: Gtid) -> Result<Details, String> {
-    let gtid = requested.original();
+async fn details(console: &ConsoleState, cluster: &ClusterView, gtid: Gtid) -> Result<Details, String> {
     // The history is shown even while the coordinator is unavailable.
     let current = history::status(cluster, gtid).await;
+    let status = current.as_ref().ok();
     let reading = console.read_history(move |reader| {
-        let mut attempts = reader.attempts(gtid)?;
-        attempts.retain(|record| record.is_valid_for(requested));
+        let attempts = reader.attempts(gtid)?;
         let mut events = Vec::new();
         for gtid in BTreeSet::from_iter(attempts.iter().map(|record| record.gtid).chain([gtid])) {
             events.extend(reader.events(gtid)?);
@@ -71,17 +70,9 @@ async fn details(console: &ConsoleState, cluster: &ClusterView, requested: Gtid)
     // There is one record for each identity that has reported on the transaction.
     let records: Vec<_> = attempts.iter().filter(|record| record.gtid == gtid).collect();
     let record = records.first().copied();
-    // The log may call a one-phase commit undecided or aborted (T15).
-    let is_one_phase = requested.is_one_phase() || record.is_some_and(|record| record.is_one_phase);
-    let status = current.as_ref().ok().filter(|_| !is_one_phase);
     let outcome = history::outcome(status, record);
     let stories = Story::read_request(&console.outboxes, (gtid, outcome), &attempts, &events).await;
     let own_story = &stories[0].1;
-    let is_contradicted = status.is_some_and(|status| own_story.contradicts(status, record));
-    let (status, record, records) = match is_contradicted {
-        true => (None, None, Vec::new()),
-        false => (status, record, records),
-    };
     let messages = Vec::from_iter(stories.iter().flat_map(|(_, story)| story.all_messages()));
     let mut flags = BTreeSet::from_iter(stories.iter().flat_map(|(_, story)| story.flags()));
     // A database that cannot be read now keeps the flags of its last check.
@@ -112,16 +103,6 @@ async fn details(console: &ConsoleState, cluster: &ClusterView, requested: Gtid)
     let missing = |title| html! { div.empty { h3 { (title) } p { (history::limits(&coverage)) } } };
     let body = html! {
         @if let Err(error) = &current { (failure("the transaction's current state", error)) }
-        @if is_one_phase && history::outcome(None, record).is_none() {
-            (notice(Tone::Warning, &html! {
-                strong { "Only its database knows the outcome of this one-phase commit" }
-                @match record.and_then(HistoryRecord::one_phase_id) {
-                    Some(id) => { p { "Run " code { "synod database resolve URL " (id.to_string()) } "." } }
-                    None => { p { "Run " code { "synod database resolve URL ID" } " with the id from the in-doubt error." } }
-                }
-            }))
-        }
-        @if is_contradicted { (notice(Tone::Warning, &html! { p { (sentence(UNLOGGED_COMMIT)) } })) }
         @if records.len() > 1 {
             (notice(Tone::Warning, &html! {
                 strong { "Several identities reported on this transaction" }
@@ -228,7 +209,9 @@ fn explanation(
 
 fn facts(gtid: Gtid, status: Option<&TransactionStatus>, record: Option<&HistoryRecord>) -> Markup {
     let report = record.and_then(|record| record.report.as_ref());
-    let retried = record.filter(|record| record.total_us() > record.duration_us);
+    let retried = record.filter(|record| {
+        report.is_some_and(|report| report.attempt > 1) && record.total_us() > record.duration_us
+    });
     let facts = [
         ("Began", time(gtid.began_at())),
         (
@@ -366,7 +349,7 @@ async fn undecided(
                     "It last reported its progress at " (time(record.recorded_at)) ", so its initiator has probably stopped. "
                     "In that case, its branches roll back and its steps are cancelled, even if no outcome is ever recorded."
                 } }
-                None if waiting.is_empty() => { p { "The transaction may still be running, or it never reached the coordinator, which a one-phase commit need not." } }
+                None if waiting.is_empty() => { p { "The transaction may still be running, or it never reached the coordinator." } }
                 None => {}
             }
             @if !waiting.is_empty() {

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use axum::extract::{Query, State};
 use axum::response::{IntoResponse as _, Redirect, Response};
-use futures::future::try_join_all;
+use futures::future::join_all;
 use maud::{Markup, html};
 use synod_proto::history::{HistoryFilter, HistoryRecord};
 use synod_proto::ids::Gtid;
 use synod_proto::limits::MAX_PAGE_SIZE;
-use synod_proto::session::{AbortKind, InDoubtState, InDoubtTransaction, TransactionStatus};
+use synod_proto::session::{InDoubtState, InDoubtTransaction, TransactionStatus};
 
 use super::history::{self, Blockers, link};
 use super::selection::{Filter, Selection};
@@ -20,7 +20,7 @@ use crate::health::Health;
 use crate::outbox::is_overdue;
 use crate::poller::ClusterView;
 use crate::store::{HistoryReader, LabelPattern, Search, StoreResult};
-use crate::story::{MessageFlag, Story, UNLOGGED_COMMIT};
+use crate::story::MessageFlag;
 use crate::widgets::{
     Column, Row, Tone, badge, card, counted, failure, notice, prose, sentence, table, time,
 };
@@ -50,7 +50,7 @@ pub(crate) async fn page(
         })
         .await;
     // An order's id may be a UUID of the same version as a gtid.
-    if let (Ok(gtid), Ok(Some(LabelPattern::Prefix(_)))) = (Gtid::parse_any(selection.text()), &label) {
+    if let (Ok(gtid), Ok(Some(LabelPattern::Prefix(_)))) = (selection.text().parse::<Gtid>(), &label) {
         return Redirect::to(&format!("/transactions/{gtid}")).into_response();
     }
     let cluster = console.poller.cluster().await;
@@ -162,24 +162,25 @@ async fn recorded(
             remarks,
         ));
     }
-    let mut rows = Vec::new();
-    for (records, attempts) in found.rows.iter().zip(&found.attempts) {
-        let (record, blockers) = (&records[0], &found.blockers);
-        let flags = cluster.outboxes.flags_of(attempts);
-        rows.push(async move {
-            if is_contradicted(console, record).await? {
-                return Ok(contradicted_row(record.gtid, &flags));
-            }
-            // The history does not know whether a commit is still being delivered, or what was decided in a gap.
-            let status = match record.cause {
-                Some(_) => None,
-                None if record.is_one_phase => None,
-                None => history::status(cluster, record.gtid).await.ok(),
-            };
-            Ok::<_, String>(recorded_row(records, status.as_ref(), &flags, blockers))
+    // The history does not know whether a commit is still being delivered, or what was decided in a gap.
+    let statuses = join_all(found.rows.iter().map(async |records| match records[0].cause {
+        Some(_) => None,
+        None => history::status(cluster, records[0].gtid).await.ok(),
+    }))
+    .await;
+    let rows = found
+        .rows
+        .iter()
+        .zip(statuses)
+        .zip(&found.attempts)
+        .map(|((records, status), attempts)| {
+            recorded_row(
+                records,
+                status.as_ref(),
+                &cluster.outboxes.flags_of(attempts),
+                &found.blockers,
+            )
         });
-    }
-    let rows = try_join_all(rows).await?;
     let columns = [
         Column::Short("Transaction"),
         Column::Text("Outcome"),
@@ -189,40 +190,10 @@ async fn recorded(
     ];
     let results = html! {
         (label_remark)
-        (table(columns, rows.into_iter()))
+        (table(columns, rows))
         p.footnote { @if let Some(last) = last { (selection.next_page(last)) " · " } (limits) }
     };
     Ok((results, remarks))
-}
-
-/// Returns whether an operator has aborted a transaction whose [messages show a commit](Story::contradicts). Only an
-/// operator can put an abort of a one-phase commit in the log, and a report settles it, so the other rows cost no query.
-async fn is_contradicted(console: &ConsoleState, record: &HistoryRecord) -> Result<bool, String> {
-    let Some(cause) = record
-        .cause
-        .clone()
-        .filter(|cause| cause.kind == AbortKind::Operator && record.report.is_none())
-    else {
-        return Ok(false);
-    };
-    let gtid = record.gtid;
-    let events = console.read_history(move |reader| reader.events(gtid)).await?;
-    let story = Story::read(&console.outboxes, (gtid, record.outcome()), Some(record), &events).await;
-    Ok(story.contradicts(&TransactionStatus::Aborted(cause), Some(record)))
-}
-
-fn contradicted_row(gtid: Gtid, flags: &BTreeSet<MessageFlag>) -> Row<5> {
-    Row {
-        id: format!("txn-{gtid}"),
-        cells: [
-            link(gtid),
-            html! { (history::status_badge(None, None)) @for flag in flags { " " (flag) } },
-            html! {},
-            html! {},
-            html! { span.muted { (time(gtid.began_at())) } },
-        ],
-        detail: html! { p.muted { (sentence(UNLOGGED_COMMIT)) } },
-    }
 }
 
 fn unrecorded(cluster: &ClusterView, gtids: &[Gtid]) -> Markup {
@@ -253,7 +224,7 @@ fn recorded_row(
     blockers: &Blockers,
 ) -> Row<5> {
     let record = &records[0];
-    let gtid = record.display_gtid();
+    let gtid = record.gtid;
     let has_current_timeline = record.has_final_report() || history::is_running(record);
     let attempt = record.report.as_ref().map_or(1, |report| report.attempt);
     Row {

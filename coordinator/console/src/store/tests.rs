@@ -17,7 +17,6 @@ pub(crate) fn commit(unix_ms: u64, labels: &[&str]) -> HistoryRecord {
     HistoryRecord {
         gtid: gtid(unix_ms),
         is_decided: true,
-        is_one_phase: false,
         branch_count: 2,
         cause: None,
         cause_database: None,
@@ -234,32 +233,6 @@ fn progress_keeps_its_labels_when_another_leader_aborts() {
 }
 
 #[test]
-fn t15_one_phase_commit_outranks_a_logged_abort_unless_another_service_has_reported() {
-    let one_phase = HistoryRecord {
-        is_one_phase: true,
-        ..commit(1, &[])
-    };
-    let by_operator = HistoryRecord {
-        report: None,
-        ..abort(1, &[])
-    };
-    let by_initiator = HistoryRecord {
-        reporter: Some("initiator".parse().unwrap()),
-        ..abort(1, &[])
-    };
-    for (other, is_committed) in [(by_operator, true), (by_initiator, false)] {
-        for records in [[&one_phase, &other], [&other, &one_phase]] {
-            let store = HistoryStore::in_memory();
-            append(&store, 1, records.map(Clone::clone).into(), 2);
-            for record in store.reader().unwrap().get(gtid(1)).unwrap() {
-                assert!(record.is_decided);
-                assert_eq!([record.is_one_phase, record.cause.is_none()], [is_committed; 2]);
-            }
-        }
-    }
-}
-
-#[test]
 fn gaps_are_recorded_and_survive_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let store = HistoryStore::open(directory.path(), LIMITS).unwrap();
@@ -327,4 +300,22 @@ fn oldest_transactions_are_deleted_by_size_and_by_age() {
     }
     assert_eq!(search(&store, "", HistoryFilter::All), [2_000_000]);
     assert!(store.reader().unwrap().index.first().unwrap().is_none());
+}
+
+#[test]
+fn commit_that_an_earlier_build_has_stored_with_a_retired_span_is_readable() {
+    let mut record = v1::HistoryRecord::from(commit(1, &[]));
+    let span = v1::TimelineSpan {
+        kind: 10,
+        ..Default::default()
+    };
+    record.report.as_mut().unwrap().timeline = Some(v1::Timeline {
+        spans: vec![span],
+        omitted_count: 0,
+    });
+    let mut row = v1::ListHistoryResponse::from(HistoryPage::default());
+    row.records.push(record);
+
+    let page = decode(&row.encode_to_vec()).unwrap();
+    assert!(page.records[0].is_decided && page.records[0].has_final_report());
 }

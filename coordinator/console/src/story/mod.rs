@@ -12,15 +12,11 @@ use synod_proto::history::{
     TimelineSpan, step_of_topic,
 };
 use synod_proto::ids::{Gtid, MessageId, ResourceId, UnixMillis};
-use synod_proto::session::{BranchStatus, Outcome, TransactionStatus};
+use synod_proto::session::{BranchStatus, Outcome};
 use synod_proto::v1;
 
 use crate::outbox::{OutboxSource, is_overdue};
 use crate::pages::decode;
-
-/// What to show instead of an outcome if a story [contradicts the log](Story::contradicts).
-pub const UNLOGGED_COMMIT: &str = "the log has no commit, but a database has published a message of this transaction, so it \
-     has probably committed: in one phase, before a restore, or just now; check its rows before you act";
 
 /// The steps and messages of one transaction.
 #[derive(Debug, Default)]
@@ -119,18 +115,6 @@ impl<'a> Story<'a> {
         stories
     }
 
-    /// Returns whether the log's status must not be shown. A message is published only by a commit, and the log would
-    /// call a one-phase commit undecided or aborted (T15). The initiator's report, if there is one, settles the matter.
-    #[must_use]
-    pub fn contradicts(&self, status: &TransactionStatus, record: Option<&HistoryRecord>) -> bool {
-        let denies_commit = match status {
-            TransactionStatus::Undecided | TransactionStatus::Aborted(_) => true,
-            TransactionStatus::Expired => record.is_some_and(|record| record.cause.is_some()),
-            TransactionStatus::Committed { .. } => false,
-        };
-        denies_commit && !self.messages.is_empty() && record.is_none_or(|record| record.report.is_none())
-    }
-
     /// Returns all messages, including those of steps.
     pub fn all_messages(&self) -> impl Iterator<Item = &MessageStory<'a>> {
         self.steps
@@ -145,8 +129,7 @@ impl<'a> Story<'a> {
         steps.chain(self.messages.iter().filter_map(MessageStory::flag))
     }
 
-    /// Reads the story of one attempt.
-    pub(crate) async fn read(
+    async fn read(
         sources: &'a [OutboxSource],
         (gtid, outcome): (Gtid, Option<Outcome>),
         record: Option<&'a HistoryRecord>,

@@ -67,19 +67,3 @@ fn saga_step_is_completed_only_by_a_commit_that_is_known_to_include_it() {
     record.report.as_mut().unwrap().timeline.spans.pop();
     assert_eq!(state(&record, &[]), "unknown");
 }
-
-#[test]
-fn t15_message_contradicts_a_log_without_a_commit_but_a_cancel_does_not() {
-    for (purpose, expected) in [
-        (MessagePurpose::Application, true),
-        (MessagePurpose::Cancel, false),
-    ] {
-        let events = [delivery(ORDERS, purpose)];
-        let story = Story::read(&[], (gtid(1), None), None, &events)
-            .now_or_never()
-            .unwrap();
-        assert_eq!(story.contradicts(&TransactionStatus::Undecided, None), expected);
-        assert!(!story.contradicts(&TransactionStatus::Expired, None));
-        assert!(!story.contradicts(&TransactionStatus::Undecided, Some(&with_try(false))));
-    }
-}

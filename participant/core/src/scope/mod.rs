@@ -18,8 +18,6 @@
 //! Invariant: a branch is a pending call in the vote set from `begin` or `begin_step` until it votes, and so is a try
 //! until it ends. A branch or try that is lost on any path therefore prevents the commit.
 
-mod one_phase;
-
 use crate::branch::{LocalVote, PendingPrepare, may_prepare};
 use crate::call_context::CallContext;
 use crate::step::StepId;
@@ -48,8 +46,6 @@ pub struct TransactionScope {
     offered: BTreeMap<ResourceId, BranchId>,
     /// Whether the work has finished, so that no call or branch can be added.
     is_closed: bool,
-    /// A database that can commit in one phase.
-    one_phase_resource: Option<ResourceId>,
 }
 
 /// One execution of an incoming call.
@@ -135,7 +131,6 @@ impl TransactionScope {
             branches: BTreeMap::new(),
             offered: BTreeMap::new(),
             is_closed: false,
-            one_phase_resource: None,
         }
     }
 
@@ -189,9 +184,9 @@ impl TransactionScope {
 
     /// Chooses the id that the next dedicated branch on a database will have. That is not part of the transaction until
     /// [`begin`](Self::begin), so if it is prepared without that, no commit record lists it (T5). Both ids must be
-    /// freshly random. Returns `None` without a coordinator, when not every branch could begin.
+    /// freshly random. Returns `None` without a coordinator, when no branch can begin.
     pub fn offer(&mut self, resource: ResourceId, call: CallId, execution: ExecutionId) -> Option<BranchId> {
-        if !self.votes.involves_coordinator() {
+        if !self.votes.has_coordinator() {
             return None;
         }
         let (call, execution) = self.take_incoming_id().unwrap_or((call, execution));
@@ -226,10 +221,6 @@ impl TransactionScope {
                 BranchMode::Dedicated => (known.id, BranchStart::Continue(known.id)),
                 BranchMode::Shared => return Err(CallRejection::NotShared),
             },
-            None if mode == BranchMode::Dedicated && self.begins_without_coordinator(resource) => {
-                let id = self.votes.gtid().branch(self.votes.register_new(), fresh());
-                (id, BranchStart::New(id))
-            }
             None if mode == BranchMode::Dedicated => {
                 let id = match self.offered.remove(&resource) {
                     Some(offered) => {
@@ -397,7 +388,7 @@ impl TransactionScope {
     /// drop all other local transactions.
     ///
     /// Nothing is prepared if the scope cannot commit anyway: a guard is still alive, a call is incomplete
-    /// or has failed, the deadline has passed, or there is no coordinator.
+    /// or has failed, or the deadline has passed.
     pub fn close(&mut self, wall: UnixMillis) -> Vec<PendingPrepare> {
         if core::mem::replace(&mut self.is_closed, true) {
             return Vec::new();
@@ -416,16 +407,9 @@ impl TransactionScope {
         }
         let deadline = self.votes.deadline();
         let prepares = unvoted.into_iter().map(|ids| may_prepare(ids, deadline, wall));
-        let mut prepares = prepares.collect::<Option<Vec<_>>>();
+        let prepares = prepares.collect::<Option<Vec<_>>>();
         if prepares.is_none() {
             self.roll_back_all("the deadline passed before the branch was prepared");
-        }
-        if !self.votes.involves_coordinator() {
-            for (id, _) in self.select(LocalBranch::is_unvoted) {
-                // The commit then fails for the lack of a coordinator, which a new transaction may have.
-                let _is_aborted_already = self.votes.discard(id.call);
-            }
-            prepares = None;
         }
         self.branches.clear();
         prepares.unwrap_or_default()

@@ -6,8 +6,8 @@ use crate::transaction::{CommitRejection, MAX_CALLS};
 use BranchMode::{Dedicated, Shared};
 use alloc::collections::BTreeSet;
 use proptest::prelude::*;
-use synod_proto::command::{BranchRef, Proposal, RequiredLock};
-use synod_proto::ids::{FencingToken, InstanceId, SharedBranchToken};
+use synod_proto::command::{BranchRef, Proposal};
+use synod_proto::ids::{InstanceId, SharedBranchToken};
 use synod_proto::routing::RoutedBranch;
 use synod_proto::session::SharedBranch;
 
@@ -646,85 +646,4 @@ proptest! {
 fn id_of(start: BranchStart) -> BranchId {
     let (BranchStart::New(id) | BranchStart::Continue(id) | BranchStart::Shared(id)) = start;
     id
-}
-
-/// Returns the scope with an idle branch on a database that can commit in one phase.
-fn with_sql_branch(mut scope: TransactionScope) -> TransactionScope {
-    scope.allow_one_phase(ORDERS);
-    idle(&mut scope, ORDERS);
-    scope
-}
-
-#[test]
-fn t15_nothing_is_proposed_or_reported_after_a_one_phase_commit() {
-    let mut scope = with_sql_branch(initiator());
-    let (id, _) = scope.close_for_one_phase(NOW).unwrap();
-    assert_eq!((id.gtid().original(), id.resource()), (gtid(), ORDERS));
-    assert!(scope.votes.reveal_gtid().is_one_phase() && !scope.votes.mark_reported());
-    assert_eq!(scope.close_for_one_phase(NOW), None);
-    assert_eq!(scope.votes.submit_commit(), Err(CommitRejection::Closed));
-    assert_eq!(scope.abort(None), None);
-    assert_eq!(scope.abort(Some(AbortCause::new(AbortKind::Requested, ""))), None);
-}
-
-#[test]
-fn t15_one_phase_needs_a_single_finished_branch_that_is_unknown_elsewhere() {
-    let obstacles: [fn(&mut TransactionScope); _] = [
-        |scope| _ = scope.votes.reveal_gtid(),
-        |scope| _ = scope.votes.mark_reported(),
-        |scope| _ = idle(scope, STOCK),
-        |scope| _ = scope.begin_step(ORDERS, || FRESH),
-        |scope| _ = scope.call().map(|call| scope.discard(call)),
-        |scope| _ = try_begin(scope, ORDERS, Dedicated),
-        |scope| scope.roll_back_all("expired"),
-        |scope| {
-            let (name, token) = ("stock".parse().unwrap(), FencingToken(1));
-            assert!(scope.votes.require([RequiredLock { name, token }].into_iter()));
-        },
-    ];
-    for (index, add_obstacle) in obstacles.iter().enumerate() {
-        let mut scope = with_sql_branch(initiator());
-        add_obstacle(&mut scope);
-        assert!(
-            scope.close_for_one_phase(NOW).is_none() && !scope.is_closed(),
-            "{index}"
-        );
-    }
-    assert_eq!(with_sql_branch(initiator()).close_for_one_phase(DEADLINE), None);
-    assert_eq!(with_sql_branch(handler()).close_for_one_phase(NOW), None);
-}
-
-#[test]
-fn t15_without_a_coordinator_a_branch_commits_in_one_phase_or_not_at_all() {
-    let offline = || with_sql_branch(TransactionScope::for_initiator(None, gtid(), DEADLINE, 7));
-    assert!(offline().close_for_one_phase(NOW).is_some());
-    let mut scope = offline();
-    scope.allow_one_phase(STOCK);
-    let rejection = CallRejection::NoCoordinator;
-    assert_eq!(try_begin(&mut scope, STOCK, Dedicated), Err(rejection));
-    scope.allow_one_phase(ORDERS);
-    assert_eq!(scope.close_for_one_phase(NOW), None);
-    for mut scope in [scope, offline()] {
-        assert_eq!(close_and_vote(&mut scope, NOW), []);
-        assert_eq!(
-            scope.votes.submit_commit(),
-            Err(CommitRejection::Incomplete(rejection))
-        );
-        assert_eq!(scope.abort(None), None);
-    }
-}
-
-#[test]
-fn t24_offered_branch_counts_only_once_it_has_begun() {
-    for mut scope in [initiator(), handler()] {
-        let unused = scope.offer(ORDERS, CallId(11), FRESH).unwrap();
-        let offered = scope.offer(STOCK, CallId(12), FRESH).unwrap();
-        assert_ne!(unused.call, offered.call);
-        assert!(scope.votes.is_trivial());
-
-        assert_eq!(in_use(&mut scope, STOCK), offered);
-        assert!(scope.end(offered));
-        let prepared = Vec::from_iter(scope.close(NOW).iter().map(PendingPrepare::branch));
-        assert_eq!(prepared, [offered]);
-    }
 }

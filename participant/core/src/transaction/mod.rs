@@ -12,7 +12,6 @@
 //! ```text
 //!   Open --submit_commit--> CommitSubmitted --on_decision--> Recorded
 //!     |  <--retract_commit--    (nothing was sent, or every send was rejected)
-//!     |--leave_to_database--> OnePhase
 //!     `--propose_abort / on_drop--> AbortProposed --on_decision--> Recorded
 //! ```
 
@@ -62,8 +61,6 @@ pub struct VoteSet {
     required_locks: BTreeSet<RequiredLock>,
     /// Whether the leader's history has been told that the transaction is running.
     is_reported: bool,
-    /// Whether the application has read the gtid, and so may ask the log for the outcome.
-    is_revealed: bool,
     state: TransactionState,
 }
 
@@ -82,7 +79,6 @@ impl VoteSet {
             rejected: None,
             required_locks: BTreeSet::new(),
             is_reported: false,
-            is_revealed: false,
             state: TransactionState::Open,
         }
     }
@@ -120,11 +116,6 @@ impl VoteSet {
         if self.calls.len() >= MAX_CALLS {
             return Err(*self.rejected.insert(CallRejection::TooManyCalls));
         }
-        Ok(self.register_new())
-    }
-
-    /// Registers a pending call with a new id.
-    pub(crate) fn register_new(&mut self) -> CallId {
         let call = loop {
             let call = CallId(self.random.next_u64());
             if !self.calls.contains_key(&call) {
@@ -132,7 +123,7 @@ impl VoteSet {
             }
         };
         self.register(call);
-        call
+        Ok(call)
     }
 
     /// Registers a pending call whose id is given.
@@ -152,40 +143,21 @@ impl VoteSet {
     }
 
     /// Notes a report of progress, after which even a transaction without calls proposes an outcome. Returns `false` if it
-    /// has no coordinator to report to, or commits in one phase.
+    /// has no coordinator to report to.
     pub fn mark_reported(&mut self) -> bool {
-        self.is_reported = self.involves_coordinator();
+        self.is_reported = self.cluster_id.is_some();
         self.is_reported
     }
 
-    /// Returns the gtid for the application. Before a one-phase commit, this rules it out. Afterwards, the gtid has the form
-    /// that the coordinator rejects (T15).
-    pub fn reveal_gtid(&mut self) -> Gtid {
-        self.is_revealed = true;
-        match self.state {
-            TransactionState::OnePhase => self.gtid.to_one_phase(),
-            _ => self.gtid,
-        }
+    /// Returns `false` if the transaction began without a coordinator.
+    pub(crate) fn has_coordinator(&self) -> bool {
+        self.cluster_id.is_some()
     }
 
-    /// Returns `false` if the transaction began without a coordinator, or commits in one phase.
-    #[must_use]
-    pub fn involves_coordinator(&self) -> bool {
-        self.cluster_id.is_some() && self.state != TransactionState::OnePhase
-    }
-
-    /// Returns whether the transaction consists of exactly this many calls, and nothing else can have made it known.
-    pub(crate) fn is_private_with(&self, call_count: usize) -> bool {
-        let is_known = self.is_reported || self.is_revealed || !self.required_locks.is_empty();
-        let is_intact = self.state == TransactionState::Open && self.rejected.is_none();
-        is_intact && !is_known && self.calls.len() == call_count
-    }
-
-    /// Returns whether no other process can be waiting for an outcome: no call was made and nothing was reported, or the
-    /// coordinator is not involved.
+    /// Returns whether no call was made and nothing was reported, so that no other process knows of the transaction.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        !self.involves_coordinator() || self.calls.is_empty() && !self.is_reported
+        self.calls.is_empty() && !self.is_reported
     }
 
     /// Returns whether the work attempted no call or branch and required no lock. There is then nothing to
@@ -337,10 +309,6 @@ impl VoteSet {
         let commit = self.commit()?;
         self.state = TransactionState::CommitSubmitted;
         Ok(commit)
-    }
-
-    pub(crate) fn leave_to_database(&mut self) {
-        self.state = TransactionState::OnePhase;
     }
 
     /// Reopens the transaction after a commit request that was never sent, or whose every send was rejected.
@@ -516,7 +484,7 @@ impl VoteSet {
 
     fn coordinator(&self) -> ClusterId {
         self.cluster_id
-            .expect("a transaction without a coordinator calls no service and makes no proposal")
+            .expect("a transaction without a coordinator has no calls and makes no proposal")
     }
 
     fn decide(&self, proposal: Proposal) -> Decide {

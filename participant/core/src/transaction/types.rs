@@ -144,8 +144,6 @@ pub enum TransactionState {
     /// An abort was proposed and no commit request was ever submitted.
     AbortProposed,
     Recorded(Decision),
-    /// The only branch commits in one phase, so only its database determines the outcome. Nothing is ever proposed.
-    OnePhase,
 }
 
 /// Error returned when a call or a branch cannot be added to a transaction, or a branch cannot be discarded.

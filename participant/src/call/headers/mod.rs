@@ -238,9 +238,7 @@ fn uuid(field: &str, bytes: &[u8]) -> Result<[u8; 16], String> {
 }
 
 fn gtid(bytes: &[u8]) -> Result<Gtid, String> {
-    let gtid = Gtid::from_bytes(uuid("gtid", bytes)?).ok();
-    gtid.filter(|gtid| !gtid.is_one_phase())
-        .ok_or_else(|| "`gtid` is not a version 7 UUID".to_owned())
+    Gtid::from_bytes(uuid("gtid", bytes)?).map_err(|_| "`gtid` is not a version 7 UUID".to_owned())
 }
 
 #[cfg(test)]

@@ -27,7 +27,3 @@ impl MetricsRecorder {
         Timer
     }
 }
-
-impl Timer {
-    pub(crate) fn stop_at(&mut self, _: tokio::time::Instant) {}
-}

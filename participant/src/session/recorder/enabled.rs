@@ -88,13 +88,6 @@ impl MetricsRecorder {
 }
 
 impl Timer {
-    /// Records the time until `end` instead of the lifetime.
-    pub(crate) fn stop_at(&mut self, end: Instant) {
-        if let Some(histogram) = self.histogram.take() {
-            histogram.observe((end - self.started_at).as_secs_f64());
-        }
-    }
-
     fn start(histogram: Option<&Histogram>) -> Self {
         Self {
             started_at: Instant::now(),
@@ -110,6 +103,8 @@ impl Timer {
 
 impl Drop for Timer {
     fn drop(&mut self) {
-        self.stop_at(Instant::now());
+        if let Some(histogram) = &self.histogram {
+            histogram.observe(self.started_at.elapsed().as_secs_f64());
+        }
     }
 }

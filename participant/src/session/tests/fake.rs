@@ -17,12 +17,10 @@ use synod_proto::command::{Decide, Proposal};
 use synod_proto::database::{Database, DatabaseName};
 use synod_proto::history::EncodedReport;
 use synod_proto::ids::{
-    BranchId, CallId, ClusterId, ExecutionId, Gtid, OnePhaseId, ReplicaId, RequestId, ResourceId, UnixMillis,
+    BranchId, CallId, ClusterId, ExecutionId, Gtid, ReplicaId, RequestId, ResourceId, UnixMillis,
 };
 use synod_proto::routing::RoutingHints;
-use synod_proto::session::{
-    AbortCause, AbortKind, OnePhaseOutcome, Outcome, Rejection, SessionRequest, SessionResponse,
-};
+use synod_proto::session::{AbortCause, AbortKind, Outcome, Rejection, SessionRequest, SessionResponse};
 use synod_proto::v1::coordinator_server::SERVICE_NAME;
 use synod_proto::{v1, wire};
 use tokio::sync::{Mutex as AsyncMutex, MutexGuard, mpsc, oneshot};
@@ -330,10 +328,6 @@ impl FakeStore {
 }
 
 impl ErasedResource for FakeStore {
-    fn settle(&self, _: OnePhaseId) -> BoxFuture<'_, Result<OnePhaseOutcome, ResourceError>> {
-        unreachable!("the session resolves no one-phase commit")
-    }
-
     fn database_name(&self) -> DatabaseName {
         database().name
     }

@@ -31,8 +31,6 @@ pub(super) static DIALECT: Dialect = Dialect {
     may_delete_range: false,
     insert_if_absent: ("INSERT IGNORE INTO", ""),
     on_conflict: |_| "ON DUPLICATE KEY UPDATE".to_owned(),
-    // Each branch and handler sets its own limit.
-    limit_lock_waits: "SET SESSION innodb_lock_wait_timeout = 1",
     // An ordinary role cannot tell which transactions are open. Tombstones are rare, since a commit checks no constraint.
     is_prunable: "NOT is_tombstone",
     body_bytes: "body_bytes",

@@ -186,10 +186,10 @@
 mod barrier;
 mod driver;
 mod flavor;
+mod legacy_commits;
 mod lock_waits;
 mod message_sql;
 mod messages;
-mod one_phase;
 mod options;
 mod phase_one;
 mod phase_two;
@@ -212,12 +212,11 @@ use std::time::Duration;
 
 use sqlx::mysql::MySqlDatabaseError;
 use sqlx::{MySqlConnection, MySqlPool};
-use synod_proto::ids::{BranchId, ClusterId, Gtid, OnePhaseId};
+use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
     Blocker, BranchContext, BranchState, Continuation, DeliveryReporter, FinishResult, InDoubtBranch,
-    OnePhaseOutcome, OnePhaseResult, PrepareResult, ResourceError, ResourceIdentity, ResourceManager,
-    Watermark,
+    PrepareResult, ResourceError, ResourceIdentity, ResourceManager, Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::sql::{self, BranchName, SqlStore, SystemDatabase as _};
@@ -355,17 +354,6 @@ impl MySqlDatabase {
         self.isolation = isolation;
         self
     }
-
-    fn check_owner(&self, context: &BranchContext, tx: &MySqlTransaction) -> Result<(), ResourceError> {
-        if !Arc::ptr_eq(&tx.store, &self.inner)
-            || tx.branch.as_ref().map(|(context, _)| context) != Some(context)
-        {
-            return Err(ResourceError::Invalid(
-                "the local transaction does not belong to this branch".into(),
-            ));
-        }
-        Ok(())
-    }
 }
 
 impl ResourceManager for MySqlDatabase {
@@ -397,7 +385,13 @@ impl ResourceManager for MySqlDatabase {
         context: &BranchContext,
         tx: MySqlTransaction,
     ) -> Result<PrepareResult, ResourceError> {
-        self.check_owner(context, &tx)?;
+        if !Arc::ptr_eq(&tx.store, &self.inner)
+            || tx.branch.as_ref().map(|(context, _)| context) != Some(context)
+        {
+            return Err(ResourceError::Invalid(
+                "the local transaction does not belong to this branch".into(),
+            ));
+        }
         let left_ms = context.deadline.0.saturating_sub(sql::now().0);
         let preparing = spawn_on_drop(self.clone().end_branch(context.clone(), tx));
         // The server may be blocked on a backup lock or a replica. If it prepares the branch after the timeout, `in_doubt`
@@ -414,25 +408,6 @@ impl ResourceManager for MySqlDatabase {
     async fn abort(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         let (inner, branch) = (self.inner.clone(), *branch);
         spawn_on_drop(async move { inner.abort(branch).await }).await
-    }
-
-    fn supports_one_phase(&self) -> bool {
-        true
-    }
-
-    async fn commit_one_phase(
-        &self,
-        context: &BranchContext,
-        tx: MySqlTransaction,
-    ) -> Result<OnePhaseResult, ResourceError> {
-        self.check_owner(context, &tx)?;
-        spawn_on_drop(self.inner.clone().commit_one_phase(context.clone(), tx)).await
-    }
-
-    async fn resolve_one_phase(&self, id: OnePhaseId) -> Result<OnePhaseOutcome, ResourceError> {
-        // The listing completes a commit that a crash has left prepared.
-        self.inner.list().await?;
-        self.inner.sql_store.resolve_one_phase(id).await
     }
 
     async fn status(&self, branch: &BranchId) -> Result<BranchState, ResourceError> {

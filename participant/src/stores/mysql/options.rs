@@ -229,6 +229,7 @@ impl MySqlOptions {
                     &messages::DIALECT,
                     identity,
                     server::recheck(flavor, usage),
+                    None,
                 ),
                 branches: Mutex::default(),
                 prepared: Mutex::default(),
@@ -254,7 +255,7 @@ impl MySqlOptions {
     }
 
     /// Like [`open_existing`](Self::open_existing), but accepts tables of any version or checksum. Use the result only to
-    /// list and finish prepared branches, and to resolve one-phase commits.
+    /// list and finish prepared branches.
     ///
     /// # Errors
     /// Fails if the server or role is unavailable or unsuitable, or if no service has opened the database.

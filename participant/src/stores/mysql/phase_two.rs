@@ -39,13 +39,13 @@ fn kill_lock(id: u64) -> String {
 pub(super) const UNKNOWN_XID: u16 = 1397;
 
 /// Error code for a statement that a read-only server rejects.
-pub(super) const READ_ONLY: u16 = 1290;
+const READ_ONLY: u16 = 1290;
 
 /// Error code with which MySQL denies `XA RECOVER`. Its message speaks of a fatal error and inconsistent data.
 const RECOVER_DENIED: u16 = 1401;
 
 /// Ends a script with error [`TOO_MANY_ROWS`] if the server is read-only.
-pub(super) const REQUIRE_WRITABLE: &str = "DO IF(@@GLOBAL.read_only, (SELECT 1 UNION SELECT 2), 0)";
+const REQUIRE_WRITABLE: &str = "DO IF(@@GLOBAL.read_only, (SELECT 1 UNION SELECT 2), 0)";
 const TOO_MANY_ROWS: u16 = 1242;
 
 /// MariaDB loses track of a branch that is finished while its connection closes, or after that was reset.
@@ -221,7 +221,7 @@ impl MySqlInner {
         let checked = connection.check().await;
         checked.inspect_err(|_| self.sql_store.connections.close_idle())?;
         let mut listed = self.list_unchecked(connection).await?;
-        self.complete_one_phase_commits(connection, &mut listed).await?;
+        self.complete_legacy_commits(connection, &mut listed).await?;
         Ok(listed)
     }
 

@@ -1,22 +1,19 @@
 //! The [agent's scripts](crate::stores::sql::scripts) on MySQL and MariaDB. Each string is one statement, because drivers
 //! reject several by default. They change the session, so the application closes its connection if one fails.
 
-use synod_proto::ids::{BranchId, Gtid, UnixMillis};
+use synod_proto::ids::{BranchId, UnixMillis};
 
 use super::flavor::Flavor;
 use super::messages::DIALECT;
-use super::phase_two::{PreparedBranch, REQUIRE_WRITABLE, UNKNOWN_XID};
+use super::phase_two::{PreparedBranch, UNKNOWN_XID};
 use super::transaction_sql::{
-    LOGIN_FINGERPRINT, TransactionSql, handler_xid, record_handler, require, server_fingerprint,
-    writable_server,
+    LOGIN_FINGERPRINT, TransactionSql, handler_xid, record_handler, server_fingerprint,
 };
 use super::{MySqlDatabase, error_number, termination, xid};
 use crate::inbox::Delivery;
 use crate::resource::{BranchContext, ResourceError};
 use crate::stores::sql::scripts::{Record, RecordSql, ScriptStore, Scripts};
-use crate::stores::sql::{
-    BranchName, ConnectionOwner, DEDUP_TIME_COLUMNS, Enlistment, SqlValue, read_markers,
-};
+use crate::stores::sql::{BranchName, ConnectionOwner, DEDUP_TIME_COLUMNS, Enlistment, SqlValue};
 
 fn name(text: &str) -> SqlValue {
     text.as_bytes().into()
@@ -29,18 +26,6 @@ fn handler_tag(row: &[SqlValue]) -> Option<u64> {
         value => value.text(),
     };
     u64::from_str_radix(name.strip_prefix("synod_")?, 16).ok()
-}
-
-/// A demoted primary must not finish a branch, and no server finishes a detached one while autocommit is off.
-pub(super) fn commit_script(name: &BranchName) -> Vec<String> {
-    vec![
-        format!(
-            "SET {}, @synod.autocommit = @@autocommit, autocommit = 1",
-            require(&[writable_server()])
-        ),
-        format!("XA COMMIT {}", xid(name)),
-        "SET autocommit = @synod.autocommit".to_owned(),
-    ]
 }
 
 impl TransactionSql {
@@ -56,20 +41,6 @@ impl TransactionSql {
             end: [self.check_work(false), self.prepare(application, branch, name)].concat(),
             rollback: self.rollback_script(application, &xid(name)),
         }
-    }
-
-    pub(super) fn one_phase_script(
-        &self,
-        enlistment: Enlistment,
-        marker: BranchId,
-        name: &BranchName,
-    ) -> Vec<String> {
-        let application = ConnectionOwner::Application(enlistment);
-        [
-            self.check_work(false),
-            self.commit_branch(application, marker, name),
-        ]
-        .concat()
     }
 
     /// `XA END` fails after a deadlock, but `XA ROLLBACK` then succeeds without it.
@@ -163,22 +134,6 @@ impl ScriptStore for MySqlDatabase {
             .branch_scripts(enlistment, context.branch, &name))
     }
 
-    fn one_phase_script(
-        &self,
-        enlistment: Enlistment,
-        context: &BranchContext,
-        marker: BranchId,
-    ) -> Vec<String> {
-        let name = self.branch_name(enlistment, context);
-        self.inner
-            .transaction_sql
-            .one_phase_script(enlistment, marker, &name)
-    }
-
-    fn commit_script(&self, enlistment: Enlistment, context: &BranchContext) -> Option<Vec<String>> {
-        Some(commit_script(&self.branch_name(enlistment, context)))
-    }
-
     async fn prepared_branches(&self) -> Result<Vec<BranchId>, ResourceError> {
         let mut connection = self.inner.sql_store.connections.acquire_reserved().await?;
         let listed = self.inner.list_unchecked(&mut connection).await?;
@@ -192,16 +147,6 @@ impl ScriptStore for MySqlDatabase {
             name: self.branch_name(enlistment, context),
             pinned: None,
         });
-    }
-
-    /// A switchover waits only for what was written before the server became read-only.
-    async fn durable_markers(&self, gtids: &[Gtid]) -> Result<Vec<BranchId>, ResourceError> {
-        let check = self
-            .inner
-            .flavor
-            .finishes_while_read_only()
-            .then_some(REQUIRE_WRITABLE);
-        read_markers(&*self.inner.sql_store, gtids, check).await
     }
 
     fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts {

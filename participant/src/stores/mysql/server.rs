@@ -91,7 +91,8 @@ pub(super) async fn check(
     expression: &str,
 ) -> Result<ServerReport, ResourceError> {
     let text = "SELECT VERSION(), @@GLOBAL.innodb_flush_log_at_trx_commit, @@GLOBAL.read_only, @@GLOBAL.innodb_rollback_on_timeout, \
-                @@GLOBAL.log_bin AND @@GLOBAL.sync_binlog <> 1, FIND_IN_SET('EMPTY_STRING_IS_NULL', @@SESSION.sql_mode)";
+                @@GLOBAL.log_bin AND @@GLOBAL.sync_binlog <> 1, @@GLOBAL.log_bin AND NOT @@SESSION.sql_log_bin, \
+                FIND_IN_SET('EMPTY_STRING_IS_NULL', @@SESSION.sql_mode)";
     let result = connection.run_script(format!("{text}, {expression}")).await?;
     let Some(
         [
@@ -100,6 +101,7 @@ pub(super) async fn check(
             is_read_only,
             rolls_back,
             loses_log,
+            skips_log,
             empty_is_null,
             value,
         ],
@@ -120,6 +122,11 @@ pub(super) async fn check(
         loses_log.integer() == 0,
         "`sync_binlog` is not 1, so a machine crash could lose commits; run `SET GLOBAL sync_binlog = 1` and set it \
          in the server's configuration",
+    )?;
+    require(
+        skips_log.integer() == 0,
+        "`sql_log_bin` is off for this connection, so a restart or a failover could lose its writes; do not change it in \
+         `init_connect` or `after_connect`",
     )?;
     require(
         empty_is_null.integer() == 0,
@@ -248,7 +255,7 @@ async fn check_mysql_replication(
     }
 
     let settings = "SHOW SESSION VARIABLES WHERE Variable_name IN ('group_replication_group_name', \
-                    'xa_detach_on_prepare', 'log_bin', 'sql_log_bin', 'log_replica_updates', \
+                    'xa_detach_on_prepare', 'log_bin', 'log_replica_updates', \
                     'rpl_semi_sync_source_enabled', 'rpl_semi_sync_source_timeout', 'rpl_semi_sync_source_wait_point')";
     let settings = connection.run_script(settings.to_owned()).await?;
     let settings: Vec<[_; 2]> = settings.into_arrays().collect();
@@ -271,11 +278,6 @@ async fn check_mysql_replication(
     }
 
     // Every restart, even a clean one, rolls back the prepared branches that are missing from the binary log.
-    require(
-        setting("sql_log_bin") == "ON",
-        "`sql_log_bin` is off for this connection, so a restart would roll back its prepared branches; do not \
-         change it in `init_connect` or `after_connect`",
-    )?;
     require(
         setting("log_replica_updates") == "ON",
         "`log_replica_updates` is off, so a restart would roll back the prepared branches that this server received \

@@ -149,7 +149,7 @@ impl TransactionSql {
 
     fn session_checks(&self, enlistment: Enlistment, is_branch: bool) -> Vec<SessionCheck> {
         let [login, server] = enlistment.fingerprint;
-        let mut checks = vec![writable_server(), same_server(server)];
+        let mut checks = vec![writable_server(), same_server(server), logged_session()];
         if !self.is_role_shared {
             checks.push(same_login(login));
         }
@@ -238,29 +238,15 @@ impl TransactionSql {
                 ALLOW_OTHER_WRITES.to_owned(),
                 self.withdraw_deadline(owner),
             ],
-            Application(enlistment) => self.commit_unprepared(owner, &handler_xid(enlistment.tag)),
+            Application(enlistment) => {
+                let xid = handler_xid(enlistment.tag);
+                vec![
+                    format!("XA END {xid}"),
+                    format!("XA COMMIT {xid} ONE PHASE"),
+                    self.withdraw_deadline(owner),
+                ]
+            }
         }
-    }
-
-    /// Inserts a branch's marker and commits in one phase, after [`check_work`](Self::check_work).
-    pub(super) fn commit_branch(
-        &self,
-        owner: ConnectionOwner,
-        marker: BranchId,
-        name: &BranchName,
-    ) -> Vec<String> {
-        let mut statements = vec![self.insert_marker(owner, marker)];
-        statements.extend(self.commit_unprepared(owner, &xid(name)));
-        statements
-    }
-
-    fn commit_unprepared(&self, owner: ConnectionOwner, xid: &str) -> Vec<String> {
-        let mut statements = vec![format!("XA END {xid}"), format!("XA COMMIT {xid} ONE PHASE")];
-        if let Library(_) = owner {
-            statements.push(AUTOCOMMIT.to_owned());
-        }
-        statements.push(self.withdraw_deadline(owner));
-        statements
     }
 
     /// Rolls back a branch or a handler on a connection of the library.
@@ -337,7 +323,7 @@ pub(super) fn handler_xid(tag: u64) -> String {
 }
 
 /// `XA START` succeeds on a read-only server, and an administrator's login could even write there.
-pub(super) fn writable_server() -> SessionCheck {
+fn writable_server() -> SessionCheck {
     SessionCheck::new("NOT @@GLOBAL.read_only", READ_ONLY_SERVER)
 }
 
@@ -361,11 +347,20 @@ fn same_login(fingerprint: i64) -> SessionCheck {
     )
 }
 
-/// Without these settings, MySQL could lose a prepared branch.
+/// No replica would receive the session's writes, and a restart of MySQL would roll back its prepared branches. Only an
+/// administrator could override the setting.
+fn logged_session() -> SessionCheck {
+    SessionCheck::new(
+        "@@sql_log_bin OR NOT @@log_bin",
+        "a restart or a failover could lose the writes of this session; turn on sql_log_bin",
+    )
+}
+
+/// Without this setting, MySQL could lose a prepared branch.
 fn durable_branch() -> SessionCheck {
     SessionCheck::new(
-        "@@xa_detach_on_prepare AND (@@sql_log_bin OR NOT @@log_bin)",
-        "this session could lose a prepared branch; turn on xa_detach_on_prepare and sql_log_bin",
+        "@@xa_detach_on_prepare",
+        "this session could lose a prepared branch; turn on xa_detach_on_prepare",
     )
 }
 
@@ -388,7 +383,7 @@ fn undo_records() -> SessionCheck {
 
 /// Returns an assignment that has no effect if all conditions hold. Otherwise it fails with error 1231, and the server
 /// quotes the first problem. The checks share it, because MariaDB runs each assignment in a compound statement separately.
-pub(super) fn require(checks: &[SessionCheck]) -> String {
+fn require(checks: &[SessionCheck]) -> String {
     let failures = Vec::from_iter(checks.iter().map(|SessionCheck { condition, problem }| {
         format!("WHEN ({condition}) IS NOT TRUE THEN 'synod: {problem}'")
     }));
@@ -436,14 +431,7 @@ mod tests {
     fn agent_scripts(flavor: Flavor) -> String {
         let sql = sample(flavor);
         let branch = sql.branch_scripts(ENLISTMENT, branch(), &branch_name());
-        let one_phase = sql.one_phase_script(ENLISTMENT, self::branch(), &branch_name());
-        let phase_two = super::super::scripts::commit_script(&branch_name());
-        let listing = [
-            list_scripts(branch, |record| sql.handler_scripts(ENLISTMENT, record)),
-            list("A branch: phase 2", &[phase_two.join(";")]),
-            list("A branch: after the work, in one phase", &[one_phase.join(";")]),
-        ];
-        listing.concat()
+        list_scripts(branch, |record| sql.handler_scripts(ENLISTMENT, record))
     }
 
     fn library_scripts(flavor: Flavor) -> String {

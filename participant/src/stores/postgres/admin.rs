@@ -21,7 +21,7 @@ impl PostgresOptions {
     }
 
     /// Like [`open_existing`](Self::open_existing), but accepts tables of any version or checksum. Use the result only to
-    /// list and finish prepared branches, and to resolve one-phase commits.
+    /// list and finish prepared branches.
     ///
     /// # Errors
     /// Fails if the server or role is unavailable or unsuitable, or if no service has opened the database.
@@ -38,7 +38,7 @@ impl PostgresOptions {
         let schema = quoted(name);
         let objects = SystemTables::new(&DIALECT, name, &schema).sql(&self.migrations().script());
         let Some(role) = self.role.as_deref().map(quoted) else {
-            let grants = login.map_or_else(String::new, |login| grants(&schema, &quoted(login)).join("\n"));
+            let grants = login.map_or_else(String::new, |login| login_grants(&schema, &quoted(login)));
             return format!("CREATE SCHEMA IF NOT EXISTS {schema};\n{objects}\n{grants}\n");
         };
         // An owner does not need these, but the role of an existing deployment does, if a superuser owns the objects.
@@ -50,4 +50,13 @@ impl PostgresOptions {
              SET ROLE {role};\n{objects}RESET ROLE;\n{grants}\n"
         )
     }
+}
+
+/// Both names are quoted. The last grant reveals other sessions' statements, so it is made only where it is needed (T25).
+fn login_grants(schema: &str, login: &str) -> String {
+    format!(
+        "{}\nDO $grant$ BEGIN IF current_setting('synchronous_standby_names') <> '' THEN \
+         GRANT pg_read_all_stats TO {login}; END IF; END $grant$;",
+        grants(schema, login).join("\n")
+    )
 }

@@ -12,7 +12,9 @@ use super::{PostgresDatabase, PostgresTransaction};
 use crate::inbox::store::InboxStore as _;
 use crate::resource::ResourceError;
 use crate::steps::barrier_store::{BarrierRow, BarrierStore};
-use crate::stores::sql::{barrier_row, prune_barrier, state_name, with_timeout, work_error};
+use crate::stores::sql::{
+    Replication as _, barrier_row, prune_barrier, state_name, with_timeout, work_error,
+};
 
 const LOCK: &str = "INSERT INTO synod_barrier AS known (barrier, id, state, output) VALUES (?, ?, '', '') \
                     ON CONFLICT (barrier, id) DO UPDATE SET state = known.state \
@@ -37,7 +39,14 @@ impl BarrierStore for PostgresDatabase {
             Ok::<_, sqlx::Error>((found, self.read_horizon(tx.pooled(), barrier).await?))
         };
         match with_timeout(locking).await {
-            Ok((found, horizon)) => Ok((tx, barrier_row(found)?, horizon)),
+            Ok((found, horizon)) => {
+                let row = barrier_row(found)?;
+                // The response may follow from this row alone, which the standbys may lack.
+                if row.is_some() {
+                    self.inner.standbys.confirm(tx.pooled()).await?;
+                }
+                Ok((tx, row, horizon))
+            }
             // Close the connection, because a handler may have deallocated its prepared statements.
             Err(error) => {
                 tx.into_connection().discard(&error);

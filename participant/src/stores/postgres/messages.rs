@@ -16,9 +16,9 @@ use crate::outbox::store::{OutboxStore, OutboxTables, Side, source_of};
 use crate::outbox::{Message, PublishError};
 use crate::resource::{FencingStore, ResourceError};
 use crate::stores::sql::{
-    DEDUP_TIME_COLUMNS, Dialect, MESSAGE_COLUMNS, PooledConnection, SqlConnection as _, SqlOutboxTables,
-    SqlValue, dedup_times_sql, horizon_sql, in_lock_order, is_on_side, prune, published_values, statement,
-    time_value, with_timeout, work_error,
+    DEDUP_TIME_COLUMNS, Dialect, MESSAGE_COLUMNS, PooledConnection, Replication as _, SqlConnection as _,
+    SqlOutboxTables, SqlValue, dedup_times_sql, horizon_sql, in_lock_order, is_on_side, prune,
+    published_values, statement, time_value, with_timeout, work_error,
 };
 
 pub(super) static DIALECT: Dialect = Dialect {
@@ -34,7 +34,6 @@ pub(super) static DIALECT: Dialect = Dialect {
     may_delete_range: true,
     insert_if_absent: ("INSERT INTO", "ON CONFLICT DO NOTHING"),
     on_conflict: |key| format!("ON CONFLICT ({key}) DO UPDATE SET"),
-    limit_lock_waits: "SET LOCAL lock_timeout = 1000",
     // The work precedes its tombstone, so it has ended once all older transactions have.
     is_prunable: "(NOT is_tombstone OR age(xmin) > age(pg_snapshot_xmin(pg_current_snapshot())::xid))",
     body_bytes: "octet_length(body)",
@@ -245,7 +244,13 @@ impl InboxStore for PostgresDatabase {
     ) -> Result<(PostgresTransaction, DedupState), ResourceError> {
         let mut tx = self.begin_local_within(timeout).await?;
         match with_timeout(self.deduplicate(tx.pooled(), inbox, deliveries)).await {
-            Ok(found) => Ok((tx, found)),
+            Ok(found) => {
+                // A duplicate is acknowledged because of an earlier commit, which the standbys may lack.
+                if found.is_new.contains(&false) {
+                    self.inner.standbys.confirm(tx.pooled()).await?;
+                }
+                Ok((tx, found))
+            }
             // Close the connection, because a handler may have deallocated its prepared statements.
             Err(error) => {
                 tx.into_connection().discard(&error);

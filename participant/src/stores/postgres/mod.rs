@@ -127,8 +127,7 @@
 //! - Do not make the transaction read-only. Its snapshot is taken when it begins, so set its level with
 //!   [`isolation`](PostgresDatabase::isolation), not with `SET TRANSACTION`.
 //! - In a branch, use no temporary tables, `LISTEN`, `NOTIFY`, cursors `WITH HOLD` or postgres_fdw tables. PostgreSQL
-//!   cannot prepare them, even in a branch that only reads. A [one-phase commit](crate::Transaction::commit) rejects only
-//!   the last, but any transaction that is slow takes two phases.
+//!   cannot prepare them, even in a branch that only reads.
 //!
 //! These cannot be checked:
 //! - **Put a timeout around a nested `commit` only if the guard's own [`begin`](PostgresTransaction::begin) began it.**
@@ -157,6 +156,8 @@
 //!   services. See [Connection limits](crate::stores#connection-limits).
 //! - Failover to a lagging standby loses the most recently prepared branches. Use synchronous replication
 //!   (`synchronous_standby_names`). A lost branch of a committed transaction is reported as a heuristic hazard.
+//! - With synchronous standbys, the role needs `pg_read_all_stats`. The library raises `synchronous_commit` to `on`, and
+//!   votes or acknowledges only after it has seen that they have the write.
 //!
 //! # Rebinding and copying a database
 //! A database is bound to the first coordinator it is attached to. To move it to another one, stop all
@@ -173,7 +174,6 @@ mod lock_waits;
 mod message_sql;
 mod messages;
 mod nested;
-mod one_phase;
 mod options;
 mod phase_one;
 mod phase_two;
@@ -182,6 +182,7 @@ mod role;
 mod schema;
 #[cfg(feature = "agent")]
 mod scripts;
+mod standbys;
 mod steps;
 mod termination;
 mod transaction;
@@ -192,12 +193,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use sqlx::{PgConnection, PgPool};
-use synod_proto::ids::{BranchId, ClusterId, Gtid, OnePhaseId};
+use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
     Blocker, BranchContext, BranchState, Continuation, DeliveryReporter, FinishResult, InDoubtBranch,
-    OnePhaseOutcome, OnePhaseResult, PrepareResult, ResourceError, ResourceIdentity, ResourceManager,
-    Watermark,
+    PrepareResult, ResourceError, ResourceIdentity, ResourceManager, Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::sql::{self, SqlStore, SystemDatabase as _};
@@ -232,6 +232,7 @@ struct PostgresInner {
     name: String,
     transaction_sql: transaction_sql::TransactionSql,
     foreign: sql::ForeignBranches,
+    standbys: Arc<standbys::Standbys>,
     sql_store: Arc<SqlStore<PgConnection>>,
     /// This process's branches, plus other processes' prepared branches as listed by the database.
     branches: Mutex<BTreeMap<BranchId, PgBranchPhase>>,
@@ -315,15 +316,6 @@ impl PostgresDatabase {
         self.isolation = isolation;
         self
     }
-
-    fn check_owner(&self, context: &BranchContext, tx: &PostgresTransaction) -> Result<(), ResourceError> {
-        if !Arc::ptr_eq(&tx.store, &self.inner) || tx.context.as_ref() != Some(context) {
-            return Err(ResourceError::Invalid(
-                "the local transaction does not belong to this branch".into(),
-            ));
-        }
-        Ok(())
-    }
 }
 
 impl ResourceManager for PostgresDatabase {
@@ -350,7 +342,11 @@ impl ResourceManager for PostgresDatabase {
         context: &BranchContext,
         tx: PostgresTransaction,
     ) -> Result<PrepareResult, ResourceError> {
-        self.check_owner(context, &tx)?;
+        if !Arc::ptr_eq(&tx.store, &self.inner) || tx.context.as_ref() != Some(context) {
+            return Err(ResourceError::Invalid(
+                "the local transaction does not belong to this branch".into(),
+            ));
+        }
         let left_ms = context.deadline.0.saturating_sub(sql::now().0);
         let (inner, context) = (self.inner.clone(), context.clone());
         let preparing = spawn_on_drop(async move { inner.prepare(&context, tx).await });
@@ -368,23 +364,6 @@ impl ResourceManager for PostgresDatabase {
     async fn abort(&self, branch: &BranchId) -> Result<FinishResult, ResourceError> {
         let (inner, branch) = (self.inner.clone(), *branch);
         spawn_on_drop(async move { inner.abort(branch).await }).await
-    }
-
-    fn supports_one_phase(&self) -> bool {
-        true
-    }
-
-    async fn commit_one_phase(
-        &self,
-        context: &BranchContext,
-        tx: PostgresTransaction,
-    ) -> Result<OnePhaseResult, ResourceError> {
-        self.check_owner(context, &tx)?;
-        spawn_on_drop(self.inner.clone().commit_one_phase(context.clone(), tx)).await
-    }
-
-    async fn resolve_one_phase(&self, id: OnePhaseId) -> Result<OnePhaseOutcome, ResourceError> {
-        self.inner.sql_store.resolve_one_phase(id).await
     }
 
     async fn status(&self, branch: &BranchId) -> Result<BranchState, ResourceError> {

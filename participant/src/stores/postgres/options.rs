@@ -8,7 +8,8 @@ use sqlx::{PgConnection, PgPool};
 
 use super::driver::DRIVER;
 use super::schema::MIGRATIONS;
-use super::transaction_sql::{self, TransactionSql};
+use super::standbys::Standbys;
+use super::transaction_sql::{self, SettingScope, TransactionSql};
 use super::{
     Isolation, PostgresDatabase, PostgresInner, message_sql, messages, preflight, role, termination,
     transaction,
@@ -198,7 +199,8 @@ impl PostgresOptions {
         let lock_timeout_ms = u64::try_from(self.lock_timeout.as_millis()).unwrap_or(u64::MAX);
         let session_sql_with = |text: &str, base_depth, role| sql::SessionSql {
             init: format!(
-                "{text} {}; {}",
+                "{text} {} {}; {}",
+                transaction_sql::raise_durability(SettingScope::Session),
                 termination::connection_id_sql(transaction_sql::RESTORE_SQL),
                 role::set_sql(role)
             ),
@@ -239,6 +241,7 @@ impl PostgresOptions {
             messaging_count,
             self.acquire_timeout,
         );
+        let standbys = Arc::new(Standbys::default());
         Ok(PostgresDatabase {
             inner: Arc::new(PostgresInner {
                 pool: pool.clone(),
@@ -256,8 +259,10 @@ impl PostgresOptions {
                     tables,
                     &messages::DIALECT,
                     identity,
-                    preflight::recheck(self.max_connections),
+                    preflight::recheck(self.max_connections, standbys.clone()),
+                    Some(standbys.clone()),
                 ),
+                standbys,
                 foreign: sql::ForeignBranches::default(),
                 branches: Mutex::default(),
                 options: self,

@@ -6,11 +6,12 @@
 use std::time::Duration;
 
 use synod_proto::ids::BranchId;
+use tokio::time::Instant;
 
 use super::transaction_sql::gid;
 use super::{PgBranchPhase, PostgresInner, PostgresTransaction, termination};
 use crate::resource::{BranchContext, PrepareResult, ResourceError, RetryAdvice};
-use crate::stores::sql::{self, BranchName, PooledConnection, error_code, is_deallocated};
+use crate::stores::sql::{self, BranchName, PooledConnection, Replication as _, error_code, is_deallocated};
 
 /// Interval at which a terminated connection is checked until it has ended.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -47,11 +48,18 @@ impl PostgresInner {
                 sql.prepare(owner, &name)
             )
         };
+        let began_at = Instant::now();
         let Err(error) = connection.run_after_work_with(prepare).await else {
-            connection.has_marker_statement = true;
-            connection.recycle();
+            let confirmed = self
+                .standbys
+                .confirm_after(&mut connection, began_at.elapsed())
+                .await;
             self.branches()
                 .insert(branch, PgBranchPhase::Prepared(gid(&name)));
+            // A rollback would wait for the standbys too. `in_doubt` lists the branch, and it is aborted later.
+            confirmed?;
+            connection.has_marker_statement = true;
+            connection.recycle();
             return Ok(PrepareResult::Durable);
         };
         self.branches().remove(&branch);
@@ -88,7 +96,7 @@ impl PostgresInner {
 }
 
 /// Explains why the script that ends a branch's work has failed.
-pub(super) fn end_error(error: sqlx::Error) -> ResourceError {
+fn end_error(error: sqlx::Error) -> ResourceError {
     match is_deallocated(&error) {
         true => ResourceError::Driver {
             retry_advice: RetryAdvice::RetryTransaction,

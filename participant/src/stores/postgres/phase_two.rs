@@ -4,23 +4,20 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sqlx::postgres::PgDatabaseError;
-use synod_proto::ids::{BranchId, Gtid, UnixMillis};
+use synod_proto::ids::{BranchId, UnixMillis};
+use tokio::time::Instant;
 
+use super::messages::DIALECT;
 use super::role::{self, SHARE_A_ROLE};
 use super::{PgBranchPhase, PostgresInner};
 use crate::resource::{FinishResult, InDoubtBranch, ResourceError};
 use crate::stores::sql::{
-    BranchName, SqlConnection as _, has_commit_marker, read_markers, timeout_error, with_timeout,
+    BranchName, Replication as _, SqlConnection as _, has_commit_marker, select_marker_sql, timeout_error,
+    with_timeout,
 };
 
 /// Timeout for one `COMMIT PREPARED` or `ROLLBACK PREPARED`, after which the call fails and is retried.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Makes a transaction's commit wait until the synchronous standbys have everything that it has read, since a row lock is
-/// written to the WAL. An application's commit can be visible before that: its session may have turned `synchronous_commit`
-/// off, or its wait may have been cancelled. Returns no row.
-const AWAIT_STANDBYS: &str = "SELECT FROM synod_resource WHERE current_setting('synchronous_standby_names') <> '' \
-                              OFFSET 1 FOR KEY SHARE";
 
 impl PostgresInner {
     async fn find(&self, branch: BranchId) -> Result<Option<String>, ResourceError> {
@@ -61,11 +58,18 @@ impl PostgresInner {
                 finished => finished,
             }
         };
+        let began_at = Instant::now();
         let result = tokio::time::timeout(FINISH_TIMEOUT, finishing).await;
         let error = match result.unwrap_or_else(|_| Err(timeout_error("the server has not responded yet"))) {
             Ok(_) => {
-                connection.recycle();
                 self.branches().remove(&branch);
+                // If a failover undoes a rollback, the branch is listed and rolled back again.
+                if command == "COMMIT" {
+                    self.standbys
+                        .confirm_after(&mut connection, began_at.elapsed())
+                        .await?;
+                }
+                connection.recycle();
                 return Ok(true);
             }
             Err(error) => error,
@@ -100,19 +104,17 @@ impl PostgresInner {
         if self.finish(branch, "COMMIT").await? {
             return Ok(FinishResult::Applied);
         }
-        Ok(
-            match self.durable_markers(&[branch.gtid]).await?.contains(&branch) {
-                true => FinishResult::AlreadyApplied,
-                false => FinishResult::Unknown(
-                    "no such branch is prepared, and it has no commit marker".to_owned(),
-                ),
-            },
-        )
-    }
-
-    /// Returns the commit markers of these transactions, once the synchronous standbys have them too.
-    pub(super) async fn durable_markers(&self, gtids: &[Gtid]) -> Result<Vec<BranchId>, ResourceError> {
-        read_markers(&*self.sql_store, gtids, Some(AWAIT_STANDBYS)).await
+        let select = select_marker_sql(&DIALECT, branch);
+        let markers = self
+            .sql_store
+            .find_commit(&select, |markers| !markers.rows.is_empty())
+            .await?;
+        Ok(match markers.rows.is_empty() {
+            false => FinishResult::AlreadyApplied,
+            true => {
+                FinishResult::Unknown("no such branch is prepared, and it has no commit marker".to_owned())
+            }
+        })
     }
 
     pub(super) async fn abort(&self, branch: BranchId) -> Result<FinishResult, ResourceError> {

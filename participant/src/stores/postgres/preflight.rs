@@ -7,6 +7,7 @@ use sqlx::PgConnection;
 
 use super::messages::DIALECT;
 use super::role::{self, SHARE_A_ROLE};
+use super::standbys::{self, HAS_STANDBYS, Standbys};
 use super::transaction_sql::IS_SERVER_READ_ONLY;
 use super::{PostgresInner, PostgresOptions, schema};
 use crate::resource::ResourceError::{self, Invalid};
@@ -41,6 +42,9 @@ pub(super) async fn open(
         }
     }
     check_session(&mut connection, options.role.is_some()).await?;
+    if options.mode != OpenMode::Administration {
+        standbys::check_privilege(&mut connection).await?;
+    }
     let tables = tables(&mut connection, options).await?;
     schema::open(&mut connection, &tables, &options.migrations(), options.mode).await?;
     let identity = tables.identity(&mut connection).await?;
@@ -65,28 +69,40 @@ pub(super) async fn check_two_phase(inner: &PostgresInner) -> Result<(), Resourc
 }
 
 /// Returns the checks that are repeated while the service runs.
-pub(super) fn recheck(max_branches: u32) -> CheckSettings<PgConnection> {
+pub(super) fn recheck(max_branches: u32, standbys: Arc<Standbys>) -> CheckSettings<PgConnection> {
     Box::new(move |connection, is_attached, expression| {
-        Box::pin(check_server(
-            connection,
-            is_attached.then_some(max_branches),
-            expression,
-        ))
+        let standbys = standbys.clone();
+        Box::pin(async move {
+            let status = check_server(connection, is_attached.then_some(max_branches), expression).await?;
+            if status.has_standbys {
+                standbys.on_configured();
+            }
+            Ok((status.access, status.value))
+        })
     })
 }
 
-/// `max_branches` is the number of concurrent branches, or `None` if the database is not attached. Also returns the
-/// value of an integer expression.
+/// The properties of a suitable server.
+struct PrimaryStatus {
+    access: ServerAccess,
+    has_standbys: bool,
+    /// The value of the integer expression that was given to [`check_server`].
+    value: u64,
+}
+
+/// `max_branches` is the number of concurrent branches, or `None` if the database is not attached.
 async fn check_server(
     connection: &mut dyn SqlConnection,
     max_branches: Option<u32>,
     expression: &str,
-) -> Result<(ServerAccess, u64), ResourceError> {
+) -> Result<PrimaryStatus, ResourceError> {
     let text = "SELECT current_setting('server_version_num')::bigint, current_setting('max_prepared_transactions')::bigint, \
                 (current_setting('fsync') = 'on')::int::bigint, pg_is_in_recovery()::int::bigint, current_setting('server_version'), \
-                current_setting('server_encoding'), (current_setting('synchronous_commit') = 'off')::int::bigint, quote_ident(session_user)";
+                current_setting('server_encoding')";
     let result = connection
-        .run_script(format!("{text}, {IS_SERVER_READ_ONLY}, {expression}"))
+        .run_script(format!(
+            "{text}, {HAS_STANDBYS}, {IS_SERVER_READ_ONLY}, {expression}"
+        ))
         .await?;
     let row = result.rows.first().map(Vec::as_slice);
     let Some(
@@ -97,8 +113,7 @@ async fn check_server(
             is_standby,
             version_text,
             encoding,
-            is_async_commit,
-            role,
+            has_standbys,
             read_only,
             value,
         ],
@@ -124,14 +139,6 @@ async fn check_server(
                 .into(),
         ));
     }
-    if is_async_commit.integer() == 1 {
-        let role = role.text();
-        return Err(Invalid(format!(
-            "`synchronous_commit` is off, so a crash could lose acknowledged messages; run `ALTER ROLE \
-             {role} SET synchronous_commit = on` (your own transactions can still disable it with `SET \
-             LOCAL`)"
-        )));
-    }
     if encoding.text() != "UTF8" {
         let encoding = encoding.text();
         return Err(Invalid(format!(
@@ -153,7 +160,11 @@ async fn check_server(
         "on" => ServerAccess::ReadOnly,
         _ => ServerAccess::ReadWrite,
     };
-    Ok((access, value.integer()))
+    Ok(PrimaryStatus {
+        access,
+        has_standbys: has_standbys.integer() == 1,
+        value: value.integer(),
+    })
 }
 
 /// Checks what the library's statements need of the role, besides its privileges on the tables.

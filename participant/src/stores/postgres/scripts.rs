@@ -1,15 +1,19 @@
 //! The [agent's scripts](crate::stores::sql::scripts) on PostgreSQL. Nothing outlives the transaction, so they
 //! also work behind a pooler in transaction mode.
 
-use synod_proto::ids::{BranchId, Gtid, UnixMillis};
+use synod_proto::ids::{BranchId, UnixMillis};
 
 use super::messages::DIALECT;
+use super::standbys::HAS_STANDBYS;
 use super::transaction_sql::{SERVER_FINGERPRINT, TransactionSql, gid};
 use super::{PgBranchPhase, PostgresDatabase, termination};
 use crate::inbox::Delivery;
 use crate::resource::{BranchContext, ResourceError};
 use crate::stores::sql::scripts::{Record, RecordSql, ScriptStore, Scripts};
-use crate::stores::sql::{BranchName, ConnectionOwner, Enlistment, SqlValue, escape_nul};
+use crate::stores::sql::{
+    BranchName, ConnectionOwner, Enlistment, Replication as _, SqlConnection as _, SqlValue, Unconfirmed,
+    escape_nul, with_timeout,
+};
 
 /// Returns the query for the expressions that `synod_end_work` and the `begin` script evaluate.
 fn fingerprint_sql(is_role_shared: bool) -> String {
@@ -46,12 +50,6 @@ impl TransactionSql {
             ],
             rollback: Vec::new(),
         }
-    }
-
-    pub(super) fn one_phase_script(&self, enlistment: Enlistment, marker: BranchId) -> Vec<String> {
-        let application = ConnectionOwner::Application(enlistment);
-        let end_work = self.end_work(application, false, Some(marker));
-        vec![unterminated(&end_work), unterminated(&self.commit(application))]
     }
 
     pub(super) fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts {
@@ -125,14 +123,21 @@ impl ScriptStore for PostgresDatabase {
             .branch_scripts(enlistment, context.branch, &name))
     }
 
-    fn one_phase_script(&self, enlistment: Enlistment, _: &BranchContext, marker: BranchId) -> Vec<String> {
-        self.inner.transaction_sql.one_phase_script(enlistment, marker)
+    fn needs_confirmation_sql(&self) -> &'static str {
+        HAS_STANDBYS
     }
 
-    /// A shared role owns the branch, and `COMMIT PREPARED` cannot follow `SET ROLE` in one string.
-    fn commit_script(&self, _: Enlistment, context: &BranchContext) -> Option<Vec<String>> {
-        let commit = || vec![format!("COMMIT PREPARED '{}'", gid(&self.branch_name(context)))];
-        self.inner.options.role.is_none().then(commit)
+    async fn confirm_prepare(&self, enlistment: Enlistment) -> Result<(), ResourceError> {
+        let [_, server] = enlistment.fingerprint;
+        let mut connection = self.inner.sql_store.connections.acquire_reserved().await?;
+        let found = with_timeout(connection.run_script(format!("SELECT {SERVER_FINGERPRINT}"))).await?;
+        if found.value() != Some(&SqlValue::Integer(server)) {
+            let text = "the server has restarted or failed over since the branch began";
+            return Err(Unconfirmed(text.to_owned()).into());
+        }
+        self.inner.standbys.confirm(&mut connection).await?;
+        connection.recycle();
+        Ok(())
     }
 
     async fn prepared_branches(&self) -> Result<Vec<BranchId>, ResourceError> {
@@ -143,10 +148,6 @@ impl ScriptStore for PostgresDatabase {
     fn remember_prepared(&self, _: Enlistment, context: &BranchContext) {
         let prepared = PgBranchPhase::Prepared(gid(&self.branch_name(context)));
         self.inner.branches().insert(context.branch, prepared);
-    }
-
-    async fn durable_markers(&self, gtids: &[Gtid]) -> Result<Vec<BranchId>, ResourceError> {
-        self.inner.durable_markers(gtids).await
     }
 
     fn handler_scripts(&self, enlistment: Enlistment, record: Record<'_>) -> Scripts {

@@ -5,11 +5,13 @@ use std::sync::Arc;
 
 use sqlx::PgConnection;
 use synod_proto::ids::Gtid;
+use tokio::time::Instant;
 
 use super::{Isolation, PostgresDatabase, PostgresInner, transaction_sql};
 use crate::resource::{BranchContext, ResourceError, RetryAdvice};
 use crate::stores::sql::{
-    ConnectionOwner, PooledConnection, SqlConnection as _, SqlValue, with_timeout, work_error,
+    ConnectionOwner, PooledConnection, Replication as _, SqlConnection as _, SqlValue, with_timeout,
+    work_error,
 };
 
 /// See [`base_depth`](crate::stores::sql::SessionSql::base_depth). After fewer failures than this, all statements fail.
@@ -107,8 +109,15 @@ impl PostgresTransaction {
     /// a commit that was sent with it even if its response could not be verified.
     pub(super) async fn commit(self) -> Result<(), ResourceError> {
         let commit = self.store.transaction_sql.commit(self.owner());
+        let standbys = self.store.standbys.clone();
         let mut connection = self.into_connection();
+        let began_at = Instant::now();
         let committed = with_timeout(connection.run_script(commit)).await;
+        if committed.is_ok() {
+            standbys
+                .confirm_after(&mut connection, began_at.elapsed())
+                .await?;
+        }
         Ok(connection.finish(committed).map(drop)?)
     }
 

@@ -8,9 +8,7 @@ use synod_proto::ids::{BranchId, Gtid};
 use super::role;
 use super::termination::{DeadlineSettings, published_name};
 use crate::stores::sql::ConnectionOwner::{self, Application, Library};
-use crate::stores::sql::{
-    BranchName, Isolation, SAVEPOINT, SystemTables, gtid_hex, release_sql, termination_delay_ms,
-};
+use crate::stores::sql::{BranchName, Isolation, SAVEPOINT, SystemTables, release_sql, termination_delay_ms};
 
 /// Keeps a connection of the library read-only outside its transactions, so that if the work rolls one back, further writes
 /// fail. A startup parameter would hide that the server itself has become read-only, and poolers reject it.
@@ -21,10 +19,6 @@ pub(super) const IS_SERVER_READ_ONLY: &str = "set_config('default_transaction_re
 
 /// Restores the login role, which `RESET ALL` does not do.
 pub(super) const RESET_ROLE: &str = "RESET SESSION AUTHORIZATION; RESET ROLE;";
-
-/// The work may have turned off the wait for the disk or for a standby. Only the strongest level is kept.
-const RESET_DURABILITY: &str = "SELECT set_config('synchronous_commit', NULL, true) \
-                                WHERE current_setting('synchronous_commit') <> 'remote_apply';";
 
 /// An expression for a new connection's [`restore_sql`](crate::stores::sql::PooledConnection::restore_sql). That
 /// restores the login role, which may write the library's tables and must own a prepared branch, but first fires the
@@ -46,9 +40,6 @@ pub(super) const RESTORE_CONSTRAINTS: &str = "SET CONSTRAINTS ALL DEFERRED; DO $
 /// Runs the deferred constraints and triggers, so that they see the work's role and settings.
 pub(super) const RUN_DEFERRED_CHECKS: &str = "SET CONSTRAINTS ALL IMMEDIATE;";
 
-/// Removes what a prepare would have rejected, and a one-phase commit leaves in the session.
-pub(super) const DISCARD_OBJECTS: &str = "CLOSE ALL; UNLISTEN *; DISCARD TEMP;";
-
 /// An expression that identifies a running server.
 pub(super) const SERVER_FINGERPRINT: &str = "(date_part('epoch', pg_postmaster_start_time()) * 1000)::bigint";
 
@@ -58,6 +49,13 @@ pub(crate) const NOT_PRIMARY: &str = "the application is not connected to the wr
 /// Part of the error that `session_user` raises once the role has been dropped.
 #[cfg(feature = "agent")]
 pub(crate) const DROPPED_LOGIN: &str = "invalid role OID";
+
+/// How long a changed setting lasts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SettingScope {
+    Transaction,
+    Session,
+}
 
 /// The settings of a database from which its scripts are built.
 pub(super) struct TransactionSql {
@@ -136,8 +134,8 @@ impl TransactionSql {
             // The pool has checked the connection's login and server. The role is restored only if it has changed, and
             // the commit marker is a prepared statement of the session.
             Library(_) => check,
-            // A script has no prepared statements, so it always sets the role. The procedure checks the login,
-            // restores `synchronous_commit`, and inserts a branch's commit marker.
+            // A script has no prepared statements, so it always sets the role. The procedure checks the login, and
+            // inserts a branch's commit marker. It only resets `synchronous_commit`, whose default may be too weak.
             Application(enlistment) => {
                 let [login, _] = enlistment.fingerprint;
                 let role = self
@@ -148,7 +146,8 @@ impl TransactionSql {
                 let marker = branch.map_or_else(String::new, |branch| format!(", {}", marker_values(branch)));
                 format!(
                     "{check} {RUN_DEFERRED_CHECKS} SET LOCAL role = {role}; \
-                     CALL {schema}.synod_end_work({login}{marker});"
+                     CALL {schema}.synod_end_work({login}{marker}); {}",
+                    raise_durability(SettingScope::Transaction)
                 )
             }
         }
@@ -165,13 +164,13 @@ impl TransactionSql {
 
     /// Returns an expression that runs the deferred checks under the role that the work has left, if it had one. Otherwise
     /// they are left to the commit, where a trigger's own writes stay deferred too.
-    pub(super) fn run_deferred_checks(&self) -> String {
+    fn run_deferred_checks(&self) -> String {
         self.tables.sql(
             "CASE WHEN current_setting('synod.work_role', true) <> '' THEN synod_run_deferred_checks() ELSE FALSE END",
         )
     }
 
-    /// Inserts the commit marker on a connection of the library, runs the deferred checks of another role, restores
+    /// Inserts the commit marker on a connection of the library, runs the deferred checks of another role, raises
     /// `synchronous_commit`, and returns the nonce. That is a prepared statement, because parsing and planning it takes
     /// longer than running it.
     ///
@@ -184,8 +183,9 @@ impl TransactionSql {
                 let table = self.tables.sql("synod_branch");
                 format!(
                     "PREPARE synod_marker AS INSERT INTO {table} VALUES ($1, $2, $3) RETURNING {}, \
-                     set_config('synchronous_commit', NULL, false), $4::bigint; ",
-                    self.run_deferred_checks()
+                     {}, $4::bigint; ",
+                    self.run_deferred_checks(),
+                    set_durability(SettingScope::Transaction)
                 )
             }
         };
@@ -215,22 +215,14 @@ impl TransactionSql {
         match owner {
             // Nothing after the commit may fail, as a statement would that the work has deallocated.
             Library(_) => format!(
-                "{RESET_DURABILITY} COMMIT; {RESET_ROLE} {} {FORBID_OTHER_WRITES} {}",
+                "{} COMMIT; {RESET_ROLE} {} {} {FORBID_OTHER_WRITES} {}",
+                raise_durability(SettingScope::Transaction),
                 self.reset_settings(),
+                raise_durability(SettingScope::Session),
                 self.set_role()
             ),
             Application(_) => "COMMIT;".to_owned(),
         }
-    }
-
-    /// Commits a branch in one phase on a connection of the library, after [`end_work`](Self::end_work).
-    pub(super) fn commit_branch(&self, owner: ConnectionOwner, gtid: Gtid) -> String {
-        format!(
-            "CALL {}.synod_mark_one_phase(E'\\\\x{}'); {} {DISCARD_OBJECTS}",
-            self.tables.quoted_schema(),
-            gtid_hex(gtid.to_one_phase()),
-            self.commit(owner)
-        )
     }
 
     /// Rolls back on a connection of the library. A rollback alone would not undo what the work set after its own
@@ -251,7 +243,7 @@ impl TransactionSql {
     fn reset_settings(&self) -> &'static str {
         // `RESET ALL` would undo the callback's settings.
         match self.has_custom_settings {
-            true => "RESET synchronous_commit;",
+            true => "",
             false => "RESET ALL;",
         }
     }
@@ -261,10 +253,11 @@ impl TransactionSql {
 /// - `synod_begin` is [`TransactionSql::limit_time`], and returns whether the server is read-only.
 /// - `synod_leave_role` notes a role that the work has set, and restores the login's. It cannot run the deferred checks
 ///   itself, since that role may have no access to Synod's schema.
-/// - `synod_reset` makes the session read-only again, and restores the login role if it has changed. After
+/// - `synod_reset` makes the session read-only and durable again, and restores the login role if it has changed. After
 ///   `DEALLOCATE ALL` it fails, and the connection is closed. Otherwise the driver's cached statements would keep failing.
 pub(super) fn set_up_session(deadline_settings: &DeadlineSettings) -> String {
     let timeouts = deadline_settings.set_timeouts("$3");
+    let durability = set_durability(SettingScope::Session);
     let has_other_role = "(current_user <> %1$L OR session_user <> %2$L)";
     let reset_role =
         "concat(set_config('session_authorization', NULL, false), set_config('role', NULL, false))";
@@ -276,8 +269,23 @@ pub(super) fn set_up_session(deadline_settings: &DeadlineSettings) -> String {
          set_config('synod.work_role', current_user, true), {reset_role} WHERE {has_other_role}$$, \
          current_user, session_user); \
          EXECUTE format($$PREPARE synod_reset AS SELECT 1 WHERE concat(set_config('default_transaction_read_only', 'on', \
-         false), CASE WHEN {has_other_role} THEN {reset_role} END) = ''$$, current_user, session_user); END $do$;"
+         false), {durability}, CASE WHEN {has_other_role} THEN {reset_role} END) = ''$$, current_user, session_user); END $do$;"
     )
+}
+
+/// Returns an expression that makes commits wait for the disk and the synchronous standbys, whatever the URL, the role or the
+/// work has set (T25). It keeps `remote_apply` if that is the current value or the session's default.
+fn set_durability(scope: SettingScope) -> String {
+    let is_local = scope == SettingScope::Transaction;
+    format!(
+        "set_config('synchronous_commit', CASE WHEN current_setting('synchronous_commit') = 'remote_apply' \
+         OR set_config('synchronous_commit', NULL, true) = 'remote_apply' THEN 'remote_apply' ELSE 'on' END, {is_local})"
+    )
+}
+
+/// Returns [`set_durability`] as a statement without rows.
+pub(super) fn raise_durability(scope: SettingScope) -> String {
+    format!("SELECT 1 WHERE {} = '';", set_durability(scope))
 }
 
 /// Checks the work so far, and protects it from the next guard or handler. With `setup`, that is another handler: the
@@ -367,12 +375,8 @@ mod tests {
     fn agent_scripts_on_postgres() {
         let sql = sample();
         let branch = sql.branch_scripts(ENLISTMENT, branch(), &branch_name());
-        let one_phase = sql.one_phase_script(ENLISTMENT, self::branch());
-        let listing = [
-            list_scripts(branch, |record| sql.handler_scripts(ENLISTMENT, record)),
-            list("A branch: after the work, in one phase", &[one_phase.join(";")]),
-        ];
-        assert_snapshot!(listing.concat());
+        let listing = list_scripts(branch, |record| sql.handler_scripts(ENLISTMENT, record));
+        assert_snapshot!(listing);
     }
 
     #[test]

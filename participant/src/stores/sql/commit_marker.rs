@@ -1,14 +1,17 @@
 //! Commit markers. A branch inserts its marker before it votes, so the row is visible if and only if the
-//! branch committed. The table also holds the tombstones of [one-phase commits](super::one_phase).
+//! branch committed.
+//!
+//! Earlier builds also stored the markers and tombstones of one-phase commits in the table. Their keys are version 8 UUIDs,
+//! so no query for a gtid finds them. Only [`forget`] takes them into account, since such a build may run during a rollout.
 
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid};
 
 use super::delete_by_key::delete_by_key;
 use super::outbox::MAX_STATEMENT_ROWS;
-use super::{Dialect, QueryResult, SqlValue, SystemDatabase, statement};
+use super::{Dialect, SqlValue, SystemDatabase, statement};
 use crate::resource::{ResourceError, Watermark};
 
-pub(super) fn values(branch: BranchId) -> [SqlValue; 3] {
+fn values(branch: BranchId) -> [SqlValue; 3] {
     let gtid = branch.gtid.to_bytes();
     [gtid[..].into(), branch.call.0.into(), branch.execution.0.into()]
 }
@@ -37,20 +40,8 @@ pub(in crate::stores) fn insert_marker_if_sql(
 
 /// Returns the query for a branch's commit marker.
 pub(in crate::stores) fn select_marker_sql(dialect: &Dialect, branch: BranchId) -> String {
-    let select = format!(
-        "SELECT execution FROM synod_branch WHERE gtid = ? AND call_number = ? AND execution = ?{}",
-        excluding_tombstones(&[branch.gtid])
-    );
-    dialect.fill(&select, &values(branch))
-}
-
-/// Only one-phase commits have tombstones. Leaving the column out for other transactions lets their branches be
-/// recovered in tables from before 0.1.0, which may lack it.
-fn excluding_tombstones(gtids: &[Gtid]) -> &'static str {
-    match gtids.iter().any(|gtid| gtid.is_one_phase()) {
-        true => " AND NOT is_tombstone",
-        false => "",
-    }
+    let select = "SELECT execution FROM synod_branch WHERE gtid = ? AND call_number = ? AND execution = ?";
+    dialect.fill(select, &values(branch))
 }
 
 /// Returns whether the branch's commit marker exists.
@@ -68,36 +59,16 @@ pub(in crate::stores) async fn committed(
     database: &dyn SystemDatabase,
     gtids: &[Gtid],
 ) -> Result<Vec<BranchId>, ResourceError> {
-    read_markers(database, gtids, None).await
-}
-
-/// Like [`committed`], and then runs `check` in the same transaction. That must return no row.
-pub(in crate::stores) async fn read_markers(
-    database: &dyn SystemDatabase,
-    gtids: &[Gtid],
-    check: Option<&str>,
-) -> Result<Vec<BranchId>, ResourceError> {
     if gtids.is_empty() {
         return Ok(Vec::new());
     }
-    let mut statements = vec![select_markers_sql(database.dialect(), gtids)];
-    statements.extend(check.map(str::to_owned));
-    Ok(markers_in(&database.change(&statements).await?))
-}
-
-/// Returns the query for the commit markers of at least one transaction.
-pub(in crate::stores) fn select_markers_sql(dialect: &Dialect, gtids: &[Gtid]) -> String {
     let values: Vec<SqlValue> = gtids.iter().map(|gtid| gtid.to_bytes()[..].into()).collect();
     let select = format!(
-        "SELECT gtid, call_number, execution FROM synod_branch WHERE gtid IN ({}){}",
+        "SELECT gtid, call_number, execution FROM synod_branch WHERE gtid IN ({})",
         vec!["?"; values.len()].join(", "),
-        excluding_tombstones(gtids)
     );
-    dialect.fill(&select, &values)
-}
-
-/// Reads the result of [`select_markers_sql`].
-pub(in crate::stores) fn markers_in(found: &QueryResult) -> Vec<BranchId> {
+    let select = database.dialect().fill(&select, &values);
+    let found = database.change(&[select]).await?;
     let branch = |row: &Vec<SqlValue>| {
         let [gtid, call, execution] = &row[..] else {
             return None;
@@ -108,7 +79,7 @@ pub(in crate::stores) fn markers_in(found: &QueryResult) -> Vec<BranchId> {
             execution: ExecutionId(execution.integer()),
         })
     };
-    found.rows.iter().filter_map(branch).collect()
+    Ok(found.rows.iter().filter_map(branch).collect())
 }
 
 /// Deletes the markers below the watermark and returns how many were deleted. Each piece is a short transaction, and starts
@@ -141,7 +112,7 @@ pub(in crate::stores) async fn forget(
             return Ok(deleted_count);
         };
         after = list(std::slice::from_ref(last));
-        // Committed first, so that a resolution never takes a deleted marker for one that did not exist.
+        // Committed first, so that an earlier build never takes a deleted marker for one that did not exist.
         let raise_horizon = format!(
             "INSERT INTO synod_branch_horizon (singleton, pruned_up_to) VALUES (1, {after}) {} \
              pruned_up_to = greatest(synod_branch_horizon.pruned_up_to, {after})",

@@ -6,12 +6,13 @@ use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 
 use sqlx::Connection;
 use synod_proto::ids::{ClusterId, ResourceId};
+use tokio::time::Instant;
 
 use super::lock_waits::LockWaitCache;
 use super::server_check::ServerCheck;
 use super::{
-    CheckSettings, ConnectionPool, MessageSql, PooledConnection, QueryResult, SqlConnection, SqlValue,
-    Statement, SystemTables, now, with_timeout,
+    CheckSettings, ConnectionPool, MessageSql, PooledConnection, QueryResult, Replication, SqlConnection,
+    SqlValue, Statement, SystemTables, now, with_timeout,
 };
 use crate::outbox::store::{DeliveryRecorder, PollerSlot};
 use crate::resource::{BranchContext, ResourceError, ResourceIdentity};
@@ -56,9 +57,7 @@ pub(in crate::stores) struct Dialect {
     pub(in crate::stores) insert_if_absent: (&'static str, &'static str),
     /// Returns the clause of an `INSERT` that precedes the assignments for an existing row, given the key's columns.
     pub(in crate::stores) on_conflict: fn(&str) -> String,
-    /// Limits the transaction's lock waits to 1 s.
-    pub(in crate::stores) limit_lock_waits: &'static str,
-    /// Condition that a row of `synod_branch` does not keep an open transaction from committing.
+    /// Condition that a row of `synod_branch` is not a tombstone that a process of an earlier build may still need.
     pub(in crate::stores) is_prunable: &'static str,
     /// Expression for the size of a message's body that does not fetch the body.
     pub(in crate::stores) body_bytes: &'static str,
@@ -128,6 +127,10 @@ pub(in crate::stores) trait SystemDatabase: Send + Sync {
     /// commits separately. They have their own connections, which no branch or handler can occupy or reconfigure.
     async fn run_messaging(&self, statements: Vec<Statement>) -> Result<QueryResult, ResourceError>;
 
+    /// Like [`run_messaging`](Self::run_messaging), but succeeds only if what the statement has written or read will survive a
+    /// failover (T25). Use it if another system acts on the result.
+    async fn run_confirmed(&self, statement: Statement) -> Result<QueryResult, ResourceError>;
+
     /// Like [`run_messaging`](Self::run_messaging), but does not wait for the statements of busy queues.
     async fn run_lease(&self, statements: Vec<Statement>) -> Result<QueryResult, ResourceError>;
 }
@@ -138,6 +141,8 @@ pub(in crate::stores) struct SqlStore<C: Connection> {
     pub(in crate::stores) tables: SystemTables,
     messaging_connections: Arc<ConnectionPool<C>>,
     server_check: Arc<ServerCheck<C>>,
+    /// `None` if the server cannot tell what its replicas have.
+    replication: Option<Arc<dyn Replication>>,
     dialect: &'static Dialect,
     identity: Mutex<ResourceIdentity>,
     /// The runtime that opened the database. An inbox may be built outside it.
@@ -159,6 +164,7 @@ where
         dialect: &'static Dialect,
         identity: ResourceIdentity,
         check_settings: CheckSettings<C>,
+        replication: Option<Arc<dyn Replication>>,
     ) -> Arc<Self> {
         let server_check = Arc::new(ServerCheck {
             settings: check_settings,
@@ -175,6 +181,7 @@ where
             tables,
             messaging_connections,
             server_check,
+            replication,
             dialect,
             identity: Mutex::new(identity),
             runtime: tokio::runtime::Handle::current(),
@@ -239,6 +246,31 @@ where
         Ok(connection.finish(result)?)
     }
 
+    /// Runs a query that looks for the row of an earlier commit. A row counts only once it will survive a failover (T25).
+    #[cfg(feature = "postgres")]
+    pub(in crate::stores) async fn find_commit(
+        &self,
+        select: &str,
+        is_found: fn(&QueryResult) -> bool,
+    ) -> Result<QueryResult, ResourceError> {
+        let mut connection = self.acquire().await?;
+        let result = with_timeout(connection.run_script(self.in_transaction(select))).await;
+        if let Some(replication) = &self.replication
+            && result.as_ref().is_ok_and(is_found)
+        {
+            replication.confirm(&mut connection).await?;
+        }
+        Ok(connection.finish(result)?)
+    }
+
+    fn in_transaction(&self, statements: &str) -> String {
+        format!(
+            "{};\n{};\nCOMMIT",
+            self.dialect.begin,
+            self.tables.sql(statements)
+        )
+    }
+
     /// Rejects a branch with a different cluster id or an expired deadline. Returns the milliseconds left
     /// until the deadline.
     pub(in crate::stores) fn admit(&self, context: &BranchContext) -> Result<u64, ResourceError> {
@@ -278,9 +310,8 @@ where
     }
 
     async fn change(&self, statements: &[String]) -> Result<QueryResult, ResourceError> {
-        let text = self.tables.sql(&statements.join(";\n"));
+        let text = self.in_transaction(&statements.join(";\n"));
         let mut connection = self.acquire().await?;
-        let text = format!("{};\n{text};\nCOMMIT", self.dialect.begin);
         // After an error the connection is closed, and the server rolls back.
         let result = with_timeout(connection.run_script(text)).await;
         Ok(connection.finish(result)?)
@@ -289,6 +320,21 @@ where
     async fn run_messaging(&self, statements: Vec<Statement>) -> Result<QueryResult, ResourceError> {
         let connection = self.messaging_connections.acquire().await?;
         self.run_each(connection, statements).await
+    }
+
+    async fn run_confirmed(&self, statement: Statement) -> Result<QueryResult, ResourceError> {
+        let mut connection = self.messaging_connections.acquire().await?;
+        let began_at = Instant::now();
+        let result = with_timeout(self.tables.run_each(&mut connection, vec![statement])).await;
+        let has_rows = |result: &QueryResult| result.rows_affected > 0 || !result.rows.is_empty();
+        if let Some(replication) = &self.replication
+            && result.as_ref().is_ok_and(has_rows)
+        {
+            replication
+                .confirm_after(&mut connection, began_at.elapsed())
+                .await?;
+        }
+        Ok(connection.finish(result)?)
     }
 
     async fn run_lease(&self, statements: Vec<Statement>) -> Result<QueryResult, ResourceError> {

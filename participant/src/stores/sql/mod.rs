@@ -14,7 +14,6 @@ mod delete_by_key;
 mod foreign_branches;
 mod inbox;
 mod lock_waits;
-mod one_phase;
 mod outbox;
 mod outbox_rows;
 mod pool;
@@ -22,6 +21,7 @@ mod primary;
 mod probe;
 mod read_bound;
 mod rebind;
+mod replication;
 mod schema;
 #[cfg(all(test, feature = "agent"))]
 pub(super) mod script_samples;
@@ -37,13 +37,9 @@ mod work;
 
 pub(super) use barrier::{barrier_row, prune_barrier, state_name};
 pub(super) use branch_name::BranchName;
-#[cfg(feature = "postgres")]
-pub(super) use commit_marker::read_markers;
-pub(super) use commit_marker::{committed, forget, has_commit_marker};
+pub(super) use commit_marker::{committed, forget, has_commit_marker, select_marker_sql};
 #[cfg(feature = "mysql")]
-pub(super) use commit_marker::{
-    insert_marker_if_sql, insert_marker_sql, markers_in, select_marker_sql, select_markers_sql,
-};
+pub(super) use commit_marker::{insert_marker_if_sql, insert_marker_sql};
 #[cfg(feature = "postgres")]
 pub(super) use connection::escape_nul;
 pub(crate) use connection::{QueryResult, SqlConnection, SqlValue};
@@ -53,7 +49,6 @@ pub(super) use database::{Dialect, MESSAGING_CONNECTIONS, SqlStore, SystemDataba
 pub(super) use foreign_branches::ForeignBranches;
 pub(super) use inbox::{DEDUP_TIME_COLUMNS, dedup_times_sql, horizon_sql, in_lock_order, prune};
 pub(super) use lock_waits::{last_in_chain, local_session};
-pub(super) use one_phase::commit_error;
 pub(super) use outbox::SqlOutboxTables;
 #[cfg(feature = "postgres")]
 pub(super) use outbox_rows::encode_headers;
@@ -66,6 +61,9 @@ pub(super) use pool::{
 pub(super) use read_bound::MAX_BLOCKERS;
 pub(super) use read_bound::ServerBound;
 pub(super) use rebind::rebind;
+pub(super) use replication::Replication;
+#[cfg(feature = "postgres")]
+pub(crate) use replication::Unconfirmed;
 #[cfg(feature = "mysql")]
 pub(super) use schema::with_checksum;
 pub(super) use schema::{Migrations, Migrator, OpenMode, SchemaVersion};

@@ -140,7 +140,7 @@ impl SqlOutboxTables {
             &*message.source,
             &message.body[..]
         );
-        Ok(!self.run(select).await?.rows.is_empty())
+        Ok(!self.database.run_confirmed(select).await?.rows.is_empty())
     }
 
     /// Adds the statistics of the rows to the queues, and adds the queues that have rows but no subscription.
@@ -350,7 +350,8 @@ impl OutboxTables for SqlOutboxTables {
             bound.as_deref(),
             queued_columns(self.sql),
         );
-        let messages = self.run(select).await?.into_arrays().map(queued_message);
+        let found = self.database.run_confirmed(select).await?;
+        let messages = found.into_arrays().map(queued_message);
         let mut messages = messages.collect::<Result<Vec<_>, _>>()?;
         messages.sort_by_key(|message| message.sequence);
         Ok(messages)
@@ -383,7 +384,9 @@ impl OutboxTables for SqlOutboxTables {
             }
             let is_full = batch.len() == MAX_PARK_ROWS || batch_bytes + message.byte_count() > MAX_PARK_BYTES;
             if is_full && !batch.is_empty() {
-                self.run(park_sql(self.sql, queue, &batch)).await?;
+                self.database
+                    .run_confirmed(park_sql(self.sql, queue, &batch))
+                    .await?;
                 batch.clear();
                 batch_bytes = 0;
             }
@@ -391,7 +394,9 @@ impl OutboxTables for SqlOutboxTables {
             batch_bytes += message.byte_count();
         }
         if !batch.is_empty() {
-            self.run(park_sql(self.sql, queue, &batch)).await?;
+            self.database
+                .run_confirmed(park_sql(self.sql, queue, &batch))
+                .await?;
         }
         Ok(())
     }

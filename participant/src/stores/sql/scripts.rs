@@ -6,7 +6,7 @@
 use sqlx::Connection;
 use synod_participant_core::step::StepId;
 use synod_participant_core::step::barrier::StepState;
-use synod_proto::ids::{BranchId, Gtid, UnixMillis};
+use synod_proto::ids::{BranchId, UnixMillis};
 
 use super::{
     DEDUP_TIME_COLUMNS, Dialect, Enlistment, SqlConnection, SqlStore, SqlValue, Statement,
@@ -19,6 +19,7 @@ use crate::steps::barrier_store::BarrierRow;
 
 /// The strings to run before and after the application's work, until the first error. None ends with a semicolon.
 #[derive(Debug, serde::Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Scripts {
     pub(crate) begin: Vec<String>,
     pub(crate) end: Vec<String>,
@@ -60,25 +61,21 @@ pub(crate) trait ScriptStore: Send + Sync {
         context: &BranchContext,
     ) -> Result<Scripts, ResourceError>;
 
-    /// Returns a replacement for a branch's `end` script, which inserts this commit marker and commits (T15).
-    fn one_phase_script(
-        &self,
-        enlistment: Enlistment,
-        context: &BranchContext,
-        marker: BranchId,
-    ) -> Vec<String>;
+    /// Returns an expression that is 1 if a prepare needs [confirmation](Self::confirm_prepare), and otherwise 0.
+    fn needs_confirmation_sql(&self) -> &'static str {
+        "0"
+    }
 
-    /// Returns the script with which the connection that has prepared a branch commits it, unless it would not be allowed to.
-    fn commit_script(&self, enlistment: Enlistment, context: &BranchContext) -> Option<Vec<String>>;
+    /// Returns once a branch that the application has prepared will survive a failover, if the server can tell (T25).
+    async fn confirm_prepare(&self, _enlistment: Enlistment) -> Result<(), ResourceError> {
+        Ok(())
+    }
 
     /// Lists the prepared branches, for a vote. Unlike recovery, it relies on the pool's periodic check of the server.
     async fn prepared_branches(&self) -> Result<Vec<BranchId>, ResourceError>;
 
     /// Records the name of a branch that the application has prepared, so that phase 2 need not look it up.
     fn remember_prepared(&self, enlistment: Enlistment, context: &BranchContext);
-
-    /// Returns the commit markers of these transactions, once they would survive a failover as the agent's own commit would.
-    async fn durable_markers(&self, gtids: &[Gtid]) -> Result<Vec<BranchId>, ResourceError>;
 
     /// Returns the scripts of a handler's transaction. `begin` fails if another one has written the record, and `end`
     /// commits.
@@ -198,7 +195,8 @@ where
         let select = format!(
             "SELECT count(*), coalesce(max(digest), 0), {horizon} FROM synod_inbox WHERE {is_row} AND {is_applied}"
         );
-        let found = self.change(&[select]).await?.into_arrays().next();
+        let found = self.find_commit(&select, |found| found.integers().next() == Some(1));
+        let found = found.await?.into_arrays().next();
         let [count, digest, horizon] = found
             .ok_or(sqlx::Error::RowNotFound)?
             .map(|value| value.integer());

@@ -20,7 +20,7 @@ pub(in crate::stores) async fn insert_intent(
         intent.deadline.0,
         cancel
     );
-    database.run_messaging(vec![insert]).await.map(drop)
+    database.run_confirmed(insert).await.map(drop)
 }
 
 pub(in crate::stores) async fn list_intents(

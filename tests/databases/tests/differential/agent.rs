@@ -11,7 +11,7 @@ use synod::steps::StepId;
 use synod::{BoxError, Participant};
 use synod_processes::STEP_TIMEOUT;
 use synod_sdk_tests::sql::join_script;
-use synod_sdk_tests::wire::Wire;
+use synod_sdk_tests::wire::{VERSION, Wire};
 use tokio::net::UnixStream;
 use tokio_util::sync::CancellationToken;
 
@@ -60,14 +60,10 @@ impl AgentSubject {
     pub(super) async fn run_branch(&self, run: &Run) -> Report {
         let mut wire = self.begin().await;
         if run.id.is_multiple_of(2) {
-            return report(self.run_with_receipt(&mut wire, run, false).await);
+            return report(self.run_with_receipt(&mut wire, run).await);
         }
         let worked = self.work(&mut wire, run).await;
         report(end(&mut wire, worked).await)
-    }
-
-    pub(super) async fn run_in_one_phase(&self, run: &Run) -> Report {
-        report(self.run_with_receipt(&mut self.begin().await, run, true).await)
     }
 
     async fn begin(&self) -> Wire {
@@ -76,46 +72,19 @@ impl AgentSubject {
         wire
     }
 
-    /// Commits on the application's connection.
-    async fn run_with_receipt(
-        &self,
-        wire: &mut Wire,
-        run: &Run,
-        asks_for_one_phase: bool,
-    ) -> Result<(), BoxError> {
+    async fn run_with_receipt(&self, wire: &mut Wire, run: &Run) -> Result<(), BoxError> {
         let (mut connection, scripts) = match self.begin_and_work(wire, run).await {
             Ok(begun) => begun,
             Err(error) => return end(wire, Err(error)).await,
         };
         let database = scripts["database"].as_str().unwrap();
-        let finish = json!({ "op": "finish" });
-        if asks_for_one_phase {
-            let reply = request(wire, &json!({ "op": "one_phase", "branches": {} })).await?;
-            if let Some(script) = reply.get("end") {
-                let receipt = read_receipt(&mut connection, &scripts, script).await;
-                drop(connection);
-                return match receipt {
-                    Ok(receipt) if reply["expected_receipt"] == receipt => Ok(()),
-                    _ => request(wire, &finish).await.map(drop),
-                };
-            }
-        }
         let branches = match read_receipt(&mut connection, &scripts, &scripts["end"]).await {
             Ok(receipt) => json!({ database: { "receipt": receipt } }),
             Err(error) => return end(wire, Err(error)).await,
         };
-        let reply = request(
-            wire,
-            &json!({ "op": "end", "branches": branches, "holds_connections": true }),
-        )
-        .await?;
-        if let Some(commit) = reply.get("commit") {
-            let script = join_script(&scripts, &commit[database], false);
-            if connection.execute(AssertSqlSafe(script)).await.is_err() {
-                request(wire, &finish).await?;
-            }
-        }
-        Ok(())
+        request(wire, &json!({ "op": "end", "branches": branches }))
+            .await
+            .map(drop)
     }
 
     pub(super) async fn run_handler(&self, run: &Run) -> Report {
@@ -160,7 +129,7 @@ impl AgentSubject {
             agent.serve(client).await;
         });
         let mut wire = Wire::new(near);
-        request(&mut wire, &json!({ "op": "hello", "version": 1 }))
+        request(&mut wire, &json!({ "op": "hello", "version": VERSION }))
             .await
             .unwrap();
         wire

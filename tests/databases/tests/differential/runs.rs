@@ -82,8 +82,6 @@ pub(super) enum Report {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Mode {
     Branch,
-    /// Unless it is slow.
-    OnePhaseBranch,
     SharedBranch,
     Inbox,
     Barrier,
@@ -260,18 +258,10 @@ impl Subject {
         for program in &programs {
             plain.push(self.run_plain(program.clone()).await);
         }
-        for mode in [
-            Mode::Branch,
-            Mode::OnePhaseBranch,
-            Mode::SharedBranch,
-            Mode::Inbox,
-            Mode::Barrier,
-        ] {
+        for mode in [Mode::Branch, Mode::SharedBranch, Mode::Inbox, Mode::Barrier] {
             let runs = self.new_runs(&programs).await;
             let reports = match mode {
-                Mode::Branch | Mode::OnePhaseBranch => {
-                    join_all(runs.iter().map(|run| self.run_branch(run.clone(), mode))).await
-                }
+                Mode::Branch => join_all(runs.iter().map(|run| self.run_branch(run.clone()))).await,
                 Mode::SharedBranch => join_all(runs.chunks(2).map(|pair| self.run_shared(pair)))
                     .await
                     .concat(),
@@ -282,7 +272,7 @@ impl Subject {
             let must_succeed = |index: usize| {
                 let (program, (rows, run)) = (&programs[index], &plain[index]);
                 let is_savepoint_misused = match mode {
-                    Mode::Branch | Mode::OnePhaseBranch => {
+                    Mode::Branch => {
                         program.second_guard_at < program.steps.len()
                             && program.has(|action| matches!(action, Action::Savepoint(_)))
                     }
@@ -320,7 +310,7 @@ impl Subject {
             }
         }
         plain.retain(|(_, run)| run.program.poll_count.is_none());
-        for mode in [Mode::Branch, Mode::OnePhaseBranch, Mode::Inbox, Mode::Barrier] {
+        for mode in [Mode::Branch, Mode::Inbox, Mode::Barrier] {
             if !plain.is_empty() {
                 self.check_agent(seed, mode, &plain).await;
             }
@@ -334,7 +324,6 @@ impl Subject {
         let agent = &self.agent;
         let reports = match mode {
             Mode::Branch => join_all(runs.iter().map(|run| agent.run_branch(run))).await,
-            Mode::OnePhaseBranch => join_all(runs.iter().map(|run| agent.run_in_one_phase(run))).await,
             Mode::SharedBranch => unreachable!("the agent has no shared branches"),
             // One at a time, because any worker could get any message.
             Mode::Inbox => {
@@ -442,12 +431,8 @@ impl Subject {
         self.participant.begin_with(options)
     }
 
-    async fn run_branch(&self, mut run: Run, mode: Mode) -> Report {
-        let txn = match mode {
-            Mode::OnePhaseBranch => self.begin(),
-            _ => crate::in_two_phases(self.begin()),
-        };
-        let at = run.program.second_guard_at;
+    async fn run_branch(&self, mut run: Run) -> Report {
+        let (txn, at) = (self.begin(), run.program.second_guard_at);
         let committing = async {
             let guard_count = 1 + usize::from(at < run.program.steps.len());
             for steps in [0..at, at..usize::MAX].into_iter().take(guard_count) {

@@ -11,13 +11,11 @@ mod connections;
 mod guards;
 #[path = "../instances.rs"]
 mod instances;
+mod legacy_commits;
 #[path = "../lock_waits.rs"]
 mod lock_waits;
 mod mysql_only;
 mod newer_mariadb;
-#[path = "../one_phase.rs"]
-mod one_phase;
-mod one_phase_server;
 mod outages;
 mod routing;
 mod row_locks;
@@ -51,11 +49,6 @@ mod dialect {
     pub(super) use sqlx::MySqlConnection as Connection;
     pub(super) use synod::stores::mysql::{Isolation, MySqlDatabase as Store, MySqlOptions as Options};
 
-    /// Part of the request that commits in one phase.
-    pub(super) const ONE_PHASE: &str = "ONE PHASE";
-    /// Makes a commit wait for the item `gate`, after it has inserted its marker.
-    pub(super) const GATE_COMMITS: &str = "CREATE TRIGGER gate AFTER INSERT ON synod_branch FOR EACH ROW \
-         IF NOT NEW.is_tombstone THEN UPDATE items SET count = 1 WHERE name = 'gate'; END IF";
     pub(super) const PARAMETER: &str = "?";
     pub(super) const SLEEP: &str = "SELECT SLEEP(600)";
     pub(super) const LARGE_RESULT: &str = "WITH RECURSIVE n (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM n WHERE n < 200) SELECT repeat('x', 20000) FROM n";
@@ -529,4 +522,25 @@ async fn concurrent_opens_share_one_identity_and_need_only_dml_privileges() {
         .expect_err("the password is wrong")
         .to_string();
     assert!(rejection.contains("Access denied"), "{rejection}");
+}
+
+/// No replica would receive the writes.
+#[tokio::test(flavor = "multi_thread")]
+async fn t25_session_that_skips_the_binary_log_is_rejected() {
+    let server = crate::start_mysql().unwrap();
+    server
+        .start_with(&[("log_bin", "binlog"), ("sync_binlog", "1")])
+        .unwrap();
+    let mut shop = MySqlShop::new(&server).await;
+    let skip_log = "SET sql_log_bin = 0";
+    let options =
+        MySqlOptions::default().after_connect(move |connection| Box::pin(run(connection, skip_log)));
+    let rejection = options.open(&shop.url).await.unwrap_err().to_string();
+    assert!(rejection.contains("`sql_log_bin` is off"), "{rejection}");
+
+    let agent = agent::Agent::start(&shop.url).await.unwrap();
+    let (_wire, [begin, _]) = agent.begin_barrier().await.unwrap();
+    run(&mut shop.admin, skip_log).await.unwrap();
+    let rejection = run(&mut shop.admin, &begin).await.unwrap_err().to_string();
+    assert!(rejection.contains("turn on sql_log_bin"), "{rejection}");
 }

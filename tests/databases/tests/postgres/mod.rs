@@ -17,16 +17,13 @@ mod instances;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "../lock_waits.rs"]
 mod lock_waits;
-#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
-#[path = "../one_phase.rs"]
-mod one_phase;
-mod one_phase_server;
 mod outages;
 mod outcomes;
 mod participant;
 mod pooler;
 mod servers;
 mod stale_id;
+mod standbys;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "../steps/cases.rs"]
 mod steps;
@@ -56,12 +53,6 @@ mod dialect {
         Isolation, PostgresDatabase as Store, PostgresOptions as Options,
     };
 
-    /// Part of the request that commits in one phase.
-    pub(super) const ONE_PHASE: &str = "mark_one_phase(E";
-    /// Makes a commit wait for the item `gate`, after it has inserted its marker.
-    pub(super) const GATE_COMMITS: &str = "CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS \
-         $$ BEGIN UPDATE items SET count = 1 WHERE name = 'gate'; RETURN NULL; END $$; \
-         CREATE TRIGGER gate AFTER INSERT ON synod.synod_branch FOR EACH ROW WHEN (NOT NEW.is_tombstone) EXECUTE FUNCTION gate()";
     pub(super) const PARAMETER: &str = "$1";
     pub(super) const SLEEP: &str = "SELECT pg_sleep(600)";
     pub(super) const LARGE_RESULT: &str = "SELECT repeat('x', 20000) FROM generate_series(1, 200)";

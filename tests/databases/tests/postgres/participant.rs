@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use sqlx::PgPool;
 use synod::stores::postgres::PostgresOptions;
+use synod::{TransactionHandle, TransactionOutcome};
+use synod_processes::eventually;
+use synod_proto::session::TransactionStatus;
 
 use super::{SELL, SERVER, connect, run, text};
 use crate::messages::coordinator;
@@ -32,7 +35,7 @@ async fn server_errors_reach_the_caller() {
             "no luck",
         ),
     ] {
-        let txn = crate::in_two_phases(participant.begin());
+        let txn = participant.begin();
         let mut tx = txn.begin(&shop).await.unwrap();
         run(&mut tx, SELL).await.unwrap();
         let worked = run(&mut tx, work).await.map(move |()| tx.end());
@@ -73,5 +76,53 @@ async fn shared_branch_works_with_user_supplied_pool() {
         .await
         .unwrap();
     assert_eq!(count, 2);
+    participant.shutdown().await;
+}
+
+/// T15: the log has the outcome, although there is only one branch.
+#[tokio::test(flavor = "multi_thread")]
+async fn t7_handle_keeps_the_outcome_of_a_cancelled_commit() {
+    let (_directory, _cluster, participant) = coordinator("outcomes").await;
+    let url = SERVER.create_database("outcomes").unwrap();
+    let mut admin = connect(&url).await;
+    run(
+        &mut admin,
+        "CREATE TABLE orders (id INT UNIQUE DEFERRABLE INITIALLY DEFERRED)",
+    )
+    .await
+    .unwrap();
+    let store = PostgresOptions::default().open(&url).await.unwrap();
+    let orders = participant.attach(store).await.unwrap();
+    let insert = "INSERT INTO orders VALUES (1)";
+    for expected in [TransactionOutcome::Committed, TransactionOutcome::Aborted] {
+        // The prepare waits for this lock when it inserts its marker. The second one then finds a duplicate.
+        run(&mut admin, "BEGIN; LOCK synod.synod_branch").await.unwrap();
+        let txn = participant.begin();
+        let handle = TransactionHandle::clone(&txn);
+        let mut tx = txn.begin(&orders).await.unwrap();
+        run(&mut tx, insert).await.unwrap();
+        tx.end();
+        assert_eq!(handle.outcome(), None);
+
+        tokio::time::timeout(Duration::from_millis(1), txn.commit())
+            .await
+            .unwrap_err();
+        assert_eq!(handle.outcome(), Some(TransactionOutcome::InDoubt));
+        run(&mut admin, "COMMIT").await.unwrap();
+        let known = async || {
+            handle
+                .outcome()
+                .filter(|outcome| *outcome != TransactionOutcome::InDoubt)
+        };
+        assert_eq!(eventually("the outcome is known", known).await, expected);
+        let logged = participant.outcome(handle.gtid()).await.unwrap();
+        assert_eq!(
+            matches!(logged, TransactionStatus::Committed { .. }),
+            expected == TransactionOutcome::Committed
+        );
+    }
+
+    let dropped = TransactionHandle::clone(&participant.begin());
+    assert_eq!(dropped.outcome(), Some(TransactionOutcome::Aborted));
     participant.shutdown().await;
 }

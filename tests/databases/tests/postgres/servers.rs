@@ -33,7 +33,6 @@ async fn server_without_durable_prepare_is_rejected() {
         ("max_prepared_transactions", "0"),
         ("max_prepared_transactions", "63"),
         ("fsync", "off"),
-        ("synchronous_commit", "off"),
     ] {
         server.start_with(&[(setting, value)]).unwrap();
         transcript.add(

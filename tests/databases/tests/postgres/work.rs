@@ -209,10 +209,6 @@ async fn t15_branch_that_wrote_only_a_foreign_partition_votes_to_abort() {
     let (_, vote) = shop.branch("INSERT INTO stock VALUES ('nut', 1)").await;
     let rejection = vote.expect_err("the branch cannot be prepared");
     assert!(rejection.to_string().contains("postgres_fdw"), "{rejection}");
-    let (context, mut tx) = shop.begin().await;
-    run(&mut tx, "INSERT INTO stock VALUES ('nut', 1)").await.unwrap();
-    let in_one_phase = format!("{:?}", shop.store.commit_one_phase(&context, tx).await);
-    assert!(in_one_phase.contains("postgres_fdw"), "{in_one_phase}");
     assert_eq!(remote.count_of("nut").await, "");
 }
 

@@ -31,7 +31,7 @@ pub(crate) use provider::Provider;
 const DEADLINE: Duration = Duration::from_secs(300);
 
 pub(crate) fn begin(participant: &Participant) -> Transaction {
-    crate::in_two_phases(participant.begin_with(TransactionOptions::default().deadline(DEADLINE)))
+    participant.begin_with(TransactionOptions::default().deadline(DEADLINE))
 }
 
 /// An instance of the service in the test's process.

@@ -170,8 +170,6 @@ struct Scope {
     opened_at: Instant,
     /// The field `branches` of `end`.
     reports: BTreeMap<String, Value>,
-    /// Whether another party may know of the transaction.
-    is_known: bool,
     /// Whether the transaction may have committed.
     is_committing: bool,
     branches: BTreeMap<String, Branch>,
@@ -188,7 +186,14 @@ async fn exchange(wire: &mut Wire, request: &Value) -> Result<Value> {
         "begin" | "join" => 5,
         _ => 30,
     };
-    timeout(Duration::from_secs(seconds), wire.request(request))
+    let requesting = async {
+        if has_defect("ignores-reply-number") {
+            let request = wire.numbered(request);
+            return wire.exchange(&request).await;
+        }
+        wire.request(request).await
+    };
+    timeout(Duration::from_secs(seconds), requesting)
         .await
         .map_err(lost)?
         .map_err(lost)
@@ -213,7 +218,6 @@ impl Scope {
             opening: Value::Null,
             opened_at: Instant::now(),
             reports: BTreeMap::new(),
-            is_known: false,
             is_committing: false,
             branches: BTreeMap::new(),
             hooks: Vec::new(),
@@ -241,7 +245,6 @@ impl Scope {
     async fn request(&mut self, request: &Value) -> Result<Value> {
         self.ran_step |=
             request["op"] == "try" || (request["op"] == "call" && !has_defect("trusts-lost-calls"));
-        self.is_known |= ["call", "try", "lock"].contains(&text(&request["op"]));
         let mut reply = exchange(&mut self.wire, request).await?;
         self.ran_step = reply["ran_step"].as_bool().unwrap_or(self.ran_step);
         reply["retryable"] = (reply["error"] == "retry").into();
@@ -372,8 +375,6 @@ impl Scope {
             sleep(Duration::from_millis(ms.as_u64().unwrap())).await;
         } else if let Some(status) = is("status") {
             self.status = u16::try_from(status.as_u64().unwrap()).unwrap();
-        } else if is("gtid").is_some() {
-            self.is_known |= !has_defect("forgets-gtid-was-read");
         } else if is("keep").is_some() && has_defect("keeps-handle") {
             *LEAKED.lock().await = Some(connect(database).await?);
         } else if is("fail").is_some_and(|when| when == "permanent" || attempt == 1) {
@@ -540,87 +541,11 @@ impl Scope {
                 worked?;
             }
             self.flush().await?;
-            if self.branches.len() == 1 && !self.is_known {
-                let reply = self
-                    .request(&json!({ "op": "one_phase", "branches": self.reports }))
-                    .await?;
-                if !reply["id"].is_null() {
-                    return Ok(Some(reply));
-                }
-            }
-            self.prepare().await.map(|()| None)
+            self.prepare().await
         };
-        let finished = finishing.await;
-        self.is_committing = finished.is_ok();
-        match finished {
-            Ok(Some(reply)) => self.commit_in_one_phase(&reply).await,
-            Ok(None) => self.commit_prepared().await,
-            Err(error) => Err(self.send_end(Some(error)).await.unwrap_err()),
-        }
-    }
-
-    async fn commit_in_one_phase(&mut self, reply: &Value) -> Result<bool> {
-        if !has_defect("keeps-gtid") {
-            self.opening["gtid"] = reply["id"].clone();
-        }
-        let (_, mut branch) = self.branches.pop_first().unwrap();
-        let receipt = branch.run_script(reply["end"].clone(), true).await;
-        let is_proven = match &receipt {
-            Ok(Some(receipt)) => reply["expected_receipt"] == *receipt || has_defect("ignores-receipt"),
-            Err(error) if has_defect("trusts-failed-commit") => {
-                return Err(json!({ "error": "retry", "message": error }));
-            }
-            _ => false,
-        };
-        branch.has_ended = true;
-        branch.is_broken = !is_proven && receipt != Ok(None);
-        branch.release().await;
-        if !is_proven {
-            self.request(&json!({ "op": "finish", "error": receipt.err() }))
-                .await?;
-        }
-        Ok(true)
-    }
-
-    async fn commit_prepared(&mut self) -> Result<bool> {
-        if self.reports.values().any(|report| report["receipt"].is_null()) {
-            return Ok(self.send_end(None).await?["visible"] == true);
-        }
-        let mut held = std::mem::take(&mut self.branches);
-        let end = json!({ "op": "end", "branches": self.reports, "holds_connections": true });
-        let reply = {
-            let mut ending = std::pin::pin!(self.request(&end));
-            let hold_ms = if has_defect("holds-connections") {
-                60_000
-            } else {
-                250
-            };
-            if let Ok(reply) = timeout(Duration::from_millis(hold_ms), &mut ending).await {
-                reply?
-            } else {
-                release(&mut held).await;
-                ending.await?
-            }
-        };
-        let Some(scripts) = reply.get("commit") else {
-            release(&mut held).await;
-            return Ok(reply["visible"] == true);
-        };
-        let commits = held
-            .iter_mut()
-            .map(|(database, branch)| branch.run_script(scripts[database].clone(), false));
-        let results = timeout(Duration::from_secs(1), join_all(commits))
-            .await
-            .unwrap_or_default();
-        release(&mut held).await;
-        if !results.is_empty() && results.iter().all(Result::is_ok) {
-            return Ok(true);
-        }
-        if has_defect("reports-failed-phase-two") {
-            return Err(failure("cannot commit"));
-        }
-        let finished = self.request(&json!({ "op": "finish" })).await;
-        Ok(finished.is_ok_and(|reply| reply["visible"] == true))
+        let error = finishing.await.err();
+        self.is_committing = error.is_none();
+        Ok(self.send_end(error).await?["visible"] == true)
     }
 }
 

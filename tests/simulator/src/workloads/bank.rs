@@ -9,9 +9,9 @@ use super::{Workload, messages, steps};
 use crate::actors::ActorId;
 use crate::actors::operator::OperatorActor;
 use crate::actors::service::{
-    ACCOUNT_COUNT, ACCOUNTS, BALANCE, BankHistory, JOURNAL, Leg, LegKind, MAX_HEALTHY_DISK_US,
-    OnePhaseHistory, ServiceFault, ServiceSetup, SharedBankHistory, SharedMessageHistory, SharedStepHistory,
-    SimService, StoreProfile, journal_row,
+    ACCOUNT_COUNT, ACCOUNTS, BALANCE, BankHistory, JOURNAL, Leg, LegKind, MAX_HEALTHY_DISK_US, ServiceFault,
+    ServiceSetup, SharedBankHistory, SharedMessageHistory, SharedStepHistory, SimService, StoreProfile,
+    journal_row,
 };
 use crate::checkers::{CheckKind, Violation, require};
 use crate::faults::{self, Fault};
@@ -91,20 +91,6 @@ pub(super) const REQUIRED: &[&str] = &[
     "commit not visible in time",
 ];
 
-/// The same for one-phase commits.
-pub const REQUIRED_OF_ONE_PHASE: &[&str] = &[
-    "one phase: ruled out",
-    "one phase: committed",
-    "one phase: aborted",
-    "one phase: unknown",
-    "one phase: commit still running",
-    "one phase: late commit rejected",
-];
-
-pub(super) fn is_one_phase_drawn(seed: u64) -> bool {
-    stream(seed, 3).between(0, 7) == 0
-}
-
 pub(super) fn draw_size(seed: u64) -> u32 {
     random_u32(&mut stream(seed, 0), 2, 4)
 }
@@ -160,11 +146,6 @@ impl BankWorkload {
             script: Some(BankScript { transactions, stop }),
             ..Self::new(seed, service_count)
         }
-    }
-
-    /// Makes the services also run transactions that may commit in one phase.
-    pub fn enable_one_phase(&mut self) {
-        self.history.borrow_mut().one_phase = Some(OnePhaseHistory::default());
     }
 
     /// Returns the history that the services share with the checkers.
@@ -249,9 +230,6 @@ impl Workload for BankWorkload {
     }
 
     fn check_final(&self, world: &World) -> CheckKind {
-        if let Some(one_phase) = &mut self.history.borrow_mut().one_phase {
-            one_phase.check(|gtid| world.checkers.outcomes.records().contains_key(&gtid))?;
-        }
         check_money(&self.history.borrow(), world)
     }
 

@@ -73,9 +73,6 @@ pub struct WorkloadSizes {
     /// Whether they also run steps, which requires messages.
     #[serde(default)]
     pub has_steps: bool,
-    /// Whether they also run transactions with a single branch.
-    #[serde(default)]
-    pub has_one_phase: bool,
     /// Number of services that contend for locks.
     pub locks: u32,
     /// Number of instances that share one scripted database, or 0 for no such database.
@@ -93,7 +90,6 @@ impl WorkloadSizes {
             bank: bank::draw_size(seed),
             has_messages: messages::are_drawn(seed),
             has_steps: messages::are_drawn(seed) && steps::are_drawn(seed),
-            has_one_phase: bank::is_one_phase_drawn(seed),
             locks: locks::draw_size(seed),
             instances: instances::draw_size(seed),
             has_intruder: authorization::is_drawn(seed),
@@ -105,9 +101,6 @@ impl WorkloadSizes {
 pub fn for_run(draw: &RunSpec) -> Vec<Box<dyn Workload>> {
     let (seed, sizes) = (draw.setup.seed, draw.sizes);
     let mut bank = bank::BankWorkload::new(seed, sizes.bank);
-    if sizes.has_one_phase {
-        bank.enable_one_phase();
-    }
     let first_of_bank = draw.participant_count + draw.initiator_count;
     let messages = sizes
         .has_messages
@@ -142,7 +135,6 @@ pub fn for_run(draw: &RunSpec) -> Vec<Box<dyn Workload>> {
 pub fn required() -> impl Iterator<Item = CoveragePoint> {
     let groups = [
         ("bank", bank::REQUIRED),
-        ("bank", bank::REQUIRED_OF_ONE_PHASE),
         ("messages", messages::REQUIRED),
         ("steps", steps::REQUIRED),
         ("locks", locks::REQUIRED),

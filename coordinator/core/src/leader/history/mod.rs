@@ -18,13 +18,11 @@ use alloc::vec::Vec;
 use events::{EventEntry, EventRing};
 use ring::{AbortDetails, EntryKind, HistoryEntry, HistoryRing};
 use synod_proto::auth::{Identity, Principal};
-use synod_proto::history::{
-    DeliveryReport, EncodedReport, HistoryEventKind, ReportSummary, TransactionReport,
-};
+use synod_proto::history::{DeliveryReport, EncodedReport, HistoryEventKind, ReportSummary};
 use synod_proto::ids::{Gtid, ResourceId, UnixMillis};
 use synod_proto::limits::MAX_BRANCHES;
 use synod_proto::routing::RoutedBranch;
-use synod_proto::session::{AbortCause, AbortKind, Decision, OnePhaseOutcome, Progress};
+use synod_proto::session::{AbortCause, Decision, Progress};
 
 /// Progress and events get these fractions of the history's size. The other two rings share the rest equally.
 const PROGRESS_DIVISOR: usize = 10;
@@ -148,7 +146,6 @@ impl LeaderState {
             summary: report.map(|(_, summary)| summary),
             reporter: report.and_then(|(one, _)| one.reporter.clone()),
             kind,
-            is_one_phase: false,
         };
         let encoded = report.map_or(&[][..], |(one, _)| one.encoded.as_bytes());
         self.history
@@ -167,17 +164,6 @@ impl LeaderState {
         }
         let report = PendingReport::new(progress.report, principal, cx.now.monotonic);
         let encoded = report.encoded.as_bytes();
-        let kind = match progress.one_phase {
-            None | Some(OnePhaseOutcome::Unknown) => EntryKind::Progress(progress.lock_wait.map(Box::new)),
-            Some(OnePhaseOutcome::Committed) => EntryKind::Commit { branch_count: 0 },
-            Some(OnePhaseOutcome::Aborted) => {
-                let reason = TransactionReport::decode(encoded)
-                    .unwrap_or_default()
-                    .abort_reason;
-                let cause = AbortCause::new(AbortKind::VotedAbort, reason);
-                EntryKind::Abort(self.abort_details(progress.gtid, &cause, core::iter::empty()))
-            }
-        };
         let entry = HistoryEntry {
             number: self.history.next_number(),
             gtid: progress.gtid,
@@ -185,8 +171,7 @@ impl LeaderState {
             decision_us: 0,
             summary: ReportSummary::split(encoded).map(|(summary, _)| summary),
             reporter: report.reporter.clone(),
-            kind,
-            is_one_phase: progress.one_phase.is_some(),
+            kind: EntryKind::Progress(progress.lock_wait.map(Box::new)),
         };
         self.history
             .push(entry, encoded, cx.config.limits.max_history_bytes);

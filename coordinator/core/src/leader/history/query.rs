@@ -249,7 +249,7 @@ fn record(stored: StoredEntry<'_>, databases: &DatabaseRegistry) -> HistoryRecor
         report
             .timeline
             .spans
-            .extend(leader_spans(entry).filter(|_| is_decided && !entry.is_one_phase));
+            .extend(leader_spans(entry).filter(|_| is_decided));
     }
     let lock_waits = match &entry.kind {
         EntryKind::Progress(Some(wait)) => Vec::from([LockWait {
@@ -262,7 +262,6 @@ fn record(stored: StoredEntry<'_>, databases: &DatabaseRegistry) -> HistoryRecor
     HistoryRecord {
         gtid: entry.gtid,
         is_decided,
-        is_one_phase: entry.is_one_phase,
         branch_count: match entry.kind {
             EntryKind::Commit { branch_count } => branch_count.try_into().unwrap_or(u32::MAX),
             EntryKind::Progress(_) | EntryKind::Abort(_) => 0,

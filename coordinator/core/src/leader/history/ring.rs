@@ -22,8 +22,6 @@ pub(super) struct HistoryEntry {
     pub(super) summary: Option<ReportSummary>,
     pub(super) reporter: Option<Identity>,
     pub(super) kind: EntryKind,
-    /// Whether `kind` comes from the report of a one-phase commit, instead of the log.
-    pub(super) is_one_phase: bool,
 }
 
 #[derive(Clone, Debug)]

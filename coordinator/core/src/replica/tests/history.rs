@@ -33,7 +33,6 @@ fn progress(gtid: Gtid, report: TransactionReport) -> SessionRequest {
         gtid,
         report: report.encode(1_000_000),
         lock_wait: None,
-        one_phase: None,
     })
 }
 
@@ -42,7 +41,6 @@ pub(super) fn lock_wait(gtid: Gtid, blocker: Gtid) -> SessionRequest {
         gtid,
         report: EncodedReport::NONE,
         lock_wait: Some((DATABASE, Blocker::Transaction(blocker))),
-        one_phase: None,
     })
 }
 

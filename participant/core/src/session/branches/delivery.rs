@@ -158,6 +158,7 @@ impl Session {
         decided.is_in_flight = false;
         let (resource, awaited_by) = (decided.resource, decided.awaited_by);
         if let Some(proof) = CommitEvidence::of(&finished) {
+            self.exclude_from_listing(resource, branch);
             self.forget(branch, effects);
             if let Some(request) = awaited_by
                 && self.decided_branches(branch.gtid).next().is_none()

@@ -38,6 +38,8 @@ pub(super) struct ResourceState {
     pub(super) name: DatabaseName,
     /// Start time of the listing in progress, if any.
     listing_since: Option<Timestamp>,
+    /// The branches that this process has finished since then, which that listing may still contain.
+    finished_while_listing: BTreeSet<BranchId>,
     pub(super) attachment: AttachmentState,
     /// The coordinator's restore count as recorded in this database.
     pub(super) restore_count: u32,
@@ -201,6 +203,7 @@ impl Session {
         let state = ResourceState {
             name,
             listing_since: Some(now.monotonic),
+            finished_while_listing: BTreeSet::new(),
             attachment: AttachmentState::New,
             restore_count,
             is_listed: false,
@@ -266,6 +269,7 @@ impl Session {
             return effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownResource));
         };
         let requested_at = state.listing_since.take().unwrap_or(now.monotonic);
+        let finished = core::mem::take(&mut state.finished_while_listing);
         let lost_initiators = core::mem::take(&mut state.lost_initiators);
         let interval = self.random.jittered(self.config.list_interval);
         self.timers.set(
@@ -280,13 +284,25 @@ impl Session {
 
         let present: BTreeSet<BranchId> = branches.iter().map(|listed| listed.context.branch).collect();
         for listed in branches {
-            self.adopt(now, resource, listed, is_first, effects);
+            if !finished.contains(&listed.context.branch) {
+                self.adopt(now, resource, listed, is_first, effects);
+            }
         }
         for initiator in lost_initiators {
             self.inquire_for_initiator(now, initiator, effects);
         }
         self.track_absent(resource, &present, requested_at, effects);
         self.warn_long_in_doubt(now, resource, effects);
+    }
+
+    /// Keeps the listing in progress from adopting a finished branch again. Beyond the limit, that only costs an inquiry.
+    fn exclude_from_listing(&mut self, resource: ResourceId, branch: BranchId) {
+        if let Some(state) = self.resources.get_mut(&resource)
+            && state.listing_since.is_some()
+            && state.finished_while_listing.len() < self.config.max_branches
+        {
+            state.finished_while_listing.insert(branch);
+        }
     }
 
     /// Warns about branches that have been in doubt for a long time, since they hold locks and could go
@@ -373,7 +389,9 @@ impl Session {
             absent_count: 0,
         };
         self.branches.insert(branch, TrackedBranch::InDoubt(in_doubt));
-        if is_first && !is_working {
+        // A commit that waits for its transaction's branches (T16) now waits for this one too.
+        let is_awaited = self.awaiting_applied.contains_key(&branch.gtid);
+        if is_awaited || (is_first && !is_working) {
             self.inquire(now, branch, effects);
         } else {
             self.schedule_inquiry(now, branch);
@@ -479,13 +497,6 @@ impl Session {
             }
             None => effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownBranch)),
         }
-    }
-
-    /// Returns a transaction's prepared branches whose outcome this process has yet to apply.
-    pub fn unapplied_branches(&self, gtid: Gtid) -> impl Iterator<Item = BranchId> {
-        let branches = self.branches.range(range_of(gtid));
-        let prepared = branches.filter(|(_, entry)| !matches!(entry, TrackedBranch::Working));
-        prepared.map(|(branch, _)| *branch)
     }
 
     // ---- inquiries ----

@@ -91,6 +91,14 @@ fn list(branches: Vec<InDoubtBranch>) -> SessionInput {
     }
 }
 
+fn committed_in_database(branch: BranchId) -> SessionInput {
+    SessionInput::Finished {
+        branch,
+        outcome: Outcome::Committed,
+        finished: Ok(store::FinishResult::Applied),
+    }
+}
+
 /// The normal path: prepared, delivered, committed, acknowledged, forgotten.
 #[test]
 fn commit_is_acknowledged_after_it_is_applied() {
@@ -124,11 +132,6 @@ fn last_local_branch_completes_await_delivery() {
         ..branch(1)
     };
     let deliver_second = deliver_to(RESOURCE, second, Outcome::Committed);
-    let is_done = |branch| SessionInput::Finished {
-        branch,
-        outcome: Outcome::Committed,
-        finished: Ok(store::FinishResult::Applied),
-    };
     let delivered = |session: &mut Session| {
         session.step(at(1), deliver(1, 1, Outcome::Committed));
         session.step(at(1), received(1, deliver_second.clone()));
@@ -149,13 +152,16 @@ fn last_local_branch_completes_await_delivery() {
     assert_eq!(submit(&mut session, at(2), 7, await_delivery(2)), vec![]);
     // A second waiter is served by the coordinator.
     assert_eq!(submit(&mut session, at(2), 8, await_delivery(2)), vec![sent(3)]);
-    assert_eq!(session.step(at(3), is_done(branch(1))), vec![acknowledge(1)]);
+    assert_eq!(
+        session.step(at(3), committed_in_database(branch(1))),
+        vec![acknowledge(1)]
+    );
     let acknowledged = SessionEffect::Send(SessionRequest::Acknowledge {
         branch: second,
         resource: RESOURCE,
     });
     assert_eq!(
-        session.step(at(4), is_done(second)),
+        session.step(at(4), committed_in_database(second)),
         vec![reply(7, CallerReply::Delivered), acknowledged]
     );
 
@@ -166,12 +172,53 @@ fn last_local_branch_completes_await_delivery() {
     let mut session = serving();
     delivered(&mut session);
     assert_eq!(submit(&mut session, at(2), 7, await_delivery(2)), vec![]);
-    session.step(at(3), is_done(branch(1)));
+    session.step(at(3), committed_in_database(branch(1)));
     assert_eq!(run_until(&mut session, 200), vec![(102, sent(2))]);
 }
 
 fn await_applied(session: &mut Session, at_ms: u64, ticket: u64) -> Vec<SessionEffect> {
     submit(session, at(at_ms), ticket, CallerRequest::AwaitApplied(gtid(1)))
+}
+
+/// Returns a session that is listing its database, while a commit waits for `branch(1)` and the returned branch.
+fn awaiting_two_branches_during_a_listing() -> (Session, BranchId) {
+    let second = BranchId {
+        call: CallId(99),
+        ..branch(1)
+    };
+    let mut session = serving();
+    let effects = session.step(at(2_000), SessionInput::Tick);
+    assert!(effects.contains(&SessionEffect::List { resource: RESOURCE }));
+    for branch in [branch(1), second] {
+        session.step(
+            at(2_000),
+            received(1, deliver_to(RESOURCE, branch, Outcome::Committed)),
+        );
+    }
+    assert_eq!(await_applied(&mut session, 2_000, 7), vec![]);
+    (session, second)
+}
+
+/// The finished branch used to be adopted again, and the commit then waited a second for its inquiry.
+#[test]
+fn t16_outdated_listing_does_not_delay_a_commit() {
+    let (mut session, second) = awaiting_two_branches_during_a_listing();
+    session.step(at(2_001), committed_in_database(branch(1)));
+    assert_eq!(session.step(at(2_002), list(vec![listed(1)])), vec![]);
+    let effects = session.step(at(2_003), committed_in_database(second));
+    assert_eq!(effects[0], reply(7, CallerReply::Delivered));
+}
+
+#[test]
+fn t16_branch_of_another_process_inquires_at_once_if_a_commit_waits_for_it() {
+    let (mut session, _) = awaiting_two_branches_during_a_listing();
+    let mut foreign = listed(1);
+    foreign.context.branch.call = CallId(98);
+    let effects = session.step(at(2_001), list(vec![foreign]));
+    assert!(
+        matches!(effects[..], [SessionEffect::Send(SessionRequest::Inquire { .. })]),
+        "{effects:?}"
+    );
 }
 
 /// T16: all waiters complete when the transaction's last local branch has committed. Other transactions and
@@ -205,13 +252,8 @@ fn last_local_branch_completes_await_applied() {
         },
     );
     let (branch, resource) = (sibling(99), RESOURCE);
-    let is_done = SessionInput::Finished {
-        branch,
-        outcome: Outcome::Committed,
-        finished: Ok(store::FinishResult::Applied),
-    };
     assert_eq!(
-        session.step(at(3), is_done),
+        session.step(at(3), committed_in_database(branch)),
         vec![SessionEffect::Send(SessionRequest::Acknowledge {
             branch,
             resource

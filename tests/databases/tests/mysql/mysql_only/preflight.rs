@@ -70,7 +70,7 @@ async fn e9_settings_that_lose_prepared_branches_are_rejected() -> Result<(), Bo
 
     let options =
         MySqlOptions::default().after_connect(|connection| Box::pin(run(connection, "SET sql_log_bin = 0")));
-    let rejection = options.open(&shop.url).await?.identity(Some(CLUSTER_ID)).await;
+    let rejection = options.open(&shop.url).await;
     assert_mentions(
         &rejection.expect_err("sql_log_bin").to_string(),
         &["`sql_log_bin` is off"],

@@ -379,7 +379,6 @@ fn database_requests() -> Vec<Row> {
                 gtid: target.undecided,
                 report: EncodedReport::default(),
                 lock_wait: Some((target.resource(), Blocker::Transaction(target.voting))),
-                one_phase: None,
             }))
         }),
         row("messages_delivered", OWNER, Effect::Write, |target| {

@@ -9,7 +9,6 @@
 //! | `shared_branch` | `session/shared_branch.rs`, `transaction/shared_branch.rs`: branches that stay open between calls |
 //! | `scope` | `transaction/scope.rs`, `transaction/initiator.rs`, `call/incoming.rs` |
 //! | `branch` | `transaction/branch.rs`: the guard of a local transaction |
-//! | `one_phase` | `transaction/one_phase.rs`, on a model of an SQL database's markers |
 //! | `store` | opening a resource manager and inspecting its tables |
 //! | `rollback` | backups, restores and failovers of a database that holds only an outbox |
 //! | `disks` | nothing: it counts disk operations |
@@ -24,7 +23,6 @@ mod disks;
 mod ignored;
 mod message;
 mod messages;
-mod one_phase;
 mod process;
 mod process_state;
 mod rollback;
@@ -40,7 +38,6 @@ pub use disks::ServiceDisks;
 pub use message::ServiceMessage;
 pub(crate) use messages::{APPLIED, DISCARD_REASON, TOPICS, committed_messages};
 pub use messages::{ConsumerSetup, MessageHistory, MessageSetup, PublishedMessage, SharedMessageHistory};
-pub use one_phase::OnePhaseHistory;
 pub use process_state::CallResponse;
 pub(crate) use steps::STEP_TOPICS;
 pub use steps::{ReceivedPhase, SharedStepHistory, StepHistory, StepRecord, StepSetup};

@@ -376,7 +376,6 @@ impl SimScope {
                 gtid: self.gtid,
                 report: report(),
                 lock_wait: None,
-                one_phase: None,
             }));
         }
     }

@@ -279,7 +279,6 @@ pub(super) fn reports(branch: BranchId, resource: ResourceId) -> Vec<SessionRequ
             gtid: branch.gtid,
             report: EncodedReport::NONE,
             lock_wait: Some((resource, Blocker::Other(FORGED.to_string()))),
-            one_phase: None,
         }),
     ]
 }

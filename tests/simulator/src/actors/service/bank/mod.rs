@@ -3,7 +3,6 @@
 //! their transaction.
 
 use super::branch::SimBranchGuard;
-use super::one_phase::{self, OnePhaseHistory};
 use super::process::SimServiceProcess;
 use super::process_state::{CallResponse, ProcessState};
 use super::scope::{CallRetryPolicy, SimScope, WorkResult};
@@ -158,8 +157,6 @@ pub struct BankHistory {
     pub delivered_early: Option<BranchId>,
     /// Error of the first transaction that failed although it began after all faults had stopped.
     pub probe_failure: Option<String>,
-    /// `None` unless the services also run transactions that may commit in one phase.
-    pub one_phase: Option<OnePhaseHistory>,
     /// Coverage counters.
     pub counts: BTreeMap<&'static str, u64>,
 }
@@ -454,7 +451,7 @@ fn swallows_errors(gtid: Gtid) -> bool {
     gtid.to_bytes()[13].is_multiple_of(8)
 }
 
-pub(super) fn draw_retry_policy(state: &ProcessState) -> CallRetryPolicy {
+fn draw_retry_policy(state: &ProcessState) -> CallRetryPolicy {
     state.random(|random| CallRetryPolicy {
         attempts: crate::rng::random_u32(random, 1, 3),
         timeout_us: random.between(30_000, 900_000),
@@ -486,7 +483,6 @@ pub(super) fn begin(service: &SimService) {
             let (one, setup) = (state.clone(), setup.clone());
             state.spawn(async move {
                 transact(&one, &setup).await;
-                one_phase::transact_some(&one, &setup).await;
                 one.active_count.set(one.active_count.get() - 1);
             });
         }
@@ -602,7 +598,7 @@ async fn probe_work(
     }
 }
 
-pub(super) fn new_gtid(state: &ProcessState) -> Gtid {
+fn new_gtid(state: &ProcessState) -> Gtid {
     let [a, b, c, d, e, f, ..] = state.random(Random::bytes16);
     let (sequence, random) = (u16::from_be_bytes([a, b]), u32::from_be_bytes([c, d, e, f]));
     let initiator = state.core.borrow().instance().tag();
@@ -711,7 +707,7 @@ async fn do_part(scope: &Rc<SimScope>, part: &TransferPart) -> WorkResult {
     }
 }
 
-pub(super) async fn commit(
+async fn commit(
     state: &Rc<ProcessState>,
     setup: &super::ServiceSetup,
     scope: &Rc<SimScope>,

@@ -1,0 +1,159 @@
+//! Confirms that the synchronous standbys have a write (T25).
+//!
+//! With `synchronous_commit = on`, the server waits for them. But if that wait is cancelled, the statement succeeds with only
+//! a warning, and other sessions see its effect. So the WAL positions that the standbys have reported are the only proof.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::resource::ResourceError;
+use crate::stores::sql::{Replication, SqlConnection, Unconfirmed, with_timeout};
+
+/// An expression that is 1 if commits wait for a standby, and otherwise 0.
+pub(super) const HAS_STANDBYS: &str = "(current_setting('synchronous_standby_names') <> '')::int::bigint";
+
+/// The function behind `pg_stat_replication`. The view would also copy the state of every session.
+const READ_STATUS: &str = "SELECT current_setting('synchronous_standby_names'), (pg_current_wal_flush_lsn() - '0/0')::bigint, \
+     (SELECT coalesce(string_agg((flush_lsn - '0/0')::text, ' '), '') FROM pg_stat_get_wal_senders() \
+     WHERE sync_state IN ('sync', 'quorum')), pg_has_role('pg_read_all_stats', 'USAGE'), quote_ident(current_user)";
+
+/// The server has normally waited already, so a healthy standby lacks only the latest writes of other sessions.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A statement that took longer may have waited for a standby that was configured after the pool's last check.
+const SLOW_STATEMENT: Duration = Duration::from_millis(50);
+
+#[derive(Default)]
+pub(super) struct Standbys {
+    /// Never cleared: a promoted server without standbys says nothing about the connections to its predecessor.
+    have_been_configured: AtomicBool,
+}
+
+impl Standbys {
+    pub(super) fn on_configured(&self) {
+        self.have_been_configured.store(true, Ordering::Relaxed);
+    }
+}
+
+#[tonic::async_trait]
+impl Replication for Standbys {
+    async fn confirm(&self, connection: &mut dyn SqlConnection) -> Result<(), Unconfirmed> {
+        let mut status = ReplicationStatus::read(connection).await?;
+        if status.required_count > 0 {
+            self.on_configured();
+        }
+        let target_lsn = status.primary_lsn;
+        let began_at = Instant::now();
+        while !status.has_confirmed(target_lsn) {
+            if let Some(problem) = status.missing_privilege {
+                return Err(Unconfirmed(problem));
+            }
+            if began_at.elapsed() > CONFIRM_TIMEOUT {
+                return Err(Unconfirmed(format!(
+                    "`synchronous_standby_names` requires {}, and {} are streaming; check `pg_stat_replication`",
+                    status.required_count,
+                    status.standby_lsns.len()
+                )));
+            }
+            sleep(began_at.elapsed().min(MAX_POLL_INTERVAL)).await;
+            status = ReplicationStatus::read(connection).await?;
+        }
+        Ok(())
+    }
+
+    async fn confirm_after(
+        &self,
+        connection: &mut dyn SqlConnection,
+        elapsed: Duration,
+    ) -> Result<(), Unconfirmed> {
+        if self.have_been_configured.load(Ordering::Relaxed) || elapsed > SLOW_STATEMENT {
+            self.confirm(connection).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Checks at startup that the role can see the positions of the synchronous standbys, if there are any.
+pub(super) async fn check_privilege(connection: &mut dyn SqlConnection) -> Result<(), ResourceError> {
+    match ReplicationStatus::read(connection).await?.missing_privilege {
+        Some(problem) => Err(ResourceError::Invalid(problem)),
+        None => Ok(()),
+    }
+}
+
+/// How far each server has flushed the WAL.
+struct ReplicationStatus {
+    /// The number of standbys for which a commit waits.
+    required_count: usize,
+    primary_lsn: u64,
+    /// Of the standbys that count toward that number.
+    standby_lsns: Vec<u64>,
+    missing_privilege: Option<String>,
+}
+
+impl ReplicationStatus {
+    async fn read(connection: &mut dyn SqlConnection) -> Result<Self, sqlx::Error> {
+        let found = with_timeout(connection.run_script(READ_STATUS.to_owned())).await?;
+        let [names, primary_lsn, standby_lsns, may_read, role] =
+            found.into_arrays().next().ok_or(sqlx::Error::RowNotFound)?;
+        let required_count = required_count(names.text());
+        let missing_privilege = (required_count > 0 && may_read.integer() == 0).then(|| {
+            format!(
+                "the server has synchronous standbys, but role {role} cannot see what they have received; run `GRANT \
+                 pg_read_all_stats TO {role}`",
+                role = role.text()
+            )
+        });
+        Ok(Self {
+            required_count,
+            primary_lsn: primary_lsn.integer(),
+            standby_lsns: standby_lsns
+                .text()
+                .split(' ')
+                .filter_map(|lsn| lsn.parse().ok())
+                .collect(),
+            missing_privilege,
+        })
+    }
+
+    fn has_confirmed(&self, lsn: u64) -> bool {
+        let confirming = self.standby_lsns.iter().filter(|&&flushed| flushed >= lsn);
+        confirming.count() >= self.required_count
+    }
+}
+
+/// Reads a value of `synchronous_standby_names`, which is empty, `NAME, …` or `[FIRST | ANY] COUNT (NAME, …)`.
+fn required_count(setting: &str) -> usize {
+    if setting.is_empty() {
+        return 0;
+    }
+    // A parenthesis may also be part of a quoted name.
+    let method = setting
+        .split_once('(')
+        .map(|(method, _)| method)
+        .filter(|method| !method.contains('"'));
+    let count = method.and_then(|method| method.split_whitespace().last()?.parse().ok());
+    count.unwrap_or(1)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn t25_every_syntax_of_the_setting_gives_its_count() {
+        for (setting, count) in [
+            ("", 0),
+            ("*", 1),
+            ("a, b", 1),
+            ("2, 3", 1),
+            ("\"zone 2 (west)\"", 1),
+            ("2(a, b)", 2),
+            ("FIRST 2 (a, \"b (3)\")", 2),
+            (" any  3 ( * )", 3),
+        ] {
+            assert_eq!(super::required_count(setting), count, "{setting}");
+        }
+    }
+}
