@@ -6,8 +6,12 @@ use synod_processes::process::{binary, command, command_in_path};
 use synod_sdk_tests::tutorial::{Tutorial, files, shell, succeed};
 use synod_sdk_tests::{Adapter, Engine, World, rules, sdk_tests};
 use tokio::process::Command;
+use tokio::sync::Mutex;
 
 const README: &str = include_str!("../../../participant/sdk/typescript/README.md");
+
+/// The scripts for tests and lints each rebuild the SDK in the same directory.
+static SDK_DIRECTORY: Mutex<()> = Mutex::const_new(());
 
 fn installed(path: &str) -> PathBuf {
     Path::new(&std::env::var("SDK_TYPESCRIPT").expect("`./tests/run --integration` sets it")).join(path)
@@ -62,46 +66,35 @@ async fn express_with_prisma_commits_together_with_fastapi_and_sqlalchemy() {
 }
 
 #[tokio::test]
-async fn lints_and_own_tests_pass() {
-    let server = synod_conformance::PrivateServer::postgres().unwrap();
+async fn own_tests_pass() {
+    let _directory = SDK_DIRECTORY.lock().await;
     let mariadb = synod_conformance::PrivateServer::mariadb().unwrap();
+    let mut tests = shell(&installed("sdk"), "npm test");
+    tests
+        .env("MYSQL_URL", mariadb.create_database("own").unwrap())
+        .env("SYNOD_BINARY", binary("synod"));
+    let output = succeed(tests).await;
+    assert!(output.contains(" skipped 0"), "{output}");
+}
+
+#[tokio::test]
+async fn applications_with_nest_and_next_pass_their_tests() {
+    let _directory = SDK_DIRECTORY.lock().await;
+    let mut tests = shell(&installed("sdk"), "npm run test:applications");
+    tests.env("SYNOD_BINARY", binary("synod"));
+    succeed(tests).await;
+}
+
+#[tokio::test]
+async fn lints_pass() {
+    let _directory = SDK_DIRECTORY.lock().await;
     // Node.js runs the guide's files without checking their types.
     std::fs::create_dir_all(installed("adapter/tutorial")).unwrap();
     for (path, source) in files(README) {
         std::fs::write(installed("adapter/tutorial").join(path), source).unwrap();
     }
-    let mut checks = shell(
-        &installed("sdk"),
-        "npm run lint; env -u DATABASE_URL npm test; cd ../adapter; ../sdk/node_modules/.bin/tsc; node --test *.test.ts",
-    );
-    checks
-        .env("DATABASE_URL", server.create_database("own").unwrap())
-        .env("POSTGRES_URL", server.create_database("mistakes").unwrap())
-        .env("MYSQL_URL", mariadb.create_database("mistakes").unwrap())
-        .env("SYNOD_BINARY", binary("synod"));
-    succeed(checks).await;
-}
-
-#[tokio::test]
-async fn commonjs_application_with_nest_passes_its_jest_tests() {
-    test_application("nest").await;
-}
-
-#[tokio::test]
-async fn bundled_application_with_next_passes_its_tests() {
-    test_application("next").await;
-}
-
-/// Installs a project as its user would, and runs its tests. No other test needs its packages, which are large.
-async fn test_application(name: &str) {
-    let mut checks = shell(
-        &installed(&format!("adapter/{name}")),
-        "npm ci --ignore-scripts --prefer-offline --no-audit; cp -r ../node_modules/synod-sdk node_modules; npm test",
-    );
-    checks
-        .env_remove("DATABASE_URL")
-        .env("SYNOD_BINARY", binary("synod"));
-    succeed(checks).await;
+    let script = "npm run lint; cd ../adapter; ../sdk/node_modules/.bin/tsc";
+    succeed(shell(&installed("sdk"), script)).await;
 }
 
 #[tokio::test]

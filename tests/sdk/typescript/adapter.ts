@@ -100,7 +100,6 @@ async function perform(scope: Scope, op: Op, attempt: number): Promise<unknown> 
   if (op.foreign) return sleep(0).then(() => initiator.transaction((own) => work(own, op.foreign as Op[])));
   if (op.call) return axios ? callWithAxios(axios, txn, op) : callWithFetch(txn, op);
   if (op.step) return payment(txn, String(op.step));
-  if (op.gtid) return txn.gtid;
   if (op.lock) return txn.lock(String(op.lock));
   if (op.note) return note(op.note);
   if (op.sleep) return sleep(Number(op.sleep));
@@ -175,10 +174,19 @@ const routes: Record<string, (body: Body) => Promise<object | undefined>> = {
     latestRequest = new AbortController();
     const signal = cancel_after_ms ? AbortSignal.timeout(cancel_after_ms) : latestRequest.signal;
     const options = { deadlineMs: deadline_ms, maxAttempts: max_attempts, signal };
-    const { visible, gtid } = await initiator.transaction((txn) => work(txn, ops), options);
-    // These are left if the library has no after-commit hooks.
-    for (const { hook } of ops) if (hook) await runHook(String(hook));
-    return { visible, gtid };
+    let first: Transaction | undefined;
+    try {
+      const { visible, gtid } = await initiator.transaction((txn) => {
+        first ??= txn;
+        return work(txn, ops);
+      }, options);
+      // These are left if the library has no after-commit hooks.
+      for (const { hook } of ops) if (hook) await runHook(String(hook));
+      return { outcome: first?.outcome, visible, gtid };
+    } catch (error) {
+      if (!first || first.outcome === 'aborted') throw error;
+      return { outcome: first.outcome, message: String(error), gtid: first.gtid, status: Object(error).status };
+    }
   },
   async '/interrupt'() {
     latestRequest.abort();
@@ -218,8 +226,7 @@ async function respond(path: string, body: unknown): Promise<object> {
     });
     const outcome =
       error instanceof BarrierError ? error.reason : kinds.find(([, kind]) => error instanceof kind)?.[0];
-    const gtid = error instanceof InDoubtError ? error.gtid : undefined;
-    return { outcome: outcome ?? 'aborted', message: String(error), gtid, status: Object(error).status };
+    return { outcome: outcome ?? 'aborted', message: String(error), status: Object(error).status };
   }
 }
 

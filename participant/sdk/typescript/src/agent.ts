@@ -5,9 +5,9 @@ import { readFileSync } from 'node:fs';
 import net from 'node:net';
 import { join } from 'node:path';
 import tls from 'node:tls';
-import { AgentLostError, type Failure, fromReply, UsageError } from './errors.ts';
+import { AgentLostError, type Failure, fromReply, inDoubtFromReply, UsageError } from './errors.ts';
 
-const version = 1;
+const version = 2;
 const defaultAddress = 'unix:///run/synod/agent.sock';
 const maxIdleChannels = 32;
 
@@ -19,7 +19,9 @@ export type Request = { op: string } & Record<string, unknown>;
 export class Channel {
   readonly #socket: net.Socket;
   #received = '';
-  #settle: ((result: string | AgentLostError) => void) | undefined;
+  #seq = 0;
+  /** Resumes the request that is waiting for a line. */
+  #wake: (() => void) | undefined;
   #lost: AgentLostError | undefined;
   /** The agent takes one request at a time. */
   #previous: Promise<unknown> = Promise.resolve();
@@ -28,7 +30,7 @@ export class Channel {
     this.#socket = socket.setEncoding('utf8').setNoDelay().unref();
     socket.on('data', (chunk: string) => {
       this.#received += chunk;
-      if (chunk.endsWith('\n')) this.#settle?.(this.#received);
+      if (chunk.includes('\n')) this.#wake?.();
     });
     socket.on('error', (error) => this.close(error.message));
     socket.on('close', () => this.close('the agent closed it'));
@@ -42,11 +44,12 @@ export class Channel {
   exchange<T>(request: Request, waitMs: number): Promise<T & Partial<Failure>> {
     const reply = this.#previous.then(() => this.#send(request, waitMs));
     this.#previous = reply.catch(() => {});
-    return reply.then((line) => JSON.parse(line));
+    return reply as Promise<T & Partial<Failure>>;
   }
 
   async request<T>(request: Request, waitMs: number): Promise<T> {
     const reply = await this.exchange<T>(request, waitMs);
+    if (reply.error === 'in_doubt' && request.op === 'barrier') throw inDoubtFromReply(reply as Failure);
     if (reply.error) throw fromReply(reply as Failure);
     return reply;
   }
@@ -54,28 +57,46 @@ export class Channel {
   close(reason = 'the scope has ended'): void {
     this.#lost ??= new AgentLostError(`lost the connection to the agent: ${reason}`);
     this.#socket.destroy();
-    this.#settle?.(this.#lost);
+    this.#wake?.();
   }
 
-  #send(request: Request, waitMs: number): Promise<string> {
+  async #send(request: Request, waitMs: number): Promise<object> {
+    const line = `${JSON.stringify({ ...request, seq: this.#seq + 1 })}\n`;
+    this.#seq++;
     // An agent that shuts down sends its last reply in advance.
-    if (this.#received.endsWith('\n')) {
-      this.close('the agent has shut down');
-      return Promise.resolve(this.#received);
+    if (this.#received.includes('\n')) this.close('the agent replied before the request');
+    if (this.isOpen) {
+      // The timer also keeps the process alive.
+      const timer = setTimeout(() => this.close(`no reply within ${Math.round(waitMs)} ms`), waitMs);
+      await new Promise<void>((resolve) => {
+        this.#wake = resolve;
+        this.#socket.write(line);
+      });
+      clearTimeout(timer);
     }
-    if (this.#lost) throw this.#lost;
-    const line = `${JSON.stringify(request)}\n`;
-    // The timer also keeps the process alive. A late reply would be taken for that of the next request.
-    const timer = setTimeout(() => this.close(`no reply within ${Math.round(waitMs)} ms`), waitMs);
-    return new Promise((resolve, reject) => {
-      this.#settle = (result) => {
-        clearTimeout(timer);
-        this.#received = '';
-        this.#settle = undefined;
-        typeof result === 'string' ? resolve(result) : reject(result);
-      };
-      this.#socket.write(line);
-    });
+    return this.#takeReply(request);
+  }
+
+  #takeReply(request: Request): object {
+    const length = this.#received.indexOf('\n') + 1;
+    if (length === 0) throw this.#lost;
+    const reply = parseReply(this.#received.slice(0, length));
+    this.#received = this.#received.slice(length);
+    // An older agent does not number its replies, and its error names both versions.
+    const isRejectedHello = request.op === 'hello' && reply.error !== undefined;
+    if (reply.seq === this.#seq || isRejectedHello) return reply;
+    this.#received = '';
+    this.close(`request ${this.#seq} got a reply with the number ${reply.seq}`);
+    throw this.#lost;
+  }
+}
+
+/** A line that is not a JSON object counts as a reply without a number. */
+function parseReply(line: string): { seq?: unknown; error?: unknown } {
+  try {
+    return Object(JSON.parse(line));
+  } catch {
+    return {};
   }
 }
 
@@ -124,7 +145,7 @@ export class Agent {
   }
 
   release(channel: Channel): void {
-    if (this.#idle.length < maxIdleChannels) this.#idle.push(channel);
+    if (channel.isOpen && this.#idle.length < maxIdleChannels) this.#idle.push(channel);
     else channel.close();
   }
 

@@ -5,7 +5,7 @@ import { ambient, withoutScope } from './ambient.ts';
 import type { Branch, BranchConnection, Engine, RegisteredPool } from './database.ts';
 import { DeadlineExceededError, UsageError } from './errors.ts';
 import type { ScopeState } from './scope.ts';
-import { type OnePhase, ScriptRunner } from './scripts.ts';
+import { ScriptRunner } from './scripts.ts';
 
 interface HeldConnection {
   readonly connection: BranchConnection<object>;
@@ -20,10 +20,10 @@ interface Savepoint {
   isShared: boolean;
 }
 
-export type Outcome = 'commit' | 'rollback';
+export type HookEvent = 'commit' | 'rollback';
 
 interface Hook {
-  readonly after: Outcome;
+  readonly after: HookEvent;
   /** Those of the code that has added it. */
   readonly savepoints: readonly Savepoint[];
   readonly run: () => unknown;
@@ -127,42 +127,22 @@ export class BranchState implements Branch {
     }
   }
 
-  /** Runs the `end` script. An initiator's branch with a receipt keeps its connection for `commit`. */
+  /** Runs the `end` script, and gives up the connection. */
   async end(): Promise<void> {
     const held = this.#takeConnection();
     if (!held) return;
     try {
       this.receipt = await held.runner.end(this.endScript);
-      if (this.receipt && this.#scope.kind === 'initiator' && !this.signal.aborted) this.#held = held;
-    } finally {
-      if (!this.#held) await this.#close(held);
-    }
-  }
-
-  /** Runs phase 2 if the connection is still held, and gives that up. Returns whether the branch has committed. */
-  async commit(script: string[]): Promise<boolean> {
-    const held = this.#takeConnection();
-    if (!held) return false;
-    const hasCommitted = await held.runner.commit(script);
-    await this.#close(held);
-    return hasCommitted;
-  }
-
-  async commitInOnePhase(plan: OnePhase): Promise<boolean> {
-    const held = this.#takeConnection();
-    if (!held) return false;
-    try {
-      return await held.runner.commitInOnePhase(plan, this.#scope.remainingMs);
     } finally {
       await this.#close(held);
     }
   }
 
-  /** Gives up the connection, and rolls the branch back unless it is prepared. Has no effect during a script. */
-  async release({ wasInterrupted } = { wasInterrupted: false }): Promise<void> {
+  /** Rolls the branch back, and gives up the connection. Has no effect during a script, or after `end`. */
+  async rollBack({ wasInterrupted }: { wasInterrupted: boolean }): Promise<void> {
     const held = this.#takeConnection();
     if (!held) return;
-    if (wasInterrupted && !this.receipt) {
+    if (wasInterrupted) {
       // Work in `outside` may be waiting for this branch's locks, and would commit as soon as they are released.
       for (const id of this.#pool.takeOutsideConnections(this.#scope)) {
         await held.connection.execute(cancelSql(this.#pool.driver.engine, id)).catch(() => {});
@@ -236,7 +216,7 @@ export class BranchState implements Branch {
   }
 
   /** Runs the hooks for the outcome of the scope or of one savepoint, and drops those for the other outcome. */
-  async runHooks(outcome: Outcome, savepoint?: Savepoint): Promise<void> {
+  async runHooks(outcome: HookEvent, savepoint?: Savepoint): Promise<void> {
     const hooks = [...this.#hooks].filter((hook) => !savepoint || hook.savepoints.includes(savepoint));
     if (outcome === 'rollback') hooks.reverse();
     for (const hook of hooks) {
@@ -260,7 +240,7 @@ export class BranchState implements Branch {
     throw error;
   }
 
-  #addHook(after: Outcome, run: () => unknown): void {
+  #addHook(after: HookEvent, run: () => unknown): void {
     this.#scope.checkOpen();
     const savepoints = (ownSavepoints.getStore() ?? []).filter(({ branch }) => branch === this);
     const isUndone = savepoints.some(({ state }) => state === 'rolled back');

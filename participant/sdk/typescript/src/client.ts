@@ -1,7 +1,7 @@
 import { Agent, type AgentOptions } from './agent.ts';
 import { ambient, findMisuse, outside } from './ambient.ts';
 import type { DatabaseOptions } from './database.ts';
-import { chooseError, describe, type Failure, fromReply, UsageError } from './errors.ts';
+import { chooseError, describe, type Failure, fromReply, inDoubtFromReply, UsageError } from './errors.ts';
 import {
   type Committed,
   resolve,
@@ -69,8 +69,8 @@ export class Synod {
   }
 
   /**
-   * Runs `work` once in a global transaction, and commits it. Any error but `InDoubtError` means that the transaction has
-   * aborted.
+   * Runs `work` once in a global transaction, and commits it. The transaction aborts if `work` throws. A caller that
+   * stops waiting, as with `Promise.race`, does not stop the commit; keep `txn`, and read its `outcome`.
    *
    * Inside another transaction or a handler, it throws `UsageError`: use `txn.run` to be part of that, or `outside`.
    */
@@ -125,8 +125,8 @@ export class Synod {
   /**
    * Handles a step's request as its provider: at most once, and only in a legal order. The handler must enlist its
    * database. A duplicate of a try gets the first result, and the other phases return `null`. A cancel without a try
-   * succeeds without the handler. Throws `BarrierError` for a late try. After a `RetryableError`, the handler may
-   * have committed, and a repeated request gets its result.
+   * succeeds without the handler. Throws `BarrierError` for a late try. After an `InDoubtError` or a `RetryableError`,
+   * the handler may have committed, and a repeated request gets its result.
    */
   async barrier<T>(
     { input, timeoutMs, ...step }: BarrierOptions,
@@ -152,6 +152,7 @@ export class Synod {
     const failure = await scope.run(work).catch((error: unknown) => ({ error }));
     // Even after a failure, a concurrent duplicate may have succeeded.
     const reply = await scope.endHandler(failure);
+    if (reply.error === 'in_doubt') throw inDoubtFromReply(reply as Failure);
     if (reply.error) throw failure ? chooseError(reply, failure.error) : fromReply(reply as Failure);
     return JSON.parse(reply.output ?? 'null');
   }

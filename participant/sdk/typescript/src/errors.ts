@@ -42,10 +42,11 @@ export class BarrierError extends AbortedError {
 
 /** The transaction may have committed. Pass `gtid` to `Synod.resolve` before repeating the work. */
 export class InDoubtError extends SynodError {
-  readonly gtid: string;
+  /** A barrier's local transaction has none. Repeat its request instead, which is safe. */
+  readonly gtid: string | undefined;
 
-  constructor(gtid: string, cause: unknown) {
-    super(`${gtid} may have committed: ${cause}`, { cause });
+  constructor(gtid: string | undefined, cause: unknown) {
+    super(`${gtid ?? 'the handler'} may have committed: ${cause}`, { cause });
     this.gtid = gtid;
   }
 }
@@ -69,7 +70,7 @@ export interface Failure {
 }
 
 /**
- * Converts an error reply. An initiator handles `in_doubt` in the reply to its `end` itself. For every other request, it
+ * Converts an error reply. The senders of `end` and `barrier` handle `in_doubt` themselves. For every other request, it
  * means that the request can be repeated.
  */
 export function fromReply({ error, status, message, reason }: Failure, cause?: unknown): AbortedError {
@@ -82,6 +83,11 @@ export function fromReply({ error, status, message, reason }: Failure, cause?: u
   else converted = new AbortedError(message, options);
   converted.status = status;
   return converted;
+}
+
+/** Converts the reply that a barrier's local transaction is in doubt. */
+export function inDoubtFromReply({ status, message }: Failure): InDoubtError {
+  return Object.assign(new InDoubtError(undefined, message), { status });
 }
 
 /** Returns the name of a value's class, for an error message. */

@@ -18,7 +18,7 @@ export type { Committed, TransactionOptions } from './initiator.ts';
 export type { Json } from './json.ts';
 export type { PublishOptions } from './publish.ts';
 export type { Scope } from './scope.ts';
-export type { Transaction } from './transaction.ts';
+export type { Outcome, Transaction } from './transaction.ts';
 export type { Message, StepContext, Workers } from './workers.ts';
 
 // For the integration of a database library.

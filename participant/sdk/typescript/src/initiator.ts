@@ -12,9 +12,8 @@ import {
   RetryableError,
   UsageError,
 } from './errors.ts';
-import { type Ending, endGraceMs, type Opening, ScopeState, type Thrown } from './scope.ts';
-import type { OnePhase } from './scripts.ts';
-import { Transaction } from './transaction.ts';
+import { type Ending, endGraceMs, type Opening, ScopeState } from './scope.ts';
+import { type Progress, Transaction } from './transaction.ts';
 
 /** How long `begin` and `retry` are repeated while no agent can serve them. */
 const outageLimitMs = 10_000;
@@ -42,7 +41,6 @@ export interface TransactionOptions {
 export interface Committed<T> {
   /** What the work has returned. */
   readonly value: T;
-  /** After a one-phase commit, this is an id that only the database's agents can resolve. */
   readonly gtid: string;
   /** Whether this service's writes are known to be readable already. If not, they will be shortly. */
   readonly visible: boolean;
@@ -54,6 +52,21 @@ export async function transact<T>(
   agent: Agent,
   work: Work<T>,
   options: TransactionOptions,
+): Promise<Committed<T>> {
+  const progress: Progress = { gtid: '' };
+  try {
+    return await runAttempts(agent, work, options, progress);
+  } finally {
+    // No further request to commit can follow.
+    progress.outcome ??= 'aborted';
+  }
+}
+
+async function runAttempts<T>(
+  agent: Agent,
+  work: Work<T>,
+  options: TransactionOptions,
+  progress: Progress,
 ): Promise<Committed<T>> {
   const misuse = findMisuse('`synod.transaction` was called', 'pass the `txn` on and use `txn.run`');
   if (misuse) throw misuse;
@@ -78,7 +91,6 @@ export async function transact<T>(
     );
   };
 
-  let previous: string | undefined;
   let ranStep = false;
   const giveUp = (error: unknown) => Promise.reject(ranStep ? afterStep(error) : error);
   for (let attempts = 1; ; attempts++) {
@@ -87,16 +99,19 @@ export async function transact<T>(
       labels,
       headers: agent.traceHeaders(),
       retries: attempts - 1,
-      previous,
+      previous: progress.gtid || undefined,
     }).catch(giveUp);
     const scope = new ScopeState(agent, channel, 'initiator', opening);
+    progress.gtid = scope.gtid;
     try {
-      const committed = await attempt(scope, work, signal);
+      const value = await prepare(scope, () => work(new Transaction(scope, progress)), signal);
+      const visible = await commit(scope, progress);
       await scope.runHooks('commit');
-      return committed;
+      return { value, gtid: scope.gtid, visible };
     } catch (error) {
-      if (!(error instanceof InDoubtError)) await scope.runHooks('rollback');
-      previous = scope.gtid;
+      const mayHaveCommitted = progress.outcome !== undefined;
+      if (mayHaveCommitted) throw error;
+      await scope.runHooks('rollback');
       ranStep ||= scope.ranStep;
       if (maxAttempts === 1 || !(error instanceof RetryableError)) return giveUp(error);
       const question = { attempts, max_attempts: maxAttempts, ran_step: ranStep };
@@ -108,61 +123,30 @@ export async function transact<T>(
   }
 }
 
-async function attempt<T>(scope: ScopeState, work: Work<T>, signal?: AbortSignal): Promise<Committed<T>> {
-  let value: T;
+/** Runs the work and prepares its branches, or aborts. */
+async function prepare<T>(
+  scope: ScopeState,
+  work: () => T | PromiseLike<T>,
+  signal?: AbortSignal,
+): Promise<T> {
   try {
-    value = await scope.run(() => work(new Transaction(scope)), signal);
+    return await scope.run(work, signal);
   } catch (error) {
-    const ending = scope.onePhase ? scope.finish({ error }) : scope.end({ error });
     // Without its agent, the transaction aborts too.
-    throw chooseError(await ending.catch(() => ({})), error);
+    throw chooseError(await scope.end({ error }).catch(() => ({})), error);
   }
-  const visible = await (scope.onePhase ? commitInOnePhase(scope, scope.onePhase) : commit(scope));
-  return { value, gtid: scope.id, visible };
 }
 
-type EndReply = Ending & Partial<Failure>;
-
-const inDoubt = (): EndReply => ({ error: 'in_doubt' });
-
-/** Requests the commit, and runs phase 2 if the agent says so. Returns whether the writes are visible. */
-async function commit(scope: ScopeState): Promise<boolean> {
-  const reply = await scope.end().catch(inDoubt);
-  if (!reply.commit) {
-    await scope.releaseBranches();
-    return checkOutcome(scope, reply);
-  }
-  if (await scope.commitBranches(reply.commit)) {
-    scope.releaseChannel();
-    return true;
-  }
-  return (await scope.finish().catch(inDoubt)).visible === true;
-}
-
-/** Like `commit`. Without the expected receipt, only the agent can tell whether the script has committed. */
-async function commitInOnePhase(scope: ScopeState, plan: OnePhase): Promise<boolean> {
-  let failure: Thrown | undefined;
-  try {
-    if (await scope.commitInOnePhase(plan)) {
-      scope.releaseChannel();
-      return true;
-    }
-  } catch (error) {
-    failure = { error };
-  }
-  return checkOutcome(scope, await scope.finish(failure).catch(inDoubt), failure);
-}
-
-/** Throws unless the transaction has committed. Returns whether its writes are visible. */
-async function checkOutcome(scope: ScopeState, reply: EndReply, failure?: Thrown): Promise<boolean> {
-  if (!reply.error) return reply.visible === true;
-  if (reply.error !== 'in_doubt')
-    throw failure ? chooseError(reply, failure.error) : fromReply(reply as Failure);
-  if (await resolve(scope.agent, scope.id)) return false;
-  throw new RetryableError(
-    `${scope.id} aborted, because its commit got no response`,
-    failure && { cause: failure.error },
-  );
+/** Requests the commit, and records its outcome. Throws unless it has committed. Returns whether the writes are visible. */
+async function commit(scope: ScopeState, progress: Progress): Promise<boolean> {
+  progress.outcome = 'in_doubt';
+  const reply = await scope.end().catch((): Ending & Partial<Failure> => ({ error: 'in_doubt' }));
+  const isInDoubt = reply.error === 'in_doubt';
+  const hasCommitted = isInDoubt ? await resolve(scope.agent, scope.gtid) : !reply.error;
+  progress.outcome = hasCommitted ? 'committed' : undefined;
+  if (hasCommitted) return reply.visible === true;
+  if (isInDoubt) throw new RetryableError(`${scope.gtid} aborted, because its commit got no response`);
+  throw fromReply(reply as Failure);
 }
 
 export async function resolve(agent: Agent, gtid: string): Promise<boolean> {

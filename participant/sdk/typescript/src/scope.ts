@@ -4,10 +4,10 @@ import { setMaxListeners } from 'node:events';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { type Agent, type Channel, type Request, timeoutMs } from './agent.ts';
 import { ambient, surroundingScope, withoutScope } from './ambient.ts';
-import { BranchState, type Outcome } from './branch.ts';
+import { BranchState, type HookEvent } from './branch.ts';
 import { type Enlistable, type RegisteredPool, registrationOf } from './database.ts';
-import { DeadlineExceededError, describe, RetryableError, UsageError } from './errors.ts';
-import type { OnePhase, Scripts } from './scripts.ts';
+import { DeadlineExceededError, describe, UsageError } from './errors.ts';
+import type { Scripts } from './scripts.ts';
 
 /** After the deadline, the agent may still wait 15 s for an outcome. */
 export const endGraceMs = 20_000;
@@ -18,12 +18,6 @@ const rollbackWaitMs = 500;
 /** How long the scripts in the reply to `begin` or `join` can be used, since their timeouts are relative. */
 const offerLifetimeMs = 1_000;
 
-/** How long an initiator keeps its connections while it waits for the outcome. */
-const holdTimeoutMs = 250;
-
-/** The requests through which others learn of a transaction. */
-const revealingOps = ['call', 'try', 'lock'];
-
 export interface Opening {
   gtid?: string;
   timeout_ms: number;
@@ -31,7 +25,6 @@ export interface Opening {
 }
 
 export interface Ending {
-  commit?: Record<string, string[]>;
   visible?: boolean;
   ran_step?: boolean;
   headers?: Record<string, string>;
@@ -39,7 +32,7 @@ export interface Ending {
 }
 
 /** Holds what was thrown, which can be any value. */
-export interface Thrown {
+interface Thrown {
   error: unknown;
 }
 
@@ -116,12 +109,8 @@ export class ScopeState {
   ranStep = false;
   /** Whether the work has returned, or has been given up. */
   hasEnded = false;
-  /** The agent's reply to `one_phase`, if it has agreed. */
-  onePhase: OnePhase | undefined;
   readonly beforeCommitHooks: (() => unknown)[] = [];
   #hasWorkSucceeded = false;
-  /** False once anything but the agent may know of the transaction. */
-  #allowsOnePhase: boolean;
   readonly #offers: Record<string, Scripts | null>;
   /** When each database's scripts were taken, in microseconds since the scope was opened. */
   readonly #startTimes = new Map<string, number>();
@@ -133,7 +122,6 @@ export class ScopeState {
   readonly #branches = new Map<RegisteredPool, Enlisted>();
   /** By the pool or library that the application has enlisted. Several may share a branch. */
   readonly #targets = new Map<object, Enlisted>();
-  #holdsConnections = false;
   #runningCount = 0;
   #failure: Thrown | undefined;
 
@@ -144,18 +132,7 @@ export class ScopeState {
     this.#channel = channel;
     this.#deadline = this.#openedAt + opening.timeout_ms;
     this.#offers = opening.branches ?? {};
-    this.#allowsOnePhase = kind === 'initiator' && opening.branches !== undefined;
     setMaxListeners(0, this.signal);
-  }
-
-  /** The id that results and errors show, and that `resolve` takes. */
-  get id(): string {
-    return this.onePhase?.id ?? this.gtid;
-  }
-
-  revealId(): string {
-    this.#allowsOnePhase = false;
-    return this.id;
   }
 
   /** Aborts when the scope is rolled back. */
@@ -214,7 +191,6 @@ export class ScopeState {
 
   async request<T>(request: Request): Promise<T> {
     this.checkOpen();
-    if (revealingOps.includes(request.op)) this.#allowsOnePhase = false;
     return this.#channel.request<T>(request, this.remainingMs + timeoutMs);
   }
 
@@ -222,7 +198,6 @@ export class ScopeState {
   async takeScripts(database: string | undefined): Promise<Scripts> {
     this.checkOpen();
     const scripts = this.#offerFor(database) ?? (await this.request<Scripts>({ op: 'branch', database }));
-    scripts.database ??= database ?? '';
     if (this.#startTimes.has(scripts.database)) {
       throw new UsageError(
         `this scope has enlisted another pool for the database \`${scripts.database}\`; use that one, ` +
@@ -257,8 +232,6 @@ export class ScopeState {
   /**
    * Runs the application's work, and then each branch's `end` script. After an error, it rolls all branches back. At the
    * deadline or the signal, it does not wait for the work, whose handles then reject statements.
-   *
-   * An initiator's branches may keep their connections for the commit. With `onePhase`, the script has yet to run.
    */
   async run<T>(work: () => T | PromiseLike<T>, signal?: AbortSignal): Promise<T> {
     const expire = () =>
@@ -280,14 +253,13 @@ export class ScopeState {
       }
       this.hasEnded = true;
       this.#hasWorkSucceeded = true;
-      if (this.#allowsOnePhase && this.#branches.size === 1) await this.#requestOnePhase(aborted);
-      if (!this.onePhase) await Promise.race([aborted, this.#endBranches()]);
+      await Promise.race([aborted, this.#endBranches()]);
       return value;
     } catch (thrown) {
       const error = this.#errorToReport(thrown);
       const wasInterrupted = this.signal.aborted;
       this.#abort(error);
-      const rollbacks = this.#eachBranch((branch) => branch.release({ wasInterrupted }));
+      const rollbacks = this.#eachBranch((branch) => branch.rollBack({ wasInterrupted }));
       await Promise.race([Promise.all(rollbacks), sleep(rollbackWaitMs, 0, { ref: false })]);
       throw error;
     } finally {
@@ -307,13 +279,11 @@ export class ScopeState {
       error: failure && this.#describe(failure.error),
       branches: isGlobal ? this.#describeBranches() : undefined,
     };
-    if (failure || !this.#holdsConnections) return this.#conclude(request, waitMs);
-    const timer = setTimeout(() => this.releaseBranches(), holdTimeoutMs);
-    try {
-      return await this.#conclude({ ...request, holds_connections: true }, waitMs);
-    } finally {
-      clearTimeout(timer);
-    }
+    const reply = await this.#channel.exchange<Ending>(request, waitMs);
+    this.ranStep = reply.ran_step ?? this.ranStep;
+    const isWorker = this.kind === 'consumer' || this.kind === 'step';
+    if (!isWorker) this.agent.release(this.#channel);
+    return reply;
   }
 
   /** Like `end`, for a handler, whose `end` script commits. If that script has failed, the outcome is unknown. */
@@ -326,45 +296,8 @@ export class ScopeState {
     }
   }
 
-  async runHooks(outcome: Outcome): Promise<void> {
+  async runHooks(outcome: HookEvent): Promise<void> {
     for (const { branch } of this.#branches.values()) await branch.runHooks(outcome);
-  }
-
-  /** Leaves a commit to the agent, and returns its reply, which may be an error. */
-  finish(failure?: Thrown) {
-    const request = { op: 'finish', error: failure && describe(failure.error) };
-    return this.#conclude(request, this.remainingMs + endGraceMs);
-  }
-
-  /** Runs phase 2 on the connections that are still held. Returns whether that has committed every branch. */
-  async commitBranches(scripts: Record<string, string[]>): Promise<boolean> {
-    const commits = this.#eachBranch((branch) => {
-      const script = scripts[branch.database];
-      return script ? branch.commit(script) : branch.release().then(() => true);
-    });
-    return (await Promise.all(commits)).every(Boolean);
-  }
-
-  /** Commits the only branch, and returns whether a receipt proves that. */
-  async commitInOnePhase(plan: OnePhase): Promise<boolean> {
-    return this.#eachBranch((branch) => branch.commitInOnePhase(plan))[0] ?? false;
-  }
-
-  /** Returns the connections of prepared branches to their pools. */
-  async releaseBranches(): Promise<void> {
-    await Promise.all(this.#eachBranch((branch) => branch.release()));
-  }
-
-  releaseChannel(): void {
-    this.agent.release(this.#channel);
-  }
-
-  async #conclude(request: Request, waitMs: number) {
-    const reply = await this.#channel.exchange<Ending>(request, waitMs);
-    this.ranStep = reply.ran_step ?? this.ranStep;
-    const isWorker = this.kind === 'consumer' || this.kind === 'step';
-    if (!isWorker && !reply.commit) this.releaseChannel();
-    return reply;
   }
 
   #offerFor(database: string | undefined): Scripts | null | undefined {
@@ -372,23 +305,6 @@ export class ScopeState {
     if (database !== undefined) return this.#offers[database];
     const offers = Object.values(this.#offers);
     return offers.length === 1 ? offers[0] : undefined;
-  }
-
-  async #requestOnePhase(aborted: Promise<never>): Promise<void> {
-    const request = { op: 'one_phase', branches: this.#describeBranches() };
-    const replying = this.#channel.request<Partial<OnePhase>>(request, this.remainingMs + timeoutMs);
-    try {
-      const reply = await Promise.race([aborted, replying]);
-      if (reply.id) this.onePhase = reply as OnePhase;
-    } catch (error) {
-      // The next request would depend on the reply.
-      if (this.signal.aborted) this.#channel.close();
-      throw error;
-    }
-    if (this.onePhase && !this.#allowsOnePhase) {
-      // The coordinator would report that gtid as aborted, so the transaction must abort.
-      throw new RetryableError('other code read the gtid during the commit; read it in the work');
-    }
   }
 
   #eachBranch<T>(action: (branch: BranchState) => T): T[] {
@@ -460,8 +376,5 @@ export class ScopeState {
     const results = await Promise.allSettled(this.#eachBranch((branch) => branch.end()));
     const failed = results.find((result) => result.status === 'rejected');
     if (failed) throw failed.reason;
-    const receipts = this.#eachBranch((branch) => branch.receipt);
-    this.#holdsConnections = this.kind === 'initiator' && receipts.length > 0 && receipts.every(Boolean);
-    if (!this.#holdsConnections) await this.releaseBranches();
   }
 }

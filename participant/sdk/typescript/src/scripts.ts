@@ -1,13 +1,10 @@
 /** Runs the agent's scripts on a branch's connection, and decides whether that connection can be reused. */
 
 import type { BranchConnection, Engine } from './database.ts';
-import { DeadlineExceededError, describe } from './errors.ts';
+import { DeadlineExceededError } from './errors.ts';
 
-/** After this long, phase 2 or a rollback is left to the agent. */
-const finishTimeoutMs = 1_000;
-
-/** The classes of SQLSTATE with which PostgreSQL may end a session. */
-const disconnects = /^(08|57)/;
+/** After this long, a connection that has not rolled back is closed instead. */
+const rollbackTimeoutMs = 5_000;
 
 export interface Scripts {
   database: string;
@@ -17,12 +14,6 @@ export interface Scripts {
   receipt?: string;
   rollback?: string[];
   compound?: boolean;
-}
-
-export interface OnePhase {
-  id: string;
-  end: string[];
-  expected_receipt: string;
 }
 
 export class ScriptRunner {
@@ -50,31 +41,11 @@ export class ScriptRunner {
     return query ? value : undefined;
   }
 
-  /** Returns whether a receipt proves the commit. Otherwise, and after an error, the outcome is unknown. */
-  async commitInOnePhase(plan: OnePhase, limitMs: number): Promise<boolean> {
-    const isProven = (await within(limitMs, this.end(plan.end))) === String(plan.expected_receipt);
-    this.#mustDestroy = this.#joinsStatements && !isProven;
-    return isProven;
-  }
-
-  /** Runs phase 2, and returns whether it has succeeded. */
-  async commit(script: string[]): Promise<boolean> {
-    try {
-      await within(finishTimeoutMs, this.#run('run', script));
-      return true;
-    } catch (error) {
-      const described = describe(error);
-      const isRejection = 'code' in described && !disconnects.test(described.code);
-      if (this.#scripts.engine === 'postgres' && isRejection) this.#mustDestroy = false;
-      return false;
-    }
-  }
-
   /** Gives up the connection, and rolls the branch back unless it has ended. */
   async close({ isBusy }: { isBusy: boolean }): Promise<void> {
     let isReusable = !this.#mustDestroy;
     if (isReusable && this.#scripts.engine === 'mysql' && !this.#hasEnded) {
-      isReusable = !isBusy && (await within(finishTimeoutMs, this.#rollBackXa()).catch(() => false));
+      isReusable = !isBusy && (await within(rollbackTimeoutMs, this.#rollBackXa()).catch(() => false));
     }
     if (isReusable) await this.#connection.close(!this.#hasEnded);
     else this.#connection.destroy();

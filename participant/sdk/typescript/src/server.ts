@@ -102,7 +102,7 @@ async function runAndVote(
   /** The status of the held response, if it reports an error. */
   let errorStatus: number | undefined;
   const work = async () => {
-    const status = await handler(new Transaction(scope));
+    const status = await handler(new Transaction(scope, { gtid: scope.gtid }));
     if (status >= 200 && status < 300) return undefined;
     if (!scope.hasEnded) errorStatus = status;
     throw new SynodError(`status ${status}`);

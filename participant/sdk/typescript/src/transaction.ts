@@ -2,7 +2,7 @@
 
 import { describe, nameOf, UsageError } from './errors.ts';
 import { fetchIn } from './fetch.ts';
-import { Scope, stateOf } from './scope.ts';
+import { Scope, type ScopeState, stateOf } from './scope.ts';
 
 /** A request to another service that has not been sent yet. */
 export interface Call {
@@ -20,17 +20,40 @@ export interface CallResponse<Response> {
   readonly votes: string | null | undefined;
 }
 
+export type Outcome = 'committed' | 'aborted' | 'in_doubt';
+
+/** Shared by all attempts of a transaction, so that an earlier one cannot report an abort while a retry commits. */
+export interface Progress {
+  /** The gtid of the latest attempt. */
+  gtid: string;
+  /** Unset until the commit is requested, and again once an agent has reported that attempt as aborted. */
+  outcome?: Outcome;
+}
+
 /** A global transaction, as its initiator or a called service sees it. */
 export class Transaction extends Scope {
   /** The ids of the finished calls, by their response or error. One signal's reason can fail several. */
   readonly #callIds = new Map<unknown, string[]>();
+  readonly #progress: Readonly<Progress>;
+
+  /** @internal */
+  constructor(state: ScopeState, progress: Readonly<Progress>) {
+    super(state);
+    this.#progress = progress;
+  }
+
+  /** The global transaction id, which is the same in all services. After a retry, it is the latest attempt's. */
+  get gtid(): string {
+    return this.#progress.gtid;
+  }
 
   /**
-   * The global transaction id, which is the same in all services. Reading it before the commit rules out a one-phase
-   * commit. Afterwards it equals the result's.
+   * The outcome, which is set before the promise of `Synod.transaction` settles. It is `undefined` while the work runs or
+   * may be retried, and always in a called service, which does not learn it. From the request to commit until the agent's
+   * reply it is `'in_doubt'`. All attempts of a transaction have the same outcome, which is that of the last one.
    */
-  get gtid(): string {
-    return stateOf(this).revealId();
+  get outcome(): Outcome | undefined {
+    return this.#progress.outcome;
   }
 
   /**

@@ -1,4 +1,4 @@
-/** These need `synod` and the binaries of PostgreSQL. `tests/sdk` has the tests of atomicity. */
+/** The connection to the agent, and the rules that do not depend on a library. */
 
 import assert from 'node:assert/strict';
 import { execFileSync, spawn } from 'node:child_process';
@@ -11,18 +11,21 @@ import path from 'node:path';
 import { createInterface } from 'node:readline';
 import { after, test } from 'node:test';
 import { Pool } from 'pg';
-import { join, middleware } from '../src/http.ts';
-import { AbortedError, outside, Synod, type Transaction, UsageError } from '../src/index.ts';
-import { register } from '../src/pg.ts';
-import { startDevAgent } from '../src/testing.ts';
+import { AbortedError, outside, Synod, type Transaction, UsageError } from 'synod-sdk';
+import { join, middleware } from 'synod-sdk/http';
+import { register } from 'synod-sdk/pg';
+import { startDevAgent } from 'synod-sdk/testing';
+import { postgres, resetNumbers } from './support.ts';
 
-const agent = await startDevAgent();
 const synod = new Synod();
 const pool = register(new Pool({ connectionString: process.env.DATABASE_URL, max: 2 }));
-await pool.query('CREATE TABLE numbers (n INT PRIMARY KEY)');
-after(() => Promise.all([pool.end(), agent.stop()]));
+await resetNumbers(pool);
+after(() => pool.end());
 
-const has = async (n: number) => (await pool.query('SELECT FROM numbers WHERE n = $1', [n])).rowCount === 1;
+const has = async (n: number) => {
+  await postgres.waitForPhaseTwo();
+  return (await pool.query('SELECT FROM numbers WHERE n = $1', [n])).rowCount === 1;
+};
 const insert = async (txn: Transaction, n: number) =>
   (await txn.enlist(pool)).query('INSERT INTO numbers VALUES ($1)', [n]);
 
@@ -53,9 +56,11 @@ test('an address with parameters is rejected', async () => {
 });
 
 test('each side must know the token', async (t) => {
-  const wrong = new Synod({ address: agent.address.replace('//', '//x') });
+  const wrong = new Synod({ address: postgres.agent.replace('//', '//x') });
   await assert.rejects(wrong.transaction(Object), /wrong token/);
-  const impostor = createTcpServer((socket) => socket.on('data', () => socket.write('{}\n'))).listen(0);
+  const impostor = createTcpServer((socket) =>
+    socket.on('data', (line) => socket.write(`{"seq":${JSON.parse(String(line)).seq}}\n`)),
+  ).listen(0);
   t.after(() => impostor.close());
   await once(impostor, 'listening');
   const address = `tcp://token@localhost:${(impostor.address() as AddressInfo).port}`;

@@ -1,9 +1,8 @@
-/** How applications use TypeORM, Kysely and Sequelize. It creates a database beside `POSTGRES_URL` and `MYSQL_URL`. */
+/** How applications use TypeORM, Kysely and Sequelize. */
 
 import assert from 'node:assert/strict';
 import { createRequire } from 'node:module';
-import { after, describe, type TestContext, test } from 'node:test';
-import { setTimeout as sleep } from 'node:timers/promises';
+import { describe, type TestContext, test } from 'node:test';
 import { MikroORM } from '@mikro-orm/postgresql';
 import { CamelCasePlugin, Kysely, MysqlDialect, PostgresDialect } from 'kysely';
 import mysql from 'mysql2/promise';
@@ -15,82 +14,70 @@ import * as withMysql from 'synod-sdk/mysql2';
 import * as withPg from 'synod-sdk/pg';
 import * as withPrisma from 'synod-sdk/prisma';
 import * as withSequelize from 'synod-sdk/sequelize';
-import { startDevAgent } from 'synod-sdk/testing';
 import * as withTypeorm from 'synod-sdk/typeorm';
 import { DataSource, EntitySchema, Repository } from 'typeorm';
+import { mysqlOrMariadb, postgres, type TestDatabase } from './support.ts';
 
-const { POSTGRES_URL = '', MYSQL_URL = '' } = process.env;
-for (const server of [new pg.Pool({ connectionString: POSTGRES_URL }), mysql.createPool(MYSQL_URL)]) {
-  await (server as pg.Pool).query('CREATE DATABASE libraries');
-  await server.end();
-}
-const urls = {
-  postgres: new URL('libraries', POSTGRES_URL).href,
-  mysql: new URL('libraries', MYSQL_URL).href,
-};
-const agent = await startDevAgent(`postgres=${urls.postgres}`, `mysql=${urls.mysql}`);
-after(agent.stop);
-
+const databases = { postgres, mysql: mysqlOrMariadb };
 const require = createRequire(import.meta.url);
-const synod = new Synod();
 const fail = () => Promise.reject(new Error('declined'));
 const ignore = () => {};
 const unenlisted = /txn\.enlist.*outside/;
 
 type Work = (txn: Transaction) => Promise<unknown>;
-const abortAfter = (work: Work) =>
-  assert.rejects(
-    synod.transaction((txn) => work(txn).then(fail)),
-    /declined/,
-  );
 
-/** Asserts that the transaction fails even though its work ignores the error. */
-const assertRejected = (work: Work, message: RegExp) =>
-  assert.rejects(
-    synod.transaction((txn) => work(txn).catch(ignore)),
-    message,
-  );
+function helpersFor({ synod, waitForPhaseTwo }: TestDatabase) {
+  const abortAfter = (work: Work) =>
+    assert.rejects(
+      synod.transaction((txn) => work(txn).then(fail)),
+      /declined/,
+    );
 
-/** Commits in two phases, and waits until the writes are visible. */
-async function commit(work: Work): Promise<void> {
-  const { visible } = await synod.transaction((txn) => work(txn).then(() => txn.gtid));
-  if (visible) return;
-  const postgres = new pg.Pool({ connectionString: urls.postgres });
-  const mariadb = mysql.createPool(urls.mysql);
-  const isPrepared = async () =>
-    (await postgres.query('SELECT FROM pg_prepared_xacts')).rowCount ||
-    (await mariadb.query<[]>('XA RECOVER'))[0].length;
-  while (await isPrepared()) await sleep(20);
-  await Promise.all([postgres.end(), mariadb.end()]);
+  /** Asserts that the transaction fails even though its work ignores the error. */
+  const assertRejected = (work: Work, message: RegExp) =>
+    assert.rejects(
+      synod.transaction((txn) => work(txn).catch(ignore)),
+      message,
+    );
+
+  /** Commits, and waits until the writes are visible. */
+  async function commit(work: Work): Promise<void> {
+    const { visible } = await synod.transaction(work);
+    if (!visible) await waitForPhaseTwo();
+  }
+
+  /** Runs the work as a callee, and throws its error. */
+  function asCallee(work: Work) {
+    return synod.transaction((txn) =>
+      txn.call('POST', 'http://callee/', async ({ headers }) => {
+        const result = await outside(() =>
+          synod.serve({ method: 'POST', headers }, (own) => work(own).then(() => 200)),
+        );
+        throw Object(result).error;
+      }),
+    );
+  }
+
+  return { abortAfter, assertRejected, commit, asCallee };
 }
 
-/** Runs the work as a callee, and throws its error. */
-function asCallee(work: Work) {
-  return synod.transaction((txn) =>
-    txn.call('POST', 'http://callee/', async ({ headers }) => {
-      const result = await outside(() =>
-        synod.serve({ method: 'POST', headers }, (own) => work(own).then(() => 200)),
-      );
-      throw Object(result).error;
-    }),
-  );
-}
+const { assertRejected } = helpersFor(postgres);
 
 test('pg 8.16 is rejected by its version, also below an ORM', async (t) => {
   const driver = require('pg-8.16');
-  const dataSource = await new DataSource({ type: 'postgres', url: urls.postgres, driver }).initialize();
+  const dataSource = await new DataSource({ type: 'postgres', url: postgres.url, driver }).initialize();
   t.after(() => dataSource.destroy());
   const message = /version of pg is not supported.*8\.23/;
   assert.throws(() => withPg.register(new driver.Pool()), message);
   assert.throws(() => withTypeorm.register(dataSource), message);
   assert.throws(
-    () => withSequelize.register(new Sequelize(urls.postgres, { dialectModule: driver })),
+    () => withSequelize.register(new Sequelize(postgres.url, { dialectModule: driver })),
     message,
   );
 });
 
 test('MikroORM is rejected by name', async () => {
-  const orm = new MikroORM({ clientUrl: urls.postgres, discovery: { warnWhenNoEntities: false } });
+  const orm = new MikroORM({ clientUrl: postgres.url, discovery: { warnWhenNoEntities: false } });
   for (const target of [orm, orm.em] as never[]) {
     for (const { register } of [withPg, withMysql, withTypeorm, withSequelize, withKysely, withPrisma]) {
       await assert.rejects(
@@ -103,7 +90,7 @@ test('MikroORM is rejected by name', async () => {
 });
 
 test('unsupported objects, dialects and options are rejected by name', async (t) => {
-  const url = urls.postgres;
+  const url = postgres.url;
   const serializable = new DataSource({ type: 'postgres', url, isolationLevel: 'SERIALIZABLE' });
   await serializable.initialize();
   t.after(() => serializable.destroy());
@@ -144,7 +131,7 @@ test('a second copy of the SDK does not load', () => {
 
 describe('private interfaces', () => {
   test("pg's `Pool.Client` and `Client.processID`", async (t) => {
-    const pool = new pg.Pool({ connectionString: urls.postgres });
+    const pool = new pg.Pool({ connectionString: postgres.url });
     t.after(() => pool.end());
     const client = await pool.connect();
     const { rows } = await client.query('SELECT pg_backend_pid() AS id').finally(client.release);
@@ -167,20 +154,25 @@ describe('private interfaces', () => {
     class Later extends Sequelize {
       static version = '7.0.0';
     }
-    assert.throws(() => withSequelize.register(new Later(urls.postgres)), /Sequelize 6\.37/);
+    assert.throws(() => withSequelize.register(new Later(postgres.url)), /Sequelize 6\.37/);
   });
 
-  test("TypeORM's `driver.master`, `slaves` and `poolCluster` hold the pools of `replication`", async (t) => {
-    const open = async (type: 'postgres' | 'mysql') => {
-      const replication = { master: { url: urls[type] }, slaves: [{ url: urls[type] }] };
-      const dataSource = await new DataSource({ type, replication }).initialize();
-      t.after(() => dataSource.destroy());
-      return withTypeorm.register(dataSource);
-    };
-    const replicated = await open('postgres');
+  const openReplicated = async (t: TestContext, type: 'postgres' | 'mysql') => {
+    const { url } = databases[type];
+    const replication = { master: { url }, slaves: [{ url }] };
+    const dataSource = await new DataSource({ type, replication }).initialize();
+    t.after(() => dataSource.destroy());
+    return withTypeorm.register(dataSource);
+  };
+
+  test("TypeORM's `driver.master` and `slaves` hold the pools of `replication`", async (t) => {
+    const replicated = await openReplicated(t, 'postgres');
     await assertRejected(() => replicated.createQueryRunner('slave').query('SELECT 1'), unenlisted);
-    await assert.rejects(open('mysql'), /`replication`/);
   });
+
+  mysqlOrMariadb.test("TypeORM's `driver.poolCluster` shows `replication` on MySQL", (t) =>
+    assert.rejects(openReplicated(t, 'mysql'), /`replication`/),
+  );
 });
 
 interface Account {
@@ -212,7 +204,8 @@ class Accounts extends Repository<Account> {
 }
 
 for (const database of ['postgres', 'mysql'] as const) {
-  const url = urls[database];
+  const { url, synod, options, test } = databases[database];
+  const { abortAfter, assertRejected, commit, asCallee } = helpersFor(databases[database]);
 
   describe(`TypeORM on ${database}`, () => {
     const { enlist } = withTypeorm;
@@ -226,7 +219,7 @@ for (const database of ['postgres', 'mysql'] as const) {
         cache: true,
       });
       assert.throws(() => withTypeorm.register(dataSource), /initialize/);
-      withTypeorm.register(await dataSource.initialize(), { database });
+      withTypeorm.register(await dataSource.initialize(), options);
       t.after(() => dataSource.destroy());
       await dataSource.query('DELETE FROM account');
       return { dataSource, accounts: new Accounts(dataSource) };
@@ -346,8 +339,8 @@ for (const database of ['postgres', 'mysql'] as const) {
   test(`Kysely on ${database} keeps its plugins, and its transactions are savepoints`, async (t) => {
     const openPool = () =>
       database === 'postgres'
-        ? withPg.register(new pg.Pool({ connectionString: url }), { database })
-        : withMysql.register(mysql.createPool(url), { database });
+        ? withPg.register(new pg.Pool({ connectionString: url }), options)
+        : withMysql.register(mysql.createPool(url), options);
     const pool = openPool();
     const dialect = 'pool' in pool ? new MysqlDialect({ pool: pool.pool }) : new PostgresDialect({ pool });
     const plain = new Kysely<{ stockItems: { itemId: number } }>({
@@ -379,7 +372,7 @@ for (const database of ['postgres', 'mysql'] as const) {
 
   describe(`Sequelize on ${database}`, () => {
     const open = async (t: TestContext) => {
-      const sequelize = withSequelize.register(new Sequelize(url, { logging: false }), { database });
+      const sequelize = withSequelize.register(new Sequelize(url, { logging: false }), options);
       t.after(() => sequelize.close());
       const Wallet = sequelize.define(
         'wallet',

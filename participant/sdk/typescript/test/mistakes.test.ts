@@ -1,4 +1,4 @@
-/** Ordinary mistakes, with each driver. `POSTGRES_URL` and `MYSQL_URL` name empty databases. */
+/** Ordinary mistakes, with each driver. */
 
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
@@ -15,60 +15,41 @@ import {
   type Enlistable,
   InDoubtError,
   outside,
-  Synod,
+  type Synod,
   type Transaction,
-  type TransactionOptions,
 } from 'synod-sdk';
 import { join, middleware } from 'synod-sdk/http';
 import * as withMysql from 'synod-sdk/mysql2';
 import * as withPg from 'synod-sdk/pg';
-import { startDevAgent } from 'synod-sdk/testing';
+import { mysqlOrMariadb, postgres, type Queryable, resetNumbers, type TestDatabase } from './support.ts';
 
-interface Queryable {
-  query(sql: string): Promise<unknown>;
-}
-
-interface Subject {
+interface Subject extends TestDatabase {
   pool: Queryable & Enlistable<Queryable>;
   connect(): Promise<Queryable & { release(): void }>;
   select(sql: string): Promise<{ n: number }[]>;
   publishOnUnregistered(): Promise<void>;
 }
 
-/** Reads each gtid, so that a single branch is prepared too. */
-class TwoPhaseSynod extends Synod {
-  override transaction<T>(work: (txn: Transaction) => T | PromiseLike<T>, options?: TransactionOptions) {
-    return super.transaction((txn) => {
-      assert.ok(txn.gtid);
-      return work(txn);
-    }, options);
-  }
-}
-
-const { POSTGRES_URL = '', MYSQL_URL = '' } = process.env;
-const agent = await startDevAgent(`pg=${POSTGRES_URL}`, `mysql2=${MYSQL_URL}`);
-const synod = new TwoPhaseSynod();
-const pgPool = withPg.register(new pg.Pool({ connectionString: POSTGRES_URL, max: 3 }), { database: 'pg' });
-const mysqlPool = withMysql.register(mysql.createPool({ uri: MYSQL_URL, connectionLimit: 3 }), {
-  database: 'mysql2',
-});
-after(() => Promise.all([pgPool.end(), mysqlPool.end(), agent.stop()]));
+const pgPool = withPg.register(new pg.Pool({ connectionString: postgres.url, max: 3 }));
+const mysqlPool = withMysql.register(mysql.createPool({ uri: mysqlOrMariadb.url, connectionLimit: 3 }));
+after(() => Promise.all([pgPool.end(), mysqlPool.end()]));
 
 const subjects: Record<string, Subject> = {
   pg: {
+    ...postgres,
     pool: pgPool,
     connect: () => pgPool.connect(),
     select: async (sql) => (await pgPool.query(sql)).rows,
-    publishOnUnregistered: () => withPg.publish(new pg.Pool({ connectionString: POSTGRES_URL }), 'events', 1),
+    publishOnUnregistered: () => withPg.publish(new pg.Pool({ connectionString: postgres.url }), 'events', 1),
   },
   mysql2: {
+    ...mysqlOrMariadb,
     pool: mysqlPool,
     connect: () => mysqlPool.getConnection(),
     select: async (sql) => (await mysqlPool.query(sql))[0] as { n: number }[],
-    publishOnUnregistered: () => withMysql.publish(mysql.createPool(MYSQL_URL), 'events', 1),
+    publishOnUnregistered: () => withMysql.publish(mysql.createPool(mysqlOrMariadb.url), 'events', 1),
   },
 };
-for (const { pool } of Object.values(subjects)) await pool.query('CREATE TABLE numbers (n INT PRIMARY KEY)');
 
 const insert = (db: Queryable, n: number) => db.query(`INSERT INTO numbers VALUES (${n})`);
 const fail = () => Promise.reject(new Error('declined'));
@@ -76,7 +57,7 @@ const ignore = () => {};
 const unenlisted = /txn\.enlist.*outside/;
 
 /** Calls a route of the application in a transaction, and throws the body of an error response. */
-async function call(app: Express, path: string): Promise<void> {
+async function call(synod: Synod, app: Express, path: string): Promise<void> {
   app.use((error: Error, _request: Request, response: Response, _next: NextFunction) =>
     response.status(500).send(error.message),
   );
@@ -107,7 +88,7 @@ test('an object that cannot be guarded is rejected by name', async () => {
   assert.throws(() => withPg.register(new pg.Pool({ max: 1 })), /at least 2/);
   assert.throws(() => withPg.register(pgPool), /registered already/);
   await assert.rejects(
-    synod.transaction((txn) => txn.enlist(new pg.Pool() as never)),
+    postgres.synod.transaction((txn) => txn.enlist(new pg.Pool() as never)),
     /Pool is not registered/,
   );
 });
@@ -115,27 +96,28 @@ test('an object that cannot be guarded is rejected by name', async () => {
 test("another transaction's doubt is not reported as this one's", async () => {
   const other = new InDoubtError('another', 'no response');
   await assert.rejects(
-    synod.transaction(() => Promise.reject(other)),
+    postgres.synod.transaction(() => Promise.reject(other)),
     (error) => error instanceof AbortedError && error.cause === other,
   );
 });
 
-test('a statement that mysql2 has prepared earlier is guarded', async (t) => {
+mysqlOrMariadb.test('a statement that mysql2 has prepared earlier is guarded', async (t) => {
+  await resetNumbers(mysqlPool);
   const connection = await mysqlPool.getConnection();
   t.after(() => connection.release());
   const statement = await connection.prepare('DELETE FROM numbers WHERE n = ?');
   await statement.execute([1]);
   await assert.rejects(
-    synod.transaction(() => statement.execute([1])),
+    mysqlOrMariadb.synod.transaction(() => statement.execute([1])),
     unenlisted,
   );
 });
 
-for (const [name, { pool, connect, select, publishOnUnregistered }] of Object.entries(subjects)) {
+for (const [name, subject] of Object.entries(subjects)) {
+  const { synod, test, pool, connect, select, publishOnUnregistered } = subject;
   const write = async (txn: Transaction, n: number) => insert(await txn.enlist(pool), n);
   const assertRows = async (expected: number[]) => {
-    const prepared = name === 'pg' ? 'SELECT FROM pg_prepared_xacts' : 'XA RECOVER';
-    while ((await select(prepared)).length > 0) await sleep(20);
+    await subject.waitForPhaseTwo();
     assert.deepEqual(
       (await select('SELECT n FROM numbers ORDER BY n')).map(({ n }) => n),
       expected,
@@ -143,7 +125,7 @@ for (const [name, { pool, connect, select, publishOnUnregistered }] of Object.en
   };
 
   describe(name, () => {
-    beforeEach(() => pool.query('DELETE FROM numbers'));
+    beforeEach(() => resetNumbers(pool));
 
     test('an unenlisted statement fails before it waits, and on a connection taken earlier', async () => {
       const all = await Promise.all([connect(), connect(), connect()]);
@@ -243,12 +225,12 @@ for (const [name, { pool, connect, select, publishOnUnregistered }] of Object.en
       await assertRows([]);
     });
 
-    test('the statements of a cancelled transaction settle', { timeout: 60_000 }, async () => {
+    test('the statements of a cancelled transaction settle', async () => {
       const caller = new AbortController();
       let statements: Promise<PromiseSettledResult<unknown>[]> | undefined;
       const work = async (txn: Transaction) => {
         const db = await txn.enlist(pool);
-        const slow = db.query(name === 'pg' ? 'SELECT pg_sleep(100)' : 'SELECT sleep(100)');
+        const slow = db.query(name === 'pg' ? 'SELECT pg_sleep(600)' : 'SELECT sleep(600)');
         statements = Promise.allSettled([slow, insert(db, 1)]);
         caller.abort(new Error('gave up'));
       };
@@ -363,9 +345,10 @@ for (const [name, { pool, connect, select, publishOnUnregistered }] of Object.en
         [listed().post('/stock/:item', join(synod, plain)), unenlisted],
         [listed().post('/stock/:item', withCallback), unenlisted],
       ] as const) {
-        await assert.rejects(call(app, '/stock/bolt'), expected);
+        await assert.rejects(call(synod, app, '/stock/bolt'), expected);
       }
       await call(
+        synod,
         listed().use('/stock', express.Router().post('/:item', express.json(), joining)),
         '/stock/bolt?count=1',
       );

@@ -7,7 +7,6 @@ import { test } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Pool } from 'pg';
 import { Synod } from 'synod-sdk';
-import { startDevAgent } from 'synod-sdk/testing';
 
 async function startNext(t) {
   const args = ['start', '--hostname=127.0.0.1', '--port=0'];
@@ -21,10 +20,9 @@ async function startNext(t) {
 }
 
 test('the routes share one guarded pool, and commit together', async (t) => {
-  const agent = await startDevAgent();
   const url = await startNext(t);
   const pool = new Pool({ connectionString: process.env.DATABASE_URL });
-  t.after(() => pool.end().then(agent.stop));
+  t.after(() => pool.end());
   await pool.query('CREATE TABLE orders (item TEXT); CREATE TABLE reservations (item TEXT PRIMARY KEY)');
 
   const order = async (item, send = fetch) =>

@@ -1,5 +1,3 @@
-/** `DATABASE_URL` names an empty PostgreSQL database. */
-
 import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
 import { appendFileSync, mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
@@ -8,15 +6,19 @@ import { join } from 'node:path';
 import { test } from 'node:test';
 import { PrismaPg } from '@prisma/adapter-pg';
 import { Pool } from 'pg';
-import { outside, Synod, type Transaction, UsageError } from 'synod-sdk';
+import { outside, type Transaction, UsageError } from 'synod-sdk';
 import { register as registerPool } from 'synod-sdk/pg';
 import { register } from 'synod-sdk/prisma';
 import { startDevAgent } from 'synod-sdk/testing';
 import { PrismaClient } from './generated/client.ts';
+import { postgres } from './support.ts';
 
-const url = process.env.DATABASE_URL ?? '';
+const { url, synod } = postgres;
 
 test("Prisma migrates before and after the agent's first start", async (t) => {
+  const server = new Pool({ connectionString: postgres.url });
+  await server.query('CREATE DATABASE migrations').finally(() => server.end());
+  const url = new URL('migrations', postgres.url).href;
   const cwd = mkdtempSync(join(tmpdir(), 'prisma-'));
   t.after(() => rmSync(cwd, { recursive: true }));
   writeFileSync(join(cwd, 'prisma.config.mjs'), `export default ${JSON.stringify({ datasource: { url } })}`);
@@ -24,9 +26,13 @@ test("Prisma migrates before and after the agent's first start", async (t) => {
   // It fails if it finds a table that no migration has created.
   const migrate = (name: string) => {
     appendFileSync(join(cwd, 'schema.prisma'), `model ${name} {\n  id Int @id\n}\n`);
-    execFileSync(join(import.meta.dirname, 'node_modules/.bin/prisma'), ['migrate', 'dev', '--name', name], {
-      cwd,
-    });
+    execFileSync(
+      join(import.meta.dirname, '../node_modules/.bin/prisma'),
+      ['migrate', 'dev', '--name', name],
+      {
+        cwd,
+      },
+    );
     const directory = readdirSync(join(cwd, 'migrations')).find((entry) => entry.endsWith(name)) ?? '';
     const sql = readFileSync(join(cwd, 'migrations', directory, 'migration.sql'), 'utf8');
     assert.deepEqual(sql.match(/^(CREATE|ALTER|DROP) .*/gm), [`CREATE TABLE "${name}" (`]);
@@ -49,8 +55,6 @@ test('a client that does not use the registered pool is rejected', async (t) => 
 });
 
 test('nothing that Prisma does in a transaction survives its abort', async (t) => {
-  t.after((await startDevAgent(url)).stop);
-  const synod = new Synod();
   const pool = registerPool(new Pool({ connectionString: url }));
   t.after(() => pool.end());
   const prisma = await register(new PrismaClient({ adapter: new PrismaPg(pool) }), pool);
@@ -94,15 +98,12 @@ test('nothing that Prisma does in a transaction survives its abort', async (t) =
     await assert.rejects(tx.$transaction([tx.ledger.create(row), tx.$executeRaw`SELECT 1 / 0`]), /division/);
     // The pool's own handle is the same branch.
     assert.equal((await (await txn.enlist(pool)).query('SELECT FROM ledger')).rowCount, 1);
-    // Reading the gtid makes the branch prepare.
-    assert.ok(txn.gtid);
   });
+  await postgres.waitForPhaseTwo();
   assert.deepEqual(await prisma.ledger.findMany(), [{ id: '; commit' }]);
 });
 
 test('Prisma sends the requests of one tick each in its own context', async (t) => {
-  t.after((await startDevAgent(url)).stop);
-  const synod = new Synod();
   const pool = registerPool(new Pool({ connectionString: url }));
   t.after(() => pool.end());
   const prisma = await register(new PrismaClient({ adapter: new PrismaPg(pool) }), pool);

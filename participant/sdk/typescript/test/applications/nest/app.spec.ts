@@ -64,6 +64,8 @@ let agent: DevAgent;
 let app: INestApplication;
 
 beforeAll(async () => {
+  // With a cluster of its own, this also tests `startDevAgent` under Jest.
+  delete process.env.DATABASE_URL;
   agent = await startDevAgent();
   const shop = await import('./app');
   const module = await Test.createTestingModule({

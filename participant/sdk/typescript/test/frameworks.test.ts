@@ -1,10 +1,10 @@
-/** Error statuses and mistakes, with each server framework and with axios. It creates a database beside `POSTGRES_URL`. */
+/** Error statuses and mistakes, with each server framework and with axios. */
 
 import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { createServer, type Server } from 'node:http';
 import type { AddressInfo } from 'node:net';
-import { after, type TestContext, test } from 'node:test';
+import { type TestContext, test } from 'node:test';
 import { getRequestListener } from '@hono/node-server';
 import axios, { AxiosError } from 'axios';
 import { fastify } from 'fastify';
@@ -23,14 +23,9 @@ import { inTransaction } from 'synod-sdk/axios';
 import { install, join } from 'synod-sdk/fastify';
 import * as withHono from 'synod-sdk/hono';
 import { register } from 'synod-sdk/pg';
-import { startDevAgent } from 'synod-sdk/testing';
 import { type Service, servers } from './servers.ts';
+import { postgres } from './support.ts';
 
-const admin = new pg.Pool({ connectionString: process.env.POSTGRES_URL });
-await admin.query('CREATE DATABASE frameworks');
-await admin.end();
-const agent = await startDevAgent(new URL('frameworks', process.env.POSTGRES_URL).href);
-after(agent.stop);
 const synod = new Synod();
 
 function urlOf(t: TestContext, server: Server): string {
@@ -72,7 +67,7 @@ for (const [name, listen] of Object.entries(servers)) {
 
   if (!name.startsWith('nest')) continue;
   test(`${name} guards the pools in a handler of \`app.use\``, async (t) => {
-    const pool = register(new pg.Pool({ connectionString: process.env.POSTGRES_URL }));
+    const pool = register(new pg.Pool({ connectionString: postgres.url }));
     t.after(() => pool.end());
     const service = {
       synod: () => synod,
