@@ -92,6 +92,9 @@ func (s *scope) end(failure error) (r reply, err error) {
 	case reported.Kind == ErrInDoubt && s.gtid == "":
 		// A handler has committed, and the standby has not confirmed it. There is no gtid to resolve.
 		return r, reported
+	case reported.isLost && s.kind == barrierScope && s.hasSentCommit():
+		message := "the handler may have committed: " + reported.Message
+		return r, &Error{Kind: ErrInDoubt, Status: http.StatusServiceUnavailable, Message: message}
 	case failure != nil:
 		return r, s.explain(failure, reported)
 	case s.kind == initiatorScope:
@@ -120,9 +123,8 @@ func (s *scope) outcomeAfter(ending reply, failure, err error) Outcome {
 
 // handlerOutcome is for a consumer or barrier, whose end script commits. A script that has failed may have done so too.
 func (s *scope) handlerOutcome(ending reply, failure error) Outcome {
-	hasSentCommit := len(s.branches) > 0 && s.branches[0].hasSentEnd
 	switch {
-	case !hasSentCommit:
+	case !s.hasSentCommit():
 		return Aborted
 	case ending.Error == "in_doubt":
 		return InDoubt
@@ -132,6 +134,11 @@ func (s *scope) handlerOutcome(ending reply, failure error) Outcome {
 		return Aborted
 	}
 	return InDoubt
+}
+
+// hasSentCommit reports whether the end script of a consumer or barrier has started.
+func (s *scope) hasSentCommit() bool {
+	return len(s.branches) > 0 && s.branches[0].hasSentEnd
 }
 
 // resolveIfInDoubt takes the error of a request that may have committed, and returns nil if the transaction has.

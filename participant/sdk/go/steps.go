@@ -130,7 +130,7 @@ type BarrierRequest struct {
 
 // Barrier handles a step's request as its provider: at most once, and only in a legal order. handle must enlist its
 // database. A duplicate of a try gets the first result, and the other phases return the zero value. A cancel without a try
-// succeeds without handle. A late try gets an [Error] with a Reason. After [ErrRetryable] or [ErrInDoubt] it may have run,
+// succeeds without handle. A late try gets an [Error] with a Reason. After [ErrInDoubt] it may have run,
 // and is safe to repeat.
 func Barrier[Output any](
 	ctx context.Context, c *Client, req BarrierRequest, handle func(ctx context.Context) (Output, error),

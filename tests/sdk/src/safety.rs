@@ -37,6 +37,7 @@ pub(crate) async fn check_rule(world: &World, rule: u32) {
         16 => {
             interrupted_commit_is_not_reported_as_aborted(world).await;
             commit_in_doubt_is_resolved_or_reported(world).await;
+            barrier_without_a_reply_is_in_doubt(world).await;
             result_says_whether_writes_are_visible(world).await;
             call_without_a_response_can_be_discarded(world).await;
         }
@@ -301,6 +302,19 @@ async fn commit_in_doubt_is_resolved_or_reported(world: &World) {
         assert_eq!(row_count(world, &id).await, 1);
         return_to_first_agent(world).await;
     }
+}
+
+async fn barrier_without_a_reply_is_in_doubt(world: &World) {
+    let id = new_id();
+    let step = format!("{}/1/1/1", world.peer.participant.begin().gtid());
+    let body = json!({ "id": step, "phase": "try", "input": 1, "ops": [insert("a", &id)], "output": 1 });
+    world.taps[0].cut_at(Point::Request("end"));
+    for outcome in ["in_doubt", "committed"] {
+        let response = world.post(0, "barrier", &body).await;
+        assert_eq!(response["outcome"], outcome, "{response}");
+        assert_eq!(row_count(world, &id).await, 1);
+    }
+    return_to_first_agent(world).await;
 }
 
 async fn result_says_whether_writes_are_visible(world: &World) {

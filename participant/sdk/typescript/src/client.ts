@@ -125,7 +125,7 @@ export class Synod {
   /**
    * Handles a step's request as its provider: at most once, and only in a legal order. The handler must enlist its
    * database. A duplicate of a try gets the first result, and the other phases return `null`. A cancel without a try
-   * succeeds without the handler. Throws `BarrierError` for a late try. After an `InDoubtError` or a `RetryableError`,
+   * succeeds without the handler. Throws `BarrierError` for a late try. After an `InDoubtError`,
    * the handler may have committed, and a repeated request gets its result.
    */
   async barrier<T>(

@@ -6,7 +6,7 @@ import { type Agent, type Channel, type Request, timeoutMs } from './agent.ts';
 import { ambient, surroundingScope, withoutScope } from './ambient.ts';
 import { BranchState, type HookEvent } from './branch.ts';
 import { type Enlistable, type RegisteredPool, registrationOf } from './database.ts';
-import { DeadlineExceededError, describe, UsageError } from './errors.ts';
+import { DeadlineExceededError, describe, inDoubtFromReply, UsageError } from './errors.ts';
 import type { Scripts } from './scripts.ts';
 
 /** After the deadline, the agent may still wait 15 s for an outcome. */
@@ -290,6 +290,9 @@ export class ScopeState {
   async endHandler(failure?: Thrown) {
     try {
       return await this.end(failure);
+    } catch (error) {
+      if (this.kind !== 'barrier' || !this.#hasWorkSucceeded) throw error;
+      throw inDoubtFromReply({ error: 'in_doubt', status: 503, message: String(error) });
     } finally {
       if (!failure) await this.runHooks('commit');
       else if (!this.#hasWorkSucceeded) await this.runHooks('rollback');

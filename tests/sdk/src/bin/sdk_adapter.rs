@@ -740,7 +740,11 @@ async fn barrier(body: &Value) -> Result<Value> {
         worked = scripts
             .map(|scripts| scope.branches.get_mut("a").unwrap().scripts["end"] = scripts["end"].clone());
     }
-    Ok(scope.end(worked).await?["output"].take())
+    let may_commit = worked.is_ok();
+    match scope.end(worked).await {
+        Err(error) if may_commit && error["is_lost"] == true => Err(in_doubt(&Value::Null)),
+        ended => Ok(ended?["output"].take()),
+    }
 }
 
 async fn work_on(kind: &str, name: &str, timeout_ms: u64) -> Result<()> {

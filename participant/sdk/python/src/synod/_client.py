@@ -218,8 +218,7 @@ class Client(_BaseClient):
         return `None`. A cancel without a try succeeds without the handler. Raises `BarrierError` for a late try.
         The handler fails after `timeout` seconds, by default 20.
 
-        After an `InDoubtError`, a `RetryableError` or an interruption, the handler may have committed. Repeating the
-        request is safe.
+        After an `InDoubtError` or an interruption, the handler may have committed. Repeating the request is safe.
         """
         return run(guard(self._agent, database, step_id, phase, input, lambda: invoke(handler), timeout))  # type: ignore[no-any-return]
 

@@ -118,16 +118,20 @@ async def guard(
         agent.release(channel)
         return json.loads(reply["output"])
     scope = Scope(agent, channel, "barrier", reply, handler_database=database)
+    may_have_committed = False
     try:
         async with scope.activate():
             output = await work()
             encoded_output = to_json(output) if phase == "try" else None
+        may_have_committed = True
         await scope.prepare(output=encoded_output)
     except Exception as error:
         try:
             reply = await scope.end(error)
-        except AgentLostError:
-            raise error from None
+        except AgentLostError as lost:
+            if not may_have_committed:
+                raise error from None
+            reply = _unconfirmed(lost)
         if reply.get("error") == "in_doubt":
             raise in_doubt_from_reply(reply) from error
         # A reply without an error means that a concurrent duplicate has done the work.
@@ -138,9 +142,18 @@ async def guard(
         raise
     else:
         await scope.after_commit()
-        if "error" in (reply := await scope.end()):
+        try:
+            reply = await scope.end()
+        except AgentLostError as lost:
+            reply = _unconfirmed(lost)
+        if "error" in reply:
             raise in_doubt_from_reply(reply) if reply["error"] == "in_doubt" else from_reply(reply)
     return json.loads(reply["output"])
+
+
+def _unconfirmed(cause: AgentLostError) -> Reply:
+    """Return what stands for the missing reply to a handler's commit."""
+    return {"error": "in_doubt", "status": 503, "message": f"the handler may have committed: {cause}"}
 
 
 def to_json(value: object) -> str:

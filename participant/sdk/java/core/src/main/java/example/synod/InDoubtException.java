@@ -2,7 +2,7 @@ package example.synod;
 
 /**
  * The transaction may have committed. Call {@link Synod#resolve} before repeating the work. From a barrier, it means
- * that the standby has not confirmed the commit; repeat the request in that case.
+ * that the agent or the standby has not confirmed the commit; repeat the request in that case.
  */
 public final class InDoubtException extends SynodException {
     private final String gtid;

@@ -484,6 +484,10 @@ public final class Scope {
     }
 
     private Throwable concludeWithoutReply(Throwable interruption) {
+        if (kind == Kind.BARRIER && hasSentEndScripts) {
+            if (failure == null) outcome = Outcome.COMMITTED;
+            return new InDoubtException(null, interruption);
+        }
         if (failure != null) return failure;
         if (kind == Kind.INITIATOR) return resolve();
         // A callee has no votes to send. The `end` script of any other handler has committed.

@@ -343,9 +343,8 @@ public final class Synod implements AutoCloseable {
      *
      * @param id the step's id, from its caller
      * @param input everything else that the handler takes from the request; a duplicate must have the same JSON
-     * @throws AbortedException with a {@link AbortedException#reason reason} for a request in an illegal order. After a
-     *     {@link RetryableException} the handler may have committed, and the request is safe to repeat.
-     * @throws InDoubtException if the standby has not confirmed the commit. The request is safe to repeat.
+     * @throws AbortedException with a {@link AbortedException#reason reason} for a request in an illegal order
+     * @throws InDoubtException if the agent or the standby has not confirmed the commit. The request is safe to repeat.
      */
     public <T, E extends Throwable> T barrier(
             DataSource dataSource, String id, Step.Phase phase, Object input, Class<T> outputType, Work<T, E> handler)
