@@ -90,7 +90,9 @@ impl Scope {
         loop {
             let branches = self.state().watched.clone();
             join_all(branches.iter().map(async |branch| {
-                if let Ok(Some(blocker)) = crate::panic::catch(branch.database.find(branch.id)).await {
+                if let Ok(Some(blocker)) = crate::panic::catch(branch.database.find(branch.id)).await
+                    && self.state().core.votes.mark_reported()
+                {
                     self.send_progress(EncodedReport::NONE, Some((branch.resource, blocker)));
                 }
             }))

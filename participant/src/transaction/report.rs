@@ -41,7 +41,7 @@ impl EarlierAttempts {
     pub(super) fn elsewhere(count: u32, previous: Option<Gtid>, elapsed: std::time::Duration) -> Self {
         Self {
             count,
-            first_began_at: Instant::now().checked_sub(elapsed),
+            first_began_at: Instant::now().checked_sub(elapsed).filter(|_| count > 0),
             previous,
             labels: Vec::new(),
         }

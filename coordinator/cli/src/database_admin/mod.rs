@@ -22,7 +22,7 @@ use synod::stores::{Identify, Provenance, Rebind};
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum DatabaseSubcommand {
-    /// List the database's prepared branches. Changes nothing, and does not contact the coordinator.
+    /// List the database's prepared branches. Decides nothing, and does not contact the coordinator.
     InDoubt(InDoubtArgs),
     /// Finish the database's prepared branches with the coordinator's outcomes. Run this before a migration.
     ///

@@ -40,10 +40,9 @@ impl TransactionSql {
     ) -> Scripts {
         let application = ConnectionOwner::Application(enlistment);
         let end_work = self.end_work(application, false, Some(branch));
-        // It has no name or literal that could contain a semicolon.
         let begin = self.begin(application, enlistment.left_ms, Some(branch.gtid));
         Scripts {
-            begin: begin.split_terminator(';').map(unterminated).collect(),
+            begin: vec![unterminated(&begin)],
             end: vec![
                 unterminated(&end_work),
                 unterminated(&self.prepare(application, name)),
