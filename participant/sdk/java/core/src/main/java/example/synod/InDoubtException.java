@@ -9,7 +9,10 @@ public final class InDoubtException extends SynodException {
 
     InDoubtException(String gtid, Object problem) {
         // The problem is not the cause, where a handler for a retryable error would find it.
-        super((gtid == null ? "the handler" : gtid) + " may have committed: " + problem, gtid == null ? 503 : 500, null);
+        super(
+                (gtid == null ? "the handler" : gtid) + " may have committed: " + problem,
+                gtid == null ? 503 : 500,
+                null);
         this.gtid = gtid;
     }
 
