@@ -403,7 +403,11 @@ impl<'a> Work<'a> {
 
     async fn begin_try(&mut self, database: Option<&str>, request: TryRequest) -> Result<Reply, Failure> {
         let (name, database) = self.service.database(database)?;
-        self.service.subscribe_step(name, &request.step).await?;
+        let subscribing = self.service.subscribe_step(name, &request.step);
+        let subscribed = timeout(self.txn.scope().remaining(), subscribing).await;
+        subscribed.map_err(|_| Error::DeadlineExceeded {
+            gtid: self.txn.gtid(),
+        })??;
         let (id, finish) = database.begin_try(self.txn, request).await?;
         self.tries.insert(id, finish);
         let key = id.idempotency_key(Phase::Try);

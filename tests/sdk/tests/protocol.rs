@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use synod_processes::eventually;
+use synod_processes::{STEP_TIMEOUT, eventually};
 use synod_sdk_tests::sql::{Sql, join_script};
 use synod_sdk_tests::wire::Wire;
 use synod_sdk_tests::{Engine, World, schema};
@@ -209,50 +209,72 @@ async fn t24_request_that_waits_until_the_deadline_gets_one_reply() {
     let mut world = World::without_apps(adapter(Engine::Postgres)).await;
     let proxy = world.proxy_first_agent().await;
     proxy.stall(|_| true);
-    let connect = async |agent| Wire::connect(&world.socket(agent)).await.unwrap();
     eventually(
         "the agent offers no scripts for the stalled database",
         async || {
-            let opening = connect(0).await.request(&json!({ "op": "begin" })).await.unwrap();
+            let mut wire = Wire::connect(&world.socket(0)).await.unwrap();
+            let opening = wire.request(&json!({ "op": "begin" })).await.unwrap();
             opening["branches"]["a"].is_null().then_some(())
         },
     )
     .await;
 
-    let check = async |is_callee: bool| {
-        let mut opening = json!({ "op": "begin", "deadline_ms": 3000 });
-        let mut caller = connect(1).await;
-        let mut wire = connect(0).await;
-        if is_callee {
-            caller.request(&opening).await.unwrap();
-            let call = json!({ "op": "call", "method": "POST", "target": "http://stock/" });
-            let call = caller.request(&call).await.unwrap();
-            opening = json!({ "op": "join", "method": "POST", "headers": call["headers"] });
-        }
-        let reply = wire.request(&opening).await.unwrap();
-        assert!(reply["gtid"].is_string(), "{reply}");
+    let branch = json!({ "op": "branch", "database": "a" });
+    let first_try = json!({ "op": "try", "database": "a", "step": "payment", "input": "1" });
+    let mut cases = vec![
+        check_stalled_request(&world, StalledScope::Initiator, &branch),
+        check_stalled_request(&world, StalledScope::Initiator, &first_try),
+        check_stalled_request(&world, StalledScope::Callee, &first_try),
+        check_stalled_request(&world, StalledScope::AbortedCallee, &branch),
+    ];
+    // At the deadline, the request's timer races with the scope's, so there are several callees.
+    cases.extend((0..10).map(|_| check_stalled_request(&world, StalledScope::Callee, &branch)));
+    let replies = tokio::time::timeout(STEP_TIMEOUT, futures::future::join_all(cases)).await;
+    replies.expect("every request ends at its deadline");
+}
 
-        let reply = wire
-            .request(&json!({ "op": "branch", "database": "a" }))
-            .await
-            .unwrap();
-        assert!(
-            reply["error"].is_string() && reply["ran_step"].is_null(),
-            "{reply}"
-        );
-        let reply = wire
-            .request(&json!({ "op": "end", "error": { "message": "no branch" } }))
-            .await
-            .unwrap();
-        assert!(
-            reply["error"].is_string() && reply["ran_step"] == false,
-            "{reply}"
-        );
-        let reply = wire.request(&json!({ "op": "begin" })).await.unwrap();
-        assert!(reply["gtid"].is_string(), "{reply}");
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StalledScope {
+    Initiator,
+    Callee,
+    /// Its caller aborts while the request is waiting.
+    AbortedCallee,
+}
+
+/// Checks that the request fails, and that the connection's later requests get their own replies.
+async fn check_stalled_request(world: &World, scope: StalledScope, request: &Value) {
+    let mut opening = json!({ "op": "begin", "deadline_ms": 5000 });
+    let end = json!({ "op": "end", "error": { "message": "gave up" } });
+    let mut caller = Wire::connect(&world.socket(0)).await.unwrap();
+    let mut wire = Wire::connect(&world.socket(0)).await.unwrap();
+    if scope != StalledScope::Initiator {
+        caller.request(&opening).await.unwrap();
+        let call = json!({ "op": "call", "method": "POST", "target": "http://stock/" });
+        let call = caller.request(&call).await.unwrap();
+        opening = json!({ "op": "join", "method": "POST", "headers": call["headers"] });
+    }
+    let reply = wire.request(&opening).await.unwrap();
+    assert!(reply["gtid"].is_string(), "{reply}");
+
+    let aborting = async {
+        if scope == StalledScope::AbortedCallee {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            caller.request(&end).await.unwrap();
+        }
     };
-    // The request's timer races with the scope's, so there are several callees.
-    futures::future::join_all((0..10).map(|index| check(index > 0))).await;
+    let reply = tokio::join!(wire.request(request), aborting).0.unwrap();
+    // Only the reply to `end` has `ran_step`.
+    assert!(
+        reply["error"].is_string() && reply["ran_step"].is_null(),
+        "{reply}"
+    );
+    let reply = wire.request(&end).await.unwrap();
+    assert!(
+        reply["error"].is_string() && reply["ran_step"] == false,
+        "{reply}"
+    );
+    let reply = wire.request(&json!({ "op": "begin" })).await.unwrap();
+    assert!(reply["gtid"].is_string(), "{reply}");
 }
 
 #[tokio::test]

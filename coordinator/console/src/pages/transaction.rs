@@ -93,7 +93,8 @@ async fn details(console: &ConsoleState, cluster: &ClusterView, gtid: Gtid) -> R
             branches,
             *read_only_count,
         ),
-        Some(TransactionStatus::Undecided) => {
+        // The history may already have an outcome, in which case the card's advice to abort would mislead.
+        Some(TransactionStatus::Undecided) if outcome.is_none() => {
             let card = undecided(cluster, &console.flags, gtid, record).await;
             card.unwrap_or_else(|error| failure("the prepared branches", &error))
         }

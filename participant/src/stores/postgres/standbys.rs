@@ -47,15 +47,15 @@ impl Replication for Standbys {
         }
         let target_lsn = status.primary_lsn;
         let began_at = Instant::now();
-        while !status.has_confirmed(target_lsn) {
+        while status.confirmed_count(target_lsn) < status.required_count {
             if let Some(problem) = status.missing_privilege {
                 return Err(Unconfirmed(problem));
             }
             if began_at.elapsed() > CONFIRM_TIMEOUT {
                 return Err(Unconfirmed(format!(
-                    "`synchronous_standby_names` requires {}, and {} are streaming; check `pg_stat_replication`",
+                    "`synchronous_standby_names` requires {}, but {} have it; check `pg_stat_replication`",
                     status.required_count,
-                    status.standby_lsns.len()
+                    status.confirmed_count(target_lsn)
                 )));
             }
             sleep(began_at.elapsed().min(MAX_POLL_INTERVAL)).await;
@@ -119,9 +119,11 @@ impl ReplicationStatus {
         })
     }
 
-    fn has_confirmed(&self, lsn: u64) -> bool {
-        let confirming = self.standby_lsns.iter().filter(|&&flushed| flushed >= lsn);
-        confirming.count() >= self.required_count
+    fn confirmed_count(&self, lsn: u64) -> usize {
+        self.standby_lsns
+            .iter()
+            .filter(|&&flushed| flushed >= lsn)
+            .count()
     }
 }
 
