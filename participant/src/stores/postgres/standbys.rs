@@ -14,10 +14,12 @@ use crate::stores::sql::{Replication, SqlConnection, Unconfirmed, with_timeout};
 /// An expression that is 1 if commits wait for a standby, and otherwise 0.
 pub(super) const HAS_STANDBYS: &str = "(current_setting('synchronous_standby_names') <> '')::int::bigint";
 
-/// The function behind `pg_stat_replication`. The view would also copy the state of every session.
+/// Returns no row without synchronous standbys. It calls the function behind `pg_stat_replication`, because the view would also
+/// copy the state of every session.
 const READ_STATUS: &str = "SELECT current_setting('synchronous_standby_names'), (pg_current_wal_flush_lsn() - '0/0')::bigint, \
      (SELECT coalesce(string_agg((flush_lsn - '0/0')::text, ' '), '') FROM pg_stat_get_wal_senders() \
-     WHERE sync_state IN ('sync', 'quorum')), pg_has_role('pg_read_all_stats', 'USAGE'), quote_ident(current_user)";
+     WHERE sync_state IN ('sync', 'quorum')), pg_has_role('pg_read_all_stats', 'USAGE'), quote_ident(current_user) \
+     WHERE current_setting('synchronous_standby_names') <> ''";
 
 /// The server has normally waited already, so a healthy standby lacks only the latest writes of other sessions.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -85,6 +87,7 @@ pub(super) async fn check_privilege(connection: &mut dyn SqlConnection) -> Resul
 }
 
 /// How far each server has flushed the WAL.
+#[derive(Default)]
 struct ReplicationStatus {
     /// The number of standbys for which a commit waits.
     required_count: usize,
@@ -97,10 +100,10 @@ struct ReplicationStatus {
 impl ReplicationStatus {
     async fn read(connection: &mut dyn SqlConnection) -> Result<Self, sqlx::Error> {
         let found = with_timeout(connection.run_script(READ_STATUS.to_owned())).await?;
-        let [names, primary_lsn, standby_lsns, may_read, role] =
-            found.into_arrays().next().ok_or(sqlx::Error::RowNotFound)?;
-        let required_count = required_count(names.text());
-        let missing_privilege = (required_count > 0 && may_read.integer() == 0).then(|| {
+        let Some([names, primary_lsn, standby_lsns, may_read, role]) = found.into_arrays().next() else {
+            return Ok(Self::default());
+        };
+        let missing_privilege = (may_read.integer() == 0).then(|| {
             format!(
                 "the server has synchronous standbys, but role {role} cannot see what they have received; run `GRANT \
                  pg_read_all_stats TO {role}`",
@@ -108,7 +111,7 @@ impl ReplicationStatus {
             )
         });
         Ok(Self {
-            required_count,
+            required_count: required_count(names.text()),
             primary_lsn: primary_lsn.integer(),
             standby_lsns: standby_lsns
                 .text()
@@ -127,11 +130,8 @@ impl ReplicationStatus {
     }
 }
 
-/// Reads a value of `synchronous_standby_names`, which is empty, `NAME, …` or `[FIRST | ANY] COUNT (NAME, …)`.
+/// Reads a value of `synchronous_standby_names`, which is `NAME, …` or `[FIRST | ANY] COUNT (NAME, …)`.
 fn required_count(setting: &str) -> usize {
-    if setting.is_empty() {
-        return 0;
-    }
     // A parenthesis may also be part of a quoted name.
     let method = setting
         .split_once('(')
@@ -146,7 +146,6 @@ mod tests {
     #[test]
     fn t25_every_syntax_of_the_setting_gives_its_count() {
         for (setting, count) in [
-            ("", 0),
             ("*", 1),
             ("a, b", 1),
             ("2, 3", 1),
