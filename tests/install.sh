@@ -323,6 +323,8 @@ install_other_runtimes_of_sdk-typescript() {
 copy_node_project() {
     mkdir -p "$2"
     find "$2" -name node_modules -prune -o ! -type d -exec rm {} +
+    # Prisma refuses to generate its client into a directory that has only empty subdirectories.
+    find "$2" -mindepth 1 -type d -empty -delete
     tar -cC "$1" --dereference --exclude={node_modules,dist,generated,.next,'*.tgz'} . | tar -xC "$2"
 }
 
