@@ -70,7 +70,7 @@ const payment = synod.step('payment', {
     await note('try', input);
     if (input.startsWith('write:')) await databases.a.root.save(input);
     if (input.startsWith('barrier:')) {
-      await synod.barrier({ id, phase: 'try', input, database: 'a' }, (tx) =>
+      await initiator.barrier({ id, phase: 'try', input, database: 'a' }, (tx) =>
         work(tx, [{ orm: input, database: 'a' }]),
       );
     }
@@ -196,7 +196,7 @@ const routes: Record<string, (body: Body) => Promise<object | undefined>> = {
   },
   async '/barrier'({ id, phase, input, ops, output }) {
     return {
-      output: await synod.barrier({ id, phase, input, database: 'a', timeoutMs: 23_000 }, (tx) =>
+      output: await initiator.barrier({ id, phase, input, database: 'a', timeoutMs: 23_000 }, (tx) =>
         work(tx, ops).then(() => output),
       ),
     };
