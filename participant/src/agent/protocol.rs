@@ -17,7 +17,7 @@ use crate::resource::ResourceError;
 use crate::steps::{BarrierError, Phase, StepId};
 use crate::stores::mysql::READ_ONLY_SERVER;
 use crate::stores::postgres::{DROPPED_LOGIN, NOT_PRIMARY};
-use crate::stores::sql::Unconfirmed;
+use crate::stores::sql::ReplicationError;
 use crate::transaction::TransactionHandle;
 
 /// The version of the protocol. `participant/sdk/protocol.md` says when it changes.
@@ -345,7 +345,7 @@ impl Failure {
             BarrierError::NotTried => "not_tried",
             BarrierError::Mismatch => "mismatch",
             BarrierError::Expired => "expired",
-            BarrierError::Resource(ResourceError::Unavailable(cause)) if cause.is::<Unconfirmed>() => {
+            BarrierError::Resource(ResourceError::Unavailable(cause)) if cause.is::<ReplicationError>() => {
                 return Self::barrier_in_doubt(cause);
             }
             error => return error.into(),

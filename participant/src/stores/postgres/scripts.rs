@@ -11,8 +11,8 @@ use crate::inbox::Delivery;
 use crate::resource::{BranchContext, ResourceError};
 use crate::stores::sql::scripts::{Record, RecordSql, ScriptStore, Scripts};
 use crate::stores::sql::{
-    BranchName, ConnectionOwner, Enlistment, Replication as _, SqlConnection as _, SqlValue, Unconfirmed,
-    escape_nul, with_timeout,
+    BranchName, ConnectionOwner, Enlistment, Replication as _, ReplicationError, SqlConnection as _,
+    SqlValue, escape_nul, with_timeout,
 };
 
 /// Returns the query for the expressions that `synod_end_work` and the `begin` script evaluate.
@@ -132,7 +132,7 @@ impl ScriptStore for PostgresDatabase {
         let found = with_timeout(connection.run_script(format!("SELECT {SERVER_FINGERPRINT}"))).await?;
         if found.value() != Some(&SqlValue::Integer(server)) {
             let text = "the server has restarted or failed over since the branch began";
-            return Err(Unconfirmed(text.to_owned()).into());
+            return Err(ReplicationError(text.to_owned()).into());
         }
         self.inner.standbys.confirm(&mut connection).await?;
         connection.recycle();

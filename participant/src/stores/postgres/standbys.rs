@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::resource::ResourceError;
-use crate::stores::sql::{Replication, SqlConnection, Unconfirmed, with_timeout};
+use crate::stores::sql::{Replication, ReplicationError, SqlConnection, with_timeout};
 
 /// An expression that is 1 if commits wait for a standby, and otherwise 0.
 pub(super) const HAS_STANDBYS: &str = "(current_setting('synchronous_standby_names') <> '')::int::bigint";
@@ -42,7 +42,7 @@ impl Standbys {
 
 #[tonic::async_trait]
 impl Replication for Standbys {
-    async fn confirm(&self, connection: &mut dyn SqlConnection) -> Result<(), Unconfirmed> {
+    async fn confirm(&self, connection: &mut dyn SqlConnection) -> Result<(), ReplicationError> {
         let mut status = ReplicationStatus::read(connection).await?;
         if status.required_count > 0 {
             self.on_configured();
@@ -51,10 +51,10 @@ impl Replication for Standbys {
         let began_at = Instant::now();
         while status.confirmed_count(target_lsn) < status.required_count {
             if let Some(problem) = status.missing_privilege {
-                return Err(Unconfirmed(problem));
+                return Err(ReplicationError(problem));
             }
             if began_at.elapsed() > CONFIRM_TIMEOUT {
-                return Err(Unconfirmed(format!(
+                return Err(ReplicationError(format!(
                     "`synchronous_standby_names` requires {}, but {} have it; check `pg_stat_replication`",
                     status.required_count,
                     status.confirmed_count(target_lsn)
@@ -70,7 +70,7 @@ impl Replication for Standbys {
         &self,
         connection: &mut dyn SqlConnection,
         elapsed: Duration,
-    ) -> Result<(), Unconfirmed> {
+    ) -> Result<(), ReplicationError> {
         if self.have_been_configured.load(Ordering::Relaxed) || elapsed > SLOW_STATEMENT {
             self.confirm(connection).await?;
         }

@@ -63,7 +63,7 @@ pub(super) use read_bound::ServerBound;
 pub(super) use rebind::rebind;
 pub(super) use replication::Replication;
 #[cfg(feature = "postgres")]
-pub(crate) use replication::Unconfirmed;
+pub(crate) use replication::ReplicationError;
 #[cfg(feature = "mysql")]
 pub(super) use schema::with_checksum;
 pub(super) use schema::{Migrations, Migrator, OpenMode, SchemaVersion};

@@ -15,7 +15,7 @@ pub(in crate::stores) trait Replication: Send + Sync {
         not(feature = "postgres"),
         expect(dead_code, reason = "only PostgreSQL can confirm")
     )]
-    async fn confirm(&self, connection: &mut dyn SqlConnection) -> Result<(), Unconfirmed>;
+    async fn confirm(&self, connection: &mut dyn SqlConnection) -> Result<(), ReplicationError>;
 
     /// Like [`confirm`](Self::confirm) after a statement that took this long, but usually needs no round trip on a server
     /// without synchronous standbys.
@@ -23,23 +23,23 @@ pub(in crate::stores) trait Replication: Send + Sync {
         &self,
         connection: &mut dyn SqlConnection,
         elapsed: Duration,
-    ) -> Result<(), Unconfirmed>;
+    ) -> Result<(), ReplicationError>;
 }
 
 /// A write has taken effect on the primary, but a failover could still lose it.
 #[derive(Debug, thiserror::Error)]
 #[error("the synchronous standbys have not confirmed the write: {0}")]
-pub(crate) struct Unconfirmed(pub(in crate::stores) String);
+pub(crate) struct ReplicationError(pub(in crate::stores) String);
 
-impl From<sqlx::Error> for Unconfirmed {
+impl From<sqlx::Error> for ReplicationError {
     fn from(error: sqlx::Error) -> Self {
         Self(error.to_string())
     }
 }
 
 /// Never the fault of the work, so it costs a message no attempt.
-impl From<Unconfirmed> for ResourceError {
-    fn from(error: Unconfirmed) -> Self {
+impl From<ReplicationError> for ResourceError {
+    fn from(error: ReplicationError) -> Self {
         Self::Unavailable(error.into())
     }
 }
