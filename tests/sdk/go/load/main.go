@@ -1,5 +1,5 @@
 // The load generator of `./tests/compare --sdk`; see tests/benchmarks/src/sdk.rs. It uses pgx, or database/sql for MySQL and
-// MariaDB. With `--older`, it is also built with that commit's SDK; see tests/benchmarks/unregistered-pools.sed.
+// MariaDB. With `--older`, it is also built with that commit's SDK.
 package main
 
 import (

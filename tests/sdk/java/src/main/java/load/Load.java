@@ -22,7 +22,7 @@ import javax.sql.DataSource;
 
 /**
  * The load generator of {@code ./tests/compare --sdk}; see {@code tests/benchmarks/src/sdk.rs}. With {@code --older}, it
- * is also built with that commit's SDK; see {@code tests/benchmarks/unregistered-pools.sed}.
+ * is also built with that commit's SDK.
  */
 public final class Load {
     private static final String SERVER = System.getenv("SERVER");
