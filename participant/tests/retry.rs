@@ -1,9 +1,8 @@
 //! Tests of `Participant::transaction`, which reruns a whole transaction after a retryable error.
 
 use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use crate::support::coordinator::TestCoordinator;
@@ -12,7 +11,7 @@ use futures::FutureExt as _;
 use synod::outbox::PublishError;
 use synod::resource::ResourceError;
 use synod::steps::BarrierError;
-use synod::{AbortKind, AsError, BoxError, Error, RetryOptions};
+use synod::{AbortKind, AsError, BoxError, Error, RetryOptions, TransactionOutcome};
 use synod_proto::v1::StatusRequest;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use tokio::io::AsyncReadExt as _;
@@ -315,4 +314,69 @@ async fn work_that_may_have_committed_is_never_retried() {
     });
     failing.await.unwrap_err();
     assert_eq!(attempts.into_inner(), 1);
+}
+
+/// T7: a caller that saw the first attempt's abort would repeat work that the retry commits.
+#[tokio::test]
+async fn first_attempt_reports_the_outcome_of_the_last() {
+    let coordinator = TestCoordinator::start().await;
+    let orders = TestService::start(&coordinator).await;
+    for (conflict_count, expected) in [
+        (1, TransactionOutcome::Committed),
+        (2, TransactionOutcome::Aborted),
+    ] {
+        let first = OnceLock::new();
+        let attempts = AtomicU32::new(0);
+        let options = RetryOptions::default().max_attempts(2);
+        let placing = orders.participant.transaction_with(options, async |txn| {
+            assert_eq!(first.get_or_init(|| txn.clone()).outcome(), None);
+            if attempts.fetch_add(1, Ordering::Relaxed) < conflict_count {
+                orders.store.fail_next_prepare(deadlock());
+            }
+            Ok::<_, Error>(orders.add(&txn, "order", 1).await)
+        });
+        assert_eq!(placing.await.is_ok(), expected == TransactionOutcome::Committed);
+        assert_eq!(first.get().unwrap().outcome(), Some(expected));
+    }
+}
+
+/// T7: the abort of an attempt is not the outcome until the retry is cancelled.
+#[tokio::test]
+async fn transaction_has_no_outcome_during_its_backoff() {
+    let coordinator = TestCoordinator::start().await;
+    let orders = TestService::start(&coordinator).await;
+    let kept = OnceLock::new();
+    let options = RetryOptions::default().retry_if(|_, _| true);
+    // The work begins no branch, so its abort needs no request, and the first poll reaches the backoff.
+    let mut placing = Box::pin(orders.participant.transaction_with(options, async |txn| {
+        kept.get_or_init(|| txn.clone());
+        Err::<(), BoxError>("the price has changed".into())
+    }));
+    assert!(placing.as_mut().now_or_never().is_none());
+    assert_eq!(kept.get().unwrap().outcome(), None);
+    drop(placing);
+    assert_eq!(kept.get().unwrap().outcome(), Some(TransactionOutcome::Aborted));
+}
+
+/// T7: the clone through which a caller reads the outcome must not keep the transaction and its locks alive.
+#[tokio::test]
+async fn cancelled_work_aborts_although_it_has_kept_its_transaction() {
+    let coordinator = TestCoordinator::start().await;
+    let orders = TestService::start(&coordinator).await;
+    let kept = OnceLock::new();
+    let placing = orders.participant.transaction(async |txn| {
+        orders.add(&txn, "order", 1).await;
+        kept.get_or_init(|| txn.clone());
+        std::future::pending::<Result<(), Error>>().await
+    });
+    tokio::select! {
+        placed = placing => panic!("the work has ended: {placed:?}"),
+        () = eventually("the work has written", || kept.get().is_some()) => {}
+    }
+    let kept = kept.get().unwrap();
+    assert_eq!(kept.outcome(), Some(TransactionOutcome::Aborted));
+    eventually("the abort is proposed", || {
+        !coordinator.abort_causes(kept.gtid()).is_empty()
+    })
+    .await;
 }

@@ -36,11 +36,13 @@ impl TransactionHandle {
         self.scope.gtid()
     }
 
-    /// Returns what the initiator knows about the outcome. It is `None` while the work is running, and always in a handler.
+    /// Returns what the initiator knows about the outcome. It is `None` while the work is running or may be retried, and
+    /// always in a handler. In [`Participant::transaction`](crate::Participant::transaction), the handle of any attempt
+    /// reports the latest one.
     ///
     /// Dropping a future, as `tokio::time::timeout` and `select!` do, does not stop a commit that has begun. So a timeout
     /// does not mean that the transaction has aborted. Keep a clone of the handle, and ask it. If the outcome is still in
-    /// doubt, [`Participant::outcome`](crate::Participant::outcome) queries the coordinator.
+    /// doubt, [`Participant::outcome`](crate::Participant::outcome) queries the coordinator for the gtid in it.
     ///
     /// ```
     /// # use std::time::Duration;

@@ -95,18 +95,22 @@ impl Participant {
 
     /// Begins a global transaction with the given options.
     pub fn begin_with(&self, options: TransactionOptions) -> Transaction {
-        let txn = self.begin_without_span(options);
+        let txn = self.begin_without_span(options, OutcomeCell::default());
         txn.scope().span().start(spans::transaction(Some(txn.gtid())));
         txn
     }
 
-    pub(super) fn begin_without_span(&self, options: TransactionOptions) -> Transaction {
+    pub(super) fn begin_without_span(
+        &self,
+        options: TransactionOptions,
+        outcome: OutcomeCell,
+    ) -> Transaction {
         let now = self.now();
         let gtid = self.session().new_gtid(now);
         let deadline_ms = u64::try_from(options.deadline.as_millis())
             .unwrap_or(u64::MAX)
             .clamp(1, MAX_DEADLINE_MS);
-        let scope = Scope::for_initiator(self.clone(), gtid, now.plus(deadline_ms));
+        let scope = Scope::for_initiator(self.clone(), gtid, now.plus(deadline_ms), outcome);
         Transaction {
             handle: TransactionHandle::new(scope),
             visibility_timeout: options.visibility_timeout,
@@ -257,7 +261,9 @@ impl Transaction {
     /// Commits without waiting for any database. Must be called at most once.
     pub(super) async fn decide(&self) -> Result<Committed, Error> {
         let (scope, batch) = (self.scope().clone(), self.scope().close());
-        scope.outcome.set(TransactionOutcome::InDoubt);
+        scope
+            .outcome
+            .set(TransactionOutcome::InDoubt { gtid: self.gtid() });
         let deciding = prepare_and_decide(scope, batch, self.visibility_timeout);
         let deciding = record_commit(self.scope().clone(), deciding);
         let span = PendingSpan::new(self.scope().span().child(|| spans::commit(self.gtid())));
@@ -312,6 +318,18 @@ impl Transaction {
         }
     }
 
+    /// Aborts in the background, unless a commit or an abort has begun.
+    pub(super) fn abandon(&self) {
+        // A closed scope belongs to the task that commits or aborts it.
+        if !self.scope().is_closed() {
+            self.scope()
+                .span()
+                .fail(&"the transaction was dropped without a commit");
+            self.record_abort();
+            self.scope().abort_dropped();
+        }
+    }
+
     fn record_abort(&self) {
         self.scope().outcome.set(TransactionOutcome::Aborted);
         let recorder = self.scope().participant().session().recorder();
@@ -321,14 +339,7 @@ impl Transaction {
 
 impl Drop for Transaction {
     fn drop(&mut self) {
-        // A closed scope belongs to the task that commits or aborts it.
-        if !self.scope().is_closed() {
-            self.scope()
-                .span()
-                .fail(&"the transaction was dropped without a commit");
-            self.record_abort();
-            self.scope().abort_dropped();
-        }
+        self.abandon();
     }
 }
 
@@ -377,21 +388,21 @@ async fn record_commit(
     let recorder = scope.participant().session().recorder();
     let _timer = recorder.time_commit();
     let result = commit.await;
-    let outcome = outcome_of(&result);
+    let outcome = outcome_of(scope.gtid(), &result);
     scope.outcome.set(outcome);
     recorder.count_attempt(match outcome {
         TransactionOutcome::Committed => AttemptResult::Committed,
-        TransactionOutcome::InDoubt => AttemptResult::InDoubt,
+        TransactionOutcome::InDoubt { .. } => AttemptResult::InDoubt,
         TransactionOutcome::Aborted => AttemptResult::CommitFailed,
     });
     result
 }
 
-fn outcome_of(commit: &Result<Committed, Error>) -> TransactionOutcome {
+fn outcome_of(gtid: Gtid, commit: &Result<Committed, Error>) -> TransactionOutcome {
     match commit {
         Ok(_) => TransactionOutcome::Committed,
         Err(Error::InDoubt(_) | Error::Unknown { .. } | Error::Mismatch { .. }) => {
-            TransactionOutcome::InDoubt
+            TransactionOutcome::InDoubt { gtid }
         }
         Err(_) => TransactionOutcome::Aborted,
     }
@@ -540,7 +551,7 @@ impl InDoubt {
     pub(super) async fn decide(&self) -> Result<Committed, Error> {
         let span = PendingSpan::new(spans::resolve(self.gtid()));
         let result = span.run(self.resend_commit()).await;
-        self.outcome.set(outcome_of(&result));
+        self.outcome.set(outcome_of(self.gtid(), &result));
         result
     }
 

@@ -9,6 +9,7 @@ use synod_proto::text::redact_urls;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
+use super::outcome::RetryOutcome;
 use super::report::EarlierAttempts;
 use super::{Committed, Error, Transaction, TransactionOptions};
 use crate::error::text::error_message;
@@ -170,7 +171,8 @@ impl Participant {
     ///
     /// # Cancellation
     /// If this future is dropped, for example by a timeout, the transaction may commit nevertheless. To find out, have the
-    /// work keep a clone of its handle, and read its [`outcome`](crate::TransactionHandle::outcome).
+    /// work keep a clone of its argument, and read its [`outcome`](crate::TransactionHandle::outcome), which covers all
+    /// attempts. The transaction aborts if its commit has not begun.
     ///
     /// # Errors
     /// Returns the work's error unchanged, or an [`Error`] from the commit or the deadline, converted with `From`.
@@ -210,8 +212,11 @@ impl Participant {
         let began_at = Instant::now();
         let remaining = || options.timeout.saturating_sub(began_at.elapsed());
         let mut span = RetrySpan::start();
+        let outcome = RetryOutcome::default();
         loop {
-            let txn = Arc::new(self.begin_without_span(options.transaction.limit_deadline(remaining())));
+            let attempt_options = options.transaction.limit_deadline(remaining());
+            let txn = Arc::new(self.begin_without_span(attempt_options, outcome.start_attempt()));
+            let _abort_on_drop = AttemptGuard(&txn);
             txn.scope().state().recorder.follow(earlier);
             let attempt = span.start_attempt(txn.scope().span(), txn.gtid(), attempt_count);
             let working = attempt.in_scope(|| work(txn.clone())).instrument(attempt.clone());
@@ -268,6 +273,16 @@ impl Participant {
             attempt_count += 1;
             earlier = txn.scope().for_next_attempt();
         }
+    }
+}
+
+/// Aborts an attempt whose future is dropped during the work. The transaction's own `Drop` would not, because the work may
+/// have kept a clone of it.
+struct AttemptGuard<'a>(&'a Transaction);
+
+impl Drop for AttemptGuard<'_> {
+    fn drop(&mut self) {
+        self.0.abandon();
     }
 }
 

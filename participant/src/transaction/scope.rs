@@ -124,20 +124,30 @@ impl std::fmt::Debug for Scope {
 }
 
 impl Scope {
-    pub(crate) fn for_initiator(participant: Participant, gtid: Gtid, deadline: UnixMillis) -> Arc<Self> {
+    pub(super) fn for_initiator(
+        participant: Participant,
+        gtid: Gtid,
+        deadline: UnixMillis,
+        outcome: OutcomeCell,
+    ) -> Arc<Self> {
         let session = participant.session();
         let cluster_id = session.cluster_id().filter(|_| session.outage().is_none());
         let core = TransactionScope::for_initiator(cluster_id, gtid, deadline, random_u64());
-        Self::new(participant, core, true)
+        Self::new(participant, core, true, outcome)
     }
 
     /// Creates the scope of an incoming call, with a new execution id.
     pub(crate) fn for_incoming_call(participant: Participant, context: &CallContext) -> Arc<Self> {
         let core = TransactionScope::incoming(context, ExecutionId(random_u64()), random_u64());
-        Self::new(participant, core, false)
+        Self::new(participant, core, false, OutcomeCell::default())
     }
 
-    fn new(participant: Participant, core: TransactionScope, is_initiator: bool) -> Arc<Self> {
+    fn new(
+        participant: Participant,
+        core: TransactionScope,
+        is_initiator: bool,
+        outcome: OutcomeCell,
+    ) -> Arc<Self> {
         Arc::new(Self {
             participant,
             gtid: core.votes.gtid(),
@@ -158,7 +168,7 @@ impl Scope {
             decided: CancellationToken::new(),
             expired: CancellationToken::new(),
             interrupted: CancellationToken::new(),
-            outcome: OutcomeCell::default(),
+            outcome,
             span: ScopeSpan::default(),
         })
     }

@@ -107,13 +107,10 @@ async fn t7_handle_keeps_the_outcome_of_a_cancelled_commit() {
         tokio::time::timeout(Duration::from_millis(1), txn.commit())
             .await
             .unwrap_err();
-        assert_eq!(handle.outcome(), Some(TransactionOutcome::InDoubt));
+        let in_doubt = TransactionOutcome::InDoubt { gtid: handle.gtid() };
+        assert_eq!(handle.outcome(), Some(in_doubt));
         run(&mut admin, "COMMIT").await.unwrap();
-        let known = async || {
-            handle
-                .outcome()
-                .filter(|outcome| *outcome != TransactionOutcome::InDoubt)
-        };
+        let known = async || handle.outcome().filter(|outcome| *outcome != in_doubt);
         assert_eq!(eventually("the outcome is known", known).await, expected);
         let logged = participant.outcome(handle.gtid()).await.unwrap();
         assert_eq!(
