@@ -155,9 +155,7 @@ func (s *scope) resolveIfInDoubt(err error) error {
 // explain returns the application's own failure, wrapped in the agent's error if that adds information.
 func (s *scope) explain(failure error, reported *Error) error {
 	if errors.Is(failure, ErrInDoubt) {
-		// The failure is not wrapped, because the caller would take the other transaction's outcome for this one's.
-		message := "aborted, because an independent transaction is in doubt: " + failure.Error()
-		return &Error{Kind: ErrAborted, Status: http.StatusInternalServerError, Message: message}
+		return abortedByDoubt(failure)
 	}
 	isFinal := errors.Is(failure, ErrUsage) || errors.Is(failure, ErrPermanent)
 	mayRetry := reported.Kind == ErrRetryable && !isFinal

@@ -79,6 +79,13 @@ func afterStep(err error) error {
 	return &Error{Kind: own.Kind, Message: own.Message, Status: http.StatusInternalServerError, Reason: own.Reason, cause: err}
 }
 
+// abortedByDoubt replaces the [ErrInDoubt] of another transaction. That error is not wrapped, because the caller would take
+// it for the outcome of its own transaction.
+func abortedByDoubt(cause error) *Error {
+	message := "aborted, because an independent transaction is in doubt: " + cause.Error()
+	return &Error{Kind: ErrAborted, Status: http.StatusInternalServerError, Message: message}
+}
+
 func misuse(message string) *Error {
 	return &Error{Kind: ErrUsage, Status: http.StatusInternalServerError, Message: message}
 }

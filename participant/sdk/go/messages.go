@@ -192,7 +192,8 @@ func (c *Client) handleJobs(ctx context.Context, ch *channel, sub subscription) 
 		handle := func(ctx context.Context) error { return sub.handle(ctx, job) }
 		_, failure, _ := s.conclude(protect(func() error { return s.perform(handle) }))
 		if failure != nil {
-			c.config.Logger.WarnContext(ctx, "a handler failed", sub.kind, sub.name, "error", failure)
+			hookPanic := protect(func() error { s.runAbortHooks(); return nil })
+			c.config.Logger.WarnContext(ctx, "a handler failed", sub.kind, sub.name, "error", errors.Join(failure, hookPanic))
 		}
 	}
 	return nil

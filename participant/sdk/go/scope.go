@@ -106,14 +106,19 @@ func (s *scope) run(work func(context.Context) error) (ending reply, err error) 
 	err = errPanic
 	defer func() {
 		ending, _, err = s.conclude(err)
-		hooks := s.takeAbortHooks()
-		if s.outcome == Aborted {
-			for _, hook := range hooks {
-				hook()
-			}
-		}
+		s.runAbortHooks()
 	}()
 	return ending, s.perform(work)
+}
+
+// runAbortHooks runs the functions of [AfterAbort] if the scope has aborted.
+func (s *scope) runAbortHooks() {
+	hooks := s.takeAbortHooks()
+	if s.outcome == Aborted {
+		for _, hook := range hooks {
+			hook()
+		}
+	}
 }
 
 // takeAbortHooks removes the functions of [AfterAbort], and returns them, latest first.

@@ -89,6 +89,10 @@ func (c *Client) TransactWith(ctx context.Context, options Options, work func(ct
 	}
 	txn := &initiator{client: c, options: options, startedAt: time.Now()}
 	result, err := txn.run(ctx, work)
+	if result.Outcome == Aborted && errors.Is(err, ErrInDoubt) {
+		// This is the cause of a cancellation before or between the attempts, as in an errgroup.
+		err = abortedByDoubt(err)
+	}
 	if txn.ranStep {
 		err = afterStep(err)
 	}

@@ -9,7 +9,9 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"synod-tests/internal"
 	"synod.example/synod"
+	"synod.example/synod/synodsql"
 )
 
 // expectOutcome checks the results of Transact, which must agree with each other.
@@ -76,7 +78,44 @@ func TestCauseOfACancellationIsNotTheOutcome(t *testing.T) {
 		return insertWork(ctx, db)
 	}))
 	f.expectOutcome(result, err, synod.Aborted)
+
+	// This transaction is cancelled before it begins.
+	result, err = f.client.Transact(ctx, f.enlisted(insertWork))
+	f.expectOutcome(result, err, synod.Aborted)
 	f.expectRows()
+}
+
+func TestAbortHooksRunInAFailedConsumer(t *testing.T) {
+	f := newFixture(t, "pgx")
+	const topic = "abort.hooks"
+	events := make(chan string, 10)
+	handle := func(ctx context.Context, message synod.Message) error {
+		synod.AfterAbort(ctx, func() {
+			events <- "hook"
+			panic("a hook must not stop the worker")
+		})
+		err := f.enlisted(insertWork)(ctx)
+		events <- "handler"
+		if message.Attempt == 1 {
+			return errFailed
+		}
+		return err
+	}
+	f.client.Consume(synod.Consumer{Topic: topic, Database: string(f.engine), Concurrency: 1, Handle: handle})
+	stop := f.client.StartWorkers(t.Context())
+	tx := internal.Must(f.pool.BeginTx(t.Context(), nil))
+	f.expectSuccess(synodsql.Publish(t.Context(), tx, f.engine, synod.Event{Topic: topic}))
+	f.expectSuccess(tx.Commit())
+	for _, want := range []string{"handler", "hook", "handler"} {
+		if got := <-events; got != want {
+			t.Fatalf("got the %s; want the %s", got, want)
+		}
+	}
+	stop()
+	if len(events) != 0 {
+		t.Error("a hook ran after the commit")
+	}
+	f.expectRows("work")
 }
 
 func TestResultDescribesTheLastAttempt(t *testing.T) {
