@@ -56,6 +56,9 @@ export async function transact<T>(
   const progress: Progress = { gtid: '' };
   try {
     return await runAttempts(agent, work, options, progress);
+  } catch (error) {
+    // Before or between the attempts, the signal's reason may be the in-doubt error of another transaction.
+    throw progress.outcome === undefined ? chooseError({}, error) : error;
   } finally {
     // No further request to commit can follow.
     progress.outcome ??= 'aborted';

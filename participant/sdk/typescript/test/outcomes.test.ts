@@ -4,6 +4,7 @@ import assert from 'node:assert/strict';
 import { after, beforeEach } from 'node:test';
 import { Pool } from 'pg';
 import {
+  AbortedError,
   InDoubtError,
   type Outcome,
   outside,
@@ -42,6 +43,11 @@ test('a signal during the work aborts', async () => {
   const work = (txn: Transaction) => write(txn).then(() => caller.abort(gaveUp));
   await assert.rejects(postgres.synod.transaction(work, { signal: caller.signal }), gaveUp);
   await assertOutcome('aborted', 0);
+});
+
+test("a signal's reason is not the outcome, even before the transaction begins", async () => {
+  const signal = AbortSignal.abort(new InDoubtError('another transaction', gaveUp));
+  await assert.rejects(postgres.synod.transaction(write, { signal }), AbortedError);
 });
 
 test('work that has lost a race has no outcome until it commits', async () => {
