@@ -92,7 +92,7 @@ class ConfigurationTest {
 
         @Bean
         ScopeListener ownListener() {
-            return (kind, name, headers) -> (gtid, error) -> {};
+            return (kind, name, headers) -> (gtid, outcome, error) -> {};
         }
 
         @Bean

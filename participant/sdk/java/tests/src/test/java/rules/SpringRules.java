@@ -6,6 +6,7 @@ import static org.assertj.core.api.Assertions.catchThrowable;
 import static org.awaitility.Awaitility.await;
 
 import example.synod.AbortedException;
+import example.synod.AfterCommitException;
 import example.synod.Event;
 import example.synod.Message;
 import example.synod.RetryableException;
@@ -17,6 +18,7 @@ import example.synod.spring.Outbox;
 import example.synod.spring.SynodListener;
 import example.synod.spring.SynodTransactional;
 import io.micrometer.core.instrument.MeterRegistry;
+import io.micrometer.core.instrument.Timer;
 import jakarta.persistence.Cacheable;
 import jakarta.persistence.Entity;
 import jakarta.persistence.EntityManager;
@@ -354,6 +356,37 @@ abstract class SpringRules {
             assertThatThrownBy(() -> service.lenient(work)).isSameAs(error);
         }
         assertThat(log()).containsExactly("named");
+    }
+
+    @Test
+    void namedExceptionCountsAsASuccess(@Autowired MeterRegistry meters) {
+        var successes = meters.find("synod.scope").tags("kind", "initiator", "outcome", "success");
+        Supplier<Long> successCount =
+                () -> successes.timers().stream().mapToLong(Timer::count).sum();
+        long countBefore = successCount.get();
+        Executable work = () -> {
+            write("named");
+            throw new FileNotFoundException();
+        };
+        assertThatThrownBy(() -> service.lenient(work)).isInstanceOf(FileNotFoundException.class);
+        assertThat(successCount.get()).isEqualTo(countBefore + 1);
+    }
+
+    /** The status of another transaction's error would tell the caller to repeat the committed work. */
+    @Test
+    void namedExceptionDoesNotPassOnTheAbortOfAnotherTransaction() {
+        var abort = new RetryableException("of another transaction", null);
+        Throwable caused = new FileNotFoundException("caused").initCause(abort);
+        Throwable suppressing = new FileNotFoundException("suppressing");
+        suppressing.addSuppressed(abort);
+        for (Throwable error : List.of(caused, suppressing)) {
+            Executable work = () -> {
+                write(error.getMessage());
+                throw error;
+            };
+            assertThatThrownBy(() -> service.lenient(work)).isInstanceOf(AfterCommitException.class);
+        }
+        assertThat(log()).containsExactlyInAnyOrder("caused", "suppressing");
     }
 
     @Test

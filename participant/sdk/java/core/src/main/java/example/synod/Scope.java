@@ -14,7 +14,6 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Future;
 import java.util.concurrent.locks.ReentrantLock;
-import java.util.function.BiConsumer;
 import java.util.function.Consumer;
 import java.util.function.Supplier;
 
@@ -75,7 +74,7 @@ public final class Scope {
 
     private final Kind kind;
     private final Thread owner = Thread.currentThread();
-    private final BiConsumer<String, Throwable> afterScope;
+    private final ScopeListener.Completion completion;
     private final List<Consumer<Outcome>> hooks = new ArrayList<>();
     /**
      * Serializes the requests and the end of the scope. Another thread may report a call's result, or fail the scope.
@@ -102,7 +101,7 @@ public final class Scope {
         this.synod = synod;
         this.kind = kind;
         this.traceHeaders = traceHeaders;
-        this.afterScope = synod.listener.beforeScope(kind, name, traceHeaders);
+        this.completion = synod.listener.beforeScope(kind, name, traceHeaders);
     }
 
     /** Returns this thread's scope, or null. */
@@ -186,7 +185,7 @@ public final class Scope {
 
     /**
      * Lets an exception that the application has exempted from rollback reach the caller after {@link #commit}. Any
-     * other becomes an {@link AfterCommitException}.
+     * other becomes an {@link AfterCommitException}, and so does one that contains an error of Synod's.
      */
     public void expectAfterCommit(Throwable error) {
         expectedAfterCommit = error;
@@ -199,7 +198,7 @@ public final class Scope {
             enter(opening.channel(), opening.reply());
             return opening.reply();
         } catch (RuntimeException error) {
-            afterScope.accept(null, error);
+            completion.afterScope(null, Outcome.ABORTED, error);
             throw error;
         }
     }
@@ -215,6 +214,7 @@ public final class Scope {
     /** Leaves a barrier's scope that the agent did not open, because the request is done. */
     void skip(Reply reply) {
         hasEnded = true;
+        outcome = Outcome.COMMITTED;
         ending = reply;
         synod.agent.release(channel);
         leave(null);
@@ -371,7 +371,7 @@ public final class Scope {
 
     /** Keeps an error that followed the commit from looking like an abort. */
     private Throwable asCommitted(Throwable error) {
-        boolean isExpected = error == expectedAfterCommit && !(error instanceof SynodException);
+        boolean isExpected = error == expectedAfterCommit && !SynodException.isWithin(error);
         return isExpected || error instanceof AfterCommitException ? error : new AfterCommitException(gtid, error);
     }
 
@@ -388,7 +388,7 @@ public final class Scope {
      */
     private Throwable runHooks(Throwable error) {
         List<Runnable> tasks = new ArrayList<>();
-        tasks.add(() -> afterScope.accept(gtid, error));
+        tasks.add(() -> completion.afterScope(gtid, outcome, error));
         tasks.add(() -> synod.framework.afterScope(error != null));
         hooks.forEach(hook -> tasks.add(() -> hook.accept(outcome)));
         Throwable thrown = error;

@@ -1,7 +1,6 @@
 package example.synod;
 
 import java.util.Map;
-import java.util.function.BiConsumer;
 
 /** Observes every {@link Scope}, for traces and metrics. */
 @FunctionalInterface
@@ -11,7 +10,19 @@ public interface ScopeListener {
      *
      * @param name the topic, step or route, or null
      * @param traceHeaders the W3C trace context, which a consumer or step reads, and the other kinds write
-     * @return what runs after the scope, with its gtid and its error, each of which may be null
+     * @return what runs after the scope
      */
-    BiConsumer<String, Throwable> beforeScope(Scope.Kind kind, String name, Map<String, String> traceHeaders);
+    Completion beforeScope(Scope.Kind kind, String name, Map<String, String> traceHeaders);
+
+    /** Observes the end of one scope. */
+    @FunctionalInterface
+    interface Completion {
+        /**
+         * Runs after the scope, on its thread.
+         *
+         * @param gtid the transaction's id, or null for a handler and for a scope that could not open
+         * @param error what the scope's caller gets, or null. A scope that has committed can have one too.
+         */
+        void afterScope(String gtid, Scope.Outcome outcome, Throwable error);
+    }
 }

@@ -52,7 +52,7 @@ public final class Synod implements AutoCloseable {
         private Supplier<SSLContext> tls;
         private String schema = "synod";
         private JsonCodec json = JsonCodec.standard();
-        private ScopeListener listener = (kind, name, headers) -> (gtid, error) -> {};
+        private ScopeListener listener = (kind, name, headers) -> (gtid, outcome, error) -> {};
 
         private TransactionFramework framework = new TransactionFramework() {};
         private String disabledBy;

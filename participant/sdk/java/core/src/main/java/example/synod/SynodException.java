@@ -34,10 +34,18 @@ public abstract class SynodException extends RuntimeException {
         return status >= 502 && status <= 504;
     }
 
+    /** Returns whether an exception may get its status from one of Synod's errors: a cause, or a suppressed one. */
+    static boolean isWithin(Throwable error) {
+        return causes(error)
+                .flatMap(cause -> Stream.concat(Stream.of(cause), Stream.of(cause.getSuppressed())))
+                .anyMatch(SynodException.class::isInstance);
+    }
+
     private static Stream<SynodException> within(Throwable error) {
-        return Stream.iterate(error, Objects::nonNull, Throwable::getCause)
-                .limit(Channel.MAX_CAUSES)
-                .filter(SynodException.class::isInstance)
-                .map(SynodException.class::cast);
+        return causes(error).filter(SynodException.class::isInstance).map(SynodException.class::cast);
+    }
+
+    private static Stream<Throwable> causes(Throwable error) {
+        return Stream.iterate(error, Objects::nonNull, Throwable::getCause).limit(Channel.MAX_CAUSES);
     }
 }

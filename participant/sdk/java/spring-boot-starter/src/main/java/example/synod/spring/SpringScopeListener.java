@@ -12,13 +12,12 @@ import io.micrometer.observation.transport.ReceiverContext;
 import io.micrometer.observation.transport.SenderContext;
 import java.util.Locale;
 import java.util.Map;
-import java.util.function.BiConsumer;
 import java.util.function.Supplier;
 
 /** Records each scope as the observation {@code synod.scope}. */
 record SpringScopeListener(Supplier<ObservationRegistry> registry) implements ScopeListener {
     @Override
-    public BiConsumer<String, Throwable> beforeScope(Scope.Kind kind, String name, Map<String, String> traceHeaders) {
+    public Completion beforeScope(Scope.Kind kind, String name, Map<String, String> traceHeaders) {
         String title = kind.name().toLowerCase(Locale.ROOT);
         Observation observation = Observation.createNotStarted(
                         "synod.scope", () -> context(kind, traceHeaders), registry.get())
@@ -28,17 +27,19 @@ record SpringScopeListener(Supplier<ObservationRegistry> registry) implements Sc
                 .lowCardinalityKeyValue("outcome", "unknown")
                 .start();
         Observation.Scope current = observation.openScope();
-        return (gtid, error) -> {
+        return (gtid, outcome, error) -> {
             current.close();
             if (gtid != null) observation.highCardinalityKeyValue("gtid", gtid);
             if (error != null) observation.error(error);
-            observation.lowCardinalityKeyValue("outcome", outcomeOf(error)).stop();
+            observation.lowCardinalityKeyValue("outcome", labelOf(outcome, error)).stop();
         };
     }
 
-    private static String outcomeOf(Throwable error) {
-        if (error == null || error instanceof AfterCommitException) return "success";
-        if (error instanceof InDoubtException) return "in_doubt";
+    private static String labelOf(Scope.Outcome outcome, Throwable error) {
+        if (error == null) return "success";
+        if (outcome != Scope.Outcome.ABORTED && error instanceof InDoubtException) return "in_doubt";
+        boolean hasVoted = outcome == Scope.Outcome.UNKNOWN && error instanceof AfterCommitException;
+        if (outcome == Scope.Outcome.COMMITTED || hasVoted) return "success";
         return error instanceof RetryableException ? "retry" : "failure";
     }
 
