@@ -2,12 +2,13 @@
 
 use std::collections::VecDeque;
 use std::sync::{MutexGuard, PoisonError};
+use std::time::Duration;
 
 use sqlx::MySqlConnection;
 use synod_proto::ids::BranchId;
 
 use super::messages::DIALECT;
-use super::termination::kill_sql;
+use super::termination::{is_open_sql, kill_sql};
 use super::transaction_sql::AUTOCOMMIT;
 use super::{MySqlInner, XaBranchPhase, error_number, server, xid};
 use crate::resource::{BranchContext, FinishResult, ResourceError};
@@ -19,6 +20,13 @@ use crate::stores::sql::{
 /// Maximum number of prepared branches that a process remembers, which is the fastest way to finish them. The others
 /// are found through `XA RECOVER`.
 const MAX_REMEMBERED: usize = 64;
+
+/// How long a branch on MariaDB is left alone after its connection has released its named locks.
+///
+/// A closing connection first offers its branch to others, then releases those locks, and only then hands the transaction over
+/// in InnoDB. An outcome that arrives before that last step is [not applied](NOT_APPLIED). The step takes microseconds unless
+/// the server's thread is descheduled, and an unprivileged login cannot observe it.
+const DETACH_DELAY: Duration = Duration::from_millis(200);
 
 pub(super) struct PreparedBranch {
     pub(super) branch: BranchId,
@@ -266,34 +274,29 @@ impl MySqlInner {
     /// Finishes a branch prepared by another connection. Returns whether the server listed the branch.
     async fn finish_listed(&self, branch: BranchId, command: &str) -> Result<bool, ResourceError> {
         let mut connection = self.sql_store.connections.acquire_reserved().await?;
-        let find = async |connection: &mut PooledConnection<MySqlConnection>| {
-            let mut listed = self.list_on(connection).await?.into_iter();
-            Ok::<_, ResourceError>(listed.find(|(context, _, _)| context.branch == branch))
-        };
-        let Some((_, name, prepared_by)) = find(&mut connection).await? else {
+        let Some((name, prepared_by)) = self.find_listed(&mut connection, branch).await? else {
             connection.recycle();
             return Ok(false);
         };
+        if !self.flavor.detaches_on_prepare() {
+            let is_open = with_timeout(connection.run_script(is_open_sql(prepared_by))).await?;
+            if is_open.value() != Some(&SqlValue::Integer(0)) {
+                self.kill_holder(&mut connection, branch, prepared_by).await?;
+                connection.recycle();
+                return Err(ResourceError::Busy { branch });
+            }
+            // The branches of a failed process wait concurrently, and there are few connections.
+            connection.recycle();
+            tokio::time::sleep(DETACH_DELAY).await;
+            connection = self.sql_store.connections.acquire_reserved().await?;
+        }
         match self.finish_on(&mut connection, &name, command).await {
             Ok(()) => {
                 connection.recycle();
                 Ok(true)
             }
-            // Another process has just finished the branch.
-            Err(error) if error_number(&error) == Some(UNKNOWN_XID) && self.flavor.detaches_on_prepare() => {
-                connection.recycle();
-                Err(ResourceError::Busy { branch })
-            }
+            // Another process is finishing the branch, or has just done so.
             Err(error) if error_number(&error) == Some(UNKNOWN_XID) => {
-                // While the connection that prepared the branch is open, no other connection can finish it,
-                // so kill that connection. Check first that another process has not just finished the branch.
-                let lock = kill_lock(prepared_by);
-                // If another process holds the lock, continue without it: that process may hang.
-                with_timeout(connection.run_script(format!("DO GET_LOCK({lock}, 0)"))).await?;
-                if find(&mut connection).await?.is_some() {
-                    let _is_gone = with_timeout(connection.run_script(kill_sql(prepared_by))).await;
-                }
-                with_timeout(connection.run_script(format!("DO RELEASE_LOCK({lock})"))).await?;
                 connection.recycle();
                 Err(ResourceError::Busy { branch })
             }
@@ -302,6 +305,35 @@ impl MySqlInner {
                 Err(error.into())
             }
         }
+    }
+
+    /// Returns the name of a prepared branch, and the id of the connection that prepared it.
+    async fn find_listed(
+        &self,
+        connection: &mut PooledConnection<MySqlConnection>,
+        branch: BranchId,
+    ) -> Result<Option<(BranchName, u64)>, ResourceError> {
+        let mut listed = self.list_on(connection).await?.into_iter();
+        let found = listed.find(|(context, _, _)| context.branch == branch);
+        Ok(found.map(|(_, name, prepared_by)| (name, prepared_by)))
+    }
+
+    /// Kills the connection that prepared a branch, because no other can finish the branch while that one is open.
+    async fn kill_holder(
+        &self,
+        connection: &mut PooledConnection<MySqlConnection>,
+        branch: BranchId,
+        prepared_by: u64,
+    ) -> Result<(), ResourceError> {
+        let lock = kill_lock(prepared_by);
+        // If another process holds the lock, continue without it: that process may hang.
+        with_timeout(connection.run_script(format!("DO GET_LOCK({lock}, 0)"))).await?;
+        // The connection's owner may have just finished the branch.
+        if self.find_listed(connection, branch).await?.is_some() {
+            let _is_gone = with_timeout(connection.run_script(kill_sql(prepared_by))).await;
+        }
+        with_timeout(connection.run_script(format!("DO RELEASE_LOCK({lock})"))).await?;
+        Ok(())
     }
 
     pub(super) async fn commit(&self, branch: BranchId) -> Result<FinishResult, ResourceError> {

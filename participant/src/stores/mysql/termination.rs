@@ -34,6 +34,11 @@ pub(super) fn kill_sql(id: u64) -> String {
     format!("KILL IS_USED_LOCK('synod.connection.{id}')")
 }
 
+/// Returns a query for 1 if the connection with the given id is open, and otherwise 0.
+pub(super) fn is_open_sql(id: u64) -> String {
+    format!("SELECT IS_USED_LOCK('synod.connection.{id}') IS NOT NULL")
+}
+
 /// A transaction holds one lock for each of these units, named after its deadline rounded up to that many
 /// seconds. Probing the last [`PROBES_PER_UNIT`] values of each unit finds every deadline of the last 9 hours.
 const DEADLINE_UNITS: [u64; 3] = [1, PROBES_PER_UNIT, PROBES_PER_UNIT * PROBES_PER_UNIT];

@@ -133,6 +133,28 @@ impl MySqlShop {
     }
 }
 
+/// E1: MariaDB loses a branch whose outcome arrives while its connection closes, and another process or a timeout may close
+/// that at any moment. So an outcome is not even tried while the connection is open.
+#[tokio::test(flavor = "multi_thread")]
+async fn e1_outcome_is_sent_only_after_the_branchs_connection_has_closed() {
+    // The server's counters include every database.
+    let server = crate::start_mysql().unwrap();
+    let mut shop = MySqlShop::new(&server).await;
+    let other = open(&shop.url).await.unwrap();
+    let committed = shop.prepared(SELL).await;
+    retry_until_ok(async || other.commit(&committed).await).await;
+    let aborted = shop.prepared(SELL).await;
+    retry_until_ok(async || other.abort(&aborted).await).await;
+
+    let counters = "SHOW GLOBAL STATUS WHERE Variable_name IN ('Com_xa_commit', 'Com_xa_rollback')";
+    let counts: Vec<(String, String)> = sqlx::query_as(counters).fetch_all(&mut shop.admin).await.unwrap();
+    assert_eq!(
+        Vec::from_iter(counts.iter().map(|(_, count)| count.as_str())),
+        ["1", "1"]
+    );
+    assert_eq!(shop.bolts().await, 2);
+}
+
 /// E1: on MariaDB, a prepared branch is bound to its connection while that is open, so another process must
 /// kill the connection before it can finish the branch. If the connection was already killed externally, any
 /// process can finish the branch.
