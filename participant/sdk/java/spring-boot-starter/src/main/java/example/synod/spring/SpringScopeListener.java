@@ -31,7 +31,9 @@ record SpringScopeListener(Supplier<ObservationRegistry> registry) implements Sc
             current.close();
             if (gtid != null) observation.highCardinalityKeyValue("gtid", gtid);
             if (error != null) observation.error(error);
-            observation.lowCardinalityKeyValue("outcome", labelOf(outcome, error)).stop();
+            observation
+                    .lowCardinalityKeyValue("outcome", labelOf(outcome, error))
+                    .stop();
         };
     }
 
