@@ -273,23 +273,15 @@ impl MySqlInner {
 
     /// Finishes a branch prepared by another connection. Returns whether the server listed the branch.
     async fn finish_listed(&self, branch: BranchId, command: &str) -> Result<bool, ResourceError> {
+        if !self.flavor.detaches_on_prepare() && !self.detach(branch).await? {
+            return Ok(false);
+        }
+        // The listing also checks that the connection which finishes the branch leads to the primary.
         let mut connection = self.sql_store.connections.acquire_reserved().await?;
-        let Some((name, prepared_by)) = self.find_listed(&mut connection, branch).await? else {
+        let Some((name, _)) = self.find_listed(&mut connection, branch).await? else {
             connection.recycle();
             return Ok(false);
         };
-        if !self.flavor.detaches_on_prepare() {
-            let is_open = with_timeout(connection.run_script(is_open_sql(prepared_by))).await?;
-            if is_open.value() != Some(&SqlValue::Integer(0)) {
-                self.kill_holder(&mut connection, branch, prepared_by).await?;
-                connection.recycle();
-                return Err(ResourceError::Busy { branch });
-            }
-            // The branches of a failed process wait concurrently, and there are few connections.
-            connection.recycle();
-            tokio::time::sleep(DETACH_DELAY).await;
-            connection = self.sql_store.connections.acquire_reserved().await?;
-        }
         match self.finish_on(&mut connection, &name, command).await {
             Ok(()) => {
                 connection.recycle();
@@ -305,6 +297,26 @@ impl MySqlInner {
                 Err(error.into())
             }
         }
+    }
+
+    /// Separates a branch on MariaDB from the connection that prepared it. Returns whether the server listed the branch, or
+    /// [`ResourceError::Busy`] while that connection is still open.
+    async fn detach(&self, branch: BranchId) -> Result<bool, ResourceError> {
+        let mut connection = self.sql_store.connections.acquire_reserved().await?;
+        let Some((_, prepared_by)) = self.find_listed(&mut connection, branch).await? else {
+            connection.recycle();
+            return Ok(false);
+        };
+        let is_open = with_timeout(connection.run_script(is_open_sql(prepared_by))).await?;
+        if is_open.value() != Some(&SqlValue::Integer(0)) {
+            self.kill_holder(&mut connection, branch, prepared_by).await?;
+            connection.recycle();
+            return Err(ResourceError::Busy { branch });
+        }
+        // The branches of a failed process wait concurrently, and there are few connections.
+        connection.recycle();
+        tokio::time::sleep(DETACH_DELAY).await;
+        Ok(true)
     }
 
     /// Returns the name of a prepared branch, and the id of the connection that prepared it.
