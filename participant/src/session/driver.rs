@@ -640,8 +640,8 @@ impl SessionDriver {
 
     /// Logs the branches that remain, flushes the queued requests and closes the stream.
     async fn end(&mut self) {
-        let unfinished = self.shared.core().unfinished(self.shared.clocks.now().wall);
-        for UnfinishedBranch { branch, resource, .. } in unfinished {
+        let left_prepared = self.shared.core().left_prepared(self.shared.clocks.now().wall);
+        for UnfinishedBranch { branch, resource, .. } in left_prepared {
             let database = self.shared.database(resource);
             tracing::warn!(%branch, %database, "shutting down with a prepared branch; its rows stay locked until \
                  another instance or `synod database recover` finishes it");

@@ -2,8 +2,9 @@
 //! the last one of its service. So the driver rejects new work, and closes the session once it is drained or a time
 //! limit has passed. Draining decides no outcome (T8).
 
-use super::{PendingRequest, Session, SessionEffect, TrackedBranch};
+use super::{PendingRequest, Session, SessionEffect, TrackedBranch, UnfinishedBranch};
 use alloc::vec::Vec;
+use synod_proto::ids::UnixMillis;
 use synod_proto::time::Now;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -33,6 +34,17 @@ impl Session {
         let is_deciding = self.requests.values().any(PendingRequest::is_decision);
         (!is_deciding || self.outage().is_some())
             && !self.branches.values().any(TrackedBranch::delays_shutdown)
+    }
+
+    /// Returns the prepared branches that a shutdown has waited for in vain. Another process's undecided branch is not among them:
+    /// it is known only from a listing, and that process has probably finished it since.
+    #[must_use]
+    pub fn left_prepared(&self, wall: UnixMillis) -> Vec<UnfinishedBranch> {
+        self.branches
+            .iter()
+            .filter(|(_, entry)| entry.delays_shutdown())
+            .filter_map(|(branch, entry)| entry.unfinished(*branch, wall))
+            .collect()
     }
 
     pub(super) fn on_drain(&mut self, now: Now, effects: &mut Vec<SessionEffect>) {

@@ -1016,7 +1016,7 @@ fn t8_shutdown_waits_until_its_own_branches_are_finished() {
 }
 
 #[test]
-fn b20_shutdown_does_not_wait_for_foreign_or_missing_branches() {
+fn b20_shutdown_neither_waits_for_nor_reports_foreign_or_missing_branches() {
     let mut session = serving();
     let foreign = InDoubtBranch {
         context: context(2),
@@ -1031,4 +1031,9 @@ fn b20_shutdown_does_not_wait_for_foreign_or_missing_branches() {
         (session.is_drained(), session.queue_sizes().branch_count),
         (true, 2)
     );
+    assert_eq!(session.left_prepared(at(2).wall), vec![]);
+
+    session.step(at(3), prepared(3));
+    let left = session.left_prepared(at(3).wall);
+    assert_eq!(Vec::from_iter(left.iter().map(|one| one.branch)), [branch(3)]);
 }
