@@ -14,6 +14,7 @@ import java.util.Arrays;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.atomic.AtomicReference;
 import org.aopalliance.intercept.MethodInterceptor;
 import org.aopalliance.intercept.MethodInvocation;
 import org.springframework.aop.ProxyMethodInvocation;
@@ -106,20 +107,15 @@ final class GlobalTransactionInterceptor implements MethodInterceptor {
             throws Throwable {
         TransactionOptions options = options(method, invocation.getArguments(), attribute);
         String name = ClassUtils.getQualifiedMethodName(method, type);
+        var transaction = new AtomicReference<Transaction>();
         try {
             Committed<Object> result = synod.obtain().transaction(options, () -> {
+                transaction.set(Transaction.current().orElseThrow());
                 var outermost = new LocalTransactions.Outermost(name);
                 Object value = outermost.run(((ProxyMethodInvocation) invocation).invocableClone()::proceed);
                 if (outermost.hasRolledBack) throw new RequestedRollback(value);
                 return value;
             });
-            if (!result.visible()) {
-                LOG.log(
-                        Level.WARNING,
-                        "{0} has committed {1}, but its writes may not be readable yet",
-                        name,
-                        result.gtid());
-            }
             return result.value();
         } catch (RuntimeException error) {
             if (error instanceof RequestedRollback rollback) return rollback.value;
@@ -133,7 +129,21 @@ final class GlobalTransactionInterceptor implements MethodInterceptor {
                 throw own;
             }
             throw error;
+        } finally {
+            // A method can also commit and then throw, with noRollbackFor or a failing hook.
+            warnUnlessVisible(name, transaction.get());
         }
+    }
+
+    /** The transaction is null if it could not begin. */
+    private static void warnUnlessVisible(String name, Transaction transaction) {
+        if (transaction == null || transaction.outcome() != Transaction.Outcome.COMMITTED) return;
+        if (transaction.visible()) return;
+        LOG.log(
+                Level.WARNING,
+                "{0} has committed {1}, but its writes may not be readable yet",
+                name,
+                transaction.gtid());
     }
 
     private TransactionOptions options(Method method, Object[] arguments, TransactionAttribute attribute) {
