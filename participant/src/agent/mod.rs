@@ -123,6 +123,12 @@ impl Agent {
         }
     }
 
+    /// Sets how long the reply to a commit waits until its writes are visible. See
+    /// [`TransactionOptions::visibility_timeout`](crate::TransactionOptions::visibility_timeout).
+    pub fn set_visibility_timeout(&mut self, timeout: Duration) {
+        self.service.transaction_options = self.service.transaction_options.visibility_timeout(timeout);
+    }
+
     /// Opens a database, recovers its branches, and relays its outbox.
     ///
     /// # Errors

@@ -22,6 +22,7 @@ use crate::outbox::store::Queue;
 use crate::outbox::{Consumer, check_name};
 use crate::session::Participant;
 use crate::steps::external::step_queue;
+use crate::transaction::TransactionOptions;
 
 /// The time for which the locks of a killed agent remain held.
 const LEASE_TTL: Duration = Duration::from_secs(5);
@@ -39,6 +40,8 @@ pub(super) struct Service {
     pub(super) name: String,
     pub(super) participant: Option<Participant>,
     pub(super) databases: BTreeMap<String, Arc<dyn Database>>,
+    /// The options of every transaction, except for its deadline.
+    pub(super) transaction_options: TransactionOptions,
     pub(super) shutdown: CancellationToken,
     /// Cancelled when a shutdown waits no longer for open scopes.
     pub(super) drain_ended: CancellationToken,
@@ -71,6 +74,7 @@ impl Service {
             name: name.to_owned(),
             participant,
             databases: BTreeMap::new(),
+            transaction_options: TransactionOptions::default(),
             shutdown,
             drain_ended: CancellationToken::new(),
             scope_count: Gauge::default(),

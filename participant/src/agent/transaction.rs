@@ -22,7 +22,7 @@ use crate::steps::external::{FinishTry, TryRequest};
 use crate::steps::{Phase, StepId};
 use crate::trace::headers::{TRACEPARENT, TRACESTATE, read_from_request};
 use crate::trace::spans;
-use crate::transaction::{Error, Transaction, TransactionHandle, TransactionOptions};
+use crate::transaction::{Error, Transaction, TransactionHandle};
 
 /// How long the reply to a failed `end` waits for the rollbacks, so that the next attempt finds the rows free.
 const ROLLBACK_WAIT: Duration = Duration::from_secs(1);
@@ -63,7 +63,7 @@ pub(super) async fn initiate(
         Ok((participant, retry::attempt_deadline(&begin)?))
     });
     let (participant, options) = match admitted {
-        Ok((participant, deadline)) => (participant, TransactionOptions::default().deadline(deadline)),
+        Ok((participant, deadline)) => (participant, service.transaction_options.deadline(deadline)),
         Err(failure) => return client.send(Err(failure)).await,
     };
     let earlier = (

@@ -12,6 +12,9 @@ use tokio::process::Command;
 
 use crate::sql::Sql;
 
+/// A guide reads right after a commit, for which a busy machine can need more than the default of 1 s.
+const VISIBILITY_TIMEOUT: (&str, &str) = ("SYNOD_VISIBILITY_TIMEOUT_MS", "10000");
+
 /// Returns the language and the contents of each code block.
 fn blocks(readme: &str) -> impl Iterator<Item = (&str, &str)> {
     let fenced = readme.split("```").skip(1).step_by(2);
@@ -99,6 +102,7 @@ impl DevCluster {
     pub async fn start(directory: &Path) -> Self {
         let mut dev = command("synod");
         dev.args(["dev", "--postgres", "--ports=0,0,0", "--listen=127.0.0.1:0"]);
+        dev.envs([VISIBILITY_TIMEOUT]);
         let mut dev = ChildProcess::start("dev", dev, directory);
         let (mut exports, mut database_url, mut coordinators) = (String::new(), None, None);
         while coordinators.is_none() || !exports.contains("SYNOD_AGENT") {
@@ -213,6 +217,7 @@ impl Terminal<'_> {
             &[self.activate, &self.dev.exports, script].join("\n"),
         );
         command.env("SYNOD_BINARY", binary("synod"));
+        command.envs([VISIBILITY_TIMEOUT]);
         command
     }
 

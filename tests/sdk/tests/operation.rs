@@ -10,7 +10,8 @@ use serde_json::json;
 use synod_conformance::PrivateServer;
 use synod_processes::eventually;
 use synod_processes::process::{self, ChildProcess, command};
-use synod_sdk_tests::sql::Sql;
+use synod_processes::proxy::Proxy;
+use synod_sdk_tests::sql::{Sql, join_script};
 use synod_sdk_tests::wire::Wire;
 use synod_sdk_tests::{Engine, World};
 use tokio::net::TcpListener;
@@ -281,4 +282,44 @@ async fn agent_under_load_stays_within_eight_connections() {
         _ = join_all((0..40).map(client)) => {}
         () = watch => {}
     }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn t16_visibility_timeout_lets_a_commit_wait_for_a_slow_database() {
+    let mut world = World::without_apps(crate::adapter(Engine::Postgres)).await;
+    let url = world.login_url(0, "a");
+    let proxy = Proxy::to(&url).await;
+    world.agents[0].take().unwrap().kill().await;
+    let variables = [
+        ("SYNOD_DATABASES__A__URL", &*proxy.url),
+        ("SYNOD_VISIBILITY_TIMEOUT_MS", "60000"),
+    ];
+    world.start_agent_with(0, &variables).await;
+
+    let (mut wire, scripts) = eventually("a branch begins", async || {
+        let mut wire = Wire::connect(&world.socket(0)).await.unwrap();
+        wire.request(&json!({ "op": "begin" })).await.unwrap();
+        let scripts = wire
+            .request(&json!({ "op": "branch", "database": "a" }))
+            .await
+            .ok()?;
+        scripts["error"].is_null().then_some((wire, scripts))
+    })
+    .await;
+    let mut sql = Sql::connect(&url).await.unwrap();
+    let begin = join_script(&scripts, &scripts["begin"], false);
+    sql.run(&format!("BEGIN; {begin}; INSERT INTO ledger VALUES ('slow')"))
+        .await
+        .unwrap();
+    let receipt = sql
+        .run(&join_script(&scripts, &scripts["end"], true))
+        .await
+        .unwrap()
+        .pop();
+
+    proxy.delay_responses(Duration::from_millis(1200));
+    let end = json!({ "op": "end", "branches": { "a": { "receipt": receipt } } });
+    let reply = wire.request(&end).await.unwrap();
+    assert_eq!(reply["visible"], true, "{reply}");
 }

@@ -26,6 +26,7 @@ const SIMPLE_KEYS: &[&str] = &[
     "name",
     "role",
     "token",
+    "visibility_timeout_ms",
 ];
 const TABLE_KEYS: [&str; 4] = ["consumers", "databases", "sources", "subscriptions"];
 
@@ -42,6 +43,7 @@ pub(crate) struct AgentConfig {
     pub(crate) token: Option<String>,
     pub(crate) max_clients: Option<usize>,
     pub(crate) drain_timeout_ms: Option<u64>,
+    pub(crate) visibility_timeout_ms: Option<u64>,
     pub(crate) metrics_listen: Option<String>,
     pub(crate) tls_dir: Option<PathBuf>,
     pub(crate) log: Option<String>,

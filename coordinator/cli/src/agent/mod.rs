@@ -130,6 +130,9 @@ pub(crate) async fn serve(
         ));
     }
     let mut agent = Agent::new(config.name()?, participant.clone(), shutdown.clone());
+    if let Some(timeout_ms) = config.visibility_timeout_ms {
+        agent.set_visibility_timeout(Duration::from_millis(timeout_ms));
+    }
     let opening = open(&mut agent, &config, participant.as_ref());
     if shutdown.run_until_cancelled(opening).await.transpose()?.is_some() {
         _ = registry.set(agent.metrics());

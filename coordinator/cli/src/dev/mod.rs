@@ -232,6 +232,7 @@ async fn run_agent(
     let mut config = AgentConfig {
         name: Some(std::env::var("SYNOD_NAME").unwrap_or_else(|_| "app".to_owned())),
         endpoints,
+        visibility_timeout_ms: visibility_timeout_ms()?,
         ..AgentConfig::default()
     };
     for database in settings.databases {
@@ -278,6 +279,17 @@ async fn run_agent(
         stop,
     )
     .await
+}
+
+/// Reads the agent's variable, with which tests on a busy machine can rely on reading their writes.
+fn visibility_timeout_ms() -> Result<Option<u64>, CliError> {
+    let Ok(value) = std::env::var("SYNOD_VISIBILITY_TIMEOUT_MS") else {
+        return Ok(None);
+    };
+    value.parse().map(Some).map_err(|_| {
+        let message = format!("SYNOD_VISIBILITY_TIMEOUT_MS is `{value}`; set it to a number of milliseconds");
+        CliError::new(ExitKind::Configuration, message)
+    })
 }
 
 /// Returns 128 random bits in hexadecimal.

@@ -33,6 +33,10 @@ var (
 
 func TestMain(m *testing.M) {
 	gin.SetMode(gin.TestMode)
+	// The tests read right after a commit, for which a busy machine can need more than the default of 1 s.
+	if err := os.Setenv("SYNOD_VISIBILITY_TIMEOUT_MS", "10000"); err != nil {
+		log.Fatal(err)
+	}
 	// The core module's tests share their `synod dev`.
 	endpoints := os.Getenv("SYNOD_TEST_ENDPOINTS")
 	servers := map[synod.Engine]string{synod.Postgres: os.Getenv("DATABASE_URL"), synod.MySQL: os.Getenv("MYSQL_URL")}

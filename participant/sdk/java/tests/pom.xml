@@ -112,7 +112,16 @@
         <artifactId>maven-compiler-plugin</artifactId><version>3.16.0</version>
         <configuration><fork>${tests.fork}</fork><executable>${tests.javac}</executable></configuration>
       </plugin>
-      <plugin><artifactId>maven-surefire-plugin</artifactId><version>3.6.1</version></plugin>
+      <plugin>
+        <artifactId>maven-surefire-plugin</artifactId>
+        <version>3.6.1</version>
+        <configuration>
+          <environmentVariables>
+            <!-- The tests read right after a commit, for which a busy machine can need more than the default of 1 s. -->
+            <SYNOD_VISIBILITY_TIMEOUT_MS>10000</SYNOD_VISIBILITY_TIMEOUT_MS>
+          </environmentVariables>
+        </configuration>
+      </plugin>
     </plugins>
   </build>
 </project>

@@ -30,6 +30,8 @@ def pytest_configure():
     os.environ["SYNOD_BINARY"] = os.path.abspath(binary)
     # The tests must never reach the contributor's own database.
     os.environ.pop("DATABASE_URL", None)
+    # The tests read right after a commit, for which a busy machine can need more than the default of 1 s.
+    os.environ["SYNOD_VISIBILITY_TIMEOUT_MS"] = "10000"
     # Finds `synod-workers` and `uvicorn` in a virtual environment that has not been activated.
     os.environ["PATH"] = sysconfig.get_path("scripts") + os.pathsep + os.environ["PATH"]
 

@@ -35,6 +35,9 @@ async function createMysqlDatabase(serverUrl: string): Promise<string> {
   return Object.assign(new URL(serverUrl), { pathname: name }).href;
 }
 
+// The tests read right after a commit, for which a busy machine can need more than the default of 1 s.
+process.env.SYNOD_VISIBILITY_TIMEOUT_MS = '10000';
+
 try {
   // Some tests run it in another directory.
   if (process.env.SYNOD_BINARY?.includes('/')) process.env.SYNOD_BINARY = resolve(process.env.SYNOD_BINARY);
