@@ -104,7 +104,7 @@ pub(super) fn invalid(text: impl std::fmt::Display) -> CliError {
 
 impl AgentConfig {
     /// Reads the file, if there is one, and applies the variables.
-    pub(super) fn read(
+    pub(crate) fn read(
         file: Option<&Path>,
         variables: impl Iterator<Item = (String, String)>,
     ) -> Result<Self, CliError> {

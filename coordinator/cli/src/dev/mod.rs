@@ -281,15 +281,12 @@ async fn run_agent(
     .await
 }
 
-/// Reads the agent's variable, with which tests on a busy machine can rely on reading their writes.
+/// Reads the agent's variable, with which tests on a busy machine can rely on reading their writes. Its other variables
+/// are meant for a real agent.
 fn visibility_timeout_ms() -> Result<Option<u64>, CliError> {
-    let Ok(value) = std::env::var("SYNOD_VISIBILITY_TIMEOUT_MS") else {
-        return Ok(None);
-    };
-    value.parse().map(Some).map_err(|_| {
-        let message = format!("SYNOD_VISIBILITY_TIMEOUT_MS is `{value}`; set it to a number of milliseconds");
-        CliError::new(ExitKind::Configuration, message)
-    })
+    let name = "SYNOD_VISIBILITY_TIMEOUT_MS";
+    let variable = std::env::var(name).ok().map(|value| (name.to_owned(), value));
+    Ok(AgentConfig::read(None, variable.into_iter())?.visibility_timeout_ms)
 }
 
 /// Returns 128 random bits in hexadecimal.
