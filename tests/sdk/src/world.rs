@@ -198,14 +198,18 @@ impl World {
 
     /// Restarts the first agent, with a proxy between it and its database `a`.
     pub async fn proxy_first_agent(&mut self) -> Proxy {
+        self.proxy_first_agent_with(&[]).await
+    }
+
+    pub async fn proxy_first_agent_with(&mut self, variables: &[(&str, &str)]) -> Proxy {
         let proxy = Proxy::to(&self.login_url(0, "a")).await;
         let url = match self.adapter.engine {
             Engine::Postgres => proxy.url.clone(),
             _ => format!("{}?ssl-mode=disabled", proxy.url),
         };
         self.agents[0].take().unwrap().kill().await;
-        self.start_agent_with(0, &[("SYNOD_DATABASES__A__URL", &url)])
-            .await;
+        let variables = [&[("SYNOD_DATABASES__A__URL", &*url)], variables].concat();
+        self.start_agent_with(0, &variables).await;
         proxy
     }
 

@@ -10,7 +10,6 @@ use serde_json::json;
 use synod_conformance::PrivateServer;
 use synod_processes::eventually;
 use synod_processes::process::{self, ChildProcess, command};
-use synod_processes::proxy::Proxy;
 use synod_sdk_tests::sql::{Sql, join_script};
 use synod_sdk_tests::wire::Wire;
 use synod_sdk_tests::{Engine, World};
@@ -288,14 +287,8 @@ async fn agent_under_load_stays_within_eight_connections() {
 #[ignore = "needs PostgreSQL"]
 async fn t16_visibility_timeout_lets_a_commit_wait_for_a_slow_database() {
     let mut world = World::without_apps(crate::adapter(Engine::Postgres)).await;
-    let url = world.login_url(0, "a");
-    let proxy = Proxy::to(&url).await;
-    world.agents[0].take().unwrap().kill().await;
-    let variables = [
-        ("SYNOD_DATABASES__A__URL", &*proxy.url),
-        ("SYNOD_VISIBILITY_TIMEOUT_MS", "60000"),
-    ];
-    world.start_agent_with(0, &variables).await;
+    let variables = [("SYNOD_VISIBILITY_TIMEOUT_MS", "60000")];
+    let proxy = world.proxy_first_agent_with(&variables).await;
 
     let (mut wire, scripts) = eventually("a branch begins", async || {
         let mut wire = Wire::connect(&world.socket(0)).await.unwrap();
@@ -307,7 +300,7 @@ async fn t16_visibility_timeout_lets_a_commit_wait_for_a_slow_database() {
         scripts["error"].is_null().then_some((wire, scripts))
     })
     .await;
-    let mut sql = Sql::connect(&url).await.unwrap();
+    let mut sql = Sql::connect(&world.login_url(0, "a")).await.unwrap();
     let begin = join_script(&scripts, &scripts["begin"], false);
     sql.run(&format!("BEGIN; {begin}; INSERT INTO ledger VALUES ('slow')"))
         .await
