@@ -8,7 +8,7 @@ import urllib.request
 import httpx
 import synod
 import synod.httpx
-from common import PEER, POOL_SIZE, URLS, Undo, failure, insert, options, reset, sqlalchemy_url
+from common import JOINING_ROUTES, PEER, POOL_SIZE, URLS, Undo, failure, insert, options, reset, sqlalchemy_url
 from fastapi import FastAPI, Request, Response
 from stack import LIBRARY
 from synod.fastapi import SynodMiddleware, SynodRoute
@@ -105,17 +105,17 @@ async def consume(message):
     await work(message.json(), attempt=message.attempt)
 
 
-async def work(ops, attempt=0, hooks=None):
+async def work(ops, attempt=0):
     for op in ops:
         try:
-            await perform(op, attempt, hooks)
+            await perform(op, attempt)
         except Exception:
             if not op.get("ignore"):
                 raise
     return next((op["status"] for op in ops if "status" in op), 200)
 
 
-async def perform(op, attempt, hooks):
+async def perform(op, attempt):
     match op:
         case {"sql": sql, "on": "pool"}:
             await execute_on_pool(sql, op["database"])
@@ -125,8 +125,14 @@ async def perform(op, attempt, hooks):
         case {"publish": ops, "on": "pool"}:
             async with borrow(op["database"]) as conn:
                 await publish(conn, "events", ops, key=op["key"])
+        case {"independent": key}:
+            await synod.AsyncTransaction.current().independent_by(key)
+        case {"rollback_only": _}:
+            synod.AsyncTransaction.current().set_rollback_only()
+        case {"hook": name} if LIBRARY == "psycopg":
+            synod.AsyncTransaction.current().after_commit(lambda: run_hook(name))
         case {"database": name}:
-            await perform_enlisted(await enlist(name), op, hooks)
+            await perform_enlisted(await enlist(name), op)
         case {"keep": name}:
             kept.update(handle=await enlist(name), context=contextvars.copy_context())
         case {"local": sql, "end": end}:
@@ -149,7 +155,7 @@ async def perform(op, attempt, hooks):
             raise RuntimeError("the work failed")
 
 
-async def perform_enlisted(handle, op, hooks):
+async def perform_enlisted(handle, op):
     match op:
         case {"sql": sql}:
             await handle.execute(text(sql))
@@ -161,8 +167,6 @@ async def perform_enlisted(handle, op, hooks):
             await getattr(handle, action)()
         case {"publish": ops, "key": key}:
             await publish(handle, "events", ops, key=key)
-        case {"hook": name} if LIBRARY == "psycopg":
-            hooks.append(name)
         case {"hook": name}:
             event.listen(handle.sync_session, "after_commit", lambda _: await_only(run_hook(name)))
 
@@ -222,19 +226,13 @@ async def initiate(body):
 
 
 async def run_transaction(body, attempts):
-    hooks = []
-
     @client.transactional(**options(body))
     async def attempt():
         attempts.append(synod.AsyncTransaction.current())
-        hooks.clear()
-        await work(body["ops"], hooks=hooks)
+        await work(body["ops"])
 
     await attempt()
     txn = attempts[-1]
-    # psycopg has no hooks of its own.
-    for name in hooks:
-        await run_hook(name)
     return {"visible": txn.visible, "gtid": txn.gtid}
 
 
@@ -287,14 +285,16 @@ app.router.route_class = SynodRoute
 app.add_middleware(SynodMiddleware)
 
 
-@app.post("/join")
-@client.join
 async def join(body: dict, request: Request) -> Response:
     assert "synod-context-bin" not in request.headers
     status = await work(body["ops"])
     if status == 0:
         raise RuntimeError("a FastAPI view cannot return without a response")
     return Response(status_code=status)
+
+
+for path, join_options in JOINING_ROUTES.items():
+    app.post(path)(client.join(**join_options)(join))
 
 
 @app.post("/{route:path}")

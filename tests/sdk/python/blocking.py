@@ -13,7 +13,20 @@ import requests
 import synod
 import synod.httpx
 import synod.requests
-from common import MULTI_STATEMENTS, PEER, POOL_SIZE, URLS, Entry, Undo, failure, insert, options, reset, sqlalchemy_url
+from common import (
+    JOINING_ROUTES,
+    MULTI_STATEMENTS,
+    PEER,
+    POOL_SIZE,
+    URLS,
+    Entry,
+    Undo,
+    failure,
+    insert,
+    options,
+    reset,
+    sqlalchemy_url,
+)
 from stack import DRIVER, HTTP_CLIENT, LIBRARY, USES_REST_FRAMEWORK
 
 client = synod.Client()
@@ -54,7 +67,10 @@ if LIBRARY == "psycopg":
     def save(handle, id):
         handle.execute("INSERT INTO ledger VALUES (%s)", [id])
 
-    publish, on_commit = synod.psycopg.publish, None
+    def on_commit(name, hook):
+        synod.Transaction.current().after_commit(hook)
+
+    publish = synod.psycopg.publish
 
 elif LIBRARY == "django":
     from urllib.parse import urlsplit
@@ -125,8 +141,8 @@ elif LIBRARY == "django":
     def publish(handle, *args, **kwargs):
         synod.django.publish(*args, using=handle.using, **kwargs)
 
-    def on_commit(handle, hook):
-        transaction.on_commit(hook, handle.using)
+    def on_commit(name, hook):
+        transaction.on_commit(hook, aliases[name])
 
 else:
     import synod.sqlalchemy
@@ -171,8 +187,8 @@ else:
     def save(handle, id):
         handle.add(Entry(id=id))
 
-    def on_commit(handle, hook):
-        event.listen(handle, "after_commit", lambda _: hook())
+    def on_commit(name, hook):
+        event.listen(enlist(name), "after_commit", lambda _: hook())
 
     publish = synod.sqlalchemy.publish
 
@@ -207,17 +223,17 @@ def consume(message):
         work(message.json(), attempt=message.attempt)
 
 
-def work(ops, attempt=0, hooks=None):
+def work(ops, attempt=0):
     for op in ops:
         try:
-            perform(op, attempt, hooks)
+            perform(op, attempt)
         except Exception:
             if not op.get("ignore"):
                 raise
     return next((op["status"] for op in ops if "status" in op), 200)
 
 
-def perform(op, attempt, hooks):
+def perform(op, attempt):
     match op:
         case {"sql": sql, "on": "pool"}:
             execute_on_pool(sql, op["database"])
@@ -227,8 +243,14 @@ def perform(op, attempt, hooks):
         case {"publish": ops, "on": "pool"}:
             with borrow(op["database"]) as conn:
                 publish(conn, "events", ops, key=op["key"])
+        case {"independent": key}:
+            synod.Transaction.current().independent_by(key)
+        case {"rollback_only": _}:
+            synod.Transaction.current().set_rollback_only()
+        case {"hook": name}:
+            on_commit(op["database"], lambda: run_hook(name))
         case {"database": name}:
-            perform_enlisted(enlist(name), op, hooks)
+            perform_enlisted(enlist(name), op)
         case {"keep": name}:
             kept.update(handle=enlist(name), context=contextvars.copy_context())
         case {"local": sql, "end": end}:
@@ -252,7 +274,7 @@ def perform(op, attempt, hooks):
             raise RuntimeError("the work failed")
 
 
-def perform_enlisted(handle, op, hooks):
+def perform_enlisted(handle, op):
     match op:
         case {"sql": sql}:
             execute(handle, sql)
@@ -262,10 +284,6 @@ def perform_enlisted(handle, op, hooks):
             getattr(handle, action)()
         case {"publish": ops, "key": key}:
             publish(handle, "events", ops, key=key)
-        case {"hook": name} if on_commit:
-            on_commit(handle, lambda: run_hook(name))
-        case {"hook": name}:
-            hooks.append(name)
 
 
 def execute_on_pool(sql, name="a"):
@@ -328,20 +346,14 @@ def interrupt(thread_id):
 
 
 def run_transaction(body, attempts):
-    hooks = []
-
     @client.transactional(**options(body))
     def attempt():
         attempts.append(synod.Transaction.current())
-        hooks.clear()
         with work_limit:
-            work(body["ops"], hooks=hooks)
+            work(body["ops"])
 
     attempt()
     txn = attempts[-1]
-    # psycopg has no hooks of its own.
-    for name in hooks:
-        run_hook(name)
     return {"visible": txn.visible, "gtid": txn.gtid}
 
 
@@ -400,12 +412,15 @@ if LIBRARY == "django":
     else:
         from django.views import View
 
-    class Join(View):
-        @client.join
-        def post(self, request):
-            assert "synod-context-bin" not in request.headers
-            status = work(json.loads(request.body)["ops"])
-            return HttpResponse(status=status) if status else None
+    def joining_view(join_options):
+        class Join(View):
+            @client.join(**join_options)
+            def post(self, request):
+                assert "synod-context-bin" not in request.headers
+                status = work(json.loads(request.body)["ops"])
+                return HttpResponse(status=status) if status else None
+
+        return Join.as_view()
 
     # This view opens its own scopes, to report their outcomes.
     @transaction.non_atomic_requests("default")
@@ -413,7 +428,8 @@ if LIBRARY == "django":
     def other(request, route):
         return JsonResponse(respond(route, json.loads(request.body)))
 
-    urlpatterns = [path("join", Join.as_view()), path("<path:route>", other)]
+    urlpatterns = [path(route[1:], joining_view(join_options)) for route, join_options in JOINING_ROUTES.items()]
+    urlpatterns.append(path("<path:route>", other))
     app = get_wsgi_application()
 else:
     import synod.flask
@@ -422,14 +438,14 @@ else:
     if LIBRARY == "flask-sqlalchemy":
         app.wsgi_app = synod.flask.SynodMiddleware(app)
     else:
-        app.wsgi_app = synod.wsgi.SynodMiddleware(app.wsgi_app, joins=["POST /join"])
+        app.wsgi_app = synod.wsgi.SynodMiddleware(app.wsgi_app, joins=[f"POST {route}" for route in JOINING_ROUTES])
 
-    @app.post("/join")
-    @client.join
     def join():
         status = work(request.json["ops"])
         return ("", status) if status else None
 
+    for route, join_options in JOINING_ROUTES.items():
+        app.add_url_rule(route, route, client.join(**join_options)(join), methods=["POST"])
     app.add_url_rule("/<path:route>", "other", lambda route: respond(route, request.json), methods=["POST"])
 
 # The worker inherits this connection to the agent, and must not use it.

@@ -15,6 +15,14 @@ URLS = {"a": os.environ["DATABASE_A"], "b": os.environ["DATABASE_B"]}
 POOL_SIZE = 3
 MULTI_STATEMENTS = "MULTI_STATEMENTS" in os.environ
 
+# The options of `join`, by path.
+JOINING_ROUTES = {
+    "/join": {},
+    "/optional/join": {"mode": "optional"},
+    "/read/join": {"mode": "read_only"},
+    "/stale/join": {"mode": "read_only", "stale_reads": True},
+}
+
 
 class Base(DeclarativeBase):
     pass
@@ -35,11 +43,9 @@ def sqlalchemy_url(database: str) -> URL:
 
 
 def options(body: dict[str, Any]) -> dict[str, Any]:
-    chosen = {}
+    chosen = {name: body[name] for name in ("max_attempts", "skip_visibility_wait") if name in body}
     if "deadline_ms" in body:
         chosen["deadline"] = body["deadline_ms"] / 1000
-    if "max_attempts" in body:
-        chosen["max_attempts"] = body["max_attempts"]
     return chosen
 
 
@@ -56,7 +62,12 @@ def failure(error: BaseException, attempts: Sequence[Any] = ()) -> dict[str, obj
     details = {"message": repr(error), "status": getattr(error, "status", 500)}
     if attempts and (txn := attempts[0]).outcome != "aborted":
         return details | {"outcome": txn.outcome, "gtid": txn.gtid, "visible": txn.visible}
-    outcomes = {synod.InDoubtError: "in_doubt", synod.RetryableError: "retry", synod.DeadlineExceededError: "deadline"}
+    outcomes = {
+        synod.InDoubtError: "in_doubt",
+        synod.RetryableError: "retry",
+        synod.DeadlineExceededError: "deadline",
+        synod.OverlapError: "overlap",
+    }
     outcome = next((name for kind, name in outcomes.items() if isinstance(error, kind)), "aborted")
     if isinstance(error, synod.BarrierError):
         outcome = error.reason

@@ -6,6 +6,7 @@ import socketserver
 import subprocess
 import threading
 import time
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import httpx
@@ -30,6 +31,8 @@ RAW_TRANSACTIONS = [["BEGIN", DEBIT], ["ROLLBACK AND CHAIN", DEBIT, "COMMIT"]]
 FAILING = "SELECT * FROM no_such_table"
 
 WITHHOLD = object()
+
+GUIDE = (Path(__file__).parents[1] / "README.md").read_text()
 
 
 class Base(DeclarativeBase):
@@ -139,6 +142,11 @@ def call_unavailable_service():
     """Make the current transaction abort with a retryable error, after its branches have been prepared."""
     with synod.Transaction.current().call("POST", "http://unavailable/") as call:
         call.complete(503, {})
+
+
+def wsgi_client(app):
+    """Return a client that calls a WSGI application in the caller's own thread."""
+    return httpx.Client(base_url="http://accounts", transport=synod.httpx.Transport(httpx.WSGITransport(app)))
 
 
 @contextlib.contextmanager

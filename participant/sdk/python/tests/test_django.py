@@ -9,7 +9,7 @@ import pymysql
 import pytest
 from django.conf import settings
 from django.core.asgi import get_asgi_application
-from django.db import IntegrityError, ProgrammingError, connection, models, transaction
+from django.db import IntegrityError, ProgrammingError, connection, connections, models, transaction
 from django.http import HttpResponse
 from django.test import override_settings
 from django.urls import include, path
@@ -30,6 +30,7 @@ from support import (
 )
 
 import synod.django
+from synod.integration import wait_for_hooks
 
 urlpatterns = []
 
@@ -41,7 +42,7 @@ def wallets(synod_database_url):
         pymysql.install_as_MySQLdb()
     database = django_database(synod_database_url) | {"OPTIONS": {} if IS_MYSQL else {"pool": {"min_size": 3}}}
     settings.configure(
-        DATABASES={"default": database},
+        DATABASES={"default": database, "audit": django_database(synod_database_url)},
         ROOT_URLCONF=__name__,
         ALLOWED_HOSTS=["*"],
         REST_FRAMEWORK={"DEFAULT_AUTHENTICATION_CLASSES": [], "UNAUTHENTICATED_USER": None},
@@ -50,6 +51,7 @@ def wallets(synod_database_url):
     )
     django.setup()
     synod.django.register()
+    synod.django.declare_local("audit")
 
     class Wallet(models.Model):
         balance = models.IntegerField()
@@ -481,7 +483,8 @@ def test_exception_that_rest_framework_handles_aborts(client, balances, monkeypa
     with serve(get_asgi_application()) as http:
         assert http.post("/transactional").status_code == status
         with pytest.raises(synod.AbortedError), client.transaction():
-            assert http.post("/join").status_code == (500 if status == 200 else status)
+            response = http.post("/join")
+        assert response.status_code == status
     assert balances() == [100]
 
 
@@ -526,3 +529,79 @@ def test_unhandled_error_gets_its_status(client):
     urlpatterns.append(path("", view))
     with serve(get_asgi_application()) as http:
         assert http.post("/").json()["status"] == 503
+
+
+def test_scope_cannot_open_in_atomic_even_without_a_statement(client):
+    with transaction.atomic(), pytest.raises(synod.UsageError, match="inside `atomic`"), client.transaction():
+        raise Abort
+
+
+def test_each_alias_is_registered_or_local(client, wallets, balances, monkeypatch):
+    with pytest.raises(Abort), contextlib.closing(connections["audit"]), client.transaction():
+        wallets.using("audit").create(balance=5)
+        raise Abort
+    assert balances() == [100, 5]
+    monkeypatch.setitem(connections.settings, "forgotten", connection.settings_dict)
+    for start in (get_asgi_application, client.transactional(conflict)):
+        with pytest.raises(synod.UsageError, match=r"declare_local\('forgotten'\)"):
+            start()
+
+
+@pytest.mark.parametrize("has_statement", [False, True])
+def test_atomic_and_on_commit_begin_no_branch_before_a_statement(proxy, balances, has_statement):
+    ran = []
+    with synod.Client(proxy.address).transaction() as txn, transaction.atomic():
+        transaction.on_commit(lambda: ran.append("first"))
+        with pytest.raises(Abort), transaction.atomic():
+            transaction.on_commit(lambda: ran.append("undone"))
+            txn.independent_by("accounts")
+            if has_statement:
+                execute(DEBIT)
+            raise Abort
+        transaction.on_commit(lambda: ran.append("second"))
+        assert ran == []
+    assert (ran, bool(proxy.requests["end"]["branches"]), balances()) == (["first", "second"], has_statement, [100])
+
+
+@pytest.mark.parametrize("atomic_requests", [False, True])
+def test_view_runs_on_commit_or_refuses_with_set_rollback(client, wallets, balances, monkeypatch, atomic_requests):
+    monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", atomic_requests)
+    seen = []
+
+    @client.join(mode="optional")
+    def debit(request, result):
+        execute(DEBIT)
+        transaction.on_commit(lambda: seen.append(wallets.get().balance))
+        if result == "refused":
+            transaction.set_rollback(True)
+        if result == "broken":
+            with contextlib.suppress(IntegrityError):
+                wallets.create(id=1, balance=0)
+        return HttpResponse(result)
+
+    urlpatterns.append(path("<result>", debit))
+    with serve(get_asgi_application()) as http:
+        responses = [http.post(f"/{result}") for result in ("refused", "broken", "done")]
+        for result in ("refused", "broken"):
+            with pytest.raises(synod.AbortedError), client.transaction():
+                responses.append(http.post(f"/{result}"))
+        with client.transaction():
+            responses.append(http.post("/done"))
+            assert seen == [90]
+        wait_for_hooks()
+    assert [response.status_code for response in responses] == [200, 500, 200] * 2
+    assert (responses[3].text, seen, balances()) == ("refused", [90, 80], [80])
+
+
+def test_read_only_view_cannot_write(client, wallets, balances):
+    read_only = client.join(mode="read_only")
+    urlpatterns.append(path("read", read_only(lambda request: HttpResponse(wallets.get().balance))))
+    urlpatterns.append(path("write", read_only(lambda request: HttpResponse(wallets.update(balance=0)))))
+    with serve(get_asgi_application()) as http:
+        assert http.get("/read").text == "100"
+        with client.transaction() as txn:
+            rejected = http.get("/write")
+            txn.discard(rejected)
+            assert (rejected.status_code, http.get("/read").text) == (500, "100")
+            execute(DEBIT)
+    assert balances() == [90]

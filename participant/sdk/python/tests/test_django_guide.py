@@ -5,12 +5,9 @@ import re
 import socket
 import subprocess
 import sys
-from pathlib import Path
 
 import httpx
-from support import DJANGO_DRIVER, django_database, running
-
-GUIDE = (Path(__file__).parents[1] / "README.md").read_text()
+from support import DJANGO_DRIVER, GUIDE, django_database, running
 
 CONSUMER = """
 from stock.models import Purchase

@@ -2,10 +2,10 @@ import httpx
 import pytest
 from flask import Flask, Response
 from flask.views import MethodView
-from support import DEBIT
+from support import DEBIT, wsgi_client
 from werkzeug.exceptions import Conflict
 
-import synod.httpx
+import synod
 from synod.flask import SynodMiddleware
 from synod.psycopg import enlist
 
@@ -52,7 +52,7 @@ def test_only_the_marked_method_joins(app, client, pool, balances):
             return self.put()
 
     app.add_url_rule("/", view_func=Debit.as_view("debit"))
-    http = httpx.Client(base_url="http://accounts", transport=synod.httpx.Transport(httpx.WSGITransport(app)))
+    http = wsgi_client(app)
     with client.transaction() as txn:
         for rejected in (http.put("/"), http.post("/missing")):
             assert "does not join" in rejected.text

@@ -6,11 +6,12 @@ from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 from flask_sqlalchemy.track_modifications import models_committed
 from sqlalchemy import make_url
-from support import UNENLISTED, Abort
+from support import UNENLISTED, Abort, wsgi_client
 
 import synod
 from synod.flask import SynodMiddleware
 from synod.flask_sqlalchemy import register
+from synod.integration import wait_for_hooks
 from synod.sqlalchemy import publish
 
 db = SQLAlchemy()
@@ -64,14 +65,26 @@ def test_existing_view_and_its_signal_follow_the_outcome(app, client, balances):
     assert signalled == balances() == [90]
 
 
+def test_callees_signal_follows_the_commit_in_its_application_context(app, client, balances):
+    signalled = []
+    app.post("/")(client.join(lambda: str(debit().balance)))
+    with models_committed.connected_to(lambda *_, changes: signalled.append(db.get_or_404(Account, 1).balance)):
+        with client.transaction():
+            wsgi_client(app).post("/")
+            assert signalled == []
+        wait_for_hooks()
+    assert signalled == [90]
+
+
 def test_earlier_transaction_and_its_objects_are_rejected(app, client, balances):
     with app.app_context():
         earlier = db.session.get(Account, 1)
         with pytest.raises(synod.UsageError, match="before the scope"), client.transaction():
-            debit()
+            raise Abort
         db.session.commit()
         client.transactional(debit)()
         assert earlier.balance == 90
+        db.session.commit()
         with pytest.raises(synod.UsageError, match=UNENLISTED), client.transaction():
             earlier.balance = 0
     assert balances() == [90]

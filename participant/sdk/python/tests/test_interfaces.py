@@ -25,14 +25,15 @@ PRIVATE_INTERFACES = {
     "django.db.backends.base.base:BaseDatabaseWrapper": (
         "atomic_blocks autocommit close_if_health_check_failed close_if_unusable_or_obsolete closed_in_transaction "
         "commit_on_exit connect create_cursor ensure_connection execute_wrappers in_atomic_block needs_rollback "
-        "on_commit rollback_exc run_on_commit savepoint_ids temporary_connection validate_no_broken_transaction "
-        "wrap_database_errors"
+        "on_commit rollback_exc run_on_commit savepoint_ids set_rollback temporary_connection "
+        "validate_no_broken_transaction wrap_database_errors"
     ),
     "django.db.backends.postgresql.base:CursorDebugWrapper": "copy",
     "django.db.backends.utils:CursorWrapper": "__getattr__ execute",
     "django.db.models:Model": "_state",
     "django.db.models.deletion:Collector": "data delete using",
-    "django.db.transaction:Atomic": "get_connection",
+    "django.db.transaction:Atomic": "durable get_connection savepoint using",
+    "django.db.transaction:on_commit": "get_connection",
     "fastapi.routing": "fastapi_function_astack fastapi_inner_astack",
     "psycopg.connection": "wait",
     "psycopg.errors": "error_from_result",
@@ -73,7 +74,7 @@ def test_integration_uses_only_public_interfaces(path):
                 assert {alias.name for alias in node.names} <= set(PUBLIC_NAMES.get(module, ())), module
 
     known = {name for names in PRIVATE_INTERFACES.values() for name in names.split()}
-    own = private_attributes(path, of_self=True) | {"_synod_branch", "_wait"}
+    own = private_attributes(path, of_self=True) | {"_getframe", "_synod_branch", "_wait"}
     assert private_attributes(path, of_self=False) - own <= known
 
 

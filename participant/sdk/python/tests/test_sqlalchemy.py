@@ -70,6 +70,11 @@ def test_unflushed_change_in_another_session_fails_the_scope(client, engine, bal
             pass
 
 
+def test_scope_cannot_open_in_a_sessions_transaction(client, engine):
+    with sessionmaker(engine).begin(), pytest.raises(synod.UsageError, match="session's `begin`"), client.transaction():
+        raise Abort
+
+
 def test_tenant_never_gets_the_session_of_another(client, engine):
     def session_of(tenant):
         return enlist(sessionmaker(engine.execution_options(schema_translate_map={None: tenant})))

@@ -13,11 +13,14 @@ from urllib.parse import unquote, urlsplit
 from ._errors import RetryableError, UsageError, from_reply, in_doubt_from_reply
 from ._io import Endpoint, Runtime, Stream
 
-VERSION = 2
+VERSION = 3
 DEFAULT_ADDRESS = "unix:///run/synod/agent.sock"
 
 # For connecting, and for a request that the agent answers from memory.
 TIMEOUT = 5.0
+# The agent replies to `next` and `await_commit` after 5 s at the latest.
+POLL_TIMEOUT = 10.0
+RECONNECT_DELAY = 0.25
 
 MAX_IDLE_CHANNELS = 32
 

@@ -11,7 +11,7 @@ from ._agent import TIMEOUT, Agent
 from ._blocks import block_only
 from ._context import in_scope
 from ._errors import UsageError
-from ._incoming import join
+from ._incoming import JoinOptions, Mode, join
 from ._initiator import Initiator, resolve
 from ._io import Asyncio, Blocking, Runtime, invoke, invoke_async, run
 from ._marks import ViewMark, Work, decorate
@@ -70,6 +70,7 @@ class _BaseClient:
         deadline: float | None = None,
         max_attempts: int = 1,
         timeout: float | None = None,
+        skip_visibility_wait: bool = False,
     ) -> Callable[..., Any]:
         if max_attempts < 1:
             raise UsageError(f"`max_attempts` is {max_attempts}, but must be at least 1")
@@ -80,6 +81,8 @@ class _BaseClient:
                 labels=labels(*args, **kwargs) if labels and not in_scope() else None,
                 deadline=deadline,
                 timeout=timeout,
+                skip_visibility_wait=skip_visibility_wait,
+                function_name=getattr(function, "__qualname__", None),
                 arguments=[*args, *kwargs.values()],
             )
 
@@ -98,9 +101,12 @@ class _BaseClient:
         mark = ViewMark(joins=False, is_async=self._is_async, run=run_in_transaction, may_retry=max_attempts > 1)
         return decorate(function, mark)
 
-    def _join(self, view: Callable[..., Any]) -> Callable[..., Any]:
+    def _join(self, view: Callable[..., Any] | None, options: JoinOptions) -> Callable[..., Any]:
+        if view is None:
+            return lambda view: self._join(view, options)
+
         async def run_as_callee(work: Work, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-            return await join(self._agent, work, [*args, *kwargs.values()])
+            return await join(self._agent, options, work, [*args, *kwargs.values()])
 
         return decorate(view, ViewMark(joins=True, is_async=self._is_async, run=run_as_callee))
 
@@ -140,6 +146,7 @@ class Client(_BaseClient):
         deadline: float | None = None,
         max_attempts: int = 1,
         timeout: float | None = None,
+        skip_visibility_wait: bool = False,
     ) -> Callable[[Callable[P, T]], Callable[P, T]]: ...
 
     def transactional(self, work: Any = None, /, **options: Any) -> Any:
@@ -151,6 +158,7 @@ class Client(_BaseClient):
 
         `deadline` limits one attempt and `timeout` all of them, in seconds; the agent's defaults are 30 and 60.
         `labels` gets the function's arguments. Called inside a transaction, the function becomes part of that one.
+        The commit waits up to 1 s until its writes are readable in all services, unless you `skip_visibility_wait`.
 
         The transaction aborts if the function raises, or returns a server framework's response with a status of 400 or
         above. But the caller can also get a timeout or a cancellation during the commit. To learn the outcome in that
@@ -163,11 +171,18 @@ class Client(_BaseClient):
     @block_only
     @contextlib.contextmanager
     def transaction(
-        self, *, labels: Mapping[str, str] | None = None, deadline: float | None = None, timeout: float | None = None
+        self,
+        *,
+        labels: Mapping[str, str] | None = None,
+        deadline: float | None = None,
+        timeout: float | None = None,
+        skip_visibility_wait: bool = False,
     ) -> Iterator[Transaction]:
         """Like `transactional`, for a block, which cannot be retried. It must not be in a generator."""
         _reject_generator()
-        initiator = Initiator(self._agent, labels=labels, deadline=deadline, timeout=timeout)
+        initiator = Initiator(
+            self._agent, labels=labels, deadline=deadline, timeout=timeout, skip_visibility_wait=skip_visibility_wait
+        )
         manager = initiator.attempt()
         scope = run(manager.__aenter__())
         try:
@@ -180,12 +195,25 @@ class Client(_BaseClient):
         finally:
             initiator.progress.finish()
 
-    def join(self, view: Callable[P, T]) -> Callable[P, T]:
-        """Make a view part of its caller's transaction. Any status but 2xx rolls it back.
+    @overload
+    def join(self, view: Callable[P, T], /) -> Callable[P, T]: ...
 
-        It needs a `SynodMiddleware`, and rejects other requests with 400. Do not expose it to the public.
+    @overload
+    def join(
+        self, /, *, mode: Mode = "required", stale_reads: bool = False
+    ) -> Callable[[Callable[P, T]], Callable[P, T]]: ...
+
+    def join(self, view: Any = None, /, **options: Any) -> Any:
+        """Make a view part of its caller's transaction. An exception, or any status but 2xx, rolls it back.
+
+        It needs a `SynodMiddleware`. Do not expose it to the public. The `mode` is one of:
+
+        - `"required"`: a request without a transaction gets the status 400.
+        - `"optional"`: a request without a transaction runs in a new one, which commits before the response.
+        - `"read_only"`: serves both kinds of request, and cannot write. It fails with `OverlapError` if it could miss
+          the transaction's writes, unless it accepts `stale_reads`.
         """
-        return self._join(view)
+        return self._join(view, JoinOptions(**options))
 
     def step(
         self, name: str, *, database: str | None = None, concurrency: int = 4, timeout: float | None = None
@@ -267,6 +295,7 @@ class AsyncClient(_BaseClient):
         deadline: float | None = None,
         max_attempts: int = 1,
         timeout: float | None = None,
+        skip_visibility_wait: bool = False,
     ) -> Callable[[Callable[P, Awaitable[T]]], Callable[P, Async[T]]]: ...
 
     def transactional(self, work: Any = None, /, **options: Any) -> Any:
@@ -277,18 +306,33 @@ class AsyncClient(_BaseClient):
     @block_only
     @contextlib.asynccontextmanager
     async def transaction(
-        self, *, labels: Mapping[str, str] | None = None, deadline: float | None = None, timeout: float | None = None
+        self,
+        *,
+        labels: Mapping[str, str] | None = None,
+        deadline: float | None = None,
+        timeout: float | None = None,
+        skip_visibility_wait: bool = False,
     ) -> AsyncIterator[AsyncTransaction]:
         _reject_generator()
-        initiator = Initiator(self._agent, labels=labels, deadline=deadline, timeout=timeout)
+        initiator = Initiator(
+            self._agent, labels=labels, deadline=deadline, timeout=timeout, skip_visibility_wait=skip_visibility_wait
+        )
         try:
             async with initiator.attempt() as scope:
                 yield AsyncTransaction(scope)
         finally:
             initiator.progress.finish()
 
-    def join(self, view: Callable[P, Awaitable[T]]) -> Callable[P, Async[T]]:
-        return self._join(view)
+    @overload
+    def join(self, view: Callable[P, Awaitable[T]], /) -> Callable[P, Async[T]]: ...
+
+    @overload
+    def join(
+        self, /, *, mode: Mode = "required", stale_reads: bool = False
+    ) -> Callable[[Callable[P, Awaitable[T]]], Callable[P, Async[T]]]: ...
+
+    def join(self, view: Any = None, /, **options: Any) -> Any:
+        return self._join(view, JoinOptions(**options))
 
     def step(
         self, name: str, *, database: str | None = None, concurrency: int = 4, timeout: float | None = None

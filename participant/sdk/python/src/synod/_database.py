@@ -12,6 +12,7 @@ from ._blocks import block_only
 from ._context import (
     ambient_scope,
     in_scope,
+    in_transaction,
     incoming,
     is_managing_branch,
     membership,
@@ -49,6 +50,8 @@ class Branch(abc.ABC):
         """Whether `run` accepts several statements in one string."""
         self.must_destroy = False
         """Set after a script has failed. The connection may lead to a former primary, so `close` must destroy it."""
+        self.is_rollback_only = False
+        """Set this if the application has asked the library to roll back. A view that joins keeps its response."""
         self.__scope = require()
         # For each open savepoint, the scope's `share_count` when it began, or None if shared work was running.
         self.__savepoints: list[int | None] = []
@@ -172,6 +175,17 @@ class Database(Generic[B]):
         slots = None if has_connection or blocks_a_branch else self.__slots
         return cast(B, await scope.enlist(self, slots, connect))
 
+    def deferred_operations(self) -> list[Any] | None:
+        """Return the current transaction's list for operations that need no branch until a statement follows them.
+
+        This is for a library that enlists implicitly, and owns the list's contents. The result is None outside a
+        transaction, and in any thread but the scope's own.
+        """
+        scope = ambient_scope()
+        if scope is None or not in_scope() or not in_transaction() or scope.thread is not threading.current_thread():
+            return None
+        return scope.deferred_operations.setdefault(self, [])
+
     def check_unenlisted(self) -> None:
         """Call this before the pool lends a connection, and before each statement that is not in a branch."""
         if is_managing_branch.get():
@@ -219,6 +233,12 @@ class Database(Generic[B]):
             timer.cancel()
             timer.join()
 
+    def check_opening(self) -> None:
+        """Override this to raise if the caller, which is about to open a scope, is in a local transaction.
+
+        The scope's calls would stay committed after that transaction's rollback, even if it never uses this database.
+        """
+
     def check_work(self, arguments: Sequence[object]) -> None:
         """Override this to raise if any scope's work, which was given `arguments`, has left changes unenlisted."""
 
@@ -237,6 +257,11 @@ _registry_lock = threading.Lock()
 def registered_databases() -> list[Database[Any]]:
     with _registry_lock:
         return list(_registry)
+
+
+def check_opening() -> None:
+    for database in registered_databases():
+        database.check_opening()
 
 
 @block_only

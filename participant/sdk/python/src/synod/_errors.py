@@ -25,6 +25,14 @@ class DeadlineExceededError(AbortedError):
     status = 504
 
 
+class OverlapError(AbortedError):
+    """The transaction used a database in two branches, and one of them could have missed the other's writes.
+
+    This is a mistake in the program, and the message names both routes and the remedies. No retry helps, and the
+    transaction cannot commit even if the error is caught or the call is discarded.
+    """
+
+
 class BarrierError(AbortedError):
     """A barrier rejected a request: `reason` is cancelled, confirmed, not_tried, mismatch or expired."""
 
@@ -90,7 +98,9 @@ def unwrap(error: BaseException | None) -> SynodError | None:
 def from_reply(reply: Mapping[str, Any]) -> AbortedError:
     message, reason = reply["message"], reply.get("reason")
     error: AbortedError
-    if reply["error"] == "retry":
+    if reason == "overlap":
+        error = OverlapError(message)
+    elif reply["error"] == "retry":
         error = RetryableError(message)
     elif reason == "deadline":
         error = DeadlineExceededError(message)

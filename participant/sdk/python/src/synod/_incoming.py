@@ -1,21 +1,24 @@
 """The interface for a server framework.
 
 A view that joins prepares its branches in its own thread or task. The middleware then votes, once it knows the status.
+If an optional or read-only route has begun a transaction of its own, the middleware commits that instead.
 """
 
 import contextlib
+import contextvars
 import json
 import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import TypeVar
+from typing import Any, Literal, TypeVar, get_args
 
-from ._agent import TIMEOUT, Agent, AgentLostError
+from ._agent import TIMEOUT, Agent, AgentLostError, Reply
 from ._context import ambient_scope, incoming, require, setting
-from ._database import outside
+from ._database import check_opening, outside
 from ._errors import (
     REPEATED_BY_PROXIES,
+    OverlapError,
     RetryableError,
     SynodError,
     UsageError,
@@ -24,6 +27,8 @@ from ._errors import (
     from_reply,
     unwrap,
 )
+from ._hooks import run_hooks_after_commit, waiting_calls
+from ._initiator import Initiator, commit
 from ._io import Asyncio
 from ._scope import Scope
 from ._tracing import trace_headers
@@ -35,6 +40,20 @@ CONTEXT_HEADER = "synod-context-bin"
 
 REQUEST_HEADERS = (CONTEXT_HEADER, "traceparent", "tracestate")
 """The headers that `IncomingRequest` needs."""
+
+Mode = Literal["required", "optional", "read_only"]
+
+
+@dataclass(frozen=True)
+class JoinOptions:
+    mode: Mode = "required"
+    stale_reads: bool = False
+
+    def __post_init__(self) -> None:
+        if self.mode not in get_args(Mode):
+            raise UsageError(f"`mode` is {self.mode!r}, but must be one of {get_args(Mode)}")
+        if self.stale_reads and self.mode != "read_only":
+            raise UsageError(f"`stale_reads` needs the mode 'read_only', not {self.mode!r}")
 
 
 @dataclass
@@ -93,7 +112,11 @@ class IncomingRequest:
     loop of an async view.
     """
 
-    def __init__(self, method: str, headers: Mapping[str, str], *, sees_marks: bool, allows_async: bool) -> None:
+    def __init__(
+        self, method: str, path: str, headers: Mapping[str, str], *, sees_marks: bool, allows_async: bool
+    ) -> None:
+        self.route = f"{method} {path}"
+        """Names the route in error messages. Replace the path with its pattern once that is known."""
         self.carries_transaction = CONTEXT_HEADER in headers
         self.is_pending = False
         self.has_voted = False
@@ -103,6 +126,11 @@ class IncomingRequest:
         self._allows_async = allows_async
         self._scope: Scope | None = None
         self._error: Exception | None = None
+        self._is_read_only = False
+        # Whether the view has raised or is rollback-only. A 2xx response then does not claim that the work succeeded.
+        self._has_refused = False
+        # The view's context variables, for its after-commit hooks.
+        self._view_context = contextvars.Context()
 
     @property
     def is_blocking(self) -> bool:
@@ -130,61 +158,92 @@ class IncomingRequest:
         finally:
             if self.is_pending and self._scope:
                 self._scope.channel.stream.close()
+                waiting_calls.discard(self._scope)
+            if self._scope and self._scope.kind == "initiator":
+                self._scope.progress.finish()
 
     async def finish(self, status: int, error: Exception | None = None) -> Verdict:
         """Vote, given the status of the application's response, and its exception if it has raised one."""
         self.is_pending = False
         self.has_voted = True
+        self._has_refused |= error is not None
         if self._error is not None:
             error = self._error
-        if self._scope is None:
+        scope = self._scope
+        if scope is None:
             return Verdict([], error if isinstance(error, SynodError) else None)
-        is_success = 200 <= status < 300
-        if error is None and not is_success:
+        if error is None and not 200 <= status < 300:
             error = SynodError(f"status {status}")
         if error is not None and status in (502, 503):
             error = RetryableError(describe(error)["message"])
         try:
-            reply = await self._scope.end(error)
-        except AgentLostError as lost:
-            self._scope.settle(aborted=True)
-            if self._scope.ran_step:
-                after_step(lost)
-            return Verdict([], lost)
+            if error is None and scope.kind == "initiator":
+                await commit(scope)
+                return Verdict([], None)
+            reply = await self._end(scope, error)
+        except SynodError as failure:
+            if scope.ran_step:
+                after_step(failure)
+            return Verdict([], failure)
+        return self._verdict(scope, reply, status, error)
+
+    async def _end(self, scope: Scope, error: Exception | None) -> Reply:
+        """Send `end`, and begin to wait for the outcome if the scope has hooks."""
+        is_waiting = False
+        try:
+            reply = await scope.end(error)
+            scope.settle(aborted="error" in reply)
+            may_commit = "error" not in reply and (self._is_read_only or reply.get("ticket"))
+            if scope.hooks and may_commit:
+                run_in_background = scope.agent.runtime.run_in_background
+                self._view_context.run(run_in_background, lambda: run_hooks_after_commit(scope, reply))
+                is_waiting = True
+            return reply
+        except AgentLostError:
+            scope.settle(aborted=True)
+            raise
+        finally:
+            if not is_waiting:
+                waiting_calls.discard(scope)
+
+    def _verdict(self, scope: Scope, reply: Reply, status: int, error: Exception | None) -> Verdict:
         failure = from_reply(reply) if "error" in reply else None
-        self._scope.settle(aborted=failure is not None)
+        claims_success = 200 <= status < 300 and not self._has_refused
         # A 500 is the framework's response to an exception, for which the agent may know the cause.
         agent_knows_more = status == 500 and (reply.get("error") == "retry" or "reason" in reply)
-        would_repeat_step = self._scope.ran_step and status in REPEATED_BY_PROXIES
-        is_replaced = is_success or agent_knows_more or would_repeat_step
+        would_repeat_step = scope.ran_step and status in REPEATED_BY_PROXIES
+        is_replaced = claims_success or agent_knows_more or would_repeat_step or isinstance(failure, OverlapError)
         headers = list(reply.get("headers", {}).items())
         if is_replaced:
             return Verdict(headers, failure)
-        if error is not None and self._scope.ran_step:
+        if error is not None and scope.ran_step:
             after_step(error)
         return Verdict(headers, Verdict.for_exception(error).error if status == 500 else None)
 
     def _check_local_statement(self) -> None:
         """Reject a statement that would commit on its own, or read the rows as they were before the view."""
-        if not self.carries_transaction or self.has_voted:
+        may_have_written = self._scope is not None and not self._is_read_only
+        if self.has_voted or not (self.carries_transaction or may_have_written):
             return
         may_not_join = not self._sees_marks and not self.is_pending
         is_prepared = self.is_pending and self._error is None
         if may_not_join or is_prepared:
             self._error = UsageError(
-                "a request that carries a transaction used a registered pool in code that does not join; enlist it in "
+                "a request that is in a transaction used a registered pool in code that does not join; enlist it in "
                 "a view that is marked with `@client.join`, or use `with synod.outside():` for independent work"
             )
             raise self._error
 
-    async def _join(self, agent: Agent, view: Callable[[], Awaitable[T]], arguments: Sequence[object]) -> T:
+    async def _join(
+        self, agent: Agent, options: JoinOptions, view: Callable[[], Awaitable[T]], arguments: Sequence[object]
+    ) -> T:
         if isinstance(agent.runtime, Asyncio) and not self._allows_async:
             raise UsageError("an async view can join only under an ASGI middleware")
         self.is_pending = True
+        self._is_read_only = options.mode == "read_only"
         try:
-            headers = {**self._headers, **trace_headers()}
-            channel, opening = await agent.open("join", TIMEOUT, method=self._method, headers=headers)
-            scope = self._scope = Scope(agent, channel, "callee", opening)
+            scope = self._scope = await self._open_scope(agent, options)
+            scope.is_route = True
             scope.arguments = arguments
             if self._error is not None:
                 scope.prevent_commit(self._error)
@@ -194,7 +253,11 @@ class IncomingRequest:
                 response = await view()
         except Exception as error:
             self._error = error
+            self._has_refused = True
             raise
+        scope.is_rollback_only |= scope.has_rollback_only_branch
+        self._has_refused = scope.is_rollback_only
+        self._view_context = contextvars.copy_context()
         try:
             await scope.prepare()
             self._error = None
@@ -203,10 +266,21 @@ class IncomingRequest:
             self._error = error
         return response
 
+    async def _open_scope(self, agent: Agent, options: JoinOptions) -> Scope:
+        headers = {**self._headers, **trace_headers()}
+        fields: dict[str, Any] = {"mode": options.mode, "stale_reads": options.stale_reads}
+        if options.mode != "required" and not self.carries_transaction:
+            return await Initiator(agent).begin(headers, **fields)
+        check_opening()
+        channel, opening = await agent.open(
+            "join", TIMEOUT, method=self._method, route=self.route, headers=headers, **fields
+        )
+        return Scope(agent, channel, "callee", opening)
 
-async def join(agent: Agent, view: Callable[[], Awaitable[T]], arguments: Sequence[object]) -> T:
+
+async def join(agent: Agent, options: JoinOptions, view: Callable[[], Awaitable[T]], arguments: Sequence[object]) -> T:
     outer = ambient_scope()
-    if outer and outer.kind == "callee":
+    if outer and outer.is_route:
         async with require(is_async=isinstance(agent.runtime, Asyncio)).nest():
             return await view()
     request = incoming.get()
@@ -215,4 +289,4 @@ async def join(agent: Agent, view: Callable[[], Awaitable[T]], arguments: Sequen
             "`join` marks one view per request, which must be under a SynodMiddleware; "
             "mark other functions with `transactional`"
         )
-    return await request._join(agent, view, arguments)
+    return await request._join(agent, options, view, arguments)

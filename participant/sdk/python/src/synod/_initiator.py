@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from ._agent import TIMEOUT, Agent, AgentLostError, Channel, Reply, to_milliseconds
 from ._context import in_scope, in_transaction, incoming, require
+from ._database import check_opening
 from ._enlistment import logger
 from ._errors import AbortedError, InDoubtError, RetryableError, SynodError, UsageError, after_step, from_reply
 from ._io import Asyncio
@@ -34,9 +35,11 @@ class Initiator:
         self,
         agent: Agent,
         *,
-        labels: Mapping[str, str] | None,
-        deadline: float | None,
-        timeout: float | None,
+        labels: Mapping[str, str] | None = None,
+        deadline: float | None = None,
+        timeout: float | None = None,
+        skip_visibility_wait: bool = False,
+        function_name: str | None = None,
         arguments: Sequence[object] = (),
     ) -> None:
         self.progress = Progress()
@@ -44,6 +47,8 @@ class Initiator:
         self._labels = {key: str(value) for key, value in (labels or {}).items()}
         self._deadline = deadline
         self._timeout = timeout
+        self._skips_visibility_wait = skip_visibility_wait
+        self._function_name = function_name
         self._arguments = arguments
         self._began_at = time.monotonic()
         self._attempt_count = 0
@@ -79,14 +84,14 @@ class Initiator:
                 yield outer
             return
         with self._tracking_steps():
-            scope = await self._begin()
+            scope = await self.begin(trace_headers())
             try:
                 async with scope.activate():
                     yield scope
                 await scope.prepare()
             except BaseException as error:
                 raise await scope.fail(_as_aborted(error))  # noqa: B904
-            await _commit(scope)
+            await commit(scope, expects_visibility=not self._skips_visibility_wait)
 
     @contextlib.contextmanager
     def _tracking_steps(self) -> Iterator[None]:
@@ -98,17 +103,21 @@ class Initiator:
                 after_step(error)
             raise
 
-    async def _begin(self) -> Scope:
+    async def begin(self, headers: Mapping[str, str], **route_fields: object) -> Scope:
         request = incoming.get()
         if request and request.carries_transaction and not request.has_voted:
             raise UsageError("this request is a call of another transaction, so its view needs `join`")
+        check_opening()
         channel, opening = await self._request(
             "begin",
             deadline_ms=to_milliseconds(self._deadline),
             labels=self._labels,
-            headers=trace_headers(),
+            headers=headers,
+            skip_visibility_wait=self._skips_visibility_wait or None,
+            route=request.route if request else self._function_name,
             retries=self._attempt_count,
             previous=self.progress.gtid or None,
+            **route_fields,
         )
         scope = Scope(self._agent, channel, "initiator", opening)
         self.progress.gtid = opening["gtid"]
@@ -156,12 +165,12 @@ def _as_aborted(error: BaseException) -> BaseException:
     return aborted
 
 
-async def _commit(scope: Scope) -> None:
+async def commit(scope: Scope, *, expects_visibility: bool = True) -> None:
     """Commit a prepared scope. A signal handler or a cancellation can raise any exception at any point of this."""
     progress = scope.progress
     try:
         await _decide(scope)
-        if not progress.is_visible:
+        if expects_visibility and not progress.is_visible:
             logger.warning("%s has committed, but its writes may not be readable yet", progress.gtid)
         await scope.after_commit()
     except BaseException as error:

@@ -6,6 +6,7 @@ Everything above this module is written once, as coroutines. With `Blocking` the
 
 import asyncio
 import contextlib
+import contextvars
 import inspect
 import os
 import socket
@@ -61,6 +62,9 @@ class Runtime(Protocol):
 
     def schedule(self, seconds: float, action: Action) -> Callable[[], object]:
         """Run `action` after a delay, even if the caller is blocked. Return a function that cancels the wait."""
+
+    def run_in_background(self, action: Action) -> None:
+        """Run `action` in a new thread or task, with a copy of the caller's context variables."""
 
     async def run_each(self, action: Callable[[T], Awaitable[None]], items: Sequence[T]) -> None:
         """Run an action for each item, concurrently if that needs no threads. None is running when this raises."""
@@ -127,6 +131,10 @@ class Blocking:
         timer.start()
         return timer.cancel
 
+    def run_in_background(self, action: Action) -> None:
+        context = contextvars.copy_context()
+        threading.Thread(target=lambda: context.run(run, action()), name="synod", daemon=True).start()
+
     async def run_each(self, action: Callable[[T], Awaitable[None]], items: Sequence[T]) -> None:
         for item in items:
             await action(item)
@@ -168,6 +176,9 @@ class Asyncio:
 
     def schedule(self, seconds: float, action: Action) -> Callable[[], object]:
         return asyncio.get_running_loop().call_later(seconds, lambda: self._spawn(action())).cancel
+
+    def run_in_background(self, action: Action) -> None:
+        self._spawn(action())
 
     async def run_each(self, action: Callable[[T], Awaitable[None]], items: Sequence[T]) -> None:
         if len(items) == 1:

@@ -11,7 +11,8 @@ from ._agent import TIMEOUT, Agent, AgentLostError, Channel, Reply, to_milliseco
 from ._context import Membership, is_managing_branch, membership, setting, suspended
 from ._database import Branch, Database, Hook, outside, registered_databases
 from ._enlistment import Enlistment, logger
-from ._errors import DeadlineExceededError, UsageError, describe, from_reply
+from ._errors import AbortedError, DeadlineExceededError, UsageError, describe, from_reply
+from ._hooks import waiting_calls
 from ._io import Asyncio
 from ._outcome import Progress
 from ._slots import Slot, Slots
@@ -42,6 +43,11 @@ class Scope:
         # The arguments of the decorated function, if there is one.
         self.arguments: Sequence[object] = ()
         self.is_retry = False
+        # Whether a view with `join` has opened this scope. It is an initiator if the request carries no transaction.
+        self.is_route = False
+        self.is_rollback_only = False
+        self.hooks: list[Hook] = []
+        self.deferred_operations: dict[Database[Any], list[Any]] = {}
         # The ORM objects that a retry has created, by id. Holding them keeps the ids from being reused.
         self.created_objects: dict[int, object] = {}
         # A ticket for each piece of work that was passed to `share` and has not finished.
@@ -56,7 +62,10 @@ class Scope:
         self._deadline: float = self._opened_at + opening["timeout_ms"] / 1000
         self._owns_channel = True
         self._offers: dict[str, Reply | None] = opening.get("branches", {})
-        # The field `branches` of `end`. It has each database whose scripts were taken, even if they have failed.
+        # The databases in which a branch would overlap with an earlier one.
+        self._rejected: list[str] = opening.get("rejected") or []
+        self._key: str | None = None
+        # The field `branches` of `call` and `end`. It has each database whose scripts were taken, even if they failed.
         self._branch_reports: dict[str, dict[str, Any]] = {}
         # The first error that prevents the commit even if the work returns normally.
         self._failure: BaseException | None = None
@@ -65,7 +74,7 @@ class Scope:
         # The branches that hold a connection.
         self._enlisted: dict[Database[Any], Enlistment] = {}
         self._unsettled: list[Enlistment] = []
-        self._hooks: list[Hook] = []
+        # Also held while scripts are taken, so that each branch is either before or after each call and the key.
         self._request_lock = agent.runtime.new_lock()
         self._enlist_lock = agent.runtime.new_lock()
 
@@ -80,6 +89,10 @@ class Scope:
     @property
     def has_branches(self) -> bool:
         return bool(self._enlisted)
+
+    @property
+    def has_rollback_only_branch(self) -> bool:
+        return any(enlistment.branch.is_rollback_only for enlistment in self._enlisted.values())
 
     def has_branch_in(self, database: Database[Any]) -> bool:
         return database in self._enlisted
@@ -123,18 +136,44 @@ class Scope:
 
     async def request(self, op: str, /, **fields: Any) -> Reply:
         async with self._request_lock:
-            self.check_open()
-            return await self.channel.request(op, self.remaining + TIMEOUT, **fields)
+            return await self._send(op, **fields)
+
+    async def _send(self, op: str, /, **fields: Any) -> Reply:
+        self.check_open()
+        return await self.channel.request(op, self.remaining + TIMEOUT, **fields)
+
+    async def begin_call(self, method: str, url: str) -> Reply:
+        async with self._request_lock:
+            # The agent must check each later branch against those of this call.
+            self._offers = {}
+            return await self._send("call", method=method, target=f"{method} {url}", branches=self._branch_reports)
+
+    async def set_key(self, key: str) -> None:
+        async with self._request_lock:
+            if key == self._key:
+                return
+            if self._key is not None:
+                self.reject(f"`independent_by` was given {key!r} after {self._key!r}; a scope has only one key")
+            if self._branch_reports:
+                self.reject(
+                    "`independent_by` was called after the scope had begun a branch; call it before `enlist` and "
+                    "before the first query, including those of dependencies and decorators"
+                )
+            reply = await self._send("independent", key=key)
+            self._key = key
+            self._rejected = reply.get("rejected") or []
 
     async def enlist(self, database: Database[Any], slots: Slots | None, connect: Connect) -> Branch:
         async with self._enlist_lock:
             self.check_open()
             if database not in self._enlisted:
                 try:
+                    # Fail before the wait for a connection, since this transaction's callers may hold all of them.
+                    scripts = await self._take_scripts(database) if self._is_rejected(database) else None
                     with self._reporting_stall():
                         slot = await self._acquire_slot(slots)
                         with self._recording_enlist_failure():
-                            await self._begin(database, await self._connect(slot, connect))
+                            await self._begin(database, await self._connect(slot, connect), scripts)
                 except BaseException as error:
                     self.prevent_commit(error)
                     raise
@@ -202,12 +241,10 @@ class Scope:
                 slot.release()
             raise
 
-    async def _begin(self, database: Database[Any], enlistment: Enlistment) -> None:
+    async def _begin(self, database: Database[Any], enlistment: Enlistment, scripts: Reply | None) -> None:
         try:
-            scripts = self._offer_for(database) or await self.request("branch", database=database.name)
-            self.check_open()
+            scripts = scripts or await self._take_scripts(database)
             enlistment.database = scripts["database"]
-            self._record_branch(enlistment.database)
             if scripts["engine"] != enlistment.branch.engine:
                 raise UsageError(f"the connection is to {enlistment.branch.engine}, the agent's to {scripts['engine']}")
             await enlistment.begin(scripts)
@@ -217,8 +254,18 @@ class Scope:
             raise
         self._enlisted[database] = enlistment
 
+    async def _take_scripts(self, database: Database[Any]) -> Reply:
+        async with self._request_lock:
+            scripts = self._offer_for(database) or await self._send("branch", database=database.name)
+            self.check_open()
+            self._record_branch(scripts["database"])
+            return scripts
+
+    def _is_rejected(self, database: Database[Any]) -> bool:
+        return bool(self._rejected) if database.name is None else database.name in self._rejected
+
     def _offer_for(self, database: Database[Any]) -> Reply | None:
-        if time.monotonic() - self._opened_at > OFFER_LIFETIME:
+        if self._is_rejected(database) or time.monotonic() - self._opened_at > OFFER_LIFETIME:
             return None
         if database.name is not None:
             return self._offers.get(database.name)
@@ -251,7 +298,7 @@ class Scope:
         try:
             yield
             # The caller may read generated values from the function's result, as it could after a commit.
-            if self._failure is None and not self.shared_work:
+            if self._failure is None and not self.is_rollback_only and not self.shared_work:
                 await self._flush()
         except BaseException as error:
             self.prevent_commit(error)
@@ -285,20 +332,19 @@ class Scope:
         # An ORM's last listeners may still enlist another database, make a call, or fail the scope.
         finished_count = 0
         while finished_count < len(self._enlisted):
-            self._hooks += await list(self._enlisted.values())[finished_count].branch.finish()
+            self.hooks.extend(await list(self._enlisted.values())[finished_count].branch.finish())
             finished_count += 1
         if output is not None:
             for enlistment in self._enlisted.values():
                 enlistment.end_script = (await self.request("output", output=output))["end"]
         self.is_open = False
         self._check_success()
-        if self._hooks and self.kind == "callee":
-            raise UsageError(
-                "a called service responds before the outcome, so it cannot run after-commit hooks; "
-                "publish a message instead"
-            )
+        if self.hooks and self.kind == "callee":
+            waiting_calls.add(self)
 
     def _check_success(self) -> None:
+        if self.is_rollback_only:
+            raise AbortedError("the work was marked as rollback-only")
         # Shared work records its failure before it returns its ticket, so the order of these checks matters.
         if self.shared_work:
             raise UsageError("work that was passed to `share` is still running; wait for it before the scope ends")
@@ -334,12 +380,19 @@ class Scope:
     async def after_commit(self) -> None:
         """Update the ORM's objects, and run the hooks. Their errors are only logged too."""
         self.settle(aborted=False)
-        for hook in self._hooks:
+        await self.run_hooks()
+
+    async def run_hooks(self) -> int:
+        """Run the after-commit hooks, and return the number of those that have failed."""
+        failure_count = 0
+        for hook in self.hooks:
             try:
                 with setting(membership, Membership(self)), outside():
                     await hook()
             except Exception:
                 logger.exception("an after-commit hook failed")
+                failure_count += 1
+        return failure_count
 
     async def end(self, error: BaseException | None = None) -> Reply:
         """Report the result to the agent, and return its reply, which may be an error."""
@@ -348,6 +401,8 @@ class Scope:
         fields: dict[str, Any] = {"error": None if error is None else self._enlist_failure or describe(error)}
         if self.kind in ("initiator", "callee"):
             fields["branches"] = self._branch_reports
+        if self.kind == "callee" and self.hooks and error is None:
+            fields["hooks"] = True
         try:
             async with self._request_lock:
                 reply = await self.channel.exchange("end", timeout, **fields)

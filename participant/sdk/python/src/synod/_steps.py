@@ -8,7 +8,7 @@ from typing import Any, Generic, Literal, TypeVar
 
 from ._agent import Agent, AgentLostError, Reply, to_milliseconds
 from ._context import ambient_scope, require
-from ._database import outside
+from ._database import check_opening, outside
 from ._errors import AbortedError, UsageError, describe, from_reply, in_doubt_from_reply
 from ._io import run
 from ._scope import Scope, choose_error
@@ -105,6 +105,7 @@ async def guard(
             "a barrier commits on its own, so it cannot be part of a transaction or handler; "
             "run it in a step's try, or in `with synod.outside():`"
         )
+    check_opening()
     channel, reply = await agent.open(
         "barrier",
         BARRIER_TIMEOUT,

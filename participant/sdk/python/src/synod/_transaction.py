@@ -1,13 +1,14 @@
-"""What the application can do with a global transaction: calls and locks."""
+"""What the application can do with a global transaction: calls, keys, locks and hooks."""
 
 import contextlib
-from collections.abc import AsyncIterator, Iterator, Mapping, MutableMapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, MutableMapping
 from typing import Any, Protocol
+from uuid import UUID
 
 from ._agent import Reply
 from ._context import require
 from ._errors import AbortedError, UsageError, causes, describe, is_unsent
-from ._io import run
+from ._io import invoke, invoke_async, run
 from ._outcome import Outcome
 from ._scope import Scope
 
@@ -53,7 +54,7 @@ class Call(_BaseCall):
     """A request to another service that has not completed yet."""
 
     def complete(self, status: int, headers: Mapping[str, str]) -> None:
-        """Report the response, after its whole body. Any status but 2xx prevents the commit.
+        """Report the response, after its whole body. Any status but 2xx prevents the commit, as does a vote to abort.
 
         If the headers are mutable, the call's id replaces the votes in them, so that `discard` accepts the response.
         """
@@ -95,11 +96,26 @@ class _BaseTransaction:
 
     @property
     def visible(self) -> bool:
-        """Whether the transaction has committed, and its writes were readable when the commit returned.
+        """Whether the transaction has committed, and its writes in all services were readable when the commit returned.
 
         False after a commit is not an error: the writes are durable, and become readable shortly.
         """
         return self._scope.progress.is_visible
+
+    def set_rollback_only(self) -> None:
+        """Roll back when the work ends, without raising an exception now.
+
+        A view that joins keeps its response, even one with a 2xx status, and votes to abort. An initiator's block or
+        function raises `AbortedError` in place of a successful result.
+        """
+        self._scope.check_open()
+        self._scope.is_rollback_only = True
+
+    async def _independent_by(self, key: str | int | UUID) -> None:
+        # Other objects may convert to different strings although they stand for the same data.
+        if not isinstance(key, str | int | UUID):
+            self._scope.reject(f"`independent_by` takes a str, an int or a UUID, not a {type(key).__name__}")
+        await self._scope.set_key(str(key))
 
     async def _discard(self, call: str | _Response | BaseException) -> None:
         call_id: str | None
@@ -122,6 +138,23 @@ class Transaction(_BaseTransaction):
     def current(cls) -> "Transaction":
         return cls(require(is_async=False))
 
+    def independent_by(self, key: str | int | UUID) -> None:
+        """Promise that this view or initiator touches no data of the transaction's branches that have other keys.
+
+        Branches share a database only if all of them have keys, and these differ. Otherwise the transaction fails with
+        `OverlapError`. Call this before the scope first uses a database. Keys are compared as strings.
+        """
+        run(self._independent_by(key))
+
+    def after_commit(self, hook: Callable[[], object]) -> None:
+        """Run `hook` at most once, outside any scope, if the transaction commits. Its exception is only logged.
+
+        In a called service, it runs in the background once that service's branches have committed. It is lost if the
+        process dies. The rollback of a savepoint does not remove it.
+        """
+        self._scope.check_open()
+        self._scope.hooks.append(lambda: invoke(hook))
+
     def lock(self, name: str) -> int:
         """Wait for a lock, and return its fencing token. The transaction commits only while it is held."""
         return int(run(self._scope.request("lock", name=name))["token"])
@@ -135,7 +168,7 @@ class Transaction(_BaseTransaction):
         In the block, send the request with the call's `headers` and `timeout`, follow no redirect, and `complete` it.
         `retry_on` lists the client's exceptions for an outage, after which a new transaction may succeed.
         """
-        call = Call(self._scope, run(self._scope.request("call", method=method, target=f"{method} {url}")))
+        call = Call(self._scope, run(self._scope.begin_call(method, url)))
         try:
             yield call
         except BaseException as error:
@@ -154,6 +187,13 @@ class AsyncTransaction(_BaseTransaction):
     def current(cls) -> "AsyncTransaction":
         return cls(require(is_async=True))
 
+    async def independent_by(self, key: str | int | UUID) -> None:
+        await self._independent_by(key)
+
+    def after_commit(self, hook: Callable[[], Awaitable[object]]) -> None:
+        self._scope.check_open()
+        self._scope.hooks.append(lambda: invoke_async(hook))
+
     async def lock(self, name: str) -> int:
         return int((await self._scope.request("lock", name=name))["token"])
 
@@ -161,7 +201,7 @@ class AsyncTransaction(_BaseTransaction):
     async def call(
         self, method: str, url: str, *, retry_on: tuple[type[Exception], ...] = (ConnectionError,)
     ) -> AsyncIterator[AsyncCall]:
-        call = AsyncCall(self._scope, await self._scope.request("call", method=method, target=f"{method} {url}"))
+        call = AsyncCall(self._scope, await self._scope.begin_call(method, url))
         try:
             yield call
         except BaseException as error:

@@ -7,15 +7,12 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
-from ._agent import Agent, Channel, Reply, to_milliseconds
+from ._agent import POLL_TIMEOUT, RECONNECT_DELAY, Agent, Channel, Reply, to_milliseconds
+from ._database import check_opening
 from ._enlistment import logger
 from ._errors import SynodError
 from ._scope import Kind, Scope
 from ._tracing import continue_trace
-
-# The agent replies to `next` after 5 s at the latest.
-POLL_TIMEOUT = 10.0
-RECONNECT_DELAY = 0.25
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -100,6 +97,7 @@ class Worker:
 
     async def _handle(self, scope: Scope, job: Reply) -> None:
         try:
+            check_opening()
             with continue_trace(job["headers"]):
                 async with scope.activate():
                     await self._subscription.handle(job)

@@ -8,7 +8,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mutabl
 from typing import Any
 
 from . import SynodError
-from .integration import CONTEXT_HEADER, REQUEST_HEADERS, IncomingRequest, RouteList, Verdict, run_blocking
+from .integration import (
+    CONTEXT_HEADER,
+    REQUEST_HEADERS,
+    IncomingRequest,
+    RouteList,
+    Verdict,
+    run_blocking,
+    wait_for_hooks,
+)
 
 __all__ = ["SynodMiddleware"]
 
@@ -33,6 +41,8 @@ class SynodMiddleware:
         self._joins = joins if callable(joins) else RouteList(joins)
 
     async def __call__(self, scope: _Message, receive: _Receive, send: _Send) -> None:
+        if scope["type"] == "lifespan":
+            return await self.app(scope, lambda: _receive_lifespan_event(receive), send)
         if scope["type"] != "http":
             return await self.app(scope, receive, send)
         headers: dict[str, str] = {}
@@ -40,7 +50,9 @@ class SynodMiddleware:
             if name in REQUEST_HEADERS:
                 headers[name] = f"{headers[name]},{value}" if name in headers else value
         scope["headers"] = [pair for pair in scope["headers"] if pair[0] != CONTEXT_HEADER.encode()]
-        request = IncomingRequest(scope["method"], headers, sees_marks=callable(self._joins), allows_async=True)
+        request = IncomingRequest(
+            scope["method"], scope["path"], headers, sees_marks=callable(self._joins), allows_async=True
+        )
         if request.carries_transaction and not self._route_joins(scope):
             return await _send_problem(send, request.rejection())
         with request.activate():
@@ -112,6 +124,14 @@ async def _reporting_errors(request: IncomingRequest, send: _Send) -> AsyncItera
     finally:
         for message in held:
             await send(message)
+
+
+async def _receive_lifespan_event(receive: _Receive) -> _Message:
+    """Delay the application's shutdown, which closes the pools that waiting after-commit hooks may need."""
+    event = await receive()
+    if event["type"] == "lifespan.shutdown":
+        await asyncio.to_thread(wait_for_hooks)
+    return event
 
 
 async def _finish(request: IncomingRequest, status: int) -> Verdict:

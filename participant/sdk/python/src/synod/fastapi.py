@@ -53,11 +53,13 @@ class SynodRoute(fastapi.routing.APIRoute):
         limiter = anyio.CapacityLimiter(_MAX_BLOCKING_SCOPES)
 
         async def handle_in_scope(request: Request) -> Response:
-            if not isinstance(current_owner(), IncomingRequest):
+            incoming = current_owner()
+            if not isinstance(incoming, IncomingRequest):
                 raise UsageError(
                     "the application has no Synod middleware, so it could handle a call outside the caller's "
                     "transaction; add `app.add_middleware(SynodMiddleware)`"
                 )
+            incoming.route = f"{request.method} {self.path}"
             work = functools.partial(_respond, handler, request)
             if mark.is_async:
                 response = await mark.run(work, (), request.path_params)

@@ -10,7 +10,15 @@ from werkzeug.exceptions import HTTPException
 from werkzeug.wrappers import Response
 
 from . import UsageError, wsgi
-from .integration import ViewMark, add_status_reader, check_views, mark_of, require_version
+from .integration import (
+    IncomingRequest,
+    ViewMark,
+    add_status_reader,
+    check_views,
+    current_owner,
+    mark_of,
+    require_version,
+)
 
 __all__ = ["SynodMiddleware"]
 
@@ -31,6 +39,7 @@ class SynodMiddleware(wsgi.SynodMiddleware):
         self._flask_app = app
         self._allow_unrouted_joins = allow_unrouted_joins
         self._has_checked_views = False
+        flask.request_started.connect(_record_route, app)
         flask.got_request_exception.connect(_record_exception, app)
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
@@ -48,6 +57,12 @@ class SynodMiddleware(wsgi.SynodMiddleware):
             return False
         mark = _mark_of_handler(self._flask_app.view_functions.get(endpoint), request.method)
         return mark is not None and mark.joins
+
+
+def _record_route(app: flask.Flask, **_: object) -> None:
+    incoming = current_owner()
+    if isinstance(incoming, IncomingRequest) and flask.request.url_rule:
+        incoming.route = f"{flask.request.method} {flask.request.url_rule.rule}"
 
 
 def _record_exception(app: flask.Flask, exception: Exception, **_: object) -> None:

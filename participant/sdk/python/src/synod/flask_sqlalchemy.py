@@ -41,9 +41,9 @@ class _SessionRegistry(ScopedRegistry[Any]):
         self._db = db
         self._local = db.session.registry
         super().__init__(self._local.createfunc, self._local.scopefunc)
-        self._create_session = functools.partial(_create_enlisted_session, db, self._local)
+        self._create_session = functools.partial(_create_enlisted_session, db)
         # Synod holds a `Database` only weakly.
-        self._outside_sessions = _OutsideSessions(db, self._local)
+        self._local_sessions = _LocalSessions(db, self._local)
 
     def __call__(self) -> Any:
         if not in_scope():
@@ -66,16 +66,25 @@ class _SessionRegistry(ScopedRegistry[Any]):
             self._local.clear()
 
 
-class _OutsideSessions(Database[Any]):
-    """Gives each `outside` block its own session, so that it returns the pool's last connection when it ends."""
+class _LocalSessions(Database[Any]):
+    """Keeps the sessions that are not enlisted apart from a scope."""
 
     def __init__(self, db: SQLAlchemy, registry: ScopedRegistry[Any]) -> None:
         super().__init__(None, max_connections=None, is_async=False)
         self._db = db
         self._registry = registry
 
+    def check_opening(self) -> None:
+        # The application would expect the scope to have that transaction's writes, locks and settings.
+        if flask.has_app_context() and self._registry.has() and self._registry().in_transaction():
+            raise UsageError(
+                "`db.session` began a transaction before the scope, which cannot take it over; put Synod's decorator "
+                "above those that run queries, such as `login_required`, or call `db.session.commit()` before the scope"
+            )
+
     @contextlib.contextmanager
     def suspend(self) -> Iterator[None]:
+        """Give each `outside` block its own session, so that it returns the pool's last connection when it ends."""
         if not flask.has_app_context():
             yield
             return
@@ -92,13 +101,7 @@ class _OutsideSessions(Database[Any]):
             substitute.close()
 
 
-def _create_enlisted_session(db: SQLAlchemy, local: ScopedRegistry[Any], **options: Any) -> Session:
-    # The application would expect the scope to have that transaction's writes, locks and settings.
-    if local.has() and local().in_transaction():
-        raise UsageError(
-            "`db.session` began a transaction before the scope, which cannot take it over; put Synod's decorator above "
-            "those that run queries, such as `login_required`, or call `db.session.commit()` before the scope"
-        )
+def _create_enlisted_session(db: SQLAlchemy, **options: Any) -> Session:
     session = db.session.session_factory(**options)
     connection = options["bind"]
     choose_bind = session.get_bind

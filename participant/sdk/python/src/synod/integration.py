@@ -13,6 +13,7 @@ Blocking and async libraries share these interfaces. With a `synod.Client` their
 from ._context import current_owner, in_transaction, lend_scope
 from ._database import Branch, Database, EngineName, Hook, check_object_saved, on_object_created, reject_in_scope
 from ._errors import require_version
+from ._hooks import wait_for_hooks
 from ._incoming import CONTEXT_HEADER, REQUEST_HEADERS, IncomingRequest, RouteList, Verdict
 from ._io import run as run_blocking
 from ._marks import ViewMark, check_views, mark_of
@@ -43,4 +44,5 @@ __all__ = [
     "reject_in_scope",
     "require_version",
     "run_blocking",
+    "wait_for_hooks",
 ]

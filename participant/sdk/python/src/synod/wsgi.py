@@ -31,9 +31,10 @@ class SynodMiddleware:
         keys = {name: "HTTP_" + name.upper().replace("-", "_") for name in REQUEST_HEADERS}
         headers = {name: environ[key] for name, key in keys.items() if key in environ}
         environ.pop(keys[CONTEXT_HEADER], None)
+        path = environ.get("PATH_INFO") or "/"
         # A WSGI server runs an async view in an event loop that has ended by the time of the vote.
         request = IncomingRequest(
-            environ["REQUEST_METHOD"], headers, sees_marks=callable(self._joins), allows_async=False
+            environ["REQUEST_METHOD"], path, headers, sees_marks=callable(self._joins), allows_async=False
         )
         if request.carries_transaction and not self._route_joins(environ):
             return _send_problem(start_response, request.rejection())

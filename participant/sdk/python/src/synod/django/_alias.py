@@ -1,19 +1,25 @@
-"""A registered database, which joins a scope at its first use."""
+"""Django's databases. A registered one joins a scope at its first use, and a local one never does.
+
+A branch keeps the transaction's other branches out of its database, and must follow the scope's key. So `atomic` and
+`on_commit` alone begin none: they are deferred, and repeated on the connection once it has a branch.
+"""
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from django.db import Error, connections
+from django.db.transaction import Atomic
 
-from .. import in_scope
+from .. import Transaction, UsageError, in_scope
 from ..integration import Database, run_blocking
-from ._branch import OTHER_THREAD, DjangoBranch, branch_of
+from ._branch import OPEN_BLOCK, OTHER_THREAD, DjangoBranch, branch_of, check_no_transaction
 
 # The default `min_size` of psycopg's pool, which is also its limit if it has no `max_size`.
 _DEFAULT_POOL_SIZE = 4
 
 registered_aliases: dict[str, "RegisteredAlias"] = {}
+local_aliases: dict[str, "LocalAlias"] = {}
 
 
 class RegisteredAlias(Database[DjangoBranch]):
@@ -21,6 +27,41 @@ class RegisteredAlias(Database[DjangoBranch]):
         super().__init__(name, max_connections=_max_connections(connections[alias]), is_async=False)
         self._alias = alias
         self._branch_class = branch_class
+
+    def check_opening(self) -> None:
+        check_aliases()
+        check_no_transaction(connections[self._alias])
+
+    def defer(self, connection: Any, operation: Atomic | Callable[[], object]) -> bool:
+        """Record a hook or the start of an `atomic` block, and return true, if the transaction has no branch here."""
+        deferred = self.deferred_operations()
+        if deferred is None or branch_of(connection) or connection is not connections[self._alias]:
+            return False
+        # This raises if the scope has ended, or if the caller is not part of it.
+        Transaction.current()
+        deferred.append(operation)
+        return True
+
+    def leave_deferred_block(self, *, failed: bool) -> bool:
+        """Leave the innermost `atomic` block, and return true, if that block is still deferred."""
+        deferred = self.deferred_operations() or []
+        starts = [index for index, operation in enumerate(deferred) if isinstance(operation, Atomic)]
+        if not starts:
+            return False
+        if failed:
+            # The later operations are the block's hooks.
+            del deferred[starts[-1] :]
+        else:
+            del deferred[starts[-1]]
+        return True
+
+    def check_work(self, arguments: Sequence[object]) -> None:
+        deferred = self.deferred_operations()
+        while deferred:
+            operation = deferred.pop(0)
+            if isinstance(operation, Atomic):
+                raise UsageError(OPEN_BLOCK)
+            Transaction.current().after_commit(operation)
 
     def before_use(self, connection: Any) -> None:
         """Enlist the connection if the caller is in a scope."""
@@ -41,19 +82,24 @@ class RegisteredAlias(Database[DjangoBranch]):
         branch = run_blocking(self.enlist(connect, has_connection=not needs_pool))
         if branch is not branch_of(connection):
             branch.reject(OTHER_THREAD)
+        deferred = self.deferred_operations()
+        while deferred:
+            if isinstance(deferred[0], Atomic):
+                deferred[0].__enter__()
+            else:
+                connection.on_commit(deferred[0])
+            del deferred[0]
 
     @contextlib.contextmanager
     def suspend(self) -> Iterator[None]:
         original = connections[self._alias]
         connection = self._create_substitute(original) if original.in_atomic_block else original
-        was_connected = connection.connection is not None
-        connections[self._alias] = connection
-        try:
-            yield
-        finally:
-            connections[self._alias] = original
-            if connection.connection is not None and not was_connected:
-                connection.close()
+        with _closing_if_opened(connection):
+            connections[self._alias] = connection
+            try:
+                yield
+            finally:
+                connections[self._alias] = original
 
     def _create_substitute(self, original: Any) -> Any:
         substitute = connections.create_connection(self._alias)
@@ -80,6 +126,37 @@ class RegisteredAlias(Database[DjangoBranch]):
             except Error:
                 has_failed = True
                 raise
+
+
+class LocalAlias(Database[Any]):
+    def __init__(self, alias: str) -> None:
+        super().__init__(None, max_connections=None, is_async=False)
+        self._alias = alias
+
+    def suspend(self) -> contextlib.AbstractContextManager[None]:
+        # Django closes connections at the end of a request, but a callee's hooks run after that.
+        return _closing_if_opened(connections[self._alias])
+
+
+def check_aliases() -> None:
+    """Raise if a write through any alias would commit on its own, without the application having said so."""
+    for alias, settings in connections.settings.items():
+        is_empty = settings["ENGINE"] == "django.db.backends.dummy"
+        if not is_empty and alias not in registered_aliases and alias not in local_aliases:
+            raise UsageError(
+                f"writes to the database {alias!r} would commit on their own; in `AppConfig.ready`, call "
+                f"`synod.django.register({alias!r})`, or `synod.django.declare_local({alias!r})` if that is intended"
+            )
+
+
+@contextlib.contextmanager
+def _closing_if_opened(connection: Any) -> Iterator[None]:
+    was_connected = connection.connection is not None
+    try:
+        yield
+    finally:
+        if connection.connection is not None and not was_connected:
+            connection.close()
 
 
 def _max_connections(connection: Any) -> int | None:

@@ -11,6 +11,7 @@ from django.db.models import Model
 from .. import UsageError
 from ..integration import Branch, EngineName, Hook
 
+OPEN_BLOCK = "an `atomic` block was left open; leave it before the scope ends"
 OTHER_THREAD = (
     "a second thread used a Django database in a scope, but Django binds its connections to threads; "
     "run the queries in the thread that began the scope"
@@ -33,15 +34,8 @@ class DjangoBranch(Branch):
         super().__init__(self.ENGINE)
         if not self.is_in_scope_thread:
             raise UsageError(OTHER_THREAD)
-        if connection.in_atomic_block:
-            raise UsageError(
-                "a scope was opened inside `atomic`, where its branch cannot be prepared. Open the scope first. With "
-                "ATOMIC_REQUESTS, install SynodMiddleware and put `@client.transactional` on the view or its handler "
-                "method, above `api_view`. In tests, use TransactionTestCase"
-            )
+        check_no_transaction(connection)
         self.was_connected = connection.connection is not None
-        if self.was_connected and not connection.get_autocommit():
-            raise UsageError("a scope was opened after `set_autocommit(False)`; end that transaction first")
         self._connection = connection
         try:
             self._enter_atomic()
@@ -71,7 +65,7 @@ class DjangoBranch(Branch):
 
     async def finish(self) -> list[Hook]:
         if self._connection.savepoint_ids:
-            raise UsageError("an `atomic` block was left open; leave it before the scope ends")
+            raise UsageError(OPEN_BLOCK)
         # These raise if the work has closed the connection, called `set_rollback` or ignored an error.
         self._connection.ensure_connection()
         self._connection.validate_no_broken_transaction()
@@ -123,6 +117,17 @@ class DjangoBranch(Branch):
 
 async def _run_hook(hook: Callable[[], object]) -> None:
     hook()
+
+
+def check_no_transaction(connection: Any) -> None:
+    if connection.in_atomic_block:
+        raise UsageError(
+            "a scope was opened inside `atomic`, whose rollback could not undo it. Open the scope first. With "
+            "ATOMIC_REQUESTS, install SynodMiddleware and put `@client.transactional` on the view or its handler "
+            "method, above `api_view`. In tests, use TransactionTestCase"
+        )
+    if connection.connection is not None and not connection.autocommit:
+        raise UsageError("a scope was opened after `set_autocommit(False)`; end that transaction first")
 
 
 def branch_of(connection: Any) -> DjangoBranch | None:

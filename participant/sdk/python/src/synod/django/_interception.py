@@ -1,10 +1,11 @@
 """Intercepts each way in which Django can begin to use a connection, and tracks the model objects of a scope."""
 
 import functools
+import sys
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from django.db import transaction
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.utils import CursorWrapper
 from django.db.models import Model, QuerySet, signals
 from django.db.models.deletion import Collector
@@ -18,8 +19,11 @@ from ._branch import DjangoBranch, branch_of
 def intercept(connection: Any) -> None:
     """Install what a connection's backend needs. Each part is installed once per process."""
     _intercept_orm()
+    _intercept_atomic()
     _intercept_cursors()
     _intercept_backend(connection.__class__)
+    _intercept_on_commit(connection.__class__)
+    _intercept_set_rollback(connection.__class__)
     _intercept_connect(connection.__class__)
     if connection.vendor == "postgresql":
         _intercept_debug_copy()
@@ -30,9 +34,14 @@ def _before_use(connection: Any) -> None:
         database.before_use(connection)
 
 
+def _defer(connection: Any, operation: transaction.Atomic | Callable[[], object]) -> bool:
+    database = registered_aliases.get(connection.alias)
+    return database is not None and database.defer(connection, operation)
+
+
 @functools.cache
 def _intercept_backend(backend: type) -> None:
-    """Enlist before a new cursor, a statement on an older cursor, and a hook. `execute_wrapper` would miss COPY."""
+    """Enlist before a new cursor, and before a statement on an older cursor. `execute_wrapper` would miss COPY."""
 
     def enlisting(method: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(method)
@@ -43,8 +52,58 @@ def _intercept_backend(backend: type) -> None:
         return wrapper
 
     # `temporary_connection`, which reads the server's version, closes a connection unless that was open before it.
-    for name in ("ensure_connection", "temporary_connection", "validate_no_broken_transaction", "on_commit"):
+    for name in ("ensure_connection", "temporary_connection", "validate_no_broken_transaction"):
         setattr(backend, name, enlisting(getattr(backend, name)))
+
+
+@functools.cache
+def _intercept_atomic() -> None:
+    """Defer a block until the scope's first statement."""
+    enter = transaction.Atomic.__enter__
+    leave = transaction.Atomic.__exit__
+
+    def enter_or_defer(block: Any) -> None:
+        is_savepoint = block.savepoint and not block.durable
+        if not (is_savepoint and _defer(connections[block.using or DEFAULT_DB_ALIAS], block)):
+            enter(block)
+
+    def leave_or_drop(block: Any, error_type: Any, error: Any, traceback: Any) -> None:
+        database = registered_aliases.get(block.using or DEFAULT_DB_ALIAS)
+        if database is None or not database.leave_deferred_block(failed=error_type is not None):
+            leave(block, error_type, error, traceback)
+
+    transaction.Atomic.__enter__ = enter_or_defer  # type: ignore[method-assign, assignment]
+    transaction.Atomic.__exit__ = leave_or_drop  # type: ignore[method-assign, assignment]
+
+
+@functools.cache
+def _intercept_on_commit(backend: Any) -> None:
+    on_commit = backend.on_commit
+
+    @functools.wraps(on_commit)
+    def add_or_defer(connection: Any, func: Any, robust: bool = False) -> None:
+        # Django reports a hook that is not callable.
+        if not (callable(func) and _defer(connection, func)):
+            _before_use(connection)
+            on_commit(connection, func, robust)
+
+    backend.on_commit = add_or_defer
+
+
+@functools.cache
+def _intercept_set_rollback(backend: Any) -> None:
+    """Tell a deliberate rollback from an ignored error. Django sets the same flag for both."""
+    set_rollback = backend.set_rollback
+
+    @functools.wraps(set_rollback)
+    def record_rollback(connection: Any, rollback: bool) -> None:
+        if in_scope():
+            _before_use(connection)
+        set_rollback(connection, rollback)
+        if (branch := branch_of(connection)) and not any(connection.savepoint_ids):
+            branch.is_rollback_only = rollback
+
+    backend.set_rollback = record_rollback
 
 
 @functools.cache
@@ -111,10 +170,12 @@ def _intercept_debug_copy() -> None:
 def _intercept_orm() -> None:
     """Enlist before `atomic` looks at the connection, so that it becomes a savepoint. Also track the model objects."""
     get_connection = transaction.get_connection
+    on_commit_code = transaction.on_commit.__code__
 
     def get_enlisted_connection(using: str | None = None) -> Any:
         connection = get_connection(using)
-        if in_scope():
+        # A hook needs no branch. Applications import `on_commit` by name, so replacing it would miss some calls.
+        if in_scope() and sys._getframe(1).f_code is not on_commit_code:
             _before_use(connection)
         return connection
 

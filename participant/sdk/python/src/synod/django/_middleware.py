@@ -24,7 +24,7 @@ from ..integration import (
     mark_of,
     run_blocking,
 )
-from ._alias import registered_aliases
+from ._alias import check_aliases, registered_aliases
 
 _View = Callable[..., Any]
 
@@ -39,6 +39,7 @@ class SynodMiddleware:
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponseBase]) -> None:
         if not registered_aliases:
             raise UsageError("no database would join a transaction; call `synod.django.register` in `AppConfig.ready`")
+        check_aliases()
         allow_unrouted_joins = getattr(settings, "SYNOD_ALLOW_UNROUTED_JOINS", False)
         check_views(_views(get_resolver()), allow_unrouted_joins=allow_unrouted_joins)
         _replace_atomic_requests()
@@ -50,7 +51,7 @@ class SynodMiddleware:
         request.META.pop("HTTP_" + CONTEXT_HEADER.upper().replace("-", "_"), None)
         # `headers` is a cached copy of META.
         del request.headers
-        incoming = IncomingRequest(str(request.method), headers, sees_marks=True, allows_async=False)
+        incoming = IncomingRequest(str(request.method), request.path, headers, sees_marks=True, allows_async=False)
         vars(request)["_synod_request"] = incoming
         with incoming.activate():
             response = self._get_response(request)
@@ -67,6 +68,8 @@ class SynodMiddleware:
 
     def process_view(self, request: HttpRequest, view: Any, *_: object) -> HttpResponse | None:
         incoming: IncomingRequest = vars(request)["_synod_request"]
+        if request.resolver_match:
+            incoming.route = f"{request.method} /{request.resolver_match.route}"
         mark = _mark_of_handler(view, request)
         if incoming.carries_transaction and not (mark and mark.joins):
             return _problem_response(incoming.rejection())
@@ -115,7 +118,7 @@ def _replace_atomic_requests() -> None:
             scoped_view = _with_scope(view, mark)
             for alias in (*exempt, *replaced):
                 scoped_view = transaction.non_atomic_requests(alias)(scoped_view)
-            # Databases that are not registered keep their own transactions.
+            # Local databases keep their own transactions.
             return make_view_atomic(handler, scoped_view)(request, *args, **kwargs)
 
         return dispatch

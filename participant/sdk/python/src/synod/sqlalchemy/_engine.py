@@ -9,7 +9,7 @@ from typing import Any, cast
 
 from sqlalchemy import Connection, Engine, NullPool, Pool, QueuePool, event, inspect
 from sqlalchemy.exc import UnboundExecutionError
-from sqlalchemy.orm import InstanceState, Mapper, Session, object_session
+from sqlalchemy.orm import InstanceState, Mapper, Session, SessionTransactionOrigin, object_session
 from sqlalchemy.orm.attributes import instance_state
 
 from .. import SynodError, UsageError, in_scope
@@ -44,9 +44,20 @@ class RegisteredEngine(Database[SessionBranch]):
         event.listen(self._engine, "after_cursor_execute", self._after_statement)
         event.listen(self._engine, "commit", self._before_commit)
 
+    def check_opening(self) -> None:
+        for session in _own_sessions():
+            transaction = session.get_transaction()
+            # Any read begins a transaction implicitly, so only `begin` shows that the application relies on one.
+            if transaction is None or transaction.origin is not SessionTransactionOrigin.BEGIN:
+                continue
+            if session.bind is not None and not branch_of(session.bind) and database_of(session.bind) is self:
+                raise UsageError(
+                    "a scope was opened inside a session's `begin`, whose rollback could not undo it; "
+                    "open the scope first, and use the session that `enlist` returns"
+                )
+
     def check_work(self, arguments: Sequence[object]) -> None:
-        with _sessions_lock:
-            sessions = set(_sessions.get(current_owner(), ()))
+        sessions = _own_sessions()
         sessions.update(filter(None, map(_session_of, arguments)))
         for session in sessions:
             if branch_of(session.bind):
@@ -140,6 +151,11 @@ def _intercept_changes() -> None:
 def _remember_session(session: Session, _: object) -> None:
     with _sessions_lock:
         _sessions.setdefault(current_owner(), weakref.WeakSet()).add(session)
+
+
+def _own_sessions() -> set[Session]:
+    with _sessions_lock:
+        return set(_sessions.get(current_owner(), ()))
 
 
 def _check_change(session: Session, instance: object) -> None:
