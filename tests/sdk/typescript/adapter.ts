@@ -10,6 +10,7 @@ import {
   BarrierError,
   DeadlineExceededError,
   InDoubtError,
+  OverlapError,
   type Phase,
   outside,
   RetryableError,
@@ -36,6 +37,7 @@ interface Body {
   deadline_ms?: number;
   max_attempts?: number;
   cancel_after_ms?: number;
+  skip_visibility_wait?: boolean;
   id: string;
   phase: Phase;
   input: number;
@@ -93,6 +95,9 @@ async function perform(scope: Scope, op: Op, attempt: number): Promise<unknown> 
   // The harness gives a handler only the operations that a scope has.
   const txn = scope as Transaction;
   const name = op.database ?? op.keep;
+  if ('independent' in op) return txn.independentBy(String(op.independent));
+  if ('rollback_only' in op) return txn.setRollbackOnly();
+  if (op.hook) return addHook(scope, name ?? 'a', String(op.hook));
   if (op.local) return runLocal(scope, String(op.local), op.end);
   if (name && op.on === 'outside') return outside(() => use(databases[name].root, op));
   if (name) return use(op.on === 'pool' ? databases[name].root : await databases[name].enlist(scope), op);
@@ -108,15 +113,17 @@ async function perform(scope: Scope, op: Op, attempt: number): Promise<unknown> 
 
 async function use(handle: Handle, op: Op): Promise<unknown> {
   if (op.keep) kept = { handle, inContext: AsyncLocalStorage.snapshot() };
-  if (op.hook && handle.afterCommit) {
-    const { hook } = op;
-    delete op.hook;
-    return handle.afterCommit(() => runHook(String(hook)));
-  }
   if (op.native && handle.native) return handle.native(String(op.native));
   if (op.sql ?? op.native) return handle.execute(String(op.sql ?? op.native));
   if (op.orm) return handle.save(String(op.orm));
   if (op.publish) return handle.publish(op.publish, String(op.key));
+}
+
+/** Uses the library's own after-commit hooks, if it has any. */
+async function addHook(scope: Scope, name: Name, hook: string): Promise<void> {
+  const { afterCommit } = databases[name];
+  if (afterCommit) await afterCommit(scope, () => runHook(hook));
+  else scope.afterCommit(() => runHook(hook));
 }
 
 async function runHook(hook: string): Promise<void> {
@@ -170,18 +177,21 @@ async function callWithFetch(txn: Transaction, op: Op): Promise<void> {
 
 /** Each returns the fields that it adds to the response. */
 const routes: Record<string, (body: Body) => Promise<object | undefined>> = {
-  async '/initiate'({ ops, deadline_ms, max_attempts, cancel_after_ms }) {
+  async '/initiate'({ ops, deadline_ms, max_attempts, cancel_after_ms, skip_visibility_wait }) {
     latestRequest = new AbortController();
     const signal = cancel_after_ms ? AbortSignal.timeout(cancel_after_ms) : latestRequest.signal;
-    const options = { deadlineMs: deadline_ms, maxAttempts: max_attempts, signal };
+    const options = {
+      deadlineMs: deadline_ms,
+      maxAttempts: max_attempts,
+      skipVisibilityWait: skip_visibility_wait,
+      signal,
+    };
     let first: Transaction | undefined;
     try {
       const { visible, gtid } = await initiator.transaction((txn) => {
         first ??= txn;
         return work(txn, ops);
       }, options);
-      // These are left if the library has no after-commit hooks.
-      for (const { hook } of ops) if (hook) await runHook(String(hook));
       return { outcome: first?.outcome, visible, gtid };
     } catch (error) {
       if (!first || first.outcome === 'aborted') throw error;
@@ -223,6 +233,7 @@ async function respond(path: string, body: unknown): Promise<object> {
       in_doubt: InDoubtError,
       retry: RetryableError,
       deadline: DeadlineExceededError,
+      overlap: OverlapError,
     });
     const outcome =
       error instanceof BarrierError ? error.reason : kinds.find(([, kind]) => error instanceof kind)?.[0];

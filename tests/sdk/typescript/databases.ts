@@ -6,7 +6,6 @@ export interface Handle {
   execute(sql: string): PromiseLike<unknown>;
   save(id: string): PromiseLike<unknown>;
   native?(action: string): PromiseLike<unknown>;
-  afterCommit?(hook: () => unknown): void;
   publish(body: unknown, key: string): Promise<void>;
 }
 
@@ -16,6 +15,7 @@ interface Database {
   /** The pool or the root client. */
   root: Handle;
   enlist(scope: Scope): Promise<Handle>;
+  afterCommit?(scope: Scope, hook: () => Promise<void>): Promise<void>;
   /** Runs a local transaction. */
   local(scope: Scope, work: (handle: Handle) => Promise<void>): Promise<void>;
 }
@@ -190,12 +190,12 @@ async function withSequelize(url: string, database: Name): Promise<Database> {
     execute: (sql) => sequelize.query(sql, { transaction }),
     save: (id) => Ledger.create({ id }, { transaction }),
     native: (action) => (action === 'commit' ? transaction.commit() : transaction.rollback()),
-    afterCommit: (hook) => transaction.afterCommit(async () => void (await hook())),
     publish: (body, key) => publish(transaction, 'events', body, { key }),
   });
   return {
     root,
     enlist: async (scope) => toHandle(await scope.enlist(sequelize)),
+    afterCommit: async (scope, hook) => (await scope.enlist(sequelize)).afterCommit(hook),
     local: async (scope, work) =>
       sequelize.transaction({ transaction: await scope.enlist(sequelize) }, (local) => work(toHandle(local))),
   };

@@ -7,12 +7,16 @@ import { join } from 'node:path';
 import tls from 'node:tls';
 import { AgentLostError, type Failure, fromReply, inDoubtFromReply, UsageError } from './errors.ts';
 
-const version = 2;
+const version = 3;
 const defaultAddress = 'unix:///run/synod/agent.sock';
 const maxIdleChannels = 32;
 
 /** For connecting, and for a request that the agent answers from memory. */
 export const timeoutMs = 5_000;
+
+/** The agent replies to `next` and `await_commit` after 5 s at the latest. */
+export const pollTimeoutMs = 10_000;
+export const reconnectDelayMs = 250;
 
 export type Request = { op: string } & Record<string, unknown>;
 
@@ -107,7 +111,7 @@ export interface AgentOptions {
   tls?: tls.ConnectionOptions;
   /** Returns the current W3C trace context, for example with OpenTelemetry's `propagation.inject`. */
   traceHeaders?: () => Record<string, string>;
-  /** Gets the errors that no caller does: of workers, and of `node:http` handlers. Defaults to the console. */
+  /** Gets the errors that no caller does: of workers, hooks and `node:http` handlers. Defaults to the console. */
   onError?: (error: unknown) => void;
 }
 

@@ -43,6 +43,12 @@ export function batchKey(): string {
   return [context?.kind, idOf(owner), idOf(savepoint)].join();
 }
 
+/** Returns a hook that does nothing if one of the calling code's savepoints has rolled back by then. */
+export function unlessRolledBack(hook: () => unknown): () => unknown {
+  const savepoints = ownSavepoints.getStore() ?? [];
+  return () => (savepoints.some(({ state }) => state === 'rolled back') ? undefined : hook());
+}
+
 const ids = new WeakMap<object, number>();
 let idCount = 0;
 
@@ -84,9 +90,15 @@ export class BranchState implements Branch {
     return this.#closed.promise;
   }
 
+  get hasCommitHooks(): boolean {
+    return [...this.#hooks].some(({ after }) => after === 'commit');
+  }
+
   /** Takes a connection and runs the `begin` script. Returns the driver's handle. */
   async begin(): Promise<object> {
     const { driver, database } = this.#pool;
+    // Fail before the wait for a connection, since this transaction's callers may hold all of them.
+    let scripts = this.#scope.isRejected(database) ? await this.#scope.takeScripts(database) : undefined;
     // During an outage, other handlers hold the slots. That wait must cost a message no attempt either.
     const isConsumer = this.#scope.kind === 'consumer';
     if (!isConsumer) await this.#pool.acquireSlot(this.#scope);
@@ -104,7 +116,7 @@ export class BranchState implements Branch {
     try {
       if (isConsumer) await this.#pool.acquireSlot(this.#scope);
       connection = await driver.connect(this);
-      const scripts = await this.#scope.takeScripts(database);
+      scripts ??= await this.#scope.takeScripts(database);
       this.database = scripts.database;
       if (scripts.engine !== driver.engine) {
         this.reject(
@@ -202,12 +214,7 @@ export class BranchState implements Branch {
     this.#scope.beforeCommitHooks.push(hook);
   }
 
-  afterCommit(name: string, hook: () => unknown): void {
-    if (this.#scope.kind === 'callee') {
-      this.reject(
-        `${name} cannot run in a route that joins, which responds before the outcome is known; publish a message instead`,
-      );
-    }
+  afterCommit(hook: () => unknown): void {
     this.#addHook('commit', hook);
   }
 
@@ -221,12 +228,7 @@ export class BranchState implements Branch {
     if (outcome === 'rollback') hooks.reverse();
     for (const hook of hooks) {
       this.#hooks.delete(hook);
-      try {
-        if (hook.after === outcome) await hook.run();
-      } catch (error) {
-        // The caller would take this error for the outcome.
-        this.#scope.agent.onError(error);
-      }
+      if (hook.after === outcome) await this.#scope.runHook(hook.run);
     }
   }
 

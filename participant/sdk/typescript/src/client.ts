@@ -1,7 +1,8 @@
 import { Agent, type AgentOptions } from './agent.ts';
 import { ambient, findMisuse, outside } from './ambient.ts';
-import type { DatabaseOptions } from './database.ts';
+import { checkNoLocalTransaction, type DatabaseOptions } from './database.ts';
 import { chooseError, describe, type Failure, fromReply, inDoubtFromReply, UsageError } from './errors.ts';
+import { waitForHooks } from './hooks.ts';
 import {
   type Committed,
   resolve,
@@ -134,6 +135,7 @@ export class Synod {
   ): Promise<T | null> {
     const misuse = findMisuse('`synod.barrier` was called', "move it into a step's try");
     if (misuse) throw misuse;
+    checkNoLocalTransaction();
     const request = { op: 'barrier', ...step, input: toJson(input), timeout_ms: wholeMs(timeoutMs) };
     const [channel, opening] = await this.#agent.open<Opening & { output?: string }>(
       request,
@@ -168,8 +170,12 @@ export class Synod {
     return resolve(this.#agent, gtid);
   }
 
-  /** Closes the idle connections to the agent. They do not keep the process alive. */
-  close(): void {
+  /**
+   * Waits up to 10 s for the after-commit hooks of the routes that have joined, and closes the idle connections to the
+   * agent. Await it after the server has finished its requests, and before closing the pools.
+   */
+  async close(): Promise<void> {
+    await waitForHooks(this.#agent);
     this.#agent.close();
   }
 

@@ -71,10 +71,10 @@ export interface Branch {
   /** Runs `hook` in the scope, after its work has succeeded. */
   beforeCommit(hook: () => unknown): void;
   /**
-   * Runs `hook` outside the scope once that has committed, unless the calling code's savepoint has rolled back. A callee
-   * never learns the outcome, so there the hook is rejected by its `name`.
+   * Runs `hook` outside the scope once that has committed, unless the calling code's savepoint has rolled back. In a callee,
+   * it runs in the background, after the response.
    */
-  afterCommit(name: string, hook: () => unknown): void;
+  afterCommit(hook: () => unknown): void;
   /** Runs `hook` once the scope, or the calling code's savepoint, is known to have rolled back. The latest runs first. */
   afterRollback(hook: () => unknown): void;
   /** Prevents the commit. Later statements throw the first such error. */
@@ -123,6 +123,33 @@ export function registerLibrary<Library extends object, PoolHandle, Handle exten
     open: async (handle, branch) => open((await below.open(handle, branch)) as PoolHandle, branch),
   });
   return library as Library & Enlistable<Handle>;
+}
+
+/** The libraries that know their current transaction. An application with one per tenant must be able to drop them. */
+const checkedLibraries = new Set<WeakRef<object>>();
+const transactionChecks = new WeakMap<object, () => boolean>();
+
+/**
+ * For a library that knows whether the calling code is in one of its local transactions. No scope can then open there,
+ * because its calls would stay committed after that transaction's rollback.
+ */
+export function registerTransactionCheck(library: object, isInTransaction: () => boolean): void {
+  checkedLibraries.add(new WeakRef(library));
+  transactionChecks.set(library, isInTransaction);
+}
+
+export function checkNoLocalTransaction(): void {
+  for (const reference of checkedLibraries) {
+    const library = reference.deref();
+    if (!library) {
+      checkedLibraries.delete(reference);
+    } else if (transactionChecks.get(library)?.()) {
+      throw new UsageError(
+        `a Synod transaction or handler was started inside a local transaction of a ${nameOf(library)}, whose rollback ` +
+          'could not undo it; remove that local transaction, and enlist the database instead',
+      );
+    }
+  }
 }
 
 function addRegistration(target: object, registration: Registration): void {

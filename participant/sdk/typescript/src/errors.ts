@@ -28,6 +28,13 @@ export class DeadlineExceededError extends AbortedError {
   override status = 504;
 }
 
+/**
+ * The transaction used a database in two branches, and one of them could have missed the other's writes. This is a mistake
+ * in the program, and the message names both routes and the remedies. No retry helps, and the transaction cannot commit
+ * even if the error is caught or the call is discarded.
+ */
+export class OverlapError extends AbortedError {}
+
 const barrierReasons = ['cancelled', 'confirmed', 'not_tried', 'mismatch', 'expired'] as const;
 
 /** A barrier rejected a request. */
@@ -78,6 +85,7 @@ export function fromReply({ error, status, message, reason }: Failure, cause?: u
   const options = cause === undefined ? {} : { cause };
   let converted: AbortedError;
   if (rejection) converted = new BarrierError(message, rejection);
+  else if (reason === 'overlap') converted = new OverlapError(message, options);
   else if (error !== 'failed') converted = new RetryableError(message, options);
   else if (reason === 'deadline') converted = new DeadlineExceededError(message, options);
   else converted = new AbortedError(message, options);
@@ -99,6 +107,7 @@ export function nameOf(value: unknown): string {
 
 /** Keeps the application's own error, unless the agent knows more about it. */
 export function chooseError(failure: Partial<Failure>, error: unknown): unknown {
+  if (failure.reason === 'overlap') return fromReply(failure as Failure, error);
   // No retry helps against a mistake in the program.
   if (error instanceof UsageError) return error;
   // The caller would take the other transaction's outcome for this one's, and a retry could repeat that transaction.

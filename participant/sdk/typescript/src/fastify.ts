@@ -5,6 +5,7 @@ import { serveHttp } from './http.ts';
 import {
   contextHeader,
   inheritStatus,
+  type JoinOptions,
   type Synod,
   type Transaction,
   UsageError,
@@ -35,17 +36,19 @@ export function install(app: Pick<FastifyInstance, 'addHook' | 'version'>): void
   app.addHook('onError', async (request, _reply, error) => {
     // An error that was sent, or that the serializer has thrown, must abort even if the error handler responds with 200.
     transactions.get(request)?.fail(error);
+    transactions.get(request)?.setRollbackOnly();
     inheritStatus(error);
   });
 }
 
 /**
  * Returns a handler that is part of its caller's transaction, as are its serializer and its `onSend` hooks. An error, or any
- * status but 2xx, rolls it back. It rejects other requests with 400. Do not expose it to the public.
+ * status but 2xx, rolls it back. By default, it rejects other requests with 400. Do not expose it to the public.
  */
 export function join<Request extends FastifyRequest, Reply extends FastifyReply>(
   synod: Synod,
   handler: (this: FastifyInstance, request: Request, reply: Reply, txn: Transaction) => unknown,
+  options: JoinOptions = {},
 ): (request: Request, reply: Reply) => Promise<void> {
   const joining = async (request: Request, reply: Reply) => {
     if (!(joins in request.routeOptions.config)) {
@@ -53,13 +56,15 @@ export function join<Request extends FastifyRequest, Reply extends FastifyReply>
         "a route joins, but the other routes are unprotected; call `install` of 'synod-sdk/fastify' before adding them",
       );
     }
-    await serveHttp(synod, request.raw, reply.raw, (txn) => {
+    const respond = (txn: Transaction) => {
       transactions.set(request, txn);
       // A handler that returns the reply would wait for the response, which is held until it has returned.
       Reflect.set(reply, 'then', undefined);
       const sending = sendResult(reply, () => handler.call(request.server, request, reply, txn));
       return sending.finally(() => Reflect.deleteProperty(reply, 'then'));
-    });
+    };
+    const route = `${request.method} ${request.routeOptions.url}`;
+    await serveHttp(synod, request.raw, reply.raw, respond, { ...options, route });
   };
   joiningHandlers.add(joining);
   return joining;

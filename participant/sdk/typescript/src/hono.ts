@@ -5,6 +5,7 @@ import {
   contextHeader,
   expectJoin,
   findSynodError,
+  type JoinOptions,
   type MiddlewareOptions,
   type Synod,
   type Transaction,
@@ -38,12 +39,13 @@ export function middleware(options: MiddlewareOptions = {}): MiddlewareHandler {
 }
 
 /**
- * Returns a handler that is part of its caller's transaction. An error, or any status but 2xx, rolls it back. It rejects
- * other requests with 400. Do not expose it to the public.
+ * Returns a handler that is part of its caller's transaction. An error, or any status but 2xx, rolls it back. By default,
+ * it rejects other requests with 400. Do not expose it to the public.
  */
 export function join<C extends Context>(
   synod: Synod,
   handler: (context: C, txn: Transaction) => Response | Promise<Response>,
+  options: JoinOptions = {},
 ): (context: C) => Promise<Response> {
   return async (context) => {
     if (!admitted.has(context)) {
@@ -56,7 +58,7 @@ export function join<C extends Context>(
       throw error;
     };
     // Hono would ignore the returned response if the handler has set this property.
-    context.res = await web.serveRequest(synod, context.req.raw, (txn) => handler(context, txn), rethrow);
+    context.res = await web.serveRequest(synod, context.req.raw, (txn) => handler(context, txn), rethrow, options);
     return context.res;
   };
 }

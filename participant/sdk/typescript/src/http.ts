@@ -8,6 +8,7 @@ import {
   expectJoin,
   findSynodError,
   inheritStatus,
+  type JoinOptions,
   joinMatcher,
   type MiddlewareOptions,
   problemDetail,
@@ -34,8 +35,7 @@ export function middleware(options: MiddlewareOptions = {}) {
   ): void => {
     admitted.add(request);
     addErrorHandler(Object(request).app);
-    const [path] = (request.originalUrl ?? request.url ?? '').split('?');
-    const route = `${request.method} ${path}`;
+    const route = `${request.method} ${pathOf(request)}`;
     if (request.headers[contextHeader] === undefined) {
       next();
     } else if (isListed(route)) {
@@ -47,6 +47,16 @@ export function middleware(options: MiddlewareOptions = {}) {
       sendProblem(response, unjoinedError(route));
     }
   };
+}
+
+function pathOf(request: IncomingMessage & { originalUrl?: string }): string | undefined {
+  return (request.originalUrl ?? request.url ?? '').split('?')[0];
+}
+
+/** Returns the route's pattern if Express has recorded one, or else the request's path. */
+function patternOf(request: IncomingMessage): string | undefined {
+  const { baseUrl = '', route } = Object(request);
+  return typeof route?.path === 'string' ? baseUrl + route.path : pathOf(request);
 }
 
 const appsWithErrorHandler = new WeakSet<object>();
@@ -64,11 +74,12 @@ function addErrorHandler(app: { use?(handler: unknown): unknown } | undefined): 
  * Returns a handler that is part of its caller's transaction. Any status but 2xx rolls it back. The response is held
  * until the handler has returned and voted, so the handler must not wait for it to be sent.
  *
- * It rejects other requests with 400. Do not expose it to the public.
+ * By default, it rejects other requests with 400. Do not expose it to the public.
  */
 export function join<Req extends IncomingMessage, Res extends ServerResponse>(
   synod: Synod,
   handler: (request: Req, response: Res, txn: Transaction) => unknown,
+  options: JoinOptions = {},
 ): (request: Req, response: Res, next?: (error?: unknown) => void) => void {
   const respond = async (request: Req, response: Res) => {
     if (!admitted.has(request)) {
@@ -76,7 +87,7 @@ export function join<Req extends IncomingMessage, Res extends ServerResponse>(
         "a route joins, but the other routes are unprotected; install `middleware` of 'synod-sdk/http' before them",
       );
     }
-    await serveHttp(synod, request, response, (txn) => handler(request, response, txn));
+    await serveHttp(synod, request, response, (txn) => handler(request, response, txn), options);
   };
   return (request, response, next) => {
     respond(request, response).catch((error) => {
@@ -98,12 +109,13 @@ export async function serveHttp(
   request: IncomingMessage,
   response: ServerResponse,
   handler: (txn: Transaction) => unknown,
+  options: JoinOptions & { route?: string } = {},
 ): Promise<SynodError | undefined> {
   const caller = new AbortController();
   response.once('close', () => {
     if (!response.writableFinished) caller.abort(new AbortedError('the caller disconnected'));
   });
-  const call = { method: request.method ?? '', headers: { ...request.headers }, signal: caller.signal };
+  const call = { route: `${request.method} ${patternOf(request)}`, ...options, method: request.method ?? '', headers: { ...request.headers }, signal: caller.signal };
   delete request.headers[contextHeader];
 
   const held = new HeldResponse(response);

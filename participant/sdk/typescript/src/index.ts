@@ -9,6 +9,7 @@ export {
   BarrierError,
   DeadlineExceededError,
   InDoubtError,
+  OverlapError,
   PermanentError,
   RetryableError,
   SynodError,
@@ -18,6 +19,7 @@ export type { Committed, TransactionOptions } from './initiator.ts';
 export type { Json } from './json.ts';
 export type { PublishOptions } from './publish.ts';
 export type { Scope } from './scope.ts';
+export type { JoinOptions } from './server.ts';
 export type { Outcome, Transaction } from './transaction.ts';
 export type { Message, StepContext, Workers } from './workers.ts';
 
@@ -26,7 +28,7 @@ export type { Message, StepContext, Workers } from './workers.ts';
 export { withoutScope } from './ambient.ts';
 export { batchKey } from './branch.ts';
 export type { Branch, BranchConnection, Driver, Engine, Guard } from './database.ts';
-export { registerLibrary, registerPool, unsupportedError } from './database.ts';
+export { registerLibrary, registerPool, registerTransactionCheck, unsupportedError } from './database.ts';
 export { publishStatement } from './publish.ts';
 
 // For the integration of a server framework, with `Synod.serve`.

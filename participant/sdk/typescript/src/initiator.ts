@@ -3,6 +3,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import { type Agent, timeoutMs } from './agent.ts';
 import { findMisuse } from './ambient.ts';
+import { checkNoLocalTransaction } from './database.ts';
 import {
   afterStep,
   chooseError,
@@ -16,7 +17,7 @@ import { type Ending, endGraceMs, type Opening, ScopeState } from './scope.ts';
 import { type Progress, Transaction } from './transaction.ts';
 
 /** How long `begin` and `retry` are repeated while no agent can serve them. */
-const outageLimitMs = 10_000;
+export const outageLimitMs = 10_000;
 const resolveLimitMs = 30_000;
 
 export interface TransactionOptions {
@@ -33,6 +34,8 @@ export interface TransactionOptions {
    * changes, and consumes nothing from outside, such as a stream or an iterator.
    */
   maxAttempts?: number;
+  /** Resolves as soon as the commit is decided, instead of waiting up to 1 s until its writes are readable. */
+  skipVisibilityWait?: boolean;
   /** Aborts the transaction. Once its commit has begun, the outcome is awaited and reported all the same. */
   signal?: AbortSignal;
 }
@@ -42,7 +45,7 @@ export interface Committed<T> {
   /** What the work has returned. */
   readonly value: T;
   readonly gtid: string;
-  /** Whether this service's writes are known to be readable already. If not, they will be shortly. */
+  /** Whether the writes of all services are known to be readable already. If not, they will be shortly. */
   readonly visible: boolean;
 }
 
@@ -73,6 +76,7 @@ async function runAttempts<T>(
 ): Promise<Committed<T>> {
   const misuse = findMisuse('`synod.transaction` was called', 'pass the `txn` on and use `txn.run`');
   if (misuse) throw misuse;
+  checkNoLocalTransaction();
   const { signal, maxAttempts = 1 } = options;
   if (!Number.isInteger(maxAttempts) || maxAttempts < 1) {
     throw new UsageError(`\`maxAttempts\` must be a positive integer, not ${maxAttempts}`);
@@ -100,6 +104,8 @@ async function runAttempts<T>(
     const [channel, opening] = await open<Opening>('begin', {
       deadline_ms: wholeMs(options.deadlineMs),
       labels,
+      route: work.name || undefined,
+      skip_visibility_wait: options.skipVisibilityWait,
       headers: agent.traceHeaders(),
       retries: attempts - 1,
       previous: progress.gtid || undefined,
@@ -141,7 +147,7 @@ async function prepare<T>(
 }
 
 /** Requests the commit, and records its outcome. Throws unless it has committed. Returns whether the writes are visible. */
-async function commit(scope: ScopeState, progress: Progress): Promise<boolean> {
+export async function commit(scope: ScopeState, progress: Progress): Promise<boolean> {
   progress.outcome = 'in_doubt';
   const reply = await scope.end().catch((): Ending & Partial<Failure> => ({ error: 'in_doubt' }));
   const isInDoubt = reply.error === 'in_doubt';
@@ -164,7 +170,7 @@ export async function resolve(agent: Agent, gtid: string): Promise<boolean> {
 }
 
 /** Repeats a request to the agent, with exponential backoff, while its error is retryable. */
-async function repeat<T>(send: () => Promise<T>, limitMs: number, signal?: AbortSignal): Promise<T> {
+export async function repeat<T>(send: () => Promise<T>, limitMs: number, signal?: AbortSignal): Promise<T> {
   const endsAt = performance.now() + limitMs;
   for (let boundMs = 20; ; boundMs = Math.min(2 * boundMs, 1_000)) {
     signal?.throwIfAborted();

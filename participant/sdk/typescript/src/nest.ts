@@ -30,6 +30,7 @@ import {
   contextHeader,
   expectJoin,
   inheritStatus,
+  type JoinOptions,
   Synod,
   SynodError,
   type SynodOptions,
@@ -114,20 +115,22 @@ export class SynodModule {
   /** The modules for databases close their pools in the next phase. */
   async beforeApplicationShutdown(): Promise<void> {
     await this.#workers?.stop();
+    await this.#synod.close();
   }
 
-  onApplicationShutdown(): void {
-    this.#synod.close();
+  /** The server has finished its last requests since the previous phase, and those may have left hooks too. */
+  async onApplicationShutdown(): Promise<void> {
+    await this.#synod.close();
   }
 }
 Dependencies(Synod, DiscoveryService, HttpAdapterHost)(SynodModule);
 
 /**
  * Makes a controller's route part of its caller's transaction, from its pipes to its response. An exception, or any status
- * but 2xx, rolls it back. It rejects other requests with 400. Do not expose it to the public.
+ * but 2xx, rolls it back. By default, it rejects other requests with 400. Do not expose it to the public.
  */
-export function Join(): MethodDecorator {
-  return applyDecorators(SetMetadata(joinMetadata, true), UseInterceptors(JoinInterceptor));
+export function Join(options: JoinOptions = {}): MethodDecorator {
+  return applyDecorators(SetMetadata(joinMetadata, options), UseInterceptors(JoinInterceptor));
 }
 
 /** Passes the `Transaction` to a route with `@Join()`. */
@@ -155,6 +158,7 @@ class ErrorInterceptor implements NestInterceptor {
       catchError((error) => {
         // Another interceptor's error must abort even if a filter responds with 200.
         transactionOf(context)?.fail(error);
+        transactionOf(context)?.setRollbackOnly();
         // A wrapper keeps its class, by which the application's filters select it.
         if (!(error instanceof SynodError)) throw inheritStatus(error);
         // Nest does not log an `HttpException`.
@@ -176,6 +180,7 @@ class JoinInterceptor implements NestInterceptor {
     const request = requestOf(context) as IncomingMessage;
     const reply = context.switchToHttp().getResponse();
     const response = reply.raw ?? reply;
+    const options = reflector.get<JoinOptions>(joinMetadata, context.getHandler());
 
     return new Observable((subscriber) => {
       if (reply.raw) {
@@ -196,7 +201,7 @@ class JoinInterceptor implements NestInterceptor {
         sendProblem(response, error);
       };
       // A rejection has been sent already, but the other interceptors are still waiting for a result.
-      serveHttp(this.#synod, request, response, handler).then(
+      serveHttp(this.#synod, request, response, handler, options).then(
         (rejection) => rejection && subscriber.error(rejection),
         onError,
       );

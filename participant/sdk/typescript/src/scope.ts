@@ -4,9 +4,10 @@ import { setMaxListeners } from 'node:events';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { type Agent, type Channel, type Request, timeoutMs } from './agent.ts';
 import { ambient, surroundingScope, withoutScope } from './ambient.ts';
-import { BranchState, type HookEvent } from './branch.ts';
+import { BranchState, type HookEvent, unlessRolledBack } from './branch.ts';
 import { type Enlistable, type RegisteredPool, registrationOf } from './database.ts';
-import { DeadlineExceededError, describe, inDoubtFromReply, UsageError } from './errors.ts';
+import { AbortedError, DeadlineExceededError, describe, inDoubtFromReply, UsageError } from './errors.ts';
+import { admitHooks } from './hooks.ts';
 import type { Scripts } from './scripts.ts';
 
 /** After the deadline, the agent may still wait 15 s for an outcome. */
@@ -22,6 +23,7 @@ export interface Opening {
   gtid?: string;
   timeout_ms: number;
   branches?: Record<string, Scripts | null>;
+  rejected?: string[];
 }
 
 export interface Ending {
@@ -29,10 +31,12 @@ export interface Ending {
   ran_step?: boolean;
   headers?: Record<string, string>;
   output?: string;
+  ticket?: string;
+  timeout_ms?: number;
 }
 
 /** Holds what was thrown, which can be any value. */
-interface Thrown {
+export interface Thrown {
   error: unknown;
 }
 
@@ -79,6 +83,17 @@ export class Scope {
   }
 
   /**
+   * Runs `hook` at most once, outside the scope, if that commits and the calling code's savepoint has not rolled back. Its
+   * error goes to the option `onError`. In a called service, it runs in the background once that service's branches have
+   * committed. It is lost if the process dies.
+   */
+  afterCommit(hook: () => unknown): void {
+    const state = stateOf(this);
+    state.checkOpen();
+    state.afterCommitHooks.push(unlessRolledBack(hook));
+  }
+
+  /**
    * Runs a local transaction on one database. If `work` throws, its writes there are undone, and the scope can continue.
    * If other code has used the handle in the meantime, the scope fails instead.
    */
@@ -109,9 +124,17 @@ export class ScopeState {
   ranStep = false;
   /** Whether the work has returned, or has been given up. */
   hasEnded = false;
+  isReadOnly = false;
+  isRollbackOnly = false;
   readonly beforeCommitHooks: (() => unknown)[] = [];
+  /** Those of a library belong to its branch. */
+  readonly afterCommitHooks: (() => unknown)[] = [];
+  #hookFailureCount = 0;
   #hasWorkSucceeded = false;
-  readonly #offers: Record<string, Scripts | null>;
+  #offers: Record<string, Scripts | null>;
+  /** The databases in which a branch would overlap with an earlier one. */
+  #rejected: string[];
+  #key: string | undefined;
   /** When each database's scripts were taken, in microseconds since the scope was opened. */
   readonly #startTimes = new Map<string, number>();
   readonly #channel: Channel;
@@ -132,6 +155,7 @@ export class ScopeState {
     this.#channel = channel;
     this.#deadline = this.#openedAt + opening.timeout_ms;
     this.#offers = opening.branches ?? {};
+    this.#rejected = opening.rejected ?? [];
     setMaxListeners(0, this.signal);
   }
 
@@ -194,6 +218,29 @@ export class ScopeState {
     return this.#channel.request<T>(request, this.remainingMs + timeoutMs);
   }
 
+  beginCall(method: string, url: string): Promise<{ call: string; headers: Record<string, string> }> {
+    // The agent must check each later branch against those of this call.
+    this.#offers = {};
+    return this.request({ op: 'call', method, target: `${method} ${url}`, branches: this.#describeBranches() });
+  }
+
+  async setKey(key: string): Promise<void> {
+    if (key === this.#key) return;
+    if (this.#key !== undefined) {
+      throw new UsageError(`\`independentBy\` was given '${key}' after '${this.#key}'; a scope has only one key`);
+    }
+    if (this.#branches.size > 0) {
+      throw new UsageError('`independentBy` was called after the scope had begun a branch; call it before `enlist`');
+    }
+    this.#key = key;
+    const reply = await this.request<{ rejected?: string[] }>({ op: 'independent', key });
+    this.#rejected = reply.rejected ?? [];
+  }
+
+  isRejected(database: string | undefined): boolean {
+    return database === undefined ? this.#rejected.length > 0 : this.#rejected.includes(database);
+  }
+
   /** Returns the scripts for a new branch, which must start them at once. */
   async takeScripts(database: string | undefined): Promise<Scripts> {
     this.checkOpen();
@@ -251,6 +298,7 @@ export class ScopeState {
         await Promise.race([aborted, this.#enter(hook)]);
         this.#checkFinished();
       }
+      if (this.#waitsForCommit) admitHooks(this);
       this.hasEnded = true;
       this.#hasWorkSucceeded = true;
       await Promise.race([aborted, this.#endBranches()]);
@@ -278,6 +326,7 @@ export class ScopeState {
       op: 'end',
       error: failure && this.#describe(failure.error),
       branches: isGlobal ? this.#describeBranches() : undefined,
+      hooks: !failure && this.#waitsForCommit ? true : undefined,
     };
     const reply = await this.#channel.exchange<Ending>(request, waitMs);
     this.ranStep = reply.ran_step ?? this.ranStep;
@@ -299,11 +348,32 @@ export class ScopeState {
     }
   }
 
-  async runHooks(outcome: HookEvent): Promise<void> {
+  /** Runs the hooks for this outcome, and returns the number of those that have failed. */
+  async runHooks(outcome: HookEvent): Promise<number> {
+    this.#hookFailureCount = 0;
     for (const { branch } of this.#branches.values()) await branch.runHooks(outcome);
+    if (outcome === 'commit') for (const hook of this.afterCommitHooks) await this.runHook(hook);
+    return this.#hookFailureCount;
+  }
+
+  async runHook(hook: () => unknown): Promise<void> {
+    try {
+      await hook();
+    } catch (error) {
+      // The caller would take this error for the outcome.
+      this.agent.onError(error);
+      this.#hookFailureCount++;
+    }
+  }
+
+  /** Whether this is a callee with after-commit hooks. */
+  get #waitsForCommit(): boolean {
+    if (this.kind !== 'callee') return false;
+    return this.afterCommitHooks.length > 0 || [...this.#branches.values()].some(({ branch }) => branch.hasCommitHooks);
   }
 
   #offerFor(database: string | undefined): Scripts | null | undefined {
+    if (this.isRejected(database)) return undefined;
     if (performance.now() - this.#openedAt > offerLifetimeMs) return undefined;
     if (database !== undefined) return this.#offers[database];
     const offers = Object.values(this.#offers);
@@ -362,6 +432,7 @@ export class ScopeState {
   /** Throws unless the work, which has just returned, is complete. */
   #checkFinished(): void {
     this.checkOpen();
+    if (this.isRollbackOnly) throw new AbortedError('the work was marked as rollback-only');
     if (this.#runningCount > 0) {
       throw new UsageError(
         'the work returned while a statement, a step, a local transaction or a `txn.run` was still running, ' +

@@ -14,6 +14,7 @@ import {
   type PublishOptions,
   publishStatement,
   registerPool,
+  registerTransactionCheck,
   UsageError,
   unsupportedError,
   withoutScope,
@@ -22,7 +23,7 @@ import * as mysql2 from './mysql2.ts';
 import * as pg from './pg.ts';
 
 /**
- * This module uses private parts: `Transaction.connection`, `finished` and `sequelize`, `Sequelize.options`,
+ * This module uses private parts: `Transaction.connection`, `finished` and `sequelize`, `Sequelize.options` and `_cls`,
  * `ConnectionManager.lib`, `Model._previousDataValues`, and the calls that `findOrCreate` makes.
  */
 const supportedVersions = /^6\.37\./;
@@ -65,6 +66,7 @@ export function register<Instance extends Sequelize>(
       guardInstance(sequelize, guard);
       useSavepoints(sequelize);
       disableRetries(sequelize);
+      registerTransactionCheck(sequelize, () => isInLocalTransaction(sequelize));
     },
     connect: (branch) => connect(sequelize, branch),
   };
@@ -90,6 +92,12 @@ export async function publish(
 
 function branchOf(options: { transaction?: Transaction | null } | undefined): Branch | undefined {
   return options?.transaction ? branches.get(options.transaction) : undefined;
+}
+
+/** Sequelize knows its current transaction only after `useCLS`. */
+function isInLocalTransaction(sequelize: Sequelize): boolean {
+  const current = Object(sequelize.constructor)._cls?.get('transaction');
+  return current?.sequelize === sequelize && !current.finished && !branches.has(current);
 }
 
 function guardInstance(sequelize: Sequelize, guard: Guard): void {
@@ -235,6 +243,6 @@ function createTransaction(sequelize: Sequelize, connection: object, branch: Bra
     commit: rejectEnd,
     rollback: rejectEnd,
     afterCommit: (hook: (transaction: Transaction) => unknown) =>
-      branch.afterCommit("Sequelize's `afterCommit`", () => hook(transaction)),
+      branch.afterCommit(() => hook(transaction)),
   });
 }

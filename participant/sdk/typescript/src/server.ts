@@ -2,7 +2,8 @@
 
 import { STATUS_CODES } from 'node:http';
 import { type Agent, timeoutMs } from './agent.ts';
-import { ambient } from './ambient.ts';
+import { ambient, withoutScope } from './ambient.ts';
+import { checkNoLocalTransaction } from './database.ts';
 import {
   afterStep,
   type Failure,
@@ -14,15 +15,31 @@ import {
   statusOf,
   UsageError,
 } from './errors.ts';
-import { type Opening, ScopeState } from './scope.ts';
-import { Transaction } from './transaction.ts';
+import { settleHooks } from './hooks.ts';
+import { commit, outageLimitMs, repeat } from './initiator.ts';
+import { type Ending, type Opening, ScopeState, type Thrown } from './scope.ts';
+import { type Progress, Transaction } from './transaction.ts';
 
 /** The request header that carries a transaction. Hide it from a handler, which must not pass it on. */
 export const contextHeader = 'synod-context-bin';
 
+export interface JoinOptions {
+  /**
+   * - `'required'`, the default: a request without a transaction gets the status 400.
+   * - `'optional'`: a request without a transaction runs in a new one, which commits before the response.
+   * - `'read_only'`: serves both kinds of request, and cannot write. It fails with `OverlapError` if it could miss the
+   *   transaction's writes.
+   */
+  readonly mode?: 'required' | 'optional' | 'read_only';
+  /** With `'read_only'`: the route accepts data without this transaction's writes. */
+  readonly staleReads?: boolean;
+}
+
 /** A request to a route that joins. */
-export interface IncomingCall {
+export interface IncomingCall extends JoinOptions {
   readonly method: string;
+  /** Names the route in error messages, such as `POST /stock/:sku`. It must have no query string. */
+  readonly route?: string;
   /** By their lowercase names. */
   readonly headers: Readonly<Record<string, string | string[] | undefined>>;
   /** Aborts if the caller disconnects. */
@@ -80,52 +97,101 @@ export function expectJoin<T>(route: string, next: () => T): T {
 export async function serve(agent: Agent, call: IncomingCall, handler: CallHandler): Promise<CallResult> {
   const context = ambient.getStore();
   if (context?.kind === 'request') context.hasJoined = true;
+  const progress: Progress = { gtid: '' };
+  let scope: ScopeState | undefined;
   try {
-    const { traceparent, tracestate, [contextHeader]: transaction } = call.headers;
-    const headers = { traceparent, tracestate, [contextHeader]: transaction, ...agent.traceHeaders() };
-    const [channel, opening] = await agent.open<Opening>(
-      { op: 'join', method: call.method, headers },
-      timeoutMs,
-    );
-    return await runAndVote(new ScopeState(agent, channel, 'callee', opening), handler, call.signal);
+    scope = await openScope(agent, call);
+    progress.gtid = scope.gtid;
+    return await runRoute(scope, progress, handler, call.signal);
   } catch (error) {
-    if (error instanceof SynodError) return { action: 'reject', error, headers: {} };
-    throw error;
+    if (!(error instanceof SynodError)) throw error;
+    if (scope?.ranStep) afterStep(error);
+    return { action: 'reject', error, headers: {} };
+  } finally {
+    if (scope?.kind === 'initiator') progress.outcome ??= 'aborted';
   }
 }
 
-async function runAndVote(
+async function openScope(agent: Agent, call: IncomingCall): Promise<ScopeState> {
+  const { method, route, mode = 'required', staleReads } = call;
+  if (staleReads && mode !== 'read_only') {
+    throw new UsageError(`\`staleReads\` needs the mode 'read_only', not '${mode}'`);
+  }
+  checkNoLocalTransaction();
+  const { traceparent, tracestate, [contextHeader]: transaction } = call.headers;
+  const headers = { traceparent, tracestate, [contextHeader]: transaction, ...agent.traceHeaders() };
+  const fields = { headers, route, mode, stale_reads: staleReads };
+  const begins = transaction === undefined && mode !== 'required';
+  const [channel, opening] = begins
+    ? await repeat(() => agent.open<Opening>({ op: 'begin', ...fields }, timeoutMs), outageLimitMs, call.signal)
+    : await agent.open<Opening>({ op: 'join', method, ...fields }, timeoutMs);
+  const scope = new ScopeState(agent, channel, begins ? 'initiator' : 'callee', opening);
+  scope.isReadOnly = mode === 'read_only';
+  return scope;
+}
+
+/** Runs the handler, and then votes, or commits the transaction that the route has begun. */
+async function runRoute(
   scope: ScopeState,
+  progress: Progress,
   handler: CallHandler,
   signal?: AbortSignal,
 ): Promise<CallResult> {
-  /** The status of the held response, if it reports an error. */
-  let errorStatus: number | undefined;
+  /** The status of the held response, if it reports an error or the handler is rollback-only. */
+  let refusalStatus: number | undefined;
   const work = async () => {
-    const status = await handler(new Transaction(scope, { gtid: scope.gtid }));
-    if (status >= 200 && status < 300) return undefined;
-    if (!scope.hasEnded) errorStatus = status;
-    throw new SynodError(`status ${status}`);
+    const status = await handler(new Transaction(scope, progress));
+    const isSuccess = status >= 200 && status < 300;
+    const isRefusal = !isSuccess || scope.isRollbackOnly;
+    if (isRefusal && !scope.hasEnded) refusalStatus = status;
+    if (!isSuccess) throw new SynodError(`status ${status}`);
+    return undefined;
   };
   const failure = await scope.run(work, signal).catch((error: unknown) => ({ error }));
-  const status = errorStatus ?? statusOf(failure?.error);
+  if (!failure && scope.kind === 'initiator') {
+    await commitOwnTransaction(scope, progress);
+    return { action: 'respond', headers: {} };
+  }
+
+  const status = refusalStatus ?? statusOf(failure?.error);
   const isMistake = failure?.error instanceof UsageError;
   // A handler chooses a status by responding, or by throwing its framework's error.
-  const isOwnStatus = errorStatus !== undefined || !findSynodError(failure?.error);
+  const isOwnStatus = refusalStatus !== undefined || !findSynodError(failure?.error);
   const asksForRetry = isOwnStatus && !isMistake && (status === 502 || status === 503);
-  const reply = await scope
-    .end(asksForRetry ? { error: new RetryableError(`status ${status}`) } : failure)
-    .catch((lost) => Promise.reject(scope.ranStep ? afterStep(lost) : lost))
-    .finally(() => failure && scope.runHooks('rollback'));
+  const reply = await end(scope, asksForRetry ? { error: new RetryableError(`status ${status}`) } : failure);
   const headers = reply.headers ?? {};
   if (!reply.error) return { action: 'respond', headers };
 
   const rejection = { action: 'reject', error: fromReply(reply as Failure), headers } as const;
+  if (reply.reason === 'overlap') return rejection;
   if (scope.ranStep && isRepeatedByProxies(status)) return rejection;
-  if (errorStatus !== undefined && !isMistake) return { action: 'respond', headers };
+  if (refusalStatus !== undefined && !isMistake) return { action: 'respond', headers };
   // The caller must learn of a conflict, an outage or the deadline, which the agent has recognized.
   const agentKnowsMore = reply.error === 'retry' || reply.reason !== undefined;
   return failure && !agentKnowsMore ? { action: 'throw', error: failure.error, headers } : rejection;
+}
+
+async function commitOwnTransaction(scope: ScopeState, progress: Progress): Promise<void> {
+  try {
+    await commit(scope, progress);
+  } catch (error) {
+    if (progress.outcome === undefined) await scope.runHooks('rollback');
+    throw error;
+  }
+  await withoutScope(() => scope.runHooks('commit'));
+}
+
+/** Sends `end`, and begins to wait for the outcome if the scope has hooks. */
+async function end(scope: ScopeState, failure: Thrown | undefined): Promise<Ending & Partial<Failure>> {
+  let vote: Ending | undefined;
+  try {
+    const reply = await scope.end(failure);
+    if (!reply.error) vote = reply;
+    return reply;
+  } finally {
+    void withoutScope(() => settleHooks(scope, vote));
+    if (failure) await scope.runHooks('rollback');
+  }
 }
 
 function routeMatcher(pattern: string): (route: string) => boolean {

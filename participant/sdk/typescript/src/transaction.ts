@@ -57,8 +57,36 @@ export class Transaction extends Scope {
   }
 
   /**
-   * Calls a route that joins, and reads the whole response. An error, or any status but 2xx, prevents the commit, unless
-   * the call is discarded. Redirects are not followed.
+   * Promises that this route or initiator touches no data of the transaction's branches that have other keys. Branches
+   * share a database only if all of them have keys, and these differ. Otherwise the transaction fails with `OverlapError`.
+   * Call this before `enlist`. Keys are compared as strings.
+   */
+  independentBy(key: string | number | bigint): Promise<void> {
+    const state = stateOf(this);
+    return state.runNested(() => {
+      // The key often comes from a request's body, which the compiler has not checked.
+      if (!['string', 'number', 'bigint'].includes(typeof key)) {
+        throw new UsageError(`\`independentBy\` takes a string or a number, not this ${nameOf(key)}`);
+      }
+      return state.setKey(String(key));
+    });
+  }
+
+  /**
+   * Rolls back when the work ends. A route that joins keeps its response, even one with a 2xx status, and votes to abort.
+   * For an initiator, `Synod.transaction` throws `AbortedError`.
+   */
+  setRollbackOnly(): void {
+    const state = stateOf(this);
+    if (state.hasEnded && !state.signal.aborted) {
+      throw new UsageError('`setRollbackOnly` was called after the work had ended; call it before responding');
+    }
+    state.isRollbackOnly = true;
+  }
+
+  /**
+   * Calls a route that joins, and reads the whole response. An error, any status but 2xx, or a vote to abort prevents the
+   * commit, unless the call is discarded. Redirects are not followed.
    */
   readonly fetch = (input: string | URL | Request, init?: RequestInit): Promise<Response> =>
     fetchIn(this, input, init);
@@ -70,8 +98,7 @@ export class Transaction extends Scope {
     send: (call: Call) => Promise<CallResponse<Response>>,
   ): Promise<Response> {
     const state = stateOf(this);
-    const request = { op: 'call', method, target: `${method} ${url}` };
-    const { call, headers } = await state.request<{ call: string; headers: Call['headers'] }>(request);
+    const { call, headers } = await state.beginCall(method, url);
     state.ranStep = true;
     let received: CallResponse<Response> | undefined;
     try {

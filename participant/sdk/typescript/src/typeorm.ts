@@ -16,6 +16,7 @@ import {
   type PublishOptions,
   publishStatement,
   registerLibrary,
+  registerTransactionCheck,
   type Scope,
   UsageError,
   unsupportedError,
@@ -63,6 +64,8 @@ export function register(dataSource: DataSource, options: DatabaseOptions = {}):
 
   const pool = registerPools(dataSource, options);
   bypassCache(dataSource);
+  // With typeorm-transactional, `manager` is that of the current transaction.
+  registerTransactionCheck(dataSource, () => isInLocalTransaction(dataSource.manager));
   dataSource.subscribers.push(entityRestorer);
   dataSource.initialize = async () => {
     throw new UsageError(
@@ -91,7 +94,7 @@ export function enlist(scope: Scope | undefined, source: DataSource | EntityMana
 export async function enlist(scope: Scope | undefined, source: AnyRepository | DataSource | EntityManager) {
   const root = 'manager' in source ? source.manager : source;
   if (!scope) return 'target' in source ? source : root;
-  if (root.queryRunner?.isTransactionActive && !branches.has(root.queryRunner)) {
+  if (isInLocalTransaction(root)) {
     const error = new UsageError(
       '`enlist` was given a manager or repository of an open local transaction, whose writes would commit or roll back ' +
         'separately; replace its `startTransaction` or `transaction` with `synod.transaction`',
@@ -118,6 +121,10 @@ export async function publish(
   const engine = dataSourceOf(manager).options.type === 'postgres' ? 'postgres' : 'mysql';
   const { sql, values } = publishStatement(engine, manager, topic, body, options);
   await manager.query(sql, values);
+}
+
+function isInLocalTransaction({ queryRunner }: EntityManager): boolean {
+  return queryRunner?.isTransactionActive === true && !branches.has(queryRunner);
 }
 
 /** TypeORM 1 has renamed the property. */
@@ -198,10 +205,9 @@ async function notifySubscribers(
     const event = { dataSource, connection: dataSource, queryRunner, manager };
     for (const subscriber of dataSource.subscribers) await subscriber[name]?.(event);
   };
-  const waiting = dataSource.subscribers.find((subscriber) => subscriber.afterTransactionCommit);
-  if (waiting) {
-    const name = `\`${waiting.constructor.name}.afterTransactionCommit\``;
-    branch.afterCommit(name, () => notify('afterTransactionCommit', dataSource.manager));
+  // A callee waits for the outcome only if it has hooks.
+  if (dataSource.subscribers.some((subscriber) => subscriber.afterTransactionCommit)) {
+    branch.afterCommit(() => notify('afterTransactionCommit', dataSource.manager));
   }
   branch.beforeCommit(() => notify('beforeTransactionCommit', queryRunner.manager));
   branch.afterRollback(() => notify('afterTransactionRollback', dataSource.manager));

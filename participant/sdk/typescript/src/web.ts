@@ -3,6 +3,7 @@
 import {
   contextHeader,
   findSynodError,
+  type JoinOptions,
   joinMatcher,
   type MiddlewareOptions,
   problemDetail,
@@ -23,25 +24,26 @@ export function middleware(options: MiddlewareOptions = {}): (request: Request) 
   const isListed = joinMatcher(options);
   return (request) => {
     if (!request.headers.has(contextHeader)) return undefined;
-    const route = `${request.method} ${new URL(request.url).pathname}`;
+    const route = routeOf(request);
     return isListed(route) ? undefined : problemResponse(unjoinedError(route));
   };
 }
 
 /**
  * Returns a handler that is part of its caller's transaction. Any status but 2xx rolls it back, as does an error, for
- * which it responds with 500. It rejects other requests with 400. Do not expose it to the public.
+ * which it responds with 500. By default, it rejects other requests with 400. Do not expose it to the public.
  */
 export function join<Req extends Request, Rest extends unknown[]>(
   synod: Synod,
   handler: (request: Req, txn: Transaction, ...rest: Rest) => Responding,
+  options: JoinOptions = {},
 ): (request: Req, ...rest: Rest) => Promise<Response> {
   // The framework's own response to an error would lack the vote.
   const onError = (error: unknown, headers: Record<string, string>) => {
     synod.onError(error);
     return problemResponse(findSynodError(error) ?? new SynodError('the handler failed'), headers);
   };
-  return (request, ...rest) => serveRequest(synod, request, (txn) => handler(request, txn, ...rest), onError);
+  return (request, ...rest) => serveRequest(synod, request, (txn) => handler(request, txn, ...rest), onError, options);
 }
 
 /** Returns a handler that responds to Synod's errors with their status. Next.js has no hook that could do so for all routes. */
@@ -68,8 +70,11 @@ export async function serveRequest(
   request: Request,
   handler: (txn: Transaction) => Responding,
   onError: (error: unknown, headers: Record<string, string>) => Response,
+  options: JoinOptions = {},
 ): Promise<Response> {
   const call = {
+    ...options,
+    route: routeOf(request),
     method: request.method,
     headers: Object.fromEntries(request.headers),
     signal: request.signal,
@@ -102,4 +107,8 @@ export function problemResponse(error: SynodError, headers: Record<string, strin
     status: error.status,
     headers: { ...headers, 'content-type': 'application/problem+json' },
   });
+}
+
+function routeOf(request: Request): string {
+  return `${request.method} ${new URL(request.url).pathname}`;
 }

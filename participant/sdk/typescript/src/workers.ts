@@ -1,13 +1,9 @@
 /** Pulls messages, confirms and cancels from the agent. A waiting worker holds no database connection. */
 
 import { setTimeout as sleep } from 'node:timers/promises';
-import type { Agent, Channel } from './agent.ts';
+import { type Agent, type Channel, pollTimeoutMs, reconnectDelayMs } from './agent.ts';
 import { withoutScope } from './ambient.ts';
 import { type Opening, Scope, ScopeState } from './scope.ts';
-
-/** The agent replies to `next` after 5 s at the latest. */
-const pollTimeoutMs = 10_000;
-const reconnectDelayMs = 250;
 
 export interface Message {
   readonly source: string;

@@ -146,6 +146,11 @@ test('Fastify commits only an explicit success, whatever its error handler respo
   for (const route of ['before-install', 'silent', 'sends-error', 'unserializable']) {
     await assert.rejects(call(route), AbortedError, route);
   }
+  await synod.transaction(async (txn) => {
+    const refusal = await txn.fetch(`${url}/sends-error`, { method: 'POST' });
+    assert.deepEqual([refusal.status, await refusal.text()], [200, 'Error: declined']);
+    await txn.discard(refusal);
+  });
 });
 
 test("axios keeps its instance's behaviour, and each repeated request is a call", async (t) => {

@@ -1,6 +1,7 @@
 /** How applications use TypeORM, Kysely and Sequelize. */
 
 import assert from 'node:assert/strict';
+import { AsyncLocalStorage } from 'node:async_hooks';
 import { createRequire } from 'node:module';
 import { describe, type TestContext, test } from 'node:test';
 import { MikroORM } from '@mikro-orm/postgresql';
@@ -15,8 +16,8 @@ import * as withPg from 'synod-sdk/pg';
 import * as withPrisma from 'synod-sdk/prisma';
 import * as withSequelize from 'synod-sdk/sequelize';
 import * as withTypeorm from 'synod-sdk/typeorm';
-import { DataSource, EntitySchema, Repository } from 'typeorm';
-import { mysqlOrMariadb, postgres, type TestDatabase } from './support.ts';
+import { DataSource, type EntityManager, EntitySchema, Repository } from 'typeorm';
+import { callInProcess, mysqlOrMariadb, postgres, type TestDatabase, waitUntil } from './support.ts';
 
 const databases = { postgres, mysql: mysqlOrMariadb };
 const require = createRequire(import.meta.url);
@@ -46,19 +47,7 @@ function helpersFor({ synod, waitForPhaseTwo }: TestDatabase) {
     if (!visible) await waitForPhaseTwo();
   }
 
-  /** Runs the work as a callee, and throws its error. */
-  function asCallee(work: Work) {
-    return synod.transaction((txn) =>
-      txn.call('POST', 'http://callee/', async ({ headers }) => {
-        const result = await outside(() =>
-          synod.serve({ method: 'POST', headers }, (own) => work(own).then(() => 200)),
-        );
-        throw Object(result).error;
-      }),
-    );
-  }
-
-  return { abortAfter, assertRejected, commit, asCallee };
+  return { abortAfter, assertRejected, commit };
 }
 
 const { assertRejected } = helpersFor(postgres);
@@ -205,7 +194,7 @@ class Accounts extends Repository<Account> {
 
 for (const database of ['postgres', 'mysql'] as const) {
   const { url, synod, options, test } = databases[database];
-  const { abortAfter, assertRejected, commit, asCallee } = helpersFor(databases[database]);
+  const { abortAfter, assertRejected, commit } = helpersFor(databases[database]);
 
   describe(`TypeORM on ${database}`, () => {
     const { enlist } = withTypeorm;
@@ -328,11 +317,27 @@ for (const database of ['postgres', 'mysql'] as const) {
         afterTransactionRollback: ({ manager }) => manager.insert(accountSchema, { name: 'undone' }),
       });
       const save = async (txn: Transaction) => (await enlist(txn, accounts)).save({ name: 'a' });
-      await assert.rejects(asCallee(save), /afterTransactionCommit.*publish a message/);
       await abortAfter(save);
       assert.deepEqual(await accounts.names(), ['undone']);
       await commit(save);
       assert.deepEqual(await accounts.names(), ['a', 'begun', 'committed', 'ending', 'undone']);
+
+      await dataSource.query('DELETE FROM account');
+      await commit((txn) => callInProcess(txn, synod, save));
+      await waitUntil(() => accounts.existsBy({ name: 'committed' }));
+      assert.deepEqual(await accounts.names(), ['a', 'begun', 'committed', 'ending']);
+    });
+
+    test('no scope opens in the transaction that `manager` follows, as with typeorm-transactional', async (t) => {
+      const { dataSource } = await open(t);
+      const root = dataSource.manager;
+      const current = new AsyncLocalStorage<EntityManager>();
+      Object.defineProperty(dataSource, 'manager', { get: () => current.getStore() ?? root });
+      await assert.rejects(
+        dataSource.transaction((manager) => current.run(manager, () => synod.transaction(ignore))),
+        /inside a local transaction of a DataSource/,
+      );
+      await synod.transaction(ignore);
     });
   });
 
@@ -402,11 +407,36 @@ for (const database of ['postgres', 'mysql'] as const) {
         async (txn) => sequelize.transaction({ transaction: await txn.enlist(sequelize) }),
         /unmanaged/,
       );
-      await assert.rejects(
-        asCallee(async (txn) => (await txn.enlist(sequelize)).afterCommit(ignore)),
-        /afterCommit.*publish a message/,
-      );
       assert.deepEqual(await names(), []);
+    });
+
+    test("a callee's `afterCommit` sees its committed writes", async (t) => {
+      const { sequelize, Wallet, names } = await open(t);
+      const seen = Promise.withResolvers<unknown>();
+      const work = async (txn: Transaction) => {
+        const transaction = await txn.enlist(sequelize);
+        await Wallet.create({ name: 'a' }, { transaction });
+        transaction.afterCommit(() => seen.resolve(names()));
+      };
+      await commit((txn) => callInProcess(txn, synod, work));
+      assert.deepEqual(await seen.promise, ['a']);
+    });
+
+    test('no scope opens in the transaction of `useCLS`, which is in the private `_cls`', async (t) => {
+      const { sequelize } = await open(t);
+      const storage = new AsyncLocalStorage<Map<string, unknown>>();
+      Sequelize.useCLS({
+        run: (work: () => unknown) => storage.run(new Map(), work),
+        bind: AsyncLocalStorage.bind,
+        get: (name: string) => storage.getStore()?.get(name),
+        set: (name: string, value: unknown) => storage.getStore()?.set(name, value),
+      });
+      t.after(() => Reflect.deleteProperty(Sequelize, '_cls'));
+      await assert.rejects(
+        sequelize.transaction(() => synod.transaction(ignore)),
+        /inside a local transaction of a \w*Sequelize/,
+      );
+      await sequelize.transaction(async (local) => local.afterCommit(() => commit(async () => {})));
     });
 
     test('an instance can be saved again after an abort, with its private `_previousDataValues`', async (t) => {

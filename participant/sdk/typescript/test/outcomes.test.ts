@@ -11,10 +11,9 @@ import {
   RetryableError,
   type Scope,
   type Transaction,
-  votesHeader,
 } from 'synod-sdk';
 import { register } from 'synod-sdk/pg';
-import { postgres, resetNumbers, startProxy } from './support.ts';
+import { callInProcess, postgres, resetNumbers, startProxy } from './support.ts';
 
 const { test, agent } = postgres;
 const pool = register(new Pool({ connectionString: postgres.url }));
@@ -121,14 +120,7 @@ test('a signal between two attempts aborts', async (t) => {
 
 test('a callee claims no outcome', async () => {
   const { synod } = postgres;
-  const { gtid } = await synod.transaction((txn) =>
-    txn.call('POST', 'http://callee/', async ({ headers }) => {
-      const response = await outside(() =>
-        synod.serve({ method: 'POST', headers }, (own) => write(own).then(() => 200)),
-      );
-      return { response, status: 200, votes: response.headers[votesHeader] };
-    }),
-  );
+  const { gtid } = await synod.transaction((txn) => callInProcess(txn, synod, write));
   await postgres.waitForPhaseTwo();
   assert.deepEqual([kept.gtid, kept.outcome], [gtid, undefined]);
 });

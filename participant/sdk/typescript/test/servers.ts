@@ -9,13 +9,14 @@ import {
   type ServerResponse,
 } from 'node:http';
 import { json } from 'node:stream/consumers';
-import { contextHeader, Synod, type Transaction } from 'synod-sdk';
+import type { FastifyReply, FastifyRequest } from 'fastify';
+import { contextHeader, type JoinOptions, Synod, type Transaction } from 'synod-sdk';
 import * as http from 'synod-sdk/http';
 
 export interface Service {
   /** Returns the client for the next request. */
   synod(): Synod;
-  /** Handles `/join`. Returns the status, or 0 for no response. */
+  /** Handles the routes that join. Returns the status, or 0 for no response. */
   callee(txn: Transaction, body: unknown): Promise<number>;
   /** Handles every other route. */
   respond(path: string, body: unknown): Promise<object>;
@@ -32,7 +33,13 @@ export const servers: Record<string, (service: Service, port: number) => Promise
 };
 
 const host = '127.0.0.1';
-const joins = ['POST /join'];
+const joiningRoutes = Object.entries<JoinOptions>({
+  '/join': {},
+  '/optional/join': { mode: 'optional' },
+  '/read/join': { mode: 'read_only' },
+  '/stale/join': { mode: 'read_only', staleReads: true },
+});
+const joins = joiningRoutes.map(([path]) => `POST ${path}`);
 
 async function listen(listener: RequestListener, port: number): Promise<Server> {
   const server = createServer(listener).listen(port, host);
@@ -51,12 +58,13 @@ function checkHidden(context: unknown): void {
 }
 
 function nodeHandlers(service: Service) {
+  const callee = async (request: IncomingMessage, response: ServerResponse, txn: Transaction) => {
+    checkHidden(request.headers[contextHeader]);
+    const status = await service.callee(txn, await json(request));
+    if (status !== 0) response.writeHead(status).end();
+  };
   return {
-    callee: http.join(following(service), async (request, response, txn) => {
-      checkHidden(request.headers[contextHeader]);
-      const status = await service.callee(txn, await json(request));
-      if (status !== 0) response.writeHead(status).end();
-    }),
+    callees: new Map(joiningRoutes.map(([path, options]) => [path, http.join(following(service), callee, options)])),
     async other(request: IncomingMessage, response: ServerResponse) {
       response.end(JSON.stringify(await service.respond(request.url ?? '', await json(request))));
     },
@@ -64,10 +72,11 @@ function nodeHandlers(service: Service) {
 }
 
 function withHttp(service: Service, port: number): Promise<Server> {
-  const { callee, other } = nodeHandlers(service);
+  const { callees, other } = nodeHandlers(service);
   const admit = http.middleware({ joins });
   const route: RequestListener = (request, response) => {
-    if (request.url === '/join') callee(request, response);
+    const callee = callees.get(request.url ?? '');
+    if (callee) callee(request, response);
     else other(request, response).catch((error) => http.sendProblem(response, error));
   };
   return listen((request, response) => admit(request, response, () => route(request, response)), port);
@@ -75,8 +84,10 @@ function withHttp(service: Service, port: number): Promise<Server> {
 
 async function withExpress(service: Service, port: number): Promise<Server> {
   const { default: express } = await import('express');
-  const { callee, other } = nodeHandlers(service);
-  return listen(express().use(http.middleware({ joins })).post('/join', callee).use(other), port);
+  const { callees, other } = nodeHandlers(service);
+  const app = express().use(http.middleware({ joins }));
+  for (const [path, callee] of callees) app.post(path, callee);
+  return listen(app.use(other), port);
 }
 
 async function withFastify(service: Service, port: number): Promise<Server> {
@@ -86,14 +97,12 @@ async function withFastify(service: Service, port: number): Promise<Server> {
   install(app);
   // With an asynchronous hook, `send` returns before the response has ended.
   app.addHook('onSend', async (_request, _reply, payload) => payload);
-  app.post(
-    '/join',
-    join(following(service), async (request, reply, txn) => {
-      checkHidden(request.headers[contextHeader]);
-      const status = await service.callee(txn, request.body);
-      if (status !== 0) return reply.code(status).send();
-    }),
-  );
+  const callee = async (request: FastifyRequest, reply: FastifyReply, txn: Transaction) => {
+    checkHidden(request.headers[contextHeader]);
+    const status = await service.callee(txn, request.body);
+    if (status !== 0) return reply.code(status).send();
+  };
+  for (const [path, options] of joiningRoutes) app.post(path, join(following(service), callee, options));
   app.post('/*', (request) => service.respond(request.url, request.body));
   await app.listen({ host, port });
   return app.server;
@@ -109,13 +118,11 @@ async function withHono(service: Service, port: number): Promise<Server> {
   const { Hono } = await import('hono');
   const { getRequestListener } = await import('@hono/node-server');
   const { join, middleware } = await import('synod-sdk/hono');
-  const app = new Hono()
-    .use(middleware({ joins }))
-    .post(
-      '/join',
-      join(following(service), (c, txn) => webCallee(service, c.req.raw, txn)),
-    )
-    .post('*', async (c) => c.json(await service.respond(c.req.path, await c.req.json())));
+  const app = new Hono().use(middleware({ joins }));
+  for (const [path, options] of joiningRoutes) {
+    app.post(path, join(following(service), (c, txn) => webCallee(service, c.req.raw, txn), options));
+  }
+  app.post('*', async (c) => c.json(await service.respond(c.req.path, await c.req.json())));
   return listen(getRequestListener(app.fetch), port);
 }
 
@@ -123,10 +130,12 @@ async function withWeb(service: Service, port: number): Promise<Server> {
   const { getRequestListener } = await import('@hono/node-server');
   const { join, middleware, withErrorStatus } = await import('synod-sdk/web');
   const check = middleware({ joins });
-  const callee = join(following(service), (request, txn) => webCallee(service, request, txn));
+  const handler = (request: Request, txn: Transaction) => webCallee(service, request, txn);
+  const callees = new Map(joiningRoutes.map(([path, options]) => [path, join(following(service), handler, options)]));
   const route = withErrorStatus(async (request: Request) => {
     const { pathname } = new URL(request.url);
-    if (pathname === '/join') return callee(request);
+    const callee = callees.get(pathname);
+    if (callee) return callee(request);
     return Response.json(await service.respond(pathname, await request.json()));
   });
   return listen(
@@ -141,26 +150,27 @@ async function withNest(service: Service, port: number, platform: 'express' | 'f
   const { Join, SynodModule, Txn } = await import('synod-sdk/nest');
   type Request = IncomingMessage & { url: string; body: unknown };
 
-  class Routes {
-    async join(txn: Transaction, request: Request, response: { status(code: number): { send(): unknown } }) {
-      checkHidden(request.headers[contextHeader]);
-      const status = await service.callee(txn, request.body);
-      if (status !== 0) return response.status(status).send();
-    }
+  type Reply = { status(code: number): { send(): unknown } };
 
-    other(request: Request) {
-      return service.respond(request.url, request.body);
-    }
-  }
+  class Routes {}
   class Application {}
 
   // Node.js does not support the syntax of decorators.
-  const decorate = (name: keyof Routes, ofMethod: MethodDecorator[], ofParameters: ParameterDecorator[]) => {
+  const addMethod = (name: string, value: object, ofMethod: MethodDecorator[], ofParameters: ParameterDecorator[]) => {
+    Reflect.set(Routes.prototype, name, value);
     for (const [index, decorator] of ofParameters.entries()) decorator(Routes.prototype, name, index);
-    for (const decorator of ofMethod) decorator(Routes.prototype, name, { value: Routes.prototype[name] });
+    for (const decorator of ofMethod) decorator(Routes.prototype, name, { value });
   };
-  decorate('join', [Post('join'), Join()], [Txn(), Req(), Res()]);
-  decorate('other', [Post([':route', 'unmarked/join']), HttpCode(200)], [Req()]);
+  for (const [path, options] of joiningRoutes) {
+    const callee = async (txn: Transaction, request: Request, response: Reply) => {
+      checkHidden(request.headers[contextHeader]);
+      const status = await service.callee(txn, request.body);
+      if (status !== 0) return response.status(status).send();
+    };
+    addMethod(path, callee, [Post(path), Join(options)], [Txn(), Req(), Res()]);
+  }
+  const other = (request: Request) => service.respond(request.url, request.body);
+  addMethod('other', other, [Post([':route', 'unmarked/join']), HttpCode(200)], [Req()]);
   Controller()(Routes);
   Module({ imports: [SynodModule.forRoot()], controllers: [Routes] })(Application);
 

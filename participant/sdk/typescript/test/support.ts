@@ -8,7 +8,7 @@ import { type TestContext, test } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import mysql2 from 'mysql2/promise';
 import pg from 'pg';
-import { Synod } from 'synod-sdk';
+import { type CallResult, type IncomingCall, outside, Synod, type Transaction, votesHeader } from 'synod-sdk';
 
 export interface TestDatabase {
   url: string;
@@ -72,6 +72,32 @@ export async function resetNumbers(db: Queryable): Promise<void> {
   await db.query('DELETE FROM numbers');
 }
 
+/** Runs `work` as a callee of `txn`, without a server. */
+export function callInProcess(
+  txn: Transaction,
+  synod: Synod,
+  work: (txn: Transaction) => unknown,
+  options: Partial<IncomingCall> = {},
+): Promise<CallResult> {
+  const handler = async (own: Transaction) => {
+    await work(own);
+    return 200;
+  };
+  return txn.call('POST', 'http://callee/', async ({ headers }) => {
+    const response = await outside(() => synod.serve({ ...options, method: 'POST', headers }, handler));
+    const status = response.action === 'respond' ? 200 : (Object(response.error).status ?? 500);
+    return { response, status, votes: response.headers[votesHeader] };
+  });
+}
+
+export async function waitUntil(condition: () => unknown): Promise<void> {
+  const endsAt = performance.now() + 60_000;
+  while (!(await condition())) {
+    assert.ok(performance.now() < endsAt, `timed out waiting for ${condition}`);
+    await sleep(20);
+  }
+}
+
 /** May change or delay a request or a reply. If it throws, the proxy disconnects instead of passing that on. */
 type Interceptor = (message: Record<string, unknown>) => unknown;
 
@@ -106,12 +132,11 @@ export async function startProxy(t: TestContext, agent: string) {
     lines(upstream).on('line', (line) => forward(onReply, op, line, application).catch(disconnect));
   }).listen(0, '127.0.0.1');
   await once(server, 'listening');
-  const synod = new Synod({
-    address: `tcp://${username}@127.0.0.1:${(server.address() as AddressInfo).port}`,
-  });
-  t.after(() => {
-    synod.close();
+  const address = `tcp://${username}@127.0.0.1:${(server.address() as AddressInfo).port}`;
+  const synod = new Synod({ address });
+  t.after(async () => {
+    await synod.close();
     server.close();
   });
-  return { synod, ops, onRequest, onReply };
+  return { synod, address, ops, onRequest, onReply };
 }

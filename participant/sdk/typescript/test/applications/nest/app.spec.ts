@@ -126,7 +126,7 @@ test('no mistake in a route commits', async () => {
   await expect(call('mounted')).rejects.toThrow(/has not joined/);
   await expect(call('unenlisted')).rejects.toThrow(/enlist.*outside/);
   await expect(call('hidden-error')).rejects.toThrow(AbortedError);
-  await expect(call('late-error')).rejects.toThrow(/the handler failed/);
+  await expect(call('late-error')).rejects.toThrow(AbortedError);
   await expect(call('unavailable')).rejects.toThrow(RetryableError);
   expect(await items('reservation')).toEqual(before);
 });

@@ -38,7 +38,8 @@ export class InventoryController {
 
   @Post(':item')
   @Join()
-  reserve(@Param('item') item: string, @Txn() txn: Transaction) {
+  async reserve(@Param('item') item: string, @Txn() txn: Transaction) {
+    await txn.independentBy(`item:${item}`);
     return this.inventory.reserve(item, txn);
   }
 }
@@ -54,6 +55,7 @@ export class OrdersController {
   @Post(':item')
   async place(@Param('item') item: string) {
     const { value } = await this.synod.transaction(async (txn) => {
+      await txn.independentBy('orders');
       const orders = await enlist(txn, this.orders);
       const order = await orders.save({ item });
       const url = `${process.env.INVENTORY_URL}/reservations/${encodeURIComponent(item)}`;
