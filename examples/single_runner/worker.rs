@@ -98,7 +98,7 @@ async fn work(
     name: &str,
     elected: &ElectionGuard,
 ) -> Result<(), BoxError> {
-    let txn = participant.begin_with(TransactionOptions::default().deadline(DEADLINE));
+    let txn = participant.begin_with(TransactionOptions::default().deadline(DEADLINE))?;
     txn.require(elected)?;
     // Simulated work. A worker that is paused here still believes that it is elected when it resumes.
     tokio::time::sleep(WORK).await;

@@ -29,7 +29,8 @@
 //! error with its [`http_status`], which after a deadlock, for example, asks the caller to retry the whole
 //! transaction. If the response is a short `text/plain` message, operators see it as the cause of the abort.
 //! After a step, the layer [replaces the statuses](crate::TransactionHandle::response_status) that proxies repeat.
-//! A route that also serves requests outside a transaction extracts `Option<IncomingCall>`.
+//! A route that also serves requests outside a transaction is listed as [optional](TransactionLayer::optional) or
+//! [read-only](TransactionLayer::read_only).
 //!
 //! **Do not expose routes that join to the public.** The context is not authenticated, so any client
 //! that reaches them can prepare branches and keep their rows locked until the deadline. Routes outside the
@@ -53,7 +54,7 @@ use http_body::Body as _;
 use synod_proto::limits::MAX_TEXT_BYTES;
 use tower::{Layer, Service};
 
-use crate::call::{CONTEXT_HEADER, IncomingCall, JoiningRoutes, VOTES_HEADER};
+use crate::call::{AcceptedCall, CONTEXT_HEADER, IncomingCall, JoiningRoutes, RouteMode, VOTES_HEADER};
 use crate::error::http_status;
 use crate::error::text::error_message;
 use crate::session::Participant;
@@ -85,7 +86,8 @@ impl Participant {
 }
 
 /// Checks each request's transaction context, prepares the handler's branches, and adds their votes to the
-/// response. Requests without a context pass through. Created by [`Participant::axum_layer`].
+/// response. Other requests pass through, unless their route is optional or read-only.
+/// Created by [`Participant::axum_layer`].
 #[derive(Clone, Debug)]
 pub struct TransactionLayer {
     participant: Participant,
@@ -108,14 +110,36 @@ impl TransactionLayer {
     /// # Panics
     /// Panics if a route lacks its method.
     #[must_use]
-    pub fn joining(mut self, routes: &[&str]) -> Self {
+    pub fn joining(self, routes: &[&str]) -> Self {
+        self.with_routes(routes, RouteMode::Required)
+    }
+
+    /// Lists [optional](RouteMode::Optional) routes, in the format of [`joining`](Self::joining).
+    ///
+    /// # Panics
+    /// Panics if a route lacks its method.
+    #[must_use]
+    pub fn optional(self, routes: &[&str]) -> Self {
+        self.with_routes(routes, RouteMode::Optional)
+    }
+
+    /// Lists [read-only](RouteMode::ReadOnly) routes, in the format of [`joining`](Self::joining).
+    ///
+    /// # Panics
+    /// Panics if a route lacks its method.
+    #[must_use]
+    pub fn read_only(self, routes: &[&str]) -> Self {
+        self.with_routes(routes, RouteMode::ReadOnly)
+    }
+
+    fn with_routes(mut self, routes: &[&str], mode: RouteMode) -> Self {
         for route in routes {
             assert!(
                 route.contains(" /"),
                 "`{route}` is not a route like `POST /stock/{{sku}}`"
             );
         }
-        self.routes = JoiningRoutes::new(routes);
+        self.routes.add(routes, mode);
         self
     }
 }
@@ -154,15 +178,20 @@ where
     }
 
     fn call(&mut self, mut request: Request) -> Self::Future {
-        let route = format_args!("{} {}", request.method(), request.uri().path());
-        if let Err(rejected) = self.routes.check(route, request.headers()) {
-            return Box::pin(std::future::ready(Ok(rejected.into_response())));
-        }
+        let route = format!("{} {}", request.method(), request.uri().path());
+        let (route, mode) = match self.routes.find(&route, request.headers()) {
+            Ok(found) => found,
+            Err(rejected) => return Box::pin(std::future::ready(Ok(rejected.into_response()))),
+        };
+        request.extensions_mut().insert(UnderLayer);
         // A nested router has the layer too. The outer one votes for the call.
-        if request.extensions_mut().insert(UnderLayer).is_some() {
+        if AcceptedCall::declare_attached(request.extensions(), route, mode) {
             return Box::pin(self.inner.call(request).map_ok(IntoResponse::into_response));
         }
-        let call = match self.participant.accept_call(request.method(), request.headers()) {
+        let call = match self
+            .participant
+            .accept_route(route, mode, request.method(), request.headers())
+        {
             Ok(Some(call)) => call,
             Ok(None) => return Box::pin(self.inner.call(request).map_ok(IntoResponse::into_response)),
             Err(rejected) => return Box::pin(std::future::ready(Ok(rejected.into_response()))),

@@ -49,6 +49,7 @@
 //! | [`Error::DeadlineExceeded`] | the work took too long; the transaction has no effect | set a [later deadline](TransactionOptions::deadline) |
 //! | [`Error::InDoubt`] | the response was lost; the transaction may have committed | call [`InDoubt::resolve`] before running the work again |
 //! | [`Error::Unknown`] | the transaction may have committed, and this process can no longer find out | inspect the databases |
+//! | [`Error::Overlap`] | two branches use one database; the transaction has no effect | change the calls as the message says |
 //! | [`Error::Invalid`], [`Error::Mismatch`] | a bug or a wrong clock | fix the cause |
 //! | [`CompletionError::Pending`] | committed, but a service is unavailable | continue; the remaining branches will commit |
 //! | [`ConnectError`], [`AttachError`] | the process cannot participate | see the error message |
@@ -94,7 +95,8 @@
 //! - There is no isolation across databases: a reader of two databases may briefly see one change without the
 //!   other. [`Committed::completed`] waits until all changes are visible. Data that a business invariant
 //!   depends on must be [read for update](stores::redb).
-//! - Separate calls have separate branches, which cannot lock the same rows. Use a [shared
+//! - Separate calls have separate branches, which cannot see each other's writes. A second branch in one database
+//!   therefore fails, unless both are [independent](TransactionHandle::independent_by). Calls to one process can use a [shared
 //!   branch](TransactionHandle::begin_shared).
 //! - A branch occupies a database connection until it is prepared, even after [`end`](BranchTransaction::end)
 //!   and while its handler or initiator calls other services. See

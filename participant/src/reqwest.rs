@@ -39,8 +39,9 @@ impl TransactionHandle {
     ///
     /// # Errors
     /// Returns [`Error::CallFailed`], which also prevents the commit unless the call is discarded, if the
-    /// request fails or times out, the client follows a redirect, or a 2xx response has no valid vote to
-    /// commit. See [`start_call`](Self::start_call) for the errors of a request that was not sent.
+    /// request fails or times out, the client follows a redirect, or a 2xx response has no valid vote. Returns
+    /// [`Error::Overlap`] in place of any response that reports one. See [`start_call`](Self::start_call) for the errors of
+    /// a request that was not sent.
     pub async fn send(&self, request: RequestBuilder) -> Result<Response, Error> {
         let (client, mut request) = match request.build_split() {
             (client, Ok(request)) => (client, request),
@@ -82,6 +83,7 @@ impl TransactionHandle {
         } else {
             let is_retryable = is_retryable_http_status(parts.status);
             call.fail(&describe(&parts, &body), is_retryable, Some(&parts.headers));
+            self.scope().check_overlap()?;
         }
         // A handler that forwards this response must not forward the votes as its own.
         parts.headers.remove(VOTES_HEADER);

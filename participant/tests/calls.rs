@@ -102,8 +102,8 @@ async fn bad_contexts_are_rejected() {
         context(1, now.minus(9_000), now.minus(1)),
     );
     let (truncated, longer) = (good[..20].to_vec(), [&good[..], &[0]].concat());
-    let of_version_2 = CallContext {
-        min_reader_version: 2,
+    let of_version_3 = CallContext {
+        min_reader_version: 3,
         ..CallContext::decode(&good[..]).unwrap()
     };
     for (case, bytes, code) in [
@@ -113,7 +113,7 @@ async fn bad_contexts_are_rejected() {
         ("a past deadline", late, Code::DeadlineExceeded),
         ("truncated", truncated, Code::InvalidArgument),
         ("a trailing byte", longer, Code::InvalidArgument),
-        ("version 2", of_version_2.encode_to_vec(), Code::InvalidArgument),
+        ("version 3", of_version_3.encode_to_vec(), Code::InvalidArgument),
     ] {
         let status = rejected(&channel, &bytes).await;
         assert_eq!(status.code(), code, "{case}: {status}");
@@ -138,6 +138,7 @@ fn wire_context(cluster_id: u8, gtid: Gtid, deadline: UnixMillis) -> CallContext
         call: 7,
         deadline_unix_ms: deadline.0,
         method: "POST".to_owned(),
+        ..CallContext::default()
     }
 }
 
@@ -181,7 +182,7 @@ async fn call_fails_at_the_deadline() {
     });
     let channel = service.serve(stuck).await;
     let options = TransactionOptions::default().deadline(Duration::from_millis(200));
-    let txn = service.participant.begin_with(options);
+    let txn = service.participant.begin_with(options).unwrap();
     let ended = call(&txn, &channel, "bolt", 1).await;
     assert!(ended.is_err(), "{ended:?}");
     eventually("the deadline has passed", || {

@@ -149,8 +149,10 @@ async fn a_transaction_does_not_wait_for_itself() {
     let participant = connect(&coordinator).await;
     let a = open(&participant, &folder.path().join("a.redb")).await;
     let txn = participant.begin();
+    txn.independent_by("first").unwrap();
     add(&txn, &a, "x", 1).await.unwrap();
     let conflicting = call_in_process(&txn, &participant, async |txn| {
+        txn.independent_by("second")?;
         let error = add(&txn, &a, "x", 1)
             .await
             .expect_err("locked by the first branch");
@@ -180,10 +182,14 @@ async fn a_dropped_transaction_frees_its_locks() {
     let participant = connect(&coordinator).await;
     let a = open(&participant, &folder.path().join("a.redb")).await;
     let first = participant.begin();
+    first.independent_by("x").unwrap();
     add(&first, &a, "x", -30).await.unwrap();
-    call_in_process(&first, &participant, async |txn| add(&txn, &a, "y", -30).await)
-        .await
-        .unwrap();
+    call_in_process(&first, &participant, async |txn| {
+        txn.independent_by("y")?;
+        add(&txn, &a, "y", -30).await
+    })
+    .await
+    .unwrap();
     drop(first);
     let second = participant.begin();
     assert_eq!(add(&second, &a, "x", 5).await.unwrap(), 105);

@@ -347,6 +347,7 @@ async fn separate_calls_have_separate_branches() -> TestResult {
     let gtid = txn.gtid();
     for (role, key) in [(Role::Initiator, "a"), (Role::Handler, "b"), (Role::Handler, "c")] {
         shop.run_as(role, &txn, async |txn| {
+            txn.independent_by(key)?;
             let mut tx = txn.begin(&shop.orders).await?;
             assert_eq!(tx.scan("t", "").await?.len(), 0);
             tx.put("t", key, "placed").await?;
@@ -711,7 +712,8 @@ async fn t14_idle_branches_are_rolled_back_at_the_deadline() -> TestResult {
     let shop = Shop::start().await;
     let txn = shop
         .participant
-        .begin_with(TransactionOptions::default().deadline(Duration::from_secs(2)));
+        .begin_with(TransactionOptions::default().deadline(Duration::from_secs(2)))
+        .unwrap();
     Mode::Dedicated.increment(&txn, &shop.orders).await?;
     Mode::Shared.increment(&txn, &shop.stock).await?;
     shop.wait_until_idle().await;
@@ -774,7 +776,7 @@ async fn t16_initiator_reads_its_own_writes() -> TestResult {
     };
     for round in 1..=20 {
         let committed = if round % 2 == 0 {
-            let txn = shop.participant.begin_with(options);
+            let txn = shop.participant.begin_with(options).unwrap();
             work(&txn).await?;
             txn.commit().await?
         } else {
@@ -790,33 +792,33 @@ async fn t16_initiator_reads_its_own_writes() -> TestResult {
 }
 
 /// T16: after the decision, a database that hangs does not fail the commit, which reports that the changes are
-/// not visible yet. It does not wait for the databases of other services.
+/// not visible yet. That includes the database of another service.
 #[tokio::test]
 async fn t16_commit_succeeds_although_a_database_hangs() -> TestResult {
     let shop = Shop::start().await;
     let remote = TestService::with(shop.coordinator.participant().await?, MemoryStore::default()).await;
     let default = TransactionOptions::default();
-    for (service, options, is_visible) in [
+    for (service, options, is_remote) in [
         (shop.faulty().await, default, false),
         (
             shop.faulty().await,
             default.visibility_timeout(Duration::ZERO),
             false,
         ),
-        (remote, default.visibility_timeout(Duration::from_secs(60)), true),
+        (remote, default, true),
     ] {
         let barrier = Arc::new(Barrier::new(2));
         service.store.pause_next_commit(&barrier);
-        let txn = shop.participant.begin_with(options);
+        let txn = shop.participant.begin_with(options).unwrap();
         Mode::Dedicated.increment(&txn, &shop.orders).await?;
-        match is_visible {
+        match is_remote {
             false => service.add(&txn, "order", 1).await,
             true => service.add_prepared(&txn, "order", 1).await,
         };
         let committed = txn.commit().await?;
         assert_eq!(
             (committed.is_visible(), service.store.numbers()),
-            (is_visible, numbers(&[]))
+            (false, numbers(&[]))
         );
         barrier.wait().await;
         committed.completed(DELIVERY_TIMEOUT).await?;

@@ -154,12 +154,12 @@ impl Fixture {
     }
 }
 
-fn client() -> reqwest::ClientBuilder {
+pub(crate) fn client() -> reqwest::ClientBuilder {
     Client::builder().no_proxy()
 }
 
 /// Serves `router` until the test ends, and returns its base URL.
-async fn serve(router: Router) -> String {
+pub(crate) async fn serve(router: Router) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
     tokio::spawn(async { axum::serve(listener, router).await });
@@ -352,11 +352,15 @@ async fn t4_any_status_but_2xx_prevents_the_commit_whatever_it_votes() {
         committed.push(fixture.assert_fails_unless_discarded(request, status).await);
     }
     let abort_vote_with_200 = fixture.post(&address, "/status/409?200");
-    committed.push(
-        fixture
-            .assert_fails_unless_discarded(abort_vote_with_200, "as requested")
-            .await,
-    );
+    // The application gets this response, because a refusal looks the same.
+    let txn = fixture.begin().await;
+    txn.send(abort_vote_with_200.try_clone().unwrap()).await.unwrap();
+    let error = txn.commit().await.unwrap_err();
+    assert!(matches!(error, Error::RollbackOnly { message, .. } if message == "as requested"));
+    let txn = fixture.begin().await;
+    let response = txn.send(abort_vote_with_200).await.unwrap();
+    txn.discard(call_id(&response).unwrap()).unwrap();
+    committed.push(commit(txn).await);
     fixture.assert_committed_without_callee(&committed).await;
 }
 
@@ -529,7 +533,7 @@ async fn t4_call_ends_at_the_deadline() {
     let address = serve_incomplete_responses(&fixture.callee).await;
     let options = TransactionOptions::default().deadline(Duration::from_millis(500));
     for (path, is_discarded) in [("/write?head", false), ("/write?body", true)] {
-        let txn = fixture.caller.participant.begin_with(options);
+        let txn = fixture.caller.participant.begin_with(options).unwrap();
         let error = txn.send(fixture.post(&address, path)).await.unwrap_err();
         let expected = format!("POST {address}/write failed: no response before the transaction's deadline");
         assert_eq!(
@@ -625,9 +629,9 @@ async fn rejected_context_is_a_problem_detail_and_runs_no_handler() {
         ),
         (String::new(), 400, "invalid header `synod-context-bin`"),
         (
-            changed(|context| context.min_reader_version = 2),
+            changed(|context| context.min_reader_version = 3),
             400,
-            "`synod-context-bin`: it requires version 2",
+            "`synod-context-bin`: it requires version 3",
         ),
         (
             changed(|context| context.deadline_unix_ms = u64::MAX),

@@ -25,6 +25,7 @@ mod redb_store;
 mod redb_support;
 mod rejections;
 mod retry;
+mod routes;
 mod server_support;
 mod shared_branches;
 mod shutdown;

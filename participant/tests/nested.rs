@@ -139,6 +139,7 @@ async fn response_with_too_many_branches_is_rejected() {
                 .call(item(&n.to_string(), 1))
                 .await?;
         }
+        txn.independent_by("own")?;
         let mut tx = txn.begin(&resource).await?;
         tx.add("own", 1);
         tx.end();
@@ -149,7 +150,7 @@ async fn response_with_too_many_branches_is_rejected() {
     let status = call(&txn, &channel, "bolt", 1)
         .await
         .expect_err("too many branches");
-    let expected = "the transaction has 65 branches; the maximum is 64";
+    let expected = "the transaction already has the maximum of 64 branches; do more of the work in each call";
     assert_eq!(code_and_message(&status), (Code::FailedPrecondition, expected));
     rollback_only(txn).await;
     assert_eq!(service.store.numbers(), numbers(&[]));

@@ -81,6 +81,7 @@ async fn spans_of_a_retried_transaction_form_one_tree_under_the_callers_span() -
     let is_first = AtomicBool::new(true);
     let placing = participant.transaction_with(RetryOptions::default(), async |txn| {
         call_in_process(&txn, &participant, async |call: IncomingCall| {
+            call.independent_by("bolt")?;
             let mut tx = call.begin(&stock).await?;
             tx.put("stock", "bolt", "9").await?;
             if is_first.swap(false, Ordering::Relaxed) {
@@ -93,6 +94,7 @@ async fn spans_of_a_retried_transaction_form_one_tree_under_the_callers_span() -
         })
         .await?;
         let reserving = call_in_process(&txn, &participant, async |call: IncomingCall| {
+            call.independent_by("nut")?;
             let mut tx = call.begin_shared(&stock).await?;
             tx.put("stock", "nut", "9").await?;
             tx.end();

@@ -261,9 +261,9 @@ async fn more_than_64_branches_are_invalid() {
     let coordinator = TestCoordinator::start().await;
     let orders = TestService::start(&coordinator).await;
     let txn = orders.participant.begin();
-    for n in 0..65 {
-        orders.add_prepared(&txn, &n.to_string(), 1).await;
-    }
+    // Parallel calls cannot know of each other, so only the commit can count them.
+    let names = Vec::from_iter((0..65).map(|n| n.to_string()));
+    futures::future::join_all(names.iter().map(|name| orders.add_prepared(&txn, name, 1))).await;
     match txn.commit().await {
         Err(Error::Invalid(text)) => assert_snapshot!(text),
         other => panic!("{other:?}"),

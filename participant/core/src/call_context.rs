@@ -1,11 +1,13 @@
 //! Admission checks for an incoming call under a global transaction (the work phase).
 
+use crate::access::Access;
+use alloc::vec::Vec;
 use core::fmt;
 use synod_proto::ids::{CallId, ClusterId, Gtid, UnixMillis};
 use synod_proto::limits::{MAX_CLOCK_SKEW_MS, MAX_DEADLINE_MS};
 
 /// The transaction context that a call carries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallContext {
     /// Cluster id of the transaction's coordinator.
     pub cluster_id: ClusterId,
@@ -13,6 +15,18 @@ pub struct CallContext {
     pub call: CallId,
     /// Time after which the transaction's unprepared branches roll back.
     pub deadline: UnixMillis,
+    pub upstream: UpstreamState,
+}
+
+/// What a callee must know about the work that precedes its call.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UpstreamState {
+    /// The transaction's branches that the caller knows of, except read-only ones.
+    pub accesses: Vec<Access>,
+    /// Whether the call comes from a read-only route, directly or not.
+    pub is_read_only: bool,
+    /// Whether the initiator predates the check for overlaps. Services of its version may then take part too.
+    pub has_older_initiator: bool,
 }
 
 /// Error returned by [`CallContext::check`] when a call must not run.
@@ -120,6 +134,7 @@ mod tests {
             gtid: Gtid::new(UnixMillis(began_at), [0; 10]),
             call: CallId(1),
             deadline: UnixMillis(deadline),
+            upstream: UpstreamState::default(),
         }
     }
 
@@ -132,12 +147,12 @@ mod tests {
         assert_eq!(check(context(NOW.0 + skew, NOW.0 + skew + 1)), Ok(()));
         let late = context(NOW.0 - 5, NOW.0);
         assert_eq!(
-            check(late),
+            check(late.clone()),
             Err(ContextRejection::DeadlinePassed { gtid: late.gtid })
         );
         let early = context(NOW.0 + skew + 1, NOW.0 + skew + 2);
         assert_eq!(
-            check(early),
+            check(early.clone()),
             Err(ContextRejection::FromFuture {
                 gtid: early.gtid,
                 ahead_ms: skew + 1
@@ -145,7 +160,7 @@ mod tests {
         );
         let far = context(NOW.0, NOW.0 + MAX_DEADLINE_MS + 1);
         assert_eq!(
-            check(far),
+            check(far.clone()),
             Err(ContextRejection::DeadlineTooFar { gtid: far.gtid })
         );
         let one = context(NOW.0, NOW.0 + 1);

@@ -7,6 +7,7 @@
 //! | [`transaction`] | 1 begin, 2 work, 4 outcome | tracks one transaction's calls, votes and failures, and builds its commit request |
 //! | [`call_context`] | 2 work | admission checks for an incoming call |
 //! | [`scope`] | 2 work, 3 prepare | one process's scope in a transaction: its calls, its branch on each database, and its reply |
+//! | [`access`] | 2 work | rejects branches that could miss each other's writes |
 //! | [`branch`] | 3 prepare | turns a branch's prepare result into a vote |
 //! | [`shared_branch`] | 2 work, 3 prepare | branches shared by several calls and prepared at commit |
 //! | [`step`] | 2 work, 5 delivery | TCC and saga steps: their ids, and which to cancel |
@@ -26,6 +27,7 @@ extern crate alloc;
 #[cfg(test)]
 extern crate std;
 
+pub mod access;
 pub mod branch;
 pub mod call_context;
 pub mod inbox;

@@ -1,7 +1,7 @@
 //! The branches that an application runs in one scope.
 //!
 //! The reply that opens the scope *offers* a branch on each database, so that enlisting needs no request. An offer becomes part
-//! of the transaction when the SDK reports it, at the end of the work.
+//! of the transaction when the SDK reports it: with its first call, or at the end of the work.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -69,6 +69,26 @@ impl ScopeBranches {
             .collect()
     }
 
+    /// Returns the names of the databases on which a branch is known to fail.
+    pub(super) fn rejected(&self, service: &Service) -> Vec<String> {
+        let rejected = service
+            .databases
+            .iter()
+            .filter(|(_, database)| database.would_reject(&self.txn));
+        rejected.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Gives a scope without branches an empty one, for whose commit its hooks can wait.
+    pub(super) async fn ensure_one(&self, service: &Service) -> Result<(), Failure> {
+        if !self.begun.is_empty() {
+            return Ok(());
+        }
+        let database = service.databases.values().next();
+        let database = database
+            .ok_or_else(|| Failure::invalid("a callee's after-commit hooks need an agent with a database"))?;
+        Ok(database.add_marker(&self.txn).await?)
+    }
+
     /// Serves `branch`, which replaces the offer.
     pub(super) async fn begin(&mut self, database: &Arc<dyn Database>) -> Result<ScriptSet, Failure> {
         let name = database.name();
@@ -101,7 +121,7 @@ impl ScopeBranches {
                 (Some(_), None) => {}
                 (None, _) => {
                     let text =
-                        format!("the SDK reported a branch on `{name}`, but has got no scripts for it");
+                        format!("the SDK reported a branch on `{name}`, but has no valid scripts for it");
                     result = result.and(Err(Failure::invalid(text)));
                 }
             }
@@ -144,11 +164,13 @@ impl ScopeBranches {
 impl ScopeBranch {
     fn scripts(&self) -> Result<ScriptSet, Failure> {
         let Self { database, branch } = self;
-        let scripts = database
-            .scripts()
-            .branch_scripts(branch.enlistment, &branch.context)?;
+        let store = database.scripts();
+        let scripts = match branch.is_read_only {
+            true => store.read_only_scripts(branch.enlistment, &branch.context),
+            false => store.branch_scripts(branch.enlistment, &branch.context)?,
+        };
         Ok(ScriptSet {
-            receipt: Some(branch.receipt_query(database.scripts())),
+            receipt: Some(branch.receipt_query(store)),
             ..database.describe(scripts)
         })
     }

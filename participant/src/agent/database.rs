@@ -46,6 +46,7 @@ pub type Running = Box<dyn Send + Sync>;
 pub(super) struct ExternalBranch {
     pub(super) context: BranchContext,
     pub(super) enlistment: Enlistment,
+    pub(super) is_read_only: bool,
     /// Two random numbers, whose sum the server returns at the end of the `end` script (T24).
     receipt_terms: [u64; 2],
     /// Set if the SDK has reported a receipt.
@@ -64,10 +65,11 @@ enum Receipt {
 }
 
 impl ExternalBranch {
-    fn new(context: BranchContext, enlistment: Enlistment) -> Arc<Self> {
+    fn new(txn: &TransactionHandle, context: BranchContext, enlistment: Enlistment) -> Arc<Self> {
         Arc::new(Self {
             context,
             enlistment,
+            is_read_only: txn.scope().is_read_only(),
             // With 15 digits, the sum is exact in any driver's number type.
             receipt_terms: [random_u64() >> 16, random_u64() >> 16],
             receipt: OnceLock::new(),
@@ -116,6 +118,12 @@ pub(super) trait Database: Send + Sync {
 
     /// See [`TransactionHandle::offer_external`]. Returns `None` if a branch could not begin at once.
     fn offer_branch(&self, txn: &TransactionHandle) -> Option<(Arc<ExternalBranch>, WorkGuard)>;
+
+    /// See [`TransactionHandle::would_reject`].
+    fn would_reject(&self, txn: &TransactionHandle) -> bool;
+
+    /// See [`TransactionHandle::add_marker`].
+    async fn add_marker(&self, txn: &TransactionHandle) -> Result<(), Error>;
 
     /// Adds an offered or a new branch to a scope. See [`TransactionHandle::begin_external`].
     async fn begin_branch(
@@ -276,6 +284,10 @@ impl<S: Store> UnverifiedBranch<S> {
 impl<S: Store> IdleBranch for UnverifiedBranch<S> {
     fn prepare(self: Box<Self>) -> BoxFuture<'static, Result<PrepareResult, ResourceError>> {
         Box::pin(async move {
+            // No outcome depends on its `end` script, which only rolls back.
+            if self.branch.is_read_only {
+                return Ok(PrepareResult::ReadOnly);
+            }
             let prepared = self
                 .database
                 .prepare_with(&self.branch.context, self.verify())
@@ -315,7 +327,7 @@ impl<S: Store> Database for SqlDatabase<S> {
     fn offer_branch(&self, txn: &TransactionHandle) -> Option<(Arc<ExternalBranch>, WorkGuard)> {
         let enlistment = new_enlistment(self.fingerprints.recent()?, txn.scope().remaining());
         let (context, work) = txn.offer_external(&self.attached().0)?;
-        Some((ExternalBranch::new(context, enlistment), work))
+        Some((ExternalBranch::new(txn, context, enlistment), work))
     }
 
     async fn begin_branch(
@@ -331,7 +343,7 @@ impl<S: Store> Database for SqlDatabase<S> {
                     assert_eq!(offered.context, context, "a branch has the id that was offered");
                     offered
                 }
-                None => ExternalBranch::new(context, self.enlist(txn.scope().remaining()).await?),
+                None => ExternalBranch::new(txn, context, self.enlist(txn.scope().remaining()).await?),
             };
             let unverified: Box<dyn IdleBranch> = Box::new(UnverifiedBranch {
                 branch: branch.clone(),
@@ -342,6 +354,14 @@ impl<S: Store> Database for SqlDatabase<S> {
             Ok((unverified, branch))
         };
         txn.begin_external(database, age, start).await
+    }
+
+    fn would_reject(&self, txn: &TransactionHandle) -> bool {
+        txn.would_reject(&self.attached().0)
+    }
+
+    async fn add_marker(&self, txn: &TransactionHandle) -> Result<(), Error> {
+        txn.add_marker(&self.attached().0).await
     }
 
     async fn roll_back(&self, branch: &ExternalBranch) -> Result<(), ResourceError> {

@@ -18,6 +18,7 @@
 //! | `service.rs` | what all connections share |
 //! | `branch.rs` | the branches of one scope |
 //! | `transaction.rs` | the scope of an initiator or callee, and `resolve` |
+//! | `hooks.rs` | the outcome for which a callee's after-commit hooks wait |
 //! | `handler.rs` | the scope of a worker or a barrier |
 
 mod branch;
@@ -25,6 +26,7 @@ mod connection;
 mod database;
 mod fingerprint;
 mod handler;
+mod hooks;
 mod protocol;
 mod queue;
 mod reply;
@@ -292,15 +294,25 @@ impl Agent {
         };
         match (request, &worker) {
             (Request::Begin(begin), _) => Box::pin(transaction::initiate(service, client, begin)).await,
-            (Request::Join { method, headers }, _) => {
-                Box::pin(transaction::join(service, client, &method, headers)).await
-            }
+            (
+                Request::Join {
+                    method,
+                    headers,
+                    route,
+                },
+                _,
+            ) => Box::pin(transaction::join(service, client, &method, headers, &route)).await,
             (Request::Barrier(request), _) => Box::pin(handler::guard(service, client, request)).await,
             (Request::Next, Some(worker)) => Box::pin(handler::run_job(service, client, worker)).await,
             (Request::Resolve { gtid }, _) => {
                 let resolved = client.attend(transaction::resolve(service, &gtid)).await?;
                 client.send(resolved).await
             }
+            (Request::AwaitCommit { ticket }, _) => {
+                let outcome = client.attend(hooks::await_commit(service, &ticket)).await?;
+                client.send(outcome).await
+            }
+            (Request::HookFailed { expired }, _) => client.send(hooks::count_failure(service, expired)).await,
             (Request::Retry(request), _) => client.send(Ok(retry::decide(&request))).await,
             (
                 Request::Subscribe {

@@ -10,18 +10,19 @@ use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use synod_proto::text::{redact_urls, truncate_text};
 
+use crate::call::RouteMode;
 use crate::error::sql::{is_outage_before_work, is_transient_code};
 use crate::error::text::error_message;
-use crate::error::{ErrorClass, http_status};
+use crate::error::{ErrorClass, caused_by, http_status};
 use crate::resource::ResourceError;
 use crate::steps::{BarrierError, Phase, StepId};
 use crate::stores::mysql::READ_ONLY_SERVER;
 use crate::stores::postgres::{DROPPED_LOGIN, NOT_PRIMARY};
 use crate::stores::sql::ReplicationError;
-use crate::transaction::TransactionHandle;
+use crate::transaction::{self, TransactionHandle};
 
 /// The version of the protocol. `participant/sdk/protocol.md` says when it changes.
-pub const VERSION: u32 = 2;
+pub const VERSION: u32 = 3;
 
 /// A database that had less time than this to begin a transaction may only be busy.
 const MIN_ENLIST_TIMEOUT_MS: u64 = 2000;
@@ -61,11 +62,19 @@ pub(super) enum Request {
     Join {
         method: String,
         headers: Headers,
+        #[serde(flatten)]
+        route: RouteFields,
     },
     Resolve {
         gtid: String,
     },
     Retry(RetryRequest),
+    AwaitCommit {
+        ticket: String,
+    },
+    HookFailed {
+        expired: bool,
+    },
     Subscribe {
         database: Option<String>,
         #[serde(flatten)]
@@ -76,12 +85,16 @@ pub(super) enum Request {
     Barrier(BarrierRequest),
 
     // In a scope.
+    Independent {
+        key: String,
+    },
     Branch {
         database: Option<String>,
     },
     Call {
         method: String,
         target: String,
+        branches: Option<BranchReports>,
     },
     Result {
         call: String,
@@ -112,7 +125,57 @@ pub(super) enum Request {
     End {
         error: Option<AppError>,
         branches: Option<BranchReports>,
+        /// Whether a callee has after-commit hooks.
+        hooks: Option<bool>,
     },
+}
+
+/// What the route or initiator that runs in a scope declares.
+#[derive(Debug, Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(super) struct RouteFields {
+    /// Its name in error messages.
+    route: Option<String>,
+    mode: Option<ModeName>,
+    /// The key by which it is independent.
+    key: Option<String>,
+    /// Whether a read-only route accepts data without the transaction's writes.
+    stale_reads: Option<bool>,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+enum ModeName {
+    Required,
+    Optional,
+    ReadOnly,
+}
+
+impl RouteFields {
+    pub(super) fn mode(&self) -> RouteMode {
+        match self.mode {
+            None | Some(ModeName::Required) => RouteMode::Required,
+            Some(ModeName::Optional) => RouteMode::Optional,
+            Some(ModeName::ReadOnly) => RouteMode::ReadOnly,
+        }
+    }
+
+    pub(super) fn apply_to(&self, txn: &TransactionHandle) -> Result<(), Failure> {
+        if let Some(route) = self.route.as_deref().filter(|route| !route.is_empty()) {
+            txn.scope().set_route_name(route);
+        }
+        if self.mode() == RouteMode::ReadOnly {
+            txn.scope().set_read_only();
+        }
+        if let Some(key) = &self.key {
+            txn.independent_by(key)?;
+        }
+        if self.stale_reads == Some(true) {
+            txn.accept_stale_reads()?;
+        }
+        Ok(())
+    }
 }
 
 /// The branches that an SDK has begun, by the name of their database.
@@ -143,6 +206,10 @@ pub(super) struct Begin {
     pub(super) previous: Option<String>,
     /// The time since the application asked for the transaction.
     pub(super) elapsed_ms: u64,
+    /// Makes the commit return at the decision.
+    pub(super) skip_visibility_wait: Option<bool>,
+    #[serde(flatten)]
+    pub(super) route: RouteFields,
 }
 
 #[derive(Debug, Deserialize)]
@@ -255,6 +322,10 @@ impl AppError {
             .is_some_and(|timeout_ms| timeout_ms >= MIN_ENLIST_TIMEOUT_MS)
     }
 
+    pub(super) fn is_rejected_write(&self) -> bool {
+        !self.precedes_work() && matches!(self.code.as_deref(), Some("25006" | "1792"))
+    }
+
     pub(super) fn is_lock_timeout(&self) -> bool {
         matches!(self.code.as_deref(), Some("55P03" | "1205"))
     }
@@ -364,6 +435,9 @@ impl<E: Error + 'static> From<E> for Failure {
             ErrorClass::MayHaveCommitted => failure.error = FailureKind::InDoubt,
             ErrorClass::DeadlineExceeded => failure.reason = Some("deadline"),
             _ => {}
+        }
+        if let Some(transaction::Error::Overlap(_)) = caused_by(&error) {
+            failure.reason = Some("overlap");
         }
         failure
     }

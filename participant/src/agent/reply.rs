@@ -31,6 +31,20 @@ pub(super) enum Reply {
         gtid: Gtid,
         timeout_ms: u64,
         branches: BTreeMap<String, Option<ScriptSet>>,
+        /// The databases on which a branch is known to fail.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        rejected: Vec<String>,
+    },
+    /// The scope has a key now.
+    Independent {
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        rejected: Vec<String>,
+    },
+    /// A callee that has after-commit hooks has voted to commit.
+    Ticket {
+        ticket: String,
+        /// The time after which the hooks expire.
+        timeout_ms: u64,
     },
     /// Opens the scope of a handler. A barrier's has no job.
     Handler {

@@ -8,12 +8,15 @@ use synod_proto::limits::DEFAULT_DEADLINE_MS;
 
 use super::protocol::{Begin, Failure, RetryRequest};
 use super::reply::{Reply, millis};
-use crate::transaction::RetryOptions;
 use crate::transaction::retry::{DEFAULT_TIMEOUT, MAX_ATTEMPTS_AFTER_STEP, next_delay};
+use crate::transaction::{RetryOptions, TransactionOptions};
 
 /// Returns the deadline of an attempt, which ends no later than the time for all attempts.
 pub(super) fn attempt_deadline(begin: &Begin) -> Result<Duration, Failure> {
     let deadline_ms = begin.deadline_ms.unwrap_or(DEFAULT_DEADLINE_MS);
+    TransactionOptions::default()
+        .deadline(Duration::from_millis(deadline_ms))
+        .validate()?;
     let timeout_ms = begin
         .timeout_ms
         .unwrap_or(millis(DEFAULT_TIMEOUT).max(deadline_ms));

@@ -10,16 +10,19 @@ use super::reply::{Reply, ScopeReport};
 use crate::steps::Phase;
 
 /// The variants of [`Reply`] with which each request can succeed.
-const REPLIES: [(&str, &[&str]); 18] = [
+const REPLIES: [(&str, &[&str]); 21] = [
     ("hello", &["Hello"]),
     ("authenticate", &["Authenticated"]),
     ("begin", &["Transaction"]),
     ("join", &["Transaction"]),
     ("resolve", &["Resolved"]),
     ("retry", &["Retry", "Empty"]),
+    ("await_commit", &["Resolved", "Empty"]),
+    ("hook_failed", &["Empty"]),
     ("subscribe", &["Empty"]),
     ("next", &["Handler", "Empty"]),
     ("barrier", &["Handler", "BarrierDone"]),
+    ("independent", &["Independent"]),
     ("branch", &["Branch"]),
     ("call", &["Call"]),
     ("result", &["Empty"]),
@@ -28,7 +31,7 @@ const REPLIES: [(&str, &[&str]); 18] = [
     ("tried", &["Empty"]),
     ("lock", &["Lock"]),
     ("output", &["EndScript"]),
-    ("end", &["Committed", "BarrierDone", "Empty"]),
+    ("end", &["Committed", "Ticket", "BarrierDone", "Empty"]),
 ];
 
 /// The schema of [`Phase`], whose crate does not depend on `schemars`.

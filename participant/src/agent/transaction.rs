@@ -12,10 +12,12 @@ use tracing::Instrument as _;
 
 use super::branch::{ScopeBranch, ScopeBranches};
 use super::connection::{Client, ConnectionClosed};
-use super::protocol::{AppError, Begin, Failure, FailureKind, Headers, Request, TIMER_SLACK};
+use super::protocol::{
+    AppError, Begin, BranchReports, Failure, FailureKind, Headers, Request, RouteFields, TIMER_SLACK,
+};
 use super::reply::{Reply, ResolvedOutcome, ScopeReport, millis};
-use super::retry;
 use super::service::Service;
+use super::{hooks, retry};
 use crate::call::{CONTEXT_HEADER, OutgoingCall, VOTES_HEADER};
 use crate::locks::{Lock, LockError};
 use crate::steps::external::{FinishTry, TryRequest};
@@ -28,7 +30,7 @@ use crate::transaction::{Error, Transaction, TransactionHandle};
 const ROLLBACK_WAIT: Duration = Duration::from_secs(1);
 
 const SIBLING_LOCK: &str = "another branch of this transaction is prepared on the same database, and probably holds the \
-                            lock until the outcome; do the work of both calls in one";
+                            lock until the outcome; it belongs to a discarded call, or to one that is not independent of this one";
 
 /// What the application has begun in a scope.
 struct Work<'a> {
@@ -41,6 +43,8 @@ struct Work<'a> {
     calls: BTreeMap<CallId, OutgoingCall>,
     tries: BTreeMap<StepId, FinishTry>,
     locks: BTreeMap<String, Lock>,
+    /// Whether the application has hooks that wait for the commit of its branches.
+    needs_ticket: bool,
 }
 
 /// How the application's work has ended.
@@ -48,7 +52,7 @@ enum WorkEnd {
     /// Its branches are prepared, as far as the SDK knows.
     Prepared,
     Failed(AppError),
-    /// It has succeeded, but one of its branches cannot join the transaction.
+    /// One of its branches cannot join the transaction.
     Rejected(Failure),
 }
 
@@ -59,11 +63,14 @@ pub(super) async fn initiate(
     begin: Begin,
 ) -> Result<(), ConnectionClosed> {
     let admitted = service.participant().and_then(|participant| {
-        participant.check_available()?;
-        Ok((participant, retry::attempt_deadline(&begin)?))
+        let mut options = participant.admit_initiator(begin.route.mode(), service.transaction_options)?;
+        if begin.skip_visibility_wait == Some(true) {
+            options = options.visibility_timeout(Duration::ZERO);
+        }
+        Ok((participant, options.deadline(retry::attempt_deadline(&begin)?)))
     });
     let (participant, options) = match admitted {
-        Ok((participant, deadline)) => (participant, service.transaction_options.deadline(deadline)),
+        Ok(admitted) => admitted,
         Err(failure) => return client.send(Err(failure)).await,
     };
     let earlier = (
@@ -73,6 +80,9 @@ pub(super) async fn initiate(
     );
     let span = spans::agent(read_from_request(&header_map(&begin.headers)).as_ref());
     let txn = span.in_scope(|| participant.begin_attempt(options, earlier));
+    if let Err(failure) = begin.route.apply_to(&txn) {
+        return client.send(Err(failure)).await;
+    }
     for (key, value) in &begin.labels {
         txn.label(key, value);
     }
@@ -123,6 +133,7 @@ pub(super) async fn join(
     client: &mut Client,
     method: &str,
     headers: Headers,
+    route: &RouteFields,
 ) -> Result<(), ConnectionClosed> {
     let accepted = service.participant().and_then(|participant| {
         let method = Method::from_bytes(method.as_bytes()).map_err(Failure::invalid)?;
@@ -140,10 +151,14 @@ pub(super) async fn join(
         Err(failure) => return client.send(Err(failure)).await,
     };
     let call = accepted.join();
+    if let Err(failure) = route.apply_to(&call) {
+        return client.send(Err(failure)).await;
+    }
     let mut work = Work::new(service, &call, None, headers);
+    let mut is_connected = true;
     // The error is classified before the votes are taken, which say whether it is retryable.
     let working = async {
-        let failure = match work.run(client).await? {
+        let failure = match work.run(client).await.inspect_err(|_| is_connected = false)? {
             WorkEnd::Prepared => return Ok(None),
             WorkEnd::Failed(error) => explain(&call, &work.branches.begun, &error).await,
             WorkEnd::Rejected(failure) => failure,
@@ -158,8 +173,12 @@ pub(super) async fn join(
         Err(ConnectionClosed) => Some(DISCONNECTED.to_owned()),
     };
     let (served, headers) = accepted.serve_to_completion(working.map(Ok), cause).await;
+    let needs_ticket = work.needs_ticket;
     let (branches, _) = work.close();
     let reply = match served {
+        // An overlap replaces the result of the work, even a disconnect.
+        _ if !is_connected => Err(ConnectionClosed),
+        Ok(Ok(None)) if needs_ticket => Ok(Ok(hooks::issue_ticket(call.scope()))),
         Ok(Ok(None)) => Ok(Ok(Reply::Empty {})),
         Ok(Ok(Some(failure))) => Ok(Err(failure)),
         Ok(Err(ConnectionClosed)) | Err(Error::Panicked(_)) => Err(ConnectionClosed),
@@ -191,6 +210,10 @@ async fn explain(txn: &TransactionHandle, branches: &[ScopeBranch], error: &AppE
     if txn.scope().remaining().is_zero() {
         return Error::DeadlineExceeded { gtid: txn.gtid() }.into();
     }
+    // Elsewhere, this error means that the server has become read-only.
+    if txn.scope().is_read_only() && error.is_rejected_write() {
+        return Failure::invalid(format!("a read-only route cannot write: {error}"));
+    }
     for ScopeBranch { database, branch } in branches.iter().filter(|_| error.is_lock_timeout()) {
         let id = branch.context.branch;
         if let Ok(Ok(prepared)) = timeout(ROLLBACK_WAIT, database.prepared()).await
@@ -198,7 +221,7 @@ async fn explain(txn: &TransactionHandle, branches: &[ScopeBranch], error: &AppE
                 .iter()
                 .any(|other| other.gtid == id.gtid && other.call != id.call)
         {
-            return Failure::new(StatusCode::CONFLICT, format!("{error}; {SIBLING_LOCK}")).because("sibling");
+            return Failure::invalid(format!("{error}; {SIBLING_LOCK}")).because("sibling");
         }
     }
     for ScopeBranch { database, .. } in branches {
@@ -229,6 +252,7 @@ impl<'a> Work<'a> {
             calls: BTreeMap::new(),
             tries: BTreeMap::new(),
             locks: BTreeMap::new(),
+            needs_ticket: false,
         }
     }
 
@@ -242,6 +266,7 @@ impl<'a> Work<'a> {
             gtid: self.txn.gtid(),
             timeout_ms: self.remaining_ms(),
             branches: self.branches.offer(self.service),
+            rejected: self.branches.rejected(self.service),
         };
         client.send(Ok(opening)).await?;
         let drained = self
@@ -270,13 +295,16 @@ impl<'a> Work<'a> {
                     continue;
                 }
             };
-            if let Request::End { error, branches } = request {
-                let reported = self.branches.on_reported(branches.unwrap_or_default()).await;
-                return Ok(match (error, reported) {
-                    (Some(error), _) => WorkEnd::Failed(error),
-                    (None, Err(failure)) => WorkEnd::Rejected(failure),
-                    (None, Ok(())) => WorkEnd::Prepared,
-                });
+            if let Request::End {
+                error,
+                branches,
+                hooks,
+            } = request
+            {
+                self.needs_ticket =
+                    hooks == Some(true) && self.initiator.is_none() && !self.txn.scope().is_read_only();
+                let ended = self.on_end(error, branches.unwrap_or_default()).await;
+                return Ok(ended.unwrap_or_else(WorkEnd::Rejected));
             }
             // The scope's expiry interrupts only this request. The scope still ends with the application's `end`.
             let scope = self.txn.scope();
@@ -290,6 +318,19 @@ impl<'a> Work<'a> {
             };
             client.send(reply).await?;
         }
+    }
+
+    async fn on_end(&mut self, error: Option<AppError>, branches: BranchReports) -> Result<WorkEnd, Failure> {
+        let reported = self.branches.on_reported(branches).await;
+        self.txn.scope().check_overlap_after_work()?;
+        if let Some(error) = error {
+            return Ok(WorkEnd::Failed(error));
+        }
+        reported?;
+        if self.needs_ticket {
+            self.branches.ensure_one(self.service).await?;
+        }
+        Ok(WorkEnd::Prepared)
     }
 
     /// Fails the calls and tries that are still open.
@@ -308,7 +349,20 @@ impl<'a> Work<'a> {
                 let (_, database) = self.service.database(database.as_deref())?;
                 Reply::Branch(self.branches.begin(database).await?)
             }
-            Request::Call { method, target } => self.begin_call(&method, &target)?,
+            Request::Independent { key } => {
+                self.txn.independent_by(key)?;
+                Reply::Independent {
+                    rejected: self.branches.rejected(self.service),
+                }
+            }
+            Request::Call {
+                method,
+                target,
+                branches,
+            } => {
+                self.branches.on_reported(branches.unwrap_or_default()).await?;
+                self.begin_call(&method, &target)?
+            }
             Request::Result {
                 call,
                 status,
@@ -386,7 +440,7 @@ impl<'a> Work<'a> {
             (Some(status), None) => match call.complete(status, &headers) {
                 Err(error) if status.is_success() => return Err(error.into()),
                 // The application sees an error status itself.
-                _ => {}
+                _ => self.txn.scope().check_overlap()?,
             },
             (_, Some(error)) if error.unsent => {
                 return Err(call.fail_unsent(&error.message, error.is_transient()).into());
@@ -418,6 +472,9 @@ impl<'a> Work<'a> {
         let txn = self
             .initiator
             .ok_or_else(|| Failure::invalid("only the initiator of a transaction can take a lock"))?;
+        if txn.scope().is_read_only() {
+            return Err(Failure::invalid("a read-only route cannot take a lock"));
+        }
         if !self.locks.contains_key(&name) {
             let acquiring = async {
                 let lock = self

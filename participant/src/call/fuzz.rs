@@ -1,7 +1,7 @@
 //! The entry point of a fuzz target in `tests/fuzz`.
 
 use http::{HeaderMap, HeaderValue, Method};
-use synod_participant_core::call_context::CallContext;
+use synod_participant_core::call_context::{CallContext, UpstreamState};
 use synod_proto::ids::{CallId, ClusterId, UnixMillis};
 
 use super::headers::{self, CONTEXT_HEADER, VOTES_HEADER};
@@ -30,6 +30,7 @@ pub fn read_header(value: &[u8]) -> bool {
         gtid: "017f22e2-79b0-7cc3-98c4-dc0c0c07398f".parse().expect("a gtid"),
         call: CallId(0xfffe_fdfc_fbfa_f9f8),
         deadline: UnixMillis(0),
+        upstream: UpstreamState::default(),
     };
     let read_votes = |value| headers::read_votes(&HeaderMap::from_iter([(VOTES_HEADER, value)]), &call);
     let Ok(Some(mut response)) = read_votes(value) else {

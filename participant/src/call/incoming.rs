@@ -10,11 +10,33 @@ use synod_participant_core::call_context::{CallContext, ContextRejection};
 use tracing::Instrument as _;
 
 use super::headers::{CONTEXT_HEADER, ResponseVotes, VOTES_HEADER, encode_votes, read_context};
+use crate::error::BoxError;
 use crate::error::text::error_message;
 use crate::panic::panic_message;
 use crate::session::Participant;
+use crate::spawn_on_drop::spawn_on_drop;
 use crate::trace::{self, TraceContext, spans};
-use crate::transaction::{Error, Scope, TransactionHandle};
+use crate::transaction::retry::{DEFAULT_RESOLVE_TIMEOUT, MIN_ABORT_WAIT};
+use crate::transaction::{Error, Scope, Transaction, TransactionHandle, TransactionOptions};
+
+const HOOK_WITHOUT_BRANCH: &str = "the handler has an after-commit hook, but no branch whose commit it could wait for; add the hook only after a write";
+
+/// How a route treats requests with and without a transaction. An invalid or expired context is always rejected.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum RouteMode {
+    /// The route joins its caller's transaction, and has none otherwise.
+    #[default]
+    Required,
+    /// Without a caller's transaction, the route runs in one of its own, which commits before a successful response is
+    /// sent. It cannot detect a caller that has lost its context, so use this mode to convert a live route.
+    Optional,
+    /// The route serves callers with and without a transaction. Its databases reject writes, and its locks end with its
+    /// response. It runs no step, and calls only read-only routes.
+    ///
+    /// It must end before the transaction's first write to the same database begins, unless both are
+    /// [independent](TransactionHandle::independent_by), or it [accepts stale reads](TransactionHandle::accept_stale_reads).
+    ReadOnly,
+}
 
 /// A handler's part in its caller's global transaction. Dereferences to [`TransactionHandle`].
 ///
@@ -53,16 +75,55 @@ impl Participant {
         };
         self.check(&context)?;
         let scope = Scope::for_incoming_call(self.clone(), &context);
-        Ok(Some(AcceptedCall {
-            extension: CallExtension {
-                handle: TransactionHandle::new(scope),
-                is_joined: Arc::default(),
-            },
+        let role = ServerRole::Callee {
             context,
-            name: method.to_string(),
             caller: trace::headers::read_from_request(headers),
-            has_responded: false,
-        }))
+        };
+        Ok(Some(AcceptedCall::new(
+            TransactionHandle::new(scope),
+            role,
+            method,
+        )))
+    }
+
+    /// Like [`accept_call`](Self::accept_call), for a route with a mode, and a name such as `POST /stock/{sku}` for error
+    /// messages. Returns `None` only for [`RouteMode::Required`].
+    ///
+    /// # Errors
+    /// Same as `accept_call`.
+    pub fn accept_route(
+        &self,
+        route: &str,
+        mode: RouteMode,
+        method: &Method,
+        headers: &HeaderMap,
+    ) -> Result<Option<AcceptedCall>, Error> {
+        let accepted = match self.accept_call(method, headers)? {
+            Some(accepted) => accepted,
+            None if mode == RouteMode::Required => return Ok(None),
+            None => {
+                let txn = self.begin_with(self.admit_initiator(mode, TransactionOptions::default())?)?;
+                AcceptedCall::new(TransactionHandle::clone(&txn), ServerRole::Initiator(txn), method)
+            }
+        };
+        accepted.extension.declare(route, mode);
+        Ok(Some(accepted))
+    }
+
+    /// Returns the options of the transaction that a route begins for a request without one.
+    pub(crate) fn admit_initiator(
+        &self,
+        mode: RouteMode,
+        mut options: TransactionOptions,
+    ) -> Result<TransactionOptions, Error> {
+        options.is_read_only = mode == RouteMode::ReadOnly;
+        if !options.is_read_only {
+            self.check_available()?;
+        }
+        if mode == RouteMode::Optional {
+            self.session().recorder().count_request_without_context();
+        }
+        Ok(options)
     }
 
     fn check(&self, context: &CallContext) -> Result<(), Error> {
@@ -93,10 +154,26 @@ impl Participant {
 #[must_use = "run the handler with `serve`"]
 pub struct AcceptedCall {
     extension: CallExtension,
-    context: CallContext,
+    role: ServerRole,
     /// Names the span.
     name: String,
-    caller: Option<TraceContext>,
+    guard: DisconnectGuard,
+}
+
+#[derive(Debug)]
+enum ServerRole {
+    Callee {
+        context: CallContext,
+        caller: Option<TraceContext>,
+    },
+    /// The request has no transaction, so its route has begun one.
+    Initiator(Transaction),
+}
+
+/// Rolls back a callee's work if it is dropped before the response. An initiator's [`Transaction`] does that itself.
+#[derive(Debug)]
+struct DisconnectGuard {
+    scope: Arc<Scope>,
     has_responded: bool,
 }
 
@@ -108,6 +185,13 @@ struct CallExtension {
 }
 
 impl CallExtension {
+    fn declare(&self, route: &str, mode: RouteMode) {
+        self.handle.scope().set_route_name(route);
+        if mode == RouteMode::ReadOnly {
+            self.handle.scope().set_read_only();
+        }
+    }
+
     fn join(&self) -> IncomingCall {
         self.is_joined.store(true, Ordering::Release);
         let handle = self.handle.clone();
@@ -122,9 +206,63 @@ impl IncomingCall {
     pub fn from_extensions(extensions: &http::Extensions) -> Option<Self> {
         extensions.get().map(CallExtension::join)
     }
+
+    /// Makes the call vote to abort, although its handler responds with success. Use it for an API that reports a refusal
+    /// in the body of a 2xx response. The caller receives that response, and cannot commit unless it discards the call.
+    ///
+    /// # Errors
+    /// Returns [`Error::Closed`] if the handler has returned.
+    pub fn set_rollback_only(&self, reason: &str) -> Result<(), Error> {
+        self.scope().refuse(reason)
+    }
+
+    /// Runs `hook` in the background once this handler's branches have committed, for example to evict a cache entry. It
+    /// runs at most once, after earlier hooks, and never for an aborted, discarded or duplicate execution. In a read-only
+    /// route, it runs once the handler has succeeded.
+    ///
+    /// The hook is lost if this process exits, or if the branches have not committed one minute after the deadline. An
+    /// expiry or an error is logged and counted. For work that must happen, [publish a message](crate::outbox) instead.
+    ///
+    /// The call fails if the handler has no branch to commit, or if the hooks of 256 calls are waiting or running.
+    ///
+    /// # Errors
+    /// Returns [`Error::Closed`] if the handler has returned.
+    pub fn after_commit(
+        &self,
+        hook: impl Future<Output = Result<(), BoxError>> + Send + 'static,
+    ) -> Result<(), Error> {
+        self.scope().add_hook(Box::pin(hook))
+    }
 }
 
 impl AcceptedCall {
+    fn new(handle: TransactionHandle, role: ServerRole, method: &Method) -> Self {
+        Self {
+            guard: DisconnectGuard {
+                scope: handle.scope().clone(),
+                has_responded: false,
+            },
+            extension: CallExtension {
+                handle,
+                is_joined: Arc::default(),
+            },
+            role,
+            name: method.to_string(),
+        }
+    }
+
+    /// Applies an inner layer's mode to the call that an outer layer has attached. Returns `false` if there is none.
+    #[cfg(feature = "axum")]
+    pub(crate) fn declare_attached(extensions: &http::Extensions, route: &str, mode: RouteMode) -> bool {
+        let attached = extensions.get::<CallExtension>();
+        if let Some(attached) = attached
+            && mode != RouteMode::Required
+        {
+            attached.declare(route, mode);
+        }
+        attached.is_some()
+    }
+
     /// Returns the handle for the handler, and marks the handler as transactional. The response to a call
     /// that was never joined carries no vote, so that work done outside the transaction cannot pass as part
     /// of it.
@@ -156,8 +294,8 @@ impl AcceptedCall {
     ///
     /// Returns the handler's response, or an error to send in its place, and the headers to add to either.
     /// There is an error if the handler panicked, if it was cancelled because it held a guard at the
-    /// deadline, or if it reported success although the call cannot commit. A handler that holds no guard is
-    /// not cancelled.
+    /// deadline, if branches overlap, or if it reported success although the call cannot commit. A handler that holds no
+    /// guard is not cancelled.
     pub async fn serve<T>(
         self,
         handler: impl Future<Output = T>,
@@ -175,43 +313,61 @@ impl AcceptedCall {
         failure: impl FnOnce(&T) -> Option<String>,
     ) -> (Result<T, Error>, HeaderMap) {
         let scope = self.extension.handle.scope().clone();
-        // Not created with the call, because a middleware's span may be current only while the future is polled.
-        let span = spans::incoming_call(scope.gtid(), &self.name, self.caller.as_ref());
-        scope.span().start(span.clone());
+        let span = match &self.role {
+            ServerRole::Callee { caller, .. } => {
+                // Not created with the call, because a middleware's span may be current only while the future is polled.
+                let span = spans::incoming_call(scope.gtid(), &self.name, caller.as_ref());
+                scope.span().start(span.clone());
+                span
+            }
+            ServerRole::Initiator(_) => tracing::Span::none(),
+        };
         let caught = crate::panic::catch(handler).instrument(span.clone()).await;
         let mut result = caught.unwrap_or_else(|panic| Err(Error::Panicked(panic)));
-        let mut message = result.as_ref().ok().and_then(failure);
-        if result.is_ok() && message.is_none() {
-            result = prepare(scope.clone()).instrument(span).await.and(result);
-        }
-        message = message.or_else(|| result.as_ref().err().map(|error| error_message(error)));
-        if let Some(message) = &message {
-            scope.fail(message);
-        }
+        result = scope.check_overlap_after_work().and(result);
+        let cause = match &result {
+            Ok(response) => failure(response).or_else(|| scope.refusal()),
+            Err(error) => Some(error_message(error)),
+        };
+        let context = match self.role {
+            ServerRole::Callee { context, .. } => context,
+            ServerRole::Initiator(txn) => {
+                return (Box::pin(decide(txn, cause)).await.and(result), HeaderMap::new());
+            }
+        };
+        let has_failed = match cause {
+            Some(cause) => {
+                scope.fail(&cause);
+                true
+            }
+            None => {
+                let prepared = prepare(&scope).instrument(span).await;
+                result = prepared
+                    .inspect_err(|error| scope.fail(&error_message(error)))
+                    .and(result);
+                result.is_err()
+            }
+        };
         let votes = scope.take_votes();
         // For example, the call has more branches than a transaction may have.
-        if let (None, Some(cause)) = (&message, &votes.failure) {
+        if let (false, Some(cause)) = (has_failed, &votes.failure) {
             scope.fail(&cause.text);
             result = Err(Error::Invalid(cause.text.clone()));
         }
-        self.has_responded = true;
+        self.guard.has_responded = true;
         // A cached vote would be returned to other calls, and a cached body could show aborted changes.
         let mut headers = HeaderMap::from_iter([(CACHE_CONTROL, HeaderValue::from_static("no-store"))]);
         if self.extension.is_joined.load(Ordering::Acquire) {
             let is_retryable = scope.has_retryable_failure()
                 || scope.has_asked_for_retry()
                 || result.as_ref().is_err_and(crate::error::is_retryable);
-            let timeline = scope.timeline();
-            let votes = encode_votes(
-                &self.context,
-                ResponseVotes {
-                    votes,
-                    is_retryable,
-                    has_run_step: scope.may_have_run_step(),
-                    timeline,
-                },
-            );
-            headers.insert(VOTES_HEADER, votes);
+            let response = ResponseVotes {
+                is_retryable: is_retryable && votes.overlap.is_none(),
+                votes,
+                has_run_step: scope.may_have_run_step(),
+                timeline: scope.timeline(),
+            };
+            headers.insert(VOTES_HEADER, encode_votes(&context, response));
         }
         (result, headers)
     }
@@ -219,19 +375,57 @@ impl AcceptedCall {
 
 /// Prepares in a separate task, so that a caller that disconnects cannot leave a prepared branch that the
 /// session does not know about.
-async fn prepare(scope: Arc<Scope>) -> Result<(), Error> {
+async fn prepare(scope: &Arc<Scope>) -> Result<(), Error> {
+    let hooks = scope.admit_hooks()?;
     let batch = scope.close();
-    let preparing = tokio::spawn(async move { scope.prepare(batch).await }.in_current_span());
+    let owned = scope.clone();
+    let preparing = tokio::spawn(async move { owned.prepare(batch).await }.in_current_span());
     preparing
         .await
-        .map_err(|error| Error::Panicked(panic_message(error)))?
+        .map_err(|error| Error::Panicked(panic_message(error)))??;
+    if let Some(hooks) = hooks {
+        if !scope.is_read_only() && scope.committable_branches().is_empty() {
+            return Err(Error::Invalid(HOOK_WITHOUT_BRANCH.to_owned()));
+        }
+        hooks.spawn(scope);
+    }
+    Ok(())
 }
 
-impl Drop for AcceptedCall {
-    fn drop(&mut self) {
-        if !self.has_responded {
-            let scope = self.extension.handle.scope();
-            scope.fail("the caller disconnected before the response was ready");
+/// Aborts a route's own transaction if its handler has failed, and otherwise commits it.
+async fn decide(txn: Transaction, failure: Option<String>) -> Result<(), Error> {
+    if let Some(cause) = failure {
+        // The abort continues in the background.
+        _ = tokio::time::timeout(MIN_ABORT_WAIT, txn.abort(&cause)).await;
+        return Ok(());
+    }
+    let scope = txn.scope().clone();
+    let hooks = scope.admit_hooks()?;
+    // A client that disconnects does not stop the commit, so it must not drop the hooks either.
+    let committing = spawn_on_drop(async move {
+        let mut result = txn.commit().await;
+        if let Err(Error::InDoubt(in_doubt)) = &result
+            && let Ok(resolved) = tokio::time::timeout(DEFAULT_RESOLVE_TIMEOUT, in_doubt.resolve()).await
+        {
+            result = resolved;
         }
+        // After an error, the branches show whether the transaction has committed nevertheless.
+        if let Some(hooks) = hooks
+            && (result.is_ok() || !scope.committable_branches().is_empty())
+        {
+            hooks.spawn(&scope);
+        }
+        result.map(drop)
+    });
+    committing.await
+}
+
+impl Drop for DisconnectGuard {
+    fn drop(&mut self) {
+        if !self.has_responded && !self.scope.is_initiator() {
+            self.scope
+                .fail("the caller disconnected before the response was ready");
+        }
+        drop(self.scope.take_hooks());
     }
 }

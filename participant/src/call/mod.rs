@@ -53,7 +53,7 @@ mod routes;
 #[cfg(feature = "grpc")]
 pub(crate) use headers::MAX_VOTES_BYTES;
 pub use headers::{CONTEXT_HEADER, VOTES_HEADER};
-pub use incoming::{AcceptedCall, IncomingCall};
+pub use incoming::{AcceptedCall, IncomingCall, RouteMode};
 pub use outgoing::OutgoingCall;
 #[cfg(any(feature = "axum", feature = "grpc"))]
 pub(crate) use routes::JoiningRoutes;

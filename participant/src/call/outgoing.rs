@@ -112,8 +112,11 @@ impl OutgoingCall {
     /// not to a redirect.
     ///
     /// # Errors
-    /// Returns [`Error::CallFailed`] if the status is not 2xx, whatever the response votes; if the vote is
-    /// missing, malformed or belongs to another call; or if it is a vote to abort.
+    /// Returns [`Error::CallFailed`] if the status is not 2xx, whatever the response votes, or if the vote is
+    /// missing, malformed or belongs to another call. Returns [`Error::Overlap`] if the votes report one.
+    ///
+    /// A 2xx response with a vote to abort is [a refusal](crate::IncomingCall::set_rollback_only) that the application
+    /// should read. It prevents the commit, but is no error here.
     pub fn complete(mut self, status: StatusCode, headers: &HeaderMap) -> Result<(), Error> {
         if !status.is_success() {
             return Err(self.fail(
@@ -131,14 +134,20 @@ impl OutgoingCall {
                     self.pending.complete(votes);
                     Ok(())
                 }
-                Some(cause) => Err(self.record_failure(&cause.text, is_retryable, Some(votes))),
+                Some(cause) => match self.record_failure(&cause.text, is_retryable, Some(votes)) {
+                    overlap @ Error::Overlap(_) => Err(overlap),
+                    _ => Ok(()),
+                },
             },
             Ok(None) => Err(self.record_failure(NO_VOTE, false, None)),
             Err(malformed) => Err(self.record_failure(&malformed.to_string(), false, None)),
         }
     }
 
-    /// Records that the call failed, and returns [`Error::CallFailed`]. `is_retryable` says whether the cause
+    /// Records that the call failed, and returns [`Error::CallFailed`]. If it returns [`Error::Overlap`] instead, give the
+    /// application that error, and not the response.
+    ///
+    /// `is_retryable` says whether the cause
     /// is a conflict or an outage. Pass the response's `headers` if they arrived, so that an abort reaches
     /// the callee's prepared branches immediately. Without its votes, the callee may have run a step, which limits the retries.
     pub fn fail(mut self, message: &str, is_retryable: bool, headers: Option<&HeaderMap>) -> Error {
@@ -170,7 +179,11 @@ impl OutgoingCall {
         let message = redact_urls(message);
         self.span.fail(&message);
         let call = self.id();
+        let scope = self.pending.scope().clone();
         self.pending.fail(&message, is_retryable, votes);
+        if let Err(overlap) = scope.check_overlap() {
+            return overlap;
+        }
         Error::CallFailed {
             call,
             target: self.target.to_string(),

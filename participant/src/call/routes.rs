@@ -1,35 +1,50 @@
 //! The routes on which a server's layer accepts a transaction.
 
-use std::fmt::Display;
 use std::sync::Arc;
 
 use http::HeaderMap;
 
-use super::CONTEXT_HEADER;
+use super::{CONTEXT_HEADER, RouteMode};
 use crate::transaction::Error;
 
 /// Patterns in which `{name}` matches one segment of a path, and `{*name}` the rest. The default accepts every route.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct JoiningRoutes(Option<Arc<[String]>>);
+pub(crate) struct JoiningRoutes {
+    patterns: Arc<Vec<(String, RouteMode)>>,
+    /// Whether the routes that require a transaction are listed too, so that no other route joins.
+    is_complete: bool,
+}
 
 impl JoiningRoutes {
-    pub(crate) fn new(patterns: &[&str]) -> Self {
-        Self(Some(patterns.iter().map(ToString::to_string).collect()))
+    pub(crate) fn add(&mut self, patterns: &[&str], mode: RouteMode) {
+        let added = patterns.iter().map(|pattern| (pattern.to_string(), mode));
+        Arc::make_mut(&mut self.patterns).extend(added);
+        self.is_complete |= mode == RouteMode::Required;
     }
 
-    /// Rejects a request that carries a transaction, unless its route is listed.
-    pub(crate) fn check(&self, route: impl Display, headers: &HeaderMap) -> Result<(), Error> {
-        let Some(patterns) = self.0.as_ref().filter(|_| headers.contains_key(CONTEXT_HEADER)) else {
-            return Ok(());
-        };
-        let route = route.to_string();
-        if patterns.iter().any(|pattern| matches(pattern, &route)) {
-            return Ok(());
+    /// Returns the name and the mode of a route. Rejects a request that carries a transaction, unless its route joins.
+    pub(crate) fn find<'a>(
+        &'a self,
+        route: &'a str,
+        headers: &HeaderMap,
+    ) -> Result<(&'a str, RouteMode), Error> {
+        let matching = self
+            .patterns
+            .iter()
+            .filter(|(pattern, _)| matches(pattern, route));
+        // As in a router, a fixed segment precedes a parameter, and a parameter precedes a wildcard.
+        let generality = |segment: &str| (segment.starts_with('{'), segment.starts_with("{*"));
+        let best = matching.min_by_key(|(pattern, _)| Vec::from_iter(pattern.split('/').map(generality)));
+        match best {
+            Some((pattern, mode)) => Ok((pattern, *mode)),
+            None if self.is_complete && headers.contains_key(CONTEXT_HEADER) => {
+                Err(Error::InvalidContext(format!(
+                    "`{route}` does not join transactions, but this request carries one; have its handler use `IncomingCall` and \
+                 list it in the layer's `joining`, or call it outside the transaction"
+                )))
+            }
+            None => Ok((route, RouteMode::Required)),
         }
-        Err(Error::InvalidContext(format!(
-            "`{route}` does not join transactions, but this request carries one; have its handler use `IncomingCall` and \
-             list it in the layer's `joining`, or call it outside the transaction"
-        )))
     }
 }
 

@@ -177,8 +177,8 @@ impl fmt::Display for ResourceError {
             }
             Self::LockedBySiblingBranch { table, key, holder } => write!(
                 f,
-                "`{table}`/{key} is locked by branch {holder} of the same global transaction; use `begin_shared` in \
-                 both calls"
+                "`{table}`/{key} is locked by branch {holder} of the same global transaction; if both calls need \
+                 this row, use `begin_shared` in place of keys"
             ),
             Self::RepeatedCall { table, key } => write!(
                 f,

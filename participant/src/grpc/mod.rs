@@ -40,7 +40,7 @@
 //! | `FAILED_PRECONDITION` | a new transaction would also fail: a permanent error, a bug or a faulty deployment |
 //! | `INVALID_ARGUMENT` | the context is malformed, or requires a newer version of the library |
 //! | `DEADLINE_EXCEEDED` | the transaction's deadline expired |
-//! | `INTERNAL` | the method panicked |
+//! | `INTERNAL` | the method panicked, or the transaction has [overlapping branches](crate::Error::Overlap) |
 //! | `UNKNOWN` | the method began a transaction of its own, which may have committed |
 
 mod admin;

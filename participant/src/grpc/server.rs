@@ -12,7 +12,7 @@ use tower::{Layer, Service};
 
 use super::client::MessageCounter;
 use super::header_limits::truncate_to_limit;
-use crate::call::{CONTEXT_HEADER, IncomingCall, JoiningRoutes, VOTES_HEADER};
+use crate::call::{CONTEXT_HEADER, IncomingCall, JoiningRoutes, RouteMode, VOTES_HEADER};
 use crate::error::text::error_message;
 use crate::session::Participant;
 
@@ -66,7 +66,21 @@ impl TransactionLayer {
     /// method is rejected before that runs, because it would commit on its own.
     #[must_use]
     pub fn joining(mut self, methods: &[&str]) -> Self {
-        self.routes = JoiningRoutes::new(methods);
+        self.routes.add(methods, RouteMode::Required);
+        self
+    }
+
+    /// Lists [optional](RouteMode::Optional) methods, which must be unary.
+    #[must_use]
+    pub fn optional(mut self, methods: &[&str]) -> Self {
+        self.routes.add(methods, RouteMode::Optional);
+        self
+    }
+
+    /// Lists [read-only](RouteMode::ReadOnly) methods, which must be unary.
+    #[must_use]
+    pub fn read_only(mut self, methods: &[&str]) -> Self {
+        self.routes.add(methods, RouteMode::ReadOnly);
         self
     }
 }
@@ -109,10 +123,12 @@ where
     }
 
     fn call(&mut self, mut request: http::Request<tonic::body::Body>) -> Self::Future {
-        if let Err(rejected) = self.routes.check(request.uri().path(), request.headers()) {
-            return Box::pin(async move { Ok(Status::from(rejected).into_http()) });
-        }
-        let call = match self.participant.accept_call(request.method(), request.headers()) {
+        let route = self.routes.find(request.uri().path(), request.headers());
+        let accepted = route.and_then(|(route, mode)| {
+            self.participant
+                .accept_route(route, mode, request.method(), request.headers())
+        });
+        let call = match accepted {
             Ok(Some(call)) => call.with_name(request.uri().path()),
             Ok(None) => {
                 let method = self.inner.call(request);
@@ -127,8 +143,9 @@ where
         Box::pin(async move {
             let txn = call.handle();
             let (result, headers) = call.serve(method, failure).await;
+            let is_transactional = txn.scope().is_initiator() || headers.contains_key(VOTES_HEADER);
             let mut response = match result {
-                Ok(response) if !headers.contains_key(VOTES_HEADER) => return Ok(without_votes(response?)),
+                Ok(response) if !is_transactional => return Ok(without_votes(response?)),
                 Ok(response) => {
                     response?.map(|body| TransactionBody::new(body, Some(MessageCounter::default())))
                 }

@@ -76,7 +76,7 @@ impl From<PublishError> for Status {
 fn cause_code(error: &(dyn std::error::Error + 'static)) -> Option<Code> {
     match caused_by(error) {
         Some(Error::Unavailable(_) | Error::Overloaded(_)) => Some(Code::Unavailable),
-        Some(Error::Panicked(_)) => Some(Code::Internal),
+        Some(Error::Panicked(_) | Error::Overlap(_)) => Some(Code::Internal),
         _ => (caused_by(error).map(resource_code)).or_else(|| caused_by(error).map(Status::code)),
     }
 }

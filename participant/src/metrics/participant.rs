@@ -11,7 +11,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 
 use super::encode_family;
-use crate::session::{AttemptResult, Participant};
+use crate::session::{AttemptResult, HookFailure, Participant};
 
 const NO_LABELS: [(&str, &str); 0] = [];
 
@@ -21,6 +21,9 @@ const ATTEMPT_RESULTS: [(AttemptResult, &str); 4] = [
     (AttemptResult::CommitFailed, "commit_failed"),
     (AttemptResult::InDoubt, "in_doubt"),
 ];
+
+const HOOK_FAILURES: [(HookFailure, &str); 2] =
+    [(HookFailure::Expired, "expired"), (HookFailure::Failed, "failed")];
 
 impl Participant {
     /// Returns a collector of the [metrics](crate::metrics) whose names start with `synod_participant_`. They cover
@@ -74,6 +77,23 @@ impl Collector for ParticipantMetrics {
             "synod_participant_commit_duration_seconds",
             "Time from the start of a commit to its result, including the prepare of the initiator's branches.",
             [(NO_LABELS, recorder.commit_durations().clone())],
+        )?;
+        encode_family(
+            &mut encoder,
+            "synod_participant_requests_without_context",
+            "Requests that reached an optional route without a transaction, so that it began its own.",
+            [(NO_LABELS, ConstCounter::new(recorder.requests_without_context()))],
+        )?;
+        encode_family(
+            &mut encoder,
+            "synod_participant_hook_failures",
+            "After-commit hooks of callees that failed, and calls whose hooks expired.",
+            HOOK_FAILURES.map(|(failure, label)| {
+                (
+                    [("reason", label)],
+                    ConstCounter::new(recorder.hook_failure_count(failure)),
+                )
+            }),
         )?;
 
         let samples = self.sample_databases();

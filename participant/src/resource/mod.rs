@@ -146,6 +146,38 @@ pub trait ResourceManager: Send + Sync + 'static {
         context: &BranchContext,
     ) -> impl Future<Output = Result<Self::Transaction, ResourceError>> + Send;
 
+    /// Begins a local transaction for a [read-only route](crate::call::RouteMode::ReadOnly). The store MUST reject its
+    /// writes. It is never prepared.
+    ///
+    /// # Errors
+    /// Same as [`begin`](Self::begin). The default always fails.
+    fn begin_read_only(
+        &self,
+        context: &BranchContext,
+    ) -> impl Future<Output = Result<Self::Transaction, ResourceError>> + Send {
+        let _ = context;
+        async {
+            Err(ResourceError::Invalid(
+                "this database does not support read-only routes".to_owned(),
+            ))
+        }
+    }
+
+    /// Ends a transaction from [`begin_read_only`](Self::begin_read_only), and returns once it holds no locks. The default
+    /// drops it.
+    ///
+    /// # Errors
+    /// An error is a vote to abort.
+    fn end_read_only(
+        &self,
+        context: &BranchContext,
+        tx: Self::Transaction,
+    ) -> impl Future<Output = Result<(), ResourceError>> + Send {
+        let _ = context;
+        drop(tx);
+        async { Ok(()) }
+    }
+
     /// Readies a branch that was begun with the handle `begun_with` for another guard. It must provide what this
     /// handle's options promise, such as an isolation level. If work can roll back a part of the transaction, the store
     /// MUST fail a branch in which one guard has undone the work of another (T23). The default does nothing.
@@ -242,7 +274,8 @@ pub trait ResourceManager: Send + Sync + 'static {
 
     /// Returns the branches of the given transactions for which this database has proof of commit. A
     /// coordinator restored from a backup uses this to recover lost outcomes that other databases are waiting
-    /// for. The default returns none.
+    /// for. [After-commit hooks](crate::IncomingCall::after_commit) run only for the branches that it returns. The default
+    /// returns none.
     ///
     /// # Errors
     /// Fails if the store is unavailable.

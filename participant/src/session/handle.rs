@@ -24,7 +24,7 @@ use synod_proto::limits::MAX_RESOURCES;
 use synod_proto::locks::{LockServiceRequest, LockServiceResponse};
 use synod_proto::net::Connector;
 use synod_proto::session::{Decision, Progress, Rejection, TransactionStatus};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -33,6 +33,12 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time to wait for a database to be attached. Long enough to cover a failover.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum number of calls whose after-commit hooks are waiting or running. Each may query its database once per second.
+pub(crate) const MAX_WAITING_HOOK_CALLS: u32 = 256;
+
+/// Time for which a shutdown waits for after-commit hooks, once their branches are finished.
+const HOOK_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug)]
 pub(crate) struct SessionOptions {
@@ -56,6 +62,7 @@ pub(crate) struct SessionHandle {
     shared: Arc<SharedSessionState>,
     /// Cluster id reported by the first leader that accepted this session.
     connected: watch::Receiver<Option<ClusterId>>,
+    hook_permits: Arc<Semaphore>,
     startup_ends_at: Instant,
     outcome_timeout: Duration,
     shutdown_timeout: Duration,
@@ -87,6 +94,7 @@ impl SessionHandle {
             commands,
             shared,
             connected,
+            hook_permits: Arc::new(Semaphore::new(MAX_WAITING_HOOK_CALLS as usize)),
             startup_ends_at,
             outcome_timeout,
             shutdown_timeout,
@@ -158,11 +166,18 @@ impl SessionHandle {
         self.request(query, timeout).await.delivered()
     }
 
-    /// Waits until this process has applied a decided transaction's outcome to all its branches. Returns
-    /// `false` on timeout.
-    pub(crate) async fn await_applied(&self, gtid: Gtid, timeout: Duration) -> bool {
-        let reply = self.request(CallerRequest::AwaitApplied(gtid), timeout).await;
-        reply.delivered().is_ok()
+    /// Waits until this process has applied a transaction's outcome to all its branches, or the timeout expires.
+    pub(super) async fn await_applied(&self, gtid: Gtid, timeout: Duration) {
+        self.request(CallerRequest::AwaitApplied(gtid), timeout).await;
+    }
+
+    /// Returns a place for one call's after-commit hooks, unless all are taken.
+    pub(crate) fn admit_hooks(&self) -> Option<OwnedSemaphorePermit> {
+        self.hook_permits.clone().try_acquire_owned().ok()
+    }
+
+    pub(super) fn resource(&self, id: ResourceId) -> Option<Arc<dyn ErasedResource>> {
+        self.shared.resource(id)
     }
 
     /// Sends a request about leases, locks or values.
@@ -394,6 +409,8 @@ impl SessionHandle {
         let timeout = self.shutdown_timeout;
         self.send(SessionCommand::Shutdown { timeout, done });
         let _closed = is_done.await;
+        let hooks_ended = self.hook_permits.acquire_many(MAX_WAITING_HOOK_CALLS);
+        _ = tokio::time::timeout(HOOK_SHUTDOWN_TIMEOUT, hooks_ended).await;
     }
 
     fn send(&self, command: SessionCommand) {

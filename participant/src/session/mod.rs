@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `participant.rs` | [`Participant`], the public handle of the session, and its builder |
 //! | `handle.rs` | the interface to the rest of the library |
+//! | `branch_outcome.rs` | the wait for the commit of a handler's branches |
 //! | `driver.rs` | the task that steps the core and executes its effects |
 //! | `shared_branch.rs` | this process's shared branches, between their calls |
 //! | `stream.rs` | opening a stream, batching requests and decoding responses |
@@ -13,6 +14,7 @@
 //! | `logging.rs` | logging of the core's notices |
 //! | `recorder/` | the counters and histograms behind the participant's metrics |
 
+mod branch_outcome;
 mod driver;
 mod handle;
 mod logging;
@@ -22,9 +24,9 @@ mod resource;
 mod shared_branch;
 mod stream;
 
-pub(crate) use handle::{SessionHandle, SessionOptions, WorkGuard};
+pub(crate) use handle::{MAX_WAITING_HOOK_CALLS, SessionHandle, SessionOptions, WorkGuard};
 pub use participant::{Participant, ParticipantBuilder};
-pub(crate) use recorder::AttemptResult;
+pub(crate) use recorder::{AttemptResult, HookFailure};
 pub(crate) use shared_branch::{BranchTaskHandle, SharedBranchRegistry, branch_of};
 #[cfg(feature = "grpc")]
 pub(crate) use stream::endpoint;

@@ -291,7 +291,7 @@ impl Participant {
     /// New branches and calls fail with [`Error::Unavailable`](crate::Error::Unavailable), which is retryable. The
     /// shutdown waits [up to 10 s](ParticipantBuilder::shutdown_timeout) until the branches that have begun here
     /// are committed or rolled back, and the coordinator has responded to this process's commits and aborts. A
-    /// database that hangs can add another 5 s.
+    /// database that hangs can add another 5 s, and so can [after-commit hooks](crate::IncomingCall::after_commit).
     ///
     /// A branch that has voted is never rolled back without its outcome. Each one that remains is logged as a
     /// warning and listed by [`in_doubt`](Self::in_doubt). It keeps its locks until another instance, the next

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use synod_participant_core::session::{ConnectionId, SessionInput};
 use synod_proto::history::MAX_REPORT_BYTES;
-use synod_proto::ids::{InstanceTag, RequestId};
+use synod_proto::ids::{Gtid, InstanceTag, RequestId};
 use synod_proto::limits::{MAX_MESSAGE_BYTES, MAX_REPLICAS};
 use synod_proto::net::Connector;
 use synod_proto::session::{Decision, Outcome, SessionRequest, SessionResponse};
@@ -226,10 +226,13 @@ fn warn_unreadable(malformed: MalformedMessage) {
 /// The sending side of a stream. Dropping it closes the stream gracefully.
 ///
 /// A message costs both sides far more CPU than the requests in it, so the acknowledgements of this instance's own
-/// transactions wait for its next request. Others are sent at once, because their initiator may be waiting.
+/// transactions wait for its next request. Others are sent at once, because their initiator may be waiting. So are
+/// those of a transaction whose delivery this instance may be awaiting at the leader (T16).
 pub(super) struct RequestQueue {
     sender: mpsc::UnboundedSender<SessionRequest>,
     instance: InstanceTag,
+    /// The latest transaction whose delivery was awaited on this stream.
+    awaited_up_to: Option<Gtid>,
     delayed: Vec<SessionRequest>,
     flush_at: Option<Instant>,
 }
@@ -240,6 +243,7 @@ impl RequestQueue {
         let queue = Self {
             sender,
             instance,
+            awaited_up_to: None,
             delayed: Vec::new(),
             flush_at: None,
         };
@@ -247,10 +251,15 @@ impl RequestQueue {
     }
 
     pub(super) fn send(&mut self, request: SessionRequest) {
-        let may_wait = matches!(
-            &request,
-            SessionRequest::Acknowledge { branch, .. } if branch.gtid.initiator() == self.instance
-        );
+        if let SessionRequest::AwaitDelivery { gtid, .. } = request {
+            self.awaited_up_to = self.awaited_up_to.max(Some(gtid));
+        }
+        let may_wait = match &request {
+            SessionRequest::Acknowledge { branch, .. } => {
+                branch.gtid.initiator() == self.instance && Some(branch.gtid) > self.awaited_up_to
+            }
+            _ => false,
+        };
         self.delayed.push(request);
         if !may_wait {
             self.flush();

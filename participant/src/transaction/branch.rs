@@ -45,6 +45,7 @@ struct DedicatedBranch<R: ResourceManager> {
     resource: Attached<R>,
     context: BranchContext,
     work: WorkGuard,
+    is_read_only: bool,
 }
 
 pub(crate) struct IdleTransaction<R: ResourceManager> {
@@ -59,6 +60,16 @@ impl<R: ResourceManager> BranchTransaction<R> {
         mode: BranchMode,
     ) -> Result<Self, Error> {
         let (pending, start, idle) = scope.begin_branch(resource, mode)?;
+        Self::start(scope, resource, pending, start, idle).await
+    }
+
+    pub(super) async fn start(
+        scope: &Arc<Scope>,
+        resource: &Attached<R>,
+        pending: PendingBranch,
+        start: BranchStart,
+        idle: Option<Box<dyn IdleBranch>>,
+    ) -> Result<Self, Error> {
         let span = scope
             .span()
             .child(|| spans::branch(scope.gtid(), &resource.display_name()));
@@ -121,12 +132,17 @@ async fn begin_local<R: ResourceManager>(
 ) -> Result<(R::Transaction, TransactionOwner<R>), Error> {
     let context = scope.admit(branch, resource.id(), resource.participant())?;
     let work = scope.work_started(branch, resource.id());
-    let tx = resource.begin(&context).await?;
+    let is_read_only = scope.is_read_only();
+    let tx = match is_read_only {
+        true => Box::pin(resource.begin_read_only(&context)).await?,
+        false => resource.begin(&context).await?,
+    };
     let resource = resource.clone();
     let branch = DedicatedBranch {
         resource,
         context,
         work,
+        is_read_only,
     };
     Ok((tx, TransactionOwner::Scope(branch)))
 }
@@ -151,9 +167,16 @@ impl<R: ResourceManager> IdleBranch for IdleTransaction<R> {
             resource,
             context,
             work,
+            is_read_only,
         } = branch;
         Box::pin(async move {
-            let prepared = resource.prepare(&context, tx).await;
+            let prepared = match is_read_only {
+                true => resource
+                    .end_read_only(&context, tx)
+                    .await
+                    .map(|()| PrepareResult::ReadOnly),
+                false => resource.prepare(&context, tx).await,
+            };
             drop(work);
             prepared
         })

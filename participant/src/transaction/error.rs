@@ -29,7 +29,7 @@ pub enum Error {
         /// The resource manager's error.
         source: ResourceError,
     },
-    /// A call to another service got no complete response, or one without a valid vote to commit. The
+    /// A call to another service got no complete response, or one without a valid vote. The
     /// transaction cannot commit unless the call is [discarded](crate::TransactionHandle::discard).
     CallFailed {
         /// The id by which the call can be discarded.
@@ -53,6 +53,10 @@ pub enum Error {
         /// Whether it failed because of a conflict or an outage.
         is_retryable: bool,
     },
+    /// Two branches of the transaction use the same database, so one could miss the other's writes. The message names both
+    /// routes and the remedies, such as [`independent_by`](crate::TransactionHandle::independent_by). The transaction cannot
+    /// commit, even if the call is discarded, and a retry would fail in the same way.
+    Overlap(String),
     /// The deadline expired before the work had finished. If the work is expected to take this long, set a
     /// later [deadline](crate::TransactionOptions::deadline).
     DeadlineExceeded {
@@ -142,7 +146,9 @@ impl fmt::Display for Error {
             }
             Self::Closed { gtid, message } => write!(f, "{gtid} accepts no more work: {message}"),
             Self::Panicked(message) => write!(f, "the work panicked and was rolled back: {message}"),
-            Self::InvalidContext(message) | Self::Invalid(message) => f.write_str(message),
+            Self::Overlap(message) | Self::InvalidContext(message) | Self::Invalid(message) => {
+                f.write_str(message)
+            }
             Self::Unavailable(source) => {
                 write!(f, "the coordinator is unavailable: {}", error_message(&**source))
             }
@@ -188,7 +194,7 @@ impl std::error::Error for Error {
             Self::Closed { .. } | Self::RollbackOnly { .. } => ErrorClass::Rejected,
             Self::DeadlineExceeded { .. } => ErrorClass::DeadlineExceeded,
             Self::InvalidContext(_) => ErrorClass::InvalidRequest,
-            Self::Panicked(_) | Self::Invalid(_) | Self::Publish(_) | Self::Barrier(_) => {
+            Self::Overlap(_) | Self::Panicked(_) | Self::Invalid(_) | Self::Publish(_) | Self::Barrier(_) => {
                 ErrorClass::Permanent
             }
         };

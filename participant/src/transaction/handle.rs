@@ -75,12 +75,43 @@ impl TransactionHandle {
         StatusCode::INTERNAL_SERVER_ERROR
     }
 
+    /// Declares that this handler's or initiator's branches touch no data of a branch with another key, such as the id of
+    /// another item. Branches can use the same database only if all of them have keys, and these differ. Call this before
+    /// the first [`begin`](Self::begin). The key does not apply to the services that this one calls.
+    ///
+    /// Synod cannot verify the promise. If two branches with different keys check the same limit, for example, neither sees
+    /// what the other has used of it.
+    ///
+    /// # Errors
+    /// Returns [`Error::Invalid`] after a `begin` without this key, or if there is another key.
+    pub fn independent_by(&self, key: impl std::fmt::Display) -> Result<(), Error> {
+        let key = key.to_string();
+        let declared = self.scope.state().core.set_key(&key);
+        declared.map_err(|rejected| self.scope.rejection_error(rejected))
+    }
+
+    /// Lets a [read-only route](crate::call::RouteMode::ReadOnly) read a database in which the transaction also writes. It
+    /// then sees the data without those writes. Call this before the first [`begin`](Self::begin).
+    ///
+    /// # Errors
+    /// Returns [`Error::Invalid`] after a `begin`, or if the route is not read-only.
+    pub fn accept_stale_reads(&self) -> Result<(), Error> {
+        if !self.scope.is_read_only() {
+            return Err(Error::Invalid(
+                "only a read-only route can accept stale reads".to_owned(),
+            ));
+        }
+        let declared = self.scope.state().core.accept_stale_reads();
+        declared.map_err(|rejected| self.scope.rejection_error(rejected))
+    }
+
     /// Begins this service's branch on `database`, or continues it if this incoming call, or the initiator's
     /// own work, has already begun one there. Call [`end`](BranchTransaction::end) on the result when the
     /// work has succeeded. In an SQL database, continuing takes a round trip, which checks the earlier guard's work.
     ///
     /// The branch occupies a connection until it is prepared. Separate calls have separate branches, which
-    /// do not see each other's writes and wait for each other's locks; see [`begin_shared`](Self::begin_shared).
+    /// do not see each other's writes. So a transaction has only one branch in each database, unless all of them are
+    /// [independent](Self::independent_by). See also [`begin_shared`](Self::begin_shared).
     ///
     /// The branch is rolled back if the deadline expires, or if this process learns that the transaction was
     /// decided without it. The coordinator does not know of an unprepared branch, and cannot notify it.
@@ -89,6 +120,8 @@ impl TransactionHandle {
     /// it gives up the guard.
     ///
     /// # Errors
+    /// - [`Error::Overlap`] if the transaction has another branch in this database.
+    /// - [`Error::Invalid`] if it has 64 branches, or a read-only route has called this one, which is not read-only.
     /// - [`Error::Invalid`], immediately, if the previous guard for this database is still alive. That guard
     ///   and its branch are unaffected. Also if the database is attached to another participant.
     /// - [`Error::Closed`] if the branch was rolled back, the handler has returned, or the initiator has
@@ -116,8 +149,8 @@ impl TransactionHandle {
     /// begins its guard.
     ///
     /// The commit takes one more round trip, during which the locks are held. Behind a load balancer, route
-    /// all calls of a transaction to the same process: two processes would run two branches, which wait for
-    /// each other's locks.
+    /// all calls of a transaction to the same process: two processes would run two branches, which
+    /// [overlap](Error::Overlap).
     ///
     /// # Errors
     /// Same as [`begin`](Self::begin). Also returns [`Error::Invalid`] if this call has already used `begin`
@@ -127,7 +160,8 @@ impl TransactionHandle {
         &self,
         database: &Attached<R>,
     ) -> Result<BranchTransaction<R>, Error> {
-        BranchTransaction::open(&self.scope, database, BranchMode::Shared).await
+        let instance = self.scope.participant().session().instance();
+        BranchTransaction::open(&self.scope, database, BranchMode::Shared(instance)).await
     }
 
     /// Excludes a call to another service from the transaction. None of its work, including nested calls,
@@ -136,7 +170,7 @@ impl TransactionHandle {
     ///
     /// # Errors
     /// Returns [`Error::Invalid`] if the call was not made through this handle, and [`Error::Closed`] if the
-    /// work has finished.
+    /// work has finished. An [`Error::Overlap`] cannot be discarded, and is returned again.
     pub fn discard(&self, call: CallId) -> Result<(), Error> {
         self.scope.discard(call)
     }

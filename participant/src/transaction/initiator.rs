@@ -28,7 +28,7 @@ use crate::session::{AttemptResult, Participant};
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::trace::{PendingSpan, spans};
 
-/// Default time that a commit waits for this process's databases. A healthy database needs milliseconds.
+/// Default time that a commit waits for its databases. A healthy database needs milliseconds.
 const DEFAULT_VISIBILITY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Options for [`Participant::begin_with`] and [`Participant::transaction_with`].
@@ -36,6 +36,8 @@ const DEFAULT_VISIBILITY_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct TransactionOptions {
     deadline: Duration,
     visibility_timeout: Duration,
+    /// Set for a request that reaches a read-only route without a transaction.
+    pub(crate) is_read_only: bool,
 }
 
 impl Default for TransactionOptions {
@@ -43,13 +45,14 @@ impl Default for TransactionOptions {
         Self {
             deadline: Duration::from_millis(DEFAULT_DEADLINE_MS),
             visibility_timeout: DEFAULT_VISIBILITY_TIMEOUT,
+            is_read_only: false,
         }
     }
 }
 
 impl TransactionOptions {
-    /// Sets how long after the transaction begins its branches may work and vote. Defaults to 30 s; the
-    /// maximum is 5 minutes.
+    /// Sets how long after the transaction begins its branches may work and vote. Defaults to 30 s. A
+    /// transaction with a deadline above 5 minutes fails to begin.
     ///
     /// A branch that has voted waits for the outcome even after the deadline. If such a branch inquires after
     /// the deadline and the transaction is still undecided, the coordinator aborts it.
@@ -59,12 +62,22 @@ impl TransactionOptions {
         self
     }
 
-    /// Sets how long [`commit`](Transaction::commit) waits, after the decision, until this process's own
-    /// databases show the changes. Defaults to 1 s. With zero, it returns at the decision.
+    /// Sets how long [`commit`](Transaction::commit) waits, after the decision, until the databases of all
+    /// services show the changes. Defaults to 1 s. With zero, it returns at the decision.
     #[must_use]
     pub fn visibility_timeout(mut self, timeout: Duration) -> Self {
         self.visibility_timeout = timeout;
         self
+    }
+
+    pub(crate) fn validate(self) -> Result<(), Error> {
+        if self.deadline <= Duration::from_millis(MAX_DEADLINE_MS) {
+            return Ok(());
+        }
+        Err(Error::Invalid(format!(
+            "a deadline of {} ms exceeds the maximum of {MAX_DEADLINE_MS} ms; split the work into several transactions",
+            self.deadline.as_millis()
+        )))
     }
 
     pub(super) fn limit_deadline(self, limit: Duration) -> Self {
@@ -90,11 +103,19 @@ impl Participant {
     ///
     /// Prefer [`transaction`](Self::transaction), which also commits, retries and resolves.
     pub fn begin(&self) -> Transaction {
-        self.begin_with(TransactionOptions::default())
+        self.begin_validated(TransactionOptions::default())
     }
 
     /// Begins a global transaction with the given options.
-    pub fn begin_with(&self, options: TransactionOptions) -> Transaction {
+    ///
+    /// # Errors
+    /// Returns [`Error::Invalid`] if the deadline is above 5 minutes.
+    pub fn begin_with(&self, options: TransactionOptions) -> Result<Transaction, Error> {
+        options.validate()?;
+        Ok(self.begin_validated(options))
+    }
+
+    fn begin_validated(&self, options: TransactionOptions) -> Transaction {
         let txn = self.begin_without_span(options, OutcomeCell::default());
         txn.scope().span().start(spans::transaction(Some(txn.gtid())));
         txn
@@ -108,9 +129,15 @@ impl Participant {
         let now = self.now();
         let gtid = self.session().new_gtid(now);
         let deadline_ms = u64::try_from(options.deadline.as_millis())
-            .unwrap_or(u64::MAX)
-            .clamp(1, MAX_DEADLINE_MS);
-        let scope = Scope::for_initiator(self.clone(), gtid, now.plus(deadline_ms), outcome);
+            .expect("the deadline was validated")
+            .max(1);
+        let scope = Scope::for_initiator(
+            self.clone(),
+            gtid,
+            now.plus(deadline_ms),
+            outcome,
+            options.is_read_only,
+        );
         Transaction {
             handle: TransactionHandle::new(scope),
             visibility_timeout: options.visibility_timeout,
@@ -126,7 +153,7 @@ impl Participant {
         options: TransactionOptions,
         (failed_count, previous, elapsed): (u32, Option<Gtid>, Duration),
     ) -> Transaction {
-        let txn = self.begin_with(options);
+        let txn = self.begin_validated(options);
         let earlier = super::report::EarlierAttempts::elsewhere(failed_count, previous, elapsed);
         txn.scope().state().recorder.follow(earlier);
         txn
@@ -238,9 +265,9 @@ impl Transaction {
     /// Prepares the initiator's own branches in parallel, and commits the transaction. Once the outcome is
     /// durable on a quorum of replicas, it is final, and the result is `Ok`.
     ///
-    /// Before returning, this waits [up to 1 s](TransactionOptions::visibility_timeout) until the branches of
-    /// this process are visible, so that the service can read its own writes.
-    /// [`Committed::is_visible`] says whether they do. [`Committed::completed`] also waits for other services.
+    /// Before returning, this waits [up to 1 s](TransactionOptions::visibility_timeout) until all branches have
+    /// committed, so that the next read sees their writes in any service. [`Committed::is_visible`] says whether they
+    /// have, and [`Committed::completed`] waits longer.
     ///
     /// A transaction that began no branch, made no call and required no lock succeeds without waiting for the
     /// coordinator, which has a record of it only if it had a label and took more than 1 s.
@@ -471,18 +498,19 @@ impl Committed {
         self.gtid
     }
 
-    /// Returns whether the branches that this process prepared were already visible when the commit returned.
+    /// Returns whether all branches, in every service, had committed when the commit returned.
     /// It is `false` if a database took longer than the [limit](TransactionOptions::visibility_timeout), and
-    /// will commit later. Branches of other processes are not covered, even on the same database.
+    /// will commit later. After-commit hooks and messages are not covered.
     #[must_use]
     pub fn is_visible(&self) -> bool {
         self.is_visible
     }
 
     pub(super) async fn wait_until_visible(mut self) -> Self {
-        let session = self.participant.session();
-        self.is_visible =
-            self.branch_count == 0 || session.await_applied(self.gtid, self.visibility_timeout).await;
+        self.is_visible = match self.visibility_timeout {
+            Duration::ZERO => self.branch_count == 0,
+            timeout => self.completed(timeout).await.is_ok(),
+        };
         self
     }
 

@@ -9,6 +9,7 @@
 //! | `branch.rs` | [`BranchTransaction`], the guard of a local transaction |
 //! | `shared_branch.rs` | branches that are shared by several calls and prepared at commit |
 //! | `step.rs` | the try of a [step](crate::steps) |
+//! | `hooks.rs` | a handler's after-commit hooks |
 //! | `scope.rs` | the calls, branches and votes of one transaction in this process |
 //! | `report.rs` | the labels and the timeline for the leader's history |
 //! | `retry.rs` | [`Participant::transaction`](crate::Participant::transaction), which runs a transaction again after a transient failure |
@@ -20,6 +21,7 @@ mod error;
 #[cfg(feature = "agent")]
 mod external;
 mod handle;
+mod hooks;
 mod initiator;
 mod outcome;
 mod progress;

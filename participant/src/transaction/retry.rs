@@ -20,9 +20,10 @@ use crate::trace::RetrySpan;
 
 /// Time for which an abort is awaited even after the timeout, so that other services' rows are
 /// normally free when the error is returned.
-const MIN_ABORT_WAIT: Duration = Duration::from_secs(1);
+pub(crate) const MIN_ABORT_WAIT: Duration = Duration::from_secs(1);
 
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const DEFAULT_RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 const DEFAULT_MAX_ATTEMPTS: u32 = 20;
 const DEFAULT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
@@ -49,7 +50,7 @@ impl Default for RetryOptions {
             max_attempts: None,
             timeout: DEFAULT_TIMEOUT,
             backoff: None,
-            resolve_timeout: Duration::from_secs(30),
+            resolve_timeout: DEFAULT_RESOLVE_TIMEOUT,
             retry_if: |_, is_retryable| is_retryable,
             transaction: TransactionOptions::default(),
         }
@@ -96,7 +97,7 @@ impl RetryOptions {
     }
 
     /// Overrides which errors are retried. `decide` gets an attempt's error, and whether it would be retried by default.
-    /// It is not asked about a transaction that may have committed.
+    /// It is not asked about a transaction that may have committed, or that has overlapping branches.
     ///
     /// ```
     /// #[derive(Debug, thiserror::Error)]
@@ -176,6 +177,7 @@ impl Participant {
     ///
     /// # Errors
     /// Returns the work's error unchanged, or an [`Error`] from the commit or the deadline, converted with `From`.
+    /// [`Error::Overlap`] replaces any error of the work.
     /// If a step may have run, a conflict, an outage or an expired deadline is replaced by [`Error::AfterStep`].
     /// [`Error::InDoubt`] must be resolved before the work runs again. The type can be an enum that derives
     /// `thiserror::Error`, `anyhow::Error`, [`BoxError`](crate::BoxError) or [`Error`] itself.
@@ -206,6 +208,7 @@ impl Participant {
         E: From<Error> + AsError<M>,
     {
         let options = options.into();
+        options.transaction.validate()?;
         let mut attempt_count = 1;
         let mut has_run_step = false;
         let mut earlier = EarlierAttempts::default();
@@ -238,6 +241,11 @@ impl Participant {
                     }
                 },
                 Err(error) => {
+                    // The work may have taken a consequence of the overlap for a business refusal.
+                    let error = txn
+                        .scope()
+                        .check_overlap_after_work()
+                        .map_or_else(E::from, |()| error);
                     let mut class = ErrorClass::of(error.as_error());
                     if class != ErrorClass::MayHaveCommitted && txn.scope().has_retryable_failure() {
                         class = ErrorClass::Transient;
@@ -256,6 +264,7 @@ impl Participant {
                 &fmt::from_fn(|f| f.write_str(&error_message(error.as_error()))),
             );
             let is_retryable = class != ErrorClass::MayHaveCommitted
+                && txn.scope().check_overlap().is_ok()
                 && (options.retry_if)(error.as_error(), class == ErrorClass::Transient);
             has_run_step |= txn.scope().may_have_run_step();
             let delay = next_delay(options, attempt_count, has_run_step);

@@ -23,6 +23,7 @@ use synod_proto::text::redact_urls;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
+use super::hooks::Hook;
 use super::outcome::OutcomeCell;
 use super::progress::WatchedBranch;
 use super::report::{EarlierAttempts, ReportRecorder};
@@ -65,7 +66,7 @@ pub(crate) trait IdleBranch: Any + Send {
 pub(crate) struct Scope {
     participant: Participant,
     gtid: Gtid,
-    deadline: UnixMillis,
+    pub(super) deadline: UnixMillis,
     is_initiator: bool,
     state: Mutex<ScopeState>,
     /// Cancelled by the session when the transaction is decided without this scope's branches.
@@ -87,6 +88,11 @@ pub(super) struct ScopeState {
     pub(super) idle: BTreeMap<CallId, Box<dyn IdleBranch>>,
     /// The shared branches that contain work of this scope.
     shared: Vec<BranchId>,
+    /// This scope's prepared and shared branches, for whose commit its hooks wait.
+    pub(super) committable: BTreeMap<BranchId, ResourceId>,
+    pub(super) hooks: Vec<Hook>,
+    /// Why the handler votes to abort, whatever it responds.
+    refusal: Option<String>,
     pub(super) watched: Vec<WatchedBranch>,
     /// The task that expires the scope and reports its progress. It runs from the first work or label until the votes are in.
     watchdog: Option<AbortHandle>,
@@ -129,10 +135,17 @@ impl Scope {
         gtid: Gtid,
         deadline: UnixMillis,
         outcome: OutcomeCell,
+        is_read_only: bool,
     ) -> Arc<Self> {
         let session = participant.session();
-        let cluster_id = session.cluster_id().filter(|_| session.outage().is_none());
-        let core = TransactionScope::for_initiator(cluster_id, gtid, deadline, random_u64());
+        let cluster_id = session
+            .cluster_id()
+            .filter(|_| is_read_only || session.outage().is_none());
+        let mut core = TransactionScope::for_initiator(cluster_id, gtid, deadline, random_u64());
+        core.set_route_name("the initiator");
+        if is_read_only {
+            core.set_read_only();
+        }
         Self::new(participant, core, true, outcome)
     }
 
@@ -158,6 +171,9 @@ impl Scope {
                 calls: BTreeMap::new(),
                 idle: BTreeMap::new(),
                 shared: Vec::new(),
+                committable: BTreeMap::new(),
+                hooks: Vec::new(),
+                refusal: None,
                 watched: Vec::new(),
                 watchdog: None,
                 expiry: None,
@@ -181,7 +197,7 @@ impl Scope {
         self.gtid
     }
 
-    pub(super) fn is_initiator(&self) -> bool {
+    pub(crate) fn is_initiator(&self) -> bool {
         self.is_initiator
     }
 
@@ -200,14 +216,37 @@ impl Scope {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    // ---- declarations ----
+
+    pub(crate) fn set_route_name(&self, name: &str) {
+        self.state().core.set_route_name(name);
+    }
+
+    pub(crate) fn set_read_only(&self) {
+        self.state().core.set_read_only();
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.state().core.is_read_only()
+    }
+
+    /// Fails if the transaction is known to have overlapping branches.
+    pub(crate) fn check_overlap(&self) -> Result<(), Error> {
+        self.state().overlap_error().map_or(Ok(()), Err)
+    }
+
+    /// Like [`check_overlap`](Self::check_overlap), but also compares parallel calls. The work must have ended.
+    pub(crate) fn check_overlap_after_work(&self) -> Result<(), Error> {
+        self.state().core.votes.check_for_overlap();
+        self.check_overlap()
+    }
+
     // ---- work ----
 
     pub(crate) fn begin_call(self: &Arc<Self>, target: Arc<str>) -> Result<PendingCall, Error> {
         let mut state = self.state();
-        let id = state
-            .core
-            .call()
-            .map_err(|rejected| self.rejection_error(rejected))?;
+        let id = state.core.call();
+        let id = id.map_err(|rejected| self.branch_rejection_error(&state, rejected))?;
         state.recorder.start_named(id, SpanKind::Call, &target);
         state.record_call(id, target);
         state.possible_step_count += 1;
@@ -249,11 +288,7 @@ impl Scope {
         };
         state.recorder.start_on_database(id.call, kind, resource);
         self.start_watchdog(&mut state);
-        let pending = PendingBranch {
-            scope: self.clone(),
-            id,
-            is_finished: false,
-        };
+        let pending = PendingBranch::new(self, id);
         Ok((pending, start, state.idle.remove(&id.call)))
     }
 
@@ -277,7 +312,10 @@ impl Scope {
         if session.is_decided(self.gtid) {
             return Err(self.expiry_error(&Expiry::Revoked(ALREADY_DECIDED.to_owned())));
         }
-        self.participant.check_available()?;
+        // A read-only branch needs no outcome, so an outage cannot leave it holding locks.
+        if !self.is_read_only() {
+            self.participant.check_available()?;
+        }
         let cluster_id = session.attached_cluster_id(resource).ok_or_else(|| {
             if let Some(Rejection::Denied { text }) = session.rejection(resource) {
                 return Error::Invalid(text);
@@ -303,6 +341,7 @@ impl Scope {
     pub(super) fn joined_shared<R: ResourceManager>(&self, branch: BranchId, database: &Attached<R>) {
         let mut state = self.state();
         state.shared.push(branch);
+        state.committable.insert(branch, database.id());
         state.watch(branch, database);
     }
 
@@ -314,6 +353,7 @@ impl Scope {
                 Ok(())
             }
             Err(VoteIgnoreReason::Closed) => Err(self.rejection_error(CallRejection::Closed)),
+            Err(VoteIgnoreReason::Overlap) => self.check_overlap(),
             Err(_) => Err(Error::Invalid(format!(
                 "no call {call} was made in this transaction"
             ))),
@@ -323,7 +363,7 @@ impl Scope {
     pub(super) fn discard_branch(&self, resource: ResourceId) -> Result<(), Error> {
         let mut state = self.state();
         let discarded = state.core.discard_branch(resource);
-        discarded.map_err(|rejected| self.rejection_error(rejected))?;
+        discarded.map_err(|rejected| self.branch_rejection_error(&state, rejected))?;
         let ScopeState { core, idle, .. } = &mut *state;
         idle.retain(|&call, _| core.has_branch(call));
         Ok(())
@@ -430,6 +470,7 @@ impl Scope {
         });
         let results = join_all(preparing).await;
         self.state().on_closed();
+        self.check_overlap()?;
         results.into_iter().collect::<Result<(), _>>()?;
         let state = self.state();
         let Some(failed) = state.core.votes.failure() else {
@@ -453,6 +494,9 @@ impl Scope {
         };
         let mut state = self.state();
         let call = pending.branch().call;
+        if let Ok(PrepareResult::Durable) = prepared {
+            state.committable.insert(pending.branch(), pending.resource());
+        }
         let voted = match &mut prepared {
             Ok(prepared) => pending.complete(*prepared),
             Err(error) => pending.fail(state.record_branch_failure(call, error)),
@@ -488,6 +532,19 @@ impl Scope {
     }
 
     // ---- server side ----
+
+    pub(crate) fn refuse(&self, reason: &str) -> Result<(), Error> {
+        let mut state = self.state();
+        if state.core.is_closed() {
+            return Err(self.rejection_error(CallRejection::Closed));
+        }
+        state.refusal.get_or_insert_with(|| reason.to_owned());
+        Ok(())
+    }
+
+    pub(crate) fn refusal(&self) -> Option<String> {
+        self.state().refusal.clone()
+    }
 
     /// Closes the scope of a call that failed, and rolls back its unprepared work.
     pub(crate) fn fail(&self, cause: &str) {
@@ -530,7 +587,9 @@ impl Scope {
         });
         if state.core.votes.is_trivial() {
             // Only the history needs this outcome, if it shows the transaction as running.
-            if let Ok(commit) = commit {
+            if let Ok(commit) = commit
+                && !state.core.votes.is_empty()
+            {
                 self.participant.session().decide_in_background(commit.request());
             }
             return Ok(None);
@@ -602,7 +661,7 @@ impl Scope {
 
     // ---- errors ----
 
-    /// Explains why a branch was rolled back, if that is the reason for the rejection.
+    /// Explains why a branch was rolled back or overlaps another, if that is the reason for the rejection.
     pub(super) fn branch_rejection_error(&self, state: &ScopeState, rejected: CallRejection) -> Error {
         match (&state.expiry, rejected) {
             (Some(expiry), CallRejection::RolledBack) => self.expiry_error(expiry),
@@ -610,6 +669,7 @@ impl Scope {
                 Some(cause) => ResourceError::RolledBack { cause }.into(),
                 None => self.rejection_error(rejected),
             },
+            (_, CallRejection::Overlap) => state.overlap_error().expect("the core keeps an overlap"),
             _ => self.rejection_error(rejected),
         }
     }
@@ -640,9 +700,17 @@ impl Scope {
 }
 
 impl ScopeState {
+    fn overlap_error(&self) -> Option<Error> {
+        Some(Error::Overlap(self.core.votes.overlap()?.to_owned()))
+    }
+
     /// Returns the message of the first failure, if that was a conflict or an outage.
     fn retryable_failure(&self) -> Option<String> {
-        let failed = self.core.votes.failure()?;
+        let failed = self
+            .core
+            .votes
+            .failure()
+            .filter(|_| self.core.votes.overlap().is_none())?;
         self.calls[&failed.call].is_retryable.then_some(failed.cause.text)
     }
 
@@ -699,6 +767,14 @@ pub(super) struct PendingBranch {
 }
 
 impl PendingBranch {
+    pub(super) fn new(scope: &Arc<Scope>, id: BranchId) -> Self {
+        Self {
+            scope: scope.clone(),
+            id,
+            is_finished: false,
+        }
+    }
+
     pub(super) fn id(&self) -> BranchId {
         self.id
     }
@@ -762,7 +838,7 @@ impl PendingCall {
         &self.context
     }
 
-    pub(crate) fn scope(&self) -> &Scope {
+    pub(crate) fn scope(&self) -> &Arc<Scope> {
         &self.scope
     }
 

@@ -111,5 +111,7 @@ impl Orders {
 }
 
 fn begin(participant: &Participant) -> Transaction {
-    participant.begin_with(TransactionOptions::default().deadline(DEADLINE))
+    participant
+        .begin_with(TransactionOptions::default().deadline(DEADLINE))
+        .unwrap()
 }

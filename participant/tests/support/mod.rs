@@ -77,7 +77,10 @@ impl TestService {
 
     /// Like [`add`](Self::add), but in a call, whose branch is prepared when this returns.
     pub async fn add_prepared(&self, txn: &TransactionHandle, name: &str, amount: i64) -> i64 {
-        let adding = async |incoming: IncomingCall| Ok(self.add(&incoming, name, amount).await);
+        let adding = async |incoming: IncomingCall| {
+            incoming.independent_by(name)?;
+            Ok(self.add(&incoming, name, amount).await)
+        };
         call_in_process(txn, &self.participant, adding).await.unwrap()
     }
 
@@ -202,6 +205,7 @@ pub fn adding(service: &TestService) -> Handler {
     transactional(
         service.resource.clone(),
         async |txn, resource, Item { name, amount }| {
+            txn.independent_by(&name)?;
             let mut tx = txn.begin(&resource).await?;
             let left = tx.add(&name, amount);
             if left < 0 {

@@ -1553,7 +1553,7 @@ pub struct CallHeaderVersion {
 /// A server must reject the call before it starts any work if the cluster id is not that of its own
 /// coordinator, the deadline has passed, the gtid's timestamp is more than 10 s ahead of its clock, or the
 /// deadline is more than 5 minutes after that timestamp.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CallContext {
     #[prost(uint32, tag = "1")]
     pub min_reader_version: u32,
@@ -1573,6 +1573,32 @@ pub struct CallContext {
     /// another method, because a redirect has then replaced the caller's request.
     #[prost(string, tag = "6")]
     pub method: ::prost::alloc::string::String,
+    /// The transaction's branches that the caller knows of, except read-only, failed and discarded ones. A server must
+    /// reject a branch that overlaps one of them, or that would be the 65th.
+    #[prost(message, repeated, tag = "7")]
+    pub accesses: ::prost::alloc::vec::Vec<DatabaseAccesses>,
+    /// Whether the call comes from a read-only route. The server must then write nothing, and pass this on.
+    #[prost(bool, tag = "8")]
+    pub read_only: bool,
+}
+/// The branches that one route has in one database. A header lists at most 64 branches in this way.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DatabaseAccesses {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub resource: ::prost::bytes::Bytes,
+    /// A reader treats an unknown value as `ACCESS_KIND_WRITE`.
+    #[prost(enumeration = "AccessKind", tag = "2")]
+    pub kind: i32,
+    /// With `ACCESS_KIND_SHARED`, the process that holds the branch; 16 bytes.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub instance: ::prost::bytes::Bytes,
+    /// For error messages, at most 80 bytes. Empty once a header's names exceed 640 bytes together.
+    #[prost(string, tag = "4")]
+    pub route: ::prost::alloc::string::String,
+    /// One for each branch: 0 if it has no key, and otherwise the 64-bit FNV-1a hash of its key in UTF-8, or 1 if that is 0.
+    #[prost(fixed64, repeated, tag = "5")]
+    pub keys: ::prost::alloc::vec::Vec<u64>,
 }
 /// The response header `synod-votes-bin`: the votes of one execution of a call, including its nested calls.
 /// The response must also carry `Cache-Control: no-store`.
@@ -1621,6 +1647,14 @@ pub struct CallVotes {
     /// The initiator then retries less often, because every attempt repeats the try.
     #[prost(bool, tag = "12")]
     pub ran_step: bool,
+    /// The branches of this execution and of its nested calls that were not discarded, also after a failure. The caller
+    /// compares them with those of its other calls, and with its own.
+    #[prost(message, repeated, tag = "13")]
+    pub accesses: ::prost::alloc::vec::Vec<DatabaseAccesses>,
+    /// If present, the transaction has overlapping branches and must abort, even if this call is discarded. A reader
+    /// truncates the description to 512 bytes, and passes it on to its own caller.
+    #[prost(string, optional, tag = "14")]
+    pub overlap: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// Where the time of a transaction or a call went.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1678,6 +1712,43 @@ pub struct SharedBranchCalls {
     /// all counts is lower, a response was lost, and the transaction must not commit.
     #[prost(uint32, tag = "2")]
     pub count_seen: u32,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum AccessKind {
+    Unspecified = 0,
+    Write = 1,
+    Shared = 2,
+    /// The branch of a read-only route. It is not listed if the route accepts stale reads.
+    Read = 3,
+    /// A branch with only Synod's own rows, which overlaps nothing.
+    Internal = 4,
+}
+impl AccessKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ACCESS_KIND_UNSPECIFIED",
+            Self::Write => "ACCESS_KIND_WRITE",
+            Self::Shared => "ACCESS_KIND_SHARED",
+            Self::Read => "ACCESS_KIND_READ",
+            Self::Internal => "ACCESS_KIND_INTERNAL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ACCESS_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "ACCESS_KIND_WRITE" => Some(Self::Write),
+            "ACCESS_KIND_SHARED" => Some(Self::Shared),
+            "ACCESS_KIND_READ" => Some(Self::Read),
+            "ACCESS_KIND_INTERNAL" => Some(Self::Internal),
+            _ => None,
+        }
+    }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

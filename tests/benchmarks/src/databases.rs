@@ -51,7 +51,9 @@ pub(crate) async fn load(args: &LoadArgs) -> Result<serde_json::Value, Compariso
 
 /// Begins a transaction for [`commit_until_visible`].
 pub(crate) fn begin(participant: &Participant) -> Transaction {
-    participant.begin_with(TransactionOptions::default().visibility_timeout(VISIBILITY_TIMEOUT))
+    participant
+        .begin_with(TransactionOptions::default().visibility_timeout(VISIBILITY_TIMEOUT))
+        .unwrap()
 }
 
 /// Commits, and fails unless every database shows the changes, so that unfinished work is never counted.

@@ -99,7 +99,9 @@ pub(crate) async fn measure(
 /// Runs the initiator, which is killed while it commits.
 pub(crate) async fn initiate(args: &InstanceArgs) -> Result<(), ComparisonError> {
     let (participant, databases) = args.attach().await?;
-    let txn = participant.begin_with(TransactionOptions::default().deadline(DEADLINE));
+    let txn = participant
+        .begin_with(TransactionOptions::default().deadline(DEADLINE))
+        .unwrap();
     for database in &databases {
         let mut tx = txn.begin(database).await?;
         raw_sql(WORK).execute(&mut *tx).await?;

@@ -129,7 +129,7 @@ impl<S: BankStore> BankHost for HttpHost<S> {
     }
 
     async fn initiate(bank: &BankHandler<Self>, request: TransferRequest) -> TransferResponse {
-        let txn = bank.participant.begin_with(request.options());
+        let txn = bank.participant.begin_with(request.options()).unwrap();
         let gtid = txn.gtid();
         let result = async move {
             // Without retries, a statement that outlasts the deadline is the application's to cancel.

@@ -55,7 +55,9 @@ macro_rules! serve {
             if deadline.is_zero() {
                 return idle().await;
             }
-            let txn = participant.begin_with(TransactionOptions::default().deadline(deadline));
+            let txn = participant
+                .begin_with(TransactionOptions::default().deadline(deadline))
+                .unwrap();
             let mut tx = txn.begin(&database).await?;
             hold_lock!(tx)
         }

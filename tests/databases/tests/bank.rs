@@ -320,7 +320,7 @@ impl Bank {
     pub(crate) async fn prepare_transfer(&self, name: &str) -> Transaction {
         let options = TransactionOptions::default().deadline(Duration::from_secs(240));
         eventually("both branches are prepared", async || {
-            let txn = self.participant.begin_with(options);
+            let txn = self.participant.begin_with(options).unwrap();
             let account = format!("account-{}", fastrand::usize(..ACCOUNT_COUNT));
             for (node, amount) in self.nodes.iter().zip([-1, 1]) {
                 let leg = MoveRequest {

@@ -118,7 +118,8 @@ impl Deployment {
         eventually("the service prepares a branch", async || {
             let txn = self
                 .initiator
-                .begin_with(TransactionOptions::default().deadline(deadline));
+                .begin_with(TransactionOptions::default().deadline(deadline))
+                .unwrap();
             let leg = MoveRequest {
                 transfer: account.to_owned(),
                 account: account.to_owned(),

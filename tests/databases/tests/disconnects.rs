@@ -140,8 +140,11 @@ async fn cancel_with_broken_idle_connection<S: SqlStore>(server: &PrivateServer)
         .attach(S::open(&database.url).await.unwrap())
         .await
         .unwrap();
-    let [blocked, other] =
-        [(); 2].map(|()| participant.begin_with(TransactionOptions::default().deadline(DEADLINE)));
+    let [blocked, other] = [(); 2].map(|()| {
+        participant
+            .begin_with(TransactionOptions::default().deadline(DEADLINE))
+            .unwrap()
+    });
     let (mut blocked_tx, mut other_tx) = (
         blocked.begin(&orders).await.unwrap(),
         other.begin(&orders).await.unwrap(),
@@ -479,7 +482,8 @@ async fn place_order<S: SqlStore>(
     let probe = &instance.probes[id];
     let txn = instance
         .participant
-        .begin_with(TransactionOptions::default().deadline(DEADLINE));
+        .begin_with(TransactionOptions::default().deadline(DEADLINE))
+        .unwrap();
     instance.write(&txn, probe).await?;
     let call = txn.send(
         instance

@@ -63,6 +63,7 @@ impl AttachedShop {
         let options = TransactionOptions::default().deadline(deadline);
         self.participant
             .begin_with(options.visibility_timeout(STEP_TIMEOUT))
+            .unwrap()
     }
 
     /// Sells a bolt in a new transaction that has a short deadline, and returns it with its guard.

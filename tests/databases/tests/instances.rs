@@ -103,7 +103,9 @@ impl TwoInstances {
 }
 
 fn begin(participant: &Participant) -> Transaction {
-    participant.begin_with(TransactionOptions::default().deadline(LONG_TIMEOUT))
+    participant
+        .begin_with(TransactionOptions::default().deadline(LONG_TIMEOUT))
+        .unwrap()
 }
 
 /// Runs `handler` at `server` as a call of the transaction, with the real headers but no transport.

@@ -28,7 +28,7 @@ async fn http_services_build_without_grpc_and_match_the_transcript() {
         assert!(!dependencies.contains(name), "the manifest names {name}");
     }
     let directory = tempfile::tempdir().unwrap();
-    let dev = DevCluster::start(directory.path()).await;
+    let dev = DevCluster::start(directory.path(), &[]).await;
     let (_, database_address) = dev.database_url.split_once('@').unwrap();
     let (inventory, orders) = (ReservedPort::take(), ReservedPort::take());
     let mut page = TUTORIAL.to_owned();

@@ -45,6 +45,7 @@ async fn main() -> Result<(), BoxError> {
     };
     let routes = Router::new()
         .route("/rows", put(insert_row).post(insert_row))
+        .route("/rows/{key}", put(insert_independent_row))
         .route("/counter", put(increment_counter).post(increment_counter))
         .route("/branches/{count}/{padding_bytes}", put(insert_rows))
         .route_layer(participant.axum_layer())
@@ -60,6 +61,15 @@ async fn insert_row(State(service): State<Service>, txn: IncomingCall) -> Result
     service.write(&txn, "INSERT INTO writes VALUES ($1)").await
 }
 
+async fn insert_independent_row(
+    service: State<Service>,
+    txn: IncomingCall,
+    Path(key): Path<String>,
+) -> Result<(), ServiceError> {
+    txn.independent_by(key)?;
+    insert_row(service, txn).await
+}
+
 async fn increment_counter(State(service): State<Service>, txn: IncomingCall) -> Result<(), ServiceError> {
     let sql = "WITH counted AS (UPDATE counter SET total = total + 1) INSERT INTO writes VALUES ($1)";
     service.write(&txn, sql).await
@@ -71,9 +81,12 @@ async fn insert_rows(
     txn: IncomingCall,
     Path((count, padding_bytes)): Path<(usize, usize)>,
 ) -> Result<impl IntoResponse, ServiceError> {
-    for _ in 0..count {
-        let request = service.http.put(format!("http://{}/rows", service.proxy));
-        txn.send(request).await?.error_for_status()?;
+    for key in 0..count {
+        let request = service.http.put(format!("http://{}/rows/{key}", service.proxy));
+        let response = txn.send(request).await?;
+        if !response.status().is_success() {
+            return Err(response.text().await?.into());
+        }
     }
     Ok([("padding", "x".repeat(padding_bytes))])
 }

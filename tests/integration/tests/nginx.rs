@@ -202,7 +202,7 @@ async fn error_page_limits_the_attempts_as_a_step_does() {
 
 // ---- the size of the votes ----
 
-/// Each branch adds about 80 bytes to the response's headers, so the maximum of 64 does not fit in the default 4 KiB.
+/// Each branch adds about 90 bytes to the response's headers, so the maximum of 64 does not fit in the default 4 KiB.
 #[tokio::test(flavor = "multi_thread")]
 async fn up_to_64_branches_commit_and_more_abort() {
     let fixture = Fixture::start(None).await;
@@ -215,8 +215,10 @@ async fn up_to_64_branches_commit_and_more_abort() {
     assert_eq!(fixture.commit_branches(64, 0).await, Ok(()));
     for count in [65, 100] {
         let error = fixture.commit_branches(count, 0).await.unwrap_err();
-        let expected = format!("the transaction has {count} branches; the maximum is 64");
-        assert!(error.contains(&expected), "{error}");
+        assert!(
+            error.contains("already has the maximum of 64 branches"),
+            "{error}"
+        );
     }
 }
 
@@ -321,7 +323,7 @@ impl Fixture {
     /// of them commit or none does, and that nothing stays prepared.
     async fn commit_branches(&self, count: usize, padding_bytes: usize) -> Result<(), String> {
         let options = TransactionOptions::default().deadline(DEADLINE);
-        let txn = self.participant.begin_with(options);
+        let txn = self.participant.begin_with(options).unwrap();
         let path = format!("/branches/{count}/{padding_bytes}");
         let called = self.call(&txn, Method::PUT, &path).await;
         let committed = txn.commit().await;

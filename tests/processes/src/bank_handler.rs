@@ -83,6 +83,7 @@ impl<H: BankHost> BankHandler<H> {
 
     /// Records a leg in a branch of this service, and returns the new balance.
     pub async fn book(&self, txn: &TransactionHandle, leg: &MoveRequest) -> Result<u64, BoxError> {
+        txn.independent_by(&leg.account)?;
         let mut tx = match leg.is_shared {
             true => txn.begin_shared(&self.database).await?,
             false => txn.begin(&self.database).await?,

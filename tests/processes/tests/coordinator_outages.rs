@@ -66,7 +66,7 @@ impl Service {
 
     fn begin_long(&self) -> Transaction {
         let options = TransactionOptions::default().deadline(10 * STEP_TIMEOUT);
-        self.participant.begin_with(options)
+        self.participant.begin_with(options).unwrap()
     }
 }
 

@@ -18,6 +18,9 @@
 //! Invariant: a branch is a pending call in the vote set from `begin` or `begin_step` until it votes, and so is a try
 //! until it ends. A branch or try that is lost on any path therefore prevents the commit.
 
+mod route;
+
+use crate::access::{Access, AccessKind, AccessSet};
 use crate::branch::{LocalVote, PendingPrepare, may_prepare};
 use crate::call_context::CallContext;
 use crate::step::StepId;
@@ -28,7 +31,9 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
+use route::RouteDeclaration;
 use synod_proto::ids::{BranchId, CallId, ClusterId, ExecutionId, Gtid, InstanceId, ResourceId, UnixMillis};
+use synod_proto::limits::MAX_BRANCHES;
 use synod_proto::session::{AbortCause, AbortKind};
 
 /// Cause of the abort vote of a branch whose guard outlived the work.
@@ -41,6 +46,7 @@ pub struct TransactionScope {
     pub votes: VoteSet,
     /// The incoming call; `None` at the initiator.
     incoming: Option<CallExecution>,
+    route: RouteDeclaration,
     branches: BTreeMap<(ResourceId, BranchContent), LocalBranch>,
     /// The ids of branches that another process may have begun without saying so yet. See [`offer`](Self::offer).
     offered: BTreeMap<ResourceId, BranchId>,
@@ -64,9 +70,9 @@ struct CallExecution {
 pub enum BranchMode {
     /// The work of one scope, prepared when the scope closes.
     Dedicated,
-    /// The work of several calls, prepared at the coordinator's request. See
+    /// The work of several calls to this process, prepared at the coordinator's request. See
     /// [`shared_branch`](crate::shared_branch).
-    Shared,
+    Shared(InstanceId),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,6 +81,8 @@ enum BranchContent {
     Work,
     /// The confirmations of steps.
     Steps,
+    /// Nothing but the commit marker. See [`TransactionScope::begin_marker`].
+    Marker,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -119,15 +127,11 @@ pub struct StepStart {
 impl TransactionScope {
     /// Creates the initiator's scope. For the seed, see [`VoteSet::new`].
     #[must_use]
-    pub const fn for_initiator(
-        cluster_id: Option<ClusterId>,
-        gtid: Gtid,
-        deadline: UnixMillis,
-        seed: u64,
-    ) -> Self {
+    pub fn for_initiator(cluster_id: Option<ClusterId>, gtid: Gtid, deadline: UnixMillis, seed: u64) -> Self {
         Self {
             votes: VoteSet::new(cluster_id, gtid, deadline, seed),
             incoming: None,
+            route: RouteDeclaration::default(),
             branches: BTreeMap::new(),
             offered: BTreeMap::new(),
             is_closed: false,
@@ -137,7 +141,7 @@ impl TransactionScope {
     /// Creates the scope for a new execution of an incoming call. `execution` must be freshly random.
     #[must_use]
     pub fn incoming(context: &CallContext, execution: ExecutionId, seed: u64) -> Self {
-        Self {
+        let mut scope = Self {
             incoming: Some(CallExecution {
                 call: context.call,
                 execution,
@@ -145,7 +149,12 @@ impl TransactionScope {
                 failure: None,
             }),
             ..Self::for_initiator(Some(context.cluster_id), context.gtid, context.deadline, seed)
-        }
+        };
+        let upstream = &context.upstream;
+        scope.votes.accesses = AccessSet::inheriting(upstream.accesses.clone());
+        scope.votes.is_read_only = upstream.is_read_only;
+        scope.votes.has_older_initiator = upstream.has_older_initiator;
+        scope
     }
 
     /// Returns whether the work has finished.
@@ -184,9 +193,10 @@ impl TransactionScope {
 
     /// Chooses the id that the next dedicated branch on a database will have. That is not part of the transaction until
     /// [`begin`](Self::begin), so if it is prepared without that, no commit record lists it (T5). Both ids must be
-    /// freshly random. Returns `None` without a coordinator, when no branch can begin.
+    /// freshly random. Returns `None` if `begin` might reject the branch.
     pub fn offer(&mut self, resource: ResourceId, call: CallId, execution: ExecutionId) -> Option<BranchId> {
-        if !self.votes.has_coordinator() {
+        let is_full = self.votes.accesses.preceding().len() + self.offered.len() >= MAX_BRANCHES;
+        if !self.votes.has_coordinator() || is_full || self.would_reject(resource) {
             return None;
         }
         let (call, execution) = self.take_incoming_id().unwrap_or((call, execution));
@@ -212,33 +222,23 @@ impl TransactionScope {
             return Err(CallRejection::Closed);
         }
         let key = (resource, BranchContent::Work);
-        let (id, start) = match self.branches.get(&key).copied() {
+        let (id, mode, start) = match self.branches.get(&key).copied() {
             Some(known) if known.state == LocalBranchState::InUse => return Err(CallRejection::InUse),
             Some(known) if known.state == LocalBranchState::RolledBack => {
                 return Err(CallRejection::RolledBack);
             }
             Some(known) if known.mode == BranchMode::Dedicated => match mode {
-                BranchMode::Dedicated => (known.id, BranchStart::Continue(known.id)),
-                BranchMode::Shared => return Err(CallRejection::NotShared),
+                BranchMode::Dedicated => (known.id, mode, BranchStart::Continue(known.id)),
+                BranchMode::Shared(_) => return Err(CallRejection::NotShared),
             },
-            None if mode == BranchMode::Dedicated => {
-                let id = match self.offered.remove(&resource) {
-                    Some(offered) => {
-                        self.votes.register(offered.call);
-                        offered
-                    }
-                    None => self.next_branch(fresh)?,
-                };
-                (id, BranchStart::New(id))
+            known => {
+                let mode = known.map_or(mode, |shared| shared.mode);
+                let id = self.next_work_branch(resource, mode, fresh)?;
+                match mode {
+                    BranchMode::Dedicated => (id, mode, BranchStart::New(id)),
+                    BranchMode::Shared(_) => (id, mode, BranchStart::Shared(id)),
+                }
             }
-            Some(_) | None => {
-                let id = self.next_branch(fresh)?;
-                (id, BranchStart::Shared(id))
-            }
-        };
-        let mode = match start {
-            BranchStart::New(_) | BranchStart::Continue(_) => BranchMode::Dedicated,
-            BranchStart::Shared(_) => BranchMode::Shared,
         };
         self.branches
             .insert(key, LocalBranch::new(id, mode, LocalBranchState::InUse));
@@ -267,6 +267,26 @@ impl TransactionScope {
         self.end(id) && self.votes.on_reply(id.call, reply).is_ok()
     }
 
+    /// Begins an empty branch, to be followed by [`end`](Self::end) or [`roll_back`](Self::roll_back). A commit record does
+    /// not list a call without branches, so this one's commit marker is the only proof that the execution has committed.
+    ///
+    /// # Errors
+    ///
+    /// See [`CallRejection`].
+    pub fn begin_marker(
+        &mut self,
+        resource: ResourceId,
+        fresh: impl FnOnce() -> ExecutionId,
+    ) -> Result<BranchId, CallRejection> {
+        if self.is_closed {
+            return Err(CallRejection::Closed);
+        }
+        let id = self.next_internal_branch(resource, fresh)?;
+        let branch = LocalBranch::new(id, BranchMode::Dedicated, LocalBranchState::InUse);
+        self.branches.insert((resource, BranchContent::Marker), branch);
+        Ok(id)
+    }
+
     /// Registers a step's try, which must be followed by [`end_step`](Self::end_step) or
     /// [`fail_step`](Self::fail_step). `fresh` must return a freshly random id.
     ///
@@ -288,7 +308,7 @@ impl TransactionScope {
             }
             Some(known) => *known,
             None => LocalBranch::new(
-                self.next_branch(fresh)?,
+                self.next_internal_branch(resource, fresh)?,
                 BranchMode::Dedicated,
                 LocalBranchState::Reserved,
             ),
@@ -353,6 +373,9 @@ impl TransactionScope {
         if self.is_closed {
             return Err(VoteIgnoreReason::Closed);
         }
+        if self.votes.overlap().is_some() {
+            return Err(VoteIgnoreReason::Overlap);
+        }
         if self.has_branch(call) {
             return Err(VoteIgnoreReason::UnknownCall);
         }
@@ -369,9 +392,10 @@ impl TransactionScope {
         let key = (resource, BranchContent::Work);
         match self.branches.get(&key).copied() {
             _ if self.is_closed => Err(CallRejection::Closed),
+            _ if self.votes.overlap().is_some() => Err(CallRejection::Overlap),
             None => Ok(()),
             Some(branch) if branch.state == LocalBranchState::InUse => Err(CallRejection::InUse),
-            Some(branch) if branch.mode == BranchMode::Shared => Err(CallRejection::Shared),
+            Some(branch) if branch.mode != BranchMode::Dedicated => Err(CallRejection::Shared),
             Some(branch) => {
                 self.branches.remove(&key);
                 self.votes
@@ -388,7 +412,7 @@ impl TransactionScope {
     /// drop all other local transactions.
     ///
     /// Nothing is prepared if the scope cannot commit anyway: a guard is still alive, a call is incomplete
-    /// or has failed, or the deadline has passed.
+    /// or has failed, branches overlap, or the deadline has passed.
     pub fn close(&mut self, wall: UnixMillis) -> Vec<PendingPrepare> {
         if core::mem::replace(&mut self.is_closed, true) {
             return Vec::new();
@@ -401,7 +425,7 @@ impl TransactionScope {
         let unvoted = self.select(LocalBranch::is_unvoted);
         self.votes
             .fail_pending(|call| unvoted.iter().all(|(id, _)| id.call != call));
-        if self.votes.failure().is_some() {
+        if self.votes.check_for_overlap().is_some() || self.votes.failure().is_some() {
             self.roll_back_all("another part of the transaction failed");
             return Vec::new();
         }
@@ -421,8 +445,12 @@ impl TransactionScope {
     ///
     /// Returns [`VoteIgnoreReason`] and leaves the state unchanged if the vote is unexpected.
     pub fn on_vote(&mut self, voted: LocalVote, instance: InstanceId) -> Result<(), VoteIgnoreReason> {
-        self.votes
-            .on_reply(voted.branch().call, CallVotes::from_vote(voted, Some(instance)))
+        let call = voted.branch().call;
+        let reply = CallVotes::from_vote(voted, Some(instance));
+        if reply.branches.is_empty() {
+            self.votes.accesses.remove_internal(call);
+        }
+        self.votes.on_reply(call, reply)
     }
 
     /// Closes an incoming call's scope after its handler failed or its caller disconnected. The driver must
@@ -486,6 +514,46 @@ impl TransactionScope {
             call,
             execution,
         })
+    }
+
+    /// Checks and registers a branch for the application's work, or a call in a shared one.
+    fn next_work_branch(
+        &mut self,
+        resource: ResourceId,
+        mode: BranchMode,
+        fresh: impl FnOnce() -> ExecutionId,
+    ) -> Result<BranchId, CallRejection> {
+        let access = self.work_access(resource, mode);
+        if let Some(access) = &access {
+            self.admit(access)?;
+        }
+        let id = match self.offered.remove(&resource) {
+            Some(offered) => {
+                self.votes.register(offered.call);
+                offered
+            }
+            None => self.next_branch(fresh)?,
+        };
+        self.votes.accesses.add(id.call, access);
+        Ok(id)
+    }
+
+    /// Checks and registers a branch for Synod's own rows.
+    fn next_internal_branch(
+        &mut self,
+        resource: ResourceId,
+        fresh: impl FnOnce() -> ExecutionId,
+    ) -> Result<BranchId, CallRejection> {
+        let access = Access {
+            resource,
+            kind: AccessKind::Internal,
+            route: String::new(),
+            key: None,
+        };
+        self.admit(&access)?;
+        let id = self.next_branch(fresh)?;
+        self.votes.accesses.add(id.call, [access]);
+        Ok(id)
     }
 
     fn take_incoming_id(&mut self) -> Option<(CallId, ExecutionId)> {

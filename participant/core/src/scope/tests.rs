@@ -1,9 +1,10 @@
 //! Unit tests of the scope: the life cycle of a guard, and what a closed scope prepares and reports.
 
 use super::*;
+use crate::call_context::UpstreamState;
 use crate::store::PrepareResult;
 use crate::transaction::{CommitRejection, MAX_CALLS};
-use BranchMode::{Dedicated, Shared};
+use BranchMode::Dedicated;
 use alloc::collections::BTreeSet;
 use proptest::prelude::*;
 use synod_proto::command::{BranchRef, Proposal};
@@ -12,6 +13,7 @@ use synod_proto::routing::RoutedBranch;
 use synod_proto::session::SharedBranch;
 
 const INSTANCE: InstanceId = InstanceId([4; 16]);
+const SHARED: BranchMode = BranchMode::Shared(INSTANCE);
 const CLUSTER_ID: ClusterId = ClusterId([1; 16]);
 const ORDERS: ResourceId = ResourceId([2; 16]);
 const STOCK: ResourceId = ResourceId([3; 16]);
@@ -37,6 +39,7 @@ fn handler() -> TransactionScope {
         gtid: gtid(),
         call: CALL,
         deadline: DEADLINE,
+        upstream: UpstreamState::default(),
     };
     TransactionScope::incoming(&context, EXECUTION, 7)
 }
@@ -103,6 +106,14 @@ fn shared_call(first: BranchId, resource: ResourceId, ordinal: u32) -> SharedBra
     }
 }
 
+/// Returns the scope's reply without its accesses, which the tests of [`crate::access`] cover.
+fn votes_of(scope: &mut TransactionScope) -> Option<CallVotes> {
+    scope.take_votes().map(|votes| CallVotes {
+        accesses: Vec::new(),
+        ..votes
+    })
+}
+
 fn empty_reply() -> CallVotes {
     CallVotes {
         execution: EXECUTION,
@@ -131,7 +142,7 @@ fn first_branch_takes_the_call_id() {
     assert_eq!(close_and_vote(&mut scope, NOW), [first, second]);
     let branches = vec![named(first, ORDERS), named(second, STOCK)];
     assert_eq!(
-        scope.take_votes(),
+        votes_of(&mut scope),
         Some(CallVotes {
             branches,
             ..empty_reply()
@@ -151,7 +162,7 @@ fn second_begin_continues_the_branch() {
                 try_begin(&mut scope, ORDERS, Dedicated),
                 Err(CallRejection::InUse)
             );
-            assert_eq!(try_begin(&mut scope, ORDERS, Shared), Err(CallRejection::InUse));
+            assert_eq!(try_begin(&mut scope, ORDERS, SHARED), Err(CallRejection::InUse));
             assert!(scope.end(id) && !scope.is_in_use());
             assert_eq!(
                 try_begin(&mut scope, ORDERS, Dedicated),
@@ -179,7 +190,7 @@ fn rolled_back_branch_cannot_be_continued() {
         Err(CallRejection::RolledBack)
     );
     assert_eq!(close_and_vote(&mut scope, NOW), []);
-    assert_eq!(scope.take_votes(), failed_reply(voted_abort(id, "dropped")));
+    assert_eq!(votes_of(&mut scope), failed_reply(voted_abort(id, "dropped")));
 }
 
 /// An expiry rolls back branches that are idle as well as those in use.
@@ -194,7 +205,7 @@ fn expiry_rolls_back_every_branch() {
         Err(CallRejection::RolledBack)
     );
     assert_eq!(close_and_vote(&mut scope, NOW), []);
-    assert_eq!(scope.take_votes(), failed_reply(voted_abort(first, "expired")));
+    assert_eq!(votes_of(&mut scope), failed_reply(voted_abort(first, "expired")));
 }
 
 /// T4, T14: a scope that cannot commit prepares nothing, and reports the original cause.
@@ -205,7 +216,7 @@ fn scope_that_cannot_commit_prepares_nothing() {
         let own = idle(&mut scope, ORDERS);
         let cause = spoil(&mut scope, own);
         assert_eq!(close_and_vote(&mut scope, wall), [], "{cause}");
-        assert_eq!(scope.take_votes(), failed_reply(cause));
+        assert_eq!(votes_of(&mut scope), failed_reply(cause));
     };
     check(NOW, |scope, _| voted_abort(in_use(scope, STOCK), STILL_IN_USE));
     check(NOW, |scope, _| {
@@ -266,9 +277,9 @@ fn reply_requires_every_prepare_to_succeed() {
         })
     };
     let incomplete = AbortCause::new(AbortKind::RollbackOnly, "the call did not complete");
-    assert_eq!(scope.clone().take_votes(), expected(incomplete));
+    assert_eq!(votes_of(&mut scope.clone()), expected(incomplete));
     scope.on_vote(two.fail("disk full".into()), INSTANCE).unwrap();
-    assert_eq!(scope.take_votes(), expected(voted_abort(second, "disk full")));
+    assert_eq!(votes_of(&mut scope), expected(voted_abort(second, "disk full")));
 }
 
 /// T4: a handler's error fails the call even without a branch, and replaces the message of a dropped guard.
@@ -288,7 +299,7 @@ fn reply_reports_the_result_of_the_handler() {
     scope.fail("out of stock");
     scope.fail("the caller disconnected");
     assert_eq!(
-        scope.take_votes(),
+        votes_of(&mut scope),
         failed_reply(AbortCause::new(AbortKind::RollbackOnly, "out of stock"))
     );
 
@@ -296,7 +307,10 @@ fn reply_reports_the_result_of_the_handler() {
     let id = in_use(&mut scope, ORDERS);
     scope.roll_back(id, "dropped");
     scope.fail("out of stock");
-    assert_eq!(scope.take_votes(), failed_reply(voted_abort(id, "out of stock")));
+    assert_eq!(
+        votes_of(&mut scope),
+        failed_reply(voted_abort(id, "out of stock"))
+    );
 }
 
 /// T2, T4: a discarded branch, idle or rolled back, is replaced by one with another id.
@@ -321,7 +335,7 @@ fn discarded_branch_is_replaced_by_a_new_one() {
         assert_eq!(close_and_vote(&mut scope, NOW), [new]);
         let branches = vec![named(new, ORDERS)];
         assert_eq!(
-            scope.take_votes(),
+            votes_of(&mut scope),
             Some(CallVotes {
                 branches,
                 ..empty_reply()
@@ -335,7 +349,7 @@ fn discarded_branch_is_replaced_by_a_new_one() {
 #[test]
 fn first_begin_fixes_the_mode() {
     let mut scope = handler();
-    let Ok(BranchStart::Shared(first)) = try_begin(&mut scope, ORDERS, Shared) else {
+    let Ok(BranchStart::Shared(first)) = try_begin(&mut scope, ORDERS, SHARED) else {
         panic!("expected a shared branch")
     };
     assert!(scope.end_shared(first, shared_call(first, ORDERS, 1)));
@@ -347,7 +361,7 @@ fn first_begin_fixes_the_mode() {
 
     let dedicated = idle(&mut scope, STOCK);
     assert_eq!(
-        try_begin(&mut scope, STOCK, Shared),
+        try_begin(&mut scope, STOCK, SHARED),
         Err(CallRejection::NotShared)
     );
     assert_eq!(close_and_vote(&mut scope, NOW), [dedicated]);
@@ -358,7 +372,7 @@ fn first_begin_fixes_the_mode() {
         shared: vec![both],
         ..empty_reply()
     };
-    assert_eq!(scope.take_votes(), Some(expected));
+    assert_eq!(votes_of(&mut scope), Some(expected));
 }
 
 /// An abort is proposed only if the transaction did anything, and lists only prepared branches.
@@ -473,7 +487,7 @@ fn failed_or_unfinished_try_prevents_the_commit() {
         // Too late to exclude it.
         scope.fail_step(step, "dropped", false);
         assert_eq!(
-            scope.take_votes(),
+            votes_of(&mut scope),
             failed_reply(AbortCause::new(AbortKind::RollbackOnly, cause))
         );
     }
@@ -502,7 +516,7 @@ fn failed_optional_try_is_excluded() {
     assert_eq!(close_and_vote(&mut scope, NOW), [branch]);
     let branches = vec![named(branch, ORDERS)];
     assert_eq!(
-        scope.take_votes(),
+        votes_of(&mut scope),
         Some(CallVotes {
             branches,
             ..empty_reply()
@@ -545,7 +559,7 @@ enum ScopeStep {
 }
 
 fn steps() -> impl Strategy<Value = Vec<Vec<ScopeStep>>> {
-    let mode = prop_oneof![3 => Just(Dedicated), 1 => Just(Shared)];
+    let mode = prop_oneof![3 => Just(Dedicated), 1 => Just(SHARED)];
     let single = prop_oneof![
         4 => (0..3u8, mode.clone()).prop_map(|(database, mode)| ScopeStep::Begin(database, mode)),
         6 => (0..3usize).prop_map(ScopeStep::End),

@@ -22,8 +22,9 @@ pub use types::{
     SharedBranchCalls, TransactionState, VoteIgnoreReason,
 };
 
+use crate::access::AccessSet;
 use crate::branch::LocalVote;
-use crate::call_context::CallContext;
+use crate::call_context::{CallContext, UpstreamState};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -56,7 +57,12 @@ pub struct VoteSet {
     /// The calls that failed, in order. Later failures are often consequences of the first.
     failed: Vec<CallId>,
     /// Set if a call could not be registered. It has no id by which it could be discarded.
-    rejected: Option<CallRejection>,
+    pub(crate) rejected: Option<CallRejection>,
+    pub(crate) accesses: AccessSet,
+    /// Whether neither this scope nor its callees may write.
+    pub(crate) is_read_only: bool,
+    /// See [`UpstreamState::has_older_initiator`].
+    pub(crate) has_older_initiator: bool,
     /// Locks that must be held for the commit to succeed.
     required_locks: BTreeSet<RequiredLock>,
     /// Whether the leader's history has been told that the transaction is running.
@@ -68,7 +74,7 @@ impl VoteSet {
     /// Creates an empty vote set for a new or incoming transaction. The seed must be freshly random, because
     /// call ids are derived from it and must be unique across all callers in the transaction.
     #[must_use]
-    pub const fn new(cluster_id: Option<ClusterId>, gtid: Gtid, deadline: UnixMillis, seed: u64) -> Self {
+    pub fn new(cluster_id: Option<ClusterId>, gtid: Gtid, deadline: UnixMillis, seed: u64) -> Self {
         Self {
             cluster_id,
             gtid,
@@ -77,6 +83,9 @@ impl VoteSet {
             calls: BTreeMap::new(),
             failed: Vec::new(),
             rejected: None,
+            accesses: AccessSet::default(),
+            is_read_only: false,
+            has_older_initiator: false,
             required_locks: BTreeSet::new(),
             is_reported: false,
             state: TransactionState::Open,
@@ -110,6 +119,9 @@ impl VoteSet {
         if self.state != TransactionState::Open {
             return Err(CallRejection::Closed);
         }
+        if self.overlap().is_some() {
+            return Err(CallRejection::Overlap);
+        }
         if self.cluster_id.is_none() {
             return Err(*self.rejected.insert(CallRejection::NoCoordinator));
         }
@@ -129,6 +141,7 @@ impl VoteSet {
     /// Registers a pending call whose id is given.
     pub(crate) fn register(&mut self, call: CallId) {
         self.calls.insert(call, CallState::Pending);
+        self.accesses.on_begun(call);
     }
 
     /// Returns the transaction context to send with a call.
@@ -139,7 +152,24 @@ impl VoteSet {
             gtid: self.gtid,
             call,
             deadline: self.deadline,
+            upstream: UpstreamState {
+                accesses: self.accesses.preceding(),
+                is_read_only: self.is_read_only,
+                has_older_initiator: self.has_older_initiator,
+            },
         }
+    }
+
+    /// Describes the overlapping branches that this scope or one of its calls has found (T26). They prevent the commit.
+    #[must_use]
+    pub fn overlap(&self) -> Option<&str> {
+        self.accesses.overlap()
+    }
+
+    /// Like [`overlap`](Self::overlap), but first compares parallel calls. Call this only once the work has ended.
+    pub fn check_for_overlap(&mut self) -> Option<&str> {
+        self.accesses.compare_calls();
+        self.overlap()
     }
 
     /// Notes a report of progress, after which even a transaction without calls proposes an outcome. Returns `false` if it
@@ -154,17 +184,17 @@ impl VoteSet {
         self.cluster_id.is_some()
     }
 
-    /// Returns whether no call was made and nothing was reported, so that no other process knows of the transaction.
+    /// Returns whether nothing can have been prepared or was reported, so that no other process needs an outcome.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.calls.is_empty() && !self.is_reported
+        !self.may_have_written() && !self.is_reported
     }
 
-    /// Returns whether the work attempted no call or branch and required no lock. There is then nothing to
+    /// Returns whether the work attempted no call or branch that may write, and required no lock. There is then nothing to
     /// decide, and the transaction succeeds without waiting for a log entry.
     #[must_use]
     pub fn is_trivial(&self) -> bool {
-        self.calls.is_empty() && self.rejected.is_none() && self.required_locks.is_empty()
+        !self.may_have_written() && self.rejected.is_none() && self.required_locks.is_empty()
     }
 
     /// Records a call's reply. Only the votes in it matter here, not whether the call itself succeeded. The
@@ -235,6 +265,7 @@ impl VoteSet {
             CallState::Discarded(_) => return Err(VoteIgnoreReason::Discarded),
         };
         *entry = CallState::Discarded(prepared);
+        self.accesses.discard(call);
         Ok(())
     }
 
@@ -253,6 +284,8 @@ impl VoteSet {
     pub fn reply(&self, execution: ExecutionId) -> CallVotes {
         let mut reply = CallVotes {
             execution,
+            accesses: self.accesses.own(),
+            overlap: self.overlap().map(String::from),
             ..CallVotes::default()
         };
         for entry in self.calls.values() {
@@ -275,8 +308,8 @@ impl VoteSet {
             true => Some(CommitRejection::TooManyBranches { count }),
             false => self.rejected.map(CommitRejection::Incomplete),
         };
-        let failure = self.failure().map(|failed| failed.cause);
-        let failure = failure
+        let failure = self
+            .abort_cause()
             .or_else(|| self.pending().next().map(|_| incomplete_call()))
             .or_else(|| Some(AbortCause::new(AbortKind::RollbackOnly, rejection?.to_string())));
         if let Some(cause) = failure {
@@ -341,10 +374,9 @@ impl VoteSet {
         if self.state != TransactionState::Open || self.is_empty() {
             return None;
         }
-        let cause = match self.failure() {
-            Some(FailedCall { cause, .. }) => cause,
-            None => AbortCause::new(AbortKind::Dropped, "dropped without commit"),
-        };
+        let cause = self
+            .abort_cause()
+            .unwrap_or_else(|| AbortCause::new(AbortKind::Dropped, "dropped without commit"));
         Some(self.propose_abort(cause))
     }
 
@@ -367,6 +399,9 @@ impl VoteSet {
     fn commit(&self) -> Result<CommitSubmission, CommitRejection> {
         if self.state != TransactionState::Open {
             return Err(CommitRejection::Closed);
+        }
+        if self.overlap().is_some() {
+            return Err(CommitRejection::Incomplete(CallRejection::Overlap));
         }
         if let Some(failed) = self.failure() {
             return Err(CommitRejection::RollbackOnly(failed));
@@ -453,7 +488,7 @@ impl VoteSet {
     // ---- helpers ----
 
     /// Records the result of a call. The first one is final.
-    fn record_result(&mut self, call: CallId, result: CallState) -> Result<(), VoteIgnoreReason> {
+    fn record_result(&mut self, call: CallId, mut result: CallState) -> Result<(), VoteIgnoreReason> {
         if self.state != TransactionState::Open {
             return Err(VoteIgnoreReason::Closed);
         }
@@ -470,8 +505,17 @@ impl VoteSet {
         if result.failure().is_some() {
             self.failed.push(call);
         }
+        if let CallState::Replied(reply) = &mut result {
+            self.accesses.add(call, core::mem::take(&mut reply.accesses));
+            self.accesses.on_overlap(reply.overlap.take());
+        }
+        self.accesses.on_ended(call, result.failure().is_some());
         *entry = result;
         Ok(())
+    }
+
+    fn may_have_written(&self) -> bool {
+        !self.calls.is_empty() && !self.is_read_only
     }
 
     fn pending(&self) -> impl Iterator<Item = CallId> + '_ {
@@ -480,6 +524,14 @@ impl VoteSet {
             .iter()
             .filter(|(_, entry)| matches!(entry, CallState::Pending));
         pending.map(|(call, _)| *call)
+    }
+
+    /// Returns the overlap, which other failures often follow from, or else the first failure.
+    fn abort_cause(&self) -> Option<AbortCause> {
+        match self.overlap() {
+            Some(overlap) => Some(AbortCause::new(AbortKind::RollbackOnly, overlap)),
+            None => self.failure().map(|failed| failed.cause),
+        }
     }
 
     fn coordinator(&self) -> ClusterId {
@@ -572,6 +624,8 @@ impl CallVotes {
             execution: self.execution,
             excluded: prepared_of(self).collect(),
             failure: Some(cause),
+            accesses: core::mem::take(&mut self.accesses),
+            overlap: self.overlap.take(),
             ..Self::default()
         };
     }

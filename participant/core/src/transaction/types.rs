@@ -1,6 +1,8 @@
 //! Inputs and outputs of a vote set: calls, replies, the commit request and errors.
 
+use crate::access::Access;
 use crate::session::CallerRequest;
+use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 use synod_proto::command::{Decide, Proposal};
@@ -133,6 +135,10 @@ pub struct CallVotes {
     pub excluded: Vec<RoutedBranch>,
     /// The first failure in the call tree. It makes the whole call a vote to abort.
     pub failure: Option<AbortCause>,
+    /// The databases that the call tree has used, also if it has failed.
+    pub accesses: Vec<Access>,
+    /// Describes overlapping branches that the call tree has found. Unlike `failure`, it cannot be discarded.
+    pub overlap: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -164,6 +170,14 @@ pub enum CallRejection {
     NotShared,
     /// This database's branch is shared, and cannot be discarded.
     Shared,
+    /// The transaction has overlapping branches. [`VoteSet::overlap`](super::VoteSet::overlap) describes them.
+    Overlap,
+    /// The transaction already has [`MAX_BRANCHES`] branches.
+    TooManyBranches,
+    /// The work is in a read-only route or was called by one, and could write.
+    ReadOnly,
+    /// The scope already has a branch or another key.
+    LateDeclaration,
 }
 
 impl fmt::Display for CallRejection {
@@ -182,6 +196,17 @@ impl fmt::Display for CallRejection {
                 "the branch on this database is not shared; use `begin_shared` for the first access too",
             ),
             Self::Shared => f.write_str("a shared branch cannot be discarded"),
+            Self::Overlap => f.write_str("the transaction has overlapping branches"),
+            Self::TooManyBranches => write!(
+                f,
+                "the transaction already has the maximum of {MAX_BRANCHES} branches; do more of the work in each call"
+            ),
+            Self::ReadOnly => f.write_str(
+                "a read-only route cannot run a step, share a branch, or call a route that is not read-only",
+            ),
+            Self::LateDeclaration => f.write_str(
+                "a key or stale reads must be declared once, before the first use of a database",
+            ),
         }
     }
 }
@@ -260,6 +285,8 @@ pub enum VoteIgnoreReason {
     /// The caller has already seen this call fail and may have acted on that.
     AfterFailure,
     Discarded,
+    /// The transaction has overlapping branches, which no discard undoes.
+    Overlap,
     /// The transaction is closed and its set of branches is fixed.
     Closed,
 }
@@ -272,6 +299,7 @@ impl fmt::Display for VoteIgnoreReason {
             Self::OtherExecution => "another execution of the call was already recorded",
             Self::AfterFailure => "the call has already failed",
             Self::Discarded => "the call was discarded",
+            Self::Overlap => "the transaction has overlapping branches",
             Self::Closed => "the transaction was already committed or aborted",
         })
     }

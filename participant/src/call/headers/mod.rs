@@ -1,12 +1,14 @@
 //! The two headers of a transactional call, as specified in `call.proto`. All their parsing and validation
 //! happens here.
 
+mod accesses;
+
 use base64::Engine as _;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use prost::Message;
-use synod_participant_core::call_context::CallContext;
+use synod_participant_core::call_context::{CallContext, UpstreamState};
 use synod_participant_core::transaction::{CallVotes, SharedBranchCalls};
 use synod_proto::history::Timeline;
 use synod_proto::ids::{CallId, ClusterId, ExecutionId, Gtid, UnixMillis};
@@ -22,7 +24,10 @@ pub const CONTEXT_HEADER: HeaderName = HeaderName::from_static("synod-context-bi
 pub const VOTES_HEADER: HeaderName = HeaderName::from_static("synod-votes-bin");
 
 /// The version of `call.proto` that this library implements.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
+
+/// The version that has no check for overlapping branches.
+const OLDER_VERSION: u32 = 1;
 
 /// The encoding of gRPC's binary metadata.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -37,7 +42,7 @@ const MAX_FAILURE_MESSAGE_BYTES: usize = 120;
 
 /// Maximum size of the votes that this library writes, before base64 encoding.
 #[cfg(any(test, feature = "grpc"))]
-pub(crate) const MAX_VOTES_BYTES: usize = 6 << 10;
+pub(crate) const MAX_VOTES_BYTES: usize = 9 << 10;
 
 /// Size up to which votes are filled with a timeline, before base64 encoding. A proxy may accept only 4 KiB of
 /// response headers, and the timeline must not be what exceeds that.
@@ -63,12 +68,14 @@ pub(super) struct InvalidHeader {
 
 pub(super) fn encode_context(context: &CallContext, method: &Method) -> HeaderValue {
     encode(&v1::CallContext {
-        min_reader_version: VERSION,
+        min_reader_version: min_reader_version(context),
         cluster_id: context.cluster_id.into(),
         gtid: context.gtid.into(),
         call: context.call.0,
         deadline_unix_ms: context.deadline.0,
         method: method.to_string(),
+        accesses: accesses::encode(context.upstream.accesses.clone()),
+        read_only: context.upstream.is_read_only,
     })
 }
 
@@ -83,6 +90,11 @@ pub(super) fn read_context(
             gtid: gtid(&wire.gtid)?,
             call: CallId(wire.call),
             deadline: UnixMillis(wire.deadline_unix_ms),
+            upstream: UpstreamState {
+                accesses: accesses::decode(wire.accesses)?,
+                is_read_only: wire.read_only,
+                has_older_initiator: wire.min_reader_version == OLDER_VERSION && !wire.read_only,
+            },
         };
         if wire.method != method.as_str() {
             return Err(format!(
@@ -116,7 +128,7 @@ pub(super) fn encode_votes(context: &CallContext, response: ResponseVotes) -> He
         count_seen: calls.count_seen,
     };
     let mut wire = v1::CallVotes {
-        min_reader_version: VERSION,
+        min_reader_version: min_reader_version(context),
         gtid: context.gtid.into(),
         call: context.call.0,
         execution: votes.execution.0,
@@ -128,6 +140,8 @@ pub(super) fn encode_votes(context: &CallContext, response: ResponseVotes) -> He
         retryable: is_retryable,
         timeline: Bytes::new(),
         ran_step: has_run_step,
+        accesses: accesses::encode(votes.accesses),
+        overlap: votes.overlap,
     };
     timeline.shrink_to(MAX_VOTES_WITH_TIMELINE_BYTES.saturating_sub(wire.encoded_len()));
     wire.timeline = v1::Timeline::from(timeline).encode_to_vec().into();
@@ -166,6 +180,8 @@ pub(super) fn read_votes(
             shared: wire.shared.into_iter().map(shared).collect::<Result<_, _>>()?,
             excluded: wire.excluded.into_iter().map(convert).collect::<Result<_, _>>()?,
             failure: wire.failure.map(read_failure).transpose()?,
+            accesses: accesses::decode(wire.accesses)?,
+            overlap: wire.overlap.map(truncate_text),
         };
         if votes.branch_count() == 0 && votes.failure.is_none() {
             return Err("it has neither a branch nor a failure".to_owned());
@@ -181,6 +197,16 @@ pub(super) fn read_votes(
             timeline: timeline.unwrap_or_default(),
         })
     })
+}
+
+/// An older service would drop the accesses, and would write although its caller is read-only.
+fn min_reader_version(context: &CallContext) -> u32 {
+    let upstream = &context.upstream;
+    if upstream.has_older_initiator && !upstream.is_read_only {
+        OLDER_VERSION
+    } else {
+        VERSION
+    }
 }
 
 /// Reads a failure leniently. Rejecting the header would lose `retryable` and the branches to notify.

@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 use prost_reflect::{DescriptorPool, DynamicMessage};
+use synod_participant_core::access::{Access, AccessKind, KeyDigest};
 use synod_proto::command::BranchRef;
 use synod_proto::history::{SpanKind, TimelineSpan};
 use synod_proto::ids::{InstanceId, ResourceId, SharedBranchToken};
@@ -73,6 +74,10 @@ fn context() -> CallContext {
         gtid: "017f22e2-79b0-7cc3-98c4-dc0c0c07398f".parse().unwrap(),
         call: CallId(0xfffe_fdfc_fbfa_f9f8),
         deadline: UnixMillis(1_645_557_772_000),
+        upstream: UpstreamState {
+            has_older_initiator: true,
+            ..UpstreamState::default()
+        },
     }
 }
 
@@ -148,7 +153,7 @@ fn fields_have_their_specified_meaning() {
         read_only: vec![(CallId(10), ExecutionId(11))],
         shared: vec![shared],
         excluded: vec![branch(15, 16, b"resource-id-0003")],
-        failure: None,
+        ..CallVotes::default()
     };
     let is_retryable = false;
     assert_eq!(
@@ -185,6 +190,12 @@ fn votes_size_is_bounded() {
     let instance = Some(shared.branch.instance);
     let branch = RoutedBranch { branch, instance };
     let cause = AbortCause::new(AbortKind::VotedAbort, "ä".repeat(1000)).with_branch(call, execution);
+    let accesses = Vec::from_iter((0..).take(MAX_BRANCHES).map(|number| Access {
+        resource: ResourceId([number; 16]),
+        kind: AccessKind::Shared(shared.branch.instance),
+        route: "POST /path".to_owned(),
+        key: Some(KeyDigest::of("key")),
+    }));
     for (prepared_count, read_only_count, shared_count, excluded_count) in [
         (MAX_BRANCHES, 0, 0, 0),
         (0, MAX_BRANCHES, 0, 0),
@@ -199,6 +210,9 @@ fn votes_size_is_bounded() {
             shared: vec![shared; shared_count],
             excluded: vec![branch.clone(); 2 * MAX_BRANCHES],
             failure: Some(cause.clone()),
+            accesses: accesses.clone(),
+            // Votes with an overlap list only excluded branches.
+            overlap: (excluded_count == MAX_BRANCHES).then(|| "x".repeat(MAX_TEXT_BYTES)),
         };
         let (votes, is_retryable) = (expected.clone(), true);
         let value = encode_votes(

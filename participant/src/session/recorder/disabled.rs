@@ -3,7 +3,7 @@
 use synod_proto::database::Database;
 use synod_proto::ids::ResourceId;
 
-use super::AttemptResult;
+use super::{AttemptResult, HookFailure};
 
 pub(crate) struct MetricsRecorder;
 
@@ -18,6 +18,10 @@ impl MetricsRecorder {
     pub(crate) fn add_database(&self, _: &Database) {}
 
     pub(crate) fn count_attempt(&self, _: AttemptResult) {}
+
+    pub(crate) fn count_hook_failure(&self, _: HookFailure) {}
+
+    pub(crate) fn count_request_without_context(&self) {}
 
     pub(crate) fn time_commit(&self) -> Timer {
         Timer

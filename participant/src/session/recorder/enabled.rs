@@ -9,7 +9,7 @@ use synod_proto::database::Database;
 use synod_proto::ids::ResourceId;
 use tokio::time::Instant;
 
-use super::AttemptResult;
+use super::{AttemptResult, HookFailure};
 
 /// From a local fsync to the default deadline. The alert `SynodSlowBranches` depends on the bound of 1 s.
 const BUCKETS_SECONDS: [f64; 14] = [
@@ -19,6 +19,9 @@ const BUCKETS_SECONDS: [f64; 14] = [
 pub(crate) struct MetricsRecorder {
     /// Indexed by [`AttemptResult`].
     attempt_counts: [AtomicU64; 4],
+    /// Indexed by [`HookFailure`].
+    hook_failure_counts: [AtomicU64; 2],
+    requests_without_context: AtomicU64,
     commit_durations: Histogram,
     databases: Mutex<BTreeMap<ResourceId, DatabaseSeries>>,
 }
@@ -41,6 +44,8 @@ impl MetricsRecorder {
     pub(crate) fn new() -> Self {
         Self {
             attempt_counts: Default::default(),
+            hook_failure_counts: Default::default(),
+            requests_without_context: AtomicU64::new(0),
             commit_durations: Histogram::new(BUCKETS_SECONDS),
             databases: Mutex::default(),
         }
@@ -61,6 +66,14 @@ impl MetricsRecorder {
         self.attempt_counts[result as usize].fetch_add(1, Ordering::Relaxed);
     }
 
+    pub(crate) fn count_hook_failure(&self, failure: HookFailure) {
+        self.hook_failure_counts[failure as usize].fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn count_request_without_context(&self) {
+        self.requests_without_context.fetch_add(1, Ordering::Relaxed);
+    }
+
     pub(crate) fn time_commit(&self) -> Timer {
         Timer::start(Some(&self.commit_durations))
     }
@@ -72,6 +85,14 @@ impl MetricsRecorder {
 
     pub(crate) fn attempt_count(&self, result: AttemptResult) -> u64 {
         self.attempt_counts[result as usize].load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn hook_failure_count(&self, failure: HookFailure) -> u64 {
+        self.hook_failure_counts[failure as usize].load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn requests_without_context(&self) -> u64 {
+        self.requests_without_context.load(Ordering::Relaxed)
     }
 
     pub(crate) fn commit_durations(&self) -> &Histogram {

@@ -22,3 +22,11 @@ pub(crate) enum AttemptResult {
     /// The commit returned an error, and the transaction may have committed.
     InDoubt,
 }
+
+/// Why an after-commit hook has not completed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum HookFailure {
+    /// Its branch was not seen to commit or roll back in time.
+    Expired,
+    Failed,
+}

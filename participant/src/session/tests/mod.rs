@@ -187,6 +187,19 @@ fn own_acknowledgement_waits_for_the_next_request() {
     assert_eq!(sent(), [own]);
 }
 
+#[test]
+fn t16_acknowledgement_that_a_commit_awaits_is_not_delayed() {
+    let instance = InstanceTag(7);
+    let gtid = Gtid::for_initiator(UnixMillis(1_000), instance, 0, 0);
+    let (mut queue, receiver) = RequestQueue::new(instance);
+    queue.send(SessionRequest::AwaitDelivery {
+        request: synod_proto::ids::RequestId(1),
+        gtid,
+    });
+    queue.send(acknowledge(BranchId { gtid, ..branch(1) }));
+    assert_eq!((receiver.len(), queue.flush_at()), (2, None));
+}
+
 #[tokio::test]
 async fn own_acknowledgement_is_sent_if_no_request_follows() {
     let mut fake = FakeReplica::start().await;

@@ -155,8 +155,8 @@
 //!   temporary tables in a branch.
 //!
 //! # Limitations
-//! - If two calls of one transaction lock the same row, the second waits until its lock timeout. Use a
-//!   [shared branch](crate::TransactionHandle::begin_shared).
+//! - If two [independent](crate::TransactionHandle::independent_by) calls of one transaction lock the same row, the second
+//!   waits until its lock timeout. Use a [shared branch](crate::TransactionHandle::begin_shared).
 //! - A branch occupies a connection until it is prepared, even while it waits for other databases or
 //!   services. See [Connection limits](crate::stores#connection-limits).
 //! - The `synod_*` tables cannot have their own schema, because a schema is a separate database.
@@ -235,6 +235,8 @@ pub struct MySqlDatabase {
     inner: Arc<MySqlInner>,
     isolation: Isolation,
     quota: sql::Quota,
+    /// Whether this handle begins the transactions of read-only routes.
+    is_read_only: bool,
 }
 
 impl std::fmt::Debug for MySqlDatabase {
@@ -378,6 +380,22 @@ impl ResourceManager for MySqlDatabase {
             self.isolation,
             left_ms,
         ))
+    }
+
+    async fn begin_read_only(&self, context: &BranchContext) -> Result<MySqlTransaction, ResourceError> {
+        let read_only = Self {
+            is_read_only: true,
+            ..self.clone()
+        };
+        read_only.begin(context).await
+    }
+
+    async fn end_read_only(
+        &self,
+        context: &BranchContext,
+        tx: MySqlTransaction,
+    ) -> Result<(), ResourceError> {
+        sql::before_deadline(context, tx.end_read_only()).await
     }
 
     async fn prepare(

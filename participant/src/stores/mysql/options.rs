@@ -239,6 +239,7 @@ impl MySqlOptions {
             }),
             isolation: Isolation::default(),
             quota: sql::Quota::default(),
+            is_read_only: false,
         })
     }
 

@@ -42,8 +42,13 @@ impl MySqlDatabase {
         };
         let owner = ConnectionOwner::Library(self.isolation);
         let sql = &self.inner.transaction_sql;
-        let text =
-            |id| script(&sql.begin_branch(owner, sql::remaining_ms(context), context.branch, &name_on(id)));
+        let text = |id| {
+            let left_ms = sql::remaining_ms(context);
+            script(&match self.is_read_only {
+                true => sql.begin_read_only(owner, left_ms, context.branch, &name_on(id)),
+                false => sql.begin_branch(owner, left_ms, context.branch, &name_on(id)),
+            })
+        };
         let (connection, _) = self.inner.sql_store.connections.begin(self.quota, text).await?;
         let name = name_on(connection.id);
         Ok((connection, name))

@@ -43,6 +43,21 @@ impl TransactionSql {
         }
     }
 
+    pub(super) fn read_only_scripts(
+        &self,
+        enlistment: Enlistment,
+        branch: BranchId,
+        name: &BranchName,
+    ) -> Scripts {
+        let application = ConnectionOwner::Application(enlistment);
+        let rollback = self.rollback_script(application, &xid(name));
+        Scripts {
+            begin: self.begin_read_only(application, enlistment.left_ms, branch, name),
+            end: rollback.clone(),
+            rollback,
+        }
+    }
+
     /// `XA END` fails after a deadlock, but `XA ROLLBACK` then succeeds without it.
     fn rollback_script(&self, application: ConnectionOwner, xid: &str) -> Vec<String> {
         vec![
@@ -132,6 +147,13 @@ impl ScriptStore for MySqlDatabase {
             .inner
             .transaction_sql
             .branch_scripts(enlistment, context.branch, &name))
+    }
+
+    fn read_only_scripts(&self, enlistment: Enlistment, context: &BranchContext) -> Scripts {
+        let name = self.branch_name(enlistment, context);
+        self.inner
+            .transaction_sql
+            .read_only_scripts(enlistment, context.branch, &name)
     }
 
     async fn prepared_branches(&self) -> Result<Vec<BranchId>, ResourceError> {

@@ -101,6 +101,16 @@ impl MySqlTransaction {
         script(&self.store.transaction_sql.check_work(self.has_savepoint))
     }
 
+    /// Checks the work of a read-only route, and rolls back.
+    pub(super) async fn end_read_only(mut self) -> Result<(), ResourceError> {
+        let name = self.branch.as_ref().map(|(_, name)| name);
+        let rollback = self.store.transaction_sql.rollback(name);
+        let script = format!("{} {rollback}", self.end_work_sql(0));
+        self.pooled().run_after_work(&script).await.map_err(work_error)?;
+        self.into_connection().recycle();
+        Ok(())
+    }
+
     /// Returns the connection for the library's own statements, which are probed.
     pub(super) fn pooled(&mut self) -> &mut PooledConnection<MySqlConnection> {
         self.connection

@@ -104,6 +104,21 @@ impl TransactionSql {
         statements
     }
 
+    /// Like [`begin_branch`](Self::begin_branch), for a read-only route. The server also rejects writes.
+    pub(super) fn begin_read_only(
+        &self,
+        owner: ConnectionOwner,
+        left_ms: u64,
+        branch: BranchId,
+        name: &BranchName,
+    ) -> Vec<String> {
+        let mut statements = self.set_up_session(owner, left_ms, Some(branch));
+        // This applies only to the next transaction.
+        statements.push("SET TRANSACTION READ ONLY".to_owned());
+        statements.push(format!("XA START {}", xid(name)));
+        statements
+    }
+
     /// Begins the transaction of a message's or a barrier's handler.
     pub(super) fn begin_handler(&self, owner: ConnectionOwner, left_ms: u64) -> Vec<String> {
         let mut statements = self.set_up_session(owner, left_ms, None);
@@ -430,8 +445,11 @@ mod tests {
 
     fn agent_scripts(flavor: Flavor) -> String {
         let sql = sample(flavor);
+        let read_only = sql.read_only_scripts(ENLISTMENT, branch(), &branch_name());
         let branch = sql.branch_scripts(ENLISTMENT, branch(), &branch_name());
-        list_scripts(branch, |record| sql.handler_scripts(ENLISTMENT, record))
+        list_scripts(branch, read_only, |record| {
+            sql.handler_scripts(ENLISTMENT, record)
+        })
     }
 
     fn library_scripts(flavor: Flavor) -> String {

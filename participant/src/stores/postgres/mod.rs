@@ -150,8 +150,8 @@
 //!
 //! # Limitations
 //! - Do not use `DEALLOCATE ALL`. The connection is closed after the first transaction that fails because of it.
-//! - If two calls of one transaction lock the same row, the second waits until its lock timeout. Use a
-//!   [shared branch](crate::TransactionHandle::begin_shared).
+//! - If two [independent](crate::TransactionHandle::independent_by) calls of one transaction lock the same row, the second
+//!   waits until its lock timeout. Use a [shared branch](crate::TransactionHandle::begin_shared).
 //! - A branch occupies a connection until it is prepared, even while it waits for other databases or
 //!   services. See [Connection limits](crate::stores#connection-limits).
 //! - Failover to a lagging standby loses the most recently prepared branches. Use synchronous replication
@@ -216,6 +216,8 @@ pub struct PostgresDatabase {
     inner: Arc<PostgresInner>,
     isolation: Isolation,
     quota: sql::Quota,
+    /// Whether this handle begins the transactions of read-only routes.
+    is_read_only: bool,
 }
 
 impl std::fmt::Debug for PostgresDatabase {
@@ -335,6 +337,22 @@ impl ResourceManager for PostgresDatabase {
             .insert(context.branch, PgBranchPhase::Working);
         tx.context = Some(context.clone());
         Ok(tx)
+    }
+
+    async fn begin_read_only(&self, context: &BranchContext) -> Result<PostgresTransaction, ResourceError> {
+        let read_only = Self {
+            is_read_only: true,
+            ..self.clone()
+        };
+        read_only.begin(context).await
+    }
+
+    async fn end_read_only(
+        &self,
+        context: &BranchContext,
+        tx: PostgresTransaction,
+    ) -> Result<(), ResourceError> {
+        sql::before_deadline(context, tx.end_read_only()).await
     }
 
     async fn prepare(

@@ -269,6 +269,7 @@ impl PostgresOptions {
             }),
             isolation: Isolation::default(),
             quota: sql::Quota::default(),
+            is_read_only: false,
         })
     }
 }

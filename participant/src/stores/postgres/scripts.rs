@@ -5,7 +5,7 @@ use synod_proto::ids::{BranchId, UnixMillis};
 
 use super::messages::DIALECT;
 use super::standbys::HAS_STANDBYS;
-use super::transaction_sql::{SERVER_FINGERPRINT, TransactionSql, gid};
+use super::transaction_sql::{FORBID_WRITES, SERVER_FINGERPRINT, TransactionSql, cursor_name, gid};
 use super::{PgBranchPhase, PostgresDatabase, termination};
 use crate::inbox::Delivery;
 use crate::resource::{BranchContext, ResourceError};
@@ -46,6 +46,19 @@ impl TransactionSql {
             end: vec![
                 unterminated(&end_work),
                 unterminated(&self.prepare(application, name)),
+            ],
+            rollback: Vec::new(),
+        }
+    }
+
+    pub(super) fn read_only_scripts(&self, enlistment: Enlistment, branch: BranchId) -> Scripts {
+        let application = ConnectionOwner::Application(enlistment);
+        let begin = self.begin(application, enlistment.left_ms, Some(branch.gtid));
+        Scripts {
+            begin: vec![unterminated(&format!("{begin} {FORBID_WRITES}"))],
+            end: vec![
+                format!("CLOSE {}", cursor_name(application)),
+                "ROLLBACK".to_owned(),
             ],
             rollback: Vec::new(),
         }
@@ -120,6 +133,12 @@ impl ScriptStore for PostgresDatabase {
             .inner
             .transaction_sql
             .branch_scripts(enlistment, context.branch, &name))
+    }
+
+    fn read_only_scripts(&self, enlistment: Enlistment, context: &BranchContext) -> Scripts {
+        self.inner
+            .transaction_sql
+            .read_only_scripts(enlistment, context.branch)
     }
 
     fn needs_confirmation_sql(&self) -> &'static str {

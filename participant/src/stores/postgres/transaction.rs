@@ -50,7 +50,12 @@ impl PostgresDatabase {
     ) -> Result<PostgresTransaction, ResourceError> {
         let inner = &self.inner;
         let owner = ConnectionOwner::Library(self.isolation);
-        let text = |_| inner.transaction_sql.begin(owner, left_ms(), gtid);
+        let access = if self.is_read_only {
+            transaction_sql::FORBID_WRITES
+        } else {
+            ""
+        };
+        let text = |_| inner.transaction_sql.begin(owner, left_ms(), gtid) + access;
         let (connection, is_read_only) = inner.sql_store.connections.begin(self.quota, text).await?;
         if is_read_only.value().map(SqlValue::text) == Some("on") {
             return Err(ResourceError::Unavailable("the server is read-only".into()));
@@ -119,6 +124,18 @@ impl PostgresTransaction {
                 .await?;
         }
         Ok(connection.finish(committed).map(drop)?)
+    }
+
+    /// Checks the work of a read-only route, and rolls back.
+    pub(super) async fn end_read_only(mut self) -> Result<(), ResourceError> {
+        let script = format!(
+            "{} {}",
+            self.end_work_sql(),
+            self.store.transaction_sql.rollback()
+        );
+        self.pooled().run_after_work(&script).await.map_err(work_error)?;
+        self.into_connection().recycle();
+        Ok(())
     }
 
     /// Returns the connection for the library's own statements, which are probed.

@@ -14,6 +14,9 @@ use crate::stores::sql::{BranchName, Isolation, SAVEPOINT, SystemTables, release
 /// fail. A startup parameter would hide that the server itself has become read-only, and poolers reject it.
 const FORBID_OTHER_WRITES: &str = "SET default_transaction_read_only = on;";
 
+/// Follows the begin script of a read-only route. The work cannot undo it, because that script has run a query.
+pub(super) const FORBID_WRITES: &str = "SET TRANSACTION READ ONLY;";
+
 /// An expression for whether the server is read-only, whatever the session has set.
 pub(super) const IS_SERVER_READ_ONLY: &str = "set_config('default_transaction_read_only', NULL, true)";
 
@@ -315,7 +318,7 @@ fn forbid_commit(owner: ConnectionOwner) -> String {
     )
 }
 
-fn cursor_name(owner: ConnectionOwner) -> String {
+pub(super) fn cursor_name(owner: ConnectionOwner) -> String {
     match owner {
         Library(_) => "synod_open".to_owned(),
         // With the tag, an `end` script fails on the connection of another scope.
@@ -374,8 +377,11 @@ mod tests {
     #[test]
     fn agent_scripts_on_postgres() {
         let sql = sample();
+        let read_only = sql.read_only_scripts(ENLISTMENT, branch());
         let branch = sql.branch_scripts(ENLISTMENT, branch(), &branch_name());
-        let listing = list_scripts(branch, |record| sql.handler_scripts(ENLISTMENT, record));
+        let listing = list_scripts(branch, read_only, |record| {
+            sql.handler_scripts(ENLISTMENT, record)
+        });
         assert_snapshot!(listing);
     }
 

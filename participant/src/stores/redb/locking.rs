@@ -101,6 +101,11 @@ impl RedbTransaction {
 
     async fn try_lock(&mut self, key: LockKey) -> Result<LockKey, ResourceError> {
         let table = &*key.table.clone();
+        if self.rejects_locks {
+            return Err(ResourceError::Invalid(format!(
+                "a read-only route cannot write or lock a row of `{table}`"
+            )));
+        }
         if self.intents.contains_key(&key) {
             return Ok(key);
         }

@@ -356,6 +356,16 @@ impl ResourceManager for RedbDatabase {
         RedbTransaction::begin(self.inner.clone(), Some(context.clone())).map(Box::new)
     }
 
+    async fn begin_read_only(&self, context: &BranchContext) -> Result<Box<RedbTransaction>, ResourceError> {
+        let mut tx = self.begin(context).await?;
+        tx.rejects_locks = true;
+        Ok(tx)
+    }
+
+    async fn end_read_only(&self, _: &BranchContext, tx: Box<RedbTransaction>) -> Result<(), ResourceError> {
+        tx.check_can_commit()
+    }
+
     async fn prepare(
         &self,
         context: &BranchContext,

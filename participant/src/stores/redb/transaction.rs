@@ -34,6 +34,8 @@ pub struct RedbTransaction {
     /// The error that rolled the transaction back.
     pub(super) ended: Option<String>,
     pub(super) is_submitted: bool,
+    /// Set for a read-only route.
+    pub(super) rejects_locks: bool,
 }
 
 /// Result of an [`insert`](RedbTransaction::insert). It must be checked, or a repeated request would be
@@ -83,6 +85,7 @@ impl RedbTransaction {
             checked_tables: BTreeSet::new(),
             ended: None,
             is_submitted: false,
+            rejects_locks: false,
         })
     }
 

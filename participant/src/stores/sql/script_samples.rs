@@ -34,8 +34,12 @@ fn step() -> StepId {
     "01234567-89ab-7000-8000-000000000000/1/1/1".parse().unwrap()
 }
 
-/// Lists the agent's scripts for a branch, a message's handler and a barrier's try.
-pub(in crate::stores) fn list_scripts(branch: Scripts, handler: impl Fn(Record<'_>) -> Scripts) -> String {
+/// Lists the agent's scripts for a branch, a read-only route, a message's handler and a barrier's try.
+pub(in crate::stores) fn list_scripts(
+    branch: Scripts,
+    read_only: Scripts,
+    handler: impl Fn(Record<'_>) -> Scripts,
+) -> String {
     let delivery = Delivery::new("orders".to_owned(), "17".to_owned(), "placed".to_owned());
     let row = BarrierRow {
         state: StepState::Tried,
@@ -46,6 +50,7 @@ pub(in crate::stores) fn list_scripts(branch: Scripts, handler: impl Fn(Record<'
     let mut listing = String::new();
     for (kind, scripts) in [
         ("A branch", branch),
+        ("A read-only route", read_only),
         ("A message's handler", handler(Record::Message("shop", &delivery))),
         ("A barrier's try", handler(Record::Barrier("shop", step(), &row))),
     ] {

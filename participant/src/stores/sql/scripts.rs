@@ -61,6 +61,9 @@ pub(crate) trait ScriptStore: Send + Sync {
         context: &BranchContext,
     ) -> Result<Scripts, ResourceError>;
 
+    /// Returns the scripts of a read-only route. `end` rolls back.
+    fn read_only_scripts(&self, enlistment: Enlistment, context: &BranchContext) -> Scripts;
+
     /// Returns an expression that is 1 if a prepare needs [confirmation](Self::confirm_prepare), and otherwise 0.
     fn needs_confirmation_sql(&self) -> &'static str {
         "0"

@@ -428,7 +428,7 @@ impl Subject {
 
     fn begin(&self) -> Transaction {
         let options = TransactionOptions::default().visibility_timeout(STEP_TIMEOUT);
-        self.participant.begin_with(options)
+        self.participant.begin_with(options).unwrap()
     }
 
     async fn run_branch(&self, mut run: Run) -> Report {
@@ -471,7 +471,7 @@ impl Subject {
             Ok(())
         };
         let report = report(committing.await);
-        // The commit does not wait for the branches of calls.
+        // An abort does not wait for its branches.
         eventually("the shared branch is finished", async || {
             let in_doubt = self.database.in_doubt().await.ok()?;
             let is_own = |listed: &synod::resource::InDoubtBranch| listed.context.branch.gtid == gtid;

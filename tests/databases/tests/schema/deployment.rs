@@ -94,7 +94,7 @@ impl Deployment {
         let name = unique("order");
         // The instance may be gone when the order commits.
         let options = TransactionOptions::default().visibility_timeout(Duration::from_millis(500));
-        let txn = self.initiator.begin_with(options.deadline(deadline));
+        let txn = self.initiator.begin_with(options.deadline(deadline)).unwrap();
         for address in addresses {
             let request = self.http.post(format!("http://{address}/order"));
             let response = txn.send(request.body(name.clone())).await?;

@@ -31,7 +31,9 @@ pub(crate) use provider::Provider;
 const DEADLINE: Duration = Duration::from_secs(300);
 
 pub(crate) fn begin(participant: &Participant) -> Transaction {
-    participant.begin_with(TransactionOptions::default().deadline(DEADLINE))
+    participant
+        .begin_with(TransactionOptions::default().deadline(DEADLINE))
+        .unwrap()
 }
 
 /// An instance of the service in the test's process.

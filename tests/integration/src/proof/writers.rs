@@ -171,7 +171,7 @@ impl SharedState {
 
     async fn run_global(&self, plan: &Plan) -> Result<(), BoxError> {
         let options = TransactionOptions::default().deadline(Duration::from_secs(60));
-        let txn = self.participant.begin_with(options);
+        let txn = self.participant.begin_with(options).unwrap();
         let mut tx = txn.begin(&self.producer).await?;
         self.publish(&mut tx, plan).await?;
         tx.end();

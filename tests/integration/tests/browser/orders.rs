@@ -221,7 +221,9 @@ async fn voided_order(operator: &Operator, shop: &mut ShopDeployment) {
 
 async fn blocked_order(operator: &Operator, shop: &ShopDeployment) {
     let participant = shop.cluster.participant().await;
-    let holder = participant.begin_with(TransactionOptions::default().deadline(10 * STEP_TIMEOUT));
+    let holder = participant
+        .begin_with(TransactionOptions::default().deadline(10 * STEP_TIMEOUT))
+        .unwrap();
     holder.label("order", "A3");
     let reservation = post(
         &shop.urls["inventory"],

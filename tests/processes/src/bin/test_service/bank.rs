@@ -37,7 +37,7 @@ impl BankHost for PausingHost {
     }
 
     async fn initiate(bank: &BankHandler<Self>, request: TransferRequest) -> TransferResponse {
-        let txn = bank.participant.begin_with(request.options());
+        let txn = bank.participant.begin_with(request.options()).unwrap();
         let (gtid, failpoints) = (txn.gtid(), &bank.host.failpoints);
         if let Err(error) = bank.work(&txn, &request).await {
             // No commit was requested, so the transfer has no effect even if the abort is lost.

@@ -128,7 +128,10 @@ impl SimScope {
             if attempt > 0 {
                 self.state.count("call retried");
             }
-            numbers.push(self.state.request(to, context, work.clone(), sender.clone()));
+            numbers.push(
+                self.state
+                    .request(to, context.clone(), work.clone(), sender.clone()),
+            );
             let timeout = self
                 .state
                 .clock
@@ -283,6 +286,9 @@ impl SimScope {
         for voted in work.into_iter().chain(steps.into_iter().flatten()) {
             let instance = self.state.core.borrow().instance();
             let _is_first = self.part.borrow_mut().on_vote(voted, instance);
+        }
+        if let Some(overlap) = self.part.borrow().votes.overlap() {
+            return Err(overlap.to_string());
         }
         let failure = self.part.borrow().votes.failure();
         failure.map_or(Ok(()), |failed| Err(failed.cause.to_string()))

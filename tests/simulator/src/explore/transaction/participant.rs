@@ -4,7 +4,7 @@ use super::event::{BEGIN, DEADLINE, ProcessRole, TransactionEvent};
 use super::session::ModelSession;
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{Hash, Hasher};
-use synod_participant_core::call_context::CallContext;
+use synod_participant_core::call_context::{CallContext, UpstreamState};
 use synod_participant_core::scope::{BranchMode, TransactionScope};
 use synod_participant_core::session::{SessionEffect, SessionInput};
 use synod_participant_core::store::{self, BranchContext, InDoubtBranch, PrepareResult};
@@ -133,6 +133,7 @@ impl ModelParticipant {
             gtid: self.gtid,
             call,
             deadline: DEADLINE,
+            upstream: UpstreamState::default(),
         };
         let mut scope = TransactionScope::incoming(&context, execution, 0);
         let begun = scope.begin(resource, BranchMode::Dedicated, || execution);

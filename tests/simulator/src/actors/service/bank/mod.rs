@@ -174,29 +174,21 @@ impl BankHistory {
 
     /// Checks a commit that was reported as applied in the selected databases.
     fn note_applied(&mut self, commit: &CommitSubmission, is_selected: impl Fn(ResourceId) -> bool) {
-        let Proposal::Commit { branches, .. } = &commit.decide.proposal else {
-            return;
-        };
-        let gtid = commit.decide.gtid;
-        let dedicated = branches
-            .iter()
-            .map(|named| (named.resource, named.call, named.execution));
-        let shared = commit
-            .shared
-            .iter()
-            .map(|named| (named.resource, named.call, named.execution));
-        for (resource, call, execution) in dedicated.chain(shared) {
-            let branch = BranchId {
-                gtid,
-                call,
-                execution,
-            };
+        for (resource, branch) in branches_of(commit) {
             let store = self.stores.get(&resource).filter(|_| is_selected(resource));
             let state = store.map(|store| tasks::poll_ready(store.status(&branch)));
             if let Some(Ok(BranchState::Working | BranchState::Prepared)) = state {
                 self.delivered_early.get_or_insert(branch);
             }
         }
+    }
+
+    /// Returns whether two of a commit's branches have performed legs in the same database.
+    fn has_overlap(&self, commit: &CommitSubmission) -> bool {
+        let mut used = BTreeSet::new();
+        branches_of(commit)
+            .into_iter()
+            .any(|(resource, branch)| self.legs.contains_key(&branch) && !used.insert(resource))
     }
 
     fn note_leg(&mut self, branch: BranchId, leg: Leg) {
@@ -206,6 +198,19 @@ impl BankHistory {
     pub(super) fn count(&mut self, what: &'static str) {
         *self.counts.entry(what).or_default() += 1;
     }
+}
+
+fn branches_of(commit: &CommitSubmission) -> Vec<(ResourceId, BranchId)> {
+    let Proposal::Commit { branches, .. } = &commit.decide.proposal else {
+        return Vec::new();
+    };
+    let gtid = commit.decide.gtid;
+    let dedicated = branches.iter().map(|named| (named.resource, named.id(gtid)));
+    let shared = commit
+        .shared
+        .iter()
+        .map(|named| (named.resource, gtid.branch(named.call, named.execution)));
+    dedicated.chain(shared).collect()
 }
 
 // ---- tables ----
@@ -361,9 +366,17 @@ const KEPT_GUARD_US: u64 = 20_000;
 async fn do_work(scope: &Rc<SimScope>, work: &CallWork) -> Result<(), String> {
     let state = &scope.state;
     let mode = match work.is_shared {
-        true => BranchMode::Shared,
+        true => BranchMode::Shared(state.core.borrow().instance()),
         false => BranchMode::Dedicated,
     };
+    if has_keys(scope.gtid) {
+        // The calls of a shared branch need one key.
+        let key = match mode {
+            BranchMode::Shared(instance) => instance.to_string(),
+            BranchMode::Dedicated => work.leg.number.to_string(),
+        };
+        let _initiator_keeps_its_first = scope.part.borrow_mut().set_key(&key);
+    }
     run_some_steps(scope).await?;
     if work.guard_use == GuardUse::DiscardFirst {
         deposit_and_discard(scope, work.leg).await?;
@@ -449,6 +462,11 @@ async fn call_nested(scope: &Rc<SimScope>, work: &CallWork) -> Result<(), String
 /// Returns whether this transaction's handlers ignore failed nested calls; true for one gtid in eight.
 fn swallows_errors(gtid: Gtid) -> bool {
     gtid.to_bytes()[13].is_multiple_of(8)
+}
+
+/// Returns whether this transaction's branches are independent by keys; false for one gtid in sixteen.
+fn has_keys(gtid: Gtid) -> bool {
+    !gtid.to_bytes()[11].is_multiple_of(16)
 }
 
 fn draw_retry_policy(state: &ProcessState) -> CallRetryPolicy {
@@ -723,9 +741,16 @@ async fn commit(
         }
         Err(_) => {
             state.count("commit rejected locally");
+            if scope.part.borrow().votes.overlap().is_some() {
+                state.count("overlapping branches rejected");
+            }
             return scope.abort_in_background();
         }
     };
+    assert!(
+        has_keys(gtid) || !history.borrow().has_overlap(&request),
+        "T26: {gtid} requests the commit of two branches in one database"
+    );
     // T4: a transaction that keeps a failed call must not get here. The checker compares the commit with the
     // requested legs.
     history.borrow_mut().expected_legs.insert(gtid, legs);
@@ -773,8 +798,9 @@ async fn commit(
     });
     history.borrow_mut().outcomes.insert(gtid, decision);
     if is_committed {
-        wait_until_visible(state, &request).await;
+        wait_until_applied(state, &request).await;
     }
+    // T16: the wait for all databases.
     if is_committed && state.happens(300_000) {
         let query = match state.happens(700_000) {
             true => CallerRequest::AwaitDelivery {
@@ -790,11 +816,11 @@ async fn commit(
     }
 }
 
-/// The library's default for how long a commit waits for the initiator's own database.
+/// How long the library waits for a commit to become visible.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Waits until the initiator's own database shows a commit, and checks that it does (T16).
-async fn wait_until_visible(state: &ProcessState, commit: &CommitSubmission) {
+/// Waits until the initiator's own database shows a commit, as after-commit hooks do, and checks that it does.
+async fn wait_until_applied(state: &ProcessState, commit: &CommitSubmission) {
     let Some(store) = &state.store else { return };
     let query = CallerRequest::AwaitApplied(commit.decide.gtid);
     let began_at = state.clock.now();
