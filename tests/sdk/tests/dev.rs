@@ -10,6 +10,7 @@ use synod_conformance::PrivateServer;
 use synod_processes::process::{self, ChildProcess, Signal, binary, command, command_in_path};
 use synod_processes::{STARTUP_TIMEOUT, eventually};
 use synod_sdk_tests::sql::Sql;
+use synod_sdk_tests::tutorial::DevCluster;
 use synod_sdk_tests::wire::Wire;
 use tokio::net::TcpStream;
 
@@ -81,6 +82,27 @@ async fn temporary_postgres_can_prepare_needs_its_password_and_leaves_nothing_be
             (is_stopped && !has_server_directory(temporary.path())).then_some(())
         })
         .await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn each_named_service_gets_a_database_and_an_agent() {
+    let logs = tempfile::tempdir().unwrap();
+    let dev = DevCluster::start(logs.path(), &["order", "gift-cards"]).await;
+    let exports = dev
+        .exports
+        .lines()
+        .filter_map(|line| line.strip_prefix("export ")?.split_once('='));
+    let exports = BTreeMap::from_iter(exports);
+    assert_eq!(exports["SYNOD_AGENT"], exports["ORDER_SYNOD_AGENT"]);
+    assert_ne!(exports["SYNOD_AGENT"], exports["GIFT_CARDS_SYNOD_AGENT"]);
+    for (prefix, name) in [("", "order"), ("ORDER_", "order"), ("GIFT_CARDS_", "gift_cards")] {
+        let mut database = Sql::connect(exports[&*format!("{prefix}DATABASE_URL")])
+            .await
+            .unwrap();
+        let with_tables = "SELECT current_database() FROM pg_namespace WHERE nspname = 'synod'";
+        assert_eq!(database.run(with_tables).await.unwrap(), [name]);
     }
 }
 

@@ -1,8 +1,8 @@
-//! `synod dev`: runs a three-replica cluster and optionally an agent in one process, for development.
+//! `synod dev`: runs a three-replica cluster and optionally agents in one process, for development.
 
+mod agents;
 mod postgres;
 
-use super::agent::{self, Access, AgentConfig, AgentListener, DatabaseConfig};
 use super::client;
 use super::console;
 use super::exit::{CliError, ExitKind};
@@ -11,13 +11,12 @@ use super::output::announce;
 use super::signals::shut_down_on_signal;
 use super::start;
 use postgres::TemporaryPostgres;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::thread;
 use synod::grpc::LeaderClient;
-use synod_console::text::shell_word;
 use synod_console::{Console, ConsoleListener};
 use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::data_dir::{DataDirError, LOST_AND_FOUND};
@@ -48,7 +47,10 @@ pub(super) struct DevArgs {
     /// Also run a temporary PostgreSQL server, from the installed binaries, and an agent for it. Its data is deleted on exit.
     #[arg(long, group = "agent", conflicts_with = "data")]
     postgres: bool,
-    /// The agent's socket, or its HOST:PORT, with the token SYNOD_TOKEN or a random one.
+    /// With --postgres, give each of these services its own database and agent.
+    #[arg(value_name = "SERVICE", requires = "postgres", conflicts_with = "databases", value_parser = agents::parse_service)]
+    services: Vec<String>,
+    /// The agent's socket, or its HOST:PORT, with the token SYNOD_TOKEN or a random one. Further services get free ports.
     #[arg(
         long,
         value_name = "ADDRESS",
@@ -81,6 +83,11 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
         return usage(format!(
             "--ports lists {port} twice; give each replica its own port, or 0 for any free port"
         ));
+    }
+    if BTreeSet::from_iter(args.services.iter().map(|service| agents::database_name(service))).len()
+        < args.services.len()
+    {
+        return usage("two services have the same name; list each service once".to_owned());
     }
     // The agent stops first, because it needs the cluster to finish its branches.
     let (stop, shutdown) = (CancellationToken::new(), CancellationToken::new());
@@ -122,24 +129,14 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
         0
     };
     let postgres = match args.postgres {
-        true => match TemporaryPostgres::start(postgres_port).await {
+        true => match TemporaryPostgres::start(postgres_port, agents::database_names(args)).await {
             // Ctrl-C also interrupts the programs that set the server up.
             _ if stop.is_cancelled() => return Ok(ExitKind::Success),
             started => Some(started?),
         },
         false => None,
     };
-    let mut agent_settings = DevAgentSettings {
-        databases: args.databases.clone(),
-        listen: args.listen.clone(),
-        exports: String::new(),
-    };
-    if let Some(TemporaryPostgres { url, jdbc_url, .. }) = &postgres {
-        // Overrides a PGSSLMODE that is meant for another server.
-        agent_settings.databases.push(format!("{url}?sslmode=disable"));
-        agent_settings.exports =
-            format!("export DATABASE_URL={url}\nexport JDBC_DATABASE_URL='{jdbc_url}'\n");
-    }
+    let agents = agents::plan(args, postgres.as_ref());
 
     let cluster = "dev"
         .parse()
@@ -150,8 +147,7 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
     for ((replica, listener), port) in listeners.into_iter().zip(&args.ports) {
         let directory = data.join(directory_name(replica));
         let mut settings = ReplicaSettings::new(Clone::clone(&cluster), replica, peers.clone(), directory);
-        settings.cluster_id =
-            (args.data.is_none() && !agent_settings.databases.is_empty()).then_some(TEMPORARY_CLUSTER_ID);
+        settings.cluster_id = (args.data.is_none() && !agents.is_empty()).then_some(TEMPORARY_CLUSTER_ID);
         let metrics = open_metrics_port(*port, &settings, &shutdown).await?;
         metrics_addresses.push(metrics.address);
         threads.push(spawn(
@@ -179,10 +175,10 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
                     tokio::spawn(announce_leader_and_serve_console(
                         addresses.clone(),
                         console_port,
-                        agent_settings.databases.clone(),
+                        agents.iter().flat_map(|agent| agent.databases.clone()).collect(),
                     ));
                     let (running, shutdown) = (
-                        run_agent(agent_settings.clone(), addresses.clone(), stop.clone()),
+                        agents::run(agents.clone(), addresses.clone(), stop.clone()),
                         shutdown.clone(),
                     );
                     agent = Some(tokio::spawn(async move {
@@ -208,85 +204,6 @@ async fn serve(args: &DevArgs) -> Result<ExitKind, CliError> {
         Some(agent) => result.and(agent.await.unwrap_or(Ok(ExitKind::Failed))),
         None => result,
     }
-}
-
-#[derive(Clone)]
-struct DevAgentSettings {
-    /// Each is a URL, or NAME=URL.
-    databases: Vec<String>,
-    listen: String,
-    /// Lines to print before that of `SYNOD_AGENT`, which the SDKs' test helpers wait for.
-    exports: String,
-}
-
-/// Runs the agent, if there is a database, until `stop` is cancelled.
-async fn run_agent(
-    settings: DevAgentSettings,
-    endpoints: Vec<String>,
-    stop: CancellationToken,
-) -> Result<ExitKind, CliError> {
-    if settings.databases.is_empty() {
-        stop.cancelled().await;
-        return Ok(ExitKind::Success);
-    }
-    let mut config = AgentConfig {
-        name: Some(std::env::var("SYNOD_NAME").unwrap_or_else(|_| "app".to_owned())),
-        endpoints,
-        visibility_timeout_ms: visibility_timeout_ms()?,
-        ..AgentConfig::default()
-    };
-    for database in settings.databases {
-        match split_name(&database) {
-            (Some(name), url) => {
-                let url = url.to_owned();
-                config.databases.insert(
-                    name.to_owned(),
-                    DatabaseConfig {
-                        url,
-                        ..DatabaseConfig::default()
-                    },
-                );
-            }
-            (None, _) if config.database_url.is_some() => {
-                return Err(CliError::new(
-                    ExitKind::Usage,
-                    "give each of several databases as --database NAME=URL",
-                ));
-            }
-            (None, _) => config.database_url = Some(database),
-        }
-    }
-    let token = std::env::var("SYNOD_TOKEN").unwrap_or_else(|_| random_secret());
-    let token = synod_proto::secrets::read("the token", &token)
-        .map_err(|text| CliError::new(ExitKind::Configuration, text))?;
-    let listener = AgentListener::bind(&settings.listen, Some(Access::Development(token.clone()))).await?;
-    if !["unix:", "tcp://127.", "tcp://[::1]"]
-        .iter()
-        .any(|local| listener.url.starts_with(local))
-    {
-        tracing::warn!("the agent listens beyond loopback without TLS; use this only for development");
-    }
-    let url = listener
-        .url
-        .replace("tcp://0.0.0.0", "tcp://127.0.0.1")
-        .replace("tcp://", &format!("tcp://{token}@"));
-    stop.run_until_cancelled(wait_for_leader(&config.endpoints)).await;
-    agent::serve(
-        config,
-        None,
-        Some(listener),
-        &format!("{}export SYNOD_AGENT={}", settings.exports, shell_word(&url)),
-        stop,
-    )
-    .await
-}
-
-/// Reads the agent's variable, with which tests on a busy machine can rely on reading their writes. Its other variables
-/// are meant for a real agent.
-fn visibility_timeout_ms() -> Result<Option<u64>, CliError> {
-    let name = "SYNOD_VISIBILITY_TIMEOUT_MS";
-    let variable = std::env::var(name).ok().map(|value| (name.to_owned(), value));
-    Ok(AgentConfig::read(None, variable.into_iter())?.visibility_timeout_ms)
 }
 
 /// Returns 128 random bits in hexadecimal.

@@ -10,40 +10,55 @@ use tokio::net::TcpSocket;
 /// The conventional port, after that of the agent.
 pub(super) const DEFAULT_PORT: u16 = 7405;
 
-const DATABASE: &str = "app";
-
-/// A server with one empty database. It is stopped and its data is deleted when this is dropped, or when the process
+/// A server with empty databases. It is stopped and its data is deleted when this is dropped, or when the process
 /// is killed. Only a kill during its setup leaves files behind.
 pub(super) struct TemporaryPostgres {
-    pub(super) url: String,
-    pub(super) jdbc_url: String,
+    address: SocketAddr,
+    password: String,
     _server: PrivateServer,
 }
 
 impl TemporaryPostgres {
     /// Starts the server on 127.0.0.1, at `port` if that is free, and otherwise at any free port.
-    pub(super) async fn start(port: u16) -> Result<Self, CliError> {
-        let started = tokio::task::spawn_blocking(move || Self::start_blocking(port)).await;
+    pub(super) async fn start(port: u16, databases: Vec<String>) -> Result<Self, CliError> {
+        let started = tokio::task::spawn_blocking(move || Self::start_blocking(port, &databases)).await;
         started.map_err(io::Error::other).flatten().map_err(|error| {
             let message = format!("cannot start a temporary PostgreSQL server: {error}");
             CliError::new(ExitKind::Configuration, message)
         })
     }
 
-    fn start_blocking(port: u16) -> io::Result<Self> {
+    fn start_blocking(port: u16, databases: &[String]) -> io::Result<Self> {
         let reservation = reserve(port).or_else(|error| {
             tracing::warn!(%error, "cannot listen on port {port}; PostgreSQL uses another one");
             reserve(0)
         })?;
         let (address, password) = (reservation.local_addr()?, random_secret());
         let server = PrivateServer::postgres_with_password(address, &password)?;
-        server.create_database(DATABASE)?;
+        for database in databases {
+            // The quotes allow names such as `order` and `user`.
+            server.create_database(&format!(r#""{database}""#))?;
+        }
         Ok(Self {
-            // SQLAlchemy accepts only this spelling of the scheme.
-            url: format!("postgresql://postgres:{password}@{address}/{DATABASE}"),
-            jdbc_url: format!("jdbc:postgresql://{address}/{DATABASE}?user=postgres&password={password}"),
+            address,
+            password,
             _server: server,
         })
+    }
+
+    pub(super) fn url(&self, database: &str) -> String {
+        // SQLAlchemy accepts only this spelling of the scheme.
+        format!(
+            "postgresql://postgres:{}@{}/{database}",
+            self.password, self.address
+        )
+    }
+
+    pub(super) fn jdbc_url(&self, database: &str) -> String {
+        format!(
+            "jdbc:postgresql://{}/{database}?user=postgres&password={}",
+            self.address, self.password
+        )
     }
 }
 
