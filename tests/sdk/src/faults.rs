@@ -10,7 +10,7 @@ use synod_processes::process::{Signal, send_signal};
 use synod_processes::{assert_fastest_run_within, eventually};
 use tokio::time::sleep;
 
-use crate::rules::{count, insert, return_to_first_agent};
+use crate::rules::{count, independent, insert, return_to_first_agent};
 use crate::tap::Point::{self, Reply, Request};
 use crate::{Engine, World};
 
@@ -305,7 +305,11 @@ pub async fn check_rows_are_freed(world: &mut World) {
     for signal in [Signal::KILL, Signal::STOP] {
         assert_fastest_run_within(Duration::from_secs(3), async || {
             let deadline_ms = if signal == Signal::KILL { 30_000 } else { 1_000 };
-            let ops = json!([count(0), world.call([count(1)])]);
+            let ops = json!([
+                independent("0"),
+                count(0),
+                world.call([independent("1"), count(1)])
+            ]);
             let body = |_: &str| json!({ "ops": ops, "deadline_ms": deadline_ms, "max_attempts": 1 });
             let held = world.run_until(Request("end"), body).await.held;
             let (app, began_at) = (world.apps[0].as_ref().unwrap().id(), Instant::now());
@@ -324,7 +328,7 @@ pub async fn check_rows_are_freed(world: &mut World) {
 
 /// Replacing the agents one after the other, as a rollout does, causes only retryable errors.
 pub async fn check_rollout(world: &mut World) {
-    let body = json!({ "ops": [count(0), world.call([count(1)]), { "sleep": 20 }], "max_attempts": 1 });
+    let body = json!({ "ops": [independent("0"), count(0), world.call([independent("1"), count(1)]), { "sleep": 20 }], "max_attempts": 1 });
     let (is_done, request) = (
         Arc::new(AtomicBool::new(false)),
         world.http.post(format!("{}/initiate", world.url(0))).json(&body),

@@ -46,6 +46,11 @@ pub async fn check(world: &World) {
         ("retry", vec![to_rust("busy")]),
         ("retry", vec![unreachable]),
         (
+            "overlap",
+            vec![with("discard", to_other(json!([insert("a", "grpc-0")])))],
+        ),
+        ("overlap", vec![to_rust("grpc-1"), to_rust("grpc-0")]),
+        (
             "committed",
             vec![
                 with("discard", to_rust("busy")),

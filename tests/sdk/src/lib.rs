@@ -1,6 +1,7 @@
 //! The harness that every SDK passes: two instances of an *adapter* service, two agents, a cluster and real databases.
 //! `README.md` specifies the adapter.
 
+mod calls;
 pub mod faults;
 pub mod grpc;
 pub mod logins;

@@ -9,9 +9,9 @@ use synod_processes::process::Signal;
 
 use crate::tap::Point;
 use crate::world::HeldTransaction;
-use crate::{Adapter, Engine, World, outages, round_trips, safety};
+use crate::{Adapter, Engine, World, calls, outages, round_trips, safety};
 
-pub const RULE_COUNT: u32 = 19;
+pub const RULE_COUNT: u32 = 21;
 
 pub(crate) fn insert(database: &str, id: &str) -> Value {
     json!({ "sql": format!("INSERT INTO ledger VALUES ('{id}')"), "database": database })
@@ -19,6 +19,10 @@ pub(crate) fn insert(database: &str, id: &str) -> Value {
 
 pub(crate) fn count(id: u32) -> Value {
     json!({ "sql": format!("UPDATE counters SET count = count + 1 WHERE id = {id}"), "database": "a" })
+}
+
+pub(crate) fn independent(key: &str) -> Value {
+    json!({ "independent": key })
 }
 
 /// Runs every case, and checks the limits on round trips that Synod's own integrations keep.
@@ -40,6 +44,7 @@ pub fn cases(world: &World) -> Vec<(String, LocalBoxFuture<'_, ()>)> {
     cases.extend((1..=RULE_COUNT).map(|rule| case(&rule.to_string(), check_rule(world, rule))));
     cases.extend([
         case("rust", rust_services_join_and_initiate(world)),
+        case("options", calls::check_options(world)),
         case("misuse", misuse_fails_loudly(world)),
         case("conflicts", conflicts_are_retried_or_explained(world)),
         case("messages", messages_steps_and_locks_work(world)),
@@ -197,10 +202,13 @@ pub async fn check_rule(world: &World, rule: u32) {
             assert_eq!(note_count(id), 0);
             world.expect("committed", json!([hook])).await;
             assert_eq!(note_count(id), 1);
+            calls::check_hooks(world).await;
         }
         17 => outages::check_failed_scripts(world).await,
         18 => outages::check_statuses(world).await,
         19 => outages::check_reply_numbers(world).await,
+        20 => calls::check_overlaps(world).await,
+        21 => calls::check_routes(world).await,
         _ => safety::check_rule(world, rule).await,
     }
 }
@@ -360,7 +368,9 @@ async fn conflicts_are_retried_or_explained(world: &World) {
     let is_postgres = world.adapter.engine == Engine::Postgres;
     assert!(committed == 2 || is_postgres && committed == 1, "{responses:?}");
     assert_eq!(world.ledgers("careless").await[0].len(), committed);
-    let siblings = json!({ "ops": [world.call([count(2)]), world.call([count(2)])], "max_attempts": 20 });
+    // The keys promise that the calls touch different rows.
+    let calls = ["bolt", "nut"].map(|key| world.call([independent(key), count(2)]));
+    let siblings = json!({ "ops": calls, "max_attempts": 20 });
     let response = world.initiate(0, &siblings).await;
     assert!(
         response["message"]

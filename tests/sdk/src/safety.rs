@@ -354,11 +354,11 @@ pub(crate) fn new_id() -> String {
     format!("safety-{:016x}", fastrand::u64(..))
 }
 
-fn fail() -> Value {
+pub(crate) fn fail() -> Value {
     json!({ "fail": "permanent" })
 }
 
-fn with(mut operation: Value, field: &str, value: impl Into<Value>) -> Value {
+pub(crate) fn with(mut operation: Value, field: &str, value: impl Into<Value>) -> Value {
     operation[field] = value.into();
     operation
 }

@@ -99,13 +99,15 @@ pub struct DevCluster {
 
 impl DevCluster {
     /// Keeps its log in `directory`.
-    pub async fn start(directory: &Path) -> Self {
+    pub async fn start(directory: &Path, services: &[&str]) -> Self {
         let mut dev = command("synod");
         dev.args(["dev", "--postgres", "--ports=0,0,0", "--listen=127.0.0.1:0"]);
+        dev.args(services);
         dev.envs([VISIBILITY_TIMEOUT]);
         let mut dev = ChildProcess::start("dev", dev, directory);
         let (mut exports, mut database_url, mut coordinators) = (String::new(), None, None);
-        while coordinators.is_none() || !exports.contains("SYNOD_AGENT") {
+        // The first named service also has the variable without a prefix.
+        while coordinators.is_none() || exports.matches("SYNOD_AGENT=").count() <= services.len() {
             let line = dev.line_within(STARTUP_TIMEOUT, "").await;
             if let Some(addresses) = line.strip_prefix("ready ") {
                 coordinators = Some(addresses.to_owned());
@@ -127,8 +129,12 @@ impl DevCluster {
 
     /// Returns the URL of another database on its server.
     pub fn url_of(&self, database: &str) -> String {
-        format!("{}/{database}", self.database_url.rsplit_once('/').unwrap().0)
+        with_database(&self.database_url, database)
     }
+}
+
+fn with_database(url: &str, database: &str) -> String {
+    format!("{}/{database}", url.rsplit_once('/').unwrap().0)
 }
 
 pub struct Tutorial<'a> {
@@ -162,7 +168,7 @@ impl Tutorial<'_> {
 
         let mut terminal = Terminal {
             directory: project.path(),
-            dev: DevCluster::start(project.path()).await,
+            dev: DevCluster::start(project.path(), &["orders", "inventory"]).await,
             activate: "",
             addresses: &addresses,
             services: Vec::new(),
@@ -280,6 +286,10 @@ async fn post(line: &str) -> String {
 /// Repeats the query of a `psql` command, because messages, confirms and cancels follow in the background.
 async fn wait_for_rows(database_url: &str, line: &str, expected: &str) {
     let select = line.split('"').nth(1).unwrap();
+    let database_url = &match line.contains("$INVENTORY_DATABASE_URL") {
+        true => with_database(database_url, "inventory"),
+        false => database_url.to_owned(),
+    };
     eventually(&format!("`{select}` returns `{expected}`"), async || {
         (query(database_url, select).await == expected).then_some(())
     })

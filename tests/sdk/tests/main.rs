@@ -1,5 +1,6 @@
 //! Tests of `synod agent`, with clients that are written in Rust.
 
+mod call_graphs;
 mod credentials;
 mod dev;
 mod durability;
@@ -17,7 +18,7 @@ use synod_sdk_tests::faults::{self, Party};
 use synod_sdk_tests::{Adapter, Engine, World, outages, round_trips, rules};
 
 /// The ways in which `sdk_adapter` can be broken, each with the rule that it violates.
-const DEFECTS: [(u32, &str); 33] = [
+const DEFECTS: [(u32, &str); 38] = [
     (1, "flushes-elsewhere"),
     (1, "takes-another-result"),
     (1, "omits-branch"),
@@ -30,6 +31,7 @@ const DEFECTS: [(u32, &str); 33] = [
     (8, "has-no-timeouts"),
     (9, "leaks-transaction"),
     (10, "tries-early"),
+    (10, "runs-hooks-early"),
     (11, "has-no-guard"),
     (11, "drops-guard-after-scope"),
     (11, "commits-open-savepoint"),
@@ -51,6 +53,10 @@ const DEFECTS: [(u32, &str); 33] = [
     (18, "invites-proxy"),
     (18, "trusts-lost-calls"),
     (19, "ignores-reply-number"),
+    (20, "keeps-offers"),
+    (20, "hides-overlap"),
+    (21, "ignores-read-only"),
+    (21, "replaces-refusal"),
 ];
 
 fn adapter(engine: Engine) -> Adapter {

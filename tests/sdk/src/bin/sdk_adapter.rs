@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use axum::extract;
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
 use axum::{Json, Router};
@@ -175,6 +176,7 @@ struct Scope {
     branches: BTreeMap<String, Branch>,
     hooks: Vec<String>,
     status: u16,
+    is_rollback_only: bool,
     /// Set if the scope must fail even if its work succeeds.
     misuse: Option<Value>,
     ran_step: bool,
@@ -222,6 +224,7 @@ impl Scope {
             branches: BTreeMap::new(),
             hooks: Vec::new(),
             status: 200,
+            is_rollback_only: false,
             misuse: None,
             ran_step: false,
         };
@@ -363,6 +366,10 @@ impl Scope {
             }
         } else if is("call").is_some() {
             self.call(op).await?;
+        } else if let Some(key) = is("independent") {
+            self.request(&json!({ "op": "independent", "key": key })).await?;
+        } else if is("rollback_only").is_some() {
+            self.is_rollback_only = true;
         } else if let Some(input) = is("step") {
             self.run_step(input).await?;
         } else if let Some(name) = is("lock") {
@@ -442,8 +449,11 @@ impl Scope {
 
     async fn call(&mut self, op: &Value) -> Result<()> {
         let url = format!("{}/join", text(&op["call"]));
+        if !has_defect("keeps-offers") {
+            self.opening["branches"].take();
+        }
         let call = self
-            .request(&json!({ "op": "call", "method": "POST", "target": url }))
+            .request(&json!({ "op": "call", "method": "POST", "target": url, "branches": self.reports }))
             .await?;
         let request = HTTP
             .post(url)
@@ -525,11 +535,13 @@ impl Scope {
     async fn send_end(&mut self, error: Option<Value>) -> Result<Value> {
         release(&mut self.branches).await;
         let reports = std::mem::take(&mut self.reports);
-        let request = json!({ "op": "end", "error": error, "branches": reports });
+        let request =
+            json!({ "op": "end", "error": error, "branches": reports, "hooks": !self.hooks.is_empty() });
         match (self.request(&request).await, error) {
             (Err(lost), Some(earlier)) if lost["is_lost"] == true && !earlier["error"].is_null() => {
                 Err(earlier)
             }
+            (Err(_), Some(own)) if has_defect("hides-overlap") => Err(own),
             (reply, _) => reply,
         }
     }
@@ -601,13 +613,35 @@ async fn attempt(scope: &mut Scope, body: &Value) -> Result<bool> {
         }
         ended => ended?,
     };
-    for event in std::mem::take(&mut scope.hooks) {
+    run_hooks(std::mem::take(&mut scope.hooks)).await?;
+    Ok(is_visible || has_defect("drops-visible"))
+}
+
+async fn run_hooks(hooks: Vec<String>) -> Result<()> {
+    for event in hooks {
         if event.starts_with("write:") {
             run_on_pool("a", &insert_sql(&event)).await?;
         }
         note(&event, &Value::Null).await?;
     }
-    Ok(is_visible || has_defect("drops-visible"))
+    Ok(())
+}
+
+/// Runs a callee's hooks once its branches have committed, or at once if it has no ticket.
+async fn run_hooks_after_commit(hooks: Vec<String>, ticket: Value) -> Result<()> {
+    let request = json!({ "op": "await_commit", "ticket": ticket });
+    while !ticket.is_null() && !has_defect("runs-hooks-early") {
+        match text(
+            &Scope::open_within(Duration::from_secs(30), &request)
+                .await?
+                .opening["outcome"],
+        ) {
+            "committed" => break,
+            "aborted" => return Ok(()),
+            _ => {}
+        }
+    }
+    run_hooks(hooks).await
 }
 
 /// Makes as many attempts as the agent allows. Returns the response to `/initiate`.
@@ -619,7 +653,11 @@ async fn transact(body: &Value) -> Result<Value> {
     let mut ran_step = false;
     let mut attempts = 0;
     loop {
-        let begin = json!({ "op": "begin", "deadline_ms": body["deadline_ms"] });
+        let begin = json!({
+            "op": "begin",
+            "deadline_ms": body["deadline_ms"],
+            "skip_visibility_wait": body["skip_visibility_wait"],
+        });
         let mut scope = Scope::open_within(patience, &begin).await?;
         let mut error = match attempt(&mut scope, body).await {
             Ok(is_visible) => {
@@ -681,11 +719,28 @@ async fn late(Json(body): Json<Value>) -> Json<Value> {
     outcome(run_outside(&body, !is_unguarded).await)
 }
 
-async fn join(headers: HeaderMap, Json(body): Json<Value>) -> (StatusCode, HeaderMap, String) {
+async fn join(
+    kind: Option<extract::Path<String>>,
+    headers: HeaderMap,
+    Json(body): Json<Value>,
+) -> (StatusCode, HeaderMap, String) {
     let context = headers
         .get("synod-context-bin")
         .map(|value| ("synod-context-bin", value.to_str().unwrap()));
-    let request = json!({ "op": "join", "method": "POST", "headers": BTreeMap::from_iter(context) });
+    let kind = kind.map(|kind| kind.0).unwrap_or_default();
+    let mode = match &*kind {
+        "" => "required",
+        "read" | "stale" if !has_defect("ignores-read-only") => "read_only",
+        _ => "optional",
+    };
+    let mut request = match context.is_some() || mode == "required" {
+        true => json!({ "op": "join", "method": "POST", "headers": BTreeMap::from_iter(context) }),
+        false => json!({ "op": "begin" }),
+    };
+    request["route"] = format!("POST {kind}/join").into();
+    request["mode"] = mode.into();
+    request["stale_reads"] = (kind == "stale").into();
+    let mut is_refusal = false;
     let (mut status, reply) = match Scope::open(&request).await {
         Err(rejection) => (200, rejection),
         Ok(mut scope) => {
@@ -697,14 +752,22 @@ async fn join(headers: HeaderMap, Json(body): Json<Value>) -> (StatusCode, Heade
                 worked =
                     Err(json!({ "message": "rejected", "retryable": matches!(scope.status, 502 | 503) }));
             }
+            if worked.is_ok() && scope.is_rollback_only {
+                is_refusal = !has_defect("replaces-refusal");
+                worked = Err(failure("rollback-only"));
+            }
             let (Ok(ended) | Err(ended)) = scope.end(worked).await;
+            if ended["error"].is_null() {
+                tokio::spawn(run_hooks_after_commit(scope.hooks, ended["ticket"].clone()));
+            }
             if scope.ran_step && matches!(scope.status, 502..=504) && !has_defect("invites-proxy") {
                 scope.status = 500;
             }
             (scope.status, ended)
         }
     };
-    if status == 200 && !reply["error"].is_null() {
+    let has_own_response = (status != 200 || is_refusal) && reply["reason"] != "overlap";
+    if !has_own_response && !reply["error"].is_null() {
         status = reply["status"]
             .as_u64()
             .map_or(503, |status| u16::try_from(status).unwrap());
@@ -811,6 +874,7 @@ async fn main() {
         .route("/interrupt", post(interrupt))
         .route("/resolve", post(report_outcome))
         .route("/join", post(join))
+        .route("/{kind}/join", post(join))
         .route("/unmarked/join", post(unmarked))
         .route(
             "/barrier",
