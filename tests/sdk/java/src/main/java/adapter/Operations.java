@@ -105,7 +105,13 @@ public abstract class Operations implements Step<String, Void> {
         throw new UnsupportedOperationException();
     }
 
-    protected void hook(String event) {}
+    protected void hook(String event) {
+        Transaction.current().orElseThrow().afterCommit(() -> runHook(event));
+    }
+
+    protected void setRollbackOnly() {
+        Transaction.current().orElseThrow().setRollbackOnly();
+    }
 
     protected void execute(String database, String sql) throws SQLException {
         execute(connection(database), sql);
@@ -137,7 +143,7 @@ public abstract class Operations implements Step<String, Void> {
         return error instanceof RetryableException;
     }
 
-    /** Serves every route but {@code /join}. */
+    /** Serves the routes that do not join. */
     public Map<String, Object> respond(String route, JsonNode body) {
         Map<String, Object> response = new HashMap<>(Map.of("outcome", "committed"));
         try {
@@ -158,11 +164,12 @@ public abstract class Operations implements Step<String, Void> {
         if (error instanceof AfterCommitException) return "committed";
         if (isRetryable(error)) return "retry";
         String reason = error instanceof AbortedException own ? own.reason() : null;
-        return reason == null || reason.equals("sibling") ? "aborted" : reason;
+        return reason == null ? "aborted" : reason;
     }
 
     private static TransactionOptions options(JsonNode body) {
-        TransactionOptions options = TransactionOptions.DEFAULTS;
+        TransactionOptions options = TransactionOptions.DEFAULTS.withSkipVisibilityWait(
+                body.path("skip_visibility_wait").asBoolean());
         if (body.has("deadline_ms")) {
             options = options.withDeadline(
                     Duration.ofMillis(body.path("deadline_ms").asLong()));
@@ -222,6 +229,12 @@ public abstract class Operations implements Step<String, Void> {
     private void perform(JsonNode op, int attempt) throws Exception {
         String database = op.path("database").asText("");
         String target = op.path("on").asText("handle");
+        if (op.has("independent")) {
+            // In Spring, a read-only route has no transaction unless its caller has one.
+            Transaction.current()
+                    .ifPresent(txn -> txn.independentBy(op.path("independent").asText()));
+        }
+        if (op.has("rollback_only")) setRollbackOnly();
         if (op.has("sql")) executeOn(target, database, op.path("sql").asText());
         if (op.has("local")) {
             runLocalTransaction(op.path("local").asText(), op.path("end").asText());

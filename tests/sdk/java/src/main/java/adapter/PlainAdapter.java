@@ -6,6 +6,7 @@ import com.sun.net.httpserver.HttpExchange;
 import com.sun.net.httpserver.HttpServer;
 import example.synod.Committed;
 import example.synod.IncomingCall;
+import example.synod.JoinMode;
 import example.synod.OutgoingCall;
 import example.synod.RegisteredPool;
 import example.synod.Synod;
@@ -65,7 +66,10 @@ public final class PlainAdapter extends Operations {
         if (INTEGRATION[0].equals("grpc")) Bank.serve(adapter);
         URI address = URI.create("http://" + System.getenv("LISTEN"));
         HttpServer server = HttpServer.create(new InetSocketAddress(address.getHost(), address.getPort()), 128);
-        server.createContext("/join", adapter::join);
+        server.createContext("/join", exchange -> adapter.join(exchange, JoinMode.REQUIRED));
+        server.createContext("/optional/join", exchange -> adapter.join(exchange, JoinMode.OPTIONAL));
+        server.createContext("/read/join", exchange -> adapter.join(exchange, JoinMode.READ_ONLY));
+        server.createContext("/stale/join", exchange -> adapter.join(exchange, JoinMode.READ_ONLY_STALE));
         server.createContext("/", adapter::serveUnmarked);
         server.setExecutor(Executors.newCachedThreadPool());
         server.start();
@@ -83,10 +87,11 @@ public final class PlainAdapter extends Operations {
         send(exchange, 200, JSON.writeValueAsString(respond(path.substring(1), body)));
     }
 
-    private void join(HttpExchange exchange) throws IOException {
+    private void join(HttpExchange exchange, JoinMode mode) throws IOException {
+        String route = exchange.getHttpContext().getPath();
         IncomingCall call;
         try {
-            call = synod.join(exchange.getRequestMethod(), "/join", exchange.getRequestHeaders()::getFirst);
+            call = synod.join(exchange.getRequestMethod(), route, mode, exchange.getRequestHeaders()::getFirst);
         } catch (SynodException error) {
             send(exchange, error.status(), error.getMessage());
             return;
@@ -114,12 +119,7 @@ public final class PlainAdapter extends Operations {
 
     @Override
     protected Committed<?> initiate(JsonNode ops, TransactionOptions options) throws Exception {
-        Committed<?> result = synod.transaction(options, () -> work(ops, 0));
-        // JDBC has no after-commit hooks.
-        for (JsonNode op : ops) {
-            if (op.has("hook")) runHook(op.path("hook").asText());
-        }
-        return result;
+        return synod.transaction(options, () -> work(ops, 0));
     }
 
     @Override

@@ -6,6 +6,7 @@ import static org.assertj.core.api.Assertions.catchThrowable;
 
 import example.synod.AbortedException;
 import example.synod.AfterCommitException;
+import example.synod.JoinMode;
 import example.synod.Scope;
 import example.synod.Synod;
 import example.synod.Work;
@@ -14,6 +15,7 @@ import java.io.IOException;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.function.IntConsumer;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.BeforeEach;
@@ -34,6 +36,9 @@ import org.springframework.context.annotation.Import;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.event.TransactionalEventListener;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.transaction.support.TransactionTemplate;
 
 /** Spring's caches and hooks never contradict the outcome. */
 @SpringBootTest(
@@ -163,12 +168,49 @@ class CacheAndHookTest {
     }
 
     @Test
-    void calleeCanReadACachedMethodButCannotChangeTheCache() {
+    void calleeEvictsAgainAfterItsCommit() {
         assertThat(Callees.joinAndCommit(synod, prices::get)).isNull();
         for (IntConsumer update : updates()) {
-            assertThat(Callees.joinAndCommit(synod, () -> update.accept(2))).hasMessageContaining("publish a message");
-            assertThat(prices.get()).isOne();
+            int before = prices.get();
+            synod.transaction(() -> {
+                Callees.call(synod, JoinMode.REQUIRED, () -> update.accept(before + 1));
+                return assertThat(synod.outside(prices::get)).isEqualTo(before);
+            });
+            // This waits for the eviction.
+            synod.close();
+            assertThat(prices.get()).isEqualTo(before + 1);
         }
+    }
+
+    @Test
+    void callbackOfACalleeGetsTheOutcomeAndKeepsItsResource(@Autowired TransactionTemplate local) {
+        List<List<Object>> seen = new CopyOnWriteArrayList<>();
+        var callback = new TransactionSynchronization() {
+            @Override
+            public void afterCompletion(int status) {
+                seen.add(List.of(status, TransactionSynchronizationManager.unbindResource(this)));
+            }
+        };
+        Runnable work = () -> {
+            local.executeWithoutResult(status -> {
+                TransactionSynchronizationManager.bindResource(callback, "resource");
+                TransactionSynchronizationManager.registerSynchronization(callback);
+                prices.update(2);
+            });
+            assertThat(TransactionSynchronizationManager.getResourceMap()).isEmpty();
+        };
+        assertThatThrownBy(() -> synod.transaction(() -> {
+                    Callees.call(synod, JoinMode.REQUIRED, work);
+                    throw new IOException();
+                }))
+                .isInstanceOf(IOException.class);
+        synod.close();
+        assertThat(Callees.joinAndCommit(synod, work)).isNull();
+        synod.close();
+        assertThat(seen)
+                .containsExactly(
+                        List.of(TransactionSynchronization.STATUS_ROLLED_BACK, "resource"),
+                        List.of(TransactionSynchronization.STATUS_COMMITTED, "resource"));
     }
 
     @Test

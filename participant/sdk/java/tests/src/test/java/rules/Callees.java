@@ -3,30 +3,38 @@ package rules;
 import static org.assertj.core.api.Assertions.catchThrowable;
 
 import example.synod.IncomingCall;
+import example.synod.JoinMode;
 import example.synod.OutgoingCall;
 import example.synod.Synod;
 import example.synod.Transaction;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.Supplier;
 
 /** Joins a transaction without a server. */
 final class Callees {
     private Callees() {}
 
-    /** Runs work as the callee of a transaction, on another thread, and commits. Returns the callee's error. */
+    private record Response(Throwable error, String votes) {}
+
+    /** Runs work as the callee of a new transaction, and commits. Returns the transaction's error, or null. */
     static Throwable joinAndCommit(Synod synod, Runnable work) {
-        return synod.transaction(() -> {
-                    Transaction txn = Transaction.current().orElseThrow();
-                    OutgoingCall call = txn.beginCall("POST", "a test");
-                    return CompletableFuture.supplyAsync(() -> {
-                                IncomingCall incoming = synod.join("POST", "/", call.headers()::get);
-                                Throwable error = incoming.end(200, catchThrowable(work::run))
-                                        .orElse(null);
-                                call.complete(error == null ? 200 : 500, incoming.votes());
-                                if (error != null) txn.discard(call.id());
-                                return error;
-                            })
-                            .join();
-                })
-                .value();
+        return catchThrowable(() -> synod.transaction(() -> call(synod, JoinMode.REQUIRED, work)));
+    }
+
+    /** Runs work as a callee of this thread's transaction, on another thread. Returns the call's id. */
+    static String call(Synod synod, JoinMode mode, Runnable work) {
+        OutgoingCall call = Transaction.current().orElseThrow().beginCall("POST", "a test");
+        Supplier<Response> serve = () -> {
+            IncomingCall incoming = synod.join("POST", "/callee", mode, call.headers()::get);
+            Throwable thrown = catchThrowable(work::run);
+            Throwable replacement =
+                    incoming.end(thrown == null ? 200 : 500, thrown).orElse(null);
+            return new Response(replacement == null ? thrown : replacement, incoming.votes());
+        };
+        Response response = CompletableFuture.supplyAsync(serve, task -> new Thread(task).start())
+                .join();
+        call.complete(response.error == null ? 200 : 500, response.votes);
+        if (response.error != null) throw new IllegalStateException(response.error);
+        return call.id();
     }
 }

@@ -3,7 +3,9 @@ package rules;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.awaitility.Awaitility.await;
 
+import example.synod.JoinMode;
 import example.synod.Synod;
+import example.synod.Transaction;
 import example.synod.spring.SynodJoin;
 import feign.Retryer;
 import java.time.Duration;
@@ -25,6 +27,9 @@ import org.springframework.context.annotation.Import;
 import org.springframework.core.env.Environment;
 import org.springframework.http.ResponseEntity;
 import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.transaction.annotation.Isolation;
+import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.interceptor.TransactionAspectSupport;
 import org.springframework.web.bind.annotation.GetMapping;
 import org.springframework.web.bind.annotation.PathVariable;
 import org.springframework.web.bind.annotation.RestController;
@@ -70,6 +75,15 @@ abstract class CloudApplication {
         @GetMapping("/unmarked")
         void unmarked();
 
+        @GetMapping("/count")
+        int count();
+
+        @GetMapping("/joined-count")
+        int joinedCount();
+
+        @GetMapping("/refuse")
+        String refuse();
+
         default String writeBoth() {
             return write("first") + write("second");
         }
@@ -98,7 +112,7 @@ abstract class CloudApplication {
 
     @EnableAutoConfiguration
     @EnableFeignClients(clients = {Inventory.class, Guarded.class})
-    @Import({Routes.class, Fallback.class})
+    @Import({Routes.class, TransactionalRoutes.class, Fallback.class})
     static class Beans {
         @Bean
         DataSource dataSource() {
@@ -138,6 +152,7 @@ abstract class CloudApplication {
         @SynodJoin
         @GetMapping("/write/{name}")
         ResponseEntity<String> write(@PathVariable String name) {
+            Transaction.current().orElseThrow().independentBy(name);
             jdbc.update("INSERT INTO log VALUES (?)", name);
             int status = callee.getAsInt();
             var response = ResponseEntity.status(status);
@@ -152,6 +167,37 @@ abstract class CloudApplication {
         }
     }
 
+    @RestController
+    static class TransactionalRoutes {
+        @Autowired
+        JdbcTemplate jdbc;
+
+        @SynodJoin(JoinMode.READ_ONLY)
+        @Transactional(readOnly = true)
+        @GetMapping("/count")
+        int count() {
+            return jdbc.queryForObject("SELECT count(*) FROM log", Integer.class);
+        }
+
+        @SynodJoin
+        @Transactional(readOnly = true)
+        @GetMapping("/joined-count")
+        int joinedCount() {
+            return count();
+        }
+
+        /** For the isolation level, Spring borrows the connection before the method has declared its key. */
+        @SynodJoin(JoinMode.OPTIONAL)
+        @Transactional(isolation = Isolation.REPEATABLE_READ)
+        @GetMapping("/refuse")
+        String refuse() {
+            Transaction.current().orElseThrow().independentBy("refused");
+            jdbc.update("INSERT INTO log VALUES ('refused')");
+            TransactionAspectSupport.currentTransactionStatus().setRollbackOnly();
+            return "sold out";
+        }
+    }
+
     @BeforeEach
     void reset() {
         jdbc.execute("CREATE TABLE IF NOT EXISTS log (name TEXT)");
@@ -163,6 +209,7 @@ abstract class CloudApplication {
     /** Runs work in a global transaction that also writes the row "caller". */
     void commit(Runnable work) {
         synod.transaction(() -> {
+            Transaction.current().orElseThrow().independentBy("caller");
             work.run();
             return write("caller");
         });

@@ -5,6 +5,7 @@ import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.assertj.core.api.Assertions.catchThrowable;
 
 import example.synod.AbortedException;
+import example.synod.OverlapException;
 import example.synod.Transaction;
 import example.synod.feign.SynodCapability;
 import feign.AsyncFeign;
@@ -15,6 +16,8 @@ import feign.Response;
 import feign.Target;
 import io.github.resilience4j.circuitbreaker.CircuitBreakerRegistry;
 import java.io.IOException;
+import java.util.ArrayList;
+import java.util.List;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
@@ -45,6 +48,40 @@ class FeignTest extends CloudApplication {
             guarded.write("void");
         });
         assertThat(log()).containsExactly("caller", "first", "second", "void");
+    }
+
+    @Test
+    void lookupServesCallersWithAndWithoutATransaction() {
+        commit(() -> assertThat(inventory.count()).isZero());
+        assertThat(inventory.count()).isOne();
+    }
+
+    @Test
+    void secondVisitFailsDespiteReadOnlyOrAFallback() {
+        fallback = SynodCapability::discardCall;
+        for (Runnable visit : List.<Runnable>of(inventory::count, inventory::joinedCount, () -> guarded.write("nut"))) {
+            List<Throwable> seen = new ArrayList<>();
+            assertThatThrownBy(() -> commit(() -> {
+                        inventory.write("nut");
+                        seen.add(catchThrowable(visit::run));
+                    }))
+                    .isInstanceOf(OverlapException.class)
+                    .hasMessageContaining("GET /write/{name}");
+            assertThat(seen).singleElement().isInstanceOf(OverlapException.class);
+        }
+        assertThat(log()).isEmpty();
+    }
+
+    @Test
+    void refusalWithStatus200ReachesTheCallerAndAborts() {
+        List<String> responses = new ArrayList<>(List.of(inventory.refuse()));
+        assertThatThrownBy(() -> commit(() -> {
+                    inventory.write("nut");
+                    responses.add(inventory.refuse());
+                }))
+                .isExactlyInstanceOf(AbortedException.class);
+        assertThat(responses).containsExactly("sold out", "sold out");
+        assertThat(log()).isEmpty();
     }
 
     /** The load balancer repeats a request after 502, and Feign after 503. */

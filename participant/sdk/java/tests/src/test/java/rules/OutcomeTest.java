@@ -129,7 +129,7 @@ class OutcomeTest {
 
     @Test
     void calleeClaimsNoOutcome() {
-        Callees.joinAndCommit(synod, new FutureTask<>(this::write));
+        assertThat(Callees.joinAndCommit(synod, new FutureTask<>(this::write))).isNull();
         assertOutcome(Outcome.PENDING, 1);
     }
 

@@ -2,8 +2,12 @@ package rules;
 
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.assertj.core.api.Assertions.catchThrowable;
 import static org.awaitility.Awaitility.await;
 
+import example.synod.AbortedException;
+import example.synod.JoinMode;
+import example.synod.OverlapException;
 import example.synod.RetryableException;
 import example.synod.Synod;
 import example.synod.Transaction;
@@ -22,6 +26,7 @@ import io.grpc.MethodDescriptor;
 import io.grpc.Server;
 import io.grpc.ServerCallHandler;
 import io.grpc.ServerServiceDefinition;
+import io.grpc.Status;
 import io.grpc.stub.ClientCalls;
 import io.grpc.stub.ServerCalls;
 import jakarta.servlet.http.HttpServlet;
@@ -33,8 +38,12 @@ import java.io.IOException;
 import java.io.InputStream;
 import java.sql.SQLException;
 import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
 import java.util.Map;
+import java.util.concurrent.Callable;
 import java.util.concurrent.TimeoutException;
+import java.util.function.Consumer;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
@@ -54,8 +63,10 @@ import org.springframework.http.HttpStatus;
 import org.springframework.http.ResponseEntity;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.web.bind.annotation.ExceptionHandler;
+import org.springframework.web.bind.annotation.PathVariable;
 import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RestController;
+import org.springframework.web.client.HttpServerErrorException;
 import org.springframework.web.client.RestClient;
 import org.springframework.web.server.ResponseStatusException;
 import org.springframework.web.servlet.ModelAndView;
@@ -133,6 +144,36 @@ class ServerTest {
             throw new ArithmeticException();
         }
 
+        @SynodJoin(JoinMode.OPTIONAL)
+        @PostMapping("/optional/{ending}")
+        String endsAsAsked(@PathVariable String ending) throws Exception {
+            write(jdbc);
+            Transaction txn = Transaction.current().orElseThrow();
+            switch (ending) {
+                case "handled" -> throw new TimeoutException();
+                case "unhandled" -> throw new IllegalStateException();
+                case "eof" -> throw new EOFException();
+                case "aborted" ->
+                    txn.beginCall("POST", "a callee without votes").complete(200, null);
+                case "uncommittable" -> txn.beginCall("POST", "a call that never completes");
+                case "failing-hook" -> txn.afterCommit(() -> Integer.parseInt("a hook"));
+                default -> {}
+            }
+            return "done";
+        }
+
+        @SynodJoin
+        @PostMapping("/careless")
+        ResponseEntity<Void> takesEachErrorForAConflict() {
+            return ResponseEntity.status(catchThrowable(() -> write(jdbc)) == null ? 200 : 409)
+                    .build();
+        }
+
+        @PostMapping("/async")
+        Callable<String> respondsLater() {
+            return () -> "later";
+        }
+
         @ExceptionHandler
         ModelAndView renderWith200(ArithmeticException error) {
             return new ModelAndView(
@@ -195,17 +236,77 @@ class ServerTest {
     @Test
     void routeCommitsOnlyAfterAnExplicitSuccess() {
         assertThatThrownBy(() -> synod.transaction(() -> post("/silent"))).hasMessageContaining("without responding");
-        assertThatThrownBy(() -> synod.transaction(() -> post("/handled"))).hasMessageContaining("set no error status");
         assertThat(rowCount()).isZero();
         synod.transaction(() -> post("/void"));
         await().atMost(Duration.ofSeconds(30)).until(() -> rowCount() == 1);
     }
 
-    @Test
-    void exceptionThatIsRenderedAsAPageRollsBack() {
-        assertThatThrownBy(() -> synod.transaction(() -> post("/error-page")))
-                .hasMessageContaining("set no error status");
+    @ParameterizedTest
+    @ValueSource(strings = {"/handled", "/error-page"})
+    void exceptionHandlerKeepsItsResponseAndRollsBack(String path) {
+        List<String> bodies = new ArrayList<>();
+        assertThatThrownBy(() -> synod.transaction(() -> bodies.add(post(path).getBody())))
+                .isInstanceOf(AbortedException.class);
+        assertThat(bodies).containsExactly("failed");
         assertThat(rowCount()).isZero();
+    }
+
+    /** Spring takes the first two exceptions for a client that has disconnected. */
+    @ParameterizedTest
+    @ValueSource(strings = {"/optional/aborted", "/optional/eof", "/optional/unhandled"})
+    void responseToAnUnhandledExceptionKeepsItsVotes(String path) {
+        synod.transaction(() -> {
+            Transaction txn = Transaction.current().orElseThrow();
+            var call = txn.beginCall("POST", path);
+            assertThatThrownBy(() -> postWith(path, call.headers()))
+                    .isInstanceOfSatisfying(
+                            HttpServerErrorException.class,
+                            error -> assertThat(error.getResponseHeaders().getFirst(Transaction.VOTES_HEADER))
+                                    .isNotEmpty());
+            call.complete(500, null);
+            txn.discard(call.id());
+            return null;
+        });
+        assertThatThrownBy(() -> post(path)).isInstanceOf(HttpServerErrorException.class);
+        assertThat(rowCount()).isZero();
+    }
+
+    @Test
+    void overlapReplacesTheResponseOfTheRoute() {
+        List<Throwable> errors = new ArrayList<>();
+        assertThatThrownBy(() -> synod.transaction(() -> {
+                    post("/void");
+                    var call = Transaction.current().orElseThrow().beginCall("POST", "/careless");
+                    errors.add(catchThrowable(() -> postWith("/careless", call.headers())));
+                    return post("/careless");
+                }))
+                .isInstanceOf(OverlapException.class);
+        assertThat(errors.get(0)).hasMessageStartingWith("500").hasMessageContainingAll("POST /void", "POST /careless");
+    }
+
+    @Test
+    void optionalRouteCommitsAloneOnlyWithoutAContext() {
+        for (String context : List.of("", "invalid")) {
+            assertThatThrownBy(() -> postWith("/optional/done", Map.of(Transaction.CONTEXT_HEADER, context)))
+                    .hasMessageStartingWith("400");
+        }
+        assertThatThrownBy(() -> post("/void")).hasMessageStartingWith("400");
+        assertThatThrownBy(() -> post("/optional/uncommittable")).hasMessageContaining("never completes");
+        assertThat(post("/optional/handled").getBody()).isEqualTo("failed");
+        assertThat(synod.transaction(() -> {
+                            post("/optional/done");
+                            return synod.outside(this::rowCount);
+                        })
+                        .value())
+                .isZero();
+        assertThat(post("/optional/done").getBody()).isEqualTo("done");
+        assertThat(post("/optional/failing-hook").getBody()).isEqualTo("done");
+        assertThat(rowCount()).isEqualTo(3);
+    }
+
+    @Test
+    void routeThatDoesNotJoinCanRespondAsynchronously() {
+        assertThat(post("/async").getBody()).isEqualTo("later");
     }
 
     @ParameterizedTest
@@ -225,9 +326,71 @@ class ServerTest {
         var service = ServerServiceDefinition.builder("Test")
                 .addMethod(unmarked, handler)
                 .addMethod(silent, handler);
+        withGrpc(service.build(), new SynodServerInterceptor(synod, silent), channel -> {
+            Map.of(unmarked, "does not join", silent, "without responding").forEach((method, message) -> {
+                Work<?, RuntimeException> call = () -> ClientCalls.blockingUnaryCall(
+                        channel, method, CallOptions.DEFAULT, new ByteArrayInputStream(new byte[1]));
+                assertThatThrownBy(() -> synod.transaction(call))
+                        .hasMessageContainingAll("FAILED_PRECONDITION", message);
+            });
+        });
+        assertThat(rowCount()).isZero();
+    }
+
+    @Test
+    void grpcMethodsHaveModesAndReportAnOverlap() throws IOException {
+        var write = grpcMethod("Write");
+        var read = grpcMethod("Read");
+        var refuse = grpcMethod("Refuse");
+        var service = ServerServiceDefinition.builder("Test")
+                .addMethod(write, grpcHandler(() -> write(jdbc)))
+                .addMethod(read, grpcHandler(this::rowCount))
+                .addMethod(
+                        refuse,
+                        grpcHandler(() -> Transaction.current().orElseThrow().setRollbackOnly()));
+        var interceptor = new SynodServerInterceptor(synod, refuse)
+                .with(JoinMode.OPTIONAL, write)
+                .with(JoinMode.READ_ONLY, read);
+        withGrpc(service.build(), interceptor, channel -> {
+            assertThat(callEach(channel, List.of(write, read))).containsExactly("OK", "OK");
+            synod.transaction(() -> callEach(channel, List.of(read, write)));
+            List<String> codes = new ArrayList<>();
+            assertThatThrownBy(() -> synod.transaction(() -> codes.addAll(callEach(channel, List.of(write, refuse)))))
+                    .isExactlyInstanceOf(AbortedException.class);
+            assertThatThrownBy(() -> synod.transaction(() -> codes.addAll(callEach(channel, List.of(write, read)))))
+                    .isInstanceOf(OverlapException.class);
+            assertThat(codes).containsExactly("OK", "OK", "OK", "INTERNAL");
+        });
+        assertThat(rowCount()).isEqualTo(2);
+    }
+
+    /** Returns the status code of each call. */
+    private static List<String> callEach(
+            ManagedChannel channel, List<MethodDescriptor<InputStream, InputStream>> methods) {
+        List<String> codes = new ArrayList<>();
+        for (var method : methods) {
+            Throwable error = catchThrowable(() -> ClientCalls.blockingUnaryCall(
+                    channel, method, CallOptions.DEFAULT, new ByteArrayInputStream(new byte[1])));
+            codes.add(
+                    error == null ? "OK" : Status.fromThrowable(error).getCode().name());
+        }
+        return codes;
+    }
+
+    private static ServerCallHandler<InputStream, InputStream> grpcHandler(Runnable work) {
+        return ServerCalls.asyncUnaryCall((request, response) -> {
+            work.run();
+            response.onNext(new ByteArrayInputStream(new byte[1]));
+            response.onCompleted();
+        });
+    }
+
+    private static void withGrpc(
+            ServerServiceDefinition service, SynodServerInterceptor interceptor, Consumer<ManagedChannel> test)
+            throws IOException {
         Server server = Grpc.newServerBuilderForPort(0, InsecureServerCredentials.create())
-                .addService(service.build())
-                .intercept(new SynodServerInterceptor(synod, silent))
+                .addService(service)
+                .intercept(interceptor)
                 .build()
                 .start();
         ManagedChannel channel = Grpc.newChannelBuilder(
@@ -235,17 +398,11 @@ class ServerTest {
                 .intercept(new SynodClientInterceptor())
                 .build();
         try {
-            Map.of(unmarked, "does not join", silent, "without responding").forEach((method, message) -> {
-                Work<?, RuntimeException> call = () -> ClientCalls.blockingUnaryCall(
-                        channel, method, CallOptions.DEFAULT, new ByteArrayInputStream(new byte[1]));
-                assertThatThrownBy(() -> synod.transaction(call))
-                        .hasMessageContainingAll("FAILED_PRECONDITION", message);
-            });
+            test.accept(channel);
         } finally {
             channel.shutdownNow();
             server.shutdownNow();
         }
-        assertThat(rowCount()).isZero();
     }
 
     private static MethodDescriptor<InputStream, InputStream> grpcMethod(String name) {
@@ -266,11 +423,21 @@ class ServerTest {
                 .build();
     }
 
-    private ResponseEntity<Void> post(String path) {
+    private ResponseEntity<String> post(String path) {
         RestClient client = RestClient.builder()
                 .requestInterceptor(new SynodRequestInterceptor())
                 .build();
-        return client.post().uri("http://127.0.0.1:" + port + path).retrieve().toBodilessEntity();
+        return client.post().uri("http://127.0.0.1:" + port + path).retrieve().toEntity(String.class);
+    }
+
+    /** Posts without Synod's interceptor. */
+    private void postWith(String path, Map<String, String> headers) {
+        RestClient.create()
+                .post()
+                .uri("http://127.0.0.1:" + port + path)
+                .headers(sent -> sent.setAll(headers))
+                .retrieve()
+                .toBodilessEntity();
     }
 
     private int rowCount() {

@@ -560,12 +560,15 @@ abstract class SpringRules {
     }
 
     @Test
-    void readOnlyMethodIsNotEnlistedAndCannotWrite() throws Throwable {
+    void readOnlyMethodIsEnlistedAndCannotWrite() throws Throwable {
         service.reading(() ->
-                assertThat(jdbc.queryForObject(isEnlistedSql(), Boolean.class)).isFalse());
+                assertThat(jdbc.queryForObject(isEnlistedSql(), Boolean.class)).isTrue());
         service.global(() ->
                 assertThat(jdbc.queryForObject(isEnlistedSql(), Boolean.class)).isTrue());
         assertThatThrownBy(() -> service.reading(() -> write("one"))).isInstanceOf(DataAccessException.class);
+        assertThatThrownBy(() -> service.reading(() -> jdbc.execute("INSERT INTO log VALUES ('one')")))
+                .hasMessageContaining("read-only");
+        assertThat(log()).isEmpty();
         for (int count = 0; count < 4; count++) service.local(() -> write("" + System.nanoTime()));
     }
 

@@ -23,6 +23,7 @@ import java.sql.SQLException;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.Flow;
 import java.util.function.IntSupplier;
 import javax.sql.DataSource;
@@ -387,11 +388,13 @@ class StartupTest {
 
     static class Listener {
         @TransactionalEventListener
-        void afterCommit(String event) {}
+        void afterCommit(Runnable event) {
+            event.run();
+        }
     }
 
     @Test
-    void calleeRunsSeveralLocalTransactionsInOneBranchButNothingAfterTheCommit() {
+    void calleeRunsSeveralLocalTransactionsInOneBranchAndItsHooksAfterTheCommit() {
         on(CALLEE, Boot.JDBC_TRANSACTIONS)
                 .withBean(Listener.class)
                 .withPropertyValues("synod.databases.dataSource=callee")
@@ -406,19 +409,27 @@ class StartupTest {
                     IntSupplier count = () ->
                             reading.execute(status -> jdbc.queryForObject("SELECT count(*) FROM log", Integer.class));
 
-                    Runnable listener = () -> context.publishEvent("an event");
+                    List<Integer> seen = new CopyOnWriteArrayList<>();
+                    Runnable observe = () -> seen.add(count.getAsInt());
+                    Runnable listener = () -> context.publishEvent(observe);
                     Runnable callback = () ->
                             TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
                                 @Override
-                                public void afterCommit() {}
+                                public void afterCommit() {
+                                    observe.run();
+                                }
                             });
                     for (Runnable hook : List.of(listener, callback)) {
                         assertThat(joinAndCommit(synod, () -> {
                                     write.run();
                                     writing.executeWithoutResult(status -> hook.run());
                                 }))
-                                .hasMessageContaining("publish a message");
+                                .isNull();
+                        // This waits for the hook.
+                        synod.close();
                     }
+                    assertThat(seen).containsExactly(1, 2);
+                    jdbc.execute("DELETE FROM log");
                     assertThat(joinAndCommit(synod, () -> {
                                 // As in find-or-create.
                                 catchThrowable(() -> reading.execute(

@@ -122,9 +122,6 @@ class VersionTest {
     void privateNamesThatTheStarterUsesExist() throws ReflectiveOperationException {
         // HibernateSupport.isAllocatingIds looks for this class on the stack.
         Class.forName("org.hibernate.resource.transaction.backend.jdbc.internal.JdbcIsolationDelegate");
-        // DeferredCallbacks reads this field.
-        Class.forName("org.springframework.transaction.event.TransactionalApplicationListenerSynchronization")
-                .getDeclaredField("listener");
         // SpringFramework.isInfrastructure recognizes these by their packages.
         Class.forName("org.springframework.jdbc.datasource.DataSourceUtils$ConnectionSynchronization");
         Class.forName(

@@ -9,6 +9,7 @@ import com.fasterxml.jackson.databind.JsonNode;
 import example.synod.Committed;
 import example.synod.Event;
 import example.synod.IncomingCall;
+import example.synod.JoinMode;
 import example.synod.Message;
 import example.synod.Synod;
 import example.synod.Transaction;
@@ -48,6 +49,7 @@ import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.TransactionStatus;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.event.TransactionalEventListener;
+import org.springframework.transaction.interceptor.TransactionAspectSupport;
 import org.springframework.transaction.support.DefaultTransactionDefinition;
 import org.springframework.transaction.support.TransactionTemplate;
 import org.springframework.web.bind.annotation.PathVariable;
@@ -117,6 +119,27 @@ public class SpringAdapter {
             return status == IncomingCall.NO_RESPONSE
                     ? null
                     : ResponseEntity.status(status).build();
+        }
+
+        @SynodJoin(JoinMode.OPTIONAL)
+        @PostMapping("/optional/join")
+        ResponseEntity<Void> optional(@RequestBody byte[] body, @RequestHeader Map<String, String> headers)
+                throws Exception {
+            return join(body, headers);
+        }
+
+        @SynodJoin(JoinMode.READ_ONLY)
+        @PostMapping("/read/join")
+        ResponseEntity<Void> read(@RequestBody byte[] body, @RequestHeader Map<String, String> headers)
+                throws Exception {
+            return join(body, headers);
+        }
+
+        @SynodJoin(JoinMode.READ_ONLY_STALE)
+        @PostMapping("/stale/join")
+        ResponseEntity<Void> stale(@RequestBody byte[] body, @RequestHeader Map<String, String> headers)
+                throws Exception {
+            return join(body, headers);
         }
 
         @PostMapping("/unmarked/join")
@@ -277,6 +300,11 @@ public class SpringAdapter {
         @Override
         protected void hook(String event) {
             events.publishEvent(new Hook(event));
+        }
+
+        @Override
+        protected void setRollbackOnly() {
+            TransactionAspectSupport.currentTransactionStatus().setRollbackOnly();
         }
 
         @TransactionalEventListener

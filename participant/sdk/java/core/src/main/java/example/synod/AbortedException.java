@@ -10,8 +10,9 @@ public class AbortedException extends SynodException {
     }
 
     /**
-     * Returns null, {@code deadline}, {@code sibling} (another call of the same transaction holds the lock), or a
-     * barrier's {@code cancelled}, {@code confirmed}, {@code not_tried}, {@code mismatch} or {@code expired}.
+     * Returns null, {@code deadline}, {@code overlap}, {@code sibling} (another branch of the same transaction probably
+     * holds the lock), or a barrier's {@code cancelled}, {@code confirmed}, {@code not_tried}, {@code mismatch} or
+     * {@code expired}.
      */
     public String reason() {
         return reason;

@@ -25,7 +25,7 @@ import javax.net.ssl.SSLSocket;
 
 /** A pool of channels to one agent, or to any of several. */
 final class Agent {
-    private static final int VERSION = 2;
+    private static final int VERSION = 3;
     private static final int MAX_IDLE_CHANNELS = 32;
     private static final long RESOLVE_TIMEOUT_MS = 30_000;
     private static final long RESOLVE_DELAY_MS = 100;
@@ -71,6 +71,13 @@ final class Agent {
         }
     }
 
+    /** Sends a request that is safe to repeat and opens no scope. */
+    Reply request(Request request, long waitMs) {
+        Opening opening = open(request, waitMs);
+        release(opening.channel);
+        return opening.reply;
+    }
+
     void release(Channel channel) {
         if (!idle.offerFirst(channel)) channel.close();
     }
@@ -84,9 +91,8 @@ final class Agent {
         long beganAtNs = System.nanoTime();
         while (true) {
             try {
-                Opening opening = open(new Request("resolve").with("gtid", gtid), Channel.END_GRACE_MS);
-                release(opening.channel);
-                return opening.reply.get("outcome").asString().equals("committed");
+                Reply reply = request(new Request("resolve").with("gtid", gtid), Channel.END_GRACE_MS);
+                return reply.get("outcome").asString().equals("committed");
             } catch (RetryableException | InDoubtException error) {
                 boolean hasTimedOut = Timers.elapsedMs(beganAtNs) > RESOLVE_TIMEOUT_MS;
                 if (hasTimedOut || !Timers.sleep(RESOLVE_DELAY_MS)) throw new InDoubtException(gtid, error);

@@ -21,7 +21,6 @@ final class Branch {
 
     private enum State {
         IDLE,
-        READ_ONLY,
         ENLISTED,
         /** The end script has succeeded. */
         ENDED
@@ -126,9 +125,10 @@ final class Branch {
         if (state == State.ENLISTED) return requireIsolation(level);
         long timeoutMs = scope.remainingMs();
         try {
-            endReadOnly();
+            // A branch that the agent will reject must not wait for a connection, since its callers may hold them all.
+            Reply scripts = scope.enlistments.isRejected(pool) ? scope.enlistments.takeScripts(this) : null;
             setIsolation(level);
-            Reply scripts = scope.enlistments.takeScripts(this, pool.database);
+            if (scripts == null) scripts = scope.enlistments.takeScripts(this);
             runner = new ScriptRunner(connection, scripts);
             endReply = scripts;
             state = State.ENLISTED;
@@ -144,29 +144,6 @@ final class Branch {
             scope.failToEnlist(error, timeoutMs);
             throw error;
         }
-    }
-
-    /** Returns the enlisted connection if there is one, which sees the scope's writes. Otherwise enlists nothing. */
-    Connection read(int level) throws SQLException {
-        if (state != State.IDLE) return requireIsolation(level);
-        setIsolation(level);
-        state = State.READ_ONLY;
-        connection.setAutoCommit(false);
-        // Not every driver enforces `setReadOnly`.
-        try (Statement statement = connection.createStatement()) {
-            statement.execute("START TRANSACTION READ ONLY");
-        }
-        return connection;
-    }
-
-    /** Ends a read-only transaction, if there is one. Returns false if the connection is enlisted. */
-    boolean endReadOnly() throws SQLException {
-        if (state == State.READ_ONLY && connection != null) {
-            connection.rollback();
-            schemas.onRollback();
-            state = State.IDLE;
-        }
-        return !isEnlisted();
     }
 
     void select(SchemaSelector.Selection selection) throws SQLException {
@@ -207,7 +184,7 @@ final class Branch {
         endReply = reply;
     }
 
-    /** Closes the work's statements, and releases a connection that was only read. */
+    /** Closes the work's statements, and releases a connection that was never enlisted. */
     void finishWork() throws SQLException {
         for (Statement statement : statements) {
             drain(statement);
@@ -268,9 +245,8 @@ final class Branch {
 
     private void setIsolation(int level) throws SQLException {
         borrow();
-        if (level == DEFAULT_ISOLATION) level = poolIsolation;
-        if (level == isolation) return;
-        if (poolIsolation == DEFAULT_ISOLATION) poolIsolation = connection.getTransactionIsolation();
+        if (level == DEFAULT_ISOLATION) return;
+        poolIsolation = connection.getTransactionIsolation();
         isolation = level;
         connection.setTransactionIsolation(level);
     }

@@ -131,9 +131,10 @@ final class Channel {
 
     static AbortedException failure(Reply reply, Throwable cause) {
         String message = reply.get("message").asString();
+        String reason = reply.get("reason").asString(null);
+        if (OverlapException.REASON.equals(reason)) return new OverlapException(message, cause);
         if (reply.get("error").asString().equals("retry")) return new RetryableException(message, cause);
-        return new AbortedException(
-                message, reply.get("status").asInt(), reply.get("reason").asString(null), cause);
+        return new AbortedException(message, reply.get("status").asInt(), reason, cause);
     }
 
     /** Returns an error as the agent takes it. The agent classifies a database's codes. */

@@ -5,7 +5,8 @@ package example.synod;
  *
  * @param value what the work returned
  * @param gtid the transaction's id
- * @param visible false if some of the writes may not be readable yet. They are durable, and will become readable.
+ * @param visible false if some of the writes may not be readable yet, in any service. They are durable, and will
+ *     become readable.
  * @param <T> the type of the value
  */
 public record Committed<T>(T value, String gtid, boolean visible) {}

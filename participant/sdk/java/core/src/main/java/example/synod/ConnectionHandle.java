@@ -110,26 +110,27 @@ final class ConnectionHandle implements InvocationHandler {
         }
     }
 
-    private void commit() throws SQLException {
-        boolean wasReadOnly = readOnly && scope.branchOf(pool).endReadOnly();
+    private void commit() {
+        if (readOnly) scope.checkOpen();
         boolean isFrameworkCommit = scope.onLocalCommit != null && scope.onLocalCommit != foreignCommit;
         if (isFrameworkCommit) {
             scope.uncommittedHandles.remove(this);
             scope.onLocalCommit.run();
-        } else if (!wasReadOnly) {
+        } else if (!hasOnlyRead()) {
             throw scope.reject(
                     "the work called commit on an enlisted connection, which Synod commits when the work returns; "
                             + "remove the local transaction, or use Synod.outside for work that must commit alone");
         }
     }
 
-    private void rollback() throws SQLException {
-        if (readOnly && scope.isOpen()) {
-            scope.branchOf(pool).endReadOnly();
-        } else {
-            scope.reject("a local transaction has rolled back, so the global one cannot commit; "
-                    + "use a savepoint to undo only a part of the work");
-        }
+    private void rollback() {
+        if (hasOnlyRead()) return;
+        scope.reject("a local transaction has rolled back, so the global one cannot commit; "
+                + "use a savepoint to undo only a part of the work");
+    }
+
+    private boolean hasOnlyRead() {
+        return readOnly && statementCount == 0;
     }
 
     private void rollbackTo(Savepoint savepoint) throws SQLException {
@@ -163,7 +164,8 @@ final class ConnectionHandle implements InvocationHandler {
         Branch branch = scope.branchOf(pool);
         if (name.startsWith("prepare")) rejectRawTransaction(arguments[0]);
         if (INQUIRIES.contains(name)) return JdbcProxies.call(branch.borrow(), method, arguments);
-        Connection connection = readOnly ? branch.read(isolation) : branch.enlist(isolation);
+        // A read-only handle enlists too, so that the agent checks whether it could miss the transaction's writes.
+        Connection connection = branch.enlist(isolation);
         branch.select(selection);
         Object result = JdbcProxies.call(connection, method, arguments);
         if (result instanceof Statement statement) branch.track(statement);
@@ -177,7 +179,7 @@ final class ConnectionHandle implements InvocationHandler {
             return null;
         }
 
-        // A read-only handle may share an enlisted branch, in which the server would accept the write.
+        // A read-only handle shares the scope's branch, in which the server would accept the write.
         boolean isWrite =
                 method.getName().endsWith("Update") || method.getName().endsWith("Batch");
         if (readOnly && isWrite) throw new SQLException("the connection is read-only", "25006");
@@ -193,7 +195,13 @@ final class ConnectionHandle implements InvocationHandler {
             branch.statementCount++;
             if (!autoCommit) scope.uncommittedHandles.add(this);
         }
-        return JdbcProxies.call(target, method, arguments);
+        Object result = JdbcProxies.call(target, method, arguments);
+        // Only the result of `execute` shows whether its statement has written.
+        boolean hasUpdateCount = Boolean.FALSE.equals(result);
+        if (readOnly && hasUpdateCount && ((Statement) target).getUpdateCount() > 0) {
+            throw scope.reject("a statement has written on a read-only connection; remove readOnly, or the write");
+        }
+        return result;
     }
 
     private void rejectRawTransaction(Object sql) {

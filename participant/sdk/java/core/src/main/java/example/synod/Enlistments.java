@@ -5,7 +5,10 @@ import java.util.List;
 import java.util.Map;
 import java.util.concurrent.TimeUnit;
 
-/** Hands out the scripts of a scope's branches, and records for the agent which were taken. */
+/**
+ * Hands out the scripts of a scope's branches, and records for the agent which were taken. Another thread may begin a
+ * call, so each change is atomic with its request.
+ */
 final class Enlistments {
     /** The scripts in the opening reply contain relative timeouts, so they must start within this time. */
     private static final long OFFER_LIFETIME_MS = 1_000;
@@ -16,25 +19,57 @@ final class Enlistments {
     private final Reply offers;
     private final long openedAtNs = System.nanoTime();
     private final Map<String, Enlistment> byDatabase = new HashMap<>();
+    /** The databases on which the agent is known to reject a branch. */
+    private volatile List<String> rejected;
+
+    private boolean hasCalled;
 
     Enlistments(Scope scope, Reply opening) {
         this.scope = scope;
         this.offers = opening.get("branches");
+        this.rejected = opening.get("rejected").asStrings();
     }
 
-    /** Returns a branch's scripts. The database may be null if the agent has only one. */
-    Reply takeScripts(Branch branch, String database) {
-        scope.checkOpen();
-        List<String> offered = offers.fieldNames();
-        String name = database == null && offered.size() == 1 ? offered.get(0) : database;
-        if (byDatabase.containsKey(name)) {
-            throw new UsageException("this scope has enlisted another connection to the database of " + branch.pool
-                    + "; use that one, or name the other database");
-        }
-        boolean isOffered = name != null && offers.has(name) && Timers.elapsedMs(openedAtNs) < OFFER_LIFETIME_MS;
-        Reply scripts = isOffered ? offers.get(name) : scope.request(new Request("branch").with("database", database));
-        byDatabase.put(name, new Enlistment(branch, TimeUnit.NANOSECONDS.toMicros(System.nanoTime() - openedAtNs)));
-        return scripts;
+    void declareKey(String key) {
+        scope.exclusively(() -> {
+            if (!byDatabase.isEmpty()) {
+                throw new UsageException("independentBy was called after the scope had used a database; "
+                        + "call it before the first statement");
+            }
+            Reply reply = scope.request(new Request("independent").with("key", key));
+            rejected = reply.get("rejected").asStrings();
+            return null;
+        });
+    }
+
+    boolean isRejected(RegisteredPool pool) {
+        String name = databaseOf(pool);
+        return name != null && rejected.contains(name);
+    }
+
+    Reply takeScripts(Branch branch) {
+        String name = databaseOf(branch.pool);
+        return scope.exclusively(() -> {
+            if (byDatabase.containsKey(name)) {
+                throw new UsageException("this scope has enlisted another connection to the database of " + branch.pool
+                        + "; use that one, or name the other database");
+            }
+            boolean isOffered = name != null && offers.has(name) && !rejected.contains(name);
+            boolean haveOffersExpired = hasCalled || Timers.elapsedMs(openedAtNs) >= OFFER_LIFETIME_MS;
+            Reply scripts = isOffered && !haveOffersExpired
+                    ? offers.get(name)
+                    : scope.request(new Request("branch").with("database", branch.pool.database));
+            byDatabase.put(name, new Enlistment(branch, TimeUnit.NANOSECONDS.toMicros(System.nanoTime() - openedAtNs)));
+            return scripts;
+        });
+    }
+
+    /** Sends {@code call} with the branches that precede it. Each later branch must ask the agent. */
+    Reply sendCall(Request call) {
+        return scope.exclusively(() -> {
+            hasCalled = true;
+            return scope.request(call.with("branches", report()));
+        });
     }
 
     /** Returns the field {@code branches} of a request, or null if the agent expects none. */
@@ -47,5 +82,11 @@ final class Enlistments {
             reports.put(database, report);
         });
         return reports;
+    }
+
+    /** Returns null if the pool names no database, and the agent has not offered exactly one. */
+    private String databaseOf(RegisteredPool pool) {
+        List<String> offered = offers.fieldNames();
+        return pool.database == null && offered.size() == 1 ? offered.get(0) : pool.database;
     }
 }

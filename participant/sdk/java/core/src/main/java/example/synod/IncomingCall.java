@@ -43,6 +43,9 @@ public final class IncomingCall {
 
     /**
      * Prepares the work and votes to commit if the status is 2xx and there is no error. Otherwise rolls it back.
+     * A request without a transaction commits or aborts its own instead of voting.
+     *
+     * <p>A 2xx response with an error, or after {@link Transaction#setRollbackOnly}, is a refusal, and is not replaced.
      *
      * @param status the HTTP status of the held response, or {@link #NO_RESPONSE}
      * @param error the handler's exception, even if the framework has turned it into a response, or null
@@ -56,7 +59,10 @@ public final class IncomingCall {
                     "the handler returned without responding; set a status or write a body before it returns");
         } else if (failure == null && !claimsSuccess) {
             failure = new IOException("status " + status);
+        } else if (failure == null && scope.isRollbackOnly) {
+            failure = Scope.requestedRollback();
         }
+        boolean isRefusal = claimsSuccess && failure != null;
 
         if (status == 502 || status == 503) {
             failure = new RetryableException((String) Channel.describe(failure).get("message"), failure);
@@ -66,11 +72,20 @@ public final class IncomingCall {
         try {
             scope.leave(failure);
             return Optional.empty();
+        } catch (OverlapException overlap) {
+            return Optional.of(overlap);
         } catch (SynodException own) {
+            if (scope.outcome == Scope.Outcome.COMMITTED) {
+                // As in a callee, a failed hook does not change the response.
+                scope.reportFailedHook(own);
+                return Optional.empty();
+            }
+            if (isRefusal && canSendRefusal()) return Optional.empty();
             if (isRepeatedByProxies) return scope.ranStep ? Optional.of(own) : Optional.empty();
             boolean isDeliberateRejection = status >= 300 && status < 500;
             return isDeliberateRejection ? Optional.empty() : Optional.of(own);
         } catch (Throwable other) {
+            if (isRefusal && canSendRefusal()) return Optional.empty();
             if (isRepeatedByProxies && scope.ranStep) {
                 return Optional.of(new AbortedException("status " + status + " after a step", 500, null, other));
             }
@@ -83,5 +98,10 @@ public final class IncomingCall {
     /** Returns the value of {@link Transaction#VOTES_HEADER} for the response, also after an error, or null. */
     public String votes() {
         return Channel.headers(scope.ending).get(Transaction.VOTES_HEADER);
+    }
+
+    /** A caller would take a 2xx response without votes for that of a service which has committed on its own. */
+    private boolean canSendRefusal() {
+        return scope.kind() == Scope.Kind.INITIATOR || votes() != null;
     }
 }

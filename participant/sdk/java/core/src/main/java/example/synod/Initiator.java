@@ -38,6 +38,15 @@ final class Initiator {
         }
     }
 
+    /** Opens the scope of an attempt. Only a route that was called without a transaction has another mode than required. */
+    void begin(Scope scope, JoinMode mode) {
+        scope.open(() -> sendWithBackoff(() -> mode.addTo(beginRequest(scope))));
+        scope.isRetry = attempts > 0;
+        attempts++;
+        scope.initiator = this;
+        latestAttempt = scope;
+    }
+
     Transaction.Outcome outcome() {
         // This is read first, because the latest attempt no longer changes once it is true.
         boolean isLastAttempt = !mayRetry;
@@ -54,11 +63,7 @@ final class Initiator {
         mayRetry = options.maxAttempts() > 1 && synod.framework.allowsRetry();
         while (true) {
             Scope scope = new Scope(synod, Scope.Kind.INITIATOR, null, new HashMap<>());
-            scope.open(() -> sendWithBackoff(() -> beginRequest(scope)));
-            scope.isRetry = attempts > 0;
-            attempts++;
-            scope.initiator = this;
-            latestAttempt = scope;
+            begin(scope, JoinMode.REQUIRED);
             try {
                 T value = scope.run(work);
                 return new Committed<>(value, scope.gtid, scope.isVisible());
@@ -104,6 +109,8 @@ final class Initiator {
                 .with("timeout_ms", Timers.toMillis(options.timeout()))
                 .with("elapsed_ms", Timers.elapsedMs(beganAtNs))
                 .with("labels", options.labels())
+                .with("route", options.name())
+                .with("skip_visibility_wait", options.skipVisibilityWait())
                 .with("headers", scope.traceHeaders)
                 .with("retries", attempts)
                 .with("previous", attempts == 0 ? null : latestAttempt.gtid);

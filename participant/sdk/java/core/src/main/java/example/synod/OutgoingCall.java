@@ -39,9 +39,11 @@ public final class OutgoingCall {
     }
 
     /**
-     * Reports the response after its whole body. Any status but 2xx prevents the commit.
+     * Reports the response after its whole body. Any status but 2xx prevents the commit, as does a callee that refuses
+     * with a 2xx status.
      *
      * @param votes the value of {@link Transaction#VOTES_HEADER}, or null
+     * @throws OverlapException which the application must get in place of the response
      * @throws AbortedException if a successful response lacks valid votes. The callee may then have committed on its
      *     own.
      */
@@ -63,6 +65,7 @@ public final class OutgoingCall {
      * @param error the exception that the application will get, and can pass to {@link Transaction#discard(Throwable)}
      * @param isRetryable whether a new transaction may succeed, as after a refused connection
      * @param votes the value of {@link Transaction#VOTES_HEADER} if there was a response, or null
+     * @throws OverlapException which the application must get in place of the error
      */
     public void fail(Throwable error, boolean isRetryable, String votes) {
         identifyBy(error);
@@ -74,6 +77,9 @@ public final class OutgoingCall {
                     .with("call", id())
                     .with("error", described)
                     .with("votes", votes));
+        } catch (OverlapException overlap) {
+            identifyBy(overlap);
+            throw overlap;
         } catch (AbortedException expected) {
             // The agent replies with the same error, and a call without a result prevents the commit too.
         }

@@ -57,6 +57,10 @@ public final class Scope {
     boolean isOutside;
 
     boolean isRetry;
+    /** Whether this is a callee on a read-only route. */
+    boolean isReadOnly;
+
+    volatile boolean isRollbackOnly;
 
     /** Whether a step may have run. Until the reply to {@code end} says otherwise, each call counts as one. */
     volatile boolean ranStep;
@@ -76,11 +80,14 @@ public final class Scope {
     private final Thread owner = Thread.currentThread();
     private final ScopeListener.Completion completion;
     private final List<Consumer<Outcome>> hooks = new ArrayList<>();
+    /** A callee's hooks that need the outcome. */
+    private final List<Consumer<Outcome>> waitingHooks = new ArrayList<>();
     /**
      * Serializes the requests and the end of the scope. Another thread may report a call's result, or fail the scope.
      */
     private final ReentrantLock requesting = new ReentrantLock();
 
+    private boolean holdsHookSlot;
     private boolean hasSentEndScripts;
     private volatile boolean isVisible;
     private Channel channel;
@@ -88,6 +95,8 @@ public final class Scope {
     private long deadlineNs;
     private volatile boolean hasEnded;
     private volatile Throwable failure;
+    /** Replaces the work's own error, even if the agent is lost before the end. */
+    private volatile OverlapException overlap;
     /** Describes why a branch could not begin. The work may wrap or replace that error. */
     private Map<String, Object> enlistFailure;
 
@@ -130,6 +139,20 @@ public final class Scope {
     /** Runs a hook after the scope, outside it. The hook's exception reaches the scope's caller. */
     public void afterCompletion(Consumer<Outcome> hook) {
         hooks.add(hook);
+    }
+
+    /**
+     * Like {@link #afterCompletion}, except in a callee. There the hook waits for the outcome on another thread, gets
+     * {@link Outcome#UNKNOWN} only if that wait expires, and its exception is logged.
+     */
+    public void afterOutcome(Consumer<Outcome> hook) {
+        if (kind == Kind.CALLEE) waitingHooks.add(hook);
+        else hooks.add(hook);
+    }
+
+    /** Logs the exception of a hook that has no caller to receive it, and counts it in the agent's metrics. */
+    public void reportFailedHook(Throwable error) {
+        synod.hookRunner.reportFailure(gtid == null ? "a handler" : gtid, error);
     }
 
     /** Prevents the commit, and rolls back the local transactions. */
@@ -315,13 +338,23 @@ public final class Scope {
     }
 
     Reply request(Request request) {
+        return exclusively(() -> {
+            try {
+                return channel.request(request, remainingMs() + Channel.TIMEOUT_MS);
+            } catch (AgentLostException | OverlapException fatal) {
+                if (fatal instanceof OverlapException found) overlap = found;
+                failure = fatal;
+                throw fatal;
+            }
+        });
+    }
+
+    /** Runs an action in the open scope, while no other thread can send a request. */
+    <T> T exclusively(Supplier<T> action) {
         requesting.lock();
         try {
             checkOpen();
-            return channel.request(request, remainingMs() + Channel.TIMEOUT_MS);
-        } catch (AgentLostException lost) {
-            failure = lost;
-            throw lost;
+            return action.get();
         } finally {
             requesting.unlock();
         }
@@ -391,6 +424,7 @@ public final class Scope {
         tasks.add(() -> completion.afterScope(gtid, outcome, error));
         tasks.add(() -> synod.framework.afterScope(error != null));
         hooks.forEach(hook -> tasks.add(() -> hook.accept(outcome)));
+        tasks.add(this::dispatchWaitingHooks);
         Throwable thrown = error;
         for (Runnable task : tasks) {
             try {
@@ -404,6 +438,17 @@ public final class Scope {
             }
         }
         return thrown;
+    }
+
+    private void dispatchWaitingHooks() {
+        boolean hasSucceeded = failure == null;
+        if (holdsHookSlot && hasSucceeded) {
+            synod.hookRunner.runAfterOutcome(gtid, ending, waitingHooks);
+            return;
+        }
+        if (holdsHookSlot) synod.hookRunner.releaseSlot();
+        // A read-only callee has nothing to commit, so it does not wait.
+        synod.hookRunner.run(gtid, isReadOnly && hasSucceeded ? Outcome.COMMITTED : outcome, waitingHooks);
     }
 
     private void end(Throwable error) {
@@ -432,6 +477,7 @@ public final class Scope {
     }
 
     private void prepare() throws SQLException {
+        if (isRollbackOnly) throw requestedRollback();
         if (!uncommittedHandles.isEmpty()) {
             throw reject("the work began a local transaction with setAutoCommit(false), and left it open; "
                     + "remove the local transaction, since Synod commits when the work returns");
@@ -441,6 +487,10 @@ public final class Scope {
         checkOpen();
         for (Branch branch : branches.values()) branch.finishWork();
         if (remainingMs() < 0) throw expiry(null);
+        if (!waitingHooks.isEmpty() && !isReadOnly) {
+            synod.hookRunner.acquireSlot();
+            holdsHookSlot = true;
+        }
         hasSentEndScripts = true;
         EndScripts.run(branches.values().stream().filter(Branch::isEnlisted).toList());
     }
@@ -475,6 +525,7 @@ public final class Scope {
         Request request = new Request("end")
                 .with("branches", enlistments.report())
                 .with("error", enlistFailure != null ? enlistFailure : Channel.describe(failure));
+        if (holdsHookSlot && failure == null) request.with("hooks", true);
         ending = channel.exchange(request, failure == null ? outcomeWaitMs() : 2 * Channel.TIMEOUT_MS);
         isVisible = ending.get("visible").asBoolean(false);
     }
@@ -488,6 +539,7 @@ public final class Scope {
             if (failure == null) outcome = Outcome.COMMITTED;
             return new InDoubtException(null, interruption);
         }
+        if (overlap != null) return overlap;
         if (failure != null) return failure;
         if (kind == Kind.INITIATOR) return resolve();
         // A callee has no votes to send. The `end` script of any other handler has committed.
@@ -527,6 +579,10 @@ public final class Scope {
         } catch (InDoubtException error) {
             return error;
         }
+    }
+
+    static AbortedException requestedRollback() {
+        return new AbortedException("the work has set the transaction to rollback-only", 500, null, null);
     }
 
     private static AbortedException expiry(Throwable cause) {

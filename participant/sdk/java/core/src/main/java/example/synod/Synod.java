@@ -34,6 +34,7 @@ public final class Synod implements AutoCloseable {
     private static final long BARRIER_TIMEOUT_MS = 20_000;
 
     final Agent agent;
+    final HookRunner hookRunner;
     final ScopeListener listener;
     final TransactionFramework framework;
     private final JsonCodec json;
@@ -116,6 +117,7 @@ public final class Synod implements AutoCloseable {
 
     private Synod(Builder builder) {
         agent = new Agent(builder.agent, builder.tls);
+        hookRunner = new HookRunner(agent);
         listener = builder.listener;
         framework = builder.framework;
         json = builder.json;
@@ -206,19 +208,32 @@ public final class Synod implements AutoCloseable {
      * Makes this thread part of a caller's transaction; see {@link IncomingCall}. Do not expose such a route to the
      * public: the transaction context is not authenticated.
      *
+     * @param route the route's pattern, without a query string
+     * @param mode unless it is {@link JoinMode#REQUIRED}, a request without a context begins its own transaction
      * @param header returns a header of the request, or null
-     * @throws AbortedException with the status 400 if the request has no valid context
+     * @throws AbortedException with the status 400 if the context is invalid, or is required and missing
      */
-    public IncomingCall join(String method, String route, UnaryOperator<String> header) {
+    public IncomingCall join(String method, String route, JoinMode mode, UnaryOperator<String> header) {
         requireEnabled();
         Map<String, String> headers = new HashMap<>();
         for (String name : List.of("traceparent", "tracestate")) {
             headers.compute(name, (key, none) -> header.apply(key));
         }
+        String name = method + " " + route;
+        if (mode != JoinMode.REQUIRED && header.apply(Transaction.CONTEXT_HEADER) == null) {
+            Scope scope = new Scope(this, Scope.Kind.INITIATOR, route, headers);
+            new Initiator(this, TransactionOptions.DEFAULTS.withName(name)).begin(scope, mode);
+            return new IncomingCall(scope);
+        }
+
         Scope scope = new Scope(this, Scope.Kind.CALLEE, route, headers);
+        scope.isReadOnly = mode.isReadOnly();
         Map<String, String> withContext = new HashMap<>(headers);
         withContext.compute(Transaction.CONTEXT_HEADER, (key, none) -> header.apply(key));
-        Request request = new Request("join").with("method", method).with("headers", withContext);
+        Request request = mode.addTo(new Request("join"))
+                .with("method", method)
+                .with("route", name)
+                .with("headers", withContext);
         scope.open(() -> agent.open(request, Channel.TIMEOUT_MS));
         return new IncomingCall(scope);
     }
@@ -424,14 +439,17 @@ public final class Synod implements AutoCloseable {
     }
 
     /**
-     * Waits for the running handlers, stops the workers, and closes the idle connections. The instance stays usable.
+     * Waits for the running handlers, stops the workers, waits up to 30 s for the after-commit hooks of routes, and
+     * closes the idle connections. The instance stays usable.
      */
     @Override
     public synchronized void close() {
         try {
-            if (workers == null) return;
-            workers.forEach(Worker::requestStop);
-            for (Worker worker : workers) worker.join();
+            if (workers != null) {
+                workers.forEach(Worker::requestStop);
+                for (Worker worker : workers) worker.join();
+            }
+            hookRunner.drain();
         } catch (InterruptedException interrupt) {
             Thread.currentThread().interrupt();
         } finally {

@@ -1,5 +1,6 @@
 package example.synod;
 
+import java.util.Objects;
 import java.util.Optional;
 
 /** A global transaction, as its initiator or a called service sees it. */
@@ -13,7 +14,7 @@ public final class Transaction {
 
     /** What is known about a transaction. */
     public enum Outcome {
-        /** The work is running or may run again, or this service is a callee, which never learns the outcome. */
+        /** The work is running or may run again, or this service is a callee. */
         PENDING,
         /** All of the transaction's work takes effect. */
         COMMITTED,
@@ -57,11 +58,49 @@ public final class Transaction {
     }
 
     /**
-     * Returns whether the transaction has committed and all its writes are readable. The initiator can ask after the
-     * commit; see {@link Committed#visible}.
+     * Returns whether the transaction has committed and its writes are readable in all services. The initiator can ask
+     * after the commit; see {@link Committed#visible}.
      */
     public boolean visible() {
         return latestAttempt().isVisible();
+    }
+
+    /**
+     * Declares that this route or initiator touches only the data of this key, such as an item's id. Branches of one
+     * transaction can share a database only if all have keys, and these differ. Synod cannot check that different keys
+     * touch different data.
+     *
+     * <p>Call it once, before the first statement. Otherwise the transaction aborts.
+     */
+    public void independentBy(String key) {
+        try {
+            scope.enlistments.declareKey(Objects.requireNonNull(key, "the key is null"));
+        } catch (RuntimeException error) {
+            scope.fail(error);
+            throw error;
+        }
+    }
+
+    /**
+     * Rolls the work back when it returns. A route still sends its own response, even one with a 2xx status, and votes
+     * to abort. An initiator's work ends with an {@link AbortedException}.
+     */
+    public void setRollbackOnly() {
+        requireCurrent("setRollbackOnly");
+        scope.isRollbackOnly = true;
+    }
+
+    /**
+     * Runs a hook at most once, outside the transaction, if this service's work commits. It is lost if the process dies.
+     *
+     * <p>An initiator runs it before the transaction returns. A callee responds first, runs it on another thread, and
+     * logs its exception.
+     */
+    public void afterCommit(Runnable hook) {
+        requireCurrent("afterCommit");
+        scope.afterOutcome(outcome -> {
+            if (outcome == Scope.Outcome.COMMITTED) hook.run();
+        });
     }
 
     /** Waits for a lock, and returns its fencing token. The transaction commits only while its initiator holds it. */
@@ -97,8 +136,13 @@ public final class Transaction {
 
     /** Begins a call to a service that joins. The target describes it in error messages. */
     public OutgoingCall beginCall(String method, String target) {
-        return new OutgoingCall(
-                scope, scope.request(new Request("call").with("method", method).with("target", target)));
+        Request request = new Request("call").with("method", method).with("target", target);
+        return new OutgoingCall(scope, scope.enlistments.sendCall(request));
+    }
+
+    private void requireCurrent(String method) {
+        if (Scope.current() == scope) return;
+        throw scope.reject(method + " was called outside its transaction; call it in the work, on the same thread");
     }
 
     private Scope latestAttempt() {

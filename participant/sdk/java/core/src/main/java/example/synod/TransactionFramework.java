@@ -5,7 +5,7 @@ package example.synod;
  * Each method runs on the scope's thread. The defaults describe plain JDBC.
  *
  * <p>The library's own commits must run in {@link Scope#commitLocally}, and its after-commit hooks in
- * {@link Scope#afterCompletion}.
+ * {@link Scope#afterOutcome}.
  */
 public interface TransactionFramework {
     /** Returns whether {@link RegisteredPool#getConnection()} enlists inside a scope, instead of failing. */

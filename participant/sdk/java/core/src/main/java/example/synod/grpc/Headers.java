@@ -1,6 +1,8 @@
 package example.synod.grpc;
 
 import example.synod.AbortedException;
+import example.synod.InDoubtException;
+import example.synod.OverlapException;
 import example.synod.RetryableException;
 import io.grpc.Metadata;
 import io.grpc.Status;
@@ -37,10 +39,16 @@ final class Headers {
     }
 
     static Status toStatus(Throwable error) {
+        if (error instanceof OverlapException) return describe(Status.INTERNAL, error);
+        if (error instanceof InDoubtException) return describe(Status.UNKNOWN, error);
         if (!(error instanceof AbortedException own)) return Status.fromThrowable(error);
         Status status = own instanceof RetryableException
                 ? Status.ABORTED
                 : "deadline".equals(own.reason()) ? Status.DEADLINE_EXCEEDED : Status.FAILED_PRECONDITION;
-        return status.withDescription(own.getMessage()).withCause(own);
+        return describe(status, own);
+    }
+
+    private static Status describe(Status status, Throwable error) {
+        return status.withDescription(error.getMessage()).withCause(error);
     }
 }

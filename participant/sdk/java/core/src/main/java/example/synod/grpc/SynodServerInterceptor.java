@@ -1,6 +1,7 @@
 package example.synod.grpc;
 
 import example.synod.IncomingCall;
+import example.synod.JoinMode;
 import example.synod.Synod;
 import example.synod.SynodException;
 import example.synod.Transaction;
@@ -14,18 +15,19 @@ import io.grpc.ServerCallHandler;
 import io.grpc.ServerInterceptor;
 import io.grpc.Status;
 import java.lang.System.Logger.Level;
-import java.util.HashSet;
+import java.util.HashMap;
+import java.util.Map;
 import java.util.Optional;
-import java.util.Set;
 
 /**
  * Makes unary methods part of their caller's transaction. Each must respond before it returns, and an error rolls it
- * back. A call without a transaction fails with {@code FAILED_PRECONDITION}. Do not expose the methods to the public:
- * the transaction context is not authenticated.
+ * back. A call without a transaction fails with {@code FAILED_PRECONDITION}, unless the method has
+ * {@linkplain #with another mode}. Do not expose the methods to the public: the transaction context is not
+ * authenticated.
  */
 public final class SynodServerInterceptor implements ServerInterceptor {
     private final Synod synod;
-    private final Set<String> names = new HashSet<>();
+    private final Map<String, JoinMode> modes = new HashMap<>();
 
     /**
      * Marks the methods that join. Install it on the whole server: it rejects a call that carries a transaction to any
@@ -33,9 +35,21 @@ public final class SynodServerInterceptor implements ServerInterceptor {
      */
     public SynodServerInterceptor(Synod synod, MethodDescriptor<?, ?>... methods) {
         this.synod = synod;
+        mark(JoinMode.REQUIRED, methods);
+    }
+
+    /** Returns a copy in which these methods join too, in this mode. */
+    public SynodServerInterceptor with(JoinMode mode, MethodDescriptor<?, ?>... methods) {
+        SynodServerInterceptor copy = new SynodServerInterceptor(synod);
+        copy.modes.putAll(modes);
+        copy.mark(mode, methods);
+        return copy;
+    }
+
+    private void mark(JoinMode mode, MethodDescriptor<?, ?>[] methods) {
         for (MethodDescriptor<?, ?> method : methods) {
             if (method.getType() != MethodDescriptor.MethodType.UNARY) throw new UsageException(Headers.NO_STREAMS);
-            names.add(method.getFullMethodName());
+            modes.put(method.getFullMethodName(), mode);
         }
     }
 
@@ -43,7 +57,8 @@ public final class SynodServerInterceptor implements ServerInterceptor {
     public <Q, R> ServerCall.Listener<Q> interceptCall(
             ServerCall<Q, R> call, Metadata headers, ServerCallHandler<Q, R> next) {
         String name = call.getMethodDescriptor().getFullMethodName();
-        if (!names.contains(name)) {
+        JoinMode mode = modes.get(name);
+        if (mode == null) {
             try {
                 IncomingCall.checkUnmarkedRoute(
                         name, key -> Headers.get(headers, key), "pass the method to SynodServerInterceptor");
@@ -54,6 +69,9 @@ public final class SynodServerInterceptor implements ServerInterceptor {
             return next.startCall(call, headers);
         }
         String context = Headers.get(headers, Transaction.CONTEXT_HEADER);
+        boolean needsNoScope = mode.isReadOnly() && synod.framework().enlistsAutomatically();
+        if (context == null && needsNoScope) return next.startCall(call, headers);
+
         // A service to which the method passed this on would join too, and its vote would be lost.
         Headers.set(headers, Transaction.CONTEXT_HEADER, null);
         HeldCall<Q, R> held = new HeldCall<>(call);
@@ -66,6 +84,7 @@ public final class SynodServerInterceptor implements ServerInterceptor {
                     incoming = synod.join(
                             "POST",
                             name,
+                            mode,
                             key -> key.equals(Transaction.CONTEXT_HEADER) ? context : Headers.get(headers, key));
                 } catch (SynodException error) {
                     held.close(Headers.toStatus(error), new Metadata());

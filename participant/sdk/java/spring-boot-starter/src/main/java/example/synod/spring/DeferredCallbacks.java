@@ -1,23 +1,29 @@
 package example.synod.spring;
 
 import example.synod.Scope;
-import example.synod.UsageException;
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.List;
-import org.springframework.beans.DirectFieldAccessor;
-import org.springframework.transaction.event.TransactionPhase;
-import org.springframework.transaction.event.TransactionalApplicationListener;
+import java.util.Map;
+import java.util.Set;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionSynchronizationUtils;
-import org.springframework.util.ReflectionUtils;
 
 /**
  * Takes a local transaction's synchronizations from Spring, which would report its commit before the global outcome.
  */
 final class DeferredCallbacks implements TransactionSynchronization {
+    private final Scope scope;
     private final List<TransactionSynchronization> taken = new ArrayList<>();
+    /** What the callbacks expect to find in {@link TransactionSynchronizationManager} on the thread that runs them. */
+    private final Map<Object, Object> resources = new HashMap<>();
+
     private boolean hasFinishedBeforeCommit;
+
+    DeferredCallbacks(Scope scope) {
+        this.scope = scope;
+    }
 
     @Override
     public void beforeCompletion() {
@@ -39,9 +45,23 @@ final class DeferredCallbacks implements TransactionSynchronization {
             if (SpringFramework.isInfrastructure(callback)) {
                 TransactionSynchronizationManager.registerSynchronization(callback);
             } else if (callback != this) {
+                // A callee waits for its outcome only if it has a callback.
+                if (taken.isEmpty()) scope.afterOutcome(this::run);
                 taken.add(callback);
             }
         }
+    }
+
+    /**
+     * In a callee, takes the resources that the completed transaction has left bound. Its callbacks would unbind them,
+     * but run on another thread, so this thread's next request would find them.
+     */
+    void takeResources(Set<Object> earlierKeys) {
+        if (scope.kind() != Scope.Kind.CALLEE || taken.isEmpty()) return;
+        resources.putAll(TransactionSynchronizationManager.getResourceMap());
+        resources.keySet().removeAll(earlierKeys);
+        resources.values().removeIf(SpringFramework::isInfrastructure);
+        resources.keySet().forEach(TransactionSynchronizationManager::unbindResourceIfPossible);
     }
 
     /**
@@ -58,7 +78,7 @@ final class DeferredCallbacks implements TransactionSynchronization {
     }
 
     /** Runs the callbacks once, without the thread's transactions, so that their writes commit alone. */
-    void run(Scope.Outcome outcome) {
+    private void run(Scope.Outcome outcome) {
         if (taken.isEmpty()) return;
         List<TransactionSynchronization> callbacks = List.copyOf(taken);
         taken.clear();
@@ -69,30 +89,25 @@ final class DeferredCallbacks implements TransactionSynchronization {
         };
         Runnable rebind = SpringFramework.unbindAll();
         try {
-            if (status == STATUS_COMMITTED) TransactionSynchronizationUtils.invokeAfterCommit(callbacks);
+            resources.forEach(TransactionSynchronizationManager::bindResource);
+            invoke(callbacks, status);
         } finally {
-            TransactionSynchronizationUtils.invokeAfterCompletion(callbacks, status);
+            resources.keySet().forEach(TransactionSynchronizationManager::unbindResourceIfPossible);
             rebind.run();
         }
     }
 
-    /** Throws if a callback depends on the outcome, which a callee never learns. */
-    void rejectIfOutcomeIsNeeded() {
-        for (TransactionSynchronization callback : taken) {
-            String name = callback.getClass().getName();
-            Class<?> implementer = ReflectionUtils.findMethod(callback.getClass(), "afterCommit")
-                    .getDeclaringClass();
-            boolean needsOutcome = implementer != TransactionSynchronization.class;
-            if (name.startsWith("org.springframework.transaction.event.")) {
-                var listener = (TransactionalApplicationListener<?>)
-                        new DirectFieldAccessor(callback).getPropertyValue("listener");
-                TransactionPhase phase = listener.getTransactionPhase();
-                needsOutcome = phase == TransactionPhase.AFTER_COMMIT || phase == TransactionPhase.AFTER_ROLLBACK;
-                name = listener.getListenerId();
-            }
-            if (needsOutcome) {
-                throw new UsageException("a service that joins responds before the outcome, so " + name
-                        + " cannot run; publish a message");
+    private void invoke(List<TransactionSynchronization> callbacks, int status) {
+        try {
+            if (status == STATUS_COMMITTED) TransactionSynchronizationUtils.invokeAfterCommit(callbacks);
+        } finally {
+            for (TransactionSynchronization callback : callbacks) {
+                try {
+                    callback.afterCompletion(status);
+                } catch (Throwable error) {
+                    // As in Spring, this reaches neither the caller nor the other callbacks.
+                    scope.reportFailedHook(error);
+                }
             }
         }
     }

@@ -105,8 +105,9 @@ final class GlobalTransactionInterceptor implements MethodInterceptor {
 
     private Object initiate(MethodInvocation invocation, Method method, Class<?> type, TransactionAttribute attribute)
             throws Throwable {
-        TransactionOptions options = options(method, invocation.getArguments(), attribute);
         String name = ClassUtils.getQualifiedMethodName(method, type);
+        TransactionOptions options = options(method, invocation.getArguments(), attribute)
+                .withName(type.getSimpleName() + "." + method.getName());
         var transaction = new AtomicReference<Transaction>();
         try {
             Committed<Object> result = synod.obtain().transaction(options, () -> {
@@ -131,7 +132,7 @@ final class GlobalTransactionInterceptor implements MethodInterceptor {
             throw error;
         } finally {
             // A method can also commit and then throw, with noRollbackFor or a failing hook.
-            warnUnlessVisible(name, transaction.get());
+            if (!options.skipVisibilityWait()) warnUnlessVisible(name, transaction.get());
         }
     }
 
@@ -153,6 +154,7 @@ final class GlobalTransactionInterceptor implements MethodInterceptor {
         boolean refusesRetry = annotation.maxAttempts() > 1 && HibernateSupport.holdsEntity(Arrays.asList(arguments));
         TransactionOptions options = TransactionOptions.DEFAULTS
                 .withDeadline(hasTimeout ? TIMEOUT_GRACE.plusSeconds(attribute.getTimeout()) : deadline)
+                .withSkipVisibilityWait(annotation.skipVisibilityWait())
                 .withMaxAttempts(refusesRetry ? 1 : annotation.maxAttempts());
         for (String label : annotation.labels()) {
             String[] parts = label.split("=", 2);

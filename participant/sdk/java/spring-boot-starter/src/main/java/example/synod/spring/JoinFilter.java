@@ -1,6 +1,7 @@
 package example.synod.spring;
 
 import example.synod.IncomingCall;
+import example.synod.JoinMode;
 import example.synod.Synod;
 import example.synod.SynodException;
 import example.synod.Transaction;
@@ -8,12 +9,14 @@ import example.synod.UsageException;
 import jakarta.servlet.AsyncContext;
 import jakarta.servlet.DispatcherType;
 import jakarta.servlet.FilterChain;
+import jakarta.servlet.RequestDispatcher;
 import jakarta.servlet.ServletException;
 import jakarta.servlet.ServletRequest;
 import jakarta.servlet.ServletResponse;
 import jakarta.servlet.http.HttpServletRequest;
 import jakarta.servlet.http.HttpServletRequestWrapper;
 import jakarta.servlet.http.HttpServletResponse;
+import jakarta.servlet.http.HttpServletResponseWrapper;
 import java.io.IOException;
 import java.io.OutputStream;
 import java.io.Writer;
@@ -45,16 +48,15 @@ final class JoinFilter extends OncePerRequestFilter implements HandlerIntercepto
     @Override
     public boolean preHandle(HttpServletRequest request, HttpServletResponse response, Object handler)
             throws IOException {
-        HeldResponse held = (HeldResponse) request.getAttribute(RESPONSE);
-        boolean hasJoined = held != null && held.call != null;
+        SwitchableResponse filtered = (SwitchableResponse) request.getAttribute(RESPONSE);
+        boolean hasJoined = filtered != null && filtered.hasJoined();
         if (hasJoined || request.getDispatcherType() == DispatcherType.ERROR) return true;
         try {
             if (handler instanceof HandlerMethod method && method.hasMethodAnnotation(SynodJoin.class)) {
-                String route = String.valueOf(request.getAttribute(HandlerMapping.BEST_MATCHING_PATTERN_ATTRIBUTE));
-                // The filter holds the response of each request with a context. The agent rejects any other.
-                IncomingCall call =
-                        synod.join(request.getMethod(), route, name -> held == null ? null : request.getHeader(name));
-                held.call = call;
+                join(
+                        request,
+                        filtered,
+                        method.getMethodAnnotation(SynodJoin.class).value());
             } else {
                 IncomingCall.checkUnmarkedRoute(
                         request.getRequestURI(), request::getHeader, "add @SynodJoin to its controller's method");
@@ -66,6 +68,17 @@ final class JoinFilter extends OncePerRequestFilter implements HandlerIntercepto
         }
     }
 
+    private void join(HttpServletRequest request, SwitchableResponse filtered, JoinMode mode) {
+        // A plain lookup keeps its caches, and works without the agent.
+        if (mode.isReadOnly() && request.getHeader(Transaction.CONTEXT_HEADER) == null) return;
+        if (filtered == null) {
+            throw new UsageException("a request reached a route with @SynodJoin without passing synodJoinFilter; "
+                    + "enable the servlet filters");
+        }
+        String route = String.valueOf(request.getAttribute(HandlerMapping.BEST_MATCHING_PATTERN_ATTRIBUTE));
+        filtered.holdFor(synod.join(request.getMethod(), route, mode, request::getHeader));
+    }
+
     /**
      * Runs only if the handler has returned. A void method without access to the response can fail only by throwing, so
      * its return is an explicit success.
@@ -73,7 +86,9 @@ final class JoinFilter extends OncePerRequestFilter implements HandlerIntercepto
     @Override
     public void postHandle(
             HttpServletRequest request, HttpServletResponse response, Object handler, ModelAndView view) {
-        if (request.getAttribute(RESPONSE) instanceof HeldResponse held && handler instanceof HandlerMethod method) {
+        HeldResponse held =
+                request.getAttribute(RESPONSE) instanceof SwitchableResponse filtered ? filtered.held : null;
+        if (held != null && handler instanceof HandlerMethod method) {
             held.hasReturned = true;
             boolean writesResponse =
                     Stream.of(method.getMethod().getParameterTypes()).anyMatch(JoinFilter::isResponse);
@@ -87,26 +102,27 @@ final class JoinFilter extends OncePerRequestFilter implements HandlerIntercepto
     }
 
     @Override
-    protected boolean shouldNotFilter(HttpServletRequest request) {
-        return request.getHeader(Transaction.CONTEXT_HEADER) == null;
-    }
-
-    @Override
     protected void doFilterInternal(HttpServletRequest request, HttpServletResponse response, FilterChain chain)
             throws ServletException, IOException {
-        HeldResponse held = new HeldResponse(response);
-        request.setAttribute(RESPONSE, held);
+        SwitchableResponse filtered = new SwitchableResponse(response);
+        request.setAttribute(RESPONSE, filtered);
         try {
-            chain.doFilter(new JoinedRequest(request, held), held);
+            chain.doFilter(new JoinedRequest(request, filtered), filtered);
         } catch (ServletException | IOException | RuntimeException | Error error) {
             Throwable failure =
                     error instanceof ServletException && error.getCause() != null ? error.getCause() : error;
-            if (held.call != null && vote(held, response, failure, 500)) return;
+            if (filtered.hasJoined() && vote(filtered.held, response, failure, 500)) return;
             throw error;
         } finally {
             request.removeAttribute(RESPONSE);
         }
-        if (held.call != null && vote(held, response, handledFailure(request, held), held.explicitStatus())) return;
+        if (!filtered.hasJoined()) return;
+
+        // Spring sets this for an exception whose name suggests a client's disconnect, as AbortedException does. Tomcat
+        // would then replace the response, and drop the votes.
+        request.removeAttribute(RequestDispatcher.ERROR_EXCEPTION);
+        HeldResponse held = filtered.held;
+        if (vote(held, response, handledFailure(request, held), held.explicitStatus())) return;
         if (held.errorStatus == 0) held.copyBodyToResponse();
         else response.sendError(held.errorStatus, held.errorMessage);
     }
@@ -123,7 +139,8 @@ final class JoinFilter extends OncePerRequestFilter implements HandlerIntercepto
             throws IOException {
         Optional<SynodException> replacement = held.call.end(status, failure);
         if (replacement.isPresent()) response.reset();
-        response.setHeader(Transaction.VOTES_HEADER, held.call.votes());
+        String votes = held.call.votes();
+        if (votes != null) response.setHeader(Transaction.VOTES_HEADER, votes);
         if (replacement.isPresent()) ServletGuard.sendProblem(response, replacement.get());
         return replacement.isPresent();
     }
@@ -133,11 +150,11 @@ final class JoinFilter extends OncePerRequestFilter implements HandlerIntercepto
      * Rejects an asynchronous response, which would run outside the transaction.
      */
     private static final class JoinedRequest extends HttpServletRequestWrapper {
-        private final HeldResponse held;
+        private final SwitchableResponse filtered;
 
-        JoinedRequest(HttpServletRequest request, HeldResponse held) {
+        JoinedRequest(HttpServletRequest request, SwitchableResponse filtered) {
             super(request);
-            this.held = held;
+            this.filtered = filtered;
         }
 
         @Override
@@ -158,30 +175,57 @@ final class JoinFilter extends OncePerRequestFilter implements HandlerIntercepto
         }
 
         private boolean isHidden(String name) {
-            return held.call != null && Transaction.CONTEXT_HEADER.equalsIgnoreCase(name);
+            return filtered.hasJoined() && Transaction.CONTEXT_HEADER.equalsIgnoreCase(name);
         }
 
         @Override
         public AsyncContext startAsync() {
-            return startAsync(this, held);
+            rejectIfJoined();
+            return super.startAsync();
         }
 
         @Override
         public AsyncContext startAsync(ServletRequest request, ServletResponse response) {
-            throw new UsageException("a route that is called in a transaction must respond before it returns");
+            rejectIfJoined();
+            return super.startAsync(request, response);
+        }
+
+        private void rejectIfJoined() {
+            if (filtered.hasJoined()) {
+                throw new UsageException("a route that is called in a transaction must respond before it returns");
+            }
+        }
+    }
+
+    /** Passes a response through, until its route turns out to join. */
+    private static final class SwitchableResponse extends HttpServletResponseWrapper {
+        HeldResponse held;
+
+        SwitchableResponse(HttpServletResponse response) {
+            super(response);
+        }
+
+        boolean hasJoined() {
+            return held != null;
+        }
+
+        void holdFor(IncomingCall call) {
+            held = new HeldResponse((HttpServletResponse) getResponse(), call);
+            setResponse(held);
         }
     }
 
     /** After {@code sendError} or {@code sendRedirect}, the container would ignore the header with the votes. */
     private static final class HeldResponse extends ContentCachingResponseWrapper {
-        IncomingCall call;
+        final IncomingCall call;
         boolean hasReturned;
         boolean hasStatus;
         int errorStatus;
         String errorMessage;
 
-        HeldResponse(HttpServletResponse response) {
+        HeldResponse(HttpServletResponse response, IncomingCall call) {
             super(response);
+            this.call = call;
         }
 
         int explicitStatus() {

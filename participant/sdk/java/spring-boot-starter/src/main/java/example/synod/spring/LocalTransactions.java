@@ -3,12 +3,14 @@ package example.synod.spring;
 import example.synod.RegisteredPool;
 import example.synod.Scope;
 import example.synod.SynodException;
+import example.synod.Transaction;
 import example.synod.UsageException;
 import example.synod.Work;
 import java.util.ArrayDeque;
 import java.util.Deque;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.BooleanSupplier;
 import org.aopalliance.intercept.MethodInterceptor;
@@ -66,8 +68,13 @@ final class LocalTransactions implements MethodInterceptor {
         }
     }
 
-    /** A local transaction that has begun in a scope, and has not completed. */
-    private record OpenTransaction(LocalTransactions owner, TransactionStatus status, Scope scope) {}
+    /**
+     * A local transaction that has begun in a scope, and has not completed.
+     *
+     * @param earlierResources the keys of the resources that the thread had when the transaction's work began
+     */
+    private record OpenTransaction(
+            LocalTransactions owner, TransactionStatus status, Scope scope, Set<Object> earlierResources) {}
 
     LocalTransactions(PlatformTransactionManager manager, List<RegisteredPool> pools, BooleanSupplier actsOnCommit) {
         this.manager = manager;
@@ -148,7 +155,9 @@ final class LocalTransactions implements MethodInterceptor {
                 throw error;
             }
             if (scope != null) {
-                OpenTransaction open = new OpenTransaction(this, status, scope);
+                Set<Object> resources = Set.copyOf(
+                        TransactionSynchronizationManager.getResourceMap().keySet());
+                OpenTransaction open = new OpenTransaction(this, status, scope, resources);
                 OPEN.get().push(open);
                 cleanup.push(() -> OPEN.get().remove(open));
             }
@@ -181,11 +190,8 @@ final class LocalTransactions implements MethodInterceptor {
         boolean ownsCallbacks = status instanceof DefaultTransactionStatus own && own.isNewSynchronization();
         boolean defersCallbacks = ownsCallbacks && (abortsScope || !rollsBack);
 
-        DeferredCallbacks callbacks = new DeferredCallbacks();
-        if (defersCallbacks) {
-            TransactionSynchronizationManager.registerSynchronization(callbacks);
-            scope.afterCompletion(callbacks::run);
-        }
+        DeferredCallbacks callbacks = new DeferredCallbacks(scope);
+        if (defersCallbacks) TransactionSynchronizationManager.registerSynchronization(callbacks);
         Runnable onConnectionCommit = () -> {
             if (defersCallbacks) {
                 if (!callbacks.hasFinishedBeforeCommit()) {
@@ -203,7 +209,6 @@ final class LocalTransactions implements MethodInterceptor {
         try {
             if (commits) scope.commitLocally(() -> manager.commit(status), onConnectionCommit);
             else manager.rollback(status);
-            if (!rollsBack && scope.kind() == Scope.Kind.CALLEE) callbacks.rejectIfOutcomeIsNeeded();
             // A transaction that never borrowed a connection has not committed the scope yet.
             if (!rollsBack && isOutermost) scope.commit();
         } catch (RuntimeException | Error error) {
@@ -212,8 +217,14 @@ final class LocalTransactions implements MethodInterceptor {
                 if (cause instanceof SynodException own) throw own;
             }
             throw error;
+        } finally {
+            for (OpenTransaction open : OPEN.get()) {
+                if (open.status == status) callbacks.takeResources(open.earlierResources);
+            }
         }
         if (abortsScope) {
+            // Spring's commit rolls back without an exception only after the method's own setRollbackOnly.
+            if (commits) Transaction.current().ifPresent(Transaction::setRollbackOnly);
             scope.reject("a local transaction has rolled back, so the global one cannot commit; "
                     + "use NESTED to undo only a part of the work");
         }

@@ -36,10 +36,6 @@ final class ScopedCacheInterceptor extends CacheInterceptor {
         if (context.getOperation() instanceof CacheableOperation) {
             return caches.stream().map(cache -> new NoOpCache(cache.getName())).toList();
         }
-        if (scope.kind() == Scope.Kind.CALLEE) {
-            throw scope.reject("a service that joins responds before the outcome, so " + context.getMethod()
-                    + " cannot keep its cache up to date; publish a message, and evict in its consumer");
-        }
         return caches.stream().map(cache -> new EvictingCache(cache, scope)).toList();
     }
 
@@ -53,7 +49,7 @@ final class ScopedCacheInterceptor extends CacheInterceptor {
             super(shared.getName());
             this.shared = shared;
             // Until the commit, another request can cache the old value again.
-            scope.afterCompletion(outcome -> evictions.forEach(Runnable::run));
+            scope.afterOutcome(outcome -> evictions.forEach(Runnable::run));
         }
 
         @Override

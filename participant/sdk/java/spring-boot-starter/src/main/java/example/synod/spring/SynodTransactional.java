@@ -31,4 +31,7 @@ public @interface SynodTransactional {
 
     /** Let an operator find the transaction. Each is a name and a SpEL expression, as in {@code "order=#order.id"}. */
     String[] labels() default {};
+
+    /** Returns without waiting until the writes are visible, and logs no warning. The next read may miss them. */
+    boolean skipVisibilityWait() default false;
 }
