@@ -24,7 +24,7 @@ import (
 )
 
 const (
-	protocolVersion = 2
+	protocolVersion = 3
 	maxIdleChannels = 32
 	// For connecting, and for a request that the agent answers from memory.
 	agentTimeout = 5 * time.Second
@@ -44,7 +44,8 @@ type reply struct {
 	Error, Message, Reason                       string
 	Status                                       int
 	Nonce, Proof, GTID, Call, ID, Token, Outcome string
-	Key                                          string
+	Key, Ticket                                  string
+	Rejected                                     []string
 	TimeoutMS                                    int64  `json:"timeout_ms"`
 	RanStep                                      *bool  `json:"ran_step"`
 	DelayMS                                      *int64 `json:"delay_ms"`
@@ -117,10 +118,12 @@ func (ch *channel) request(ctx context.Context, req request, wait time.Duration)
 		return r, nil
 	}
 	failure := &Error{Kind: ErrAborted, Status: r.Status, Message: r.Message, Reason: r.Reason}
-	switch r.Error {
-	case "retry":
+	switch {
+	case r.Reason == "overlap":
+		failure.Kind = ErrOverlap
+	case r.Error == "retry":
 		failure.Kind = ErrRetryable
-	case "in_doubt":
+	case r.Error == "in_doubt":
 		failure.Kind = ErrInDoubt
 	}
 	return r, failure

@@ -3,10 +3,6 @@ package synod
 import (
 	"cmp"
 	"context"
-	"errors"
-	"maps"
-	"net/http"
-	"strconv"
 	"sync"
 )
 
@@ -28,7 +24,8 @@ type Response struct {
 // [InTransaction] is true. method is the HTTP method, and target names the callee in errors.
 //
 // send must add the headers to its request, follow no redirect, and read the whole body. Its error prevents the commit,
-// and should wrap [ErrRetryable] after an outage.
+// and should wrap [ErrRetryable] after an outage. If Call returns [ErrOverlap], the application must get that in place of
+// the response or the error of send.
 func Call(
 	ctx context.Context, method, target string, send func(ctx context.Context, headers map[string]string) (Response, error),
 ) error {
@@ -36,8 +33,7 @@ func Call(
 	if err != nil {
 		return err
 	}
-	// The call's own context must not interrupt the agent, or the call could not be discarded.
-	call, err := s.request(s.ctx, request{"op": "call", "method": method, "target": target})
+	call, err := s.sendCall(method, target)
 	if err != nil {
 		return err
 	}
@@ -51,6 +47,9 @@ func Call(
 		result["votes"] = response.Votes
 	}
 	_, rejection := s.request(s.ctx, result)
+	if hasKind(rejection, ErrOverlap) {
+		return rejection
+	}
 	return cmp.Or(err, rejection)
 }
 
@@ -70,60 +69,6 @@ func Discardable(ctx context.Context) (callCtx context.Context, discard func() e
 		}
 		return nil
 	}
-}
-
-// Serve runs work as part of its caller's transaction. The integration of a server framework uses it for the routes that
-// join, and [NotJoined] for all others. method is the HTTP method, and header returns a header of the request.
-//
-// work must hide [ContextHeader] from the handler, and return an error unless the handler has explicitly succeeded. Send
-// no response before Serve returns, and then add the votes as [VotesHeader], also after an error.
-//
-// If the handler's status is 502, 503 or 504, work returns [StatusError]. Send that response only if the [HTTPStatus] of
-// the result is not 500, as it is after a step.
-func (c *Client) Serve(
-	ctx context.Context, method string, header func(name string) string, work func(ctx context.Context) error,
-) (votes string, err error) {
-	if InScope(ctx) {
-		return "", Reject(ctx, "this request has joined its transaction already; remove the second middleware")
-	}
-	headers := map[string]string{}
-	for _, name := range []string{ContextHeader, "traceparent", "tracestate"} {
-		if value := header(name); value != "" {
-			headers[name] = value
-		}
-	}
-	maps.Copy(headers, c.traceHeaders(ctx))
-	ch, opening, err := c.open(ctx, request{"op": "join", "method": method, "headers": headers}, agentTimeout)
-	if err != nil {
-		return "", err
-	}
-	s := c.newScope(ctx, calleeScope, ch, opening)
-	ending, err := s.run(work)
-	if s.ranStep.Load() {
-		err = afterStep(err)
-	}
-	return ending.Headers[VotesHeader], err
-}
-
-// StatusError returns the error of a handler that has responded with this HTTP status, for [Client.Serve].
-func StatusError(status int) error {
-	message := "status " + strconv.Itoa(status)
-	switch status {
-	case http.StatusBadGateway, http.StatusServiceUnavailable:
-		return retryable(message)
-	case http.StatusGatewayTimeout:
-		return &Error{Kind: ErrAborted, Status: status, Message: message}
-	}
-	return errors.New(message)
-}
-
-// NotJoined returns the error for a request that has [ContextHeader], on a route that does not join. A server's integration
-// responds with it instead of running the handler. remedy says how to make the route join.
-func NotJoined(route, remedy string) error {
-	err := misuse("the request carries a transaction, but " + route + " does not join it; " + remedy +
-		", or make the call outside the transaction")
-	err.Status = http.StatusBadRequest
-	return err
 }
 
 // callGroup holds the ids of the calls that were made with a context from [Discardable].

@@ -31,7 +31,7 @@ type Config struct {
 	// TLS holds the client certificate and the CA for a tls:// address. It defaults to the files in SYNOD_TLS_DIR,
 	// which are read for each connection, and may therefore be renewed.
 	TLS *tls.Config
-	// Logger gets retries, and the errors of workers. It defaults to [slog.Default].
+	// Logger gets retries, and the errors of workers and hooks. It defaults to [slog.Default].
 	Logger *slog.Logger
 	// InjectTrace adds the W3C trace context to headers, for example with OpenTelemetry's propagator.
 	InjectTrace func(ctx context.Context, headers map[string]string)
@@ -43,6 +43,7 @@ type Client struct {
 	idle   chan *channel
 	// Selects the address to try first.
 	failureCount atomic.Uint64
+	hookSlots    hookSlots
 
 	mu            sync.Mutex
 	subscriptions []subscription

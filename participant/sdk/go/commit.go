@@ -27,6 +27,9 @@ func (s *scope) conclude(workErr error) (ending reply, failure, err error) {
 		failure = s.checkBranches()
 	}
 	if failure == nil {
+		failure = s.reserveHookSlot()
+	}
+	if failure == nil {
 		failure = s.endBranches()
 	} else {
 		failure = rollBack(failure, s.branches...)
@@ -78,6 +81,9 @@ func (s *scope) end(failure error) (r reply, err error) {
 	req := request{"op": "end", "error": cmp.Or(s.enlistFailure.Load(), s.describe(failure))}
 	if s.offers != nil {
 		req["branches"] = s.reports
+	}
+	if s.holdsHookSlot && failure == nil {
+		req["hooks"] = true
 	}
 	r, err = s.sendEnd(req, wait)
 	if r.RanStep != nil {
@@ -154,6 +160,13 @@ func (s *scope) resolveIfInDoubt(err error) error {
 
 // explain returns the application's own failure, wrapped in the agent's error if that adds information.
 func (s *scope) explain(failure error, reported *Error) error {
+	// An overlap does not wrap the failure, where a check for a business refusal would find it.
+	if reported.Kind == ErrOverlap {
+		return reported
+	}
+	if first := context.Cause(s.ctx); reported.isLost && hasKind(first, ErrOverlap) {
+		return first
+	}
 	if errors.Is(failure, ErrInDoubt) {
 		return abortedByDoubt(failure)
 	}

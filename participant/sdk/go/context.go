@@ -151,6 +151,21 @@ func transactionOf(ctx context.Context) (*scope, error) {
 	}
 }
 
+// updateTransaction applies a change to the scope of the context's transaction under its lock, if it is still open.
+func updateTransaction(ctx context.Context, change func(*scope)) error {
+	s, err := transactionOf(ctx)
+	if err != nil {
+		return err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.isEnding {
+		return errEnded
+	}
+	change(s)
+	return nil
+}
+
 // The value of gin.ContextKey, under which a *gin.Context returns itself.
 const ginContextKey = "_gin-gonic/gin/contextkey"
 

@@ -19,6 +19,10 @@ var (
 	ErrRetryable = fmt.Errorf("%w by a conflict or an outage", ErrAborted)
 	// ErrUsage means that the application did something that could break atomicity.
 	ErrUsage = fmt.Errorf("%w by a misuse", ErrAborted)
+	// ErrOverlap means that the transaction used one database in two branches, which cannot see each other's writes. This
+	// is a bug in the program, so neither a retry nor a discard helps. The error names both routes and the remedies, and
+	// replaces the work's own error without wrapping it. See also [IndependentBy].
+	ErrOverlap = fmt.Errorf("%w by a second branch in one database", ErrAborted)
 	// ErrInDoubt means that the transaction may have committed. Call [Client.Resolve] before repeating the work.
 	// From a [Barrier], it means that the standby has not confirmed the commit. Repeat the request in that case.
 	ErrInDoubt = errors.New("synod: in doubt")
@@ -29,13 +33,13 @@ var ErrPermanent = errors.New("permanent failure")
 
 // Error is a failure that Synod reports.
 type Error struct {
-	// Kind is ErrAborted, ErrRetryable, ErrUsage or ErrInDoubt.
+	// Kind is ErrAborted, ErrRetryable, ErrUsage, ErrOverlap or ErrInDoubt.
 	Kind    error
 	Message string
 	// Status is the HTTP status with which to report it.
 	Status int
-	// Reason is empty, "deadline", "sibling" (another call of the same transaction holds the lock), or a barrier's
-	// "cancelled", "confirmed", "not_tried", "mismatch" or "expired".
+	// Reason is empty, "deadline", "overlap", "sibling" (another branch of the same transaction probably holds the
+	// lock), or a barrier's "cancelled", "confirmed", "not_tried", "mismatch" or "expired".
 	Reason string
 	// GTID names a transaction that is in doubt. It is empty for a barrier.
 	GTID string
@@ -117,6 +121,8 @@ func isLost(err error) bool {
 var (
 	errDeadline = &Error{Kind: ErrAborted, Status: http.StatusGatewayTimeout, Reason: "deadline",
 		Message: "the deadline expired before the work finished"}
+	errRollbackOnly = &Error{Kind: ErrAborted, Status: http.StatusInternalServerError,
+		Message: "the work has set the transaction to rollback-only"}
 	errEnded = misuse("a context or an enlisted handle was used after its scope had ended; " +
 		"wait for the scope's goroutines, or give independent work context.WithoutCancel(synod.Outside(ctx))")
 	errStillRunning = misuse("the work returned while a nested Transact or a statement was still running; " +
@@ -150,7 +156,8 @@ func (s *scope) describe(err error) *appError {
 		Permanent: errors.Is(err, ErrPermanent),
 	}
 	// These rule out a retry, whichever errors accompany them.
-	if described.Permanent || errors.Is(err, ErrUsage) || errors.Is(err, ErrInDoubt) {
+	isBug := errors.Is(err, ErrUsage) || errors.Is(err, ErrOverlap)
+	if described.Permanent || isBug || errors.Is(err, ErrInDoubt) {
 		return described
 	}
 	class := s.classify(err)

@@ -18,7 +18,7 @@ func ExampleDiscardable() {
 	soldOut := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "sold out", http.StatusConflict)
 	})
-	inventory := httptest.NewServer(synodhttp.Middleware(client, "POST /gifts")(soldOut))
+	inventory := httptest.NewServer(synodhttp.Middleware(client, synod.Routes{"POST /gifts": synod.Required})(soldOut))
 	defer inventory.Close()
 
 	caller := &http.Client{Transport: synodhttp.Transport(nil)}

@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	// The agent replies to `next` after 5 s at the latest.
+	// The agent replies to `next` and `await_commit` after 5 s at the latest.
 	pollTimeout    = 10 * time.Second
 	reconnectDelay = 250 * time.Millisecond
 )

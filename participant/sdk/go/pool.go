@@ -164,6 +164,12 @@ func (p *Pool) beginBranch(ctx context.Context, s *scope) (*enlistment, error) {
 		return nil, err
 	}
 	e := &enlistment{scope: s, pool: p, busy: make(chan struct{}, 1)}
+	// A branch that the agent will reject must not wait for a connection, since its callers may hold them all.
+	if e.isRejected() {
+		if err := e.takeScripts(ctx); err != nil {
+			return nil, err
+		}
+	}
 	if s.kind == consumerScope {
 		stop := s.reportStall()
 		defer stop()

@@ -31,6 +31,8 @@ type scope struct {
 	kind   scopeKind
 	// Only an initiator and a callee have one.
 	gtid string
+	// Set for a callee on a read-only route.
+	isReadOnly bool
 	// The binding of the context from which the scope was opened.
 	origin   binding
 	openedAt time.Time
@@ -52,22 +54,31 @@ type scope struct {
 	mu       sync.Mutex
 	isEnding bool
 	// The number of nested transactions and statements in progress.
-	runningCount int
-	pools        []*Pool
-	beforeEnd    []func() error
-	afterAbort   []func()
+	runningCount   int
+	pools          []*Pool
+	beforeEnd      []func() error
+	afterAbort     []func()
+	afterCommit    []func(context.Context) error
+	isRollbackOnly bool
 
 	// Set when the scope has ended.
 	outcome Outcome
+	// The work has succeeded, and has rolled back only because of [SetRollbackOnly].
+	hasRefused    bool
+	holdsHookSlot bool
 
 	requesting sync.Mutex
 	channel    *channel
 	// The reply to `end` has arrived.
 	isChannelReusable bool
+	// The offers expire with the first call.
+	hasCalled bool
+	// The databases on which the agent is known to reject a branch.
+	rejected []string
 
 	enlisting sync.Mutex
 	branches  []*enlistment
-	// By database. It includes a branch that could not begin.
+	// By database. It includes a branch that could not begin. A change also needs the lock requesting.
 	reports map[string]*branchReport
 }
 
@@ -82,6 +93,7 @@ func (c *Client) newScope(ctx context.Context, kind scopeKind, ch *channel, open
 		openedAt: now,
 		deadline: now.Add(timeout),
 		offers:   opening.Branches,
+		rejected: opening.Rejected,
 		reports:  map[string]*branchReport{},
 		channel:  ch,
 	}
@@ -107,6 +119,7 @@ func (s *scope) run(work func(context.Context) error) (ending reply, err error) 
 	defer func() {
 		ending, _, err = s.conclude(err)
 		s.runAbortHooks()
+		s.dispatchCommitHooks(ending)
 	}()
 	return ending, s.perform(work)
 }
@@ -172,6 +185,9 @@ func (s *scope) stopWork(err error) error {
 	switch cause := context.Cause(s.ctx); {
 	case cause == nil && err == nil && s.runningCount > 0:
 		err = errStillRunning
+	case cause == nil && err == nil && s.isRollbackOnly:
+		err = errRollbackOnly
+		s.hasRefused = true
 	case err == nil, cause == errDeadline && errors.Is(err, context.DeadlineExceeded):
 		err = cause
 	case cause != nil && !errors.Is(err, cause):
@@ -228,11 +244,17 @@ func (s *scope) remaining() time.Duration { return max(time.Until(s.deadline), 0
 func (s *scope) request(ctx context.Context, req request) (reply, error) {
 	s.requesting.Lock()
 	defer s.requesting.Unlock()
+	return s.requestLocked(ctx, req)
+}
+
+// requestLocked is [scope.request] for a caller that holds the lock requesting.
+func (s *scope) requestLocked(ctx context.Context, req request) (reply, error) {
 	if err := cmp.Or(s.checkOpen(), context.Cause(ctx)); err != nil {
 		return reply{}, err
 	}
 	r, err := s.channel.request(ctx, req, time.Until(s.deadline)+agentTimeout)
-	if err != nil && r.Error == "" {
+	isUnanswered := err != nil && r.Error == ""
+	if isUnanswered || hasKind(err, ErrOverlap) {
 		s.cancel(err)
 	}
 	return r, err

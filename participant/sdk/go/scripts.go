@@ -3,6 +3,7 @@ package synod
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 )
 
@@ -30,21 +31,73 @@ type branchReport struct {
 	Receipt string `json:"receipt,omitempty"`
 }
 
-// takeScripts gives the enlistment its scripts. The caller holds the scope's enlisting lock.
-func (e *enlistment) takeScripts(ctx context.Context) error {
-	s := e.scope
-	database := e.pool.Database
-	if database == "" && len(s.offers) == 1 {
-		for only := range s.offers {
-			database = only
+// IndependentBy declares that the context's route or initiator touches only the data of this key, such as an item's id.
+// Branches of one transaction can share a database only if all have keys, and these differ. Synod cannot check that
+// different keys touch different data.
+//
+// Call it once, before enlisting a pool. An error aborts the scope.
+func IndependentBy(ctx context.Context, key string) error {
+	s, err := transactionOf(ctx)
+	if err != nil {
+		return err
+	}
+	s.requesting.Lock()
+	defer s.requesting.Unlock()
+	if len(s.reports) > 0 {
+		return s.fail(misuse("IndependentBy was called after the scope had used a database; call it before Enlist"))
+	}
+	r, err := s.requestLocked(s.ctx, request{"op": "independent", "key": key})
+	s.rejected = r.Rejected
+	return s.fail(err)
+}
+
+// sendCall sends `call` with the branches that precede it. Each later branch must ask the agent.
+func (s *scope) sendCall(method, target string) (reply, error) {
+	s.requesting.Lock()
+	defer s.requesting.Unlock()
+	s.hasCalled = true
+	branches := map[string]branchReport{}
+	for database, report := range s.reports {
+		branches[database] = branchReport{StartUS: report.StartUS}
+	}
+	// The call's own context must not interrupt the agent, or the call could not be discarded.
+	return s.requestLocked(s.ctx, request{"op": "call", "method": method, "target": target, "branches": branches})
+}
+
+// database returns the agent's name for the pool's database, or "" if that is unknown.
+func (e *enlistment) database() string {
+	if e.pool.Database == "" && len(e.scope.offers) == 1 {
+		for only := range e.scope.offers {
+			return only
 		}
 	}
+	return e.pool.Database
+}
+
+// isRejected reports whether the agent is known to reject this branch.
+func (e *enlistment) isRejected() bool {
+	e.scope.requesting.Lock()
+	defer e.scope.requesting.Unlock()
+	return slices.Contains(e.scope.rejected, e.database())
+}
+
+// takeScripts gives the enlistment its scripts, unless it has them. The caller holds the scope's enlisting lock.
+func (e *enlistment) takeScripts(ctx context.Context) error {
+	if e.scripts.Begin != nil {
+		return nil
+	}
+	s := e.scope
+	// A concurrent call must either report this branch, or expire its offer.
+	s.requesting.Lock()
+	defer s.requesting.Unlock()
+	database := e.database()
 	if s.reports[database] != nil {
 		return misuse(fmt.Sprintf("this scope has enlisted another connection to the database `%s`; "+
 			"use that one, or name the other database", database))
 	}
 
-	if offer := s.offers[database]; offer != nil && time.Since(s.openedAt) < offerLifetime {
+	haveOffersExpired := s.hasCalled || time.Since(s.openedAt) >= offerLifetime
+	if offer := s.offers[database]; offer != nil && !haveOffersExpired && !slices.Contains(s.rejected, database) {
 		e.scripts = *offer
 	} else if err := e.requestScripts(ctx); err != nil {
 		return err
@@ -59,7 +112,7 @@ func (e *enlistment) takeScripts(ctx context.Context) error {
 }
 
 func (e *enlistment) requestScripts(ctx context.Context) error {
-	r, err := e.scope.request(ctx, withDatabase(e.pool.Database, request{"op": "branch"}))
+	r, err := e.scope.requestLocked(ctx, withDatabase(e.pool.Database, request{"op": "branch"}))
 	if err == nil {
 		e.scripts = r.branchScripts
 	}

@@ -6,6 +6,9 @@ import (
 	"fmt"
 	"math"
 	"net/http"
+	"path"
+	"reflect"
+	"runtime"
 	"strconv"
 	"time"
 )
@@ -20,7 +23,7 @@ const (
 type Options struct {
 	// Labels let an operator find the transaction, with `synod txn list --label order=17`.
 	Labels map[string]string
-	// Deadline limits each attempt. The agent's default is 30 s.
+	// Deadline limits each attempt. The agent's default is 30 s. With more than 300 s, the transaction cannot begin.
 	Deadline time.Duration
 	// Timeout limits all attempts together, as does the context's deadline. The agent's default is 60 s, or Deadline if
 	// that is longer.
@@ -30,6 +33,9 @@ type Options struct {
 	// An abort restores the database, but not the program's memory. Allow more attempts only if the work loads everything
 	// that it changes, and consumes nothing from outside, such as a request's body or a channel.
 	MaxAttempts int
+	// SkipVisibilityWait makes the commit return without waiting until the writes are readable. That is faster, but the
+	// next read may miss them.
+	SkipVisibilityWait bool
 }
 
 // Outcome is what is known about a transaction.
@@ -57,7 +63,7 @@ type Result struct {
 	Outcome Outcome
 	// GTID is the id of the last attempt, or empty if none could begin.
 	GTID string
-	// Visible is false if some of the transaction's writes may not be readable yet. They are durable in either case.
+	// Visible is false if some writes, in any service, may not be readable yet. They are durable in either case.
 	Visible bool
 }
 
@@ -87,7 +93,7 @@ func (c *Client) TransactWith(ctx context.Context, options Options, work func(ct
 			options.Timeout = remaining
 		}
 	}
-	txn := &initiator{client: c, options: options, startedAt: time.Now()}
+	txn := &initiator{client: c, route: Route{Name: nameOf(work)}, options: options, startedAt: time.Now()}
 	result, err := txn.run(ctx, work)
 	if result.Outcome == Aborted && errors.Is(err, ErrInDoubt) {
 		// This is the cause of a cancellation before or between the attempts, as in an errgroup.
@@ -131,6 +137,7 @@ func Lock(ctx context.Context, name string) (token uint64, err error) {
 type initiator struct {
 	client    *Client
 	options   Options
+	route     Route
 	startedAt time.Time
 	attempts  int
 	// The gtid of the latest attempt.
@@ -141,7 +148,7 @@ type initiator struct {
 func (txn *initiator) run(ctx context.Context, work func(context.Context) error) (Result, error) {
 	result := Result{Outcome: Aborted}
 	for {
-		s, err := txn.begin(ctx)
+		s, err := txn.begin(ctx, txn.client.traceHeaders(ctx))
 		if err != nil {
 			return result, err
 		}
@@ -165,8 +172,11 @@ func (txn *initiator) run(ctx context.Context, work func(context.Context) error)
 	}
 }
 
-func (txn *initiator) begin(ctx context.Context) (*scope, error) {
-	req := request{"op": "begin", "headers": txn.client.traceHeaders(ctx)}
+func (txn *initiator) begin(ctx context.Context, traceHeaders map[string]string) (*scope, error) {
+	req := txn.route.addTo(request{"op": "begin", "headers": traceHeaders})
+	if txn.options.SkipVisibilityWait {
+		req["skip_visibility_wait"] = true
+	}
 	if txn.options.Labels != nil {
 		req["labels"] = txn.options.Labels
 	}
@@ -233,4 +243,9 @@ func joinOuter(ctx context.Context, work func(context.Context) error) error {
 	defer func() { s.fail(err) }()
 	err = work(cancelWith(ctx, s.ctx))
 	return err
+}
+
+// nameOf returns a name for error messages, such as "orders.place.func1".
+func nameOf(work func(context.Context) error) string {
+	return path.Base(runtime.FuncForPC(reflect.ValueOf(work).Pointer()).Name())
 }

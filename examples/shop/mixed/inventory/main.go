@@ -99,7 +99,7 @@ func main() {
 	http.HandleFunc("GET /stock/{sku}", inv.show)
 
 	client := synod.New(synod.Config{InjectTrace: injectTrace})
-	middleware := synodhttp.Middleware(client, "POST /reservations")
+	middleware := synodhttp.Middleware(client, synod.Routes{"POST /reservations": synod.Required})
 	server := &http.Server{Addr: os.Getenv("LISTEN"), Handler: traced(middleware(http.DefaultServeMux))}
 	go func() {
 		if err := server.ListenAndServe(); err != http.ErrServerClosed {

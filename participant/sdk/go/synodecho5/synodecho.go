@@ -6,7 +6,6 @@ package synodecho5
 
 import (
 	"net/http"
-	"slices"
 
 	"github.com/labstack/echo/v5"
 
@@ -20,14 +19,14 @@ import (
 //
 // It is otherwise like [synodhttp.Middleware]. A handler that returns an error rolls back, even after it has responded. On
 // every route, a [synod.Error] reaches the error handler in an [echo.HTTPError] with its status.
-func Middleware(client *synod.Client, joining ...string) echo.MiddlewareFunc {
+func Middleware(client *synod.Client, joining synod.Routes) echo.MiddlewareFunc {
 	return func(next echo.HandlerFunc) echo.HandlerFunc {
 		return func(c *echo.Context) error {
 			r := c.Request()
 			route := r.Method + " " + c.Path()
-			switch {
-			case slices.Contains(joining, route):
-				return withStatus(join(client, c, next))
+			switch mode, joins := joining[route]; {
+			case joins:
+				return withStatus(join(client, synod.Route{Name: route, Mode: mode}, c, next))
 			case r.Header.Get(synod.ContextHeader) != "":
 				return withStatus(synod.NotJoined(route, "add the route to synodecho5.Middleware"))
 			}
@@ -37,9 +36,9 @@ func Middleware(client *synod.Client, joining ...string) echo.MiddlewareFunc {
 	}
 }
 
-func join(client *synod.Client, c *echo.Context, next echo.HandlerFunc) error {
+func join(client *synod.Client, route synod.Route, c *echo.Context, next echo.HandlerFunc) error {
 	request, response := c.Request(), c.Response()
-	return synodhttp.Serve(client, response, request, func(w http.ResponseWriter, r *http.Request) error {
+	return synodhttp.Serve(client, route, response, request, func(w http.ResponseWriter, r *http.Request) error {
 		defer c.SetRequest(request)
 		defer c.SetResponse(response)
 		c.SetRequest(r)

@@ -95,14 +95,19 @@ func (r *activeRequest) end() {
 // or write a body, and call neither Error nor Abort. Otherwise their work is rolled back. The response is held until the
 // service has voted, so it cannot be streamed.
 //
-// It responds with 400 to a request without a transaction. Do not expose the route to the public: the transaction context
-// is not authenticated.
-func Join(client *synod.Client) gin.HandlerFunc { return joiner{client}.handle }
+// After [synod.SetRollbackOnly], their response is sent even if they call Error or Abort.
+//
+// With [synod.Required], it responds with 400 to a request without a transaction. Do not expose the route to the public:
+// the transaction context is not authenticated.
+func Join(client *synod.Client, mode synod.Mode) gin.HandlerFunc { return joiner{client, mode}.handle }
 
-type joiner struct{ client *synod.Client }
+type joiner struct {
+	client *synod.Client
+	mode   synod.Mode
+}
 
 // gin shows a route's handlers only by name.
-var joinName = runtime.FuncForPC(reflect.ValueOf(Join(nil)).Pointer()).Name()
+var joinName = runtime.FuncForPC(reflect.ValueOf(Join(nil, synod.Required)).Pointer()).Name()
 
 // joins reports whether Join precedes the route's last handler.
 func joins(c *gin.Context) bool {
@@ -115,7 +120,8 @@ func (j joiner) handle(c *gin.Context) {
 		abort(c, synod.Reject(c, "synodgin.Join ran without the middleware; call synodgin.Install before adding groups"))
 		return
 	}
-	err := synodhttp.Serve(j.client, c.Writer, c.Request, func(w http.ResponseWriter, r *http.Request) error {
+	route := synod.Route{Name: c.Request.Method + " " + c.FullPath(), Mode: j.mode}
+	err := synodhttp.Serve(j.client, route, c.Writer, c.Request, func(w http.ResponseWriter, r *http.Request) error {
 		return runHandlers(c, w, r)
 	})
 	var own *synod.Error
@@ -146,12 +152,15 @@ func runHandlers(c *gin.Context, w http.ResponseWriter, r *http.Request) error {
 	if held.status != 0 {
 		held.WriteHeaderNow()
 	}
+	if held.Written() && synod.IsRollbackOnly(r.Context()) {
+		return nil
+	}
 	if len(c.Errors) > previousErrorCount {
 		return c.Errors[previousErrorCount]
 	}
 	if c.IsAborted() && held.Status() < 300 && r.Context().Err() == nil {
 		return synod.Reject(c, "the handler called Abort without an error status, so its work was rolled back; "+
-			"respond without Abort to commit")
+			"respond without Abort to commit, or call synod.SetRollbackOnly to refuse")
 	}
 	return nil
 }

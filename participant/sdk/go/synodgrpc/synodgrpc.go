@@ -29,16 +29,17 @@ func DialOptions() []grpc.DialOption {
 // transaction context is not authenticated.
 //
 // A call fails with FailedPrecondition, before its handler runs, if it carries a transaction to any other method. So does a
-// call to a listed method that is a stream, or has no transaction. ServerOptions panics if a name is malformed.
-func ServerOptions(client *synod.Client, methods ...string) []grpc.ServerOption {
-	for _, method := range methods {
+// call to a listed method that is a stream, or a call without a transaction to a [synod.Required] method. An overlap
+// has the code Internal. ServerOptions panics if a name is malformed.
+func ServerOptions(client *synod.Client, methods synod.Routes) []grpc.ServerOption {
+	for method := range methods {
 		if !strings.HasPrefix(method, "/") || strings.Count(method, "/") != 2 {
 			panic(fmt.Sprintf("synodgrpc: the method %q does not have the form /package.Service/Method", method))
 		}
 	}
 	unary := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
-		if slices.Contains(methods, info.FullMethod) {
-			return serve(ctx, client, req, handler)
+		if mode, joins := methods[info.FullMethod]; joins {
+			return serve(ctx, client, synod.Route{Name: info.FullMethod, Mode: mode}, req, handler)
 		}
 		if carriesTransaction(ctx) {
 			return nil, toStatus(synod.NotJoined(info.FullMethod, "add the method to synodgrpc.ServerOptions"))
@@ -46,7 +47,7 @@ func ServerOptions(client *synod.Client, methods ...string) []grpc.ServerOption 
 		return handler(ctx, req)
 	}
 	stream := func(server any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
-		if slices.Contains(methods, info.FullMethod) {
+		if _, joins := methods[info.FullMethod]; joins {
 			return errStream
 		}
 		if carriesTransaction(stream.Context()) {
@@ -92,13 +93,14 @@ func call(
 		options = append(slices.Clip(options), grpc.Header(&header), grpc.Trailer(&trailer))
 		failure = invoke(metadata.NewOutgoingContext(ctx, outgoing), method, req, reply, conn, options...)
 		// A response that has only trailers carries the votes there.
-		response := synod.Response{Status: http.StatusOK, Votes: toHeader(metadata.Join(header, trailer), synod.VotesHeader)}
+		votes := toHeader(metadata.Join(header, trailer), synod.VotesHeader)
+		response := synod.Response{Status: http.StatusOK, Votes: strings.Join(votes, ",")}
 		if code := status.Code(failure); code == codes.Aborted || code == codes.Unavailable {
 			return response, fmt.Errorf("%w (%w)", failure, synod.ErrRetryable)
 		}
 		return response, failure
 	})
-	if failure != nil {
+	if failure != nil && !errors.Is(err, synod.ErrOverlap) {
 		return failure
 	}
 	if err != nil {
@@ -113,11 +115,13 @@ type statusError struct{ error }
 func (e statusError) Unwrap() error              { return e.error }
 func (e statusError) GRPCStatus() *status.Status { return status.Convert(toStatus(e.error)) }
 
-func serve(ctx context.Context, client *synod.Client, req any, handler grpc.UnaryHandler) (reply any, err error) {
+func serve(
+	ctx context.Context, client *synod.Client, route synod.Route, req any, handler grpc.UnaryHandler,
+) (reply any, err error) {
 	incoming, _ := metadata.FromIncomingContext(ctx)
-	header := func(name string) string { return toHeader(incoming, name) }
+	header := func(name string) []string { return toHeader(incoming, name) }
 	var unavailable error
-	votes, err := client.Serve(ctx, http.MethodPost, header, func(ctx context.Context) (err error) {
+	votes, err := client.Serve(ctx, http.MethodPost, route, header, func(ctx context.Context) (err error) {
 		// A service to which the method passed this on would join too, and its vote would be lost.
 		incoming.Delete(synod.ContextHeader)
 		reply, err = handler(metadata.NewIncomingContext(ctx, incoming), req)
@@ -145,6 +149,8 @@ func toStatus(err error) error {
 		return err
 	case errors.Is(err, synod.ErrInDoubt):
 		return status.Error(codes.Unknown, err.Error())
+	case own.Kind == synod.ErrOverlap:
+		return status.Error(codes.Internal, own.Message)
 	case own.Kind == synod.ErrRetryable:
 		return status.Error(codes.Aborted, own.Message)
 	case own.Reason == "deadline":
@@ -162,13 +168,13 @@ func fromHeader(name, value string) string {
 	return string(decoded)
 }
 
-// toHeader joins repeated values, as a proxy would, so that the agent sees them.
-func toHeader(md metadata.MD, name string) string {
+// toHeader returns the values of a header as HTTP has them.
+func toHeader(md metadata.MD, name string) []string {
 	values := slices.Clone(md.Get(name))
 	for index, value := range values {
 		if strings.HasSuffix(name, "-bin") {
 			values[index] = base64.RawStdEncoding.EncodeToString([]byte(value))
 		}
 	}
-	return strings.Join(values, ",")
+	return values
 }

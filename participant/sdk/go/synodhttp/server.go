@@ -17,15 +17,15 @@ import (
 // transaction, as patterns of [http.ServeMux], whichever router the application uses. It panics if a pattern is invalid.
 //
 // It responds with 400, before the handler runs, to a request that carries a transaction to any other route, and to a
-// request without a transaction to a route that joins. Do not expose those routes to the public: the transaction context
-// is not authenticated.
+// request without a transaction to a [synod.Required] route. Do not expose the routes that join to the public: the
+// transaction context is not authenticated.
 //
 // A handler that joins must write a 2xx status or a body. Otherwise its work is rolled back; see also [synod.Fail]. Its
 // response is held until the service has voted, so it cannot be streamed.
-func Middleware(client *synod.Client, joining ...string) func(http.Handler) http.Handler {
+func Middleware(client *synod.Client, joining synod.Routes) func(http.Handler) http.Handler {
 	routes := http.NewServeMux()
-	for _, pattern := range joining {
-		routes.Handle(pattern, joinMarker{})
+	for pattern, mode := range joining {
+		routes.Handle(pattern, joinMarker{route: synod.Route{Name: pattern, Mode: mode}})
 	}
 	return func(next http.Handler) http.Handler {
 		handle := func(w http.ResponseWriter, r *http.Request) error {
@@ -34,9 +34,9 @@ func Middleware(client *synod.Client, joining ...string) func(http.Handler) http
 		}
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			match, _ := routes.Handler(r)
-			switch _, joins := match.(joinMarker); {
+			switch marker, joins := match.(joinMarker); {
 			case joins:
-				if err := Serve(client, w, r, handle); err != nil {
+				if err := Serve(client, marker.route, w, r, handle); err != nil {
 					WriteError(w, err)
 				}
 			case r.Header.Get(synod.ContextHeader) != "":
@@ -49,16 +49,21 @@ func Middleware(client *synod.Client, joining ...string) func(http.Handler) http
 }
 
 // joinMarker distinguishes a match from the ServeMux's own handlers for redirects and errors. It is never called.
-type joinMarker struct{ http.Handler }
+type joinMarker struct {
+	http.Handler
+	route synod.Route
+}
 
 // Serve is [synod.Client.Serve] for the integration of a framework that is built on net/http. It holds the response of
 // handle, and sends it with the votes. If that response is missing or does not reflect the result, Serve sets only the
-// header with the votes, and returns an error. The caller must then respond, for example with [WriteError].
+// header with the votes, and returns an error. The caller must then respond, for example with [WriteError]. Serve itself
+// responds to [synod.ErrOverlap], so that no error handler can turn that into a business refusal.
 func Serve(
-	client *synod.Client, w http.ResponseWriter, r *http.Request, handle func(http.ResponseWriter, *http.Request) error,
+	client *synod.Client, route synod.Route, w http.ResponseWriter, r *http.Request,
+	handle func(http.ResponseWriter, *http.Request) error,
 ) error {
 	held := &heldResponse{header: w.Header().Clone()}
-	votes, err := client.Serve(r.Context(), r.Method, r.Header.Get, func(ctx context.Context) error {
+	votes, err := client.Serve(r.Context(), r.Method, route, r.Header.Values, func(ctx context.Context) error {
 		// A service to which the handler passed this header on would join too, and its vote would be lost.
 		r := r.Clone(ctx)
 		r.Header.Del(synod.ContextHeader)
@@ -68,7 +73,8 @@ func Serve(
 		return held.checkSuccess(ctx)
 	})
 
-	isAccurate := held.reflects(err)
+	isOverlap := errors.Is(err, synod.ErrOverlap)
+	isAccurate := !isOverlap && held.reflects(err)
 	if isAccurate {
 		clear(w.Header())
 		maps.Copy(w.Header(), held.sentHeader)
@@ -79,6 +85,10 @@ func Serve(
 	}
 	if !isAccurate || errors.Is(err, synod.ErrUsage) {
 		client.Logger().WarnContext(r.Context(), "a call failed", "path", r.URL.Path, "error", err)
+	}
+	if isOverlap {
+		WriteError(w, err)
+		return nil
 	}
 	if !isAccurate {
 		return err
@@ -98,11 +108,11 @@ func WithStatus(err error, status int) error {
 }
 
 // Override returns the status and the message of the [synod.Error] in err, if they must replace the application's own
-// response. chosen is the status of that response, or 0 without one. A client error is never replaced.
+// response. chosen is the status of that response, or 0 without one. Only an overlap replaces a client error.
 func Override(err error, chosen int) (status int, message string, ok bool) {
 	var own *synod.Error
 	status = synod.HTTPStatus(err)
-	isClientError := chosen >= 400 && chosen < 500
+	isClientError := chosen >= 400 && chosen < 500 && !errors.Is(err, synod.ErrOverlap)
 	if !errors.As(err, &own) || isClientError || chosen == status {
 		return 0, "", false
 	}

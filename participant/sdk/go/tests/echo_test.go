@@ -29,7 +29,7 @@ func TestEcho4(t *testing.T) {
 	newError := func(status int) error { return echo4.NewHTTPError(status, "sold out") }
 	join := func(c echo4.Context) error { return f.joinWithEcho(c, newError) }
 	app := echo4.New()
-	app.Use(synodecho4.Middleware(f.client, joiningEchoRoute))
+	app.Use(synodecho4.Middleware(f.client, synod.Routes{joiningEchoRoute: synod.Required}))
 	app.Group("/join").POST("/:outcome", join)
 	app.POST("/join/unlisted", join)
 	app.GET("/:outcome", func(c echo4.Context) error { return f.initiateWithEcho(c, newError) })
@@ -37,7 +37,7 @@ func TestEcho4(t *testing.T) {
 
 	// The middleware for net/http cannot see the handler's error.
 	app = echo4.New()
-	app.Use(echo4.WrapMiddleware(synodhttp.Middleware(f.client, "/")))
+	app.Use(echo4.WrapMiddleware(synodhttp.Middleware(f.client, synod.Routes{"/": synod.Required})))
 	app.POST("/:outcome", join)
 	f.expectResponse(app, "/conflict", 500, "neither a status nor a body")
 	f.expectRows()
@@ -48,7 +48,7 @@ func TestEcho4KeepsTheApplicationsWrapperOfAnError(t *testing.T) {
 	fail := func(echo4.Context) error { return fmt.Errorf("invalid order: %w", echo4.ErrBadRequest) }
 	app := echo4.New()
 	app.HTTPErrorHandler = func(err error, c echo4.Context) { c.String(422, err.Error()) }
-	app.Use(synodecho4.Middleware(f.client, "POST /"))
+	app.Use(synodecho4.Middleware(f.client, synod.Routes{"POST /": synod.Required}))
 	app.GET("/", fail)
 	app.POST("/", fail)
 	f.expectStatus(app, "/", 422, "invalid order")
@@ -60,7 +60,7 @@ func TestEcho5(t *testing.T) {
 	newError := func(status int) error { return echo5.NewHTTPError(status, "sold out") }
 	join := func(c *echo5.Context) error { return f.joinWithEcho(c, newError) }
 	app := echo5.New()
-	app.Use(synodecho5.Middleware(f.client, joiningEchoRoute))
+	app.Use(synodecho5.Middleware(f.client, synod.Routes{joiningEchoRoute: synod.Required}))
 	app.Group("/join").POST("/:outcome", join)
 	app.POST("/join/unlisted", join)
 	app.GET("/:outcome", func(c *echo5.Context) error { return f.initiateWithEcho(c, newError) })

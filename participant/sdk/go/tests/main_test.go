@@ -32,6 +32,10 @@ var (
 )
 
 func TestMain(m *testing.M) {
+	if len(os.Args) > 1 && os.Args[1] == placeOrderCommand {
+		internal.Must(placeOrder(os.Args[2], os.Args[3], os.Args[4], os.Args[5]))
+		return
+	}
 	gin.SetMode(gin.TestMode)
 	// The tests read right after a commit, for which a busy machine can need more than the default of 1 s.
 	if err := os.Setenv("SYNOD_VISIBILITY_TIMEOUT_MS", "10000"); err != nil {

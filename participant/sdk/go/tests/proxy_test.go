@@ -17,6 +17,13 @@ type replyFilter func(op string, reply message) []message
 
 // proxiedClient returns a client that reaches the agent through a filter.
 func (f fixture) proxiedClient(filter replyFilter) *synod.Client {
+	client := synod.New(synod.Config{Agent: f.startProxy(filter)})
+	f.Cleanup(client.Close)
+	return client
+}
+
+// startProxy returns an address that leads to the agent through a filter.
+func (f fixture) startProxy(filter replyFilter) string {
 	// The path of the test's own directory can be too long for a socket.
 	directory := internal.Must(os.MkdirTemp(filepath.Dir(agentSocket), ""))
 	listener := internal.Must(net.Listen("unix", filepath.Join(directory, "proxy.sock")))
@@ -30,9 +37,7 @@ func (f fixture) proxiedClient(filter replyFilter) *synod.Client {
 			go forward(sdk, filter)
 		}
 	}()
-	client := synod.New(synod.Config{Agent: "unix://" + listener.Addr().String()})
-	f.Cleanup(client.Close)
-	return client
+	return "unix://" + listener.Addr().String()
 }
 
 func forward(sdk net.Conn, filter replyFilter) {

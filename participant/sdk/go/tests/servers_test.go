@@ -77,7 +77,7 @@ func TestChiJoinsInAMountedRouterBehindItsOwnMiddleware(t *testing.T) {
 	})
 	app := chi.NewRouter()
 	app.Use(middleware.Compress(5), middleware.Logger, middleware.Recoverer, middleware.Timeout(time.Minute))
-	app.Use(synodhttp.Middleware(f.client, "POST /stock/reserve/{item}"))
+	app.Use(synodhttp.Middleware(f.client, synod.Routes{"POST /stock/reserve/{item}": synod.Required}))
 	app.Mount("/stock", stock)
 	f.expectResponse(app, "/stock/reserve/nut", 200, "reserved nut")
 	f.expectResponse(app, "/stock/reserve/panic", 500, "")
@@ -92,7 +92,7 @@ func TestErrorStatusAfterTheBodyRollsBack(t *testing.T) {
 		fmt.Fprint(w, "the first half")
 		http.Error(w, "the second half failed", http.StatusInternalServerError)
 	})
-	f.expectResponse(synodhttp.Middleware(f.client, "/")(handler), "/", 500, "")
+	f.expectResponse(synodhttp.Middleware(f.client, synod.Routes{"/": synod.Required})(handler), "/", 500, "")
 	f.expectRows()
 }
 
@@ -123,12 +123,12 @@ func TestGinCommitsOnlyAnExplicitSuccess(t *testing.T) {
 		"/pool":     {func(c *gin.Context) { c.JSON(200, insert(c, f.pool, "pool") == nil) }, 500, notEnlisted},
 		"/copy":     {func(c *gin.Context) { insert(c.Copy(), f.pool, "copy") }, 500, notEnlisted},
 	} {
-		app.POST(path, replaceContext, synodgin.Join(f.client), replaceContext, write, test.respond)
+		app.POST(path, replaceContext, synodgin.Join(f.client, synod.Required), replaceContext, write, test.respond)
 		f.expectResponse(app, path, test.status, test.text)
 	}
 	app.POST("/unmarked", write)
 	f.expectResponse(app, "/unmarked", 400, "does not join")
-	app.POST("/misplaced", write, synodgin.Join(f.client))
+	app.POST("/misplaced", write, synodgin.Join(f.client, synod.Required))
 	f.expectResponse(app, "/misplaced", 400, "does not join")
 	f.expectRows("/json", "/status")
 }
@@ -215,10 +215,10 @@ func TestGinWithoutItsMiddlewareFailsLoudly(t *testing.T) {
 	f := newFixture(t, "pgx")
 	app := gin.New()
 	write := func(c *gin.Context) { insert(c, f.pool, "pool") }
-	app.POST("/join", synodgin.Join(f.client), write)
+	app.POST("/join", synodgin.Join(f.client, synod.Required), write)
 	f.expectResponse(app, "/join", 500, "synodgin.Install")
 	app.POST("/wrapped", write)
-	f.expectResponse(synodhttp.Middleware(f.client, "/wrapped")(app), "/wrapped", 500, notEnlisted)
+	f.expectResponse(synodhttp.Middleware(f.client, synod.Routes{"/wrapped": synod.Required})(app), "/wrapped", 500, notEnlisted)
 	app.GET("/", func(c *gin.Context) {
 		f.expectMisuse(errorOf(f.client.Transact(c, func(context.Context) error { return nil })), "synodgin.Install")
 	})
@@ -235,7 +235,7 @@ func TestGinWithoutItsMiddlewareFailsLoudly(t *testing.T) {
 
 func TestGRPCMethodThatDoesNotJoinRejectsATransaction(t *testing.T) {
 	f := newFixture(t, "pgx")
-	server := grpc.NewServer(synodgrpc.ServerOptions(f.client)...)
+	server := grpc.NewServer(synodgrpc.ServerOptions(f.client, nil)...)
 	healthpb.RegisterHealthServer(server, health.NewServer())
 	listener := internal.Must(net.Listen("tcp", "127.0.0.1:0"))
 	go server.Serve(listener)

@@ -35,13 +35,14 @@ type keptScope struct {
 }
 
 type body struct {
-	Ops               []operation
-	SQL, ID, On, GTID string
-	DeadlineMS        int `json:"deadline_ms"`
-	MaxAttempts       int `json:"max_attempts"`
-	CancelAfterMS     int `json:"cancel_after_ms"`
-	Phase             synod.Phase
-	Input, Output     int
+	Ops                []operation
+	SQL, ID, On, GTID  string
+	DeadlineMS         int  `json:"deadline_ms"`
+	MaxAttempts        int  `json:"max_attempts"`
+	CancelAfterMS      int  `json:"cancel_after_ms"`
+	SkipVisibilityWait bool `json:"skip_visibility_wait"`
+	Phase              synod.Phase
+	Input, Output      int
 }
 
 var (
@@ -76,7 +77,7 @@ func main() {
 	}})
 	client.StartWorkers(context.Background())
 
-	server := grpc.NewServer(synodgrpc.ServerOptions(client, grpcMethod)...)
+	server := grpc.NewServer(synodgrpc.ServerOptions(client, synod.Routes{grpcMethod: synod.Required})...)
 	server.RegisterService(&grpc.ServiceDesc{ServiceName: "bank.v1.Bank", Methods: []grpc.MethodDesc{{MethodName: "Move", Handler: move}}}, nil)
 	go server.Serve(internal.Must(net.Listen("tcp", os.Getenv("GRPC_LISTEN"))))
 
@@ -126,7 +127,7 @@ func respond(ctx context.Context, w http.ResponseWriter, r *http.Request) {
 		response["outcome"], response["gtid"] = "in_doubt", own.GTID
 	} else if errors.Is(err, synod.ErrRetryable) {
 		response["outcome"] = "retry"
-	} else if ok && own.Reason != "" && own.Reason != "sibling" {
+	} else if ok && own.Reason != "" {
 		response["outcome"] = own.Reason
 	}
 	json.NewEncoder(w).Encode(response)
@@ -177,15 +178,12 @@ func initiate(ctx context.Context, b body) (synod.Result, error) {
 	if b.CancelAfterMS != 0 {
 		time.AfterFunc(time.Duration(b.CancelAfterMS)*time.Millisecond, cancel)
 	}
-	options := synod.Options{Deadline: time.Duration(b.DeadlineMS) * time.Millisecond, MaxAttempts: b.MaxAttempts}
-	result, err := current.Load().TransactWith(ctx, options, func(ctx context.Context) error { return work(ctx, b.Ops, 0) })
-	// None of these libraries has after-commit hooks.
-	for _, op := range b.Ops {
-		if op.Hook != "" && err == nil {
-			err = cmp.Or(writeIfAsked(ctx, "", op.Hook), note(op.Hook, ""))
-		}
+	options := synod.Options{
+		Deadline:           time.Duration(b.DeadlineMS) * time.Millisecond,
+		MaxAttempts:        b.MaxAttempts,
+		SkipVisibilityWait: b.SkipVisibilityWait,
 	}
-	return result, err
+	return current.Load().TransactWith(ctx, options, func(ctx context.Context) error { return work(ctx, b.Ops, 0) })
 }
 
 func decode[T any](reader io.Reader) (value T) {

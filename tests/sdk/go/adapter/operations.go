@@ -32,6 +32,8 @@ type operation struct {
 	Sleep                              int
 	Status                             *int
 	Ignore, Discard                    bool
+	Independent                        *string
+	RollbackOnly                       bool `json:"rollback_only"`
 }
 
 func work(ctx context.Context, ops []operation, attempt int) error {
@@ -45,6 +47,14 @@ func work(ctx context.Context, ops []operation, attempt int) error {
 
 func perform(ctx context.Context, op operation, attempt int) error {
 	switch {
+	case op.Independent != nil:
+		return synod.IndependentBy(ctx, *op.Independent)
+	case op.RollbackOnly:
+		return synod.SetRollbackOnly(ctx)
+	case op.Hook != "":
+		return synod.AfterCommit(ctx, func(ctx context.Context) error {
+			return cmp.Or(writeIfAsked(ctx, "", op.Hook), note(op.Hook, ""))
+		})
 	case op.Database != "" || op.Keep != "" || op.Local != "":
 		return useDatabase(ctx, op)
 	case op.Discard:

@@ -26,17 +26,19 @@ func init() {
 
 func newEcho5(client *synod.Client) http.Handler {
 	app := echo.New()
-	app.Use(synodecho5.Middleware(client, "POST /join"))
-	app.POST("/join", func(c *echo.Context) error {
-		status, err := join(c.Request().Context(), c.Request())
-		switch {
-		case err != nil || status == 0:
-			return err
-		case status >= 400:
-			return echo.NewHTTPError(status, "")
-		}
-		return c.NoContent(status)
-	})
+	app.Use(synodecho5.Middleware(client, joining))
+	for route := range joining {
+		app.POST(pathOf(route), func(c *echo.Context) error {
+			status, err := join(c.Request().Context(), c.Request())
+			switch {
+			case err != nil || status == 0:
+				return err
+			case status >= 400:
+				return echo.NewHTTPError(status, "")
+			}
+			return c.NoContent(status)
+		})
+	}
 	app.POST("/*", func(c *echo.Context) error {
 		respond(c.Request().Context(), c.Response(), c.Request())
 		return nil

@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"net/http"
+	"strings"
 
 	"github.com/gin-gonic/gin"
 	"github.com/go-chi/chi/v5"
@@ -16,33 +17,48 @@ import (
 
 var routers = map[string]func(*synod.Client) http.Handler{"": newServeMux, "chi": newChi, "echo4": newEcho4, "gin": newGin}
 
+var joining = synod.Routes{
+	"POST /join":          synod.Required,
+	"POST /optional/join": synod.Optional,
+	"POST /read/join":     synod.ReadOnly,
+	"POST /stale/join":    synod.ReadOnlyStale,
+}
+
+func pathOf(route string) string { return strings.TrimPrefix(route, "POST ") }
+
 func init() { gin.SetMode(gin.ReleaseMode) }
 
 func newServeMux(client *synod.Client) http.Handler {
 	mux := http.NewServeMux()
-	mux.HandleFunc("/join", func(w http.ResponseWriter, r *http.Request) { joinAndRespond(r.Context(), w, r) })
+	for route := range joining {
+		mux.HandleFunc(pathOf(route), func(w http.ResponseWriter, r *http.Request) { joinAndRespond(r.Context(), w, r) })
+	}
 	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) { respond(r.Context(), w, r) })
-	return synodhttp.Middleware(client, "/join")(mux)
+	return synodhttp.Middleware(client, joining)(mux)
 }
 
 func newChi(client *synod.Client) http.Handler {
 	router := chi.NewRouter()
-	router.Use(synodhttp.Middleware(client, "POST /join"))
-	router.Post("/join", func(w http.ResponseWriter, r *http.Request) { joinAndRespond(r.Context(), w, r) })
+	router.Use(synodhttp.Middleware(client, joining))
+	for route := range joining {
+		router.Post(pathOf(route), func(w http.ResponseWriter, r *http.Request) { joinAndRespond(r.Context(), w, r) })
+	}
 	router.Post("/*", func(w http.ResponseWriter, r *http.Request) { respond(r.Context(), w, r) })
 	return router
 }
 
 func newEcho4(client *synod.Client) http.Handler {
 	app := echo.New()
-	app.Use(synodecho4.Middleware(client, "POST /join"))
-	app.POST("/join", func(c echo.Context) error {
-		status, err := join(c.Request().Context(), c.Request())
-		if err != nil || status == 0 {
-			return err
-		}
-		return c.NoContent(status)
-	})
+	app.Use(synodecho4.Middleware(client, joining))
+	for route := range joining {
+		app.POST(pathOf(route), func(c echo.Context) error {
+			status, err := join(c.Request().Context(), c.Request())
+			if err != nil || status == 0 {
+				return err
+			}
+			return c.NoContent(status)
+		})
+	}
 	app.POST("/*", func(c echo.Context) error {
 		respond(c.Request().Context(), c.Response(), c.Request())
 		return nil
@@ -53,7 +69,9 @@ func newEcho4(client *synod.Client) http.Handler {
 func newGin(client *synod.Client) http.Handler {
 	engine := gin.New()
 	synodgin.Install(engine)
-	engine.POST("/join", synodgin.Join(client), func(c *gin.Context) { joinAndRespond(c, c.Writer, c.Request) })
+	for route, mode := range joining {
+		engine.POST(pathOf(route), synodgin.Join(client, mode), func(c *gin.Context) { joinAndRespond(c, c.Writer, c.Request) })
+	}
 	other := func(c *gin.Context) { respond(c.Copy(), c.Writer, c.Request) }
 	engine.POST("/unmarked/join", other)
 	engine.POST("/:route", other)
