@@ -117,12 +117,22 @@ impl AccessSet {
     pub(crate) fn preceding(&self) -> Vec<Access> {
         let successful = self.calls.values().filter(|call| !call.has_failed);
         let all = successful.flat_map(|call| &call.accesses).chain(&self.inherited);
-        summarize(all.filter(|access| access.kind != AccessKind::Read))
+        let mut accesses = summarize(all.filter(|access| access.kind != AccessKind::Read));
+        // This loses no check, because a transaction with more branches cannot commit, and because the votes of the call
+        // are compared with all accesses again.
+        accesses.truncate(MAX_BRANCHES);
+        accesses
     }
 
     /// Returns the accesses of this scope and its calls, for its votes.
+    ///
+    /// If they do not fit in a header, one read without a key stands for all reads of a database. It overlaps whatever they do.
     pub(crate) fn own(&self) -> Vec<Access> {
-        summarize(self.calls.values().flat_map(|call| &call.accesses))
+        let mut accesses = summarize(self.calls.values().flat_map(|call| &call.accesses));
+        if accesses.len() > MAX_BRANCHES {
+            merge_adjacent(&mut accesses, Access::both_read_one_database);
+        }
+        accesses
     }
 
     /// Compares the accesses of different calls. That must wait until no call can be discarded any more.
@@ -196,6 +206,10 @@ impl Access {
             && (self.resource, self.kind) == (other.resource, other.kind)
     }
 
+    fn both_read_one_database(&self, other: &Self) -> bool {
+        self.kind == AccessKind::Read && (self.resource, self.kind) == (other.resource, other.kind)
+    }
+
     fn route_name(&self) -> &str {
         if self.route.is_empty() {
             "another route"
@@ -218,22 +232,23 @@ impl KeyDigest {
     }
 }
 
-/// Sorts accesses, and leaves one for each shared branch, which has a key only if all its calls have the same.
-///
-/// The result fits in a header. The limit loses no check: votes with more branches are a failure, and the caller compares
-/// a call's votes with whatever its context has omitted.
+/// Sorts accesses, and leaves one for each shared branch.
 fn summarize<'a>(accesses: impl Iterator<Item = &'a Access>) -> Vec<Access> {
     let mut accesses = Vec::from_iter(accesses.cloned());
     accesses.sort();
+    merge_adjacent(&mut accesses, Access::is_same_branch);
+    accesses
+}
+
+/// A merged access has a key only if all its parts have the same.
+fn merge_adjacent(accesses: &mut Vec<Access>, should_merge: fn(&Access, &Access) -> bool) {
     accesses.dedup_by(|next, kept| {
-        let is_same = kept.is_same_branch(next);
-        if is_same && kept.key != next.key {
+        let is_merged = should_merge(kept, next);
+        if is_merged && kept.key != next.key {
             kept.key = None;
         }
-        is_same
+        is_merged
     });
-    accesses.truncate(MAX_BRANCHES);
-    accesses
 }
 
 #[cfg(test)]

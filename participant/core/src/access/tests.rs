@@ -267,6 +267,23 @@ fn branch_beyond_the_maximum_is_rejected_when_it_begins() {
 }
 
 #[test]
+fn callee_can_make_more_lookups_than_fit_in_its_votes() {
+    for has_parallel_write in [false, true] {
+        let mut scope = initiator();
+        let mut cart = send(&mut scope);
+        for key in 0..2 * MAX_BRANCHES {
+            call(&mut cart.scope, KeyedRead(key)).unwrap();
+        }
+        call(&mut cart.scope, Keyed(0)).unwrap();
+        if has_parallel_write {
+            call(&mut scope, Keyed(99)).unwrap();
+        }
+        respond(&mut scope, cart);
+        assert_eq!(commits(&mut scope), !has_parallel_write);
+    }
+}
+
+#[test]
 fn key_precedes_the_first_branch_and_never_changes() {
     let mut scope = initiator();
     work(&mut scope, Write).unwrap();

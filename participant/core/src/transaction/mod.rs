@@ -303,7 +303,11 @@ impl VoteSet {
                 }
             }
         }
-        let count = reply.branch_count();
+        // A commit does not depend on read-only votes, so many lookups need not all fit in the header.
+        let room = MAX_BRANCHES.saturating_sub(reply.branches.len() + reply.shared.len());
+        reply.read_only.truncate(room);
+        let count = reply.branch_count().max(reply.accesses.len());
+        reply.accesses.truncate(MAX_BRANCHES);
         let rejection = match count > MAX_BRANCHES {
             true => Some(CommitRejection::TooManyBranches { count }),
             false => self.rejected.map(CommitRejection::Incomplete),
