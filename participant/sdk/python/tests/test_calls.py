@@ -27,7 +27,7 @@ def route(proxy):
 
     def add(work, path="/", **options):
         app = flask.Flask(__name__)
-        app.wsgi_app = synod.flask.SynodMiddleware(app)
+        app.wsgi_app = synod.flask.SynodMiddleware(app, allow_unrouted_joins=True)
         app.register_error_handler(Abort, lambda _: "sold out")
         app.post(path)(callee.join(**options)(lambda: work(**flask.request.json) or "done"))
         return lambda headers=None, **body: wsgi_client(app).post(path, json=body, headers=headers)

@@ -58,7 +58,13 @@ export function join<C extends Context>(
       throw error;
     };
     // Hono would ignore the returned response if the handler has set this property.
-    context.res = await web.serveRequest(synod, context.req.raw, (txn) => handler(context, txn), rethrow, options);
+    context.res = await web.serveRequest(
+      synod,
+      context.req.raw,
+      (txn) => handler(context, txn),
+      rethrow,
+      options,
+    );
     return context.res;
   };
 }

@@ -31,7 +31,8 @@ export async function settleHooks(scope: ScopeState, vote: Ending | undefined): 
     const outcome = scope.isReadOnly ? 'committed' : await awaitCommit(scope, vote);
     if (outcome === 'committed') {
       const failureCount = await scope.runHooks('commit');
-      for (let number = 0; number < failureCount; number++) await countFailure(scope.agent, { expired: false });
+      for (let number = 0; number < failureCount; number++)
+        await countFailure(scope.agent, { expired: false });
     } else if (outcome === undefined) {
       scope.agent.onError(
         new SynodError(`the after-commit hooks of ${scope.gtid} expired before its outcome was known`),
@@ -52,7 +53,10 @@ export async function waitForHooks(agent: Agent): Promise<void> {
   }
 }
 
-async function awaitCommit(scope: ScopeState, { ticket, timeout_ms = 0 }: Ending): Promise<string | undefined> {
+async function awaitCommit(
+  scope: ScopeState,
+  { ticket, timeout_ms = 0 }: Ending,
+): Promise<string | undefined> {
   if (!ticket) return 'aborted';
   const expiresAt = performance.now() + timeout_ms;
   while (waitingCalls.has(scope) && performance.now() < expiresAt) {

@@ -115,7 +115,13 @@ export async function serveHttp(
   response.once('close', () => {
     if (!response.writableFinished) caller.abort(new AbortedError('the caller disconnected'));
   });
-  const call = { route: `${request.method} ${patternOf(request)}`, ...options, method: request.method ?? '', headers: { ...request.headers }, signal: caller.signal };
+  const call = {
+    route: `${request.method} ${patternOf(request)}`,
+    ...options,
+    method: request.method ?? '',
+    headers: { ...request.headers },
+    signal: caller.signal,
+  };
   delete request.headers[contextHeader];
 
   const held = new HeldResponse(response);

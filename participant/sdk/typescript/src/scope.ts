@@ -221,16 +221,25 @@ export class ScopeState {
   beginCall(method: string, url: string): Promise<{ call: string; headers: Record<string, string> }> {
     // The agent must check each later branch against those of this call.
     this.#offers = {};
-    return this.request({ op: 'call', method, target: `${method} ${url}`, branches: this.#describeBranches() });
+    return this.request({
+      op: 'call',
+      method,
+      target: `${method} ${url}`,
+      branches: this.#describeBranches(),
+    });
   }
 
   async setKey(key: string): Promise<void> {
     if (key === this.#key) return;
     if (this.#key !== undefined) {
-      throw new UsageError(`\`independentBy\` was given '${key}' after '${this.#key}'; a scope has only one key`);
+      throw new UsageError(
+        `\`independentBy\` was given '${key}' after '${this.#key}'; a scope has only one key`,
+      );
     }
     if (this.#branches.size > 0) {
-      throw new UsageError('`independentBy` was called after the scope had begun a branch; call it before `enlist`');
+      throw new UsageError(
+        '`independentBy` was called after the scope had begun a branch; call it before `enlist`',
+      );
     }
     this.#key = key;
     const reply = await this.request<{ rejected?: string[] }>({ op: 'independent', key });
@@ -369,7 +378,10 @@ export class ScopeState {
   /** Whether this is a callee with after-commit hooks. */
   get #waitsForCommit(): boolean {
     if (this.kind !== 'callee') return false;
-    return this.afterCommitHooks.length > 0 || [...this.#branches.values()].some(({ branch }) => branch.hasCommitHooks);
+    return (
+      this.afterCommitHooks.length > 0 ||
+      [...this.#branches.values()].some(({ branch }) => branch.hasCommitHooks)
+    );
   }
 
   #offerFor(database: string | undefined): Scripts | null | undefined {

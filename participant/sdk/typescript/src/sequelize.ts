@@ -242,7 +242,6 @@ function createTransaction(sequelize: Sequelize, connection: object, branch: Bra
     connection,
     commit: rejectEnd,
     rollback: rejectEnd,
-    afterCommit: (hook: (transaction: Transaction) => unknown) =>
-      branch.afterCommit(() => hook(transaction)),
+    afterCommit: (hook: (transaction: Transaction) => unknown) => branch.afterCommit(() => hook(transaction)),
   });
 }

@@ -123,7 +123,11 @@ async function openScope(agent: Agent, call: IncomingCall): Promise<ScopeState> 
   const fields = { headers, route, mode, stale_reads: staleReads };
   const begins = transaction === undefined && mode !== 'required';
   const [channel, opening] = begins
-    ? await repeat(() => agent.open<Opening>({ op: 'begin', ...fields }, timeoutMs), outageLimitMs, call.signal)
+    ? await repeat(
+        () => agent.open<Opening>({ op: 'begin', ...fields }, timeoutMs),
+        outageLimitMs,
+        call.signal,
+      )
     : await agent.open<Opening>({ op: 'join', method, ...fields }, timeoutMs);
   const scope = new ScopeState(agent, channel, begins ? 'initiator' : 'callee', opening);
   scope.isReadOnly = mode === 'read_only';

@@ -79,7 +79,9 @@ export class Transaction extends Scope {
   setRollbackOnly(): void {
     const state = stateOf(this);
     if (state.hasEnded && !state.signal.aborted) {
-      throw new UsageError('`setRollbackOnly` was called after the work had ended; call it before responding');
+      throw new UsageError(
+        '`setRollbackOnly` was called after the work had ended; call it before responding',
+      );
     }
     state.isRollbackOnly = true;
   }

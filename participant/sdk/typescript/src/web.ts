@@ -43,7 +43,8 @@ export function join<Req extends Request, Rest extends unknown[]>(
     synod.onError(error);
     return problemResponse(findSynodError(error) ?? new SynodError('the handler failed'), headers);
   };
-  return (request, ...rest) => serveRequest(synod, request, (txn) => handler(request, txn, ...rest), onError, options);
+  return (request, ...rest) =>
+    serveRequest(synod, request, (txn) => handler(request, txn, ...rest), onError, options);
 }
 
 /** Returns a handler that responds to Synod's errors with their status. Next.js has no hook that could do so for all routes. */

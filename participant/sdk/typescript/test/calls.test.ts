@@ -4,7 +4,15 @@ import assert from 'node:assert/strict';
 import type { AddressInfo } from 'node:net';
 import { after, beforeEach } from 'node:test';
 import { Pool } from 'pg';
-import { AbortedError, contextHeader, OverlapError, outside, Synod, type Transaction, UsageError } from 'synod-sdk';
+import {
+  AbortedError,
+  contextHeader,
+  OverlapError,
+  outside,
+  Synod,
+  type Transaction,
+  UsageError,
+} from 'synod-sdk';
 import { register } from 'synod-sdk/pg';
 import { servers } from './servers.ts';
 import { callInProcess, postgres, resetNumbers, startProxy, waitUntil } from './support.ts';
@@ -64,7 +72,9 @@ test('an overlap does not wait for a connection that its callers hold', async ()
 });
 
 test('branches share a database only with different keys', async () => {
-  const { visible } = await synod.transaction((txn) => Promise.all([callWrite(txn, 1, 1), callWrite(txn, 2, 2)]));
+  const { visible } = await synod.transaction((txn) =>
+    Promise.all([callWrite(txn, 1, 1), callWrite(txn, 2, 2)]),
+  );
   assert.deepEqual([visible, await rows()], [true, [1, 2]]);
   const repeated = (txn: Transaction) => callWrite(txn, 3, 3).then(() => callWrite(txn, 4, '3'));
   await assert.rejects(synod.transaction(repeated), OverlapError);
@@ -76,7 +86,10 @@ test('a late, second or missing key fails the scope', async () => {
     [(txn: Transaction) => txn.independentBy('a').then(() => txn.independentBy('b')), /only one key/],
     [(txn: Transaction) => txn.independentBy(undefined as never), /not this undefined/],
   ] as const) {
-    await assert.rejects(synod.transaction((txn) => mistake(txn).catch(ignore)), message);
+    await assert.rejects(
+      synod.transaction((txn) => mistake(txn).catch(ignore)),
+      message,
+    );
   }
 });
 
@@ -115,13 +128,17 @@ for (const [name, listen] of Object.entries(servers)) {
     });
 
     const statuses: number[] = [];
-    const refused = async (txn: Transaction) => statuses.push(await post(txn.fetch, '/join', { n: 15, refuses: true }));
+    const refused = async (txn: Transaction) =>
+      statuses.push(await post(txn.fetch, '/join', { n: 15, refuses: true }));
     await assert.rejects(synod.transaction(refused), AbortedError);
     const overlapping = async (txn: Transaction) => {
       await write(txn, 16);
       statuses.push(await post(txn.fetch, '/read/join', { status: 409 }));
     };
-    await assert.rejects(synod.transaction(overlapping), { name: 'OverlapError', message: /POST \/read\/join/ });
+    await assert.rejects(synod.transaction(overlapping), {
+      name: 'OverlapError',
+      message: /POST \/read\/join/,
+    });
     assert.deepEqual([statuses, await rows()], [[202], [1, 2]]);
   });
 }
@@ -143,7 +160,10 @@ test("an initiator's options reach the agent, and rollback-only is no commit", a
   await proxy.synod.transaction(ignore, { skipVisibilityWait: true });
   assert.equal(skips, true);
   await assert.rejects(synod.transaction(decline, { deadlineMs: 300_001 }), /deadline/);
-  await assert.rejects(synod.transaction((txn) => write(txn, 1).then(() => txn.setRollbackOnly())), /rollback-only/);
+  await assert.rejects(
+    synod.transaction((txn) => write(txn, 1).then(() => txn.setRollbackOnly())),
+    /rollback-only/,
+  );
   assert.deepEqual(await rows(), []);
 });
 
@@ -161,7 +181,10 @@ test("a callee's hooks run only after its commit, also after a lost connection, 
       });
       await undone.catch(ignore);
     });
-  await assert.rejects(synod.transaction((txn) => call(txn, 1).then(decline)), /declined/);
+  await assert.rejects(
+    synod.transaction((txn) => call(txn, 1).then(decline)),
+    /declined/,
+  );
   await synod.transaction(async (txn) => txn.discard(await call(txn, 2)));
   await proxy.synod.close();
   proxy.onReply.set('await_commit', decline);

@@ -23,7 +23,8 @@ for (const [name, expected] of Object.entries({ countInTurn: 1, countWithRowLock
     t.after(() => pool.query('DROP TABLE counter').then(() => pool.end()));
     await pool.query('CREATE TABLE counter AS SELECT 0 AS value');
 
-    const call = (txn: Transaction) => callInProcess(txn, synod, async (own) => count(await own.enlist(pool)));
+    const call = (txn: Transaction) =>
+      callInProcess(txn, synod, async (own) => count(await own.enlist(pool)));
     const isBlocked = async () => (await pool.query('SELECT FROM pg_locks WHERE NOT granted')).rowCount;
     let second: Promise<unknown> | undefined;
     await synod.transaction(async (txn) => {

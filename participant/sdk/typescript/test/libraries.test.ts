@@ -9,7 +9,7 @@ import { CamelCasePlugin, Kysely, MysqlDialect, PostgresDialect } from 'kysely';
 import mysql from 'mysql2/promise';
 import pg from 'pg';
 import { DataTypes, Sequelize } from 'sequelize';
-import { outside, Synod, type Transaction } from 'synod-sdk';
+import { Synod, type Transaction } from 'synod-sdk';
 import * as withKysely from 'synod-sdk/kysely';
 import * as withMysql from 'synod-sdk/mysql2';
 import * as withPg from 'synod-sdk/pg';

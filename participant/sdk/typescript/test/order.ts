@@ -25,7 +25,10 @@ async function insertOnMysql(txn: Transaction): Promise<string | undefined> {
     return undefined;
   } catch (error) {
     if (Object(error).code !== 'ER_DUP_ENTRY') throw error;
-    const [rows] = await db.query<RowDataPacket[]>('SELECT item FROM orders WHERE id = ? LOCK IN SHARE MODE', [id]);
+    const [rows] = await db.query<RowDataPacket[]>(
+      'SELECT item FROM orders WHERE id = ? LOCK IN SHARE MODE',
+      [id],
+    );
     return rows[0]?.item;
   }
 }

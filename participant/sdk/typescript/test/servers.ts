@@ -64,7 +64,9 @@ function nodeHandlers(service: Service) {
     if (status !== 0) response.writeHead(status).end();
   };
   return {
-    callees: new Map(joiningRoutes.map(([path, options]) => [path, http.join(following(service), callee, options)])),
+    callees: new Map(
+      joiningRoutes.map(([path, options]) => [path, http.join(following(service), callee, options)]),
+    ),
     async other(request: IncomingMessage, response: ServerResponse) {
       response.end(JSON.stringify(await service.respond(request.url ?? '', await json(request))));
     },
@@ -120,7 +122,10 @@ async function withHono(service: Service, port: number): Promise<Server> {
   const { join, middleware } = await import('synod-sdk/hono');
   const app = new Hono().use(middleware({ joins }));
   for (const [path, options] of joiningRoutes) {
-    app.post(path, join(following(service), (c, txn) => webCallee(service, c.req.raw, txn), options));
+    app.post(
+      path,
+      join(following(service), (c, txn) => webCallee(service, c.req.raw, txn), options),
+    );
   }
   app.post('*', async (c) => c.json(await service.respond(c.req.path, await c.req.json())));
   return listen(getRequestListener(app.fetch), port);
@@ -131,7 +136,9 @@ async function withWeb(service: Service, port: number): Promise<Server> {
   const { join, middleware, withErrorStatus } = await import('synod-sdk/web');
   const check = middleware({ joins });
   const handler = (request: Request, txn: Transaction) => webCallee(service, request, txn);
-  const callees = new Map(joiningRoutes.map(([path, options]) => [path, join(following(service), handler, options)]));
+  const callees = new Map(
+    joiningRoutes.map(([path, options]) => [path, join(following(service), handler, options)]),
+  );
   const route = withErrorStatus(async (request: Request) => {
     const { pathname } = new URL(request.url);
     const callee = callees.get(pathname);
@@ -156,7 +163,12 @@ async function withNest(service: Service, port: number, platform: 'express' | 'f
   class Application {}
 
   // Node.js does not support the syntax of decorators.
-  const addMethod = (name: string, value: object, ofMethod: MethodDecorator[], ofParameters: ParameterDecorator[]) => {
+  const addMethod = (
+    name: string,
+    value: object,
+    ofMethod: MethodDecorator[],
+    ofParameters: ParameterDecorator[],
+  ) => {
     Reflect.set(Routes.prototype, name, value);
     for (const [index, decorator] of ofParameters.entries()) decorator(Routes.prototype, name, index);
     for (const decorator of ofMethod) decorator(Routes.prototype, name, { value });
