@@ -72,8 +72,8 @@ def _intercept_atomic() -> None:
         if database is None or not database.leave_deferred_block(failed=error_type is not None):
             leave(block, error_type, error, traceback)
 
-    transaction.Atomic.__enter__ = enter_or_defer  # type: ignore[method-assign, assignment]
-    transaction.Atomic.__exit__ = leave_or_drop  # type: ignore[method-assign, assignment]
+    transaction.Atomic.__enter__ = enter_or_defer  # type: ignore[method-assign]
+    transaction.Atomic.__exit__ = leave_or_drop  # type: ignore[method-assign]
 
 
 @functools.cache
