@@ -183,7 +183,7 @@ func TestInitiatorOverlapsWithItsCalleeInEitherOrder(t *testing.T) {
 		reserve := f.serve("http", synod.Required, f.reserve)
 		for _, err := range []error{f.runEach(f.reserve, reserve), f.runEach(reserve, f.reserve)} {
 			f.expectError(err, synod.ErrOverlap, "POST /stock")
-			f.expectError(err, synod.ErrOverlap, "runEach")
+			f.expectError(err, synod.ErrOverlap, "`synod-tests.")
 		}
 		f.expectRows()
 	})

@@ -71,6 +71,7 @@ final class JoinFilter extends OncePerRequestFilter implements HandlerIntercepto
     private void join(HttpServletRequest request, SwitchableResponse filtered, JoinMode mode) {
         // A plain lookup keeps its caches, and works without the agent.
         if (mode.isReadOnly() && request.getHeader(Transaction.CONTEXT_HEADER) == null) return;
+        synod.requireEnabled();
         if (filtered == null) {
             throw new UsageException("a request reached a route with @SynodJoin without passing synodJoinFilter; "
                     + "enable the servlet filters");
