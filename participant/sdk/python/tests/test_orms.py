@@ -17,6 +17,7 @@ from support import django_database, registered_engine, wait_until
 
 import synod
 from synod import asgi
+from synod.integration import wait_for_hooks
 from synod.psycopg import async_publish, register
 from synod.sqlalchemy import async_enlist, enlist
 from synod.testing import dev_agent
@@ -164,20 +165,20 @@ def test_savepoint_is_undone_and_fires_no_hook(synod_agent, synod_database_url):
     assert events == ["worked", "committed"]
 
 
-def test_callee_rejects_after_commit_hooks(synod_agent, synod_database_url):
-    client, statuses = synod.Client(), []
+def test_callee_whose_vote_is_lost_runs_no_after_commit_hook(synod_agent, synod_database_url):
+    client, statuses, ran = synod.Client(), [], []
 
     def view(environ, start_response):
-        client.join(lambda: event.listen(enlist(registered_engine(synod_database_url)), "after_commit", print))()
+        client.join(lambda: event.listen(enlist(registered_engine(synod_database_url)), "after_commit", ran.append))()
         start_response("200 OK", [])
         return [b""]
 
     app = SynodMiddleware(view, joins=["POST /"])
     with pytest.raises(synod.AbortedError), client.transaction() as txn, txn.call("POST", "http://a/") as call:
         environ = {"REQUEST_METHOD": "POST", "HTTP_SYNOD_CONTEXT_BIN": call.headers["synod-context-bin"]}
-        body = b"".join(app(environ, lambda status, _: statuses.append(status)))
-    assert statuses == ["500 Internal Server Error"]
-    assert b"publish a message instead" in body
+        app(environ, lambda status, _: statuses.append(status))
+    wait_for_hooks()
+    assert (statuses, ran) == (["200 OK"], [])
 
 
 def test_exception_in_an_asgi_view_reaches_the_server_and_the_vote_the_caller(synod_agent):

@@ -91,6 +91,9 @@ class SynodMiddleware:
             verdict = await _finish(request, 500)
             # Starlette would send its 500 from outside this middleware, and the caller would not learn the cause.
             if verdict.error or verdict.headers:
+                # uvicorn closes the connection after the exception, which would fail the caller's next call on it.
+                if verdict.error is None and scope.get("http_version") == "1.1":
+                    verdict.headers.append(("connection", "close"))
                 await _send_problem(send, verdict)
             if verdict.error is None:
                 raise
