@@ -4,14 +4,16 @@
 use std::time::Duration;
 
 use axum::http::{Method, StatusCode};
+use synod::call::RouteMode;
 use synod::resource::ResourceManager as _;
 use synod::testing::Coordinator;
 use synod::{Attached, Participant, Transaction, TransactionHandle, TransactionOptions};
 use synod_conformance::PrivateServer;
+use synod_processes::proxy::Proxy;
 use synod_processes::{STEP_TIMEOUT, eventually};
 use tokio::time::timeout;
 
-use super::dialect::{Connection, Options, Store};
+use super::dialect::{CLAIM_ORDER, COMMIT_BRANCH, Connection, Options, Store};
 use super::{SELL, connect, run};
 
 /// Exceeds [`STEP_TIMEOUT`], so that no timeout can be what releases a branch.
@@ -25,7 +27,8 @@ pub(super) enum BranchKind {
 
 /// An initiator without a database, and two instances of a service whose database has 100 bolts.
 pub(super) struct TwoInstances {
-    _coordinator: Coordinator,
+    coordinator: Coordinator,
+    url: String,
     initiator: Participant,
     instances: Vec<(Participant, Attached<Store>)>,
     /// A connection that belongs to no branch.
@@ -51,7 +54,8 @@ impl TwoInstances {
         }
         Self {
             initiator: coordinator.participant().await.unwrap(),
-            _coordinator: coordinator,
+            coordinator,
+            url,
             instances,
             admin,
         }
@@ -149,4 +153,75 @@ async fn b23_other_instance_commits_the_branch_of_a_stopped_one() {
         .await
         .unwrap();
     assert_eq!(shop.final_stock().await, 98);
+}
+
+/// The tutorial's order, which inserts the client's key before its call. Returns whether the key was new.
+async fn place_order(orders: &Participant, database: &Attached<Store>, shop: &TwoInstances) -> bool {
+    let txn = begin(orders);
+    txn.independent_by("orders").unwrap();
+    let mut tx = txn.begin(database).await.unwrap();
+    let claimed = sqlx::query(CLAIM_ORDER).execute(&mut *tx).await.unwrap();
+    tx.end();
+    let is_new = claimed.rows_affected() == 1;
+    if is_new {
+        call(&txn, &shop.instances[1].0, async |callee| {
+            callee.independent_by("inventory").unwrap();
+            shop.sell(callee, BranchKind::Dedicated).await;
+        })
+        .await;
+    }
+    txn.commit().await.unwrap();
+    is_new
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn order_that_is_repeated_after_a_crash_is_placed_once() {
+    let mut shop = TwoInstances::start(&super::SERVER, "repeated_order").await;
+    let proxy = Proxy::to(&shop.url).await;
+    // Shutting down an instance's runtime ends all its tasks and connections, as a kill does.
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let builder = Participant::builder().coordinators([shop.coordinator.address()]);
+    let url = proxy.url.clone();
+    let starting = runtime.spawn(async move {
+        let orders = builder.connect().await.unwrap();
+        let database = orders.attach(Store::open(&url).await.unwrap()).await.unwrap();
+        (orders, database)
+    });
+    let (orders, database) = starting.await.unwrap();
+
+    proxy.silence_at(COMMIT_BRANCH);
+    assert!(place_order(&orders, &database, &shop).await);
+    runtime.shutdown_background();
+    proxy.cut();
+
+    let (orders, database) = &shop.instances[0];
+    let repeated = timeout(STEP_TIMEOUT, place_order(orders, database, &shop)).await;
+    assert!(!repeated.unwrap());
+    assert_eq!(shop.final_stock().await, 99);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn t15_database_rejects_the_write_of_a_read_only_route() {
+    let mut shop = TwoInstances::start(&super::SERVER, "read_only_route").await;
+    let (server, database) = &shop.instances[1];
+    let txn = begin(&shop.initiator);
+    let call = txn.start_call(&Method::GET, "the shop").unwrap();
+    let accepted = server.accept_route("lookup", RouteMode::ReadOnly, &Method::GET, &call.headers());
+    let accepted = accepted.unwrap().unwrap();
+    let incoming = accepted.join();
+    let handler = async {
+        run(&mut incoming.begin(database).await.unwrap(), SELL)
+            .await
+            .unwrap_err()
+    };
+    let (served, _) = accepted.serve(handler, |error| Some(error.to_string())).await;
+    let error = served.unwrap().to_string();
+    assert!(
+        error.contains("read-only") || error.contains("READ ONLY"),
+        "{error}"
+    );
+
+    let next = shop.sell_remotely(BranchKind::Dedicated).await;
+    next.commit().await.unwrap();
+    assert_eq!(shop.final_stock().await, 99);
 }

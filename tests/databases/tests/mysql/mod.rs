@@ -50,6 +50,8 @@ mod dialect {
     pub(super) use synod::stores::mysql::{Isolation, MySqlDatabase as Store, MySqlOptions as Options};
 
     pub(super) const PARAMETER: &str = "?";
+    pub(super) const COMMIT_BRANCH: &str = "XA COMMIT";
+    pub(super) const CLAIM_ORDER: &str = "INSERT IGNORE INTO items VALUES ('order', 1)";
     pub(super) const SLEEP: &str = "SELECT SLEEP(600)";
     pub(super) const LARGE_RESULT: &str = "WITH RECURSIVE n (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM n WHERE n < 200) SELECT repeat('x', 20000) FROM n";
     pub(super) const COUNT_CONNECTIONS: &str =

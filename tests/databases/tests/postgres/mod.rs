@@ -54,6 +54,8 @@ mod dialect {
     };
 
     pub(super) const PARAMETER: &str = "$1";
+    pub(super) const COMMIT_BRANCH: &str = "COMMIT PREPARED";
+    pub(super) const CLAIM_ORDER: &str = "INSERT INTO items VALUES ('order', 1) ON CONFLICT DO NOTHING";
     pub(super) const SLEEP: &str = "SELECT pg_sleep(600)";
     pub(super) const LARGE_RESULT: &str = "SELECT repeat('x', 20000) FROM generate_series(1, 200)";
     pub(super) const COUNT_CONNECTIONS: &str = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND backend_type = 'client backend'";
