@@ -198,7 +198,7 @@ where
         };
         call.attach(request.extensions_mut());
         // A service to which the handler passed this on would join too, and its vote would be lost.
-        request.headers_mut().remove(CONTEXT_HEADER);
+        let is_callee = request.headers_mut().remove(CONTEXT_HEADER).is_some();
         let handler = self.inner.call(request);
         Box::pin(async move {
             let txn = call.handle();
@@ -209,7 +209,7 @@ where
             let handler = handler
                 .map(IntoResponse::into_response)
                 .map(with_safe_status)
-                .then(with_failure);
+                .then(|response| with_failure(response, is_callee));
             let (result, headers) = call.serve(handler, |(_, failure)| failure.clone()).await;
             let mut response = match result {
                 Ok((response, _)) => response,
@@ -223,9 +223,10 @@ where
 }
 
 /// Adds why the handler has failed, unless it has succeeded: the response's message if it is short, or else its status.
-async fn with_failure(response: Response) -> (Response, Option<String>) {
+async fn with_failure(response: Response, is_callee: bool) -> (Response, Option<String>) {
     let status = response.status();
-    if status.is_success() {
+    // A browser takes the redirect after its POST for a success, but a transaction's caller does not.
+    if status.is_success() || (status.is_redirection() && !is_callee) {
         return (response, None);
     }
     let (parts, mut body) = response.into_parts();

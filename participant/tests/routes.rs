@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::routing::post;
-use http::Method;
+use http::{Method, StatusCode};
 use prometheus_client::encoding::prometheus_text;
 use prometheus_client::registry::Registry;
 use synod::call::CONTEXT_HEADER;
@@ -99,7 +99,11 @@ impl Fixture {
         let handler = async |State(inventory): State<Inventory>,
                              txn: IncomingCall,
                              Path((_, actions)): Path<(String, String)>| {
-            inventory.run(&txn, &actions).await
+            let (status, actions) = match actions.strip_suffix(",redirect") {
+                Some(actions) => (StatusCode::SEE_OTHER, actions),
+                None => (StatusCode::OK, &*actions),
+            };
+            inventory.run(&txn, actions).await.map(|body| (status, body))
         };
         let layer = callee
             .axum_layer()
@@ -206,6 +210,22 @@ async fn t15_routes_serve_requests_without_a_transaction_as_declared() {
     fixture.order(&["optional/reserve=bolt"]).await.unwrap();
     assert_eq!(["bolt", "nut"].map(|sku| fixture.inventory.reserved(sku)), [2, 0]);
     assert!(fixture.has_metric("requests_without_context_total 2"));
+}
+
+#[tokio::test]
+async fn redirect_commits_only_a_transaction_that_the_route_has_begun() {
+    let fixture = Fixture::start().await;
+    let response = fixture
+        .post("optional/reserve=bolt,redirect")
+        .send()
+        .await
+        .unwrap();
+    assert_eq!(response.status(), StatusCode::SEE_OTHER);
+    fixture
+        .order(&["optional/reserve=nut,redirect"])
+        .await
+        .unwrap_err();
+    assert_eq!(["bolt", "nut"].map(|sku| fixture.inventory.reserved(sku)), [1, 0]);
 }
 
 #[tokio::test]

@@ -27,7 +27,7 @@ pub enum RouteMode {
     /// The route joins its caller's transaction, and has none otherwise.
     #[default]
     Required,
-    /// Without a caller's transaction, the route runs in one of its own, which commits before a successful response is
+    /// Without a caller's transaction, the route runs in one of its own, which commits before a 2xx or 3xx response is
     /// sent. It cannot detect a caller that has lost its context, so use this mode to convert a live route.
     Optional,
     /// The route serves callers with and without a transaction. Its databases reject writes, and its locks end with its

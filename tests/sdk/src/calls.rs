@@ -141,6 +141,7 @@ async fn optional_route_serves_both_kinds_of_caller(world: &World) {
     let plain = |ops: Value| request(world, 1, "optional/join", ops);
     for (request, status) in [
         (plain(json!([row("plain")])), 200),
+        (plain(json!([row("redirected"), { "status": 303 }])), 303),
         (plain(json!([row("failed"), { "status": 409 }])), 409),
         (plain(json!([row("refused"), { "rollback_only": true }])), 200),
         (
@@ -165,7 +166,7 @@ async fn optional_route_serves_both_kinds_of_caller(world: &World) {
     world
         .expect("committed", json!([world.call([row("required")])]))
         .await;
-    let expected = ["joined", "plain", "required"].map(|stage| format!("{id}-{stage}"));
+    let expected = ["joined", "plain", "redirected", "required"].map(|stage| format!("{id}-{stage}"));
     assert_eq!(world.ledgers(&id).await[1], expected);
 }
 

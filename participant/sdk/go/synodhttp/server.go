@@ -62,7 +62,11 @@ func Serve(
 	client *synod.Client, route synod.Route, w http.ResponseWriter, r *http.Request,
 	handle func(http.ResponseWriter, *http.Request) error,
 ) error {
-	held := &heldResponse{header: w.Header().Clone()}
+	held := &heldResponse{header: w.Header().Clone(), minFailureStatus: http.StatusMultipleChoices}
+	if len(r.Header.Values(synod.ContextHeader)) == 0 {
+		// A browser takes the redirect after its POST for a success, but a transaction's caller does not.
+		held.minFailureStatus = http.StatusBadRequest
+	}
 	votes, err := client.Serve(r.Context(), r.Method, route, r.Header.Values, func(ctx context.Context) error {
 		// A service to which the handler passed this header on would join too, and its vote would be lost.
 		r := r.Clone(ctx)
@@ -137,7 +141,9 @@ type heldResponse struct {
 	header     http.Header
 	sentHeader http.Header
 	status     int
-	// The first status other than 2xx, even if it came too late, as when a middleware recovers from a panic.
+	// The lowest status that reports a failure.
+	minFailureStatus int
+	// The first such status, even if it came too late, as when a middleware recovers from a panic.
 	failureStatus int
 	body          bytes.Buffer
 }
@@ -149,7 +155,7 @@ func (h *heldResponse) WriteHeader(status int) {
 		h.status = status
 		h.sentHeader = h.header.Clone()
 	}
-	if status >= 300 {
+	if status >= h.minFailureStatus {
 		h.failureStatus = cmp.Or(h.failureStatus, status)
 	}
 }
@@ -180,7 +186,7 @@ func isRepeatedByProxies(status int) bool {
 // reflects reports whether the response can be sent for a scope with this result.
 func (h *heldResponse) reflects(result error) bool {
 	switch {
-	case h.status < 300:
+	case h.status < h.minFailureStatus:
 		return result == nil
 	case h.status < 500:
 		return true

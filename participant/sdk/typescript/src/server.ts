@@ -46,7 +46,7 @@ export interface IncomingCall extends JoinOptions {
   readonly signal?: AbortSignal;
 }
 
-/** Runs the route, holds back its response, and returns that response's HTTP status. Only 2xx is a success. */
+/** Runs the route, holds back its response, and returns that response's HTTP status. A callee succeeds only with 2xx. */
 export type CallHandler = (txn: Transaction) => Promise<number>;
 
 /** How to respond to a call. The response gets these `headers` in every case. */
@@ -145,7 +145,8 @@ async function runRoute(
   let refusalStatus: number | undefined;
   const work = async () => {
     const status = await handler(new Transaction(scope, progress));
-    const isSuccess = status >= 200 && status < 300;
+    // A browser takes the redirect after its POST for a success, but a transaction's caller does not.
+    const isSuccess = status >= 200 && status < (scope.kind === 'initiator' ? 400 : 300);
     const isRefusal = !isSuccess || scope.isRollbackOnly;
     if (isRefusal && !scope.hasEnded) refusalStatus = status;
     if (!isSuccess) throw new SynodError(`status ${status}`);

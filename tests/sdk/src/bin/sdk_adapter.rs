@@ -740,6 +740,7 @@ async fn join(
     request["route"] = format!("POST {kind}/join").into();
     request["mode"] = mode.into();
     request["stale_reads"] = (kind == "stale").into();
+    let is_success = |status| status == 200 || (status == 303 && context.is_none());
     let mut is_refusal = false;
     let (mut status, reply) = match Scope::open(&request).await {
         Err(rejection) => (200, rejection),
@@ -748,7 +749,7 @@ async fn join(
             if scope.status == 0 {
                 scope.status = if has_defect("assumes-status") { 200 } else { 500 };
             }
-            if scope.status != 200 && !has_defect("ignores-status") {
+            if !is_success(scope.status) && !has_defect("ignores-status") {
                 worked =
                     Err(json!({ "message": "rejected", "retryable": matches!(scope.status, 502 | 503) }));
             }
@@ -766,7 +767,7 @@ async fn join(
             (scope.status, ended)
         }
     };
-    let has_own_response = (status != 200 || is_refusal) && reply["reason"] != "overlap";
+    let has_own_response = (!is_success(status) || is_refusal) && reply["reason"] != "overlap";
     if !has_own_response && !reply["error"].is_null() {
         status = reply["status"]
             .as_u64()

@@ -137,6 +137,10 @@ class IncomingRequest:
         """Whether `finish` blocks, and so must be passed to `run_blocking` outside the event loop."""
         return self._scope is not None and not self._scope.is_async
 
+    def is_success(self, status: int) -> bool:
+        """A browser takes the redirect after its POST for a success, but a transaction's caller does not."""
+        return 200 <= status < (300 if self.carries_transaction else 400)
+
     def rejection(self) -> Verdict:
         remedy = "mark the route's view with `@client.join`"
         if not self._sees_marks:
@@ -172,7 +176,7 @@ class IncomingRequest:
         scope = self._scope
         if scope is None:
             return Verdict([], error if isinstance(error, SynodError) else None)
-        if error is None and not 200 <= status < 300:
+        if error is None and not self.is_success(status):
             error = SynodError(f"status {status}")
         if error is not None and status in (502, 503):
             error = RetryableError(describe(error)["message"])
@@ -208,7 +212,7 @@ class IncomingRequest:
 
     def _verdict(self, scope: Scope, reply: Reply, status: int, error: Exception | None) -> Verdict:
         failure = from_reply(reply) if "error" in reply else None
-        claims_success = 200 <= status < 300 and not self._has_refused
+        claims_success = self.is_success(status) and not self._has_refused
         # A 500 is the framework's response to an exception, for which the agent may know the cause.
         agent_knows_more = status == 500 and (reply.get("error") == "retry" or "reason" in reply)
         would_repeat_step = scope.ran_step and status in REPEATED_BY_PROXIES

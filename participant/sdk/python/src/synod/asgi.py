@@ -75,7 +75,7 @@ class SynodMiddleware:
                     is_replaced = True
                     await _send_problem(send, verdict)
                     # Stop the application, which would go on to run the background tasks of a successful response.
-                    if 200 <= message["status"] < 300:
+                    if request.is_success(message["status"]):
                         raise verdict.error
                 message["headers"] = _encode(verdict.merge(_decode(message.get("headers", ()))))
             if not is_replaced:

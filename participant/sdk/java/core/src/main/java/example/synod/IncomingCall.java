@@ -43,7 +43,7 @@ public final class IncomingCall {
 
     /**
      * Prepares the work and votes to commit if the status is 2xx and there is no error. Otherwise rolls it back.
-     * A request without a transaction commits or aborts its own instead of voting.
+     * A request without a transaction commits or aborts its own instead of voting, and also commits with 3xx.
      *
      * <p>A 2xx response with an error, or after {@link Transaction#setRollbackOnly}, is a refusal, and is not replaced.
      *
@@ -52,7 +52,8 @@ public final class IncomingCall {
      * @return the error to send in place of the handler's response, if Synod knows more than the handler, or if a proxy would repeat a step after that response
      */
     public Optional<SynodException> end(int status, Throwable error) {
-        boolean claimsSuccess = status / 100 == 2;
+        // A browser takes the redirect after its POST for a success, but a transaction's caller does not.
+        boolean claimsSuccess = status / 100 == 2 || (status / 100 == 3 && scope.kind() == Scope.Kind.INITIATOR);
         Throwable failure = error;
         if (failure == null && status == NO_RESPONSE) {
             failure = new UsageException(
