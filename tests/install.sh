@@ -255,7 +255,7 @@ install_oldest_go() { prepend_from_conda_forge go-1.22 go-nocgo=1.22; }
 install_go() {
     [ -n "$(env -u GOTOOLCHAIN go env GOTOOLCHAIN 2>/dev/null)" ] || install_oldest_go
     unset GOROOT
-    export GOTOOLCHAIN=go1.27.3 CGO_ENABLED=1 CC=cc
+    export GOTOOLCHAIN=go1.27.3 CGO_ENABLED=1
 }
 
 # create_python_environment DIRECTORY VERSION: creates a virtual environment with the Python SDK's locked test packages.

@@ -33,6 +33,8 @@ fn oldest() -> Command {
             .args(["build", "-modfile=oldest.mod", "-o", &program, "./adapter"])
             .current_dir(Path::new(ROOT).join("tests/sdk/go"))
             .env("GOTOOLCHAIN", "local")
+            // The default of conda-forge's Go is a compiler from there.
+            .env("CC", "cc")
             .status();
         assert!(status.unwrap().success(), "cannot build {program}");
     });
