@@ -531,8 +531,14 @@ def test_unhandled_error_gets_its_status(client):
         assert http.post("/").json()["status"] == 503
 
 
-def test_scope_cannot_open_in_atomic_even_without_a_statement(client):
-    with transaction.atomic(), pytest.raises(synod.UsageError, match="inside `atomic`"), client.transaction():
+@pytest.mark.parametrize("alias", ["default", "audit"])
+def test_scope_cannot_open_in_atomic_even_without_a_statement(client, wallets, alias):
+    with (
+        contextlib.closing(connections[alias]),
+        transaction.atomic(alias),
+        pytest.raises(synod.UsageError, match="inside `atomic`"),
+        client.transaction(),
+    ):
         raise Abort
 
 

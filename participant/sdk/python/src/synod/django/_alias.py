@@ -133,6 +133,12 @@ class LocalAlias(Database[Any]):
         super().__init__(None, max_connections=None, is_async=False)
         self._alias = alias
 
+    def check_opening(self) -> None:
+        connection = connections[self._alias]
+        # With this setting, Django's own block encloses every view.
+        if not connection.settings_dict["ATOMIC_REQUESTS"]:
+            check_no_transaction(connection)
+
     def suspend(self) -> contextlib.AbstractContextManager[None]:
         # Django closes connections at the end of a request, but a callee's hooks run after that.
         return _closing_if_opened(connections[self._alias])
