@@ -276,7 +276,7 @@ async fn abort_causes_omit_the_credentials_and_queries_of_urls() {
     let incoming = accepted.join();
     let handler = orders.write(&incoming, false, Duration::ZERO);
     let (_, headers) = accepted.serve(handler, |_| Some(MESSAGE.to_owned())).await;
-    call.complete("200".parse().unwrap(), &headers).unwrap_err();
+    call.complete("200".parse().unwrap(), &headers).unwrap();
     failed_handler.commit().await.unwrap_err();
 
     for gtid in gtids {
