@@ -1,5 +1,6 @@
 //! The encoding of a transaction's [accesses](synod_participant_core::access), which both headers carry.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
 use bytes::Bytes;
@@ -15,7 +16,11 @@ use super::uuid;
 /// proxy's limit.
 const MAX_TOTAL_ROUTE_BYTES: usize = 640;
 
+/// The number of names that one database's accesses keep. Each name starts a group, which repeats the database's id.
+const MAX_ROUTES_PER_DATABASE: usize = 4;
+
 pub(super) fn encode(mut accesses: Vec<Access>) -> Vec<v1::DatabaseAccesses> {
+    abbreviate_surplus_names(&mut accesses);
     limit_route_names(&mut accesses);
     let encode_group = |group: &[Access]| {
         let (kind, instance) = match group[0].kind {
@@ -64,6 +69,34 @@ pub(super) fn decode(groups: Vec<v1::DatabaseAccesses>) -> Result<Vec<Access>, S
     }
     limit_route_names(&mut accesses);
     Ok(accesses)
+}
+
+/// Replaces a database's names with their common prefix if there are too many. That happens in a large cart whose routes
+/// are named by their paths, such as `POST /reserve/bolt`.
+fn abbreviate_surplus_names(accesses: &mut [Access]) {
+    let mut names_by_database = BTreeMap::<ResourceId, BTreeSet<String>>::new();
+    for access in &*accesses {
+        let names = names_by_database.entry(access.resource).or_default();
+        names.insert(access.route.clone());
+    }
+    for access in accesses {
+        let names = &names_by_database[&access.resource];
+        if names.len() > MAX_ROUTES_PER_DATABASE {
+            let names = names.iter().map(|name| name.trim_end_matches('…'));
+            access.route = match names.reduce(common_prefix) {
+                None | Some("") => String::new(),
+                Some(prefix) => format!("{prefix}…"),
+            };
+        }
+    }
+}
+
+fn common_prefix<'a>(one: &'a str, other: &'a str) -> &'a str {
+    let equal_pairs = one
+        .chars()
+        .zip(other.chars())
+        .take_while(|(one, other)| one == other);
+    &one[..equal_pairs.map(|(character, _)| character.len_utf8()).sum()]
 }
 
 fn limit_route_names(accesses: &mut [Access]) {

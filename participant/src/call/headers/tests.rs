@@ -231,6 +231,29 @@ fn votes_size_is_bounded() {
     }
 }
 
+#[test]
+fn paths_of_a_large_cart_share_one_name_and_keep_their_keys() {
+    let cart = |item_count, route: fn(u8) -> String| {
+        Vec::from_iter((0..item_count).map(|item| Access {
+            resource: ResourceId([1; 16]),
+            kind: AccessKind::Write,
+            route: route(item),
+            key: Some(KeyDigest::of(&item.to_string())),
+        }))
+    };
+    let path = |item| format!("POST /reserve/{item}");
+    assert_eq!(
+        accesses::decode(accesses::encode(cart(4, path))),
+        Ok(cart(4, path))
+    );
+    let groups = accesses::encode(cart(32, path));
+    assert_eq!(groups.len(), 1);
+    assert_eq!(
+        accesses::decode(groups),
+        Ok(cart(32, |_| "POST /reserve/…".to_owned()))
+    );
+}
+
 /// A20: another implementation's long message is truncated, so that the rest of its vote is not lost.
 #[test]
 fn long_failure_message_is_truncated_when_read() {
