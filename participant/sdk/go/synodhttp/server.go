@@ -193,6 +193,8 @@ func (h *heldResponse) reflects(result error) bool {
 	case isRepeatedByProxies(h.status):
 		return synod.HTTPStatus(result) != http.StatusInternalServerError
 	}
-	// Synod may know a more specific server error, such as 503 after a deadlock.
-	return synod.HTTPStatus(result) == http.StatusInternalServerError
+	// Synod may know more than the handler: a more specific status, such as 503 after a deadlock, or the cause.
+	var own *synod.Error
+	knowsCause := errors.As(result, &own) && own.Reason != ""
+	return synod.HTTPStatus(result) == http.StatusInternalServerError && !knowsCause
 }
