@@ -220,6 +220,7 @@ fn completes_request(response: &SessionResponse) -> bool {
         | SessionResponse::Prepare { .. }
         | SessionResponse::Prove { .. }
         | SessionResponse::InitiatorLost { .. }
+        | SessionResponse::Deadlock { .. }
         | SessionResponse::Watermark { .. } => false,
     }
 }

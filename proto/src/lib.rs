@@ -20,6 +20,7 @@ pub mod auth;
 pub mod codec;
 pub mod command;
 pub mod database;
+pub mod deadlock;
 #[cfg(feature = "grpc")]
 pub mod environment;
 pub mod history;

@@ -3,6 +3,7 @@
 
 use crate::auth::Identity;
 use crate::database::Database;
+use crate::deadlock::{Cycle, WaitReport};
 use crate::history::{Blocker, DeliveryReport, EncodedReport, HistoryPage, HistoryQuery};
 use crate::ids::{
     BranchId, CallId, ClusterId, ExecutionId, Gtid, InstanceId, InstanceTag, ReplicaId, RequestId,
@@ -256,6 +257,8 @@ pub enum SessionRequest {
     },
     /// Has no response.
     Progress(Progress),
+    /// Updates the wait-for graph (T27). Has no response.
+    Waiting(WaitReport),
     /// Reports to the leader's history what a database's relays have delivered. Has no response.
     MessagesDelivered {
         resource: ResourceId,
@@ -345,6 +348,7 @@ impl SessionRequest {
             | Self::Hazard { .. }
             | Self::Proved { .. }
             | Self::Progress(_)
+            | Self::Waiting(_)
             | Self::MessagesDelivered { .. }
             | Self::Voted(_) => None,
         }
@@ -441,6 +445,12 @@ pub enum SessionResponse {
         initiator: InstanceTag,
         /// The session's databases that the initiator had attached too, and may have left branches in.
         resources: Vec<ResourceId>,
+    },
+    /// Pushed by the leader: the wait that this session has reported for the branch is part of a deadlock (T27). Fail its
+    /// work, unless that wait has ended.
+    Deadlock {
+        branch: BranchId,
+        cycle: Cycle,
     },
     /// Response to `Outcome`.
     Status {

@@ -119,6 +119,7 @@ impl Action {
                 instance: Some(_), ..
             }
             | SessionRequest::MessagesDelivered { .. }
+            | SessionRequest::Waiting(_)
             | SessionRequest::Progress(_) => Self::RunTransactions,
             SessionRequest::Attach { resources, .. } if resources.is_empty() => Self::OpenSession,
             SessionRequest::Attach { .. } => Self::AttachDatabase,

@@ -47,6 +47,8 @@ pub struct CoreStats {
     aborted_counts: [u64; AbortKind::ALL.len()],
     /// Time from queueing a commit for the log until it is applied.
     pub commit_latency: LatencyHistogram,
+    /// Number of cycles for which this replica has chosen a victim.
+    pub deadlock_count: u64,
     /// Number of ballots in which this replica has served or followed a leader.
     pub leader_change_count: u64,
     leader_ballot: Ballot,

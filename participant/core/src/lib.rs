@@ -8,6 +8,7 @@
 //! | [`call_context`] | 2 work | admission checks for an incoming call |
 //! | [`scope`] | 2 work, 3 prepare | one process's scope in a transaction: its calls, its branch on each database, and its reply |
 //! | [`access`] | 2 work | rejects branches that could miss each other's writes |
+//! | [`slots`] | 2 work | decides which transaction gets a pool's next connection, and which is refused |
 //! | [`branch`] | 3 prepare | turns a branch's prepare result into a vote |
 //! | [`shared_branch`] | 2 work, 3 prepare | branches shared by several calls and prepared at commit |
 //! | [`step`] | 2 work, 5 delivery | TCC and saga steps: their ids, and which to cancel |
@@ -35,6 +36,7 @@ pub mod relay;
 pub mod scope;
 pub mod session;
 pub mod shared_branch;
+pub mod slots;
 pub mod step;
 pub mod store;
 pub mod transaction;

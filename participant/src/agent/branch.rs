@@ -32,7 +32,7 @@ pub(super) struct ScopeBranch {
 
 pub(super) struct ScopeBranches {
     txn: TransactionHandle,
-    opened_at: Instant,
+    pub(super) opened_at: Instant,
     /// By the name of their database.
     offered: BTreeMap<String, (ScopeBranch, WorkGuard)>,
     pub(super) begun: Vec<ScopeBranch>,
@@ -126,7 +126,9 @@ impl ScopeBranches {
                 }
             }
         }
-        self.offered.clear();
+        for (offered, _) in std::mem::take(&mut self.offered).into_values() {
+            self.txn.withdraw_offer(offered.branch.context.branch);
+        }
         result
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use serde_json::value::RawValue;
-use synod_proto::ids::BranchId;
+use synod_proto::ids::{BranchId, Gtid};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
@@ -26,8 +26,8 @@ use crate::session::{Participant, WorkGuard};
 use crate::steps::external::{BarrierPlan, FinishTry, TryRequest};
 use crate::steps::{Barrier, BarrierError, BarrierStore, Phase, StepId, StepStore, Steps};
 use crate::stores::mysql::OTHER_SERVER;
-use crate::stores::sql::Enlistment;
 use crate::stores::sql::scripts::{ScriptStore, Scripts};
+use crate::stores::sql::{BranchTag, Enlistment};
 use crate::transaction::{Attached, Error, IdleBranch, TransactionHandle};
 
 /// How long an application that has not sent `end` keeps its connection after a deadline or disconnect. Its SDK rolls
@@ -66,6 +66,10 @@ enum Receipt {
 
 impl ExternalBranch {
     fn new(txn: &TransactionHandle, context: BranchContext, enlistment: Enlistment) -> Arc<Self> {
+        let enlistment = Enlistment {
+            tag: BranchTag::of(context.branch).0,
+            ..enlistment
+        };
         Arc::new(Self {
             context,
             enlistment,
@@ -121,6 +125,9 @@ pub(super) trait Database: Send + Sync {
 
     /// See [`TransactionHandle::would_reject`].
     fn would_reject(&self, txn: &TransactionHandle) -> bool;
+
+    /// See [`TransactionHandle::report_pool_wait`].
+    fn report_pool_wait(&self, txn: &TransactionHandle, holders: Vec<Gtid>, ttl: Duration);
 
     /// See [`TransactionHandle::add_marker`].
     async fn add_marker(&self, txn: &TransactionHandle) -> Result<(), Error>;
@@ -358,6 +365,10 @@ impl<S: Store> Database for SqlDatabase<S> {
 
     fn would_reject(&self, txn: &TransactionHandle) -> bool {
         txn.would_reject(&self.attached().0)
+    }
+
+    fn report_pool_wait(&self, txn: &TransactionHandle, holders: Vec<Gtid>, ttl: Duration) {
+        txn.report_pool_wait(&self.attached().0, holders, ttl);
     }
 
     async fn add_marker(&self, txn: &TransactionHandle) -> Result<(), Error> {

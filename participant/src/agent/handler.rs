@@ -178,7 +178,13 @@ impl<'a> Handler<'a> {
     ) -> Result<Option<AppError>, ConnectionClosed> {
         let _open = self.service.open_scope();
         let timeout_ms = millis(self.timeout);
-        client.send(Ok(Reply::Handler { job, timeout_ms })).await?;
+        let lock_timeout_ms = job.is_none().then(|| millis(self.service.lock_timeout));
+        let opening = Reply::Handler {
+            job,
+            timeout_ms,
+            lock_timeout_ms,
+        };
+        client.send(Ok(opening)).await?;
         let mut has_given_up = false;
         loop {
             let request = tokio::select! {

@@ -131,6 +131,11 @@ impl Agent {
         self.service.transaction_options = self.service.transaction_options.visibility_timeout(timeout);
     }
 
+    /// Sets how long the application waits for a lock or a connection. Call it before adding a database.
+    pub fn set_lock_timeout(&mut self, timeout: Duration) {
+        self.service.lock_timeout = timeout;
+    }
+
     /// Opens a database, recovers its branches, and relays its outbox.
     ///
     /// # Errors
@@ -139,6 +144,7 @@ impl Agent {
         let Service {
             name: service,
             participant,
+            lock_timeout,
             ..
         } = &self.service;
         let (limits, participant) = (
@@ -147,10 +153,10 @@ impl Agent {
         );
         let url = secrets::read_url(&settings.url).map_err(|text| ResourceError::Unavailable(text.into()))?;
         let (name, database): (_, Arc<dyn Database>) = if url.starts_with("postgres") {
-            let options = settings
-                .name
-                .iter()
-                .fold(PostgresOptions::default(), PostgresOptions::name);
+            let options = settings.name.iter().fold(
+                PostgresOptions::default().lock_timeout(*lock_timeout),
+                PostgresOptions::name,
+            );
             let options = settings.schema.iter().fold(options, PostgresOptions::schema);
             let options = settings.role.iter().fold(options, PostgresOptions::role);
             let store = options.for_agent(limits).open(&settings.url).await?;
@@ -159,10 +165,10 @@ impl Agent {
                 Arc::new(SqlDatabase::open(store, service, participant).await?),
             )
         } else {
-            let options = settings
-                .name
-                .iter()
-                .fold(MySqlOptions::default(), MySqlOptions::name);
+            let options = settings.name.iter().fold(
+                MySqlOptions::default().lock_timeout(*lock_timeout),
+                MySqlOptions::name,
+            );
             let options = settings.role.iter().fold(options, MySqlOptions::role);
             let store = options.for_agent(limits).open(&settings.url).await?;
             (
@@ -313,7 +319,7 @@ impl Agent {
                 client.send(outcome).await
             }
             (Request::HookFailed { expired }, _) => client.send(hooks::count_failure(service, expired)).await,
-            (Request::Retry(request), _) => client.send(Ok(retry::decide(&request))).await,
+            (Request::Retry(request), _) => client.send(Ok(retry::decide(service, &request))).await,
             (
                 Request::Subscribe {
                     database,

@@ -19,10 +19,10 @@ use crate::steps::{BarrierError, Phase, StepId};
 use crate::stores::mysql::READ_ONLY_SERVER;
 use crate::stores::postgres::{DROPPED_LOGIN, NOT_PRIMARY};
 use crate::stores::sql::ReplicationError;
-use crate::transaction::{self, TransactionHandle};
+use crate::transaction::{self, SIBLING_LOCK, TransactionHandle};
 
 /// The version of the protocol. `participant/sdk/protocol.md` says when it changes.
-pub const VERSION: u32 = 3;
+pub const VERSION: u32 = 4;
 
 /// A database that had less time than this to begin a transaction may only be busy.
 const MIN_ENLIST_TIMEOUT_MS: u64 = 2000;
@@ -90,6 +90,11 @@ pub(super) enum Request {
     },
     Branch {
         database: Option<String>,
+    },
+    PoolWait {
+        database: Option<String>,
+        /// The gtids of the transactions that hold the pool's connections.
+        holders: Vec<String>,
     },
     Call {
         method: String,
@@ -222,6 +227,9 @@ pub(super) struct RetryRequest {
     pub(super) elapsed_ms: u64,
     /// Whether any of the attempts has run a step.
     pub(super) ran_step: bool,
+    /// Whether the last attempt has ended with the reason `overload`.
+    #[serde(default)]
+    pub(super) overloaded: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -256,6 +264,8 @@ pub(super) struct AppError {
     pub(super) code: Option<String>,
     /// The SDK knows it to be a conflict or an outage, such as a broken connection.
     pub(super) retryable: bool,
+    /// The pool has refused a connection, because its queue is too long.
+    pub(super) overloaded: bool,
     /// The message or step needs an operator.
     pub(super) permanent: bool,
     /// Set if it occurred while the SDK was getting a connection or running a `begin` script: the time that was left for that.
@@ -436,8 +446,13 @@ impl<E: Error + 'static> From<E> for Failure {
             ErrorClass::DeadlineExceeded => failure.reason = Some("deadline"),
             _ => {}
         }
-        if let Some(transaction::Error::Overlap(_)) = caused_by(&error) {
-            failure.reason = Some("overlap");
+        match caused_by(&error) {
+            Some(transaction::Error::Overlap(_)) => failure.reason = Some("overlap"),
+            Some(transaction::Error::Deadlock(_)) => failure.reason = Some("deadlock"),
+            Some(transaction::Error::Invalid(message)) if message == SIBLING_LOCK => {
+                failure.reason = Some("sibling")
+            }
+            _ => {}
         }
         failure
     }

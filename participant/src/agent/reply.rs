@@ -30,6 +30,8 @@ pub(super) enum Reply {
         #[cfg_attr(test, schemars(with = "String"))]
         gtid: Gtid,
         timeout_ms: u64,
+        /// Limits the wait for a connection.
+        lock_timeout_ms: u64,
         branches: BTreeMap<String, Option<ScriptSet>>,
         /// The databases on which a branch is known to fail.
         #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -51,6 +53,9 @@ pub(super) enum Reply {
         #[serde(flatten)]
         job: Option<JobDescription>,
         timeout_ms: u64,
+        /// Limits a barrier's wait for a connection. Its caller may hold locks, whereas nothing waits for a job.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        lock_timeout_ms: Option<u64>,
     },
     Branch(ScriptSet),
     /// Replaces the `end` script of a barrier's handler.
@@ -76,7 +81,7 @@ pub(super) enum Reply {
     Resolved {
         outcome: ResolvedOutcome,
     },
-    /// The work may run again after this delay.
+    /// The work may run again after this delay, or `pool_wait` may be repeated.
     Retry {
         delay_ms: u64,
     },

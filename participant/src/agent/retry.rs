@@ -8,6 +8,7 @@ use synod_proto::limits::DEFAULT_DEADLINE_MS;
 
 use super::protocol::{Begin, Failure, RetryRequest};
 use super::reply::{Reply, millis};
+use super::service::Service;
 use crate::transaction::retry::{DEFAULT_TIMEOUT, MAX_ATTEMPTS_AFTER_STEP, next_delay};
 use crate::transaction::{RetryOptions, TransactionOptions};
 
@@ -30,7 +31,7 @@ pub(super) fn attempt_deadline(begin: &Begin) -> Result<Duration, Failure> {
 }
 
 /// Serves `retry`.
-pub(super) fn decide(request: &RetryRequest) -> Reply {
+pub(super) fn decide(service: &Service, request: &RetryRequest) -> Reply {
     let requested = u32::try_from(request.max_attempts).unwrap_or(u32::MAX);
     // An SDK retries only if `max_attempts` is set, so unlike in Rust, setting it does not lift the limit for steps.
     let max_attempts = match request.ran_step {
@@ -40,7 +41,13 @@ pub(super) fn decide(request: &RetryRequest) -> Reply {
     let options = RetryOptions::default().max_attempts(max_attempts);
     let timeout_ms = request.timeout_ms.unwrap_or(millis(DEFAULT_TIMEOUT));
     let remaining_ms = timeout_ms.saturating_sub(request.elapsed_ms);
-    match next_delay(options, request.attempts.get(), request.ran_step).map(millis) {
+    let mut delay = next_delay(options, request.attempts.get(), request.ran_step);
+    if request.overloaded
+        && let Some(participant) = &service.participant
+    {
+        delay = delay.and_then(|delay| participant.delay_after_overload(delay));
+    }
+    match delay.map(millis) {
         Some(delay_ms) if delay_ms < remaining_ms => Reply::Retry { delay_ms },
         _ => Reply::Empty {},
     }

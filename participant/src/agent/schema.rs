@@ -10,7 +10,7 @@ use super::reply::{Reply, ScopeReport};
 use crate::steps::Phase;
 
 /// The variants of [`Reply`] with which each request can succeed.
-const REPLIES: [(&str, &[&str]); 21] = [
+const REPLIES: [(&str, &[&str]); 22] = [
     ("hello", &["Hello"]),
     ("authenticate", &["Authenticated"]),
     ("begin", &["Transaction"]),
@@ -24,6 +24,7 @@ const REPLIES: [(&str, &[&str]); 21] = [
     ("barrier", &["Handler", "BarrierDone"]),
     ("independent", &["Independent"]),
     ("branch", &["Branch"]),
+    ("pool_wait", &["Retry"]),
     ("call", &["Call"]),
     ("result", &["Empty"]),
     ("discard", &["Empty"]),

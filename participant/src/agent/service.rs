@@ -22,6 +22,7 @@ use crate::outbox::store::Queue;
 use crate::outbox::{Consumer, check_name};
 use crate::session::Participant;
 use crate::steps::external::step_queue;
+use crate::stores::sql::DEFAULT_LOCK_TIMEOUT;
 use crate::transaction::TransactionOptions;
 
 /// The time for which the locks of a killed agent remain held.
@@ -42,6 +43,8 @@ pub(super) struct Service {
     pub(super) databases: BTreeMap<String, Arc<dyn Database>>,
     /// The options of every transaction, except for its deadline.
     pub(super) transaction_options: TransactionOptions,
+    /// Limits each of the application's waits for a lock or a connection.
+    pub(super) lock_timeout: Duration,
     pub(super) shutdown: CancellationToken,
     /// Cancelled when a shutdown waits no longer for open scopes.
     pub(super) drain_ended: CancellationToken,
@@ -75,6 +78,7 @@ impl Service {
             participant,
             databases: BTreeMap::new(),
             transaction_options: TransactionOptions::default(),
+            lock_timeout: DEFAULT_LOCK_TIMEOUT,
             shutdown,
             drain_ended: CancellationToken::new(),
             scope_count: Gauge::default(),

@@ -6,12 +6,14 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use serde_json::value::RawValue;
+use synod_participant_core::slots::STALL_TIME;
 use synod_proto::ids::{CallId, Gtid};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::Instrument as _;
 
 use super::branch::{ScopeBranch, ScopeBranches};
 use super::connection::{Client, ConnectionClosed};
+use super::database::TERMINATION_GRACE;
 use super::protocol::{
     AppError, Begin, BranchReports, Failure, FailureKind, Headers, Request, RouteFields, TIMER_SLACK,
 };
@@ -20,17 +22,25 @@ use super::service::Service;
 use super::{hooks, retry};
 use crate::call::{CONTEXT_HEADER, OutgoingCall, VOTES_HEADER};
 use crate::locks::{Lock, LockError};
+use crate::resource::LockHolder;
 use crate::steps::external::{FinishTry, TryRequest};
 use crate::steps::{Phase, StepId};
 use crate::trace::headers::{TRACEPARENT, TRACESTATE, read_from_request};
 use crate::trace::spans;
-use crate::transaction::{Error, Transaction, TransactionHandle};
+use crate::transaction::{Contention, Error, SIBLING_LOCK, Transaction, TransactionHandle};
 
 /// How long the reply to a failed `end` waits for the rollbacks, so that the next attempt finds the rows free.
 const ROLLBACK_WAIT: Duration = Duration::from_secs(1);
 
-const SIBLING_LOCK: &str = "another branch of this transaction is prepared on the same database, and probably holds the \
-                            lock until the outcome; it belongs to a discarded call, or to one that is not independent of this one";
+/// The delay between two `pool_wait` requests of a scope is this fraction of its age, so that a long queue sends few.
+const POOL_WAIT_AGE_DIVISOR: u32 = 4;
+const MAX_POOL_WAIT_DELAY: Duration = Duration::from_millis(200);
+
+/// Time by which the next `pool_wait` may be late before the wait counts as ended.
+const POOL_WAIT_SLACK: Duration = Duration::from_millis(50);
+
+/// Further holders in a `pool_wait` are ignored.
+const MAX_POOL_HOLDERS: usize = 64;
 
 /// What the application has begun in a scope.
 struct Work<'a> {
@@ -52,7 +62,7 @@ enum WorkEnd {
     /// Its branches are prepared, as far as the SDK knows.
     Prepared,
     Failed(AppError),
-    /// One of its branches cannot join the transaction.
+    /// One of its branches cannot join the transaction, or the transaction is a deadlock's victim.
     Rejected(Failure),
 }
 
@@ -100,8 +110,10 @@ pub(super) async fn initiate(
             Err(error) => Ok(error.into()),
         },
         Ok(WorkEnd::Failed(error)) => {
+            // The abort discards what the scope knows about its waits.
+            let failure = explain(&handle, &branches.begun, &error).await;
             _ = timeout(ROLLBACK_WAIT, txn.abort(&error.to_string())).await;
-            Ok(explain(&handle, &branches.begun, &error).await)
+            Ok(failure)
         }
         Ok(WorkEnd::Rejected(failure)) => {
             _ = timeout(ROLLBACK_WAIT, txn.abort(&failure.message)).await;
@@ -196,7 +208,16 @@ async fn send_end(
     reply: Result<Reply, Failure>,
     headers: Option<Headers>,
 ) -> Result<(), ConnectionClosed> {
-    let reply = reply.map_err(|failure| failure.with_status_for(txn));
+    let mut reply = reply.map_err(|failure| failure.with_status_for(txn));
+    if let Err(failure) = &mut reply
+        && failure.error == FailureKind::Retry
+        && txn.scope().contention() == Some(Contention::Overload)
+    {
+        failure.reason = Some("overload");
+        if !failure.message.contains("overloaded") {
+            failure.message = format!("a called service is overloaded: {}", failure.message);
+        }
+    }
     let ran_step = txn.scope().may_have_run_step();
     client.send_end(reply, ScopeReport { ran_step, headers }).await
 }
@@ -214,13 +235,8 @@ async fn explain(txn: &TransactionHandle, branches: &[ScopeBranch], error: &AppE
     if txn.scope().is_read_only() && error.is_rejected_write() {
         return Failure::invalid(format!("a read-only route cannot write: {error}"));
     }
-    for ScopeBranch { database, branch } in branches.iter().filter(|_| error.is_lock_timeout()) {
-        let id = branch.context.branch;
-        if let Ok(Ok(prepared)) = timeout(ROLLBACK_WAIT, database.prepared()).await
-            && prepared
-                .iter()
-                .any(|other| other.gtid == id.gtid && other.call != id.call)
-        {
+    for branch in branches {
+        if error.is_lock_timeout() && has_waited_for_sibling(txn, branch).await {
             return Failure::invalid(format!("{error}; {SIBLING_LOCK}")).because("sibling");
         }
     }
@@ -232,6 +248,23 @@ async fn explain(txn: &TransactionHandle, branches: &[ScopeBranch], error: &AppE
     match error.is_transient() || txn.scope().has_retryable_failure() {
         true => Failure::retry(error),
         false => Failure::invalid(error),
+    }
+}
+
+/// Returns whether another call of the same transaction is known to have caused a branch's lock timeout.
+async fn has_waited_for_sibling(txn: &TransactionHandle, waiter: &ScopeBranch) -> bool {
+    let id = waiter.branch.context.branch;
+    match txn.own_lock_holder(id) {
+        None => false,
+        Some(LockHolder::Sibling { .. }) => true,
+        // MariaDB names only the transaction. A repeated execution of the same call would not be there in a new one.
+        Some(_) => {
+            let Ok(Ok(prepared)) = timeout(ROLLBACK_WAIT, waiter.database.prepared()).await else {
+                return false;
+            };
+            let mut own = prepared.iter().filter(|other| other.gtid == id.gtid).peekable();
+            own.peek().is_some() && own.all(|other| other.call != id.call)
+        }
     }
 }
 
@@ -265,6 +298,7 @@ impl<'a> Work<'a> {
         let opening = Reply::Transaction {
             gtid: self.txn.gtid(),
             timeout_ms: self.remaining_ms(),
+            lock_timeout_ms: millis(self.service.lock_timeout),
             branches: self.branches.offer(self.service),
             rejected: self.branches.rejected(self.service),
         };
@@ -282,12 +316,20 @@ impl<'a> Work<'a> {
     }
 
     async fn serve_requests(&mut self, client: &mut Client) -> Result<WorkEnd, ConnectionClosed> {
+        let txn = self.txn;
+        let mut expired = std::pin::pin!(async {
+            txn.expired().await;
+            // A victim has got an error, so it normally rolls back by itself.
+            if txn.scope().check_victim().is_err() {
+                sleep(TERMINATION_GRACE.min(txn.scope().remaining())).await;
+            }
+        });
         let mut has_expired = false;
         loop {
             let request = tokio::select! {
                 biased;
                 request = client.receive() => request?,
-                () = self.txn.expired(), if !has_expired => {
+                () = &mut expired, if !has_expired => {
                     has_expired = true;
                     self.locks.clear();
                     // The application may still prepare a branch, so `end` repeats this.
@@ -323,7 +365,11 @@ impl<'a> Work<'a> {
     async fn on_end(&mut self, error: Option<AppError>, branches: BranchReports) -> Result<WorkEnd, Failure> {
         let reported = self.branches.on_reported(branches).await;
         self.txn.scope().check_overlap_after_work()?;
+        self.txn.scope().check_deadlock()?;
         if let Some(error) = error {
+            if error.overloaded {
+                self.txn.on_refused();
+            }
             return Ok(WorkEnd::Failed(error));
         }
         reported?;
@@ -344,11 +390,16 @@ impl<'a> Work<'a> {
 
     /// Returns `None` for a request that does not belong in this scope.
     async fn handle(&mut self, request: Request) -> Result<Option<Reply>, Failure> {
+        // These two complete something that has begun, which the abort must know about.
+        if !matches!(request, Request::Result { .. } | Request::Tried { .. }) {
+            self.txn.scope().check_victim()?;
+        }
         Ok(Some(match request {
             Request::Branch { database } => {
                 let (_, database) = self.service.database(database.as_deref())?;
                 Reply::Branch(self.branches.begin(database).await?)
             }
+            Request::PoolWait { database, holders } => self.on_pool_wait(database.as_deref(), &holders)?,
             Request::Independent { key } => {
                 self.txn.independent_by(key)?;
                 Reply::Independent {
@@ -400,6 +451,18 @@ impl<'a> Work<'a> {
             Request::Lock { name } => self.lock(name).await?,
             _ => return Ok(None),
         }))
+    }
+
+    fn on_pool_wait(&self, database: Option<&str>, holders: &[String]) -> Result<Reply, Failure> {
+        let (_, database) = self.service.database(database)?;
+        let holders = holders.iter().take(MAX_POOL_HOLDERS).map(|gtid| gtid.parse());
+        let holders = holders.collect::<Result<_, _>>().map_err(Failure::invalid)?;
+        let age = self.branches.opened_at.elapsed();
+        let delay = (age / POOL_WAIT_AGE_DIVISOR).clamp(STALL_TIME, MAX_POOL_WAIT_DELAY);
+        database.report_pool_wait(self.txn, holders, delay + POOL_WAIT_SLACK);
+        Ok(Reply::Retry {
+            delay_ms: millis(delay),
+        })
     }
 
     fn begin_call(&mut self, method: &str, target: &str) -> Result<Reply, Failure> {

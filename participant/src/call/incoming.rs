@@ -294,8 +294,8 @@ impl AcceptedCall {
     ///
     /// Returns the handler's response, or an error to send in its place, and the headers to add to either.
     /// There is an error if the handler panicked, if it was cancelled because it held a guard at the
-    /// deadline, if branches overlap, or if it reported success although the call cannot commit. A handler that holds no
-    /// guard is not cancelled.
+    /// deadline, if branches overlap, if it is a deadlock's victim, or if it reported success although the call cannot
+    /// commit. A handler that holds no guard is not cancelled.
     pub async fn serve<T>(
         self,
         handler: impl Future<Output = T>,
@@ -324,7 +324,10 @@ impl AcceptedCall {
         };
         let caught = crate::panic::catch(handler).instrument(span.clone()).await;
         let mut result = caught.unwrap_or_else(|panic| Err(Error::Panicked(panic)));
-        result = scope.check_overlap_after_work().and(result);
+        result = scope
+            .check_overlap_after_work()
+            .and(scope.check_victim())
+            .and(result);
         let cause = match &result {
             Ok(response) => failure(response).or_else(|| scope.refusal()),
             Err(error) => Some(error_message(error)),
@@ -361,8 +364,11 @@ impl AcceptedCall {
             let is_retryable = scope.has_retryable_failure()
                 || scope.has_asked_for_retry()
                 || result.as_ref().is_err_and(crate::error::is_retryable);
+            let is_behind_sibling = matches!(scope.check_victim(), Err(Error::Invalid(_)));
+            let is_retryable = is_retryable && votes.overlap.is_none() && !is_behind_sibling;
             let response = ResponseVotes {
-                is_retryable: is_retryable && votes.overlap.is_none(),
+                is_retryable,
+                contention: scope.contention().filter(|_| is_retryable),
                 votes,
                 has_run_step: scope.may_have_run_step(),
                 timeline: scope.timeline(),

@@ -38,6 +38,9 @@ pub enum ResourceError {
         /// Time spent waiting.
         waited: Duration,
     },
+    /// So many transactions are waiting for a connection that this one was refused at once. Back off, and retry in a new
+    /// transaction.
+    Overloaded,
     /// This transaction was chosen as a deadlock victim. Roll back and retry in a new transaction.
     Deadlock {
         /// The table name.
@@ -172,6 +175,10 @@ impl fmt::Display for ResourceError {
                 "timed out after {waited:?} waiting for a free database connection; if this is frequent, raise \
                  `max_connections`, or limit the number of concurrent requests"
             ),
+            Self::Overloaded => f.write_str(
+                "overloaded: too many transactions are waiting for a database connection; try again later, and if this is \
+                 frequent, add capacity or raise `max_connections`",
+            ),
             Self::Deadlock { table, key } => {
                 write!(f, "deadlock on `{table}`/{key}; this transaction is the victim")
             }
@@ -264,6 +271,7 @@ impl ResourceError {
             Self::Busy { .. } | Self::Unavailable(_) => RetryAdvice::RetryCall,
             Self::LockTimeout { .. }
             | Self::AcquireTimeout { .. }
+            | Self::Overloaded
             | Self::Deadlock { .. }
             | Self::Conflict { .. }
             | Self::RepeatedCall { .. }

@@ -8,6 +8,8 @@
 //! The trait covers transactions only. The [outbox](crate::outbox) and [inbox](crate::inbox) are available
 //! only with the built-in stores.
 
+mod waits;
+
 use std::future::Future;
 use std::ops::{Deref, DerefMut};
 
@@ -21,6 +23,9 @@ pub use synod_participant_core::store::{
 pub use synod_proto::database::{Database, DatabaseName};
 pub use synod_proto::history::Blocker;
 pub use synod_proto::session::Outcome;
+#[doc(hidden)]
+pub use waits::WaitMonitor;
+pub(crate) use waits::{LockHolder, WaitSource};
 
 /// The identity stored in a database.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -303,6 +308,12 @@ pub trait ResourceManager: Send + Sync + 'static {
     /// Connects the relays of a built-in store's outbox to the participant that has attached it.
     #[doc(hidden)]
     fn set_delivery_reporter(&self, _reporter: DeliveryReporter) {}
+
+    /// Connects a built-in store to the deadlock detector.
+    #[doc(hidden)]
+    fn wait_monitor(&self) -> Option<WaitMonitor> {
+        None
+    }
 
     /// Returns who holds the lock that a branch is waiting for, or `None` if it is not waiting or that is unknown. It is
     /// only shown to operators. Called twice per second for each branch of a slow transaction. The default returns

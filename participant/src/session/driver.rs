@@ -4,8 +4,10 @@ use super::handle::{SessionOptions, unpoisoned};
 use super::logging::NoticeLog;
 use super::recorder::MetricsRecorder;
 use super::resource::ErasedResource;
+use super::retry_budget::RetryBudget;
 use super::shared_branch::SharedBranchRegistry;
 use super::stream::{self, RequestQueue};
+use super::waiters::WaiterRegistry;
 use crate::error::AttachError;
 use crate::pruning::Pruner;
 use crate::random::{random_id, random_u64};
@@ -91,6 +93,8 @@ pub(super) struct SharedSessionState {
     /// Notified when a coordinator outage begins.
     pub(super) outage_began: Notify,
     pub(super) shared_branches: SharedBranchRegistry,
+    pub(super) waiters: WaiterRegistry,
+    pub(super) retry_budget: RetryBudget,
     pub(super) recorder: MetricsRecorder,
     /// Of each database's commit markers.
     pruners: Mutex<BTreeMap<ResourceId, Arc<Pruner>>>,
@@ -175,6 +179,8 @@ pub(super) fn spawn(config: SessionConfig, options: SessionOptions) -> SessionCh
         ticket_count: AtomicU64::new(1),
         prepare_spans: PrepareSpans::default(),
         outage_began: Notify::new(),
+        waiters: WaiterRegistry::default(),
+        retry_budget: RetryBudget::default(),
         recorder: MetricsRecorder::new(),
         pruners: Mutex::default(),
     });
@@ -442,6 +448,7 @@ impl SessionDriver {
                     cancelled.cancel();
                 }
             }
+            SessionEffect::FailVictim { branch, cycle } => self.shared.waiters.fail_victim(branch, &cycle),
             SessionEffect::List { resource } => self.list(resource),
             SessionEffect::Forget { resource, watermark } => self.forget(resource, watermark),
             SessionEffect::Prove {

@@ -4,7 +4,9 @@
 use super::driver::{self, SessionCommand, SharedSessionState};
 use super::recorder::{MetricsRecorder, Timer};
 use super::resource::ErasedResource;
+use super::retry_budget::RetryBudget;
 use super::shared_branch::SharedBranchRegistry;
+use super::waiters::WaiterRegistry;
 use crate::error::{AttachError, ConnectError};
 use crate::random::fill_random;
 use crate::resource::{BranchContext, DeliveryReporter, ResourceError};
@@ -18,6 +20,7 @@ use synod_participant_core::session::{
 };
 use synod_participant_core::transaction::{AbortSubmission, CommitSubmission};
 use synod_proto::database::Database;
+use synod_proto::deadlock::WaitReport;
 use synod_proto::environment::WallClock;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, ResourceId, UnixMillis};
 use synod_proto::limits::MAX_RESOURCES;
@@ -125,6 +128,11 @@ impl SessionHandle {
 
     pub(crate) fn report_progress(&self, progress: Progress) {
         self.send(SessionCommand::Input(SessionInput::Progress(progress)));
+    }
+
+    /// See [`SessionInput::Waiting`].
+    pub(crate) fn report_wait(&self, report: WaitReport) {
+        self.send(SessionCommand::Input(SessionInput::Waiting(report)));
     }
 
     /// Returns the reporter for a database's relays. It does not keep the session alive.
@@ -277,6 +285,8 @@ impl SessionHandle {
                     found,
                 });
             }
+            // Binding is when a store checks its server for two-phase commit, and the server may have changed since.
+            store.identity_bound_to(Some(found)).await?;
         }
         let restore_count = self.shared.core().restore_count();
         let restore_count = store.raise_restore_count(restore_count).await?;
@@ -327,6 +337,14 @@ impl SessionHandle {
 
     pub(crate) fn shared_branches(&self) -> &SharedBranchRegistry {
         &self.shared.shared_branches
+    }
+
+    pub(crate) fn waiters(&self) -> &WaiterRegistry {
+        &self.shared.waiters
+    }
+
+    pub(crate) fn retry_budget(&self) -> &RetryBudget {
+        &self.shared.retry_budget
     }
 
     pub(crate) fn recorder(&self) -> &MetricsRecorder {

@@ -9,6 +9,8 @@
 //! | `branch_outcome.rs` | the wait for the commit of a handler's branches |
 //! | `driver.rs` | the task that steps the core and executes its effects |
 //! | `shared_branch.rs` | this process's shared branches, between their calls |
+//! | `waiters.rs` | the scopes that the deadlock detector can choose as victims |
+//! | `retry_budget.rs` | the limit on retries under overload |
 //! | `stream.rs` | opening a stream, batching requests and decoding responses |
 //! | `resource.rs` | a type-erased resource manager for the driver |
 //! | `logging.rs` | logging of the core's notices |
@@ -21,8 +23,10 @@ mod logging;
 mod participant;
 mod recorder;
 mod resource;
+mod retry_budget;
 mod shared_branch;
 mod stream;
+mod waiters;
 
 pub(crate) use handle::{MAX_WAITING_HOOK_CALLS, SessionHandle, SessionOptions, WorkGuard};
 pub use participant::{Participant, ParticipantBuilder};
@@ -30,6 +34,7 @@ pub(crate) use recorder::{AttemptResult, HookFailure};
 pub(crate) use shared_branch::{BranchTaskHandle, SharedBranchRegistry, branch_of};
 #[cfg(feature = "grpc")]
 pub(crate) use stream::endpoint;
+pub(crate) use waiters::Waiter;
 
 #[cfg(test)]
 mod tests;

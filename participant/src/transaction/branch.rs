@@ -74,21 +74,29 @@ impl<R: ResourceManager> BranchTransaction<R> {
             .span()
             .child(|| spans::branch(scope.gtid(), &resource.display_name()));
         let mut span = PendingSpan::with_default_error(span, NOT_ENDED);
-        let begun = match start {
-            BranchStart::New(branch) => {
-                begin_local(scope, resource, branch)
+        let beginning = async {
+            match start {
+                BranchStart::New(branch) => {
+                    begin_local(scope, resource, branch)
+                        .instrument(span.span().clone())
+                        .await
+                }
+                BranchStart::Continue(_) => {
+                    continue_local(resource, idle)
+                        .instrument(span.span().clone())
+                        .await
+                }
+                BranchStart::Shared(call) => shared_branch::borrow(scope, resource, call)
                     .instrument(span.span().clone())
                     .await
+                    .map(|(tx, loan)| (tx, TransactionOwner::Shared(loan))),
             }
-            BranchStart::Continue(_) => {
-                continue_local(resource, idle)
-                    .instrument(span.span().clone())
-                    .await
-            }
-            BranchStart::Shared(call) => shared_branch::borrow(scope, resource, call)
-                .instrument(span.span().clone())
-                .await
-                .map(|(tx, loan)| (tx, TransactionOwner::Shared(loan))),
+        };
+        // A victim that is waiting for a connection has no statement to cancel.
+        let begun = tokio::select! {
+            biased;
+            begun = beginning => begun,
+            error = scope.failed_as_victim() => Err(error),
         };
         match begun {
             Ok((tx, owner)) => Ok(Self {

@@ -57,6 +57,9 @@ pub enum Error {
     /// routes and the remedies, such as [`independent_by`](crate::TransactionHandle::independent_by). The transaction cannot
     /// commit, even if the call is discarded, and a retry would fail in the same way.
     Overlap(String),
+    /// The transaction was waiting for a lock or a connection in a cycle with other transactions, and the coordinator has
+    /// chosen it as the victim. The message names those transactions and the databases. A new transaction may succeed.
+    Deadlock(String),
     /// The deadline expired before the work had finished. If the work is expected to take this long, set a
     /// later [deadline](crate::TransactionOptions::deadline).
     DeadlineExceeded {
@@ -152,6 +155,7 @@ impl fmt::Display for Error {
             Self::Unavailable(source) => {
                 write!(f, "the coordinator is unavailable: {}", error_message(&**source))
             }
+            Self::Deadlock(cycle) => write!(f, "deadlock: {cycle}; run the transaction again"),
             Self::Overloaded(message) => write!(f, "overloaded: {message}"),
             Self::Aborted { gtid, cause } => write!(f, "{gtid} aborted: {cause}"),
             Self::AfterStep { message, .. } => write!(f, "{message} (a step may have run)"),
@@ -180,6 +184,7 @@ impl std::error::Error for Error {
             Self::InDoubt(_) | Self::Unknown { .. } | Self::Mismatch { .. } => ErrorClass::MayHaveCommitted,
             Self::Unavailable(_)
             | Self::Overloaded(_)
+            | Self::Deadlock(_)
             | Self::RollbackOnly {
                 is_retryable: true, ..
             } => ErrorClass::Transient,

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use synod_participant_core::scope::{BranchMode, BranchStart};
-use synod_proto::ids::{CallId, ExecutionId};
+use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid};
+use tokio::time::Instant;
 
+use super::deadlock::ExternalPoolWait;
 use super::scope::{Expiry, PendingBranch};
 use super::{Attached, BranchTransaction, Error, IdleBranch, TransactionHandle};
 use crate::random::random_u64;
-use crate::resource::{BranchContext, ResourceManager};
+use crate::resource::{BranchContext, LockHolder, ResourceManager};
 use crate::session::WorkGuard;
 
 impl TransactionHandle {
@@ -25,7 +27,7 @@ impl TransactionHandle {
         let context = scope.admit(id, resource, database.participant()).ok()?;
 
         let mut state = scope.state();
-        state.watch(id, database);
+        scope.watch_branch(&mut state, id, database).is_external = true;
         scope.start_watchdog(&mut state);
         let session = scope.participant().session();
         Some((context, session.watch_for_decision(id, scope.decided.clone())))
@@ -45,6 +47,14 @@ impl TransactionHandle {
         let (scope, resource) = (self.scope(), database.id());
         let (pending, ..) = scope.begin_branch(database, BranchMode::Dedicated)?;
         let id = pending.id();
+        {
+            let mut state = scope.state();
+            // This ends a wait for a connection, which may have been reported under a provisional id.
+            scope.unwatch_branches(&mut state, |known| known.resource == resource && known.id != id);
+            let watched = scope.watch_branch(&mut state, id, database);
+            watched.is_external = true;
+            watched.external_pool_wait = None;
+        }
         match age {
             Some(age) => scope.state().recorder.backdate(id.call, age),
             None => scope.state().recorder.forget(id.call),
@@ -60,6 +70,60 @@ impl TransactionHandle {
                 Ok(value)
             }
             Err(error) => Err(pending.fail(error)),
+        }
+    }
+
+    /// Stops reporting the waits of an offered branch that the application has not taken.
+    pub(crate) fn withdraw_offer(&self, id: BranchId) {
+        let scope = self.scope();
+        scope.unwatch_branches(&mut scope.state(), |known| known.id == id);
+    }
+
+    /// Reports for the time `ttl` that the application is waiting for a connection, and that these transactions hold them all.
+    pub(crate) fn report_pool_wait<R: ResourceManager>(
+        &self,
+        database: &Attached<R>,
+        holders: Vec<Gtid>,
+        ttl: Duration,
+    ) {
+        let (scope, resource) = (self.scope(), database.id());
+        let waiters = scope.participant().session().waiters();
+        let is_local = |holder: &Gtid| waiters.may_be_blocked(*holder, resource).is_some();
+        let wait = ExternalPoolWait {
+            local_holders: holders.iter().copied().filter(is_local).collect(),
+            holders,
+            expires_at: Instant::now() + ttl,
+        };
+        {
+            let mut state = scope.state();
+            // Without an offer, the branch gets its id only once it has a connection.
+            let provisional = || {
+                scope
+                    .gtid()
+                    .branch(CallId(random_u64()), ExecutionId(random_u64()))
+            };
+            let offered = state.watched.iter().find(|known| known.resource == resource);
+            let id = offered.map_or_else(provisional, |offered| offered.id);
+            scope.watch_branch(&mut state, id, database).external_pool_wait = Some(wait);
+            scope.start_watchdog(&mut state);
+        }
+        scope.report_waits();
+    }
+
+    /// Records that the application's pool has refused a connection because it is overloaded.
+    pub(crate) fn on_refused(&self) {
+        self.scope().state().was_refused = true;
+    }
+
+    /// Returns the holder of the lock for which a branch was last seen waiting, if that belongs to this transaction.
+    pub(crate) fn own_lock_holder(&self, id: BranchId) -> Option<LockHolder> {
+        let state = self.scope().state();
+        let branch = state.watched.iter().find(|known| known.id == id)?;
+        match branch.lock_holder() {
+            Some(holder) => matches!(holder, LockHolder::Sibling { .. }).then_some(holder),
+            None => branch
+                .has_waited_for_itself
+                .then_some(LockHolder::Transaction(id.gtid)),
         }
     }
 

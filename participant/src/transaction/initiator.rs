@@ -417,6 +417,9 @@ async fn record_commit(
     let result = commit.await;
     let outcome = outcome_of(scope.gtid(), &result);
     scope.outcome.set(outcome);
+    if result.is_ok() {
+        scope.participant().session().retry_budget().on_commit();
+    }
     recorder.count_attempt(match outcome {
         TransactionOutcome::Committed => AttemptResult::Committed,
         TransactionOutcome::InDoubt { .. } => AttemptResult::InDoubt,

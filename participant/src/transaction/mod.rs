@@ -11,12 +11,14 @@
 //! | `step.rs` | the try of a [step](crate::steps) |
 //! | `hooks.rs` | a handler's after-commit hooks |
 //! | `scope.rs` | the calls, branches and votes of one transaction in this process |
+//! | `deadlock.rs` | the waits of a scope's branches, and its failure as a victim |
 //! | `report.rs` | the labels and the timeline for the leader's history |
 //! | `retry.rs` | [`Participant::transaction`](crate::Participant::transaction), which runs a transaction again after a transient failure |
 //! | `error.rs` | [`Error`] |
 
 mod branch;
 mod database;
+mod deadlock;
 mod error;
 #[cfg(feature = "agent")]
 mod external;
@@ -34,6 +36,9 @@ mod step;
 pub use branch::BranchTransaction;
 pub(crate) use branch::IdleTransaction;
 pub use database::{AsDatabase, Attached};
+pub(crate) use deadlock::Contention;
+#[cfg(feature = "agent")]
+pub(crate) use deadlock::SIBLING_LOCK;
 pub use error::Error;
 pub use handle::TransactionHandle;
 pub use initiator::{Committed, InDoubt, Transaction, TransactionOptions};

@@ -31,14 +31,6 @@ impl<R: ResourceManager> BlockerSource for R {
     }
 }
 
-/// A branch that may wait for a lock.
-#[derive(Clone)]
-pub(super) struct WatchedBranch {
-    pub(super) id: BranchId,
-    pub(super) resource: ResourceId,
-    pub(super) database: Arc<dyn BlockerSource>,
-}
-
 impl Scope {
     /// Starts an initiator's reports, unless this is called outside a runtime.
     pub(super) fn start_reporting(self: &Arc<Self>, state: &mut ScopeState) {
@@ -90,9 +82,14 @@ impl Scope {
         loop {
             let branches = self.state().watched.clone();
             join_all(branches.iter().map(async |branch| {
-                if let Ok(Some(blocker)) = crate::panic::catch(branch.database.find(branch.id)).await
-                    && self.state().core.votes.mark_reported()
-                {
+                let Ok(Some(blocker)) = crate::panic::catch(branch.database.find(branch.id)).await else {
+                    return;
+                };
+                let mut state = self.state();
+                if let Some(current) = state.watched.iter_mut().find(|known| known.id == branch.id) {
+                    current.has_waited_for_itself = blocker == Blocker::Transaction(self.gtid());
+                }
+                if state.core.votes.mark_reported() {
                     self.send_progress(EncodedReport::NONE, Some((branch.resource, blocker)));
                 }
             }))

@@ -11,7 +11,7 @@ use tracing::Instrument as _;
 
 use super::outcome::RetryOutcome;
 use super::report::EarlierAttempts;
-use super::{Committed, Error, Transaction, TransactionOptions};
+use super::{Committed, Contention, Error, Transaction, TransactionOptions};
 use crate::error::text::error_message;
 use crate::error::{AsError, ErrorClass, http_status, is_repeated_by_proxies, is_retryable};
 use crate::random::random_u64;
@@ -31,6 +31,9 @@ const DEFAULT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Durati
 /// the previous one's cancel needs time.
 pub(crate) const MAX_ATTEMPTS_AFTER_STEP: u32 = 3;
 const MIN_DELAY_AFTER_STEP: Duration = Duration::from_secs(1);
+
+/// Added to the delay after an overloaded pool has refused an attempt. Its queue is about this long.
+const DELAY_AFTER_OVERLOAD: Duration = Duration::from_secs(1);
 
 /// Retry limits and backoff for [`Participant::transaction_with`].
 #[derive(Clone, Copy, Debug)]
@@ -166,6 +169,9 @@ impl Participant {
     /// the default is at most 3 attempts, at least 1 s apart. A called service reports its steps with its votes, so a
     /// request that was sent and returned none, for example because of a gateway's error page, counts as a step.
     ///
+    /// If an [overloaded](crate::resource::ResourceError::Overloaded) pool has refused the attempt, the delay is 1 s longer.
+    /// After a burst of 100, a process makes only one such retry for every two commits.
+    ///
     /// If the response to a commit is lost, the outcome is [resolved](crate::InDoubt::resolve) for up to
     /// [`resolve_timeout`](RetryOptions::resolve_timeout). The work runs again only if the transaction is known
     /// to have aborted.
@@ -177,7 +183,7 @@ impl Participant {
     ///
     /// # Errors
     /// Returns the work's error unchanged, or an [`Error`] from the commit or the deadline, converted with `From`.
-    /// [`Error::Overlap`] replaces any error of the work.
+    /// [`Error::Overlap`] and [`Error::Deadlock`] replace any error of the work.
     /// If a step may have run, a conflict, an outage or an expired deadline is replaced by [`Error::AfterStep`].
     /// [`Error::InDoubt`] must be resolved before the work runs again. The type can be an enum that derives
     /// `thiserror::Error`, `anyhow::Error`, [`BoxError`](crate::BoxError) or [`Error`] itself.
@@ -241,10 +247,11 @@ impl Participant {
                     }
                 },
                 Err(error) => {
-                    // The work may have taken a consequence of the overlap for a business refusal.
+                    // The work may have taken a consequence of an overlap or a deadlock for a business refusal.
                     let error = txn
                         .scope()
                         .check_overlap_after_work()
+                        .and_then(|()| txn.scope().check_deadlock())
                         .map_or_else(E::from, |()| error);
                     let mut class = ErrorClass::of(error.as_error());
                     if class != ErrorClass::MayHaveCommitted && txn.scope().has_retryable_failure() {
@@ -267,8 +274,11 @@ impl Participant {
                 && txn.scope().check_overlap().is_ok()
                 && (options.retry_if)(error.as_error(), class == ErrorClass::Transient);
             has_run_step |= txn.scope().may_have_run_step();
-            let delay = next_delay(options, attempt_count, has_run_step);
-            let delay = delay.filter(|&delay| is_retryable && delay < remaining());
+            let mut delay = next_delay(options, attempt_count, has_run_step).filter(|_| is_retryable);
+            if txn.scope().contention() == Some(Contention::Overload) {
+                delay = delay.and_then(|delay| self.delay_after_overload(delay));
+            }
+            let delay = delay.filter(|&delay| delay < remaining());
             if let Some(delay) = delay {
                 tokio::time::sleep(delay).await;
             }
@@ -282,6 +292,12 @@ impl Participant {
             attempt_count += 1;
             earlier = txn.scope().for_next_attempt();
         }
+    }
+
+    /// Lengthens the delay after an attempt that a pool has refused. Returns `None` if the retry budget is used up.
+    pub(crate) fn delay_after_overload(&self, delay: Duration) -> Option<Duration> {
+        let is_allowed = self.session().retry_budget().try_spend();
+        is_allowed.then(|| delay.saturating_add(DELAY_AFTER_OVERLOAD))
     }
 }
 

@@ -23,9 +23,9 @@ use synod_proto::text::redact_urls;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
+use super::deadlock::{Contention, SIBLING_LOCK, WatchedBranch};
 use super::hooks::Hook;
 use super::outcome::OutcomeCell;
-use super::progress::WatchedBranch;
 use super::report::{EarlierAttempts, ReportRecorder};
 use super::{Attached, Error};
 use crate::error::is_retryable;
@@ -94,13 +94,17 @@ pub(super) struct ScopeState {
     /// Why the handler votes to abort, whatever it responds.
     refusal: Option<String>,
     pub(super) watched: Vec<WatchedBranch>,
+    /// Whether the scope is in the session's registry of waiters.
+    pub(super) is_waiter: bool,
     /// The task that expires the scope and reports its progress. It runs from the first work or label until the votes are in.
     watchdog: Option<AbortHandle>,
-    expiry: Option<Expiry>,
+    pub(super) expiry: Option<Expiry>,
     /// The number of this scope's tries, and of its calls that are not known to have run none.
     possible_step_count: usize,
     /// Whether the handler has reported a conflict or an outage with a status that its caller will not see.
     has_asked_for_retry: bool,
+    /// Whether the pool of an agent's application has refused a connection.
+    pub(super) was_refused: bool,
     pub(super) recorder: ReportRecorder,
 }
 
@@ -108,6 +112,7 @@ pub(super) struct CallInfo {
     target: Arc<str>,
     /// Whether the call failed in such a way that a new transaction may succeed.
     is_retryable: bool,
+    pub(super) contention: Option<Contention>,
 }
 
 /// The reason that a scope's branches were rolled back before its work had finished.
@@ -115,6 +120,9 @@ pub(super) struct CallInfo {
 pub(super) enum Expiry {
     Deadline,
     Revoked(String),
+    /// With the description of the cycle.
+    Deadlock(String),
+    SiblingLock,
 }
 
 /// The local transactions of a closed scope, ready to be prepared.
@@ -175,10 +183,12 @@ impl Scope {
                 hooks: Vec::new(),
                 refusal: None,
                 watched: Vec::new(),
+                is_waiter: false,
                 watchdog: None,
                 expiry: None,
                 possible_step_count: 0,
                 has_asked_for_retry: false,
+                was_refused: false,
                 recorder: ReportRecorder::new(),
             }),
             decided: CancellationToken::new(),
@@ -244,6 +254,7 @@ impl Scope {
     // ---- work ----
 
     pub(crate) fn begin_call(self: &Arc<Self>, target: Arc<str>) -> Result<PendingCall, Error> {
+        self.check_victim()?;
         let mut state = self.state();
         let id = state.core.call();
         let id = id.map_err(|rejected| self.branch_rejection_error(&state, rejected))?;
@@ -254,6 +265,7 @@ impl Scope {
         let call = PendingCall {
             context: state.core.votes.context(id),
             timeline: Timeline::default(),
+            contention: None,
             scope: self.clone(),
             is_finished: false,
         };
@@ -280,7 +292,7 @@ impl Scope {
         let (BranchStart::New(id) | BranchStart::Continue(id) | BranchStart::Shared(id)) = start;
         state.record_call(id.call, database.label().clone());
         if let BranchStart::New(id) = start {
-            state.watch(id, database);
+            self.watch_branch(&mut state, id, database);
         }
         let kind = match start {
             BranchStart::New(_) | BranchStart::Continue(_) => SpanKind::Branch,
@@ -338,11 +350,15 @@ impl Scope {
     }
 
     /// Registers a shared branch, which a failure of this scope then rolls back.
-    pub(super) fn joined_shared<R: ResourceManager>(&self, branch: BranchId, database: &Attached<R>) {
+    pub(super) fn joined_shared<R: ResourceManager>(
+        self: &Arc<Self>,
+        branch: BranchId,
+        database: &Attached<R>,
+    ) {
         let mut state = self.state();
         state.shared.push(branch);
         state.committable.insert(branch, database.id());
-        state.watch(branch, database);
+        self.watch_branch(&mut state, branch, database);
     }
 
     pub(super) fn discard(&self, call: CallId) -> Result<(), Error> {
@@ -389,6 +405,7 @@ impl Scope {
             () = tokio::time::sleep(self.remaining()) => Expiry::Deadline,
             () = self.decided.cancelled() => Expiry::Revoked(ALREADY_DECIDED.to_owned()),
             never = self.report_progress() => match never {},
+            never = self.monitor_waits() => match never {},
         });
     }
 
@@ -405,6 +422,7 @@ impl Scope {
         let cause = self.expiry_error(state.expiry.get_or_insert(expiry)).to_string();
         state.core.roll_back_all(&cause);
         state.idle.clear();
+        self.unwatch_branches(&mut state, |_| true);
         self.expired.cancel();
     }
 
@@ -469,8 +487,9 @@ impl Scope {
             })
         });
         let results = join_all(preparing).await;
-        self.state().on_closed();
+        self.on_closed(&mut self.state());
         self.check_overlap()?;
+        self.check_deadlock()?;
         results.into_iter().collect::<Result<(), _>>()?;
         let state = self.state();
         let Some(failed) = state.core.votes.failure() else {
@@ -506,6 +525,24 @@ impl Scope {
             tracing::debug!(gtid = %self.gtid, %call, %ignored, "ignoring a vote");
         }
         prepared.map(drop)
+    }
+
+    /// Stops the watchdog, and releases the idle local transactions and their databases.
+    fn on_closed(&self, state: &mut ScopeState) {
+        if let Some(watchdog) = state.watchdog.take() {
+            watchdog.abort();
+        }
+        state.idle.clear();
+        self.unwatch_branches(state, |_| true);
+    }
+
+    /// Returns the contention that has caused the first failure in the scope, if any.
+    pub(crate) fn contention(&self) -> Option<Contention> {
+        let state = self.state();
+        if state.was_refused {
+            return Some(Contention::Overload);
+        }
+        state.calls[&state.core.votes.failure()?.call].contention.clone()
     }
 
     /// Returns whether the first failure in the scope was a conflict or an outage.
@@ -554,7 +591,7 @@ impl Scope {
             let cause = redact_urls(cause);
             state.core.fail(&cause);
             state.recorder.explain_branches(&cause);
-            state.on_closed();
+            self.on_closed(&mut state);
             std::mem::take(&mut state.shared)
         };
         let registry = self.participant.session().shared_branches();
@@ -610,7 +647,7 @@ impl Scope {
     /// transaction.
     pub(super) fn abort(&self, cause: Option<AbortCause>) -> Option<AbortSubmission> {
         let mut state = self.state();
-        state.on_closed();
+        self.on_closed(&mut state);
         if let Some(cause) = &cause {
             state.recorder.explain_branches(&cause.text);
         }
@@ -695,6 +732,8 @@ impl Scope {
         match expiry.clone() {
             Expiry::Deadline => Error::DeadlineExceeded { gtid },
             Expiry::Revoked(message) => Error::Closed { gtid, message },
+            Expiry::Deadlock(cycle) => Error::Deadlock(cycle),
+            Expiry::SiblingLock => Error::Invalid(SIBLING_LOCK.to_owned()),
         }
     }
 }
@@ -715,11 +754,15 @@ impl ScopeState {
     }
 
     pub(super) fn record_call(&mut self, call: CallId, target: Arc<str>) {
-        let is_retryable = false;
-        self.calls.insert(call, CallInfo { target, is_retryable });
+        let info = CallInfo {
+            target,
+            is_retryable: false,
+            contention: None,
+        };
+        self.calls.insert(call, info);
     }
 
-    pub(super) fn record_failure(&mut self, call: CallId, is_retryable: bool) -> &CallInfo {
+    pub(super) fn record_failure(&mut self, call: CallId, is_retryable: bool) -> &mut CallInfo {
         let info = self
             .calls
             .get_mut(&call)
@@ -732,30 +775,13 @@ impl ScopeState {
     fn record_branch_failure(&mut self, call: CallId, error: &mut Error) -> String {
         let cause = redact_urls(&error_message(error));
         self.recorder.finish(call, Some(&cause));
-        let branch = &self.record_failure(call, is_retryable(error)).target;
-        if let Error::Resource { target, .. } = error {
+        let info = self.record_failure(call, is_retryable(error));
+        let branch = &info.target;
+        if let Error::Resource { target, source } = error {
+            info.contention = matches!(source, ResourceError::Overloaded).then_some(Contention::Overload);
             *target = Some(branch.to_string());
         }
         format!("{cause} ({branch})")
-    }
-
-    pub(super) fn watch<R: ResourceManager>(&mut self, id: BranchId, database: &Attached<R>) {
-        if self.watched.iter().all(|known| known.id != id) {
-            self.watched.push(WatchedBranch {
-                id,
-                resource: database.id(),
-                database: database.manager(),
-            });
-        }
-    }
-
-    /// Stops the watchdog, and releases the idle local transactions and their databases.
-    fn on_closed(&mut self) {
-        if let Some(watchdog) = self.watchdog.take() {
-            watchdog.abort();
-        }
-        self.idle.clear();
-        self.watched.clear();
     }
 }
 
@@ -829,6 +855,8 @@ pub(crate) struct PendingCall {
     context: CallContext,
     /// The callee's timeline, once its response has been read.
     pub(crate) timeline: Timeline,
+    /// The contention that the callee has reported as the cause of its failure.
+    pub(crate) contention: Option<Contention>,
     is_finished: bool,
 }
 
@@ -881,7 +909,7 @@ impl PendingCall {
         let nested = std::mem::take(&mut self.timeline);
         state.recorder.finish_call(call, error, nested);
         match record(&mut state.core, call) {
-            Ok(()) => _ = state.record_failure(call, is_retryable),
+            Ok(()) => state.record_failure(call, is_retryable).contention = self.contention.take(),
             Err(ignored) => tracing::debug!(%gtid, %call, %ignored, "ignoring a response"),
         }
     }

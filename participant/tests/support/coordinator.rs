@@ -202,6 +202,7 @@ impl TestCoordinatorState {
             }
             SessionRequest::Proved { .. }
             | SessionRequest::Progress(_)
+            | SessionRequest::Waiting(_)
             | SessionRequest::MessagesDelivered { .. }
             | SessionRequest::Intervene { .. }
             | SessionRequest::List { .. }

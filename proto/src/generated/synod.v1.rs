@@ -65,7 +65,7 @@ pub struct SessionResponses {
 pub struct SessionResponse {
     #[prost(
         oneof = "session_response::Response",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13"
     )]
     pub response: ::core::option::Option<session_response::Response>,
 }
@@ -97,6 +97,8 @@ pub mod session_response {
         Prove(super::Prove),
         #[prost(message, tag = "12")]
         InitiatorLost(super::InitiatorLost),
+        #[prost(message, tag = "13")]
+        Deadlock(super::Deadlock),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -168,6 +170,56 @@ pub struct Progress {
     pub report: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "3")]
     pub lock_wait: ::core::option::Option<LockWait>,
+    /// For the deadlock detector, in place of `report` and `lock_wait`. It is no request of its own, because a leader without
+    /// the detector closes a session that sends an unknown request.
+    #[prost(message, optional, tag = "5")]
+    pub wait_report: ::core::option::Option<WaitReport>,
+}
+/// Replaces the session's previous report about one of its branches. It expires after 1 s.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WaitReport {
+    #[prost(fixed64, tag = "1")]
+    pub call: u64,
+    #[prost(fixed64, tag = "2")]
+    pub execution: u64,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub resource: ::prost::bytes::Bytes,
+    /// Absent if the branch is no longer waiting.
+    #[prost(message, optional, tag = "4")]
+    pub wait: ::core::option::Option<Wait>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Wait {
+    /// The gtid of the transaction that the branch is waiting for.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub blocker: ::prost::bytes::Bytes,
+    /// Whether it is waiting for a connection from a pool, and not for a lock.
+    #[prost(bool, tag = "2")]
+    pub for_connection: bool,
+}
+/// Asks the session that has reported this branch's wait to fail its work, unless the wait has ended.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Deadlock {
+    #[prost(message, optional, tag = "1")]
+    pub branch: ::core::option::Option<BranchId>,
+    #[prost(message, optional, tag = "2")]
+    pub cycle: ::core::option::Option<Cycle>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Cycle {
+    /// The first 16 waits of a deadlock. The first waiter is the victim, and each further one is the previous blocker.
+    #[prost(message, repeated, tag = "1")]
+    pub waits: ::prost::alloc::vec::Vec<CycleWait>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CycleWait {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub resource: ::prost::bytes::Bytes,
+    /// Display name of the database; empty if it has none.
+    #[prost(string, tag = "2")]
+    pub resource_name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub wait: ::core::option::Option<Wait>,
 }
 /// Reports to the leader's history what a database's relays have delivered. It is not logged, and has no response.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1655,6 +1707,22 @@ pub struct CallVotes {
     /// truncates the description to 512 bytes, and passes it on to its own caller.
     #[prost(string, optional, tag = "14")]
     pub overlap: ::core::option::Option<::prost::alloc::string::String>,
+    /// Set if contention has caused the failure, here or in a nested call.
+    #[prost(oneof = "call_votes::Contention", tags = "15, 16")]
+    pub contention: ::core::option::Option<call_votes::Contention>,
+}
+/// Nested message and enum types in `CallVotes`.
+pub mod call_votes {
+    /// Set if contention has caused the failure, here or in a nested call.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Contention {
+        /// Describes the deadlock whose victim the transaction is. A reader truncates it to 512 bytes.
+        #[prost(string, tag = "15")]
+        Deadlock(::prost::alloc::string::String),
+        /// A connection pool has refused the work. The initiator then retries later, and less often.
+        #[prost(message, tag = "16")]
+        Overload(super::Empty),
+    }
 }
 /// Where the time of a transaction or a call went.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2150,6 +2218,9 @@ pub struct HistoryRecord {
     /// The number of branches in the commit record; 0 if there is none.
     #[prost(uint32, tag = "12")]
     pub branch_count: u32,
+    /// The latest deadlock in which the leader chose this transaction as the victim.
+    #[prost(message, optional, tag = "13")]
+    pub deadlock: ::core::option::Option<Cycle>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HistoryLockWait {

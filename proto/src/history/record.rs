@@ -3,6 +3,7 @@
 use super::{Label, SLOW_US, SpanKind, Timeline, TimelineSpan, TransactionReport};
 use crate::auth::Identity;
 use crate::database::Database;
+use crate::deadlock::Cycle;
 use crate::ids::{Gtid, UnixMillis};
 use crate::session::{AbortCause, AbortKind, Outcome};
 use alloc::string::String;
@@ -43,6 +44,8 @@ pub struct HistoryRecord {
     pub reporter: Option<Identity>,
     /// In the order in which they were last seen.
     pub lock_waits: Vec<LockWait>,
+    /// The latest deadlock in which the leader chose this transaction as the victim.
+    pub deadlock: Option<Cycle>,
 }
 
 /// A branch's wait for a lock in its database.
@@ -192,6 +195,9 @@ impl HistoryRecord {
         }
         if other.report.is_none() {
             self.add_databases(&other.databases);
+        }
+        if other.deadlock.is_some() {
+            self.deadlock.clone_from(&other.deadlock);
         }
         for wait in &other.lock_waits {
             let waits = &mut self.lock_waits;

@@ -159,6 +159,7 @@ impl From<HistoryRecord> for v1::HistoryRecord {
             is_decided: record.is_decided,
             branch_count: record.branch_count,
             lock_waits: record.lock_waits.into_iter().map(Into::into).collect(),
+            deadlock: record.deadlock.map(Into::into),
             recorded_at_unix_ms: record.recorded_at.0,
             duration_us: record.duration_us,
             databases: record.databases.into_iter().map(Into::into).collect(),
@@ -189,6 +190,7 @@ impl TryFrom<v1::HistoryRecord> for HistoryRecord {
                 wire.lock_waits,
                 MAX_LOCK_WAITS,
             )?,
+            deadlock: wire.deadlock.map(TryInto::try_into).transpose()?,
             recorded_at: UnixMillis(wire.recorded_at_unix_ms),
             duration_us: wire.duration_us,
             databases: read_list(
@@ -209,6 +211,7 @@ impl From<Progress> for v1::Progress {
             gtid: progress.gtid.into(),
             report: progress.report.0,
             lock_wait: progress.lock_wait.map(encode_lock_wait),
+            wait_report: None,
         }
     }
 }

@@ -15,6 +15,7 @@
 //! protocol, `unary` the unary RPCs, `status` the types common to those and the stream, `history` the
 //! leader's history, and `locks` the lock service.
 
+mod deadlock;
 mod history;
 mod history_event;
 mod in_doubt;

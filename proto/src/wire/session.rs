@@ -131,6 +131,7 @@ impl From<SessionRequest> for v1::SessionRequest {
                 query_id,
             }),
             SessionRequest::Progress(progress) => WireRequest::Progress(progress.into()),
+            SessionRequest::Waiting(report) => WireRequest::Progress(report.into()),
             SessionRequest::MessagesDelivered { resource, reports } => {
                 WireRequest::MessagesDelivered(v1::MessagesDelivered {
                     resource: resource.into(),
@@ -231,6 +232,7 @@ impl TryFrom<v1::SessionRequest> for SessionRequest {
                 resource: resource("Proved.resource", &wire.resource)?,
                 query_id: wire.query_id,
             },
+            WireRequest::Progress(wire) if wire.wait_report.is_some() => Self::Waiting(wire.try_into()?),
             WireRequest::Progress(wire) => Self::Progress(wire.try_into()?),
             WireRequest::MessagesDelivered(wire) => Self::MessagesDelivered {
                 resource: resource("MessagesDelivered.resource", &wire.resource)?,
@@ -334,6 +336,10 @@ pub fn response(
                 resources: resources.into_iter().map(Into::into).collect(),
             })
         }
+        SessionResponse::Deadlock { branch, cycle } => WireResponse::Deadlock(v1::Deadlock {
+            branch: Some(branch.into()),
+            cycle: Some(cycle.into()),
+        }),
         SessionResponse::Status { request, status } => WireResponse::Outcome(v1::OutcomeResponse {
             request: request.0,
             status: Some(status.into()),
@@ -421,6 +427,10 @@ impl TryFrom<v1::SessionResponse> for SessionResponse {
                     resources: resources.collect::<Result<_, _>>()?,
                 }
             }
+            WireResponse::Deadlock(wire) => Self::Deadlock {
+                branch: branch("Deadlock.branch", wire.branch)?,
+                cycle: present("Deadlock.cycle", wire.cycle)?.try_into()?,
+            },
             WireResponse::Outcome(wire) => Self::Status {
                 request: RequestId(wire.request),
                 status: present("OutcomeResponse.status", wire.status)?.try_into()?,

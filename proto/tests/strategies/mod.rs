@@ -9,6 +9,7 @@ use synod_proto::command::{
     BranchRef, Command, Decide, MAX_DELIVERED_GTIDS, MembershipChange, Proposal, RequiredLock,
 };
 use synod_proto::database::{Database, DatabaseName};
+use synod_proto::deadlock::{Cycle, CycleWait, Wait, WaitKind, WaitReport};
 use synod_proto::history::{Blocker, DeliveryReport, EncodedReport, MessagePurpose, PublishedMessage};
 use synod_proto::ids::{
     BranchId, CallId, ClaimId, ClusterId, ExecutionId, FencingToken, Gtid, Incarnation, InstanceId, LeaseId,
@@ -387,6 +388,13 @@ pub(crate) fn request() -> impl Strategy<Value = SessionRequest> {
                 lock_wait
             })
         ),
+        (branch(), resource(), proptest::option::of(wait())).prop_map(|(branch, resource, wait)| {
+            SessionRequest::Waiting(WaitReport {
+                branch,
+                resource,
+                wait,
+            })
+        }),
         (resource(), proptest::collection::vec(delivery_report(), 0..3))
             .prop_map(|(resource, reports)| SessionRequest::MessagesDelivered { resource, reports }),
         (request_id(), gtid()).prop_map(|(request, gtid)| SessionRequest::Outcome { request, gtid }),
@@ -396,6 +404,16 @@ pub(crate) fn request() -> impl Strategy<Value = SessionRequest> {
             body: lock_request
         }),
     ]
+}
+
+fn wait() -> impl Strategy<Value = Wait> {
+    let kind = prop_oneof![Just(WaitKind::Lock), Just(WaitKind::Connection)];
+    (kind, gtid()).prop_map(|(kind, blocker)| Wait { kind, blocker })
+}
+
+fn cycle() -> impl Strategy<Value = Cycle> {
+    let one = (database(), wait()).prop_map(|(database, wait)| CycleWait { database, wait });
+    vec(one, 1..4).prop_map(Cycle)
 }
 
 fn blocker() -> impl Strategy<Value = Blocker> {
@@ -626,6 +644,7 @@ pub(crate) fn response() -> impl Strategy<Value = SessionResponse> {
                 resources,
             }
         }),
+        (branch(), cycle()).prop_map(|(branch, cycle)| SessionResponse::Deadlock { branch, cycle }),
         (request_id(), status()).prop_map(|(request, status)| SessionResponse::Status { request, status }),
         (request_id(), gtid()).prop_map(|(request, gtid)| SessionResponse::Delivered { request, gtid }),
         (request_id(), rejection())

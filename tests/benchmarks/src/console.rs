@@ -117,6 +117,7 @@ fn fill(directory: &Path, count: u64) -> Result<(), ComparisonError> {
             report: Some(report),
             reporter: None,
             lock_waits: Vec::new(),
+            deadlock: None,
         }
     };
     for end in (1..=count / PAGE_SIZE).map(|page| page * PAGE_SIZE) {

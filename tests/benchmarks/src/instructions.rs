@@ -179,6 +179,7 @@ impl InProcessCluster {
                 } => self.decided_count += 1,
                 SessionResponse::Watermark { .. }
                 | SessionResponse::Prove { .. }
+                | SessionResponse::Deadlock { .. }
                 | SessionResponse::InitiatorLost { .. } => {}
                 other => panic!("unexpected session response {other:?}"),
             }

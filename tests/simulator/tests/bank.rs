@@ -186,6 +186,27 @@ fn sessions_probe_for_the_successor_of_a_paused_leader() {
     }
 }
 
+/// The graph is lost with each leader, and the reports with each broken stream.
+#[test]
+fn t27_deadlocks_are_resolved_despite_leader_changes_and_faulty_reports() {
+    let counts = run_seeds(8, |spec| {
+        spec.setup.client_network.loss_ppm = 10_000;
+        inject_every(spec, 1_500_000, |number, _| {
+            Fault::Pause(ReplicaId(u8::try_from(number % 3).expect("small") + 1), 900_000)
+        });
+    });
+    for what in [
+        "committed",
+        "deadlock between transactions resolved",
+        "lock wait not reported",
+        "lock wait reported late",
+        "false lock wait reported",
+        "victim ignores its error",
+    ] {
+        assert!(counts.contains_key(what), "{what}: {counts:?}");
+    }
+}
+
 #[test]
 fn new_work_is_rejected_during_a_coordinator_outage() {
     let counts = run_seeds(4, |spec| {

@@ -9,7 +9,9 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use synod::agent::{DatabaseSettings, MIN_CONNECTIONS};
+use synod_proto::limits::MAX_DEADLINE_MS;
 use synod_proto::secrets;
 use toml::{Table, Value};
 
@@ -20,6 +22,7 @@ const SIMPLE_KEYS: &[&str] = &[
     "drain_timeout_ms",
     "endpoints",
     "listen",
+    "lock_timeout_ms",
     "log",
     "max_clients",
     "metrics_listen",
@@ -44,6 +47,7 @@ pub(crate) struct AgentConfig {
     pub(crate) max_clients: Option<usize>,
     pub(crate) drain_timeout_ms: Option<u64>,
     pub(crate) visibility_timeout_ms: Option<u64>,
+    pub(crate) lock_timeout_ms: Option<u64>,
     pub(crate) metrics_listen: Option<String>,
     pub(crate) tls_dir: Option<PathBuf>,
     pub(crate) log: Option<String>,
@@ -149,6 +153,16 @@ impl AgentConfig {
                 "the consumer `{name}` has the service's own name, so it would take the application's messages; rename it"
             ))),
             Some(name) => Ok(name),
+        }
+    }
+
+    /// Returns the lock timeout, if it is set. A database would take 0 for no limit.
+    pub(super) fn lock_timeout(&self) -> Result<Option<Duration>, CliError> {
+        match self.lock_timeout_ms {
+            None | Some(1..=MAX_DEADLINE_MS) => Ok(self.lock_timeout_ms.map(Duration::from_millis)),
+            Some(timeout_ms) => Err(invalid(format!(
+                "`lock_timeout_ms` is {timeout_ms}, but must be between 1 and {MAX_DEADLINE_MS}"
+            ))),
         }
     }
 

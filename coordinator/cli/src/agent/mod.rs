@@ -133,6 +133,9 @@ pub(crate) async fn serve(
     if let Some(timeout_ms) = config.visibility_timeout_ms {
         agent.set_visibility_timeout(Duration::from_millis(timeout_ms));
     }
+    if let Some(timeout) = config.lock_timeout()? {
+        agent.set_lock_timeout(timeout);
+    }
     let opening = open(&mut agent, &config, participant.as_ref());
     if shutdown.run_until_cancelled(opening).await.transpose()?.is_some() {
         _ = registry.set(agent.metrics());

@@ -114,8 +114,7 @@ async fn run_agent(
     let mut config = AgentConfig {
         name: Some(settings.name),
         endpoints,
-        visibility_timeout_ms: visibility_timeout_ms()?,
-        ..AgentConfig::default()
+        ..read_timeouts()?
     };
     for database in settings.databases {
         match split_name(&database) {
@@ -166,10 +165,12 @@ async fn run_agent(
     agent::serve(config, None, Some(listener), &exports.join("\n"), stop).await
 }
 
-/// Reads the agent's variable, with which tests on a busy machine can rely on reading their writes. Its other variables
-/// are meant for a real agent.
-fn visibility_timeout_ms() -> Result<Option<u64>, CliError> {
-    let name = "SYNOD_VISIBILITY_TIMEOUT_MS";
-    let variable = std::env::var(name).ok().map(|value| (name.to_owned(), value));
-    Ok(AgentConfig::read(None, variable.into_iter())?.visibility_timeout_ms)
+/// Reads the agent's variables for two timeouts, which tests on a busy machine need to raise. Its other variables are meant
+/// for a real agent.
+fn read_timeouts() -> Result<AgentConfig, CliError> {
+    let names = ["SYNOD_LOCK_TIMEOUT_MS", "SYNOD_VISIBILITY_TIMEOUT_MS"].into_iter();
+    AgentConfig::read(
+        None,
+        names.filter_map(|name| Some((name.to_owned(), std::env::var(name).ok()?))),
+    )
 }

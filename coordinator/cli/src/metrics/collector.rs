@@ -81,6 +81,11 @@ fn encode_health(out: &mut MetricWriter<'_>, snapshot: &MonitorSnapshot) -> fmt:
         core.has_leader(),
     )?;
     out.counters(
+        "synod_deadlocks",
+        "Deadlocks for which the replica has chosen a victim.",
+        [([], stats.deadlock_count)],
+    )?;
+    out.counters(
         "synod_leader_changes",
         "Election winners that the replica has seen.",
         [([], stats.leader_change_count)],

@@ -46,6 +46,7 @@ pub(super) struct HistoryRow {
     report: Option<ReportRow>,
     root_cause: Option<SpanRow>,
     lock_waits: Vec<LockWaitRow>,
+    deadlock: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -256,6 +257,7 @@ fn render_attempt(record: &HistoryRecord, blockers: &BTreeMap<Gtid, String>, now
             Some(join(databases.iter().map(|one| names.label(one)))),
         ),
         ("reported by", record.reporter.as_ref().map(ToString::to_string)),
+        ("deadlock", deadlock(record)),
     ];
     let mut lines = String::new();
     for (name, value) in fields {
@@ -351,10 +353,15 @@ fn time_and_age(now_unix_ms: u64, time: UnixMillis) -> String {
     )
 }
 
+fn deadlock(record: &HistoryRecord) -> Option<String> {
+    Some(record.deadlock.as_ref()?.describe(record.gtid).to_string())
+}
+
 impl From<HistoryRecord> for HistoryRow {
     fn from(record: HistoryRecord) -> Self {
         let (status, total_us) = (status(&record), record.total_us());
         let root_cause = record.root_cause().cloned().map(Into::into);
+        let deadlock = deadlock(&record);
         let lock_wait = |wait: LockWait| LockWaitRow {
             database: wait.database.into(),
             blocker: wait.blocker.to_string(),
@@ -380,6 +387,7 @@ impl From<HistoryRecord> for HistoryRow {
             began_at_unix_ms: record.gtid.began_at().0,
             decided_at_unix_ms: record.is_decided.then_some(record.recorded_at.0),
             root_cause,
+            deadlock,
             lock_waits: record.lock_waits.into_iter().map(lock_wait).collect(),
             duration_us: record.duration_us,
             total_us,
@@ -439,6 +447,7 @@ mod tests {
             is_decided: true,
             branch_count: 0,
             lock_waits: Vec::new(),
+            deadlock: None,
             recorded_at: UnixMillis(67_000),
             duration_us: 6_000_000,
             databases: Vec::new(),

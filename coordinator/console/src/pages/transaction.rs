@@ -177,6 +177,24 @@ fn lock_waits(attempts: &[HistoryRecord], current: Gtid, blockers: &Blockers) ->
     }
 }
 
+/// Shows the cycle of waits, if the transaction was the victim of a deadlock.
+fn deadlock(record: &HistoryRecord) -> Option<Markup> {
+    let waits = &record.deadlock.as_ref()?.0;
+    let waiters = std::iter::once(record.gtid).chain(waits.iter().map(|one| one.wait.blocker));
+    let content = html! {
+        strong { "This transaction was chosen as the victim of a deadlock" }
+        @for (waiter, one) in waiters.zip(waits) {
+            p {
+                @if waiter == record.gtid { "This transaction" } @else { (history::link(waiter)) }
+                " waited for " (one) ", behind "
+                @if one.wait.blocker == record.gtid { "this transaction" } @else { (history::link(one.wait.blocker)) }
+                "."
+            }
+        }
+    };
+    Some(notice(Tone::Warning, &content))
+}
+
 /// Says why the transaction aborted, and why it was slow.
 fn explanation(
     status: Option<&TransactionStatus>,
@@ -195,6 +213,7 @@ fn explanation(
                 @if !message.contains(reason) { p.muted { "The initiator reported: " (reason) } }
             }))
         }
+        @if let Some(deadlock) = record.and_then(deadlock) { (deadlock) }
         (lock_waits)
         @if let Some(bottleneck) = record.filter(|one| one.has_final_report() && one.lock_waits.is_empty()).and_then(timeline::bottleneck) {
             (notice(Tone::Warning, &html! { strong { "This transaction was slow" } p { (bottleneck) "." } }))

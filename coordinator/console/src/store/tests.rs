@@ -30,6 +30,7 @@ pub(crate) fn commit(unix_ms: u64, labels: &[&str]) -> HistoryRecord {
         }),
         reporter: None,
         lock_waits: Vec::new(),
+        deadlock: None,
     }
 }
 

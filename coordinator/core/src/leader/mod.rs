@@ -15,6 +15,7 @@
 //! | `restore_recovery` | recovery of lost outcomes from commit markers after a restore |
 //! | `bulk_abort` | transactions to abort while the outcome table is full |
 //! | `deliveries` | delivery of outcomes to branches until they are acknowledged |
+//! | `deadlocks` | the wait-for graph, and the choice of victims |
 //! | `history` | recent transactions and their initiators' reports, for operators |
 //! | `locks` | lease timers, and requests waiting for a lock or a change |
 //!
@@ -24,6 +25,7 @@
 
 mod applied;
 mod bulk_abort;
+mod deadlocks;
 mod deliveries;
 mod history;
 mod initiators;
@@ -40,6 +42,8 @@ mod time;
 mod version;
 mod voting;
 
+#[cfg(test)]
+pub(crate) use deadlocks::MAX_EDGES_PER_SESSION;
 pub(crate) use deliveries::DeferredDrop;
 #[cfg(test)]
 pub(crate) use deliveries::RESUME_BATCH_SIZE;
@@ -67,6 +71,7 @@ use alloc::vec::Vec;
 use bulk_abort::BulkAbort;
 use bytes::Bytes;
 use core::hash::{Hash, Hasher};
+use deadlocks::WaitForGraph;
 use deliveries::Deliveries;
 pub(crate) use history::History;
 use initiators::Initiators;
@@ -160,6 +165,7 @@ pub(crate) struct LeaderState {
     bulk_abort: BulkAbort,
     initiators: Initiators,
     deliveries: Deliveries,
+    waits: WaitForGraph,
     history: History,
     locks: LeaderLockState,
     pending_grants: PendingGrants,
@@ -191,6 +197,7 @@ impl Hash for LeaderState {
             bulk_abort,
             initiators,
             deliveries,
+            waits: _,
             history: _,
             locks,
             pending_grants,
@@ -232,6 +239,7 @@ impl LeaderState {
             bulk_abort: BulkAbort::default(),
             initiators: Initiators::default(),
             deliveries: Deliveries::new(seed),
+            waits: WaitForGraph::default(),
             history: History::default(),
             locks: LeaderLockState::default(),
             pending_grants: PendingGrants::default(),
@@ -307,6 +315,7 @@ impl LeaderState {
         }
         self.advance_voting(cx);
         self.initiators.on_heartbeat(timing.heartbeat_us, cx.effects);
+        self.waits.expire(now);
         self.abort_without_records(cx);
         self.close_loss_interval(cx);
         self.query_commit_markers(cx);
@@ -370,6 +379,7 @@ impl LeaderState {
         self.reads.close_session(session);
         self.inquiries.close_session(session);
         self.initiators.close_session(session);
+        self.waits.close_session(session);
         self.locks.close_session(session);
     }
 

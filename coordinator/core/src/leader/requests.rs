@@ -65,10 +65,12 @@ impl LeaderState {
             cx.effects.respond(session, response);
             return Ok(());
         }
-        // A report for the history must not take the place of a request that has to wait.
+        // A report must not take the place of a request that has to wait.
         let is_report = matches!(
             request,
-            SessionRequest::Progress(_) | SessionRequest::MessagesDelivered { .. }
+            SessionRequest::Progress(_)
+                | SessionRequest::Waiting(_)
+                | SessionRequest::MessagesDelivered { .. }
         );
         if !self.is_serving && !is_report {
             return self.parked.push((session, principal), request, &cx.config.limits);
@@ -136,6 +138,7 @@ impl LeaderState {
                 self.restore_recovery.on_proved(resource, query_id);
             }
             SessionRequest::Progress(progress) => self.record_progress(cx, principal, progress),
+            SessionRequest::Waiting(report) => self.on_wait_report(cx, session, report),
             SessionRequest::MessagesDelivered { resource, reports } => {
                 self.record_deliveries(cx, resource, reports);
             }

@@ -231,8 +231,10 @@ impl PrivateServer {
             // Synod requires it. The prefix makes versions before 9.6 ignore it.
             "--loose-innodb_native_foreign_keys=ON",
             // The defaults take 250 MB more memory, and write 100 MB more at startup. Of the performance schema, only the
-            // list of lock waits is needed.
-            "--performance_schema_max_thread_instances=0",
+            // locks and the current transactions are needed.
+            "--performance_schema_error_size=0",
+            "--performance_schema_events_statements_history_long_size=0",
+            "--performance_schema_events_statements_history_size=0",
             "--performance_schema_digests_size=0",
             "--innodb_redo_log_capacity=32M",
             "--innodb_doublewrite_pages=4",

@@ -171,6 +171,19 @@ impl TransactionScope {
             .is_empty()
     }
 
+    /// Returns whether the application has returned the guard of this dedicated branch, which then runs no statement.
+    #[must_use]
+    pub fn is_idle(&self, id: BranchId) -> bool {
+        let mut branches = self.branches.values();
+        branches.any(|branch| branch.id == id && branch.state == LocalBranchState::Idle)
+    }
+
+    /// Returns whether the work is waiting for an outgoing call or a try.
+    #[must_use]
+    pub fn is_calling(&self) -> bool {
+        !self.is_closed && self.votes.pending().any(|call| !self.has_branch(call))
+    }
+
     /// Returns whether the branch with this call id is part of the scope.
     #[must_use]
     pub fn has_branch(&self, call: CallId) -> bool {
@@ -362,6 +375,20 @@ impl TransactionScope {
     /// transaction was decided without them. The driver must drop their local transactions.
     pub fn roll_back_all(&mut self, cause: &str) {
         self.roll_back_where(|_| true, cause);
+    }
+
+    /// Prevents the commit, because one of the scope's waits can never end (T27). The failure is that of a call which the
+    /// application does not know, so it remains even if the work ignores its errors or discards the branch.
+    ///
+    /// Returns the id of that call. Returns `None` and does nothing if every branch has voted, or if the scope accepts no
+    /// further call, in which case it cannot commit anyway.
+    pub fn fail_as_victim(&mut self, cause: &str) -> Option<CallId> {
+        if self.is_closed && self.votes.pending().next().is_none() {
+            return None;
+        }
+        let call = self.votes.call().ok()?;
+        self.votes.on_failure(call, cause).ok()?;
+        Some(call)
     }
 
     /// Excludes an outgoing call from the transaction.

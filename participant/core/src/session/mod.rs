@@ -18,6 +18,7 @@
 //! | `outage.rs` | rejection of new work while there is no leader |
 //! | `requests.rs` | requests and their responses |
 //! | `reports.rs` | delivered messages and cancelled steps, for the leader's history |
+//! | `waits.rs` | reports for the deadlock detector, and its victims |
 //! | `shutdown.rs` | what a shutdown waits for |
 //! | `branches/mod.rs` | in-doubt branches: listings, inquiries |
 //! | `branches/delivery.rs` | deliveries, resource manager results, acknowledgements |
@@ -33,6 +34,7 @@ mod reports;
 mod requests;
 mod shutdown;
 mod types;
+mod waits;
 
 pub use outage::CoordinatorOutage;
 pub use types::{
@@ -56,6 +58,7 @@ use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, RequestId, Resourc
 use synod_proto::random::Random;
 use synod_proto::session::{Rejection, SessionRequest, SessionResponse};
 use synod_proto::time::{Now, Timers, Timestamp};
+use waits::ReportedWait;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum SessionTimer {
@@ -100,6 +103,8 @@ pub struct Session {
     /// oldest first.
     decided: BTreeSet<Gtid>,
     reports: PendingReports,
+    /// The waits that were last reported to a leader.
+    waits: BTreeMap<BranchId, ReportedWait>,
     lifecycle: Lifecycle,
 }
 
@@ -137,6 +142,7 @@ impl Session {
             missing: BTreeSet::new(),
             decided: BTreeSet::new(),
             reports: PendingReports::default(),
+            waits: BTreeMap::new(),
             lifecycle: Lifecycle::Running,
         }
     }
@@ -194,6 +200,7 @@ impl Session {
             SessionInput::Progress(progress) => {
                 self.send(SessionRequest::Progress(progress), &mut effects);
             }
+            SessionInput::Waiting(report) => self.on_waiting(now, report, &mut effects),
             SessionInput::MessagesDelivered { resource, messages } => {
                 self.on_messages_delivered(now, resource, messages);
             }
@@ -354,6 +361,7 @@ impl Session {
             SessionResponse::InitiatorLost { initiator, resources } => {
                 self.on_initiator_lost(now, initiator, &resources, effects);
             }
+            SessionResponse::Deadlock { branch, cycle } => self.on_deadlock(branch, cycle, effects),
             // This session never sends the corresponding requests.
             SessionResponse::Listed { .. }
             | SessionResponse::ListedInDoubt { .. }

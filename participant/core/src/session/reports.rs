@@ -132,7 +132,7 @@ impl Session {
         }
     }
 
-    fn can_report_for(&self, resource: ResourceId) -> bool {
+    pub(super) fn can_report_for(&self, resource: ResourceId) -> bool {
         self.connection.serving().is_some() && self.is_attached(resource)
     }
 

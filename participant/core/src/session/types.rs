@@ -8,6 +8,7 @@ use bytes::Bytes;
 use core::fmt;
 use core::time::Duration;
 use synod_proto::database::Database;
+use synod_proto::deadlock::{Cycle, WaitReport};
 use synod_proto::history::{EncodedReport, PublishedMessage};
 use synod_proto::ids::{BranchId, ClusterId, Gtid, ResourceId, SharedBranchToken, UnixMillis};
 use synod_proto::locks::{self, LockServiceRequest};
@@ -210,6 +211,8 @@ pub enum SessionInput {
     Voted(BranchVote),
     /// A transaction is slow. This is sent only if there is a leader, and is not repeated.
     Progress(Progress),
+    /// What a branch is waiting for. The driver must repeat it while the wait lasts, and report its end.
+    Waiting(WaitReport),
     /// A relay of this database has delivered messages of global transactions.
     MessagesDelivered {
         resource: ResourceId,
@@ -296,6 +299,8 @@ pub enum SessionEffect {
     },
     /// Cancel this branch's work, because its transaction was decided without it.
     Cancel { branch: BranchId },
+    /// [Fail the scope](crate::scope::TransactionScope::fail_as_victim) of this waiting branch, and then end its wait.
+    FailVictim { branch: BranchId, cycle: Cycle },
     /// List the database's prepared branches.
     List { resource: ResourceId },
     /// Let the database delete commit markers below the watermark. Best effort: the coordinator resends the

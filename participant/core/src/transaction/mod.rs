@@ -522,7 +522,7 @@ impl VoteSet {
         !self.calls.is_empty() && !self.is_read_only
     }
 
-    fn pending(&self) -> impl Iterator<Item = CallId> + '_ {
+    pub(crate) fn pending(&self) -> impl Iterator<Item = CallId> + '_ {
         let pending = self
             .calls
             .iter()

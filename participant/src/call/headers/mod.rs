@@ -16,6 +16,9 @@ use synod_proto::limits::MAX_BRANCHES;
 use synod_proto::session::AbortCause;
 use synod_proto::text::{truncate_text, truncate_to};
 use synod_proto::v1;
+use synod_proto::v1::call_votes::Contention as WireContention;
+
+use crate::transaction::Contention;
 
 /// The request header that carries the transaction context.
 pub const CONTEXT_HEADER: HeaderName = HeaderName::from_static("synod-context-bin");
@@ -54,6 +57,7 @@ pub(super) struct ResponseVotes {
     pub(super) votes: CallVotes,
     /// Whether the failure, if any, is known to be a conflict or an outage.
     pub(super) is_retryable: bool,
+    pub(super) contention: Option<Contention>,
     pub(super) has_run_step: bool,
     pub(super) timeline: Timeline,
 }
@@ -109,6 +113,7 @@ pub(super) fn encode_votes(context: &CallContext, response: ResponseVotes) -> He
     let ResponseVotes {
         mut votes,
         is_retryable,
+        contention,
         has_run_step,
         mut timeline,
     } = response;
@@ -142,6 +147,10 @@ pub(super) fn encode_votes(context: &CallContext, response: ResponseVotes) -> He
         ran_step: has_run_step,
         accesses: accesses::encode(votes.accesses),
         overlap: votes.overlap,
+        contention: contention.map(|contention| match contention {
+            Contention::Deadlock(cycle) => WireContention::Deadlock(cycle),
+            Contention::Overload => WireContention::Overload(v1::Empty {}),
+        }),
     };
     timeline.shrink_to(MAX_VOTES_WITH_TIMELINE_BYTES.saturating_sub(wire.encoded_len()));
     wire.timeline = v1::Timeline::from(timeline).encode_to_vec().into();
@@ -193,6 +202,10 @@ pub(super) fn read_votes(
         Ok(ResponseVotes {
             votes,
             is_retryable: wire.retryable,
+            contention: wire.contention.map(|contention| match contention {
+                WireContention::Deadlock(cycle) => Contention::Deadlock(truncate_text(cycle)),
+                WireContention::Overload(_) => Contention::Overload,
+            }),
             has_run_step: wire.ran_step,
             timeline: timeline.unwrap_or_default(),
         })

@@ -162,6 +162,7 @@ fn fields_have_their_specified_meaning() {
             votes,
             is_retryable,
             has_run_step: false,
+            contention: None,
             timeline: Timeline::default()
         }))
     );
@@ -221,6 +222,10 @@ fn votes_size_is_bounded() {
                 votes,
                 is_retryable,
                 has_run_step: true,
+                contention: expected
+                    .overlap
+                    .is_none()
+                    .then(|| Contention::Deadlock("x".repeat(MAX_TEXT_BYTES))),
                 timeline: Timeline::default(),
             },
         );
@@ -284,6 +289,7 @@ fn timeline_is_shortened_to_fit_and_ignored_if_malformed() {
         votes: votes.clone(),
         is_retryable: false,
         has_run_step: false,
+        contention: None,
         timeline: Timeline {
             spans: vec![span; 20],
             omitted_count: 0,

@@ -1,150 +1,212 @@
-//! Finds who blocks a branch on MySQL and MariaDB. The list of lock waits needs the `PROCESS` privilege, and on MySQL
-//! also `SELECT` on `performance_schema.data_lock_waits`.
+//! Lists the lock waits of a MySQL server from its performance schema, and cancels them. MariaDB has no such views.
 //!
-//! That list names connections, not XA transactions. A branch therefore holds a named lock, for which the server returns
-//! the connection. Named locks cannot be listed, so a blocker is recognized only if it is a candidate: a slow branch of
-//! this process, or a prepared one.
+//! The views name InnoDB's transactions by their ids. Their thread ids are wrong for a prepared branch and for an inserted row.
+//! An open branch is therefore found by the thread that took its table locks, and a prepared one by the lock on its commit marker.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use synod_proto::history::Blocker;
-use synod_proto::ids::BranchId;
-use tokio::time::Instant;
+use sqlx::MySqlConnection;
+use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid};
 
-use super::MySqlDatabase;
+use super::MySqlInner;
 use super::flavor::Flavor;
-use super::process_list::client_of;
-use crate::resource::ResourceManager as _;
-use crate::spawn_on_drop::spawn_on_drop;
-use crate::stores::sql::{self, gtid_hex, last_in_chain, local_session};
+use super::messages::DIALECT;
+use crate::resource::ResourceError;
+use crate::stores::sql::{
+    BranchName, BranchTag, LockOwner, LockPoller, LockViews, PooledConnection, ServerWait, Slots,
+    SqlConnection as _, SqlValue, gtid_hex, with_timeout,
+};
 
-/// The branches whose blocker was asked for, and when.
-pub(super) type SlowBranches = Mutex<BTreeMap<BranchId, Instant>>;
+/// The tables of the performance schema that the role must be able to read.
+pub(super) const LOCK_VIEWS: [&str; 3] = ["data_lock_waits", "data_locks", "events_transactions_current"];
 
-/// A slow branch is asked about several times in this period.
-const CANDIDATE_TTL: Duration = Duration::from_secs(2);
+const WAITS: &str = "SELECT CAST(requesting_engine_transaction_id AS SIGNED), CAST(blocking_engine_transaction_id AS SIGNED), \
+     requesting_engine_lock_id, blocking_engine_lock_id FROM performance_schema.data_lock_waits";
 
-/// The oldest candidates are the likeliest blockers.
-const MAX_CANDIDATES: usize = 64;
+/// Returns 1 if the views are readable, and show the current transaction.
+const CHECK_VIEWS: &str = "SELECT 1 FROM performance_schema.data_lock_waits, performance_schema.data_locks WHERE FALSE; \
+     START TRANSACTION; SELECT COUNT(*) FROM performance_schema.events_transactions_current \
+     WHERE thread_id = PS_CURRENT_THREAD_ID() AND state = 'ACTIVE'; COMMIT";
 
-/// A blocker began before the branch that has waited this long, in milliseconds.
-const MIN_BLOCKER_AGE_MS: u64 = 500;
+/// A transaction that has not written is shown with an id from here on, which the server reuses.
+const FIRST_READ_ONLY_ID: u64 = 1 << 48;
 
-/// Builds the query for the connection ids of each waiter and its blocker. A detached prepared transaction has the id 0.
-macro_rules! lock_waits {
-    ($table:literal, $id:literal) => {
-        concat!(
-            "SELECT CAST(waiter.trx_mysql_thread_id AS SIGNED), CAST(holder.trx_mysql_thread_id AS SIGNED) FROM ",
-            $table,
-            " JOIN information_schema.innodb_trx AS waiter ON waiter.trx_id = requesting_",
-            $id,
-            " JOIN information_schema.innodb_trx AS holder ON holder.trx_id = blocking_",
-            $id
-        )
-    };
+/// By their transaction ids.
+type LockOwners = BTreeMap<u64, LockOwner>;
+
+/// The owners that the previous poll has identified. That reads all of the server's locks, and can take a second.
+#[derive(Default)]
+pub(super) struct KnownOwners(Mutex<LockOwners>);
+
+impl KnownOwners {
+    fn lock(&self) -> MutexGuard<'_, LockOwners> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
-pub(super) fn lock_name(branch: &BranchId) -> String {
-    format!("synod.{}.{:x}", gtid_hex(branch.gtid), branch.call.0)
-}
-
-impl MySqlDatabase {
-    pub(super) async fn find_blocker(&self, branch: BranchId) -> Option<Blocker> {
-        let mut candidates = self.note_slow(branch);
-        let query = match self.inner.flavor {
-            Flavor::MySql => lock_waits!("performance_schema.data_lock_waits", "engine_transaction_id"),
-            Flavor::MariaDb => lock_waits!("information_schema.innodb_lock_waits", "trx_id"),
-        };
-        let waits = self.inner.sql_store.lock_waits(query).await;
-        waits.first()?;
-        let database = self.clone();
-        // The caller is cancelled when its transaction ends, which would close the connection.
-        spawn_on_drop(async move {
-            let own = *database.connections_of([&branch]).await?.first()?;
-            let own = waits.iter().find(|wait| own != 0 && wait[0].integer() == own)?;
-            let holder = last_in_chain(&waits, own)[1].integer();
-            let prepared = database
-                .in_doubt()
-                .await
-                .ok()?
-                .into_iter()
-                .map(|one| one.context.branch);
-            if holder == 0 {
-                let began_by = sql::now().minus(MIN_BLOCKER_AGE_MS);
-                let gtids = prepared
-                    .map(|one| one.gtid)
-                    .filter(|gtid| gtid.began_at() <= began_by);
-                return Some(match Vec::from_iter(BTreeSet::from_iter(gtids))[..] {
-                    [gtid] => Blocker::Transaction(gtid),
-                    _ => Blocker::Other("a prepared transaction".to_owned()),
-                });
+impl MySqlInner {
+    /// Turns on deadlock detection if the server and the role's privileges allow it, and otherwise warns.
+    pub(super) async fn check_lock_views(&self) -> Result<(), ResourceError> {
+        if self.flavor == Flavor::MariaDb {
+            return Ok(());
+        }
+        let problem = match self.sql_store.run_check(CHECK_VIEWS.to_owned()).await {
+            Ok(result) if result.value() == Some(&SqlValue::Integer(1)) => {
+                self.lock_poller.enable();
+                return Ok(());
             }
-            candidates.extend(prepared);
-            let connections = database
-                .connections_of(candidates.iter().take(MAX_CANDIDATES))
-                .await?;
-            if let Some((blocker, _)) = candidates.iter().zip(connections).find(|(_, id)| *id == holder) {
-                return Some(Blocker::Transaction(blocker.gtid));
-            }
-            let is_ours = format!("SELECT IS_USED_LOCK('synod.open.{holder}') IS NOT NULL");
-            let is_ours = database
-                .inner
-                .sql_store
-                .run_check(is_ours)
-                .await
-                .ok()?
-                .integers()
-                .next()?
-                == 1;
-            let asking = database
-                .inner
-                .sql_store
-                .check(|connection| client_of(connection, holder));
-            let (user, program) = asking.await.ok()?;
-            Some(Blocker::Other(match is_ours {
-                true => format!(
-                    "the session {holder} (user {user}), which runs a handler or another process's branch"
-                ),
-                false => local_session(holder, &user, &program),
-            }))
-        })
-        .await
-    }
-
-    /// Returns all slow branches.
-    fn note_slow(&self, branch: BranchId) -> BTreeSet<BranchId> {
-        let mut slow = self
-            .inner
-            .slow_branches
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        slow.insert(branch, Instant::now());
-        slow.retain(|_, asked_at| asked_at.elapsed() < CANDIDATE_TTL);
-        slow.keys().copied().take(MAX_CANDIDATES).collect()
-    }
-
-    /// Returns the id of each branch's connection, or 0.
-    async fn connections_of(&self, branches: impl IntoIterator<Item = &BranchId>) -> Option<Vec<u64>> {
-        let column = |branch| {
-            format!(
-                "CAST(coalesce(IS_USED_LOCK('{}'), 0) AS SIGNED)",
-                lock_name(branch)
-            )
+            Ok(_) => "the performance schema does not record transactions".to_owned(),
+            Err(sqlx::Error::Database(error)) => error.to_string(),
+            Err(error) => return Err(error.into()),
         };
-        let select = format!(
-            "SELECT {}",
-            Vec::from_iter(branches.into_iter().map(column)).join(", ")
+        tracing::warn!(
+            database = self.name,
+            problem,
+            "deadlocks on this database's locks will last until the lock timeout; to detect them, keep the performance \
+             schema's default instrumentation on, grant SELECT on its tables {}, and restart",
+            LOCK_VIEWS.join(", ")
         );
-        Some(
-            self.inner
-                .sql_store
-                .run_check(select)
-                .await
-                .ok()?
-                .integers()
-                .collect(),
-        )
+        Ok(())
     }
+
+    /// Identifies the transactions with these ids, as far as possible.
+    async fn identify(
+        &self,
+        connection: &mut PooledConnection<MySqlConnection>,
+        ids: &BTreeSet<u64>,
+    ) -> Result<LockOwners, ResourceError> {
+        let mut owners = std::mem::take(&mut *self.lock_owners.lock());
+        owners.retain(|id, _| ids.contains(id) && *id < FIRST_READ_ONLY_ID);
+        if let Some(unknown) = unknown_ids(ids, &owners) {
+            owners.extend(open_transactions(connection, &unknown).await?);
+        }
+        if let Some(unknown) = unknown_ids(ids, &owners) {
+            owners.extend(self.prepared_transactions(connection, &unknown).await?);
+        }
+        self.lock_owners.lock().clone_from(&owners);
+        Ok(owners)
+    }
+
+    async fn prepared_transactions(
+        &self,
+        connection: &mut PooledConnection<MySqlConnection>,
+        ids: &str,
+    ) -> Result<LockOwners, ResourceError> {
+        let listed = self.list_unchecked(connection).await?;
+        let prepared = BTreeSet::from_iter(listed.iter().map(|(context, ..)| context.branch));
+        if prepared.is_empty() {
+            return Ok(LockOwners::new());
+        }
+        // The lock on an inserted row is listed only once another transaction has asked for it.
+        let gtids = Vec::from_iter(
+            prepared
+                .iter()
+                .map(|branch| format!("x'{}'", gtid_hex(branch.gtid))),
+        );
+        let request_markers = self.sql_store.tables.sql(&format!(
+            "SELECT COUNT(*) INTO @synod.unused FROM synod_branch WHERE gtid IN ({}) FOR SHARE SKIP LOCKED",
+            gtids.join(", ")
+        ));
+        let script = format!(
+            "{}; {request_markers}; COMMIT; SELECT CAST(engine_transaction_id AS SIGNED), coalesce(lock_data, '') \
+             FROM performance_schema.data_locks WHERE engine_transaction_id IN ({ids}) \
+             AND object_name = 'synod_branch' AND lock_mode = 'X,REC_NOT_GAP' AND lock_status = 'GRANTED'",
+            DIALECT.begin
+        );
+        let markers = connection.run_script(script).await?.into_arrays();
+        let owners = markers.filter_map(|[id, key]| {
+            // Pruning locks the markers of finished branches.
+            let branch = marker_branch(key.text()).filter(|branch| prepared.contains(branch))?;
+            Some((id.integer(), LockOwner::of_branch(branch, true)))
+        });
+        Ok(owners.collect())
+    }
+}
+
+impl LockViews for MySqlInner {
+    fn poller(&self) -> &LockPoller {
+        &self.lock_poller
+    }
+
+    fn slots(&self) -> &Slots {
+        &self.sql_store.connections.working
+    }
+
+    async fn list_waits(&self) -> Result<Vec<ServerWait>, ResourceError> {
+        let mut connection = self.sql_store.connections.acquire_reserved().await?;
+        let rows = with_timeout(connection.run_script(WAITS.to_owned())).await?.rows;
+        let ids = rows
+            .iter()
+            .flat_map(|row| [row[0].integer(), row[1].integer()])
+            .collect();
+        let owners = with_timeout(self.identify(&mut connection, &ids)).await?;
+        connection.recycle();
+
+        let requested_locks = BTreeSet::from_iter(rows.iter().map(|row| row[2].text()));
+        let unknown = || LockOwner::Other("an unknown transaction".to_owned());
+        let owner = |id: u64| owners.get(&id).cloned().unwrap_or_else(unknown);
+        let mut waits = Vec::new();
+        for row in &rows {
+            let (waiter_id, blocker_id) = (row[0].integer(), row[1].integer());
+            let is_holder = !requested_locks.contains(row[3].text());
+            let wait = ServerWait {
+                waiter_id,
+                blocker_id,
+                waiter: owner(waiter_id),
+                blocker: is_holder.then(|| owner(blocker_id)),
+            };
+            if let LockOwner::Branch { gtid: own, .. } = wait.waiter
+                && matches!(wait.blocker, Some(LockOwner::Branch { gtid, .. }) if gtid == own)
+            {
+                // The next poll must notice if this sibling has been prepared.
+                self.lock_owners.lock().remove(&blocker_id);
+            }
+            waits.push(wait);
+        }
+        Ok(waits)
+    }
+
+    /// An application's connection holds this named lock only during the branch, so a late statement finds no connection.
+    async fn cancel_statement(&self, branch: BranchId, connection: Option<u64>) -> Result<(), sqlx::Error> {
+        let id = connection.unwrap_or(BranchTag::of(branch).0);
+        let kill = format!("KILL QUERY IS_USED_LOCK('synod.connection.{id}')");
+        self.sql_store.run_check(kill).await.map(drop)
+    }
+}
+
+/// Returns the ids without an owner as an SQL list, if there are any.
+fn unknown_ids(ids: &BTreeSet<u64>, owners: &LockOwners) -> Option<String> {
+    let unknown = ids.iter().filter(|id| !owners.contains_key(id));
+    Some(Vec::from_iter(unknown.map(u64::to_string)).join(", ")).filter(|list| !list.is_empty())
+}
+
+async fn open_transactions(
+    connection: &mut PooledConnection<MySqlConnection>,
+    ids: &str,
+) -> Result<LockOwners, sqlx::Error> {
+    // The locks are read first. If their thread has begun another transaction since, that has a higher event id.
+    let select = format!(
+        "SELECT CAST(engine_transaction_id AS SIGNED), coalesce(xid_gtrid, ''), coalesce(xid_bqual, '') \
+         FROM performance_schema.data_locks AS held STRAIGHT_JOIN performance_schema.events_transactions_current AS tx \
+         ON tx.thread_id = held.thread_id WHERE engine_transaction_id IN ({ids}) AND lock_type = 'TABLE' \
+         AND state = 'ACTIVE' AND NOT xa_state <=> 'PREPARED' AND held.event_id >= tx.event_id"
+    );
+    let rows = connection.run_script(select).await?.into_arrays();
+    let owners = rows.map(|[id, global, branch]| {
+        let owner = match BranchName::parse_id(global.text(), branch.text()) {
+            Some(branch) => LockOwner::of_branch(branch, false),
+            None => LockOwner::Other("a local transaction".to_owned()),
+        };
+        (id.integer(), owner)
+    });
+    Ok(owners.collect())
+}
+
+/// Parses the key of a commit marker as the server prints it: `0xGTID, CALL, EXECUTION`.
+fn marker_branch(key: &str) -> Option<BranchId> {
+    let mut columns = key.strip_prefix("0x")?.split(", ");
+    let gtid: Gtid = columns.next()?.parse().ok()?;
+    let mut number = || columns.next()?.parse().ok().map(i64::cast_unsigned);
+    Some(gtid.branch(CallId(number()?), ExecutionId(number()?)))
 }

@@ -199,7 +199,7 @@ impl InboxStore for MySqlDatabase {
         let owner = ConnectionOwner::Library(self.isolation);
         let text = script(&self.inner.transaction_sql.begin_handler(owner, left_ms));
         let connections = &self.inner.sql_store.connections;
-        let (mut connection, _) = with_timeout(connections.begin(self.quota, |_| text.clone())).await?;
+        let (mut connection, _) = with_timeout(connections.begin(self.quota, None, |_| text.clone())).await?;
         with_timeout(connection.raise_base_depth(HANDLER_DEPTH, &text)).await?;
         Ok(MySqlTransaction::new(
             connection,

@@ -156,7 +156,7 @@
 //!
 //! # Limitations
 //! - If two [independent](crate::TransactionHandle::independent_by) calls of one transaction lock the same row, the second
-//!   waits until its lock timeout. Use a [shared branch](crate::TransactionHandle::begin_shared).
+//!   fails, on MariaDB only at its lock timeout. Use a [shared branch](crate::TransactionHandle::begin_shared).
 //! - A branch occupies a connection until it is prepared, even while it waits for other databases or
 //!   services. See [Connection limits](crate::stores#connection-limits).
 //! - The `synod_*` tables cannot have their own schema, because a schema is a separate database.
@@ -184,6 +184,7 @@
 //! rejected only by a process that has attached the original.
 
 mod barrier;
+mod blockers;
 mod driver;
 mod flavor;
 mod legacy_commits;
@@ -216,7 +217,7 @@ use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
     Blocker, BranchContext, BranchState, Continuation, DeliveryReporter, FinishResult, InDoubtBranch,
-    PrepareResult, ResourceError, ResourceIdentity, ResourceManager, Watermark,
+    PrepareResult, ResourceError, ResourceIdentity, ResourceManager, WaitMonitor, Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::sql::{self, BranchName, SqlStore, SystemDatabase as _};
@@ -260,7 +261,9 @@ struct MySqlInner {
     branches: Mutex<BTreeMap<BranchId, XaBranchPhase>>,
     /// The branches that this process has prepared most recently, oldest first.
     prepared: Mutex<VecDeque<phase_two::PreparedBranch>>,
-    slow_branches: lock_waits::SlowBranches,
+    lock_poller: sql::LockPoller,
+    lock_owners: lock_waits::KnownOwners,
+    blockers: blockers::BlockerCache,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -464,7 +467,20 @@ impl ResourceManager for MySqlDatabase {
     }
 
     async fn blocker(&self, branch: &BranchId) -> Option<Blocker> {
-        self.find_blocker(*branch).await
+        if !self.inner.lock_poller.is_enabled() {
+            return self.find_blocker(*branch).await;
+        }
+        let polled = sql::LockPoller::blocker(&self.inner, *branch).await?;
+        if let Blocker::Other(_) = polled
+            && let Some(session @ Blocker::Other(_)) = self.find_blocker(*branch).await
+        {
+            return Some(session);
+        }
+        Some(polled)
+    }
+
+    fn wait_monitor(&self) -> Option<WaitMonitor> {
+        Some(WaitMonitor(self.inner.clone()))
     }
 
     fn set_delivery_reporter(&self, reporter: DeliveryReporter) {

@@ -6,7 +6,9 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use sqlx::{MySqlConnection, MySqlPool};
 
+use super::blockers::BlockerCache;
 use super::driver::DRIVER;
+use super::lock_waits::KnownOwners;
 use super::schema::MIGRATIONS;
 use super::server::{self, Usage};
 use super::transaction_sql::{TransactionSql, restore_sql};
@@ -48,7 +50,7 @@ impl Default for MySqlOptions {
             agent_limits: None,
             acquire_timeout: sql::DEFAULT_ACQUIRE_TIMEOUT,
             after_connect: sql::AfterConnect::default(),
-            lock_timeout: Duration::from_secs(5),
+            lock_timeout: sql::DEFAULT_LOCK_TIMEOUT,
         }
     }
 }
@@ -233,7 +235,9 @@ impl MySqlOptions {
                 ),
                 branches: Mutex::default(),
                 prepared: Mutex::default(),
-                slow_branches: Mutex::default(),
+                lock_poller: sql::LockPoller::default(),
+                lock_owners: KnownOwners::default(),
+                blockers: BlockerCache::default(),
                 flavor,
                 usage,
             }),

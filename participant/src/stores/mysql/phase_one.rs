@@ -49,7 +49,12 @@ impl MySqlDatabase {
                 false => sql.begin_branch(owner, left_ms, context.branch, &name_on(id)),
             })
         };
-        let (connection, _) = self.inner.sql_store.connections.begin(self.quota, text).await?;
+        let (connection, _) = self
+            .inner
+            .sql_store
+            .connections
+            .begin(self.quota, Some(context), text)
+            .await?;
         let name = name_on(connection.id);
         Ok((connection, name))
     }

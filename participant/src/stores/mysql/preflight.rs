@@ -2,6 +2,7 @@
 //! The checks for two-phase commit run only when the database is attached, because an outbox needs none.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use sqlx::MySqlConnection;
@@ -16,6 +17,10 @@ use crate::stores::sql::{
     ConnectionPool, Migrations, OpenMode, PooledConnection, ServerAccess, SqlConnection, SqlValue,
     SystemTables, with_timeout,
 };
+
+/// Reading the engine of a table waits for an `ALTER TABLE`, which may be waiting for a prepared branch that this process is
+/// about to finish.
+const TABLE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Validates the server and schema, and creates or migrates the tables.
 pub(super) async fn open(
@@ -64,18 +69,29 @@ pub(super) async fn check_two_phase(inner: &MySqlInner) -> Result<(), ResourceEr
     let mut connection = inner.sql_store.connections.acquire_reserved().await?;
     let report = with_timeout(check_server(&mut connection, inner.usage)).await?;
     phase_two::xa_recover(&mut connection).await?;
-    // Reading the engine of a table waits for an `ALTER TABLE`, which may be waiting for the prepared branch that an
-    // administrative tool is about to finish.
-    if inner.usage == Usage::Branches {
-        report.log();
-        with_timeout(warn_about_online_alter(&mut connection)).await?;
-        // A handler may have changed the connection's default database.
-        let schema = inner.sql_store.tables.quoted_schema();
-        with_timeout(connection.run_script(format!("USE {schema}"))).await?;
-        with_timeout(check_tables(&mut connection, inner.flavor)).await?;
+    let has_prepared_branches = !inner.list_unchecked(&mut connection).await?.is_empty();
+    if inner.usage != Usage::Branches {
+        connection.recycle();
+        return Ok(());
     }
-    connection.recycle();
-    Ok(())
+    report.log();
+    with_timeout(warn_about_online_alter(&mut connection)).await?;
+    // A handler may have changed the connection's default database.
+    let schema = inner.sql_store.tables.quoted_schema();
+    with_timeout(connection.run_script(format!("USE {schema}"))).await?;
+    let checking = with_timeout(check_tables(&mut connection, inner.flavor));
+    let checked = match has_prepared_branches {
+        true => tokio::time::timeout(TABLE_CHECK_TIMEOUT, checking).await.ok(),
+        false => Some(checking.await),
+    };
+    match checked.transpose()? {
+        Some(()) => connection.recycle(),
+        None => tracing::warn!(
+            database = inner.name,
+            "skipping the check of the tables' engines, which may be blocked by a schema change; use only InnoDB tables"
+        ),
+    }
+    inner.check_lock_views().await
 }
 
 /// Checks the server, and fails if the connection is silent.

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use super::flavor::Flavor;
+use super::lock_waits::LOCK_VIEWS;
 use super::schema::PROCEDURES;
 use super::{error_number, quoted};
 use crate::resource::ResourceError::{self, Invalid};
@@ -48,6 +49,13 @@ pub(super) fn setup_script(migrations: &Migrations, role: Option<&str>, login: O
         _ = writeln!(
             script,
             "GRANT /*!80400 {mysql} */ /*M! {mariadb} */ ON *.* TO {grantee};"
+        );
+    }
+    script.push_str("-- Optional, for deadlock detection.\n");
+    for view in LOCK_VIEWS {
+        _ = writeln!(
+            script,
+            "/*!80400 GRANT SELECT ON performance_schema.{view} TO {grantee} */;"
         );
     }
     script

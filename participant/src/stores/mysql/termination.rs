@@ -12,7 +12,7 @@ use synod_proto::ids::{BranchId, FencingToken};
 use super::flavor::Flavor;
 use super::messages::DIALECT;
 use super::row_locks::END_TURN;
-use super::{MySqlInner, lock_waits, process_list};
+use super::{MySqlInner, blockers, process_list};
 use crate::random::random_u64;
 use crate::stores::sql::{
     ConnectionOwner, QueryResult, SqlConnection as _, SqlValue, SystemTables, gtid_hex, termination_delay_ms,
@@ -73,7 +73,7 @@ pub(super) fn publish_deadline_sql(
     let (gtid, branch_lock) = branch.map_or_else(Default::default, |branch| {
         (
             gtid_hex(branch.gtid),
-            format!(", GET_LOCK('{}', 0)", lock_waits::lock_name(&branch)),
+            format!(", GET_LOCK('{}', 0)", blockers::lock_name(&branch)),
         )
     });
     format!(

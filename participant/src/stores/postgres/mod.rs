@@ -151,7 +151,7 @@
 //! # Limitations
 //! - Do not use `DEALLOCATE ALL`. The connection is closed after the first transaction that fails because of it.
 //! - If two [independent](crate::TransactionHandle::independent_by) calls of one transaction lock the same row, the second
-//!   waits until its lock timeout. Use a [shared branch](crate::TransactionHandle::begin_shared).
+//!   fails. Use a [shared branch](crate::TransactionHandle::begin_shared).
 //! - A branch occupies a connection until it is prepared, even while it waits for other databases or
 //!   services. See [Connection limits](crate::stores#connection-limits).
 //! - Failover to a lagging standby loses the most recently prepared branches. Use synchronous replication
@@ -197,7 +197,7 @@ use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
     Blocker, BranchContext, BranchState, Continuation, DeliveryReporter, FinishResult, InDoubtBranch,
-    PrepareResult, ResourceError, ResourceIdentity, ResourceManager, Watermark,
+    PrepareResult, ResourceError, ResourceIdentity, ResourceManager, WaitMonitor, Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::sql::{self, SqlStore, SystemDatabase as _};
@@ -235,6 +235,7 @@ struct PostgresInner {
     transaction_sql: transaction_sql::TransactionSql,
     foreign: sql::ForeignBranches,
     standbys: Arc<standbys::Standbys>,
+    lock_poller: sql::LockPoller,
     sql_store: Arc<SqlStore<PgConnection>>,
     /// This process's branches, plus other processes' prepared branches as listed by the database.
     branches: Mutex<BTreeMap<BranchId, PgBranchPhase>>,
@@ -325,7 +326,7 @@ impl ResourceManager for PostgresDatabase {
 
     async fn begin(&self, context: &BranchContext) -> Result<PostgresTransaction, ResourceError> {
         let left_ms = self.inner.sql_store.admit(context)?;
-        let beginning = self.begin_protected(|| sql::remaining_ms(context), Some(context.branch.gtid));
+        let beginning = self.begin_protected(|| sql::remaining_ms(context), Some(context));
         let begun = tokio::time::timeout(Duration::from_millis(left_ms), beginning).await;
         let Ok(begun) = begun else {
             self.inner.sql_store.connections.close_idle();
@@ -402,7 +403,10 @@ impl ResourceManager for PostgresDatabase {
     }
 
     async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
-        let check_two_phase = preflight::check_two_phase(&self.inner);
+        let check_two_phase = async {
+            preflight::check_two_phase(&self.inner).await?;
+            self.inner.check_lock_views().await
+        };
         self.inner.sql_store.bind(bind, check_two_phase).await
     }
 
@@ -411,7 +415,11 @@ impl ResourceManager for PostgresDatabase {
     }
 
     async fn blocker(&self, branch: &BranchId) -> Option<Blocker> {
-        self.inner.blocker(branch.gtid).await
+        sql::LockPoller::blocker(&self.inner, *branch).await
+    }
+
+    fn wait_monitor(&self) -> Option<WaitMonitor> {
+        Some(WaitMonitor(self.inner.clone()))
     }
 
     fn set_delivery_reporter(&self, reporter: DeliveryReporter) {

@@ -44,7 +44,7 @@ impl Default for PostgresOptions {
             agent_limits: None,
             acquire_timeout: sql::DEFAULT_ACQUIRE_TIMEOUT,
             after_connect: sql::AfterConnect::default(),
-            lock_timeout: Duration::from_secs(5),
+            lock_timeout: sql::DEFAULT_LOCK_TIMEOUT,
         }
     }
 }
@@ -253,6 +253,7 @@ impl PostgresOptions {
                     lock_timeout_ms,
                     has_custom_settings: self.after_connect.is_set(),
                 },
+                lock_poller: sql::LockPoller::default(),
                 sql_store: SqlStore::new(
                     connections,
                     messaging_connections,

@@ -4,7 +4,6 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use sqlx::PgConnection;
-use synod_proto::ids::Gtid;
 use tokio::time::Instant;
 
 use super::{Isolation, PostgresDatabase, PostgresInner, transaction_sql};
@@ -46,7 +45,7 @@ impl PostgresDatabase {
     pub(super) async fn begin_protected(
         &self,
         left_ms: impl Fn() -> u64,
-        gtid: Option<Gtid>,
+        branch: Option<&BranchContext>,
     ) -> Result<PostgresTransaction, ResourceError> {
         let inner = &self.inner;
         let owner = ConnectionOwner::Library(self.isolation);
@@ -55,8 +54,13 @@ impl PostgresDatabase {
         } else {
             ""
         };
+        let gtid = branch.map(|context| context.branch.gtid);
         let text = |_| inner.transaction_sql.begin(owner, left_ms(), gtid) + access;
-        let (connection, is_read_only) = inner.sql_store.connections.begin(self.quota, text).await?;
+        let (connection, is_read_only) = inner
+            .sql_store
+            .connections
+            .begin(self.quota, branch, text)
+            .await?;
         if is_read_only.value().map(SqlValue::text) == Some("on") {
             return Err(ResourceError::Unavailable("the server is read-only".into()));
         }

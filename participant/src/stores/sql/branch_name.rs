@@ -48,22 +48,31 @@ impl BranchName {
         global: &str,
         branch: &str,
     ) -> Option<(BranchContext, u64)> {
-        let hex = |text: &str| u64::from_str_radix(text, 16).ok();
-        let gtid = global.strip_prefix(&Self::prefix(resource))?;
+        global.strip_prefix(&Self::prefix(resource))?;
+        let mut rest = branch.split('_').skip(2);
+        let context = BranchContext {
+            branch: Self::parse_id(global, branch)?,
+            cluster_id,
+            deadline: UnixMillis(parse_hex(rest.next()?)?),
+        };
+        Some((context, rest.next().and_then(parse_hex).unwrap_or_default()))
+    }
+
+    /// Returns the branch that a name of any resource stands for.
+    pub(in crate::stores) fn parse_id(global: &str, branch: &str) -> Option<BranchId> {
+        let (_resource, gtid) = global.strip_prefix("synod_")?.split_once('_')?;
         let gtid = u128::from_str_radix(gtid, 16).ok()?;
         let mut parts = branch.strip_prefix('x')?.split('_');
-        let (call, execution, deadline) = (hex(parts.next()?)?, hex(parts.next()?)?, hex(parts.next()?)?);
-        let context = BranchContext {
-            branch: BranchId {
-                gtid: Gtid::from_bytes(gtid.to_be_bytes()).ok()?,
-                call: CallId(call),
-                execution: ExecutionId(execution),
-            },
-            cluster_id,
-            deadline: UnixMillis(deadline),
-        };
-        Some((context, parts.next().and_then(hex).unwrap_or_default()))
+        Some(BranchId {
+            gtid: Gtid::from_bytes(gtid.to_be_bytes()).ok()?,
+            call: CallId(parse_hex(parts.next()?)?),
+            execution: ExecutionId(parse_hex(parts.next()?)?),
+        })
     }
+}
+
+fn parse_hex(text: &str) -> Option<u64> {
+    u64::from_str_radix(text, 16).ok()
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use sqlx::Connection;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::connector::is_connection_limit;
@@ -13,6 +12,7 @@ use super::pool::{
     CHECK_INTERVAL, RESERVED_CONNECTIONS, SETUP_STEP_TIMEOUTS, is_timeout, timeout_error,
     within_connect_timeout,
 };
+use super::slots::Slot;
 use super::{ConnectionPool, PooledConnection, ServerAccess, SqlConnection};
 
 /// Time between connection attempts while the server refuses them because of a connection limit.
@@ -113,7 +113,7 @@ where
     /// the acquire timeout has passed `since` the given time.
     pub(super) async fn checkout(
         self: &Arc<Self>,
-        permit: OwnedSemaphorePermit,
+        slot: Slot,
         purpose: Purpose,
         since: Instant,
     ) -> Result<PooledConnection<C>, sqlx::Error> {
@@ -151,7 +151,8 @@ where
                 Err(error) => return Err(error),
             }
         };
-        connection.permit = Some(permit);
+        slot.attach_connection(connection.id);
+        connection.slot = Some(slot);
         Ok(connection)
     }
 

@@ -8,7 +8,6 @@ use sqlx::Connection;
 use synod_proto::ids::{ClusterId, ResourceId};
 use tokio::time::Instant;
 
-use super::lock_waits::LockWaitCache;
 use super::server_check::ServerCheck;
 use super::{
     CheckSettings, ConnectionPool, MessageSql, PooledConnection, QueryResult, Replication, SqlConnection,
@@ -150,7 +149,6 @@ pub(in crate::stores) struct SqlStore<C: Connection> {
     pub(super) deadline_task: Once,
     poller: PollerSlot,
     recorder: Arc<DeliveryRecorder>,
-    pub(super) lock_waits: LockWaitCache,
 }
 
 impl<C: Connection + SqlConnection + Sync + 'static> SqlStore<C>
@@ -188,7 +186,6 @@ where
             deadline_task: Once::new(),
             poller: PollerSlot::default(),
             recorder: Arc::default(),
-            lock_waits: LockWaitCache::default(),
         })
     }
 

@@ -28,6 +28,7 @@ pub(super) mod script_samples;
 #[cfg(feature = "agent")]
 pub(crate) mod scripts;
 mod server_check;
+mod slots;
 mod statement;
 mod steps;
 mod tables;
@@ -48,11 +49,13 @@ pub(crate) use database::AgentLimits;
 pub(super) use database::{Dialect, MESSAGING_CONNECTIONS, SqlStore, SystemDatabase};
 pub(super) use foreign_branches::ForeignBranches;
 pub(super) use inbox::{DEDUP_TIME_COLUMNS, dedup_times_sql, horizon_sql, in_lock_order, prune};
-pub(super) use lock_waits::{last_in_chain, local_session};
+pub(crate) use lock_waits::BranchTag;
+pub(super) use lock_waits::{LockOwner, LockPoller, LockViews, ServerWait, local_session};
 pub(super) use outbox::SqlOutboxTables;
 #[cfg(feature = "postgres")]
 pub(super) use outbox_rows::encode_headers;
 pub(super) use outbox_rows::{MESSAGE_COLUMNS, in_queue, is_on_side, published_values};
+pub(crate) use pool::DEFAULT_LOCK_TIMEOUT;
 pub(super) use pool::{
     ConnectionPool, DEFAULT_ACQUIRE_TIMEOUT, PooledConnection, QueryFuture, Quota, SessionSql, timeout_error,
     with_timeout,
@@ -68,6 +71,7 @@ pub(crate) use replication::ReplicationError;
 pub(super) use schema::with_checksum;
 pub(super) use schema::{Migrations, Migrator, OpenMode, SchemaVersion};
 pub(super) use server_check::{CheckSettings, ServerAccess};
+pub(super) use slots::Slots;
 #[cfg(feature = "postgres")]
 pub(super) use statement::unindexed;
 pub(super) use statement::{MessageSql, Statement, duration_value, statement, time_value};

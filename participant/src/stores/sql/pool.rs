@@ -9,15 +9,17 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use sqlx::{Connection, Database};
 use sqlx_core::transaction::TransactionManager;
-use tokio::sync::{AcquireError, Notify, OwnedSemaphorePermit, Semaphore};
+use synod_proto::ids::BranchId;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::checkout::{IdleConnection, PoolState, Purpose};
 use super::probe::ProbeState;
 use super::server_check::ServerCheck;
+use super::slots::{Slot, Slots};
 use super::work::{is_deallocated, run_verified};
-use super::{Connector, QueryResult, ServerAccess, SqlConnection, SqlValue};
-use crate::resource::ResourceError;
+use super::{Connector, QueryResult, ServerAccess, SqlConnection, SqlValue, remaining_ms};
+use crate::resource::{BranchContext, ResourceError};
 
 /// Number of connections reserved for phase 2. Active branches may hold all the others while waiting for a
 /// lock that only a commit or rollback releases. They are kept open, because the server may refuse new ones.
@@ -26,9 +28,11 @@ pub(super) const RESERVED_CONNECTIONS: usize = 2;
 /// Number of connections that [`Quota::Steps`] adds to the pool's limit.
 const STEP_CONNECTIONS: usize = 2;
 
+pub(crate) const DEFAULT_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Default time that a branch waits for a free connection. Same as the default lock timeout, because both waits
 /// can be part of a deadlock that no server detects.
-pub(in crate::stores) const DEFAULT_ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(in crate::stores) const DEFAULT_ACQUIRE_TIMEOUT: Duration = DEFAULT_LOCK_TIMEOUT;
 
 /// For each attempt to open a connection, the timeout of each step: the login, the application's callback, a round
 /// trip of the setup, the check of the server. The first attempt soon gives up on a silent connection, and the second
@@ -92,9 +96,9 @@ pub(in crate::stores) struct ConnectionPool<C: Connection> {
     /// Serves branches in order of arrival while the server refuses connections.
     pub(super) queue: tokio::sync::Mutex<()>,
     pub(in crate::stores) max_connections: usize,
-    working: Arc<Semaphore>,
-    finishing: Arc<Semaphore>,
-    steps: Arc<Semaphore>,
+    pub(in crate::stores) working: Arc<Slots>,
+    finishing: Arc<Slots>,
+    steps: Arc<Slots>,
     pub(super) acquire_timeout: Duration,
 }
 
@@ -148,23 +152,22 @@ where
             released: Notify::new(),
             queue: tokio::sync::Mutex::default(),
             max_connections,
-            working: Arc::new(Semaphore::new(max_connections)),
-            finishing: Arc::new(Semaphore::new(RESERVED_CONNECTIONS)),
-            steps: Arc::new(Semaphore::new(STEP_CONNECTIONS)),
+            working: Slots::new(max_connections),
+            finishing: Slots::new(RESERVED_CONNECTIONS),
+            steps: Slots::new(STEP_CONNECTIONS),
             acquire_timeout,
         })
     }
 
     /// Leaves [`Quota::Steps`] no connections of its own, for a pool on which the application runs no branches.
     pub(in crate::stores) fn remove_step_quota(&self) {
-        self.steps.forget_permits(STEP_CONNECTIONS);
+        self.steps.remove_all();
     }
 
     /// Acquires a connection for work that may block on locks. Waits if the connection limit is reached.
     pub(in crate::stores) async fn acquire(self: &Arc<Self>) -> Result<PooledConnection<C>, sqlx::Error> {
-        let permit = self.working.clone().acquire_owned().await;
-        let permit = permit.map_err(|_| sqlx::Error::PoolClosed)?;
-        self.checkout(permit, Purpose::Working, Instant::now()).await
+        let slot = self.working.acquire(None).await;
+        self.checkout(slot, Purpose::Working, Instant::now()).await
     }
 
     /// Acquires a connection and runs the SQL that `text` builds from its id. Retries on another connection
@@ -172,19 +175,28 @@ where
     pub(in crate::stores) async fn begin(
         self: &Arc<Self>,
         quota: Quota,
+        branch: Option<&BranchContext>,
         text: impl Fn(u64) -> String,
     ) -> Result<(PooledConnection<C>, QueryResult), ResourceError> {
         if !std::mem::replace(&mut self.state().keeps_reserve, true) {
             tokio::spawn(Self::maintain(Arc::downgrade(self)));
         }
+        if let (Quota::Application, Some(context)) = (quota, branch) {
+            let time_limit = self
+                .acquire_timeout
+                .min(Duration::from_millis(remaining_ms(context)));
+            if self.working.is_overloaded(context.branch.gtid, time_limit) {
+                return Err(ResourceError::Overloaded);
+            }
+        }
         loop {
             let since = Instant::now();
-            let permit = tokio::time::timeout(self.acquire_timeout, self.permit(quota)).await;
-            let permit = permit.map_err(|_| ResourceError::AcquireTimeout {
+            let acquiring = self.acquire_slot(quota, branch.map(|context| context.branch));
+            let slot = tokio::time::timeout(self.acquire_timeout, acquiring).await;
+            let slot = slot.map_err(|_| ResourceError::AcquireTimeout {
                 waited: self.acquire_timeout,
             })?;
-            let permit = permit.map_err(|_| sqlx::Error::PoolClosed)?;
-            let mut connection = self.checkout(permit, Purpose::Working, since).await?;
+            let mut connection = self.checkout(slot, Purpose::Working, since).await?;
             connection.access.require_writes()?;
             let (text, was_idle) = (text(connection.id), connection.was_idle);
             match connection.run_script(text).await {
@@ -200,11 +212,11 @@ where
         }
     }
 
-    async fn permit(&self, quota: Quota) -> Result<OwnedSemaphorePermit, AcquireError> {
+    async fn acquire_slot(&self, quota: Quota, branch: Option<BranchId>) -> Slot {
         tokio::select! {
             biased;
-            permit = self.working.clone().acquire_owned() => permit,
-            permit = self.steps.clone().acquire_owned(), if quota == Quota::Steps => permit,
+            slot = self.working.acquire(branch) => slot,
+            slot = self.steps.acquire(branch), if quota == Quota::Steps => slot,
         }
     }
 
@@ -212,12 +224,11 @@ where
     pub(in crate::stores) async fn acquire_reserved(
         self: &Arc<Self>,
     ) -> Result<PooledConnection<C>, sqlx::Error> {
-        let permit = match self.working.clone().try_acquire_owned() {
-            Ok(permit) => Ok(permit),
-            Err(_) => self.finishing.clone().acquire_owned().await,
+        let slot = match self.working.try_acquire() {
+            Some(slot) => slot,
+            None => self.finishing.acquire(None).await,
         };
-        let permit = permit.map_err(|_| sqlx::Error::PoolClosed)?;
-        self.checkout(permit, Purpose::Finishing, Instant::now()).await
+        self.checkout(slot, Purpose::Finishing, Instant::now()).await
     }
 
     /// Kills the connection with the given id. Retries on another connection if an idle one turns out to be
@@ -255,7 +266,7 @@ where
             restore_sql: idle.restore_sql,
             purpose: Some(purpose),
             connections: self.clone(),
-            permit: None,
+            slot: None,
         }
     }
 
@@ -326,17 +337,17 @@ pub(in crate::stores) struct PooledConnection<C: Connection> {
     /// `None` once the connection is pinned or returned.
     purpose: Option<Purpose>,
     connections: Arc<ConnectionPool<C>>,
-    pub(super) permit: Option<OwnedSemaphorePermit>,
+    pub(super) slot: Option<Slot>,
 }
 
 impl<C: Connection + SqlConnection + 'static> PooledConnection<C>
 where
     C::Options: Sync,
 {
-    /// Releases the pool permit of a connection that holds a prepared branch.
+    /// Releases the slot of a connection that holds a prepared branch.
     #[cfg(feature = "mysql")]
     pub(in crate::stores) fn pin(&mut self) {
-        self.permit = None;
+        self.slot = None;
         self.release(None);
     }
 
@@ -436,7 +447,9 @@ where
 
     /// Returns the connection to the pool. It must have no open transaction or statement in progress.
     pub(in crate::stores) fn recycle(mut self) {
-        if !self.is_at_base_depth() || self.is_silent || self.access == ServerAccess::ReadOnly {
+        let may_be_cancelled = self.slot.as_ref().is_some_and(|slot| !slot.detach_connection());
+        let is_broken = !self.is_at_base_depth() || self.is_silent;
+        if may_be_cancelled || is_broken || self.access == ServerAccess::ReadOnly {
             return;
         }
         let connection = self

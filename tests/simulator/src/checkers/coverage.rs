@@ -84,6 +84,7 @@ const REQUIRED: &[CoveragePoint] = &[
     ("response", "lock response"),
     ("response", "watermark"),
     ("response", "initiator lost"),
+    ("response", "deadlock"),
     ("outcome", "aborted for a lost initiator"),
     ("response", "rejected: overloaded"),
     ("response", "rejected: from the future"),
@@ -326,6 +327,7 @@ fn name_of_response(response: &SessionResponse) -> &'static str {
         SessionResponse::Watermark { .. } => "watermark",
         SessionResponse::Prove { .. } => "prove",
         SessionResponse::InitiatorLost { .. } => "initiator lost",
+        SessionResponse::Deadlock { .. } => "deadlock",
         SessionResponse::Status { status, .. } => match status {
             TransactionStatus::Undecided => "status undecided",
             TransactionStatus::Committed { .. } => "status committed",

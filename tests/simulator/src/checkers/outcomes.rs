@@ -242,6 +242,7 @@ impl OutcomeChecker {
             | SessionResponse::Prepare { .. }
             | SessionResponse::Prove { .. }
             | SessionResponse::InitiatorLost { .. }
+            | SessionResponse::Deadlock { .. }
             | SessionResponse::ListedHistory { .. }
             | SessionResponse::MembersChanged { .. } => Ok(()),
         }

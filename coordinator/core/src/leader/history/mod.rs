@@ -18,6 +18,7 @@ use alloc::vec::Vec;
 use events::{EventEntry, EventRing};
 use ring::{AbortDetails, EntryKind, HistoryEntry, HistoryRing};
 use synod_proto::auth::{Identity, Principal};
+use synod_proto::deadlock::Cycle;
 use synod_proto::history::{DeliveryReport, EncodedReport, HistoryEventKind, ReportSummary};
 use synod_proto::ids::{Gtid, ResourceId, UnixMillis};
 use synod_proto::limits::MAX_BRANCHES;
@@ -93,7 +94,7 @@ impl History {
         let ring = match entry.kind {
             EntryKind::Progress(_) => return self.progress.push(entry, report, progress_bytes),
             EntryKind::Commit { .. } if entry.previous().is_none() && !entry.is_slow() => &mut self.fast,
-            EntryKind::Commit { .. } | EntryKind::Abort(_) => &mut self.notable,
+            EntryKind::Commit { .. } | EntryKind::Abort(_) | EntryKind::Deadlock(_) => &mut self.notable,
         };
         ring.push(
             entry,
@@ -175,6 +176,19 @@ impl LeaderState {
         };
         self.history
             .push(entry, encoded, cx.config.limits.max_history_bytes);
+    }
+
+    pub(super) fn record_deadlock(&mut self, cx: &LeaderContext<'_>, victim: Gtid, cycle: Cycle) {
+        let entry = HistoryEntry {
+            number: self.history.next_number(),
+            gtid: victim,
+            recorded_at: cx.now.wall,
+            decision_us: 0,
+            summary: None,
+            reporter: None,
+            kind: EntryKind::Deadlock(Box::new(cycle)),
+        };
+        self.history.push(entry, &[], cx.config.limits.max_history_bytes);
     }
 
     pub(super) fn record_deliveries(

@@ -221,7 +221,8 @@ fn page(transactions: impl Iterator<Item: IntoIterator<Item = HistoryRecord>>) -
     for transaction in transactions {
         for record in transaction {
             let span_count = record.timeline().map_or(0, |timeline| timeline.spans.len());
-            item_count += span_count + record.databases.len() + record.lock_waits.len();
+            let cycle_length = record.deadlock.as_ref().map_or(0, |cycle| cycle.0.len());
+            item_count += span_count + record.databases.len() + record.lock_waits.len() + cycle_length;
             records.push(record);
         }
         if records.len() >= MAX_PAGE_RECORDS || item_count >= MAX_PAGE_ITEMS {
@@ -233,7 +234,7 @@ fn page(transactions: impl Iterator<Item: IntoIterator<Item = HistoryRecord>>) -
 
 fn record(stored: StoredEntry<'_>, databases: &DatabaseRegistry) -> HistoryRecord {
     let (entry, abort) = (stored.entry, stored.entry.abort());
-    let is_decided = !matches!(entry.kind, EntryKind::Progress(_));
+    let is_decided = !matches!(entry.kind, EntryKind::Progress(_) | EntryKind::Deadlock(_));
     let mut report = TransactionReport::decode(&stored.report());
     let mut resources = abort.map_or_else(Vec::new, |abort| abort.databases.clone());
     if let Some(report) = &mut report {
@@ -264,7 +265,7 @@ fn record(stored: StoredEntry<'_>, databases: &DatabaseRegistry) -> HistoryRecor
         is_decided,
         branch_count: match entry.kind {
             EntryKind::Commit { branch_count } => branch_count.try_into().unwrap_or(u32::MAX),
-            EntryKind::Progress(_) | EntryKind::Abort(_) => 0,
+            EntryKind::Progress(_) | EntryKind::Deadlock(_) | EntryKind::Abort(_) => 0,
         },
         cause: abort.map(|abort| abort.cause.clone()),
         cause_database: abort.and_then(|abort| Some(databases.get(abort.cause_database?))),
@@ -275,6 +276,10 @@ fn record(stored: StoredEntry<'_>, databases: &DatabaseRegistry) -> HistoryRecor
         reporter: report.as_ref().and(entry.reporter.clone()),
         report,
         lock_waits,
+        deadlock: match &entry.kind {
+            EntryKind::Deadlock(cycle) => Some((**cycle).clone()),
+            _ => None,
+        },
     }
 }
 

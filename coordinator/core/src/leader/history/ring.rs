@@ -6,6 +6,7 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::ops::Range;
 use synod_proto::auth::Identity;
+use synod_proto::deadlock::{Cycle, CycleWait};
 use synod_proto::history::{Blocker, ReportSummary, SLOW_US};
 use synod_proto::ids::{Gtid, ResourceId, UnixMillis};
 use synod_proto::session::AbortCause;
@@ -28,6 +29,8 @@ pub(super) struct HistoryEntry {
 pub(super) enum EntryKind {
     /// With a lock wait, if there is one.
     Progress(Option<Box<(ResourceId, Blocker)>>),
+    /// The transaction was chosen as the victim of this cycle.
+    Deadlock(Box<Cycle>),
     Commit {
         branch_count: usize,
     },
@@ -45,7 +48,7 @@ impl HistoryEntry {
     pub(super) fn abort(&self) -> Option<&AbortDetails> {
         match &self.kind {
             EntryKind::Abort(details) => Some(details),
-            EntryKind::Progress(_) | EntryKind::Commit { .. } => None,
+            EntryKind::Progress(_) | EntryKind::Deadlock(_) | EntryKind::Commit { .. } => None,
         }
     }
 
@@ -79,6 +82,10 @@ impl HistoryEntry {
                 Blocker::Other(text) => size_of_val(&**wait) + text.len(),
                 Blocker::Transaction(_) => size_of_val(&**wait),
             },
+            EntryKind::Deadlock(cycle) => {
+                let wait_bytes = |one: &CycleWait| size_of_val(one) + one.database.name.as_str().len();
+                size_of::<Cycle>() + cycle.0.iter().map(wait_bytes).sum::<usize>()
+            }
             EntryKind::Progress(None) | EntryKind::Commit { .. } => 0,
         };
         size_of::<(Self, Range<u64>)>() + boxed_bytes

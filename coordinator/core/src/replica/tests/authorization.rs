@@ -312,6 +312,10 @@ fn t20_only_the_owner_acts_for_a_database() {
         (Action::Inquire, inquire(branch(1), WALL)),
         (Action::Prove, SessionRequest::Proved { resource, query_id }),
         (Action::RunTransactions, super::history::lock_wait(gtid(), gtid())),
+        (
+            Action::RunTransactions,
+            super::deadlocks::report(branch(1), Some(gtid())),
+        ),
     ] {
         bench.denies(STOCK, action, request);
     }

@@ -89,7 +89,7 @@ impl ReplicaFixture {
         }
     }
 
-    fn attempts(&mut self, gtid: Gtid) -> Vec<HistoryRecord> {
+    pub(super) fn attempts(&mut self, gtid: Gtid) -> Vec<HistoryRecord> {
         self.history(HistoryQuery::Attempts(gtid)).records
     }
 

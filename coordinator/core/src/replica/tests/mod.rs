@@ -10,6 +10,7 @@ mod batching;
 mod checkpoints;
 mod consensus;
 mod coordinator;
+mod deadlocks;
 mod deliveries;
 mod divergence;
 mod gate;

@@ -1,5 +1,6 @@
 //! The guard of a branch's local transaction. Simulates the library's `transaction/branch.rs`.
 
+use super::deadlock::WaitReporting;
 use super::process_state::{ProcessState, SimWorkGuard};
 use super::scope::SimScope;
 use super::shared_branch::SimLoan;
@@ -19,6 +20,7 @@ pub(super) struct SimBranchGuard {
     pub(super) tx: Box<RedbTransaction>,
     owner: SimOwner,
     reservation: GuardReservation,
+    _reporting: WaitReporting,
 }
 
 /// The recipient of the local transaction at `end`.
@@ -80,6 +82,7 @@ impl SimBranchGuard {
         };
         Ok(Self {
             tx,
+            _reporting: scope.report_waits(owner.branch()),
             owner,
             reservation,
         })
@@ -87,10 +90,7 @@ impl SimBranchGuard {
 
     /// Returns the id under which the local transaction is prepared.
     pub(super) fn branch(&self) -> BranchId {
-        match &self.owner {
-            SimOwner::Scope(context, _) => context.branch,
-            SimOwner::Shared(loan) => loan.branch,
-        }
+        self.owner.branch()
     }
 
     /// Ends this part of the work successfully.
@@ -99,6 +99,7 @@ impl SimBranchGuard {
             tx,
             owner,
             mut reservation,
+            ..
         } = self;
         reservation.is_finished = true;
         let (scope, id) = (&reservation.scope, reservation.id);
@@ -109,6 +110,15 @@ impl SimBranchGuard {
                 }
             }
             SimOwner::Shared(loan) => loan.give_back(tx, scope, id),
+        }
+    }
+}
+
+impl SimOwner {
+    fn branch(&self) -> BranchId {
+        match self {
+            Self::Scope(context, _) => context.branch,
+            Self::Shared(loan) => loan.branch,
         }
     }
 }

@@ -19,6 +19,7 @@
 
 mod bank;
 mod branch;
+mod deadlock;
 mod disks;
 mod ignored;
 mod message;

@@ -1,6 +1,7 @@
 //! One run of a service process: the real session core, driven by the world. This module only moves data and
 //! time; the cores make all decisions.
 
+use super::deadlock::fail_victim;
 use super::ignored::{name_of_ignored, name_of_notice};
 use super::messages::Messaging;
 use super::process_state::{CallResponse, ProcessState, TaskActions};
@@ -263,6 +264,7 @@ impl SimServiceProcess {
                 self.state.count("work cancelled by a decision");
                 self.state.cancel(branch);
             }
+            SessionEffect::FailVictim { branch, cycle } => fail_victim(&self.state, branch, cycle.0.len()),
             SessionEffect::List { resource } => {
                 self.tasks.spawn(Box::pin(list(self.state.clone(), resource)));
             }

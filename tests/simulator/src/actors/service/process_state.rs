@@ -3,6 +3,7 @@
 
 use super::messages::Messaging;
 use super::process::{PendingCalls, to_service};
+use super::scope::SimScope;
 use super::shared_branch::SimSharedBranches;
 use super::steps::SimSteps;
 use super::store::{MAX_HEALTHY_DISK_US, SimStore};
@@ -15,7 +16,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 use synod_coordinator_core::random::Random;
 use synod_participant_core::call_context::CallContext;
@@ -64,6 +65,8 @@ pub(super) struct ProcessState {
     working: RefCell<BTreeMap<BranchId, oneshot::Sender<()>>>,
     /// Calls being served, each with the signal that its caller has disconnected.
     served: RefCell<BTreeMap<(ActorId, u64), DisconnectSignal>>,
+    /// The scopes of the branches whose waits may have been reported.
+    pub(super) waiters: RefCell<BTreeMap<BranchId, Weak<SimScope>>>,
     next: Cell<u64>,
     /// The shared branches that are open in this process.
     pub(super) shared_branches: SimSharedBranches,
@@ -116,6 +119,7 @@ impl ProcessState {
             waiting: RefCell::default(),
             working: RefCell::default(),
             served: RefCell::default(),
+            waiters: RefCell::default(),
             // Ids from a previous run must not be mistaken for ids of this one.
             next: Cell::new(seed >> 1),
             shared_branches: SimSharedBranches::new(instance),

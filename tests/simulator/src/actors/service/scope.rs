@@ -49,6 +49,7 @@ pub(super) struct SimScope {
     pub(super) steps: RefCell<Vec<StepId>>,
     pub(super) step_branch: Cell<Option<SimStepBranch>>,
     has_expired: Cell<bool>,
+    pub(super) is_victim: Cell<bool>,
     /// Cancels the work that [`run`](Self::run) is running.
     interrupt: Cell<Option<oneshot::Sender<()>>>,
 }
@@ -91,6 +92,7 @@ impl SimScope {
             steps: RefCell::default(),
             step_branch: Cell::new(None),
             has_expired: Cell::new(false),
+            is_victim: Cell::new(false),
             interrupt: Cell::new(None),
         })
     }
@@ -291,6 +293,10 @@ impl SimScope {
             return Err(overlap.to_string());
         }
         let failure = self.part.borrow().votes.failure();
+        assert!(
+            failure.is_some() || !self.is_victim.get(),
+            "the victim of a deadlock has voted to commit"
+        );
         failure.map_or(Ok(()), |failed| Err(failed.cause.to_string()))
     }
 

@@ -358,7 +358,9 @@ impl AuthorizationChecker {
                     self.may_serve(subject, *resource, *first..=*slots.end())
                 });
             }
-            SessionResponse::InitiatorLost { .. } => return subject.role() == Role::Service,
+            SessionResponse::InitiatorLost { .. } | SessionResponse::Deadlock { .. } => {
+                return subject.role() == Role::Service;
+            }
             SessionResponse::Rejected {
                 rejection:
                     Rejection::Denied { .. }

@@ -26,6 +26,7 @@ pub(super) fn role_permits(role: Role, request: &SessionRequest) -> bool {
         SessionRequest::PrepareAndDecide { .. }
         | SessionRequest::Voted(_)
         | SessionRequest::Progress(_)
+        | SessionRequest::Waiting(_)
         | SessionRequest::MessagesDelivered { .. } => &[Service],
         SessionRequest::Decide { command, .. } => match Decide::decode(command).map(|one| one.proposal) {
             Ok(Proposal::Abort { cause, .. }) => match cause.kind {
@@ -57,6 +58,7 @@ pub(super) fn databases(request: &SessionRequest) -> Vec<ResourceId> {
     match request {
         SessionRequest::Attach { resources, .. } => resources.iter().map(|database| database.id).collect(),
         SessionRequest::Voted(voted) => vec![voted.resource],
+        SessionRequest::Waiting(report) => vec![report.resource],
         SessionRequest::Progress(progress) => {
             progress.lock_wait.iter().map(|(resource, _)| *resource).collect()
         }

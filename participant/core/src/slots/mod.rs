@@ -1,0 +1,144 @@
+//! The queue of a connection pool. A *slot* is the right to use one connection.
+//!
+//! The oldest transaction gets the next slot. A callee, whose transaction may already hold locks and connections, therefore
+//! goes before new work. A transaction that would wait too long is refused at once, which keeps the queue short under
+//! overload. The SDKs implement the same rules, which `participant/sdk/protocol.md` specifies.
+
+use alloc::collections::{BTreeMap, VecDeque};
+use core::time::Duration;
+use synod_proto::ids::{Gtid, UnixMillis};
+use synod_proto::time::Timestamp;
+
+/// Time without a grant after which the waiters may be in a deadlock.
+pub const STALL_TIME: Duration = Duration::from_millis(25);
+
+/// A transaction is refused if it would wait for more than this fraction of its time limit. The estimate lags behind a
+/// growing queue, and the transaction still needs time for its work.
+const TIME_LIMIT_DIVISOR: u32 = 4;
+
+/// Number of grants that are remembered beyond one per waiter, so that the estimate survives a burst.
+const SPARE_GRANT_TIMES: usize = 1024;
+
+/// The holders of a pool's slots and its waiters, each with a value of the driver.
+#[derive(Debug)]
+pub struct SlotQueue<T> {
+    slot_count: usize,
+    holders: BTreeMap<SlotTicket, T>,
+    waiters: BTreeMap<SlotTicket, T>,
+    /// When the queue last became non-empty, followed by the time of each grant since.
+    grant_times: VecDeque<Timestamp>,
+    ticket_count: u64,
+}
+
+/// Identifies a request for a slot. Lower tickets are served first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SlotTicket {
+    began_at: UnixMillis,
+    gtid: Option<Gtid>,
+    number: u64,
+}
+
+impl<T> SlotQueue<T> {
+    #[must_use]
+    pub const fn new(slot_count: usize) -> Self {
+        Self {
+            slot_count,
+            holders: BTreeMap::new(),
+            waiters: BTreeMap::new(),
+            grant_times: VecDeque::new(),
+            ticket_count: 0,
+        }
+    }
+
+    /// Returns the ticket for a request. Work outside a global transaction counts as one that begins at `wall`.
+    pub fn issue_ticket(&mut self, wall: UnixMillis, gtid: Option<Gtid>) -> SlotTicket {
+        self.ticket_count += 1;
+        SlotTicket {
+            began_at: gtid.map_or(wall, Gtid::began_at),
+            gtid,
+            number: self.ticket_count,
+        }
+    }
+
+    #[must_use]
+    pub fn has_free_slot(&self) -> bool {
+        self.holders.len() < self.slot_count
+    }
+
+    /// Returns whether to refuse a transaction that can wait for at most `time_limit`. Its expected wait is the time that
+    /// the pool has just taken to serve as many waiters as are ahead of it.
+    #[must_use]
+    pub fn is_overloaded(&self, now: Timestamp, ticket: SlotTicket, time_limit: Duration) -> bool {
+        let ahead_count = self.waiters.range(..ticket).count();
+        // A short queue behind slow holders is no overload.
+        if ahead_count < self.slot_count.max(1) {
+            return false;
+        }
+        let since = self.grant_times[self.grant_times.len().saturating_sub(ahead_count)];
+        now.duration_since(since) > time_limit / TIME_LIMIT_DIVISOR
+    }
+
+    /// Grants a slot if one [is free](Self::has_free_slot), and otherwise queues the request.
+    pub fn request(&mut self, now: Timestamp, ticket: SlotTicket, value: T) {
+        if self.has_free_slot() {
+            self.holders.insert(ticket, value);
+            return;
+        }
+        if self.waiters.is_empty() {
+            self.grant_times.clear();
+            self.grant_times.push_back(now);
+        }
+        self.waiters.insert(ticket, value);
+    }
+
+    /// Gives up a slot or a place in the queue. Returns the waiter that now holds the slot, if any.
+    pub fn release(&mut self, now: Timestamp, ticket: SlotTicket) -> Option<&mut T> {
+        self.waiters.remove(&ticket);
+        self.holders.remove(&ticket)?;
+        let (next, value) = self.waiters.pop_first()?;
+        self.grant_times.push_back(now);
+        while self.grant_times.len() > self.waiters.len() + SPARE_GRANT_TIMES {
+            self.grant_times.pop_front();
+        }
+        Some(self.holders.entry(next).or_insert(value))
+    }
+
+    /// Returns whether there are waiters, and none has got a slot for [`STALL_TIME`].
+    #[must_use]
+    pub fn is_stalled(&self, now: Timestamp) -> bool {
+        let last_grant = self.grant_times.back().filter(|_| !self.waiters.is_empty());
+        last_grant.is_some_and(|&at| now.duration_since(at) >= STALL_TIME)
+    }
+
+    /// Returns a transaction's waiting requests.
+    pub fn waiters_of(&self, gtid: Gtid) -> impl Iterator<Item = &T> {
+        let ticket = |number| SlotTicket {
+            began_at: gtid.began_at(),
+            gtid: Some(gtid),
+            number,
+        };
+        self.waiters
+            .range(ticket(0)..=ticket(u64::MAX))
+            .map(|(_, value)| value)
+    }
+
+    pub fn holder_mut(&mut self, ticket: SlotTicket) -> Option<&mut T> {
+        self.holders.get_mut(&ticket)
+    }
+
+    pub fn holders(&self) -> impl Iterator<Item = (SlotTicket, &T)> {
+        self.holders.iter().map(|(ticket, value)| (*ticket, value))
+    }
+}
+
+/// Chooses the blocker that a waiter of a stalled pool reports (T27): the youngest holder, if every holder may itself be
+/// waiting for another transaction. Otherwise a slot will become free, and the pool is only slow.
+///
+/// A holder of the waiter's own transaction is never the blocker, because it may be a parallel call that will finish.
+pub fn pool_blocker(waiter: Gtid, holders: &[Gtid], may_be_blocked: impl Fn(Gtid) -> bool) -> Option<Gtid> {
+    let youngest = holders.iter().copied().filter(|holder| *holder != waiter).max();
+    youngest.filter(|_| holders.iter().copied().all(may_be_blocked))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,96 @@
+use super::{SlotQueue, SlotTicket, pool_blocker};
+use alloc::vec::Vec;
+use core::time::Duration;
+use synod_proto::ids::{Gtid, UnixMillis};
+use synod_proto::time::Timestamp;
+
+const TIME_LIMIT: Duration = Duration::from_secs(5);
+
+fn gtid(began_at_ms: u64) -> Gtid {
+    Gtid::new(UnixMillis(began_at_ms), [0; 10])
+}
+
+fn at(ms: u64) -> Timestamp {
+    Timestamp(ms * 1000)
+}
+
+fn ticket(queue: &mut SlotQueue<u64>, began_at_ms: u64) -> SlotTicket {
+    queue.issue_ticket(UnixMillis(0), Some(gtid(began_at_ms)))
+}
+
+fn request(queue: &mut SlotQueue<u64>, now_ms: u64, began_at_ms: u64) -> SlotTicket {
+    let ticket = ticket(queue, began_at_ms);
+    queue.request(at(now_ms), ticket, began_at_ms);
+    ticket
+}
+
+/// Releases the oldest holder's slot, and returns when the next holder began.
+fn release(queue: &mut SlotQueue<u64>, now_ms: u64) -> Option<u64> {
+    let (holder, _) = queue.holders().next()?;
+    queue.release(at(now_ms), holder).copied()
+}
+
+#[test]
+fn oldest_transaction_gets_the_next_slot() {
+    let mut queue = SlotQueue::new(1);
+    let [.., cancelled] = [50, 40, 10, 30, 5].map(|began_at_ms| request(&mut queue, 60, began_at_ms));
+    let handler = queue.issue_ticket(UnixMillis(35), None);
+    queue.request(at(60), handler, 35);
+    assert_eq!(queue.release(at(60), cancelled), None);
+
+    let served: Vec<u64> = core::iter::from_fn(|| release(&mut queue, 70)).collect();
+    assert_eq!(served, [10, 30, 35, 40]);
+    assert!(queue.has_free_slot());
+}
+
+#[test]
+fn three_times_the_capacity_keeps_the_pool_busy_and_the_wait_short() {
+    let mut queue = SlotQueue::new(4);
+    let mut waits_ms = Vec::new();
+    for now_ms in 1..=30_000 {
+        let new = ticket(&mut queue, now_ms);
+        if !queue.is_overloaded(at(now_ms), new, TIME_LIMIT) {
+            queue.request(at(now_ms), new, now_ms);
+        }
+        if now_ms > 4 && now_ms % 3 == 0 {
+            waits_ms.push(now_ms - release(&mut queue, now_ms).expect("a waiter takes every free slot"));
+        }
+    }
+    assert!(waits_ms.iter().all(|&wait_ms| wait_ms < 2_600));
+    assert!(waits_ms[5_000..].iter().all(|&wait_ms| wait_ms < 1_300));
+
+    let callee_of_an_old_transaction = ticket(&mut queue, 29_000);
+    assert!(!queue.is_overloaded(at(30_000), callee_of_an_old_transaction, TIME_LIMIT));
+}
+
+#[test]
+fn neither_a_burst_nor_a_short_queue_behind_slow_holders_is_refused() {
+    for (request_count, now_ms) in [(1_000, 100), (7, 4_000)] {
+        let mut queue = SlotQueue::new(4);
+        for _ in 0..request_count {
+            request(&mut queue, 0, 0);
+        }
+        let new = ticket(&mut queue, now_ms);
+        assert!(!queue.is_overloaded(at(now_ms), new, TIME_LIMIT));
+    }
+}
+
+#[test]
+fn pool_is_stalled_25_ms_after_its_last_grant() {
+    let mut queue = SlotQueue::new(1);
+    request(&mut queue, 0, 1);
+    assert!(!queue.is_stalled(at(100)));
+    request(&mut queue, 100, 2);
+    request(&mut queue, 110, 3);
+    assert_eq!([124, 125].map(|ms| queue.is_stalled(at(ms))), [false, true]);
+    release(&mut queue, 130);
+    assert_eq!([154, 155].map(|ms| queue.is_stalled(at(ms))), [false, true]);
+}
+
+#[test]
+fn t27_pool_has_a_blocker_only_if_no_holder_is_working() {
+    let holders = [1, 3, 2].map(gtid);
+    assert_eq!(pool_blocker(gtid(9), &holders, |_| true), Some(gtid(3)));
+    assert_eq!(pool_blocker(gtid(3), &holders, |_| true), Some(gtid(2)));
+    assert_eq!(pool_blocker(gtid(9), &holders, |holder| holder != gtid(1)), None);
+}
