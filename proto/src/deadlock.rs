@@ -1,4 +1,4 @@
-//! The messages of the global deadlock detector (T27).
+//! The messages of the global deadlock detector (T28).
 //!
 //! Each participant reports which transactions its own branches are waiting for. The leader combines the reports in a
 //! wait-for graph, and names one victim for each cycle. None of this is logged, and no outcome depends on it.

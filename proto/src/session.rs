@@ -257,7 +257,7 @@ pub enum SessionRequest {
     },
     /// Has no response.
     Progress(Progress),
-    /// Updates the wait-for graph (T27). Has no response.
+    /// Updates the wait-for graph (T28). Has no response.
     Waiting(WaitReport),
     /// Reports to the leader's history what a database's relays have delivered. Has no response.
     MessagesDelivered {
@@ -446,7 +446,7 @@ pub enum SessionResponse {
         /// The session's databases that the initiator had attached too, and may have left branches in.
         resources: Vec<ResourceId>,
     },
-    /// Pushed by the leader: the wait that this session has reported for the branch is part of a deadlock (T27). Fail its
+    /// Pushed by the leader: the wait that this session has reported for the branch is part of a deadlock (T28). Fail its
     /// work, unless that wait has ended.
     Deadlock {
         branch: BranchId,

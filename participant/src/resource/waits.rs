@@ -1,4 +1,4 @@
-//! What the deadlock detector needs from a store (T27). Only the built-in SQL stores provide it.
+//! What the deadlock detector needs from a store (T28). Only the built-in SQL stores provide it.
 #![cfg_attr(not(any(feature = "postgres", feature = "mysql")), allow(dead_code))]
 
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The scopes of this process whose branches may wait for other transactions (T27).
+//! The scopes of this process whose branches may wait for other transactions (T28).
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

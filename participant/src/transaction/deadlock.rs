@@ -1,4 +1,4 @@
-//! A scope's part in deadlock detection (T27): it reports what its branches are waiting for, and fails if the leader chooses
+//! A scope's part in deadlock detection (T28): it reports what its branches are waiting for, and fails if the leader chooses
 //! it as a victim.
 //!
 //! A victim first loses the right to commit, and only then is its statement cancelled. Neither work that ignores the

@@ -1,4 +1,4 @@
-//! The global deadlock detector (T27): a wait-for graph of the waits that sessions report.
+//! The global deadlock detector (T28): a wait-for graph of the waits that sessions report.
 //!
 //! This is centralized detection (Bernstein, Hadzilacos and Goodman, *Concurrency Control and Recovery in Database Systems*,
 //! section 3.11). A new cycle must contain the newest edge, so each report starts one search. The youngest transaction of a cycle

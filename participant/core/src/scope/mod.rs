@@ -377,7 +377,7 @@ impl TransactionScope {
         self.roll_back_where(|_| true, cause);
     }
 
-    /// Prevents the commit, because one of the scope's waits can never end (T27). The failure is that of a call which the
+    /// Prevents the commit, because one of the scope's waits can never end (T28). The failure is that of a call which the
     /// application does not know, so it remains even if the work ignores its errors or discards the branch.
     ///
     /// Returns the id of that call. Returns `None` and does nothing if every branch has voted, or if the scope accepts no

@@ -1,4 +1,4 @@
-//! The session's part of deadlock detection (T27): it keeps the leader's copy of this process's waits current, and accepts
+//! The session's part of deadlock detection (T28): it keeps the leader's copy of this process's waits current, and accepts
 //! the choice of a victim only for a wait that still exists.
 
 use super::{Session, SessionEffect};

@@ -131,7 +131,7 @@ impl<T> SlotQueue<T> {
     }
 }
 
-/// Chooses the blocker that a waiter of a stalled pool reports (T27): the youngest holder, if every holder may itself be
+/// Chooses the blocker that a waiter of a stalled pool reports (T28): the youngest holder, if every holder may itself be
 /// waiting for another transaction. Otherwise a slot will become free, and the pool is only slow.
 ///
 /// A holder of the waiter's own transaction is never the blocker, because it may be a parallel call that will finish.

@@ -88,7 +88,7 @@ fn pool_is_stalled_25_ms_after_its_last_grant() {
 }
 
 #[test]
-fn t27_pool_has_a_blocker_only_if_no_holder_is_working() {
+fn t28_pool_has_a_blocker_only_if_no_holder_is_working() {
     let holders = [1, 3, 2].map(gtid);
     assert_eq!(pool_blocker(gtid(9), &holders, |_| true), Some(gtid(3)));
     assert_eq!(pool_blocker(gtid(3), &holders, |_| true), Some(gtid(2)));

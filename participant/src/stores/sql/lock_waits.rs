@@ -1,4 +1,4 @@
-//! Polls a server's lock waits, for the deadlock detector (T27) and the leader's history.
+//! Polls a server's lock waits, for the deadlock detector (T28) and the leader's history.
 //!
 //! All branches of a process share one poll, and there is none unless a branch asks for it. Polls become rarer while they
 //! find nothing new or are slow, so that many processes add little load to a struggling server.

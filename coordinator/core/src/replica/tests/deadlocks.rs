@@ -1,4 +1,4 @@
-//! Tests of the deadlock detector (T27).
+//! Tests of the deadlock detector (T28).
 
 use super::*;
 use crate::leader::MAX_EDGES_PER_SESSION;
@@ -49,7 +49,7 @@ fn only(response: OutgoingResponse) -> StepOutput {
 }
 
 #[test]
-fn t27_youngest_transaction_of_a_cycle_is_its_only_victim_and_nothing_is_logged() {
+fn t28_youngest_transaction_of_a_cycle_is_its_only_victim_and_nothing_is_logged() {
     let mut bench = serving();
     for (waiter, blocker) in [(4, 1), (3, 1), (1, 2)] {
         assert_eq!(waits_for(&mut bench, waiter, blocker), StepOutput::default());
@@ -68,7 +68,7 @@ fn t27_youngest_transaction_of_a_cycle_is_its_only_victim_and_nothing_is_logged(
 }
 
 #[test]
-fn t27_wait_that_has_ended_closes_no_cycle() {
+fn t28_wait_that_has_ended_closes_no_cycle() {
     let endings: [fn(&mut ReplicaFixture); 5] = [
         |bench| _ = bench.send_request_as(SessionId(1), report(branch_of(txn(1), 1), None)),
         |bench| _ = waits_for(bench, 1, 3),
@@ -85,7 +85,7 @@ fn t27_wait_that_has_ended_closes_no_cycle() {
 }
 
 #[test]
-fn t27_deadlock_that_outlasts_its_notification_is_detected_again() {
+fn t28_deadlock_that_outlasts_its_notification_is_detected_again() {
     let mut bench = serving();
     let mut detected_at = Vec::new();
     for round in 0..8 {
@@ -99,7 +99,7 @@ fn t27_deadlock_that_outlasts_its_notification_is_detected_again() {
 }
 
 #[test]
-fn t27_each_cycle_through_parallel_calls_has_a_victim() {
+fn t28_each_cycle_through_parallel_calls_has_a_victim() {
     let mut bench = serving();
     for other in [3, 4] {
         bench.send_request_as(SessionId(2), report(branch_of(txn(2), other), Some(txn(other))));
@@ -110,7 +110,7 @@ fn t27_each_cycle_through_parallel_calls_has_a_victim() {
 }
 
 #[test]
-fn t27_cycles_of_one_and_of_a_hundred_transactions_are_found() {
+fn t28_cycles_of_one_and_of_a_hundred_transactions_are_found() {
     for length in [1, 100] {
         let mut bench = serving();
         for waiter in 1..length {
@@ -122,7 +122,7 @@ fn t27_cycles_of_one_and_of_a_hundred_transactions_are_found() {
 }
 
 #[test]
-fn t27_session_can_neither_withdraw_nor_crowd_out_the_waits_of_another() {
+fn t28_session_can_neither_withdraw_nor_crowd_out_the_waits_of_another() {
     let mut bench = serving();
     waits_for(&mut bench, 1, 2);
     bench.send_request_as(SessionId(9), report(branch_of(txn(1), 1), None));

@@ -1,4 +1,4 @@
-//! Reports lock waits to the leader's deadlock detector, and fails its victims (T27). Simulates the library's
+//! Reports lock waits to the leader's deadlock detector, and fails its victims (T28). Simulates the library's
 //! `transaction/deadlock.rs`, with redb's lock table in place of a server's lock views.
 //!
 //! Some observations are lost, late or false, and some victims ignore their error. None of that may affect an outcome.
