@@ -24,7 +24,7 @@ import (
 )
 
 const (
-	protocolVersion = 3
+	protocolVersion = 4
 	maxIdleChannels = 32
 	// For connecting, and for a request that the agent answers from memory.
 	agentTimeout = 5 * time.Second
@@ -47,6 +47,7 @@ type reply struct {
 	Key, Ticket                                  string
 	Rejected                                     []string
 	TimeoutMS                                    int64  `json:"timeout_ms"`
+	LockTimeoutMS                                int64  `json:"lock_timeout_ms"`
 	RanStep                                      *bool  `json:"ran_step"`
 	DelayMS                                      *int64 `json:"delay_ms"`
 	Visible                                      bool

@@ -38,8 +38,12 @@ type Error struct {
 	Message string
 	// Status is the HTTP status with which to report it.
 	Status int
-	// Reason is empty, "deadline", "overlap", "sibling" (another branch of the same transaction probably holds the
-	// lock), or a barrier's "cancelled", "confirmed", "not_tried", "mismatch" or "expired".
+	// Reason is empty unless Synod knows the cause:
+	//   - "deadlock": the transaction was aborted to resolve a deadlock. Its kind is ErrRetryable.
+	//   - "overload": a pool's queue was too long to join. Its kind is ErrRetryable.
+	//   - "sibling": another branch of the same transaction holds a lock that this one needs.
+	//   - "deadline" or "overlap".
+	//   - From a barrier: "cancelled", "confirmed", "not_tried", "mismatch" or "expired".
 	Reason string
 	// GTID names a transaction that is in doubt. It is empty for a barrier.
 	GTID string
@@ -98,6 +102,12 @@ func retryable(message string) *Error {
 	return &Error{Kind: ErrRetryable, Status: http.StatusServiceUnavailable, Message: message}
 }
 
+func overloaded(message string) *Error {
+	err := retryable(message)
+	err.Reason = "overload"
+	return err
+}
+
 func lost(cause any) *Error {
 	err := retryable(fmt.Sprint("no reply from the agent: ", cause))
 	err.isLost = true
@@ -133,11 +143,12 @@ var (
 
 // appError is an error as the agent takes it. The agent classifies a database's codes.
 type appError struct {
-	Message   string `json:"message"`
-	Code      string `json:"code,omitempty"`
-	Retryable bool   `json:"retryable,omitempty"`
-	Permanent bool   `json:"permanent,omitempty"`
-	Unsent    bool   `json:"unsent,omitempty"`
+	Message    string `json:"message"`
+	Code       string `json:"code,omitempty"`
+	Retryable  bool   `json:"retryable,omitempty"`
+	Permanent  bool   `json:"permanent,omitempty"`
+	Overloaded bool   `json:"overloaded,omitempty"`
+	Unsent     bool   `json:"unsent,omitempty"`
 	// Set if a branch could not begin: the time that it had.
 	EnlistTimeoutMS int64 `json:"enlist_timeout_ms,omitempty"`
 }
@@ -167,6 +178,8 @@ func (s *scope) describe(err error) *appError {
 	var network *net.OpError
 	described.Unsent = errors.As(err, &network) && network.Op == "dial"
 	described.Retryable = isOutage || errors.Is(err, ErrRetryable)
+	var own *Error
+	described.Overloaded = errors.As(err, &own) && own.Reason == "overload"
 	return described
 }
 

@@ -1,11 +1,7 @@
 package synod
 
 import (
-	"cmp"
 	"context"
-	"math"
-	"slices"
-	"sync"
 	"time"
 )
 
@@ -28,22 +24,13 @@ type Pool struct {
 	// MaxConns returns the pool's current limit, or 0 if it has none.
 	MaxConns func() int
 	// Connect takes a connection from the pool. The branch must run each of the application's statements through guard.
+	// ctx limits only this call, so the branch must not keep it.
 	Connect func(ctx context.Context, guard *Guard) (Branch, error)
 	// Classify recognizes the driver's errors with [errors.As] or [errors.Is], and returns the zero value for others. It is
 	// optional: Synod itself knows network errors, driver.ErrBadConn, and errors with a method `SQLState() string`.
 	Classify func(err error) ErrorClass
 
-	mu sync.Mutex
-	// The scopes that hold a slot, which is the right to one connection.
-	holders map[*scope]bool
-	// In order of arrival.
-	waiters []slotRequest
-}
-
-// slotRequest is a scope that waits for a slot.
-type slotRequest struct {
-	scope   *scope
-	granted chan struct{}
+	slots slotQueue
 }
 
 // ErrorClass is what the agent needs to decide whether a database's error is temporary.
@@ -176,23 +163,24 @@ func (p *Pool) beginBranch(ctx context.Context, s *scope) (*enlistment, error) {
 	}
 	// A barrier in a try is work for which the last connection is reserved: the branches are waiting for it.
 	mayTakeLast := s.kind == barrierScope && s.origin.isOutside
+	queuedAt := time.Now()
 	if !mayTakeLast {
 		if err := p.acquireSlot(ctx, s); err != nil {
 			return nil, err
 		}
 	}
 	timeout := time.Until(s.deadline)
-	if err := p.connectAndBegin(ctx, e); err != nil {
+	if err := p.connectAndBegin(ctx, e, time.Since(queuedAt)); err != nil {
 		s.failToEnlist(ctx, err, timeout)
 		return nil, err
 	}
 	return e, nil
 }
 
-func (p *Pool) connectAndBegin(ctx context.Context, e *enlistment) error {
+func (p *Pool) connectAndBegin(ctx context.Context, e *enlistment, slotWait time.Duration) error {
 	s := e.scope
 	var err error
-	if e.branch, err = p.Connect(ctx, &Guard{enlistment: e}); err != nil {
+	if e.branch, err = p.checkOut(ctx, e, slotWait); err != nil {
 		p.releaseSlot(s)
 		return err
 	}
@@ -203,63 +191,4 @@ func (p *Pool) connectAndBegin(ctx context.Context, e *enlistment) error {
 		return rollBack(err, e)
 	}
 	return nil
-}
-
-// acquireSlot waits until the scope may take a connection.
-func (p *Pool) acquireSlot(ctx context.Context, s *scope) error {
-	granted := make(chan struct{})
-	p.updateSlots(func() { p.waiters = append(p.waiters, slotRequest{s, granted}) })
-	select {
-	case <-granted:
-		return nil
-	case <-ctx.Done():
-		p.releaseSlot(s)
-		return context.Cause(ctx)
-	}
-}
-
-// releaseSlot gives up the scope's slot or its place in the queue, if it has either.
-func (p *Pool) releaseSlot(s *scope) {
-	p.updateSlots(func() {
-		delete(p.holders, s)
-		p.waiters = slices.DeleteFunc(p.waiters, func(waiter slotRequest) bool { return waiter.scope == s })
-	})
-}
-
-// updateSlots applies a change under the lock, and then grants the free slots.
-func (p *Pool) updateSlots(change func()) {
-	limit := cmp.Or(p.MaxConns(), math.MaxInt)
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.holders == nil {
-		p.holders = map[*scope]bool{}
-	}
-	change()
-	for next := p.nextWaiter(limit); next >= 0; next = p.nextWaiter(limit) {
-		p.holders[p.waiters[next].scope] = true
-		close(p.waiters[next].granted)
-		p.waiters = slices.Delete(p.waiters, next, next+1)
-	}
-}
-
-// nextWaiter returns the index of the waiter that gets a slot now, or -1. One connection is left for other work.
-//
-// A holder may be waiting for a transaction that it has begun with [Outside], so such a child goes first. It gets the last
-// connection only if no other child holds a slot, because none might be released otherwise.
-func (p *Pool) nextWaiter(limit int) int {
-	freeCount := limit - len(p.holders)
-	if freeCount < 1 || len(p.waiters) == 0 {
-		return -1
-	}
-	isChild := func(s *scope) bool { return p.holders[s.origin.suspended] }
-	firstChild := slices.IndexFunc(p.waiters, func(waiter slotRequest) bool { return isChild(waiter.scope) })
-	if freeCount > 1 {
-		return max(firstChild, 0)
-	}
-	for holder := range p.holders {
-		if isChild(holder) {
-			return -1
-		}
-	}
-	return firstChild
 }

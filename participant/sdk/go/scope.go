@@ -37,10 +37,14 @@ type scope struct {
 	origin   binding
 	openedAt time.Time
 	deadline time.Time
+	// Limits the wait for a connection. It is 0 for a consumer, which waits until its deadline.
+	lockTimeout time.Duration
 	// The scripts that came with the opening reply, by database.
 	offers map[string]*branchScripts
 	// Whether a step may have run. Until the reply to `end` says otherwise, each call counts as one.
 	ranStep atomic.Bool
+	// Whether [Lock] has succeeded.
+	hasLock atomic.Bool
 	// Why a branch could not begin, if that was the first failure.
 	enlistFailure atomic.Pointer[appError]
 
@@ -86,16 +90,17 @@ func (c *Client) newScope(ctx context.Context, kind scopeKind, ch *channel, open
 	timeout := time.Duration(opening.TimeoutMS) * time.Millisecond
 	now := time.Now()
 	s := &scope{
-		client:   c,
-		kind:     kind,
-		gtid:     opening.GTID,
-		origin:   bindingOf(ctx),
-		openedAt: now,
-		deadline: now.Add(timeout),
-		offers:   opening.Branches,
-		rejected: opening.Rejected,
-		reports:  map[string]*branchReport{},
-		channel:  ch,
+		client:      c,
+		kind:        kind,
+		gtid:        opening.GTID,
+		origin:      bindingOf(ctx),
+		openedAt:    now,
+		deadline:    now.Add(timeout),
+		lockTimeout: time.Duration(opening.LockTimeoutMS) * time.Millisecond,
+		offers:      opening.Branches,
+		rejected:    opening.Rejected,
+		reports:     map[string]*branchReport{},
+		channel:     ch,
 	}
 	ctx, stopDeadline := context.WithDeadlineCause(withBinding(ctx, binding{scope: s}), s.deadline, errDeadline)
 	s.ctx, s.cancel = context.WithCancelCause(ctx)

@@ -130,6 +130,7 @@ func Lock(ctx context.Context, name string) (token uint64, err error) {
 	if err != nil {
 		return 0, err
 	}
+	s.hasLock.Store(true)
 	return strconv.ParseUint(r.Token, 10, 64)
 }
 
@@ -143,6 +144,8 @@ type initiator struct {
 	// The gtid of the latest attempt.
 	previous string
 	ranStep  bool
+	// Whether an overloaded pool has rejected the latest attempt, in any service.
+	wasOverloaded bool
 }
 
 func (txn *initiator) run(ctx context.Context, work func(context.Context) error) (Result, error) {
@@ -160,6 +163,7 @@ func (txn *initiator) run(ctx context.Context, work func(context.Context) error)
 		txn.attempts++
 		txn.previous = s.gtid
 		txn.ranStep = txn.ranStep || s.ranStep.Load()
+		txn.wasOverloaded = ending.Reason == "overload"
 
 		delay, mayRetry := txn.askForRetry(ctx, err)
 		if !mayRetry {
@@ -204,6 +208,7 @@ func (txn *initiator) askForRetry(ctx context.Context, failure error) (delay tim
 		"attempts":     txn.attempts,
 		"max_attempts": min(txn.options.MaxAttempts, math.MaxInt32),
 		"ran_step":     txn.ranStep,
+		"overloaded":   txn.wasOverloaded,
 	})
 	if err != nil {
 		return 0, false

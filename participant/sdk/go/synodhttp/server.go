@@ -112,12 +112,17 @@ func WithStatus(err error, status int) error {
 }
 
 // Override returns the status and the message of the [synod.Error] in err, if they must replace the application's own
-// response. chosen is the status of that response, or 0 without one. Only an overlap replaces a client error.
+// response. chosen is the status of that response, or 0 without one. Only an overlap replaces a client error. An error
+// with a Reason replaces a 500 even if that is its own status, since the application has seen only a symptom.
 func Override(err error, chosen int) (status int, message string, ok bool) {
 	var own *synod.Error
 	status = synod.HTTPStatus(err)
 	isClientError := chosen >= 400 && chosen < 500 && !errors.Is(err, synod.ErrOverlap)
-	if !errors.As(err, &own) || isClientError || chosen == status {
+	if !errors.As(err, &own) || isClientError {
+		return 0, "", false
+	}
+	explainsServerError := chosen == http.StatusInternalServerError && own.Reason != ""
+	if chosen == status && !explainsServerError {
 		return 0, "", false
 	}
 	return status, own.Message, true
