@@ -57,12 +57,12 @@ func TestGORMModelStaysSavedIfTheReplyToItsCommitIsLost(t *testing.T) {
 		for _, outcome := range []synod.Outcome{synod.Committed, synod.InDoubt} {
 			ctx, cancel := context.WithCancel(f.Context())
 			defer cancel()
-			client := f.proxiedClient(func(op string, reply message) []message {
-				if op == "end" {
+			client := f.proxiedClient(func(request, reply message) []message {
+				if request["op"] == "end" {
 					cancel()
 					return nil
 				}
-				if op == "resolve" && outcome == synod.InDoubt {
+				if request["op"] == "resolve" && outcome == synod.InDoubt {
 					return errorReply(reply, "failed")
 				}
 				return []message{reply}

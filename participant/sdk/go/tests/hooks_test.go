@@ -52,10 +52,10 @@ func TestCalleeWithoutAWriteRunsItsHooks(t *testing.T) {
 func TestHooksSurviveALostAgentAndAPanic(t *testing.T) {
 	f := newFixture(t, "pgx")
 	var waitCount, reportCount atomic.Int32
-	f.client = f.proxiedClient(func(op string, reply message) []message {
-		if op == "hook_failed" {
+	f.client = f.proxiedClient(func(request, reply message) []message {
+		if request["op"] == "hook_failed" {
 			reportCount.Add(1)
-		} else if op == "await_commit" && waitCount.Add(1) <= 2 {
+		} else if request["op"] == "await_commit" && waitCount.Add(1) <= 2 {
 			return nil
 		}
 		return []message{reply}
@@ -73,8 +73,8 @@ func TestHooksSurviveALostAgentAndAPanic(t *testing.T) {
 func TestExpiredHooksAreReportedAndDoNotRun(t *testing.T) {
 	f := newFixture(t, "pgx")
 	var reportCount atomic.Int32
-	f.client = f.proxiedClient(func(op string, reply message) []message {
-		switch op {
+	f.client = f.proxiedClient(func(request, reply message) []message {
+		switch request["op"] {
 		case "end":
 			reply["timeout_ms"] = 50
 		case "await_commit":

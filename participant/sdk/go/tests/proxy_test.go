@@ -12,8 +12,8 @@ import (
 
 type message = map[string]any
 
-// replyFilter takes the agent's reply to a request, and returns what the SDK gets instead. With nil, the SDK is disconnected.
-type replyFilter func(op string, reply message) []message
+// replyFilter takes a request and the agent's reply, and returns what the SDK gets instead. With nil, the SDK is disconnected.
+type replyFilter func(request, reply message) []message
 
 // proxiedClient returns a client that reaches the agent through a filter.
 func (f fixture) proxiedClient(filter replyFilter) *synod.Client {
@@ -50,7 +50,7 @@ func forward(sdk net.Conn, filter replyFilter) {
 		if requests.Decode(&request) != nil || json.NewEncoder(agent).Encode(request) != nil || replies.Decode(&reply) != nil {
 			return
 		}
-		filtered := filter(request["op"].(string), reply)
+		filtered := filter(request, reply)
 		if filtered == nil {
 			return
 		}
@@ -62,8 +62,8 @@ func forward(sdk net.Conn, filter replyFilter) {
 
 // onReplyTo returns a filter that changes only the replies to one kind of request.
 func onReplyTo(wanted string, change func(reply message) []message) replyFilter {
-	return func(op string, reply message) []message {
-		if op == wanted {
+	return func(request, reply message) []message {
+		if request["op"] == wanted {
 			return change(reply)
 		}
 		return []message{reply}

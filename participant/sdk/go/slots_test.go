@@ -1,0 +1,78 @@
+package synod
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+)
+
+func gtidAt(ms int64) string { return fmt.Sprintf("00000000-%04x-7000-8000-000000000000", ms) }
+
+func handlerAt(ms int64) *scope {
+	return &scope{openedAt: time.UnixMilli(ms), deadline: time.UnixMilli(60_000), lockTimeout: 4 * time.Second}
+}
+
+func transactionAt(ms int64) *scope {
+	return &scope{gtid: gtidAt(ms), deadline: time.UnixMilli(60_000), lockTimeout: 4 * time.Second}
+}
+
+func TestSlotsGoToTheOldestScopeFirst(t *testing.T) {
+	var queue slotQueue
+	now := time.UnixMilli(0)
+	holder := queue.enqueue(transactionAt(9), 2, now)
+	var waiters []*slotRequest
+	for _, s := range []*scope{transactionAt(5), handlerAt(4), transactionAt(3), transactionAt(5), transactionAt(1)} {
+		waiters = append(waiters, queue.enqueue(s, 2, now))
+	}
+	queue.withdraw(waiters[4], 2, now)
+	for _, index := range []int{2, 1, 0, 3} {
+		queue.release(holder.scope, 2, now)
+		if holder = waiters[index]; !holder.isGranted() || len(queue.holders) != 1 {
+			t.Fatalf("waiter %d is not the only holder", index)
+		}
+	}
+}
+
+func TestOnlyTransactionsThatWouldWaitTooLongAreRejected(t *testing.T) {
+	var queue slotQueue
+	expect := func(description string, s *scope, nowMS int64, isAdmitted bool) {
+		waiter := queue.enqueue(s, 2, time.UnixMilli(nowMS))
+		if (waiter != nil) != isAdmitted {
+			t.Errorf("%s: admitted is not %v", description, isAdmitted)
+		}
+		if waiter != nil {
+			queue.withdraw(waiter, 2, time.UnixMilli(nowMS))
+		}
+	}
+	earlier := []*scope{transactionAt(2), transactionAt(3), transactionAt(4), transactionAt(5)}
+	for _, s := range earlier {
+		queue.enqueue(s, 2, time.UnixMilli(0))
+	}
+	urgent, child := transactionAt(9), transactionAt(9)
+	urgent.deadline = time.UnixMilli(2000)
+	child.origin.suspended = earlier[0]
+	expect("a quarter of the lock timeout", transactionAt(9), 1000, true)
+	expect("a near deadline", urgent, 1000, false)
+	expect("more than a quarter", transactionAt(9), 1001, false)
+	expect("the oldest", transactionAt(1), 1001, true)
+	expect("a handler", handlerAt(9), 1001, true)
+	expect("a holder's child", child, 1001, true)
+	queue.release(earlier[0], 2, time.UnixMilli(5000))
+	queue.release(earlier[1], 2, time.UnixMilli(5100))
+	expect("after recent grants", transactionAt(9), 6000, true)
+	expect("after slow grants", transactionAt(9), 6001, false)
+}
+
+func TestOnlyTheYoungestTransactionsAreReportedAsHolders(t *testing.T) {
+	var queue slotQueue
+	var gtids []string
+	for ms := range int64(70) {
+		queue.enqueue(transactionAt(ms), 200, time.UnixMilli(0))
+		queue.enqueue(handlerAt(ms), 200, time.UnixMilli(0))
+		gtids = append(gtids, gtidAt(ms))
+	}
+	if holders := queue.youngestHolders(); !slices.Equal(holders, gtids[6:]) {
+		t.Errorf("got %v", holders)
+	}
+}
