@@ -68,6 +68,9 @@ class AgentProxy(socketserver.ThreadingTCPServer):
         self.on_reply = {}
         threading.Thread(target=self.serve_forever, args=[0.02], daemon=True).start()
 
+    def set_lock_timeout(self, milliseconds):
+        self.on_reply["begin"] = lambda reply: reply.update(lock_timeout_ms=milliseconds)
+
     def edit_end_script(self, edit):
         """Call `edit` with each script that prepares a branch, whether it is offered or requested."""
 

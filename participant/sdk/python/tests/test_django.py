@@ -159,6 +159,15 @@ def test_outside_works_when_earlier_queries_have_taken_the_whole_pool(client, wa
     assert balances() == [70, 5, 5, 5]
 
 
+@pytest.mark.postgres_only
+def test_wait_for_an_exhausted_pool_ends_at_the_lock_timeout(proxy):
+    proxy.set_lock_timeout(1)
+    connection.pool.open()
+    borrow = connection.pool.connection
+    with borrow(), borrow(), borrow(), pytest.raises(synod.RetryableError, match=r"^the pool .* exhaust"):
+        synod.Client(proxy.address).transactional(deadline=25)(execute)(DEBIT)
+
+
 def test_outside_on_a_locked_row_does_not_commit(client, balances):
     with pytest.raises(synod.DeadlineExceededError), client.transaction(deadline=1):
         execute(DEBIT)

@@ -29,6 +29,7 @@ PRIVATE_INTERFACES = {
         "validate_no_broken_transaction wrap_database_errors"
     ),
     "django.db.backends.postgresql.base:CursorDebugWrapper": "copy",
+    "django.db.backends.postgresql.base:DatabaseWrapper": "getconn pool",
     "django.db.backends.utils:CursorWrapper": "__getattr__ execute",
     "django.db.models:Model": "_state",
     "django.db.models.deletion:Collector": "data delete using",
@@ -38,7 +39,7 @@ PRIVATE_INTERFACES = {
     "psycopg.connection": "wait",
     "psycopg.errors": "error_from_result",
     "psycopg.generators": "execute",
-    "sqlalchemy:QueuePool": "_max_overflow",
+    "sqlalchemy:QueuePool": "_max_overflow _pool",
     "sqlalchemy.dialects.postgresql.asyncpg:AsyncAdapt_asyncpg_connection": "autocommit isolation_level",
     "sqlalchemy.event.attr": "for_modify",
     "sqlalchemy.orm:InstanceState": "_modified_event",

@@ -13,7 +13,7 @@ from urllib.parse import unquote, urlsplit
 from ._errors import RetryableError, UsageError, from_reply, in_doubt_from_reply
 from ._io import Endpoint, Runtime, Stream
 
-VERSION = 3
+VERSION = 4
 DEFAULT_ADDRESS = "unix:///run/synod/agent.sock"
 
 # For connecting, and for a request that the agent answers from memory.

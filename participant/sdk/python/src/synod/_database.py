@@ -164,9 +164,10 @@ class Database(Generic[B]):
             _registry.add(self)
 
     async def enlist(self, connect: Callable[[float], Awaitable[B]], *, has_connection: bool = False) -> B:
-        """Return the current scope's branch. The first call creates it with `connect(seconds_until_deadline)`.
+        """Return the current scope's branch. The first call creates it with `connect(timeout)`.
 
-        That waits until the pool has a connection to spare, unless the caller already `has_connection`.
+        That waits until the pool has a connection to spare, unless the caller already `has_connection`. `connect`
+        should wait for its own pool for at most `timeout` seconds.
         """
         scope = require(is_async=self.is_async)
         # The last connection is reserved for work that another branch is waiting for, such as a barrier in a try.

@@ -1,6 +1,6 @@
 import re
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, Literal
 
 
 class SynodError(Exception):
@@ -17,6 +17,8 @@ class RetryableError(AbortedError):
     """The cause is a conflict or an outage, so a new transaction may succeed."""
 
     status = 503
+    reason: Literal["deadlock", "overload"] | None = None
+    """Set if Synod has aborted the transaction to resolve a deadlock, or because a pool's queue was too long."""
 
 
 class DeadlineExceededError(AbortedError):
@@ -102,6 +104,8 @@ def from_reply(reply: Mapping[str, Any]) -> AbortedError:
         error = OverlapError(message)
     elif reply["error"] == "retry":
         error = RetryableError(message)
+        if reason in ("deadlock", "overload"):
+            error.reason = reason
     elif reason == "deadline":
         error = DeadlineExceededError(message)
     elif reason in ("cancelled", "confirmed", "not_tried", "mismatch", "expired"):
@@ -133,6 +137,10 @@ def is_unsent(error: BaseException) -> bool:
     return any(_type_name(cause) in _FAILED_CONNECTS for cause in causes(error))
 
 
+def is_checkout_timeout(error: BaseException) -> bool:
+    return any(_type_name(cause) in _CHECKOUT_TIMEOUTS for cause in causes(error))
+
+
 def describe(error: BaseException) -> dict[str, Any]:
     """Return an error as the agent takes it. The agent classifies a database's codes."""
     # Further lines hold SQL parameters and rows, which operators must not see.
@@ -142,6 +150,8 @@ def describe(error: BaseException) -> dict[str, Any]:
     for cause in causes(error):
         package, name = _type_name(cause)
         number = cause.args[0] if package in _MYSQL_DRIVERS and cause.args else None
+        if isinstance(cause, RetryableError) and cause.reason == "overload":
+            described["overloaded"] = True
         if isinstance(cause, SynodError):
             return described | {"retryable": isinstance(cause, RetryableError)}
         # A deadlock removes MySQL's savepoints, so the rollback to one fails, and hides it.
@@ -167,6 +177,7 @@ _OUTAGES = (
     ("psycopg_pool", "PoolTimeout"),
     ("sqlalchemy", "TimeoutError"),
 )
+_CHECKOUT_TIMEOUTS = (("builtins", "TimeoutError"), ("psycopg_pool", "PoolTimeout"), ("sqlalchemy", "TimeoutError"))
 _FAILED_CONNECTS = (("builtins", "ConnectionRefusedError"), ("httpx", "ConnectError"))
 
 

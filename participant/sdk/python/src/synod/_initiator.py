@@ -61,14 +61,14 @@ class Initiator:
             try:
                 async with self.attempt():
                     return await work()
-            except RetryableError:
+            except RetryableError as error:
                 # A signal handler can raise any error after the commit.
                 if self.progress.outcome is not None:
                     raise
                 # No attempt has begun if the work is nested in another transaction, or if `begin` has timed out.
                 if max_attempts == 1 or self._attempt_count == count_before:
                     raise
-                delay = await self._ask_for_retry(max_attempts)
+                delay = await self._ask_for_retry(max_attempts, error)
                 if delay is None:
                     raise
             await self._agent.runtime.sleep(delay)
@@ -128,11 +128,15 @@ class Initiator:
         self._attempt_count += 1
         return scope
 
-    async def _ask_for_retry(self, max_attempts: int) -> float | None:
+    async def _ask_for_retry(self, max_attempts: int, failure: RetryableError) -> float | None:
         """Return the seconds to wait before the next attempt, or None if there is none."""
         try:
             channel, reply = await self._request(
-                "retry", attempts=self._attempt_count, max_attempts=max_attempts, ran_step=self._ran_step
+                "retry",
+                attempts=self._attempt_count,
+                max_attempts=max_attempts,
+                ran_step=self._ran_step,
+                overloaded=failure.reason == "overload",
             )
         except SynodError as error:
             logger.warning("cannot ask the agent whether to retry: %s", error)

@@ -5,6 +5,7 @@ Everything above this module is written once, as coroutines. With `Blocking` the
 """
 
 import asyncio
+import concurrent.futures
 import contextlib
 import contextvars
 import inspect
@@ -52,13 +53,17 @@ class Stream(Protocol):
     def close(self) -> None: ...
 
 
+class Lock(AbstractAsyncContextManager[Any], Protocol):
+    def locked(self) -> bool: ...
+
+
 class Runtime(Protocol):
     async def connect(self, endpoint: Endpoint, timeout: float) -> Stream: ...
 
     async def sleep(self, seconds: float) -> None: ...
 
     async def wait(self, future: Future[None], timeout: float) -> None:
-        """Wait for a future, or raise `TimeoutError`."""
+        """Wait until a future is done, or the timeout has passed."""
 
     def schedule(self, seconds: float, action: Action) -> Callable[[], object]:
         """Run `action` after a delay, even if the caller is blocked. Return a function that cancels the wait."""
@@ -69,7 +74,7 @@ class Runtime(Protocol):
     async def run_each(self, action: Callable[[T], Awaitable[None]], items: Sequence[T]) -> None:
         """Run an action for each item, concurrently if that needs no threads. None is running when this raises."""
 
-    def new_lock(self) -> AbstractAsyncContextManager[Any]: ...
+    def new_lock(self) -> Lock: ...
 
     def limit(self, seconds: float) -> AbstractAsyncContextManager[Any]:
         """Interrupt the block with `TimeoutError`, if that is possible."""
@@ -124,7 +129,7 @@ class Blocking:
         time.sleep(seconds)  # noqa: ASYNC251
 
     async def wait(self, future: Future[None], timeout: float) -> None:
-        future.result(timeout)
+        concurrent.futures.wait([future], timeout)
 
     def schedule(self, seconds: float, action: Action) -> Callable[[], object]:
         timer = threading.Timer(seconds, lambda: run(action()))
@@ -139,7 +144,7 @@ class Blocking:
         for item in items:
             await action(item)
 
-    def new_lock(self) -> AbstractAsyncContextManager[Any]:
+    def new_lock(self) -> Lock:
         return _ThreadLock()
 
     def limit(self, seconds: float) -> AbstractAsyncContextManager[Any]:
@@ -171,8 +176,7 @@ class Asyncio:
         await asyncio.sleep(seconds)
 
     async def wait(self, future: Future[None], timeout: float) -> None:
-        async with asyncio.timeout(timeout):
-            await asyncio.wrap_future(future)
+        await asyncio.wait([asyncio.wrap_future(future)], timeout=timeout)
 
     def schedule(self, seconds: float, action: Action) -> Callable[[], object]:
         return asyncio.get_running_loop().call_later(seconds, lambda: self._spawn(action())).cancel
@@ -188,7 +192,7 @@ class Asyncio:
             if isinstance(result, BaseException):
                 raise result
 
-    def new_lock(self) -> AbstractAsyncContextManager[Any]:
+    def new_lock(self) -> Lock:
         return asyncio.Lock()
 
     def limit(self, seconds: float) -> AbstractAsyncContextManager[Any]:
@@ -224,6 +228,9 @@ def _connect_unix(path: str, timeout: float) -> socket.socket:
 class _ThreadLock:
     def __init__(self) -> None:
         self._lock = threading.Lock()
+
+    def locked(self) -> bool:
+        return self._lock.locked()
 
     async def __aenter__(self) -> None:
         self._lock.acquire()

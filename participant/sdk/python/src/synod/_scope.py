@@ -1,20 +1,22 @@
 """One attempt of a transaction, one incoming call, or one run of a handler."""
 
 import contextlib
+import math
 import threading
 import time
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any, Literal, NoReturn
 
 from ._agent import TIMEOUT, Agent, AgentLostError, Channel, Reply, to_milliseconds
-from ._context import Membership, is_managing_branch, membership, setting, suspended
+from ._context import Membership, membership, setting, suspended
 from ._database import Branch, Database, Hook, outside, registered_databases
 from ._enlistment import Enlistment, logger
-from ._errors import AbortedError, DeadlineExceededError, UsageError, describe, from_reply
+from ._errors import AbortedError, DeadlineExceededError, RetryableError, UsageError, describe, from_reply
 from ._hooks import waiting_calls
 from ._io import Asyncio
 from ._outcome import Progress
+from ._pool_wait import Connect, PoolWait
 from ._slots import Slot, Slots
 
 # After the deadline, the agent may still wait 15 s for an outcome.
@@ -23,7 +25,6 @@ END_GRACE = 20.0
 OFFER_LIFETIME = 1.0
 
 Kind = Literal["initiator", "callee", "consumer", "step", "barrier"]
-Connect = Callable[[float], Awaitable[Branch]]
 
 
 class Scope:
@@ -38,6 +39,11 @@ class Scope:
         self.is_async = isinstance(agent.runtime, Asyncio)
         self.thread = threading.current_thread()
         self.is_open = True
+        self.began_at = time.time()
+        # Limits the wait for a connection. A consumer has none, and waits until its deadline.
+        self.lock_timeout: float = (opening.get("lock_timeout_ms") or math.inf) / 1000
+        # Whether the scope's transaction may hold a lock or a slot.
+        self.may_block_others = kind == "callee"
         # Whether a step may have run. Until the reply to `end` says otherwise, each call counts as one.
         self.ran_step = False
         # The arguments of the decorated function, if there is one.
@@ -85,6 +91,10 @@ class Scope:
     @property
     def is_expired(self) -> bool:
         return time.monotonic() >= self._deadline
+
+    @property
+    def is_requesting(self) -> bool:
+        return self._request_lock.locked()
 
     @property
     def has_branches(self) -> bool:
@@ -140,6 +150,7 @@ class Scope:
 
     async def _send(self, op: str, /, **fields: Any) -> Reply:
         self.check_open()
+        self.may_block_others |= op in ("call", "try", "lock")
         return await self.channel.request(op, self.remaining + TIMEOUT, **fields)
 
     async def begin_call(self, method: str, url: str) -> Reply:
@@ -171,9 +182,10 @@ class Scope:
                     # Fail before the wait for a connection, since this transaction's callers may hold all of them.
                     scripts = await self._take_scripts(database) if self._is_rejected(database) else None
                     with self._reporting_stall():
-                        slot = await self._acquire_slot(slots)
+                        wait = PoolWait(self, database.name)
+                        slot = await self._acquire_slot(wait, slots) if slots else None
                         with self._recording_enlist_failure():
-                            await self._begin(database, await self._connect(slot, connect), scripts)
+                            await self._begin(database, await self._connect(wait, slot, connect), scripts)
                 except BaseException as error:
                     self.prevent_commit(error)
                     raise
@@ -224,18 +236,18 @@ class Scope:
                     self._enlist_failure["retryable"] = True
             raise
 
-    async def _acquire_slot(self, slots: Slots | None) -> Slot | None:
+    async def _acquire_slot(self, wait: PoolWait, slots: Slots) -> Slot:
         depth = sum(ancestor.has_branches for ancestor in self._ancestors)
         try:
-            return await slots.acquire(self.agent.runtime, depth, self.remaining) if slots else None
-        except TimeoutError:
-            message = "the deadline expired while other branches held the pool's connections"
-            raise DeadlineExceededError(message) from None
+            return await wait.acquire_slot(slots, depth)
+        except RetryableError as error:
+            if self._failure is None:
+                self._enlist_failure = describe(error)
+            raise
 
-    async def _connect(self, slot: Slot | None, connect: Connect) -> Enlistment:
+    async def _connect(self, wait: PoolWait, slot: Slot | None, connect: Connect) -> Enlistment:
         try:
-            with setting(is_managing_branch, True):
-                return Enlistment(await connect(self.remaining), slot)
+            return Enlistment(await wait.check_out(connect), slot)
         except BaseException:
             if slot:
                 slot.release()
@@ -277,6 +289,7 @@ class Scope:
                 f"this scope has enlisted another pool for the database `{name}`; use that one, "
                 "or register this pool with the name of its own database"
             )
+        self.may_block_others = True
         self._branch_reports[name] = {"start_us": round((time.monotonic() - self._opened_at) * 1_000_000)}
 
     @contextlib.asynccontextmanager

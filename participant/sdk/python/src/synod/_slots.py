@@ -1,72 +1,139 @@
-"""Limits how many of a pool's connections are in branches."""
+"""The queue for a pool's connections. "Pools" in `participant/sdk/protocol.md` specifies it."""
 
+import bisect
+import itertools
+import operator
 import threading
+import time
+from collections import OrderedDict, deque
+from collections.abc import Callable
 from concurrent.futures import Future
 
 from ._io import Runtime
 
+# A pool that has waiters and grants no slot for this many seconds is stalled, and may be part of a deadlock.
+STALL_THRESHOLD = 0.025
+# The protocol's limit for `pool_wait`.
+MAX_REPORTED_HOLDERS = 64
+# How many more grants than waiters are remembered, so that the wait of a burst can be estimated.
+SPARE_GRANT_TIMES = 1024
+
+_arrivals = itertools.count()
+_rank = operator.attrgetter("rank")
+
+
+class Slot:
+    """A scope's right to one connection, or its request for that. `began_at` is the scope's start, as a Unix time."""
+
+    def __init__(self, slots: "Slots", *, gtid: str, began_at: float, depth: int) -> None:
+        self.slots = slots
+        self.gtid = gtid
+        self.depth = depth
+        # A gtid is a UUIDv7, whose first 12 digits are the Unix time in milliseconds.
+        age = gtid.replace("-", "") or f"{int(began_at * 1000):012x}"
+        self.rank = (-depth, age, next(_arrivals))
+        self.is_granted = False
+        self.wakeup: Future[None] | None = None
+
+    def release(self) -> None:
+        self.slots.release(self)
+
+    def wake(self) -> None:
+        if self.wakeup and not self.wakeup.done():
+            self.wakeup.set_result(None)
+
 
 class Slots:
-    """Grants the right to one connection each, and leaves the last connection for `outside`.
+    """Grants slots to the oldest scope first, and leaves the last connection for `outside`.
 
     A scope's depth is the number of scopes with branches in whose `outside` it has begun. Those may be waiting for it,
     so deeper scopes go first. One that is deeper than all holders also gets the last connection, because no other
     might be released.
     """
 
-    def __init__(self, max_connections: int) -> None:
+    def __init__(self, max_connections: int, clock: Callable[[], float] = time.monotonic) -> None:
         self._max_connections = max_connections
+        self._clock = clock
         self._lock = threading.Lock()
         self._held: set[Slot] = set()
-        # In order of arrival.
+        # Sorted by rank.
         self._waiting: list[Slot] = []
+        # When the queue last became non-empty, followed by the time of each grant since then.
+        self._progress: deque[float] = deque()
+        # The waiters that want to learn of a stall. Only the first watches the clock, and it wakes the next when it
+        # leaves. Otherwise a long queue would wake all of them 40 times a second.
+        self._watchers: OrderedDict[Slot, None] = OrderedDict()
 
-    async def acquire(self, runtime: Runtime, depth: int, timeout: float) -> "Slot":
-        """Wait for a slot, or raise `TimeoutError`."""
-        slot = Slot(self, depth)
+    def enqueue(self, slot: Slot, max_wait: float) -> bool:
+        """Request a slot. Return false if the pool is overloaded, given the seconds that the scope can wait."""
+        with self._lock:
+            if not self._waiting:
+                self._progress = deque([self._clock()])
+            ahead_count = bisect.bisect(self._waiting, slot.rank, key=_rank)
+            if slot.gtid and self._is_overloaded(ahead_count, max_wait):
+                return False
+            self._waiting.insert(ahead_count, slot)
+            self._grant()
+            return True
+
+    async def wait(self, runtime: Runtime, slot: Slot, ends_at: float, *, until_stall: bool = False) -> None:
+        """Wait until the slot is granted, the time has come, or optionally the pool is stalled."""
         try:
-            with self._lock:
-                if not self._waiting and len(self._held) < self._max_connections - 1:
-                    self._held.add(slot)
-                    return slot
-                slot.granted = Future()
-                self._waiting.append(slot)
-                self._grant()
-            if not slot.granted.done():
-                await runtime.wait(slot.granted, timeout)
-        except BaseException:
-            slot.release()
-            raise
-        return slot
+            while True:
+                with self._lock:
+                    if until_stall:
+                        self._watchers.setdefault(slot)
+                    stalls_at = self._progress[-1] + STALL_THRESHOLD
+                    wakes_at = min(ends_at, stalls_at) if self._first_watcher() is slot else ends_at
+                    timeout = wakes_at - self._clock()
+                    if slot.is_granted or timeout <= 0:
+                        return
+                    slot.wakeup = Future()
+                await runtime.wait(slot.wakeup, timeout)
+        finally:
+            self._stop_watching(slot)
 
-    def release(self, slot: "Slot") -> None:
+    def release(self, slot: Slot) -> None:
         """Give up a slot, or its place in the queue."""
         with self._lock:
-            if slot in self._held:
-                self._held.remove(slot)
-            elif slot in self._waiting:
-                self._waiting.remove(slot)
+            self._held.discard(slot)
+            index = bisect.bisect_left(self._waiting, slot.rank, key=_rank)
+            if index < len(self._waiting) and self._waiting[index] is slot:
+                del self._waiting[index]
             self._grant()
+
+    def youngest_holders(self) -> list[str]:
+        """Return the field `holders` of `pool_wait`."""
+        with self._lock:
+            return sorted(slot.gtid for slot in self._held if slot.gtid)[-MAX_REPORTED_HOLDERS:]
+
+    def _is_overloaded(self, ahead_count: int, max_wait: float) -> bool:
+        """Expect the waiters ahead of a new one to take as long as the same number of recent grants did."""
+        slot_count = self._max_connections - 1
+        expected_wait = self._clock() - self._progress[max(len(self._progress) - 1 - ahead_count, 0)]
+        return ahead_count >= slot_count and expected_wait > max_wait / 4
 
     def _grant(self) -> None:
         while self._waiting and len(self._held) < self._max_connections:
-            deepest = max(self._waiting, key=lambda slot: slot.depth)
+            first = self._waiting[0]
             is_last = len(self._held) == self._max_connections - 1
-            if is_last and any(slot.depth >= deepest.depth for slot in self._held):
-                return
-            self._waiting.remove(deepest)
-            if deepest.granted.set_running_or_notify_cancel():
-                self._held.add(deepest)
-                deepest.granted.set_result(None)
+            if is_last and any(slot.depth >= first.depth for slot in self._held):
+                break
+            del self._waiting[0]
+            self._held.add(first)
+            first.is_granted = True
+            first.wake()
+            self._progress.append(self._clock())
+        while len(self._progress) > len(self._waiting) + SPARE_GRANT_TIMES:
+            self._progress.popleft()
 
+    def _first_watcher(self) -> Slot | None:
+        return next(iter(self._watchers), None)
 
-class Slot:
-    # Only for a slot that has been queued.
-    granted: Future[None]
-
-    def __init__(self, slots: Slots, depth: int) -> None:
-        self._slots = slots
-        self.depth = depth
-
-    def release(self) -> None:
-        self._slots.release(self)
+    def _stop_watching(self, slot: Slot) -> None:
+        with self._lock:
+            slot.wakeup = None
+            was_first = self._first_watcher() is slot
+            self._watchers.pop(slot, None)
+            if was_first and (successor := self._first_watcher()):
+                successor.wake()

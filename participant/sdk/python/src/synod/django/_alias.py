@@ -6,6 +6,7 @@ A branch keeps the transaction's other branches out of its database, and must fo
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
+from contextvars import ContextVar
 from typing import Any
 
 from django.db import Error, connections
@@ -20,6 +21,9 @@ _DEFAULT_POOL_SIZE = 4
 
 registered_aliases: dict[str, "RegisteredAlias"] = {}
 local_aliases: dict[str, "LocalAlias"] = {}
+
+# The seconds for which the caller, if it is opening a branch, may wait for a connection.
+_checkout_timeout: ContextVar[float | None] = ContextVar("checkout_timeout", default=None)
 
 
 class RegisteredAlias(Database[DjangoBranch]):
@@ -73,12 +77,13 @@ class RegisteredAlias(Database[DjangoBranch]):
             self.enlist_implicitly()
 
     def enlist_implicitly(self) -> None:
-        connection = connections[self._alias]
+        connection: Any = connections[self._alias]
+        needs_pool = connection.connection is None and connection.settings_dict["OPTIONS"].get("pool")
 
         async def connect(timeout: float) -> DjangoBranch:
-            return self._branch_class(connection)
+            with _limiting_checkout(connection.pool, timeout) if needs_pool else contextlib.nullcontext():
+                return self._branch_class(connection)
 
-        needs_pool = connection.connection is None and connection.settings_dict["OPTIONS"].get("pool")
         branch = run_blocking(self.enlist(connect, has_connection=not needs_pool))
         if branch is not branch_of(connection):
             branch.reject(OTHER_THREAD)
@@ -163,6 +168,23 @@ def _closing_if_opened(connection: Any) -> Iterator[None]:
     finally:
         if connection.connection is not None and not was_connected:
             connection.close()
+
+
+@contextlib.contextmanager
+def _limiting_checkout(pool: Any, seconds: float) -> Iterator[None]:
+    """Limit the caller's wait for psycopg's pool, to which Django passes no timeout."""
+    if "_synod_is_limited" not in vars(pool):
+        getconn = pool.getconn
+
+        def limited_getconn(timeout: float | None = None) -> Any:
+            return getconn(_checkout_timeout.get() if timeout is None else timeout)
+
+        vars(pool).update(getconn=limited_getconn, _synod_is_limited=True)
+    token = _checkout_timeout.set(min(seconds, pool.timeout))
+    try:
+        yield
+    finally:
+        _checkout_timeout.reset(token)
 
 
 def _max_connections(connection: Any) -> int | None:

@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from .. import UsageError
 from ..integration import PublishOptions, publish_statement, reject_in_scope, run_blocking
-from ._branch import SessionBranch, branch_of
+from ._branch import branch_of
 from ._drivers import engine_name
 from ._engine import RegisteredEngine, before_detached_change, database_of
 
@@ -140,7 +140,7 @@ async def _enlist(engine: Any, factory: Any) -> Any:
     database = database_of(engine)
     if database is None:
         raise UsageError(f"the engine for {engine.url} is not registered; call `synod.sqlalchemy.register` at startup")
-    branch = await database.enlist(lambda _: SessionBranch.open(engine, factory))
+    branch = await database.enlist(lambda timeout: database.open_branch(engine, factory, timeout))
     # Another factory or derived engine may have other options or listeners, such as a tenant's schema.
     if branch.bind is not engine or branch.factory is not factory:
         branch.reject(

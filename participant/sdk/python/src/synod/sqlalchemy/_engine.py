@@ -2,9 +2,11 @@
 
 import functools
 import importlib
+import math
 import threading
 import weakref
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from typing import Any, cast
 
 from sqlalchemy import Connection, Engine, NullPool, Pool, QueuePool, event, inspect
@@ -23,6 +25,9 @@ _sessions: weakref.WeakKeyDictionary[object, weakref.WeakSet[Session]] = weakref
 _sessions_lock = threading.Lock()
 
 _change_listeners: weakref.WeakKeyDictionary[InstanceState[Any], Callable[[object], None]] = weakref.WeakKeyDictionary()
+
+# The seconds for which the caller, if it is opening a branch, may wait for a connection.
+_checkout_timeout = ContextVar("checkout_timeout", default=math.inf)
 
 
 class RegisteredEngine(Database[SessionBranch]):
@@ -43,6 +48,13 @@ class RegisteredEngine(Database[SessionBranch]):
         event.listen(self._engine, "before_cursor_execute", self._before_statement)
         event.listen(self._engine, "after_cursor_execute", self._after_statement)
         event.listen(self._engine, "commit", self._before_commit)
+
+    async def open_branch(self, bind: Any, factory: Any, timeout: float) -> SessionBranch:
+        token = _checkout_timeout.set(timeout)
+        try:
+            return await SessionBranch.open(bind, factory)
+        finally:
+            _checkout_timeout.reset(token)
 
     def check_opening(self) -> None:
         for session in _own_sessions():
@@ -75,6 +87,9 @@ class RegisteredEngine(Database[SessionBranch]):
             return connect()
 
         vars(engine.pool).update(connect=guarded_connect, _synod_database=self)
+        # An async checkout is cancelled instead.
+        if isinstance(engine.pool, QueuePool) and not self.is_async:
+            _limit_checkouts(engine.pool)
 
     def _before_statement(self, connection: Connection, cursor: object, sql: str, *_: object) -> None:
         if branch := branch_of(connection):
@@ -109,6 +124,17 @@ def before_detached_change(instance: object, listener: Callable[[object], None])
     This is for an integration that replaces the application's session, and so must move objects to the next one.
     """
     _change_listeners[instance_state(instance)] = listener
+
+
+def _limit_checkouts(pool: QueuePool) -> None:
+    """Apply `_checkout_timeout` to the pool's queue. SQLAlchemy has only one timeout for all callers."""
+    get = pool._pool.get
+
+    def limited_get(block: bool = True, timeout: float | None = None) -> Any:
+        limit = min(math.inf if timeout is None else timeout, _checkout_timeout.get())
+        return get(block, None if limit == math.inf else limit)
+
+    vars(pool._pool).update(get=limited_get)
 
 
 def _max_connections(pool: Pool) -> int | None:
