@@ -7,7 +7,7 @@ import { join } from 'node:path';
 import tls from 'node:tls';
 import { AgentLostError, type Failure, fromReply, inDoubtFromReply, UsageError } from './errors.ts';
 
-const version = 3;
+const version = 4;
 const defaultAddress = 'unix:///run/synod/agent.sock';
 const maxIdleChannels = 32;
 

@@ -4,6 +4,7 @@ import { AsyncLocalStorage } from 'node:async_hooks';
 import { ambient, withoutScope } from './ambient.ts';
 import type { Branch, BranchConnection, Engine, RegisteredPool } from './database.ts';
 import { DeadlineExceededError, UsageError } from './errors.ts';
+import { PoolWait } from './pool-wait.ts';
 import type { ScopeState } from './scope.ts';
 import { ScriptRunner } from './scripts.ts';
 
@@ -64,8 +65,8 @@ export class BranchState implements Branch {
   /** Replaces the `end` script. */
   endScript: string[] | undefined;
   receipt: string | undefined;
-  /** Why the branch could not begin, and how much time it had. */
-  beginFailure: { error: unknown; timeoutMs: number } | undefined;
+  /** Why the branch could not begin, and how much time it had if it got a slot. */
+  beginFailure: { error: unknown; timeoutMs?: number } | undefined;
   readonly #scope: ScopeState;
   readonly #pool: RegisteredPool;
   readonly #closed = Promise.withResolvers<void>();
@@ -99,9 +100,10 @@ export class BranchState implements Branch {
     const { driver, database } = this.#pool;
     // Fail before the wait for a connection, since this transaction's callers may hold all of them.
     let scripts = this.#scope.isRejected(database) ? await this.#scope.takeScripts(database) : undefined;
+    const wait = new PoolWait(this.#scope, this.#pool);
     // During an outage, other handlers hold the slots. That wait must cost a message no attempt either.
     const isConsumer = this.#scope.kind === 'consumer';
-    if (!isConsumer) await this.#pool.acquireSlot(this.#scope);
+    if (!isConsumer) await this.#acquireSlot(wait);
     let connection: BranchConnection<object> | undefined;
     let runner: ScriptRunner | undefined;
     const timeoutMs = this.#scope.remainingMs;
@@ -114,8 +116,8 @@ export class BranchState implements Branch {
     };
     this.signal.addEventListener('abort', onAbort);
     try {
-      if (isConsumer) await this.#pool.acquireSlot(this.#scope);
-      connection = await driver.connect(this);
+      if (isConsumer) await wait.acquireSlot();
+      connection = await wait.checkOut(this);
       scripts ??= await this.#scope.takeScripts(database);
       this.database = scripts.database;
       if (scripts.engine !== driver.engine) {
@@ -242,6 +244,15 @@ export class BranchState implements Branch {
     throw error;
   }
 
+  async #acquireSlot(wait: PoolWait): Promise<void> {
+    try {
+      await wait.acquireSlot();
+    } catch (error) {
+      if (this.#scope.isOpen) this.beginFailure = { error };
+      throw error;
+    }
+  }
+
   #addHook(after: HookEvent, run: () => unknown): void {
     this.#scope.checkOpen();
     const savepoints = (ownSavepoints.getStore() ?? []).filter(({ branch }) => branch === this);
@@ -306,7 +317,7 @@ export class BranchState implements Branch {
   async #leavePool(closing: Promise<void> | undefined): Promise<void> {
     await closing?.catch(this.#scope.agent.onError);
     this.#pool.takeOutsideConnections(this.#scope);
-    this.#pool.releaseSlot(this.#scope);
+    this.#pool.slots.release(this.#scope);
     this.#closed.resolve();
   }
 }

@@ -3,6 +3,7 @@
 import { checkUnenlisted, surroundingScope } from './ambient.ts';
 import { nameOf, UsageError } from './errors.ts';
 import type { ScopeState } from './scope.ts';
+import { SlotQueue } from './slots.ts';
 
 export type Engine = 'postgres' | 'mysql';
 
@@ -188,16 +189,14 @@ function isMikroOrm(target: unknown): boolean {
 export class RegisteredPool {
   readonly driver: Driver<object>;
   readonly database: string | undefined;
-  /** The scopes that hold a slot, which is the right to one connection. */
-  readonly #holders = new Set<ScopeState>();
-  /** The scopes that wait for a slot, in order of arrival, with the functions that resume them. */
-  readonly #waiting = new Map<ScopeState, () => void>();
+  readonly slots: SlotQueue;
   /** The connections whose latest statement is the `outside` work of a scope with a branch here. */
   readonly #outsideUsers = new Map<number, ScopeState>();
 
   constructor(driver: Driver<object>, database: string | undefined) {
     this.driver = driver;
     this.database = database;
+    this.slots = new SlotQueue(driver);
   }
 
   guard(connectionId?: number): void {
@@ -213,45 +212,5 @@ export class RegisteredPool {
     const ids = [...this.#outsideUsers].filter(([, user]) => user === scope).map(([id]) => id);
     for (const id of ids) this.#outsideUsers.delete(id);
     return ids;
-  }
-
-  /** Waits until the scope may take a connection. */
-  async acquireSlot(scope: ScopeState): Promise<void> {
-    // A barrier in a step's try is work for which the last connection is reserved.
-    if (scope.kind === 'barrier' && scope.parent?.hasBranchOn(this)) return;
-    await new Promise<void>((resolve, reject) => {
-      this.#waiting.set(scope, resolve);
-      scope.signal.addEventListener('abort', () => {
-        this.#waiting.delete(scope);
-        reject(scope.signal.reason);
-      });
-      this.#grantSlots();
-    });
-  }
-
-  releaseSlot(scope: ScopeState): void {
-    this.#holders.delete(scope);
-    this.#grantSlots();
-  }
-
-  #grantSlots(): void {
-    for (let next = this.#nextHolder(); next; next = this.#nextHolder()) {
-      this.#holders.add(next);
-      this.#waiting.get(next)?.();
-      this.#waiting.delete(next);
-    }
-  }
-
-  /**
-   * A holder may be waiting for a transaction that it has begun in `outside`, so such a child goes first. It gets the last
-   * connection only if no other child holds a slot, because none might be released otherwise.
-   */
-  #nextHolder(): ScopeState | undefined {
-    const isChild = ({ parent }: ScopeState) => parent !== undefined && this.#holders.has(parent);
-    const waiting = [...this.#waiting.keys()];
-    const freeCount = this.driver.maxConnections - this.#holders.size;
-    if (freeCount > 1) return waiting.find(isChild) ?? waiting[0];
-    if (freeCount === 1 && ![...this.#holders].some(isChild)) return waiting.find(isChild);
-    return undefined;
   }
 }

@@ -21,6 +21,8 @@ export class AbortedError extends SynodError {}
 /** The cause is a conflict or an outage, so a new transaction may succeed. */
 export class RetryableError extends AbortedError {
   override status = 503;
+  /** Set if Synod has aborted the transaction to resolve a deadlock, or because a pool's queue was too long. */
+  reason?: 'deadlock' | 'overload';
 }
 
 /** The work outlasted its deadline. */
@@ -90,6 +92,8 @@ export function fromReply({ error, status, message, reason }: Failure, cause?: u
   else if (reason === 'deadline') converted = new DeadlineExceededError(message, options);
   else converted = new AbortedError(message, options);
   converted.status = status;
+  const isContention = reason === 'deadlock' || reason === 'overload';
+  if (converted instanceof RetryableError && isContention) converted.reason = reason;
   return converted;
 }
 
@@ -108,8 +112,8 @@ export function nameOf(value: unknown): string {
 /** Keeps the application's own error, unless the agent knows more about it. */
 export function chooseError(failure: Partial<Failure>, error: unknown): unknown {
   if (failure.reason === 'overlap') return fromReply(failure as Failure, error);
-  // No retry helps against a mistake in the program.
-  if (error instanceof UsageError) return error;
+  // No retry helps against a mistake in the program. After a deadlock, the cancelled statement may have caused it.
+  if (error instanceof UsageError && failure.reason !== 'deadlock') return error;
   // The caller would take the other transaction's outcome for this one's, and a retry could repeat that transaction.
   if (error instanceof InDoubtError) {
     return new AbortedError(`aborted, because an independent transaction is in doubt: ${error.message}`, {
@@ -211,6 +215,9 @@ export function describe(error: unknown) {
   let unsent = false;
   let cause = error as DriverError | undefined;
   for (let depth = 0; cause && depth < maxCauseDepth; depth++, cause = causeOf(cause)) {
+    if (cause instanceof RetryableError && cause.reason === 'overload') {
+      return { ...described, retryable: true, overloaded: true };
+    }
     if (cause instanceof SynodError) return { ...described, retryable: cause instanceof RetryableError };
     const code = databaseCode(cause);
     if (code) return { ...described, retryable, code: String(code) };

@@ -123,7 +123,8 @@ async function runAttempts<T>(
       await scope.runHooks('rollback');
       ranStep ||= scope.ranStep;
       if (maxAttempts === 1 || !(error instanceof RetryableError)) return giveUp(error);
-      const question = { attempts, max_attempts: maxAttempts, ran_step: ranStep };
+      const overloaded = error.reason === 'overload';
+      const question = { attempts, max_attempts: maxAttempts, ran_step: ranStep, overloaded };
       const [idle, reply] = await open<{ delay_ms?: number }>('retry', question).catch(() => giveUp(error));
       agent.release(idle);
       if (reply.delay_ms === undefined) return giveUp(error);

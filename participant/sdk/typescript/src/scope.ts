@@ -22,6 +22,7 @@ const offerLifetimeMs = 1_000;
 export interface Opening {
   gtid?: string;
   timeout_ms: number;
+  lock_timeout_ms?: number;
   branches?: Record<string, Scripts | null>;
   rejected?: string[];
 }
@@ -118,6 +119,9 @@ export class ScopeState {
   readonly agent: Agent;
   readonly kind: 'initiator' | 'callee' | 'consumer' | 'step' | 'barrier';
   readonly gtid: string;
+  readonly beganAtMs = Date.now();
+  /** Limits the wait for a connection. A consumer has no limit, and waits until its deadline. */
+  readonly lockTimeoutMs: number;
   /** The scope whose `outside` work has begun this one, until this one ends. */
   parent = surroundingScope();
   /** Whether a step may have run. Until the reply to `end` says otherwise, each call counts as one. */
@@ -146,12 +150,16 @@ export class ScopeState {
   /** By the pool or library that the application has enlisted. Several may share a branch. */
   readonly #targets = new Map<object, Enlisted>();
   #runningCount = 0;
+  #slowRequestCount = 0;
+  /** Whether the scope has sent `call`, `try` or `lock`. */
+  #mayHoldRemoteLocks = false;
   #failure: Thrown | undefined;
 
   constructor(agent: Agent, channel: Channel, kind: ScopeState['kind'], opening: Opening) {
     this.agent = agent;
     this.kind = kind;
     this.gtid = opening.gtid ?? '';
+    this.lockTimeoutMs = opening.lock_timeout_ms ?? Infinity;
     this.#channel = channel;
     this.#deadline = this.#openedAt + opening.timeout_ms;
     this.#offers = opening.branches ?? {};
@@ -170,6 +178,16 @@ export class ScopeState {
 
   get isOpen(): boolean {
     return !this.hasEnded && !this.#failure;
+  }
+
+  /** Whether the scope's transaction may hold a lock or a slot. */
+  get mayBlockOthers(): boolean {
+    return this.kind === 'callee' || this.#startTimes.size > 0 || this.#mayHoldRemoteLocks;
+  }
+
+  /** Whether a further request would have to wait for one that the agent cannot answer from memory. */
+  get hasSlowRequest(): boolean {
+    return this.#slowRequestCount > 0;
   }
 
   hasBranchOn(pool: RegisteredPool): boolean {
@@ -215,7 +233,14 @@ export class ScopeState {
 
   async request<T>(request: Request): Promise<T> {
     this.checkOpen();
-    return this.#channel.request<T>(request, this.remainingMs + timeoutMs);
+    const isSlow = request.op === 'try' || request.op === 'lock';
+    this.#mayHoldRemoteLocks ||= isSlow || request.op === 'call';
+    if (isSlow) this.#slowRequestCount++;
+    try {
+      return await this.#channel.request<T>(request, this.remainingMs + timeoutMs);
+    } finally {
+      if (isSlow) this.#slowRequestCount--;
+    }
   }
 
   beginCall(method: string, url: string): Promise<{ call: string; headers: Record<string, string> }> {

@@ -167,9 +167,15 @@ async function runRoute(
   const headers = reply.headers ?? {};
   if (!reply.error) return { action: 'respond', headers };
 
-  const rejection = { action: 'reject', error: fromReply(reply as Failure), headers } as const;
+  const rejection = {
+    action: 'reject',
+    error: fromReply(reply as Failure, failure?.error),
+    headers,
+  } as const;
   if (reply.reason === 'overlap') return rejection;
   if (scope.ranStep && isRepeatedByProxies(status)) return rejection;
+  // The handler has seen only a symptom, such as the cancelled statement of a deadlock's victim.
+  if (status === 500 && reply.reason !== undefined) return rejection;
   if (refusalStatus !== undefined && !isMistake) return { action: 'respond', headers };
   // The caller must learn of a conflict, an outage or the deadline, which the agent has recognized.
   const agentKnowsMore = reply.error === 'retry' || reply.reason !== undefined;

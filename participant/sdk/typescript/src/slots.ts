@@ -1,0 +1,186 @@
+/** The queue for a pool's connections. "Pools" in `participant/sdk/protocol.md` specifies it. */
+
+/** A pool that has waiters and grants no slot for this long is stalled, and may be part of a deadlock. */
+const stallThresholdMs = 25;
+
+/** The protocol's limit for `pool_wait`. */
+const maxReportedHolders = 64;
+
+/** How many more grants than waiters are remembered, so that the wait of a burst can be estimated. */
+const spareGrantTimes = 1024;
+
+/** What the queue needs to know about a scope. */
+export interface SlotOwner {
+  /** Empty for a handler. */
+  readonly gtid: string;
+  /** As a Unix time. */
+  readonly beganAtMs: number;
+  /** The scope whose `outside` work has begun this one. */
+  readonly parent?: SlotOwner;
+}
+
+export interface SlotRequest {
+  readonly owner: SlotOwner;
+  /** Hexadecimal digits that sort the oldest scope first. */
+  readonly age: string;
+  readonly arrival: number;
+  isGranted: boolean;
+  /** Called at the grant, and at a stall after `wakeAtStall`. */
+  wake?: () => void;
+}
+
+/** Grants slots, each of which is the right to one connection, to the oldest scope first. */
+export class SlotQueue {
+  readonly #pool: { readonly maxConnections: number };
+  readonly #now: () => number;
+  readonly #holders = new Set<SlotOwner>();
+  /** Sorted with `precedes`. */
+  readonly #waiters: SlotRequest[] = [];
+  /** The waiters that began in `outside`, in the same order. */
+  readonly #outsiders: SlotRequest[] = [];
+  #arrivalCount = 0;
+  /** When the queue last became non-empty, followed by the time of each grant since then. */
+  #progress: number[] = [];
+  /** The waiters that want to learn of a stall. They share one timer, so a queue that moves does not wake them. */
+  readonly #watchers = new Set<SlotRequest>();
+  #stallTimer: NodeJS.Timeout | undefined;
+
+  constructor(pool: { readonly maxConnections: number }, now = () => performance.now()) {
+    this.#pool = pool;
+    this.#now = now;
+  }
+
+  /** Requests a slot. Returns nothing if the pool is overloaded, given how long the scope can wait. */
+  enqueue(owner: SlotOwner, maxWaitMs: number): SlotRequest | undefined {
+    const request = { owner, age: ageOf(owner), arrival: ++this.#arrivalCount, isGranted: false };
+    if (this.#waiters.length === 0) this.#progress = [this.#now()];
+    if (owner.gtid && this.#isOverloadedFor(request, maxWaitMs)) return undefined;
+    insert(this.#waiters, request);
+    if (owner.parent) insert(this.#outsiders, request);
+    this.#grant();
+    return request;
+  }
+
+  /** Gives up a place in the queue, or the slot if that has been granted in the meantime. */
+  withdraw(request: SlotRequest): void {
+    this.#dequeue(request);
+    this.release(request.owner);
+  }
+
+  /** Gives up the scope's slot, if it has one. */
+  release(owner: SlotOwner): void {
+    this.#holders.delete(owner);
+    this.#grant();
+  }
+
+  /** Wakes a waiter once the pool is stalled. */
+  wakeAtStall(request: SlotRequest): void {
+    this.#watchers.add(request);
+    if (!this.#stallTimer) this.#scheduleStallCheck();
+  }
+
+  /** Returns the field `holders` of `pool_wait`. */
+  youngestHolders(): string[] {
+    const gtids = [...this.#holders].map(({ gtid }) => gtid).filter(Boolean);
+    return gtids.sort().slice(-maxReportedHolders);
+  }
+
+  #scheduleStallCheck(): void {
+    const delayMs = Math.max(stallThresholdMs - this.#msSinceGrant(0), 0);
+    this.#stallTimer = setTimeout(() => this.#checkStall(), Math.ceil(delayMs));
+  }
+
+  #checkStall(): void {
+    this.#stallTimer = undefined;
+    if (this.#msSinceGrant(0) >= stallThresholdMs) {
+      for (const watcher of this.#watchers) watcher.wake?.();
+      this.#watchers.clear();
+    } else if (this.#watchers.size > 0) {
+      this.#scheduleStallCheck();
+    }
+  }
+
+  /** Returns the age of the grant that this many others have followed, or that of the queue if there were fewer. */
+  #msSinceGrant(laterCount: number): number {
+    const index = Math.max(this.#progress.length - 1 - laterCount, 0);
+    return this.#now() - (this.#progress[index] as number);
+  }
+
+  /** Expects the waiters ahead of a new one to take as long as the same number of recent grants did. */
+  #isOverloadedFor(request: SlotRequest, maxWaitMs: number): boolean {
+    const aheadCount = this.#countAhead(request);
+    const slotCount = this.#pool.maxConnections - 1;
+    return aheadCount >= slotCount && this.#msSinceGrant(aheadCount) > maxWaitMs / 4;
+  }
+
+  #countAhead(request: SlotRequest): number {
+    const children = this.#outsiders.filter(({ owner }) => this.#isChild(owner));
+    const olderChildCount = countBefore(children, request);
+    if (this.#isChild(request.owner)) return olderChildCount;
+    const youngerChildCount = children.length - olderChildCount;
+    return countBefore(this.#waiters, request) + youngerChildCount;
+  }
+
+  #grant(): void {
+    for (let next = this.#nextWaiter(); next; next = this.#nextWaiter()) {
+      this.#dequeue(next);
+      this.#holders.add(next.owner);
+      next.isGranted = true;
+      next.wake?.();
+      this.#progress.push(this.#now());
+    }
+    while (this.#progress.length > this.#waiters.length + spareGrantTimes) this.#progress.shift();
+  }
+
+  /**
+   * A holder may be waiting for a transaction that it has begun in `outside`, so such a child goes first. It gets the last
+   * connection only if no other child holds a slot, because none might be released otherwise.
+   */
+  #nextWaiter(): SlotRequest | undefined {
+    const freeCount = this.#pool.maxConnections - this.#holders.size;
+    if (freeCount < 1) return undefined;
+    const child = this.#outsiders.find(({ owner }) => this.#isChild(owner));
+    if (freeCount > 1) return child ?? this.#waiters[0];
+    return child && ![...this.#holders].some((holder) => this.#isChild(holder)) ? child : undefined;
+  }
+
+  #isChild({ parent }: SlotOwner): boolean {
+    return parent !== undefined && this.#holders.has(parent);
+  }
+
+  #dequeue(request: SlotRequest): void {
+    remove(this.#waiters, request);
+    remove(this.#outsiders, request);
+    this.#watchers.delete(request);
+  }
+}
+
+/** Relies on a gtid being a UUIDv7, whose first 12 digits are the Unix time in milliseconds. */
+function ageOf({ gtid, beganAtMs }: SlotOwner): string {
+  return gtid.replaceAll('-', '') || beganAtMs.toString(16).padStart(12, '0');
+}
+
+function precedes(one: SlotRequest, other: SlotRequest): boolean {
+  return one.age === other.age ? one.arrival < other.arrival : one.age < other.age;
+}
+
+/** Returns the number of requests in a sorted list that precede this one, by binary search. */
+function countBefore(sorted: SlotRequest[], request: SlotRequest): number {
+  let low = 0;
+  let high = sorted.length;
+  while (low < high) {
+    const middle = Math.floor((low + high) / 2);
+    if (precedes(sorted[middle] as SlotRequest, request)) low = middle + 1;
+    else high = middle;
+  }
+  return low;
+}
+
+function insert(sorted: SlotRequest[], request: SlotRequest): void {
+  sorted.splice(countBefore(sorted, request), 0, request);
+}
+
+function remove(sorted: SlotRequest[], request: SlotRequest): void {
+  const index = countBefore(sorted, request);
+  if (sorted[index] === request) sorted.splice(index, 1);
+}
