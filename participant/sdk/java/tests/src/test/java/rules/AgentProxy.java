@@ -2,6 +2,7 @@ package rules;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.io.BufferedReader;
@@ -16,6 +17,7 @@ import java.nio.file.Path;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.function.Function;
@@ -25,6 +27,7 @@ final class AgentProxy implements AutoCloseable {
     private static final ObjectMapper JSON = new ObjectMapper();
 
     private final Map<String, Function<ObjectNode, List<ObjectNode>>> filters = new ConcurrentHashMap<>();
+    private final List<JsonNode> forwarded = new CopyOnWriteArrayList<>();
     private final ExecutorService threads = Executors.newCachedThreadPool();
     private final ServerSocketChannel listener = ServerSocketChannel.open(StandardProtocolFamily.UNIX);
     private final Path socket;
@@ -49,6 +52,13 @@ final class AgentProxy implements AutoCloseable {
         filters.put(op, filter);
     }
 
+    /** Returns the requests of this kind so far. */
+    List<JsonNode> requests(String op) {
+        return forwarded.stream()
+                .filter(request -> request.get("op").asText().equals(op))
+                .toList();
+    }
+
     /** Turns a reply into an error with the same number. */
     static ObjectNode asError(ObjectNode reply, String kind) {
         return reply.retain("seq").put("error", kind).put("status", 500).put("message", "from the proxy");
@@ -67,6 +77,7 @@ final class AgentProxy implements AutoCloseable {
             var requests = new BufferedReader(Channels.newReader(sdk, UTF_8));
             var replies = new BufferedReader(Channels.newReader(agent, UTF_8));
             for (String request; (request = requests.readLine()) != null; ) {
+                forwarded.add(JSON.readTree(request));
                 agent.write(UTF_8.encode(request + "\n"));
                 var filter =
                         filters.getOrDefault(JSON.readTree(request).get("op").asText(), List::of);

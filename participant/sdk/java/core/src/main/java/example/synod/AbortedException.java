@@ -10,9 +10,16 @@ public class AbortedException extends SynodException {
     }
 
     /**
-     * Returns null, {@code deadline}, {@code overlap}, {@code sibling} (another branch of the same transaction probably
-     * holds the lock), or a barrier's {@code cancelled}, {@code confirmed}, {@code not_tried}, {@code mismatch} or
-     * {@code expired}.
+     * Returns the cause if Synod knows it, and otherwise null.
+     *
+     * <ul>
+     *   <li>{@code deadlock}: the transaction was aborted to resolve a deadlock. This is retryable.
+     *   <li>{@code overload}: a pool's queue was too long to join. This is retryable.
+     *   <li>{@code sibling}: another branch of the same transaction holds a lock that this one needs.
+     *   <li>{@code deadline} or {@code overlap}.
+     *   <li>From a barrier: {@code cancelled}, {@code confirmed}, {@code not_tried}, {@code mismatch} or
+     *       {@code expired}.
+     * </ul>
      */
     public String reason() {
         return reason;

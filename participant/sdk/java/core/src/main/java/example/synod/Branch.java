@@ -8,7 +8,6 @@ import java.sql.Savepoint;
 import java.sql.Statement;
 import java.util.ArrayList;
 import java.util.List;
-import java.util.concurrent.TimeUnit;
 
 /** A scope's connection from one pool. It is borrowed and enlisted as late as possible. */
 final class Branch {
@@ -36,7 +35,7 @@ final class Branch {
     /** The proof that the end script has run, or null. */
     String receipt;
 
-    private boolean holdsSlot;
+    private SlotQueue.Slot slot;
     private Connection connection;
     private SchemaSelector schemas;
     private State state = State.IDLE;
@@ -76,15 +75,17 @@ final class Branch {
     }
 
     private Connection acquire() throws SQLException {
+        PoolWait wait = new PoolWait(scope, pool);
         try {
-            if (!mayUseLastConnection()) acquireSlot();
+            if (!mayUseLastConnection()) slot = wait.acquireSlot();
         } catch (AbortedException error) {
-            scope.fail(error);
+            scope.failToGetSlot(error);
             throw error;
         }
         long timeoutMs = scope.remainingMs();
         try {
-            connection = pool.adapter.borrow();
+            connection = wait.checkOut();
+            scope.mayBlockOthers = true;
             schemas = new SchemaSelector(connection);
             autoCommit = connection.getAutoCommit();
             networkTimeoutMs = connection.getNetworkTimeout();
@@ -104,20 +105,6 @@ final class Branch {
         if (thread.suspended.contains(scope)) return false;
         if (scope.kind() == Scope.Kind.BARRIER) return !thread.suspended.isEmpty();
         return thread.suspendedHolders(pool).findAny().isPresent();
-    }
-
-    private void acquireSlot() {
-        try {
-            holdsSlot = pool.branchSlots.tryAcquire(scope.remainingMs(), TimeUnit.MILLISECONDS);
-        } catch (InterruptedException interrupt) {
-            Thread.currentThread().interrupt();
-            throw new AbortedException("interrupted while waiting for a connection of " + pool, 500, null, interrupt);
-        }
-        if (!holdsSlot) {
-            String message = "the deadline expired while waiting for a connection of " + pool
-                    + "; enlarge the pool, or run fewer transactions at once";
-            throw new AbortedException(message, 504, "deadline", null);
-        }
     }
 
     /** Returns the connection, after running the {@code begin} script on it if that has not happened yet. */
@@ -210,8 +197,8 @@ final class Branch {
             Synod.LOG.log(Level.DEBUG, "cannot close a connection", error);
         } finally {
             connection = null;
-            if (holdsSlot) pool.branchSlots.release();
-            holdsSlot = false;
+            if (slot != null) pool.slots.release(slot);
+            slot = null;
         }
     }
 

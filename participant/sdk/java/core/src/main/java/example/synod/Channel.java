@@ -133,7 +133,7 @@ final class Channel {
         String message = reply.get("message").asString();
         String reason = reply.get("reason").asString(null);
         if (OverlapException.REASON.equals(reason)) return new OverlapException(message, cause);
-        if (reply.get("error").asString().equals("retry")) return new RetryableException(message, cause);
+        if (reply.get("error").asString().equals("retry")) return new RetryableException(message, reason, cause);
         return new AbortedException(message, reply.get("status").asInt(), reason, cause);
     }
 
@@ -167,6 +167,9 @@ final class Channel {
         Map<String, Object> described = new HashMap<>(Map.of("message", summary, "retryable", retryable));
         described.put("permanent", permanent);
         described.put("code", code);
+        if (shown instanceof RetryableException own && RetryableException.OVERLOAD.equals(own.reason())) {
+            described.put("overloaded", true);
+        }
         return described;
     }
 

@@ -77,7 +77,7 @@ final class Initiator {
     /** Waits as long as the agent says, and returns whether to run the work again. */
     private boolean awaitRetry(RetryableException error) {
         try {
-            Agent.Opening opening = sendWithBackoff(this::retryRequest);
+            Agent.Opening opening = sendWithBackoff(() -> retryRequest(error));
             synod.agent.release(opening.channel());
             Reply delayMs = opening.reply().get("delay_ms");
             return delayMs.isPresent() && Timers.sleep(delayMs.asLong());
@@ -116,12 +116,13 @@ final class Initiator {
                 .with("previous", attempts == 0 ? null : latestAttempt.gtid);
     }
 
-    private Request retryRequest() {
+    private Request retryRequest(RetryableException error) {
         return new Request("retry")
                 .with("attempts", attempts)
                 .with("max_attempts", options.maxAttempts())
                 .with("timeout_ms", Timers.toMillis(options.timeout()))
                 .with("elapsed_ms", Timers.elapsedMs(beganAtNs))
-                .with("ran_step", ranStep);
+                .with("ran_step", ranStep)
+                .with("overloaded", RetryableException.OVERLOAD.equals(error.reason()));
     }
 }

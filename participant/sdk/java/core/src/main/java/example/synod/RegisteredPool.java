@@ -12,7 +12,6 @@ import java.sql.SQLFeatureNotSupportedException;
 import java.util.Collections;
 import java.util.Set;
 import java.util.WeakHashMap;
-import java.util.concurrent.Semaphore;
 import java.util.logging.Logger;
 import javax.sql.DataSource;
 
@@ -33,7 +32,7 @@ public final class RegisteredPool implements DataSource, Closeable {
     /** The name at the agent, or null if the agent has only one database. */
     final String database;
     /** One fewer than the pool has connections. Otherwise all branches could wait for a second one, and deadlock. */
-    final Semaphore branchSlots;
+    final SlotQueue slots;
     /** Whether the user has enabled multi-statement strings on MySQL. Null until the first branch has probed that. */
     volatile Boolean allowsMultiStatements;
 
@@ -51,7 +50,7 @@ public final class RegisteredPool implements DataSource, Closeable {
         if (original instanceof RegisteredPool || !ORIGINALS.add(original)) {
             throw new UsageException(this + " is registered already; register it once, and share the result");
         }
-        this.branchSlots = new Semaphore(limit - 1, true);
+        this.slots = new SlotQueue(limit - 1, System::nanoTime);
     }
 
     /** Returns the registered pool that this data source is or wraps. */

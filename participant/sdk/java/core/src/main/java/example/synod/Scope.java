@@ -38,7 +38,11 @@ public final class Scope {
         UNKNOWN
     }
 
+    /** The requests after which a transaction may hold locks outside this scope's branches. */
+    private static final Set<String> LOCKING_OPS = Set.of("call", "try", "lock");
+
     final Synod synod;
+    final long beganAtMs = System.currentTimeMillis();
     final Map<String, String> traceHeaders;
     final Map<RegisteredPool, Branch> branches = new LinkedHashMap<>();
     final Map<RegisteredPool, Integer> handleCounts = new ConcurrentHashMap<>();
@@ -51,6 +55,11 @@ public final class Scope {
     volatile String gtid;
     /** Null unless this is an attempt of an initiator. */
     Initiator initiator;
+
+    /** Limits the wait for a connection. A consumer has no limit, and waits until its deadline. */
+    long lockTimeoutMs = Long.MAX_VALUE;
+    /** Whether the scope's transaction may hold a lock or a slot. */
+    volatile boolean mayBlockOthers;
 
     Enlistments enlistments;
     /** Set during {@link Synod#outside}, whose work must not reach this scope's branches. */
@@ -229,6 +238,10 @@ public final class Scope {
     void enter(Channel channel, Reply opening) {
         this.channel = channel;
         gtid = opening.get("gtid").asString(null);
+        if (opening.has("lock_timeout_ms")) {
+            lockTimeoutMs = opening.get("lock_timeout_ms").asLong();
+        }
+        mayBlockOthers = kind == Kind.CALLEE;
         enlistments = new Enlistments(this, opening);
         deadlineNs = System.nanoTime() + opening.get("timeout_ms").asLong() * 1_000_000;
         if (kind != Kind.STEP) ThreadState.get().current = this;
@@ -241,6 +254,12 @@ public final class Scope {
         ending = reply;
         synod.agent.release(channel);
         leave(null);
+    }
+
+    /** Like {@link #fail}. The agent learns that a retry may succeed even if the work replaces the error. */
+    void failToGetSlot(AbortedException cause) {
+        if (failure == null && cause instanceof RetryableException) enlistFailure = Channel.describe(cause);
+        fail(cause);
     }
 
     /** Like {@link #fail}, for a branch that has not begun within {@code timeoutMs}, the time that was left. */
@@ -338,6 +357,7 @@ public final class Scope {
     }
 
     Reply request(Request request) {
+        if (LOCKING_OPS.contains(request.fields.get("op"))) mayBlockOthers = true;
         return exclusively(() -> {
             try {
                 return channel.request(request, remainingMs() + Channel.TIMEOUT_MS);
@@ -347,6 +367,16 @@ public final class Scope {
                 throw fatal;
             }
         });
+    }
+
+    /** Returns {@link Reply#ABSENT} instead of waiting for another thread's request, such as one for a lock. */
+    Reply requestUnlessBusy(Request request) {
+        if (!requesting.tryLock()) return Reply.ABSENT;
+        try {
+            return request(request);
+        } finally {
+            requesting.unlock();
+        }
     }
 
     /** Runs an action in the open scope, while no other thread can send a request. */

@@ -4,6 +4,7 @@ import com.alibaba.druid.pool.DruidDataSource;
 import com.zaxxer.hikari.HikariDataSource;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.time.Duration;
 import java.util.Optional;
 import javax.sql.DataSource;
 
@@ -22,9 +23,11 @@ public interface ConnectionPool {
     /**
      * Borrows a connection for a branch.
      *
+     * @param timeout the longest wait, unless the pool's own limit is shorter. The default implementation ignores it,
+     *     because JDBC has no timeout for a single caller.
      * @throws java.sql.SQLTransientConnectionException if the pool is exhausted, which makes the failure retryable
      */
-    default Connection borrow() throws SQLException {
+    default Connection borrow(Duration timeout) throws SQLException {
         return dataSource().getConnection();
     }
 

@@ -44,12 +44,16 @@ record DruidConnectionPool(DruidDataSource dataSource) implements ConnectionPool
     }
 
     @Override
-    public Connection borrow() throws SQLException {
+    public Connection borrow(Duration timeout) throws SQLException {
+        long maxWaitMs = dataSource.getMaxWait() > 0 ? dataSource.getMaxWait() : Long.MAX_VALUE;
         try {
-            return dataSource.getConnection();
-        } catch (GetConnectionTimeoutException timeout) {
+            if (Subclasses.overridesGetConnection(dataSource, DruidDataSource.class)) return dataSource.getConnection();
+            return dataSource.getConnection(Math.min(timeout.toMillis(), maxWaitMs));
+        } catch (GetConnectionTimeoutException error) {
             // Druid's own message quotes the running statements, which operators must not see.
-            throw new SQLTransientConnectionException("Druid had no connection within its maxWait", timeout.getCause());
+            String message = "Druid provided no connection in time; check that the database is reachable, "
+                    + "and that other code does not exhaust the pool";
+            throw new SQLTransientConnectionException(message, error.getCause());
         }
     }
 

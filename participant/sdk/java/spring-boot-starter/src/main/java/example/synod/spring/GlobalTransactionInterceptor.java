@@ -24,6 +24,7 @@ import org.springframework.beans.factory.annotation.BeanFactoryAnnotationUtils;
 import org.springframework.context.expression.MethodBasedEvaluationContext;
 import org.springframework.core.DefaultParameterNameDiscoverer;
 import org.springframework.core.annotation.AnnotatedElementUtils;
+import org.springframework.dao.CannotAcquireLockException;
 import org.springframework.dao.TransientDataAccessException;
 import org.springframework.expression.Expression;
 import org.springframework.expression.spel.standard.SpelExpressionParser;
@@ -121,6 +122,10 @@ final class GlobalTransactionInterceptor implements MethodInterceptor {
         } catch (RuntimeException error) {
             if (error instanceof RequestedRollback rollback) return rollback.value;
             if (error.getCause() instanceof RequestedRollback rollback) return rollback.value;
+            // Spring takes the cancelled statement of a deadlock's victim for a query timeout.
+            if (error instanceof RetryableException retryable && "deadlock".equals(retryable.reason())) {
+                throw new CannotAcquireLockException(error.getMessage(), error);
+            }
             // Existing code catches Spring's exception for a deadlock. Its other types would hide that a retry may
             // help.
             if (error instanceof RetryableException retryable

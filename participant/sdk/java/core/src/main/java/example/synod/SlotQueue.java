@@ -1,0 +1,184 @@
+package example.synod;
+
+import java.util.ArrayList;
+import java.util.Collections;
+import java.util.Comparator;
+import java.util.HashSet;
+import java.util.LinkedHashSet;
+import java.util.List;
+import java.util.Objects;
+import java.util.Set;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.locks.Condition;
+import java.util.concurrent.locks.ReentrantLock;
+import java.util.function.LongSupplier;
+
+/**
+ * Grants slots, each of which is the right to one of a pool's connections, to the oldest scope first. "Pools" in
+ * {@code participant/sdk/protocol.md} specifies it.
+ */
+final class SlotQueue {
+    /** A pool that has waiters and grants no slot for this long is stalled, and may be part of a deadlock. */
+    private static final long STALL_THRESHOLD_NS = TimeUnit.MILLISECONDS.toNanos(25);
+    /** The protocol's limit for {@code pool_wait}. */
+    private static final int MAX_REPORTED_HOLDERS = 64;
+    /** How many more grants than waiters are remembered, so that the wait of a burst can be estimated. */
+    private static final int SPARE_GRANT_TIMES = 1024;
+
+    private static final Comparator<Slot> OLDEST_FIRST =
+            Comparator.comparing((Slot slot) -> slot.age).thenComparingLong(slot -> slot.arrival);
+
+    /** A scope's slot, or its request for one. */
+    final class Slot {
+        private final String gtid;
+        /** Hexadecimal digits that sort the oldest scope first. */
+        private final String age;
+
+        private final long arrival = ++arrivalCount;
+        private final Condition wakeup = lock.newCondition();
+        private volatile boolean isGranted;
+
+        private Slot(String gtid, long beganAtMs) {
+            this.gtid = gtid;
+            // A gtid is a UUIDv7, whose first 12 digits are the Unix time in milliseconds.
+            this.age = gtid == null ? "%012x".formatted(beganAtMs) : gtid.replace("-", "");
+        }
+
+        boolean isGranted() {
+            return isGranted;
+        }
+    }
+
+    private final int slotCount;
+    private final LongSupplier clockNs;
+    private final ReentrantLock lock = new ReentrantLock();
+    private final Set<Slot> holders = new HashSet<>();
+    /** Sorted, oldest first. */
+    private final List<Slot> waiters = new ArrayList<>();
+    /** When the queue last became non-empty, followed by the time of each grant since then. */
+    private final List<Long> progressNs = new ArrayList<>();
+    /**
+     * The waiters that want to learn of a stall. Only the first watches the clock, and it wakes the next when it
+     * leaves. Otherwise a long queue would wake all of them 40 times a second.
+     */
+    private final Set<Slot> watchers = new LinkedHashSet<>();
+
+    private long arrivalCount;
+
+    SlotQueue(int slotCount, LongSupplier clockNs) {
+        this.slotCount = slotCount;
+        this.clockNs = clockNs;
+    }
+
+    /**
+     * Requests a slot. Returns null if the pool is overloaded, given how long the scope can wait.
+     *
+     * @param gtid null for a handler
+     * @param beganAtMs the scope's start, as a Unix time
+     */
+    Slot enqueue(String gtid, long beganAtMs, long maxWaitMs) {
+        lock.lock();
+        try {
+            if (waiters.isEmpty()) {
+                progressNs.clear();
+                progressNs.add(clockNs.getAsLong());
+            }
+            Slot slot = new Slot(gtid, beganAtMs);
+            int aheadCount = -Collections.binarySearch(waiters, slot, OLDEST_FIRST) - 1;
+            if (gtid != null && isOverloaded(aheadCount, maxWaitMs)) return null;
+            waiters.add(aheadCount, slot);
+            grant();
+            return slot;
+        } finally {
+            lock.unlock();
+        }
+    }
+
+    /** Waits until the slot is granted, or the timeout has passed. */
+    void awaitGrant(Slot slot, long timeoutNs) throws InterruptedException {
+        lock.lock();
+        try {
+            long endsAtNs = clockNs.getAsLong() + timeoutNs;
+            while (!slot.isGranted) {
+                long waitNs = endsAtNs - clockNs.getAsLong();
+                if (isFirstWatcher(slot)) waitNs = Math.min(waitNs, STALL_THRESHOLD_NS - nsSinceGrant(0));
+                if (waitNs <= 0) return;
+                slot.wakeup.awaitNanos(waitNs);
+            }
+        } finally {
+            lock.unlock();
+        }
+    }
+
+    /** Like {@link #awaitGrant}, but also returns once the pool is stalled. */
+    void awaitGrantOrStall(Slot slot, long timeoutNs) throws InterruptedException {
+        lock.lock();
+        try {
+            watchers.add(slot);
+            awaitGrant(slot, timeoutNs);
+        } finally {
+            stopWatching(slot);
+            lock.unlock();
+        }
+    }
+
+    /** Gives up a slot, or its place in the queue. */
+    void release(Slot slot) {
+        lock.lock();
+        try {
+            holders.remove(slot);
+            int index = Collections.binarySearch(waiters, slot, OLDEST_FIRST);
+            if (index >= 0) waiters.remove(index);
+            grant();
+        } finally {
+            lock.unlock();
+        }
+    }
+
+    /** Returns the field {@code holders} of {@code pool_wait}. */
+    List<String> youngestHolders() {
+        lock.lock();
+        try {
+            List<String> gtids = holders.stream()
+                    .map(slot -> slot.gtid)
+                    .filter(Objects::nonNull)
+                    .sorted()
+                    .toList();
+            return gtids.subList(Math.max(gtids.size() - MAX_REPORTED_HOLDERS, 0), gtids.size());
+        } finally {
+            lock.unlock();
+        }
+    }
+
+    /** Expects the waiters ahead of a new one to take as long as the same number of recent grants did. */
+    private boolean isOverloaded(int aheadCount, long maxWaitMs) {
+        return aheadCount >= slotCount && nsSinceGrant(aheadCount) > TimeUnit.MILLISECONDS.toNanos(maxWaitMs) / 4;
+    }
+
+    /** Returns the age of the grant that this many others have followed, or that of the queue if there were fewer. */
+    private long nsSinceGrant(int laterCount) {
+        return clockNs.getAsLong() - progressNs.get(Math.max(progressNs.size() - 1 - laterCount, 0));
+    }
+
+    private void grant() {
+        while (!waiters.isEmpty() && holders.size() < slotCount) {
+            Slot oldest = waiters.remove(0);
+            holders.add(oldest);
+            oldest.isGranted = true;
+            oldest.wakeup.signal();
+            progressNs.add(clockNs.getAsLong());
+        }
+        int excessCount = progressNs.size() - waiters.size() - SPARE_GRANT_TIMES;
+        if (excessCount > 0) progressNs.subList(0, excessCount).clear();
+    }
+
+    private boolean isFirstWatcher(Slot slot) {
+        return !watchers.isEmpty() && watchers.iterator().next() == slot;
+    }
+
+    private void stopWatching(Slot slot) {
+        boolean wasFirst = isFirstWatcher(slot);
+        watchers.remove(slot);
+        if (wasFirst && !watchers.isEmpty()) watchers.iterator().next().wakeup.signal();
+    }
+}

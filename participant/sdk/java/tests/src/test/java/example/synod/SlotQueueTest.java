@@ -1,0 +1,81 @@
+package example.synod;
+
+import static org.assertj.core.api.Assertions.assertThat;
+
+import example.synod.SlotQueue.Slot;
+import java.util.List;
+import java.util.concurrent.TimeUnit;
+import java.util.stream.IntStream;
+import org.junit.jupiter.api.Test;
+
+/** The order of a pool's queue, and its estimate of a wait, on a simulated clock. */
+class SlotQueueTest {
+    private static final long MAX_WAIT_MS = 4_000;
+
+    private long nowMs;
+    private SlotQueue queue = new SlotQueue(1, () -> TimeUnit.MILLISECONDS.toNanos(nowMs));
+
+    @Test
+    void slotsGoToTheOldestScopeFirst() {
+        Slot holder = transactionAt(9);
+        Slot third = transactionAt(5);
+        Slot second = handlerAt(4);
+        Slot first = transactionAt(3);
+        Slot fourth = transactionAt(5);
+        queue.release(transactionAt(1));
+        for (Slot next : List.of(first, second, third, fourth)) {
+            assertThat(next.isGranted()).isFalse();
+            queue.release(holder);
+            assertThat(next.isGranted()).isTrue();
+            holder = next;
+        }
+    }
+
+    @Test
+    void onlyTransactionsThatWouldWaitTooLongAreRejected() {
+        List<Slot> earlier =
+                IntStream.of(2, 3, 4, 5).mapToObj(this::transactionAt).toList();
+        nowMs = 1_000;
+        assertAdmitted(transactionAt(9));
+        nowMs = 1_001;
+        assertThat(transactionAt(9)).isNull();
+        assertAdmitted(transactionAt(1));
+        assertAdmitted(handlerAt(9));
+        nowMs = 5_000;
+        queue.release(earlier.get(0));
+        nowMs = 6_000;
+        queue.release(earlier.get(1));
+        assertAdmitted(transactionAt(9));
+        nowMs = 6_001;
+        assertThat(transactionAt(9)).isNull();
+    }
+
+    @Test
+    void onlyTheYoungestTransactionsAreReportedAsHolders() {
+        queue = new SlotQueue(200, () -> 0);
+        for (int ms = 0; ms < 70; ms++) {
+            transactionAt(ms);
+            handlerAt(ms);
+        }
+        List<String> youngest =
+                IntStream.range(6, 70).mapToObj(SlotQueueTest::gtidAt).toList();
+        assertThat(queue.youngestHolders()).isEqualTo(youngest);
+    }
+
+    private void assertAdmitted(Slot slot) {
+        assertThat(slot).isNotNull();
+        queue.release(slot);
+    }
+
+    private Slot transactionAt(int ms) {
+        return queue.enqueue(gtidAt(ms), 0, MAX_WAIT_MS);
+    }
+
+    private Slot handlerAt(int ms) {
+        return queue.enqueue(null, ms, MAX_WAIT_MS);
+    }
+
+    private static String gtidAt(int ms) {
+        return "00000000-%04x-7000-8000-000000000000".formatted(ms);
+    }
+}
