@@ -71,7 +71,7 @@ def failure(error: BaseException, attempts: Sequence[Any] = ()) -> dict[str, obj
     outcome = next((name for kind, name in outcomes.items() if isinstance(error, kind)), "aborted")
     if isinstance(error, synod.BarrierError):
         outcome = error.reason
-    return details | {"outcome": outcome}
+    return details | {"outcome": outcome, "reason": getattr(error, "reason", None)}
 
 
 def reset(client: synod.Client | synod.AsyncClient) -> dict[str, str]:

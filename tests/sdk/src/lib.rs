@@ -2,6 +2,7 @@
 //! `README.md` specifies the adapter.
 
 mod calls;
+pub mod deadlocks;
 pub mod faults;
 pub mod grpc;
 pub mod logins;
@@ -50,7 +51,9 @@ macro_rules! sdk_tests {
 
             #[tokio::test]
             async fn follows_the_rules() {
-                $crate::rules::check_all(&$crate::World::start(ADAPTER).await).await;
+                let mut world = $crate::World::start(ADAPTER).await;
+                $crate::rules::check_all(&world).await;
+                $crate::deadlocks::check(&mut world).await;
             }
 
             $(#[tokio::test]

@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use futures::future::{LocalBoxFuture, join_all};
+use futures::future::{LocalBoxFuture, join, join_all};
 use serde_json::{Value, json};
 use synod_processes::eventually;
 use synod_processes::process::Signal;
 
+use crate::sql::Sql;
 use crate::tap::Point;
 use crate::world::HeldTransaction;
 use crate::{Adapter, Engine, World, calls, outages, round_trips, safety};
@@ -368,19 +369,43 @@ async fn conflicts_are_retried_or_explained(world: &World) {
     let is_postgres = world.adapter.engine == Engine::Postgres;
     assert!(committed == 2 || is_postgres && committed == 1, "{responses:?}");
     assert_eq!(world.ledgers("careless").await[0].len(), committed);
-    // The keys promise that the calls touch different rows.
-    let calls = ["bolt", "nut"].map(|key| world.call([independent(key), count(2)]));
-    let siblings = json!({ "ops": calls, "max_attempts": 20 });
-    let response = world.initiate(0, &siblings).await;
-    assert!(
-        response["message"]
-            .as_str()
-            .is_some_and(|text| text.contains("another branch")),
-        "{response}"
-    );
-    assert_eq!(response["outcome"], "aborted");
+    join(
+        lock_of_a_sibling_is_final(world),
+        lock_of_a_stranger_is_retryable(world),
+    )
+    .await;
     let late = json!({ "ops": [count(3), { "sleep": 600 }], "deadline_ms": 300 });
     assert_eq!(world.initiate(0, &late).await["outcome"], "deadline");
+}
+
+async fn lock_of_a_sibling_is_final(world: &World) {
+    // The keys promise that the calls touch different rows.
+    let calls = ["bolt", "nut"].map(|key| world.call([independent(key), count(2)]));
+    // MariaDB does not show which transaction holds a lock, so there is no evidence against a retry.
+    if world.adapter.engine == Engine::MariaDb {
+        world.expect("retry", json!(calls)).await;
+        return;
+    }
+    let response = world
+        .initiate(0, &json!({ "ops": calls, "max_attempts": 20 }))
+        .await;
+    assert!(
+        response["message"].to_string().contains("another branch"),
+        "{response}"
+    );
+    assert_eq!(response["outcome"], "aborted", "{response}");
+}
+
+/// The transaction has a prepared branch in the same database, but that is not the blocker.
+async fn lock_of_a_stranger_is_retryable(world: &World) {
+    let mut stranger = Sql::connect(&world.database_url("a")).await.unwrap();
+    stranger
+        .run("BEGIN; UPDATE counters SET count = count + 1 WHERE id = 1")
+        .await
+        .unwrap();
+    let calls = [("bolt", 0), ("nut", 1)].map(|(key, id)| world.call([independent(key), count(id)]));
+    world.expect("retry", json!(calls)).await;
+    stranger.run("ROLLBACK").await.unwrap();
 }
 
 async fn messages_steps_and_locks_work(world: &World) {

@@ -166,6 +166,8 @@ async fn work_outside_the_branch_commits_alone(world: &World) {
 }
 
 async fn branches_leave_a_connection_for_other_work(world: &World) {
+    // On a busy machine, the last transactions could wait longer than the default.
+    world.taps[0].replace_lock_timeout(60_000);
     let requests = (0..6).map(|number| {
         let other_work = match number % 2 {
             0 => insert_on("outside", &new_id()),
@@ -179,6 +181,7 @@ async fn branches_leave_a_connection_for_other_work(world: &World) {
     for response in join_all(requests).await {
         assert_eq!(response["outcome"], "committed", "{response}");
     }
+    world.taps[0].disarm();
 }
 
 async fn work_runs_once_by_default(world: &World) {

@@ -31,6 +31,7 @@ pub(crate) struct Tap {
     replacements: Arc<Mutex<Vec<(Point, Value)>>>,
     scripts: Arc<Mutex<Option<Value>>>,
     version: Arc<Mutex<Option<u32>>>,
+    lock_timeout_ms: Arc<Mutex<Option<u64>>>,
     latest_scope: Arc<Mutex<Vec<Value>>>,
     /// The values of `timeout_ms` in the requests `subscribe` and `barrier`.
     handler_timeouts: Arc<Mutex<BTreeSet<u64>>>,
@@ -78,6 +79,11 @@ impl Tap {
         *self.version.lock().unwrap() = Some(version);
     }
 
+    /// Replaces the limit on every scope's wait for a pool, until the tap is disarmed.
+    pub(crate) fn replace_lock_timeout(&self, timeout_ms: u64) {
+        *self.lock_timeout_ms.lock().unwrap() = Some(timeout_ms);
+    }
+
     /// Returns the requests that the agent has served since the latest `begin`, including that.
     pub(crate) fn latest_scope(&self) -> Vec<Value> {
         self.latest_scope.lock().unwrap().clone()
@@ -96,6 +102,7 @@ impl Tap {
         self.breakpoint.lock().unwrap().take();
         self.scripts.lock().unwrap().take();
         self.version.lock().unwrap().take();
+        self.lock_timeout_ms.lock().unwrap().take();
     }
 
     async fn forward(self, mut app: Wire, agent: PathBuf) -> io::Result<()> {
@@ -137,6 +144,11 @@ impl Tap {
             if !is_worker && request["op"] != "hello" {
                 self.record(&request);
                 self.edit_scripts(&mut reply);
+            }
+            if let Some(field) = reply.get_mut("lock_timeout_ms")
+                && let Some(timeout_ms) = *self.lock_timeout_ms.lock().unwrap()
+            {
+                *field = timeout_ms.into();
             }
             self.pass(is_reply).await?;
             let reply = self.take_replacement(&request, is_reply).unwrap_or(reply);

@@ -196,6 +196,17 @@ impl World {
         self.agents[index].insert(agent).line("listening").await;
     }
 
+    /// Replaces both agents, and waits until both instances commit again.
+    pub(crate) async fn restart_agents(&mut self, variables: &[(&str, &str)]) {
+        for index in [0, 1] {
+            self.agents[index].take().unwrap().kill().await;
+            self.start_agent_with(index, variables).await;
+        }
+        for index in [0, 1] {
+            self.wait_for_app(index).await;
+        }
+    }
+
     /// Restarts the first agent, with a proxy between it and its database `a`.
     pub async fn proxy_first_agent(&mut self) -> Proxy {
         self.proxy_first_agent_with(&[]).await

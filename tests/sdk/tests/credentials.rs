@@ -220,7 +220,7 @@ async fn tls_connection_is_closed_before_the_expiry_but_not_within_a_scope() {
     let mut io = BufReader::new(connector.open(url.trim_start_matches("tls://")).await.unwrap());
     let barrier = json!({ "seq": 2, "op": "barrier", "id": id, "phase": "try", "input": "1" });
     for (request, pause) in [
-        (json!({ "seq": 1, "op": "hello", "version": 3 }), Duration::ZERO),
+        (json!({ "seq": 1, "op": "hello", "version": 4 }), Duration::ZERO),
         (barrier, LIFETIME / 2),
         (json!({ "seq": 3, "op": "end" }), Duration::ZERO),
     ] {

@@ -240,7 +240,7 @@ async fn authenticate(address: &str, token: &str) -> Option<Value> {
         stream.read_line(&mut line).await.ok()?;
         serde_json::from_str::<Value>(&line).ok()
     };
-    let hello = request(json!({ "seq": 1, "op": "hello", "version": 3, "nonce": "1" })).await?;
+    let hello = request(json!({ "seq": 1, "op": "hello", "version": 4, "nonce": "1" })).await?;
     let mut mac = Hmac::<Sha256>::new_from_slice(token.as_bytes()).unwrap();
     mac.update(format!("sdk:1:{}", hello["nonce"].as_str()?).as_bytes());
     let proof = format!("{:x}", mac.finalize().into_bytes());

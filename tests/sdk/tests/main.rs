@@ -15,7 +15,7 @@ use std::panic::AssertUnwindSafe;
 use futures::FutureExt as _;
 use synod_processes::process::{binary, command};
 use synod_sdk_tests::faults::{self, Party};
-use synod_sdk_tests::{Adapter, Engine, World, outages, round_trips, rules};
+use synod_sdk_tests::{Adapter, Engine, World, deadlocks, outages, round_trips, rules};
 
 /// The ways in which `sdk_adapter` can be broken, each with the rule that it violates.
 const DEFECTS: [(u32, &str); 38] = [
@@ -81,6 +81,7 @@ async fn t24_agent_serves_an_sdk_on_postgres() {
     faults::check_rows_are_freed(&mut world).await;
     faults::check_rollout(&mut world).await;
     outages::check_end_of_drain(&mut world).await;
+    deadlocks::check(&mut world).await;
 }
 
 #[tokio::test]
@@ -90,6 +91,7 @@ async fn t24_agent_serves_an_sdk_on_mysql() {
     rules::check_all(&world).await;
     round_trips::check_agent(&mut world).await;
     faults::check_rows_are_freed(&mut world).await;
+    deadlocks::check(&mut world).await;
 }
 
 #[tokio::test]

@@ -237,7 +237,8 @@ async function respond(path: string, body: unknown): Promise<object> {
     });
     const outcome =
       error instanceof BarrierError ? error.reason : kinds.find(([, kind]) => error instanceof kind)?.[0];
-    return { outcome: outcome ?? 'aborted', message: String(error), status: Object(error).status };
+    const { status, reason } = Object(error);
+    return { outcome: outcome ?? 'aborted', message: String(error), status, reason };
   }
 }
 

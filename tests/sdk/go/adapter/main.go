@@ -127,7 +127,10 @@ func respond(ctx context.Context, w http.ResponseWriter, r *http.Request) {
 		response["outcome"], response["gtid"] = "in_doubt", own.GTID
 	} else if errors.Is(err, synod.ErrRetryable) {
 		response["outcome"] = "retry"
-	} else if ok && own.Reason != "" {
+		if ok {
+			response["reason"] = own.Reason
+		}
+	} else if ok && own.Reason != "" && own.Reason != "sibling" {
 		response["outcome"] = own.Reason
 	}
 	json.NewEncoder(w).Encode(response)

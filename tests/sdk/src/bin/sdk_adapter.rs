@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::env::var;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -31,6 +32,8 @@ const BEGIN: &str = "BEGIN READ ONLY";
 static FIRST_AGENT: AtomicUsize = AtomicUsize::new(0);
 /// The connections of each pool that branches may take. One more is reserved for other work.
 static POOLS: [Semaphore; 2] = [const { Semaphore::const_new(2) }; 2];
+/// The gtids of the scopes that hold a permit of each pool.
+static HOLDERS: [std::sync::Mutex<Vec<Value>>; 2] = [const { std::sync::Mutex::new(Vec::new()) }; 2];
 /// The connections that have run a branch and are clean, with their databases.
 static IDLE: Mutex<Vec<(String, Sql)>> = Mutex::const_new(Vec::new());
 static INTERRUPT: Notify = Notify::const_new();
@@ -103,6 +106,33 @@ fn insert_sql(id: &str) -> String {
     format!("INSERT INTO ledger VALUES ('{id}')")
 }
 
+/// The right to one of a pool's connections.
+struct Slot {
+    pool: usize,
+    gtid: Value,
+    _permit: SemaphorePermit<'static>,
+}
+
+impl Slot {
+    async fn acquire(pool: usize, gtid: Value) -> Self {
+        let permit = POOLS[pool].acquire().await.unwrap();
+        HOLDERS[pool].lock().unwrap().push(gtid.clone());
+        Self {
+            pool,
+            gtid,
+            _permit: permit,
+        }
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut holders = HOLDERS[self.pool].lock().unwrap();
+        let index = holders.iter().position(|gtid| *gtid == self.gtid).unwrap();
+        holders.remove(index);
+    }
+}
+
 struct Branch {
     sql: Sql,
     scripts: Value,
@@ -111,7 +141,7 @@ struct Branch {
     has_ended: bool,
     /// What an ORM would write at its last flush.
     unflushed: Vec<String>,
-    _permit: Option<SemaphorePermit<'static>>,
+    _slot: Option<Slot>,
 }
 
 impl Branch {
@@ -260,13 +290,13 @@ impl Scope {
 
     async fn enlist(&mut self, database: &str) -> Result<&mut Branch> {
         if !self.branches.contains_key(database) {
-            let permit = match self.opening["gtid"].is_null() {
+            let slot = match self.opening["gtid"].is_null() {
                 // A barrier may run inside a try, whose transaction holds a connection already.
                 true => None,
-                false => Some(POOLS[usize::from(database == "b")].acquire().await.unwrap()),
+                false => Some(self.acquire_slot(database).await?),
             };
             let timeout_ms = self.opening["timeout_ms"].clone();
-            let branch = self.begin(database, permit).await.map_err(|mut error| {
+            let branch = self.begin(database, slot).await.map_err(|mut error| {
                 if !has_defect("hides-enlisting") {
                     error["enlist_timeout_ms"] = timeout_ms;
                 }
@@ -277,8 +307,29 @@ impl Scope {
         Ok(self.branches.get_mut(database).unwrap())
     }
 
+    /// Waits for a slot, and reports the wait. Unlike an SDK's queue, this one is in order of arrival and rejects no scope.
+    async fn acquire_slot(&mut self, database: &str) -> Result<Slot> {
+        let pool = usize::from(database == "b");
+        let gives_up_at =
+            Instant::now() + Duration::from_millis(self.opening["lock_timeout_ms"].as_u64().unwrap());
+        let mut acquiring = pin!(Slot::acquire(pool, self.opening["gtid"].clone()));
+        let mut delay_ms = 25;
+        while Instant::now() < gives_up_at {
+            if let Ok(slot) = timeout(Duration::from_millis(delay_ms), &mut acquiring).await {
+                return Ok(slot);
+            }
+            let holders = HOLDERS[pool].lock().unwrap().clone();
+            if !holders.is_empty() {
+                let report = json!({ "op": "pool_wait", "database": database, "holders": holders });
+                delay_ms = self.request(&report).await?["delay_ms"].as_u64().unwrap();
+            }
+        }
+        let error = json!({ "message": "the pool had no free connection", "retryable": true });
+        Err(self.misuse.insert(error).clone())
+    }
+
     /// Takes a connection, and runs the `begin` script.
-    async fn begin(&mut self, database: &str, permit: Option<SemaphorePermit<'static>>) -> Result<Branch> {
+    async fn begin(&mut self, database: &str, slot: Option<Slot>) -> Result<Branch> {
         let idle = IDLE
             .lock()
             .await
@@ -304,7 +355,7 @@ impl Scope {
             is_broken: false,
             has_ended: false,
             unflushed: Vec::new(),
-            _permit: permit,
+            _slot: slot,
         };
         if branch.is_postgres() {
             begin.as_array_mut().unwrap().insert(0, BEGIN.into());
@@ -569,8 +620,17 @@ fn outcome(result: Result<Value>) -> Json<Value> {
                 .as_str()
                 .filter(|kind| *kind != "failed")
                 .unwrap_or("aborted");
-            let outcome = error["reason"].as_str().unwrap_or(kind);
-            json!({ "outcome": outcome, "message": error["message"], "gtid": error["gtid"], "status": error["status"] })
+            let outcome = match error["reason"].as_str() {
+                None | Some("deadlock" | "overload" | "sibling") => kind,
+                Some(reason) => reason,
+            };
+            json!({
+                "outcome": outcome,
+                "reason": error["reason"],
+                "message": error["message"],
+                "gtid": error["gtid"],
+                "status": error["status"],
+            })
         }
     })
 }
@@ -684,6 +744,7 @@ async fn transact(body: &Value) -> Result<Value> {
             "max_attempts": max_attempts,
             "elapsed_ms": began_at.elapsed().as_millis(),
             "ran_step": ran_step,
+            "overloaded": error["reason"] == "overload",
         });
         match Scope::open_within(patience, &retry).await?.opening["delay_ms"].as_u64() {
             Some(delay_ms) => sleep(Duration::from_millis(delay_ms)).await,
@@ -767,7 +828,8 @@ async fn join(
             (scope.status, ended)
         }
     };
-    let has_own_response = (!is_success(status) || is_refusal) && reply["reason"] != "overlap";
+    let agent_knows_more = reply["reason"] == "overlap" || (status == 500 && !reply["reason"].is_null());
+    let has_own_response = (!is_success(status) || is_refusal) && !agent_knows_more;
     if !has_own_response && !reply["error"].is_null() {
         status = reply["status"]
             .as_u64()

@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use clap::Parser;
 use futures::FutureExt as _;
 use synod_processes::process::command;
-use synod_sdk_tests::{Adapter, Engine, World, rules};
+use synod_sdk_tests::{Adapter, Engine, World, deadlocks, rules};
 use tokio::process::Command;
 
 /// Checks that an adapter follows the SDK rules, with a temporary cluster, two agents and a database server.
@@ -28,6 +28,9 @@ struct Arguments {
     command: Vec<String>,
 }
 
+/// The case that restarts the agents, and therefore runs last.
+const DEADLOCKS: &str = "deadlocks";
+
 static ARGUMENTS: LazyLock<Arguments> = LazyLock::new(Arguments::parse);
 
 #[tokio::main(flavor = "current_thread")]
@@ -37,34 +40,59 @@ async fn main() -> ExitCode {
         integration: &ARGUMENTS.integration,
         command: adapter_command,
     };
-    let world = World::start(adapter).await;
+    let mut world = World::start(adapter).await;
     let mut cases = rules::cases(&world);
-    let names = Vec::from_iter(cases.iter().map(|(name, _)| name.clone()));
+    let mut names = Vec::from_iter(cases.iter().map(|(name, _)| name.clone()));
+    names.push(DEADLOCKS.to_owned());
     if let Some(unknown) = ARGUMENTS.cases.iter().find(|name| !names.contains(name)) {
         eprintln!("no case is named {unknown}; choose from: {}", names.join(" "));
         return ExitCode::FAILURE;
     }
-    cases.retain(|(name, _)| ARGUMENTS.cases.is_empty() || ARGUMENTS.cases.contains(name));
+    cases.retain(|(name, _)| is_selected(name));
 
-    let (mut passed_count, mut failed_count) = (0, 0);
+    let mut totals = Totals::default();
     for (name, case) in cases {
-        if AssertUnwindSafe(case).catch_unwind().await.is_ok() {
-            passed_count += 1;
-            println!("ok {name}");
-        } else {
-            // A failure can leave locks behind, which fail later cases too. Only the first one's logs are reliable.
-            if failed_count == 0 {
-                world.print_logs();
-            }
-            failed_count += 1;
-            println!("FAILED {name}");
-        }
+        totals.record(&world, &name, passes(case).await);
     }
-    println!("{passed_count} passed, {failed_count} failed");
-    match failed_count {
+    if is_selected(DEADLOCKS) {
+        let has_passed = passes(deadlocks::check(&mut world)).await;
+        totals.record(&world, DEADLOCKS, has_passed);
+    }
+    println!("{} passed, {} failed", totals.passed_count, totals.failed_count);
+    match totals.failed_count {
         0 => ExitCode::SUCCESS,
         _ => ExitCode::FAILURE,
     }
+}
+
+#[derive(Default)]
+struct Totals {
+    passed_count: u32,
+    failed_count: u32,
+}
+
+impl Totals {
+    fn record(&mut self, world: &World, name: &str, has_passed: bool) {
+        if has_passed {
+            self.passed_count += 1;
+            println!("ok {name}");
+            return;
+        }
+        // A failure can leave locks behind, which fail later cases too. Only the first one's logs are reliable.
+        if self.failed_count == 0 {
+            world.print_logs();
+        }
+        self.failed_count += 1;
+        println!("FAILED {name}");
+    }
+}
+
+fn is_selected(name: &str) -> bool {
+    ARGUMENTS.cases.is_empty() || ARGUMENTS.cases.iter().any(|case| case == name)
+}
+
+async fn passes(case: impl Future<Output = ()>) -> bool {
+    AssertUnwindSafe(case).catch_unwind().await.is_ok()
 }
 
 fn adapter_command() -> Command {

@@ -152,6 +152,9 @@ public abstract class Operations implements Step<String, Void> {
             response.put("outcome", outcomeOf(error));
             response.put("message", error.toString());
             if (error instanceof SynodException own) response.put("status", own.status());
+            // The starter wraps a deadlock in one of Spring's exceptions.
+            Throwable unwrapped = error instanceof SynodException ? error : error.getCause();
+            if (unwrapped instanceof RetryableException retryable) response.put("reason", retryable.reason());
             if (error instanceof InDoubtException inDoubt) response.put("gtid", inDoubt.gtid());
         }
         // A pending interrupt would close the response's socket.
@@ -164,7 +167,7 @@ public abstract class Operations implements Step<String, Void> {
         if (error instanceof AfterCommitException) return "committed";
         if (isRetryable(error)) return "retry";
         String reason = error instanceof AbortedException own ? own.reason() : null;
-        return reason == null ? "aborted" : reason;
+        return reason == null || reason.equals("sibling") ? "aborted" : reason;
     }
 
     private static TransactionOptions options(JsonNode body) {

@@ -1,0 +1,119 @@
+//! Deadlocks that no database sees, because they pass through two databases, prepared branches, or pools.
+
+use futures::future::{join, join_all};
+use serde_json::{Value, json};
+use synod::Transaction;
+use synod_processes::eventually;
+
+use crate::rules::{count, independent, insert};
+use crate::safety::{new_id, row_count, with};
+use crate::{Engine, World};
+
+/// Checks that each deadlock has one victim. It restarts the agents with a lock timeout beyond every deadline, so that
+/// only the detector can resolve one.
+pub async fn check(world: &mut World) {
+    world.restart_agents(&[("SYNOD_LOCK_TIMEOUT_MS", "120000")]).await;
+    // MariaDB has only the lock timeout for rows.
+    if world.adapter.engine != Engine::MariaDb {
+        rows_in_two_databases(world).await;
+        rows_of_prepared_branches(world).await;
+        deadlock_replaces_a_callees_own_500(world).await;
+    }
+    // Django has a pool only for PostgreSQL.
+    if world.adapter.engine == Engine::Postgres || !world.adapter.integration.starts_with("django") {
+        pools_of_services_that_call_each_other(world).await;
+    }
+}
+
+async fn rows_in_two_databases(world: &World) {
+    for ignores_error in [false, true] {
+        let id = new_id();
+        let work = |first: &str, second: &str| {
+            json!([
+                insert(first, &id),
+                with(count(0), "database", first),
+                { "note": id },
+                with(with(count(0), "database", second), "ignore", ignores_error),
+            ])
+        };
+        expect_one_victim(world, &id, [work("a", "b"), work("b", "a")]).await;
+        assert_eq!(row_count(world, &id).await, 1);
+    }
+}
+
+async fn rows_of_prepared_branches(world: &World) {
+    let id = new_id();
+    let reserve = |item: u32| world.call([independent(&item.to_string()), count(item)]);
+    let cart = |first, second| json!([reserve(first), { "note": id }, reserve(second)]);
+    expect_one_victim(world, &id, [cart(0, 1), cart(1, 0)]).await;
+}
+
+async fn deadlock_replaces_a_callees_own_500(world: &World) {
+    let reserve = async |txn: &Transaction, item: u32, status: u16| {
+        let ops =
+            json!([independent(&item.to_string()), with(count(item), "ignore", true), { "status": status }]);
+        let request = world.http.post(format!("{}/join", world.url(1)));
+        txn.send(request.json(&json!({ "ops": ops }))).await.unwrap()
+    };
+    let older = world.peer.participant.begin();
+    assert_eq!(reserve(&older, 0, 200).await.status(), 200);
+    let younger = world.peer.participant.begin();
+    assert_eq!(reserve(&younger, 1, 200).await.status(), 200);
+
+    let losing = async {
+        let response = reserve(&younger, 0, 500).await;
+        let status = response.status();
+        let body = response.text().await.unwrap();
+        assert!(
+            status == 503 && body.contains(&older.gtid().to_string()),
+            "{status}: {body}"
+        );
+        let error = younger.commit().await.unwrap_err();
+        assert!(synod::is_retryable(&error), "{error}");
+    };
+    let (response, ()) = join(reserve(&older, 1, 200), losing).await;
+    assert_eq!(response.status(), 200);
+    older.commit().await.unwrap();
+}
+
+/// Each transaction takes both slots of its own instance's pool, and then needs one of the other's.
+async fn pools_of_services_that_call_each_other(world: &World) {
+    let id = new_id();
+    let work = |app: usize| {
+        let row = |key| insert("a", &format!("{id}-{app}-{key}"));
+        let third = json!({ "call": world.url(1 - app), "ops": [independent("third"), row("third")] });
+        let second = json!([independent("second"), row("second"), { "note": id }, third]);
+        json!([independent("first"), row("first"), { "call": world.url(app), "ops": second }])
+    };
+    expect_one_victim(world, &id, [work(0), work(1)]).await;
+    assert_eq!(row_count(world, &id).await, 3);
+}
+
+/// Runs one transaction in each instance, and holds both at their `note` until both have reached it.
+async fn expect_one_victim(world: &World, note: &str, work: [Value; 2]) {
+    let hold = world.peer.hold.write().await;
+    let running = join_all([0, 1].map(|app| world.initiate(app, &json!({ "ops": work[app] }))));
+    let releasing = async {
+        let have_arrived = async || (world.peer.count_notes(note) == 2).then_some(());
+        eventually("each transaction holds what the other needs", have_arrived).await;
+        drop(hold);
+    };
+    let (mut responses, ()) = join(running, releasing).await;
+    responses.sort_by_key(|response| response["outcome"] != "committed");
+    let (survivor, victim) = (&responses[0], &responses[1]);
+    assert_eq!(
+        [&survivor["outcome"], &victim["outcome"], &victim["reason"]],
+        ["committed", "retry", "deadlock"],
+        "{responses:?}"
+    );
+    let message = victim["message"].as_str().unwrap();
+    assert!(
+        message.contains(survivor["gtid"].as_str().unwrap()),
+        "{responses:?}"
+    );
+    assert_eq!(
+        world.peer.count_notes(note),
+        2,
+        "the victim was retried without `max_attempts`"
+    );
+}
