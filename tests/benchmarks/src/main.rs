@@ -11,6 +11,7 @@
 
 mod cluster;
 mod console;
+mod contention;
 mod databases;
 mod delay;
 mod etcd;
@@ -20,6 +21,7 @@ mod outbox;
 mod purchases;
 mod results;
 mod sdk;
+mod sdk_setup;
 mod shop;
 mod soak;
 mod tls;
@@ -46,6 +48,8 @@ enum ComparisonSubcommand {
     Postgres(purchases::PurchaseArgs),
     /// Compare purchases through the SDKs with hand-written two-phase commit
     Sdk(sdk::SdkArgs),
+    /// Measure deadlocks, small pools and overload in services that use the Go SDK
+    Contention(contention::ContentionArgs),
     /// Compare Synod with mutual TLS to Synod without it, and to etcd with mutual TLS
     Tls {
         #[command(flatten)]
@@ -204,6 +208,7 @@ fn main() -> Result<(), ComparisonError> {
         }
         ComparisonSubcommand::Console(paths) => return runtime.block_on(console::compare(&paths)),
         ComparisonSubcommand::Sdk(args) => return runtime.block_on(sdk::compare(&args)),
+        ComparisonSubcommand::Contention(args) => return runtime.block_on(contention::compare(&args)),
         ComparisonSubcommand::Outbox(args) => return outbox::compare(&args),
         // Use a multi-threaded runtime, as a service would.
         ComparisonSubcommand::Postgres(args) => return Runtime::new()?.block_on(purchases::compare(&args)),

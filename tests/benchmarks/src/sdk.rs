@@ -2,19 +2,20 @@
 //!
 //! For each round, a load generator reads `VARIANT CUSTOMERS MILLISECONDS` from its input, and prints its purchases and the
 //! seconds that they took. The variants are `bare` and `synod` on two servers, and `local` and `one-database` on the first.
-//! `SERVER` names their kind. A basic generator reads only `bare` or `synod`, and runs 16 customers for a second on PostgreSQL.
+//! `SERVER` names their kind. `bare-order` and `synod-order` repeat the four statements of a purchase for five order lines.
+//! A basic generator reads only `bare` or `synod`, and runs 16 customers for a second on PostgreSQL.
 //!
 //! The consumer reads a number of workers, has them apply a backlog with a 100 ms handler, and prints the messages and the
 //! seconds.
 
 use crate::ComparisonError;
-use crate::cluster::{BenchCluster, ComparisonPaths, System, cpu_of, cpu_with_children, memory_of};
+use crate::cluster::{ComparisonPaths, cpu_of, cpu_with_children, memory_of};
 use crate::delay::delayed_url;
 use crate::purchases::engine::Engine;
 use crate::results::Spread;
+use crate::sdk_setup::{Build, ServerKind};
 use crate::shop::CUSTOMER_COUNT;
 use serde_json::{Map, Value};
-use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 use synod::stores::mysql::MySqlDatabase;
@@ -33,6 +34,13 @@ const TWO_DATABASES: Workload = Workload {
     variant: "synod",
     customer_count: CUSTOMER_COUNT,
     round_ms: 1000,
+};
+const LARGE_ORDER: Workload = Workload {
+    title: "an order of 20 statements",
+    baseline: "bare-order",
+    variant: "synod-order",
+    round_ms: 600,
+    ..TWO_DATABASES
 };
 const ONE_DATABASE: Workload = Workload {
     title: "one database",
@@ -79,13 +87,6 @@ pub(crate) struct SdkArgs {
     json: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum ServerKind {
-    Postgres,
-    Mysql,
-    Mariadb,
-}
-
 /// A variant that runs through Synod, and the baseline with which it is compared.
 struct Workload {
     title: &'static str,
@@ -93,12 +94,6 @@ struct Workload {
     variant: &'static str,
     customer_count: i32,
     round_ms: u32,
-}
-
-/// A `synod` binary, and a cluster that runs it.
-struct Build<'a> {
-    binary: &'a Path,
-    cluster: BenchCluster,
 }
 
 /// An agent with a database of its own on each of the two servers.
@@ -141,15 +136,7 @@ struct SdkReport<'a> {
 }
 
 pub(crate) async fn compare(args: &SdkArgs) -> Result<(), ComparisonError> {
-    let current = Build {
-        binary: &args.paths.synod,
-        cluster: BenchCluster::start(&args.paths, System::Synod).await?,
-    };
-    let mut older = None;
-    if let Some(binary) = &args.paths.older {
-        let cluster = BenchCluster::start(&args.paths, System::Older).await?;
-        older = Some(Build { binary, cluster });
-    }
+    let (current, older) = Build::start_current_and_older(&args.paths).await?;
     let mut summary = Map::new();
     for &kind in &args.servers {
         if kind == ServerKind::Postgres || !args.loads.is_empty() {
@@ -198,6 +185,8 @@ async fn measure(
             .run(&mut generators, warm_up_rounds(language))
             .await?;
         report.add_two_databases(&TWO_DATABASES.run(&mut generators, args.rounds).await?);
+        // An older build's generator may not have these variants.
+        report.add_large_order(&LARGE_ORDER.run(&mut generators[..1], args.rounds).await?);
         ONE_DATABASE
             .run(&mut generators, warm_up_rounds(language) / 2)
             .await?;
@@ -278,24 +267,6 @@ fn warm_up_rounds(language: &str) -> u8 {
     }
 }
 
-impl ServerKind {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Postgres => "postgres",
-            Self::Mysql => "mysql",
-            Self::Mariadb => "mariadb",
-        }
-    }
-
-    fn start(self) -> std::io::Result<PrivateServer> {
-        match self {
-            Self::Postgres => PrivateServer::postgres(),
-            Self::Mysql => PrivateServer::mysql(),
-            Self::Mariadb => PrivateServer::mariadb(),
-        }
-    }
-}
-
 impl Deployment {
     /// With a delay, both the agent and the generators reach the servers through a proxy.
     async fn start(
@@ -326,20 +297,8 @@ impl Deployment {
             variables.push((format!("SYNOD_DATABASES__{database}__URL"), url));
         }
 
-        let endpoints = Vec::from_iter(build.cluster.urls()).join(",");
-        let mut agent = Command::new(build.binary);
-        agent
-            .args(["agent", "--log=warn", "--endpoints", &endpoints, "--listen"])
-            .arg(&socket);
-        // An older build has no flag for the name.
-        agent
-            .env("SYNOD_NAME", name)
-            .envs(variables.clone())
-            .kill_on_drop(true);
-        let mut agent = ChildProcess::spawn("agent", agent);
-        agent.line("listening").await;
         Ok(Self {
-            agent,
+            agent: build.start_agent(name, &socket, &variables).await,
             variables,
             server_ids,
             _directory: directory,
@@ -458,6 +417,11 @@ impl SdkReport<'_> {
         ]);
     }
 
+    fn add_large_order(&mut self, rounds: &Rounds) {
+        self.print_table(&LARGE_ORDER, rounds);
+        self.add([("order_ratio_16", rounds.throughput_ratio(&rounds.baseline))]);
+    }
+
     fn add_one_database(&mut self, rounds: &Rounds) {
         self.print_table(&ONE_DATABASE, rounds);
         self.add([
@@ -477,10 +441,7 @@ impl SdkReport<'_> {
 
     fn add(&mut self, figures: impl IntoIterator<Item = (&'static str, Option<Spread>)>) {
         for (stem, figure) in figures {
-            let key = match self.kind {
-                ServerKind::Postgres => format!("{}_{stem}", self.language),
-                kind => format!("{}_{stem}_{}", self.language, kind.name()),
-            };
+            let key = self.kind.key(&format!("{}_{stem}", self.language));
             if let Some(figure) = &figure {
                 println!("- {key}: {figure}");
             }

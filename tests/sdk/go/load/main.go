@@ -9,6 +9,7 @@ import (
 	"io"
 	"net/url"
 	"os"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -28,6 +29,8 @@ const (
 	poolSize = 17
 	// The default deadline of a transaction.
 	timeout = 30 * time.Second
+	// Each line of a large order runs all statements of a purchase.
+	orderLineCount = 5
 )
 
 type execute func(query string, args ...any)
@@ -45,12 +48,15 @@ var (
 		open("sales", "INSERT INTO orders (customer, item) VALUES ($1, 0)", "UPDATE customers SET spent = spent + 5 WHERE id = $1"),
 		open("warehouse", "INSERT INTO movements (customer, item) VALUES ($1, 0)", "UPDATE stock SET quantity = quantity - 1 WHERE item = $1"),
 	}
+	largeOrder    = []database{databases[0].withOrderLines(), databases[1].withOrderLines()}
 	client        = synod.New(synod.Config{})
 	purchaseCount atomic.Int64
 
 	variants = map[string]func(customer int){
-		"bare":         bare,
+		"bare":         func(customer int) { bare(databases, customer) },
 		"synod":        func(customer int) { throughSynod(databases, customer) },
+		"bare-order":   func(customer int) { bare(largeOrder, customer) },
+		"synod-order":  func(customer int) { throughSynod(largeOrder, customer) },
 		"local":        local,
 		"one-database": func(customer int) { throughSynod(databases[:1], customer) },
 	}
@@ -91,7 +97,7 @@ func throughSynod(enlisted []database, customer int) {
 	internal.Must(client.TransactWith(context.Background(), synod.Options{MaxAttempts: 20}, work))
 }
 
-func bare(customer int) {
+func bare(used []database, customer int) {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	name := fmt.Sprintf("'go-%d'", purchaseCount.Add(1))
@@ -100,7 +106,7 @@ func bare(customer int) {
 		begin, phases = "XA START "+name, [][]string{{"XA END " + name, "XA PREPARE " + name}, {"XA COMMIT " + name}}
 	}
 	var branches []execute
-	for _, db := range databases {
+	for _, db := range used {
 		run, release := db.borrow(ctx)
 		defer release()
 		run(begin)
@@ -134,6 +140,11 @@ func (db database) buy(run execute, customer int) {
 	for _, query := range db.statements {
 		run(query, customer)
 	}
+}
+
+func (db database) withOrderLines() database {
+	db.statements = slices.Repeat(db.statements, orderLineCount)
+	return db
 }
 
 func open(name string, statements ...string) database {

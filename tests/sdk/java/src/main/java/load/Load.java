@@ -35,17 +35,21 @@ public final class Load {
             "warehouse",
             "INSERT INTO movements (customer, item) VALUES (?, 0)",
             "UPDATE stock SET quantity = quantity - 1 WHERE item = ?");
+    // Each line of a large order runs all statements of a purchase.
+    private static final int ORDER_LINE_COUNT = 5;
     private static final Synod SYNOD = Synod.builder().build();
     private static final AtomicLong PURCHASE_COUNT = new AtomicLong();
     private static final ExecutorService THREADS = Executors.newCachedThreadPool();
 
     /** The baselines use the plain pool, so they do not pay for the registered one's guard. */
     private record Database(DataSource plain, RegisteredPool registered, List<String> statements) {
-        void buy(Connection connection, int customer) throws SQLException {
-            for (String sql : statements) {
-                try (PreparedStatement statement = connection.prepareStatement(sql)) {
-                    statement.setInt(1, customer);
-                    statement.executeUpdate();
+        void buy(Connection connection, int customer, int lineCount) throws SQLException {
+            for (int line = 0; line < lineCount; line++) {
+                for (String sql : statements) {
+                    try (PreparedStatement statement = connection.prepareStatement(sql)) {
+                        statement.setInt(1, customer);
+                        statement.executeUpdate();
+                    }
                 }
             }
         }
@@ -74,10 +78,12 @@ public final class Load {
     private static List<Number> runRound(String variant, int customerCount, int durationMs) throws Exception {
         Purchase purchase = switch (variant) {
             // A second thread shortens a lone purchase, but would only cost CPU time at full load.
-            case "bare" -> customer -> bare(customer, customerCount == 1);
-            case "synod" -> customer -> throughSynod(List.of(SALES, WAREHOUSE), customer);
+            case "bare" -> customer -> bare(customer, 1, customerCount == 1);
+            case "synod" -> customer -> throughSynod(List.of(SALES, WAREHOUSE), customer, 1);
+            case "bare-order" -> customer -> bare(customer, ORDER_LINE_COUNT, false);
+            case "synod-order" -> customer -> throughSynod(List.of(SALES, WAREHOUSE), customer, ORDER_LINE_COUNT);
             case "local" -> Load::local;
-            case "one-database" -> customer -> throughSynod(List.of(SALES), customer);
+            case "one-database" -> customer -> throughSynod(List.of(SALES), customer, 1);
             default -> throw new IllegalArgumentException(variant);
         };
         long beganAt = System.nanoTime();
@@ -105,11 +111,11 @@ public final class Load {
         return new Database(pool, Synod.register(pool, name), List.of(statements));
     }
 
-    private static void throughSynod(List<Database> databases, int customer) throws SQLException {
+    private static void throughSynod(List<Database> databases, int customer, int lineCount) throws SQLException {
         SYNOD.transaction(TransactionOptions.DEFAULTS.withMaxAttempts(20), () -> {
             for (Database database : databases) {
                 try (Connection connection = database.registered.enlist()) {
-                    database.buy(connection, customer);
+                    database.buy(connection, customer, lineCount);
                 }
             }
             return null;
@@ -117,7 +123,7 @@ public final class Load {
     }
 
     /** Sends the same statements as the drivers' XAResource. */
-    private static void bare(int customer, boolean isParallel) throws Exception {
+    private static void bare(int customer, int lineCount, boolean isParallel) throws Exception {
         String name = "'java-" + PURCHASE_COUNT.incrementAndGet() + "'";
         Phase prepare = connection -> {
             if (!IS_POSTGRES) run(connection, "XA END " + name);
@@ -131,8 +137,8 @@ public final class Load {
                 if (IS_POSTGRES) connection.setAutoCommit(false);
                 else run(connection, "XA START " + name);
             }
-            SALES.buy(sales, customer);
-            WAREHOUSE.buy(warehouse, customer);
+            SALES.buy(sales, customer, lineCount);
+            WAREHOUSE.buy(warehouse, customer, lineCount);
             for (Phase phase : List.of(prepare, commit)) {
                 Callable<?> other = () -> {
                     phase.run(warehouse);
@@ -150,7 +156,7 @@ public final class Load {
             // On MySQL, restoring the autocommit mode would take another round trip.
             if (IS_POSTGRES) sales.setAutoCommit(false);
             else run(sales, "BEGIN");
-            SALES.buy(sales, customer);
+            SALES.buy(sales, customer, 1);
             if (IS_POSTGRES) sales.commit();
             else run(sales, "COMMIT");
         }
