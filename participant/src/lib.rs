@@ -46,6 +46,7 @@
 //! | [`Error::CallFailed`], [`Error::Resource`] | a call or branch failed, so the transaction cannot commit | abort, and retry in a new transaction if the error is retryable; or [continue without it](TransactionHandle::discard) |
 //! | [`Error::RollbackOnly`], [`Error::Aborted`] | the commit failed; the transaction has no effect | retry in a new transaction if the error is retryable |
 //! | [`Error::Unavailable`], [`Error::Overloaded`] | the request was not accepted; the transaction has no effect | back off, then retry in a new transaction |
+//! | [`Error::Deadlock`] | the transaction was chosen as a victim, and has no effect | retry in a new transaction |
 //! | [`Error::DeadlineExceeded`] | the work took too long; the transaction has no effect | set a [later deadline](TransactionOptions::deadline) |
 //! | [`Error::InDoubt`] | the response was lost; the transaction may have committed | call [`InDoubt::resolve`] before running the work again |
 //! | [`Error::Unknown`] | the transaction may have committed, and this process can no longer find out | inspect the databases |

@@ -18,9 +18,12 @@
 //! prepared: when the handler returns, or when the initiator commits. This includes the time spent on later
 //! calls, so size `max_connections` for the number of concurrent requests.
 //!
+//! The oldest transaction gets the next free connection. A wait fails after the store's `acquire_timeout` (5 s), or
+//! [at once](ResourceError::Overloaded) if the queue is too long. Both errors are retryable.
+//!
 //! Waits for connections can form a cycle that no database detects: a service calls back into itself, two
 //! services call each other after `begin`, or two requests begin the same databases in opposite orders. If such
-//! requests take all connections, they fail after the store's `acquire_timeout` (5 s) with a retryable error.
+//! requests take all connections, the coordinator fails one of them with [`Error::Deadlock`](crate::Error::Deadlock).
 //! To avoid that, begin databases in a fixed order, and make calls that may come back before `begin`.
 
 mod copies;

@@ -330,8 +330,9 @@ async fn i1_prepared_branch_that_repeated_its_token_blocks_a_newer_one_after_a_r
 }
 
 /// Each transaction waits on a different connection than the one that holds its lock, so no server sees a cycle.
+/// On MariaDB, and on MySQL without the optional privileges as here, the lock timeout ends the deadlock.
 #[tokio::test(flavor = "multi_thread")]
-async fn c15_deadlock_across_two_databases_ends_by_lock_timeout_and_retry() {
+async fn c15_both_transactions_of_a_deadlock_across_two_databases_commit_after_a_retry() {
     let coordinator = Coordinator::start().await.unwrap();
     let participant = coordinator.participant().await.unwrap();
     let attach = async || {

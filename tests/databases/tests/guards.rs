@@ -492,7 +492,7 @@ async fn t16_initiator_reads_its_writes_when_another_process_shares_the_database
 /// Two transactions each hold the only connection to one database, and wait for the other's. No server can
 /// detect this deadlock.
 #[tokio::test(flavor = "multi_thread")]
-async fn deadlock_on_connections_ends_by_timeout_and_retry() {
+async fn t28_deadlock_on_connections_has_one_victim_which_is_retried() {
     let coordinator = Coordinator::start().await.unwrap();
     let participant = coordinator.participant().await.unwrap();
     let mut databases = Vec::new();
@@ -500,7 +500,7 @@ async fn deadlock_on_connections_ends_by_timeout_and_retry() {
         let name = format!("guards_{}", COUNT.fetch_add(1, Ordering::Relaxed));
         let options = Options::default()
             .max_connections(1)
-            .acquire_timeout(Duration::from_millis(300));
+            .acquire_timeout(LONG_TIMEOUT);
         let store = options
             .open(&SERVER.create_database(&name).unwrap())
             .await
@@ -524,7 +524,7 @@ async fn deadlock_on_connections_ends_by_timeout_and_retry() {
     timeout(STEP_TIMEOUT, both)
         .await
         .expect("both transactions commit");
-    assert!(attempts.into_inner() > 2);
+    assert_eq!(attempts.into_inner(), 3);
 }
 
 /// Work that asks for an isolation level must not silently run at a weaker one.

@@ -97,6 +97,40 @@ async fn waiter_names_a_local_session() {
     task.await.unwrap();
 }
 
+/// On MariaDB, both readers have the transaction id 0.
+#[tokio::test(flavor = "multi_thread")]
+async fn waiter_behind_a_shared_lock_never_names_an_unrelated_reader() {
+    let (url, [store, _]) = create_shop().await;
+    let is_postgres = url.starts_with("postgres:");
+    let share = if is_postgres {
+        "FOR SHARE"
+    } else {
+        "LOCK IN SHARE MODE"
+    };
+    let (mut holder, mut bystander) = (connect(&url).await, connect(&url).await);
+    run(&mut holder, "INSERT INTO items VALUES ('nut', 1)")
+        .await
+        .unwrap();
+    for (session, item) in [(&mut holder, "bolt"), (&mut bystander, "nut")] {
+        let read = format!("BEGIN; SELECT count FROM items WHERE name = '{item}' {share}");
+        run(session, &read).await.unwrap();
+    }
+    let select = match (is_postgres, crate::is_mariadb()) {
+        (true, _) => "SELECT concat('the local session ', pg_backend_pid(), ' ')",
+        (false, false) => "SELECT concat('the local session ', CONNECTION_ID(), ' ')",
+        (false, true) => "SELECT 'a transaction that holds only shared locks'",
+    };
+    let expected: String = sqlx::query_scalar(select).fetch_one(&mut holder).await.unwrap();
+    let (waiter, task) = start_waiter(&store);
+    let blocker = eventually("the waiter has a blocker", async || {
+        store.blocker(&waiter.branch).await
+    })
+    .await;
+    assert!(blocker.to_string().starts_with(&expected), "{blocker}");
+    run(&mut holder, "ROLLBACK").await.unwrap();
+    task.await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn message_has_the_gtid_of_its_own_branch_only() {
     let (url, [store, _]) = create_shop().await;

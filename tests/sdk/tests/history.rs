@@ -153,6 +153,38 @@ async fn check_headline_names_the_call(world: &World) {
     );
 }
 
+/// Each of two transactions waits for a pool whose only connection the other holds.
+async fn check_victims_page_shows_the_cycle(world: &World, console: &ConsoleProcess) {
+    let mut both = [begin(world, "one", None).await, begin(world, "other", None).await];
+    both.sort_by_key(|(_, gtid)| gtid.clone());
+    let [(mut older, older_gtid), (mut victim, victim_gtid)] = both;
+    let wait = |database, holder| json!({ "op": "pool_wait", "database": database, "holders": [holder] });
+    eventually("the younger transaction is the victim", async || {
+        request(&mut older, wait("a", &victim_gtid)).await;
+        let reply = victim.request(&wait("b", &older_gtid)).await.unwrap();
+        (reply["reason"] == "deadlock").then_some(())
+    })
+    .await;
+    abort(victim, "no connection").await;
+    request(&mut older, json!({ "op": "end" })).await;
+
+    let phrases = [
+        "chosen as the victim of a deadlock",
+        "This transaction waited for a connection to b, behind",
+        &older_gtid,
+        "waited for a connection to a, behind this transaction.",
+    ];
+    console
+        .wait_for_page(&format!("/transactions/{victim_gtid}"), &phrases)
+        .await;
+    let output = run(world.cluster.cli_command(None, &["txn", "get", &victim_gtid])).await;
+    let printed = String::from_utf8(output.stdout).unwrap();
+    assert!(
+        printed.contains("\ndeadlock: this transaction waited"),
+        "{printed}"
+    );
+}
+
 #[tokio::test]
 #[ignore = "quiet"]
 async fn history_shows_waits_for_locks_and_each_execution_of_a_step() {
@@ -163,4 +195,5 @@ async fn history_shows_waits_for_locks_and_each_execution_of_a_step() {
     check_transactions_without_a_branch(&world, &console).await;
     check_executions_of_one_step(&world, &console).await;
     check_headline_names_the_call(&world).await;
+    check_victims_page_shows_the_cycle(&world, &console).await;
 }

@@ -1,6 +1,7 @@
 //! Tests of `synod agent`, with clients that are written in Rust.
 
 mod call_graphs;
+mod contention;
 mod credentials;
 mod dev;
 mod durability;

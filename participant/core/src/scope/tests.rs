@@ -661,3 +661,21 @@ fn id_of(start: BranchStart) -> BranchId {
     let (BranchStart::New(id) | BranchStart::Continue(id) | BranchStart::Shared(id)) = start;
     id
 }
+
+#[test]
+fn t28_scope_can_become_a_victim_until_its_last_vote() {
+    for has_voted in [false, true] {
+        let mut scope = handler();
+        let Ok(BranchStart::New(id)) = try_begin(&mut scope, ORDERS, Dedicated) else {
+            panic!("the branch is new")
+        };
+        assert!(scope.end(id));
+        let vote = scope.close(NOW).remove(0).complete(PrepareResult::Durable);
+        if !has_voted {
+            assert!(scope.fail_as_victim("deadlock").is_some());
+        }
+        scope.on_vote(vote, INSTANCE).unwrap();
+        assert_eq!(scope.fail_as_victim("deadlock"), None);
+        assert_eq!(scope.take_votes().unwrap().failure.is_none(), has_voted);
+    }
+}

@@ -470,13 +470,14 @@ impl ResourceManager for MySqlDatabase {
         if !self.inner.lock_poller.is_enabled() {
             return self.find_blocker(*branch).await;
         }
-        let polled = sql::LockPoller::blocker(&self.inner, *branch).await?;
-        if let Blocker::Other(_) = polled
-            && let Some(session @ Blocker::Other(_)) = self.find_blocker(*branch).await
-        {
-            return Some(session);
+        match sql::LockPoller::blocker(&self.inner, *branch).await? {
+            // The poll does not identify sessions, but it knows better whether the blocker is a transaction.
+            Blocker::Other(_) => self
+                .find_blocker(*branch)
+                .await
+                .filter(|found| matches!(found, Blocker::Other(_))),
+            transaction => Some(transaction),
         }
-        Some(polled)
     }
 
     fn wait_monitor(&self) -> Option<WaitMonitor> {

@@ -7,6 +7,8 @@ mod agent;
 mod blocking;
 #[path = "../connections.rs"]
 mod connections;
+#[path = "../deadlocks.rs"]
+mod deadlocks;
 #[path = "../guards.rs"]
 mod guards;
 #[path = "../instances.rs"]

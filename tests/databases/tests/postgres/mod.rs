@@ -9,6 +9,9 @@ mod blocking;
 #[path = "../connections.rs"]
 mod connections;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
+#[path = "../deadlocks.rs"]
+mod deadlocks;
+#[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "../guards.rs"]
 mod guards;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]

@@ -4,11 +4,14 @@ use synod::inbox::InboxStore as _;
 use synod::resource::{FinishResult, ResourceError, ResourceManager as _};
 use synod::steps::{Barrier, BarrierError, StepId, StepStore as _};
 use synod::stores::postgres::{PostgresDatabase, PostgresOptions};
+use synod::testing::Coordinator;
 use synod_conformance::PrivateServer;
 use synod_participant_core::step::Intent;
-use synod_processes::STEP_TIMEOUT;
+use synod_processes::proxy::Proxy;
+use synod_processes::{STEP_TIMEOUT, eventually};
 use synod_sdk_tests::standby;
 
+use super::deadlocks::{StockService, create_stock, intercept_cancellation};
 use super::{PostgresShop, SELL, SERVER, open, run, text};
 use crate::message_tables::delivery;
 use crate::{CLUSTER_ID, branch, retry_until_ok};
@@ -137,6 +140,44 @@ async fn t25_synchronous_commit_is_raised_whatever_the_url_and_the_work_have_set
         assert_eq!(levels, [expected; 4].join(" "), "{level}");
         run(&mut shop.admin, "DELETE FROM levels").await.unwrap();
     }
+}
+
+/// The victim waits in its prepare, for a deferred constraint. That wait ends just before the signal arrives, which therefore
+/// makes the server report a prepare that the standby does not have.
+#[tokio::test(flavor = "multi_thread")]
+async fn t28_cancellation_that_reaches_a_victims_wait_for_the_standby_is_no_success() {
+    let server = PrivateServer::postgres().unwrap();
+    let standby = standby::start_synchronous(&server).await;
+    let (coordinator, url) = (Coordinator::start().await.unwrap(), create_stock(&server).await);
+    // The server's own detector would see this cycle too.
+    let setup = "CREATE TABLE orders (id INT UNIQUE DEFERRABLE INITIALLY DEFERRED); ALTER ROLE ALL SET deadlock_timeout = '1h'";
+    crate::query(&url, [setup]).await.unwrap();
+    let proxy = Proxy::to(&url).await;
+    let service = StockService::start(&coordinator, &proxy.url, PostgresOptions::default()).await;
+    let [older, victim] = service.begin();
+    for txn in [&older, &victim] {
+        service.run(txn, "INSERT INTO orders VALUES (1)").await.unwrap();
+    }
+    service.run(&victim, SELL).await.unwrap();
+    standby.kill().unwrap();
+
+    let cancellation = intercept_cancellation(&proxy);
+    let giving_up = async {
+        tokio::select! {
+            ended = service.run(&older, SELL) => panic!("the victim still has the lock: {ended:?}"),
+            () = eventually("the victim is chosen", async || cancellation.get().map(drop)) => {}
+        }
+    };
+    let both = async { tokio::join!(victim.commit(), giving_up) };
+    let (committed, ()) = standby::with_cancelled_waits(&server, Box::pin(both)).await;
+    assert!(
+        matches!(committed, Err(synod::Error::Deadlock(_))),
+        "{committed:?}"
+    );
+    assert_eq!(
+        crate::query(&url, ["SELECT count(*) FROM orders"]).await.unwrap(),
+        [["0"]]
+    );
 }
 
 fn new_intent() -> Intent {

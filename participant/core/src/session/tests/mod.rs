@@ -17,6 +17,7 @@ mod lost_initiator;
 mod random;
 mod reports;
 mod requests;
+mod waits;
 
 pub(super) const CLUSTER_ID: ClusterId = ClusterId([1; 16]);
 pub(super) const RESOURCE: ResourceId = ResourceId([2; 16]);

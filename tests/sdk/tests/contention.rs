@@ -1,0 +1,137 @@
+//! A bank whose transfers deadlock all the time, while the leader and the agents are killed (T28).
+
+use std::cell::{Cell, RefCell};
+
+use futures::future::join_all;
+use serde_json::{Value, json};
+use synod_processes::cluster::Cluster;
+use synod_processes::eventually;
+use synod_processes::metrics::Scrape;
+use synod_sdk_tests::{Engine, World};
+
+use crate::{adapter, mysql};
+
+/// The lock timeout is beyond every deadline, so only the detector ends a deadlock in time.
+const AGENT_VARIABLES: [(&str, &str); 1] = [("SYNOD_LOCK_TIMEOUT_MS", "120000")];
+
+const CLIENT_COUNT: usize = 8;
+
+/// Number of commits that are required after each fault.
+const COMMITS_PER_PHASE: usize = 15;
+
+#[derive(Default)]
+struct BankClients {
+    /// The id of each transfer, and its response.
+    responses: RefCell<Vec<(String, Value)>>,
+    is_stopped: Cell<bool>,
+}
+
+impl BankClients {
+    /// Half of the clients transfer from the database `a` to `b`, and the others back. Each instance calls the other.
+    async fn run(&self, http: &reqwest::Client, urls: &[String; 2], client: usize) {
+        let (from, to) = [("a", "b"), ("b", "a")][client % 2];
+        let app = client / 2 % 2;
+        for number in (client..).take_while(|_| !self.is_stopped.get()) {
+            let id = format!("transfer-{client}-{number}");
+            let book = |database, amount: i32, account: usize| {
+                let update = format!("UPDATE counters SET count = count + {amount} WHERE id = {account}");
+                [update, format!("INSERT INTO ledger VALUES ('{id}')")]
+                    .map(|sql| json!({ "sql": sql, "database": database }))
+            };
+            let mut ops = Vec::from(book(from, -1, number % 2));
+            ops.push(json!({ "call": urls[1 - app], "ops": book(to, 1, number / 2 % 2) }));
+            // The deadline ends a branch whose agent was killed together with the leader that knew it.
+            let body = json!({ "ops": ops, "deadline_ms": 10_000 });
+            let response = http
+                .post(format!("{}/initiate", urls[app]))
+                .json(&body)
+                .send()
+                .await;
+            let response = response.unwrap().json().await.unwrap();
+            self.responses.borrow_mut().push((id, response));
+        }
+    }
+
+    async fn await_progress(&self) {
+        let earlier_count = self.responses.borrow().len();
+        let count = |field: &str, value: &str| {
+            let responses = &self.responses.borrow()[earlier_count..];
+            responses
+                .iter()
+                .filter(|(_, response)| response[field] == value)
+                .count()
+        };
+        let has_progress =
+            || count("outcome", "committed") >= COMMITS_PER_PHASE && count("reason", "deadlock") > 0;
+        eventually("transfers commit, and deadlocks are resolved", async || {
+            has_progress().then_some(())
+        })
+        .await;
+    }
+}
+
+async fn restart_agent(world: &mut World, index: usize) {
+    world.agents[index].take().unwrap().kill().await;
+    world.start_agent_with(index, &AGENT_VARIABLES).await;
+}
+
+async fn check_contended_bank(engine: Engine) {
+    let mut world = World::with_cluster(adapter(engine), Cluster::with_metrics).await;
+    for index in [0, 1] {
+        restart_agent(&mut world, index).await;
+    }
+    world.start_apps().await;
+    let clients = BankClients::default();
+    let (http, urls) = (world.http.clone(), [world.url(0), world.url(1)]);
+    let transferring = join_all((0..CLIENT_COUNT).map(|client| clients.run(&http, &urls, client)));
+    let killing = async {
+        clients.await_progress().await;
+        for agent in [0, 1] {
+            let leader = world.cluster.busy_leader().await;
+            world.cluster.kill(leader).await;
+            clients.await_progress().await;
+            world.cluster.start_replica(leader).await;
+            restart_agent(&mut world, agent).await;
+            clients.await_progress().await;
+        }
+        eventually("the leader counts deadlocks", async || {
+            let address = world.cluster.metrics_address(world.cluster.busy_leader().await);
+            (Scrape::take(&address).await?.value("synod_deadlocks_total")? > 0.0).then_some(())
+        })
+        .await;
+        clients.is_stopped.set(true);
+    };
+    tokio::join!(transferring, killing);
+
+    let [ledger, other_ledger] = world.ledgers("transfer-").await;
+    assert_eq!(ledger, other_ledger);
+    for (id, response) in clients.responses.take() {
+        let is_reported_exactly = ledger.contains(&id) == (response["outcome"] == "committed");
+        assert!(
+            is_reported_exactly || response["outcome"] == "in_doubt",
+            "{id}: {response}"
+        );
+    }
+    let mut sum = 0;
+    for database in ["a", "b"] {
+        sum += world.query(database, "SELECT sum(count) FROM counters").await[0]
+            .parse::<i64>()
+            .unwrap();
+    }
+    assert_eq!(sum, 0);
+}
+
+#[tokio::test]
+#[ignore = "harness"]
+async fn t28_contended_bank_keeps_its_sum_and_its_progress_under_kills() {
+    check_contended_bank(Engine::Postgres).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL and MariaDB"]
+async fn t28_contended_bank_keeps_its_sum_and_its_progress_under_kills_on_mysql() {
+    // MariaDB has only the timeout for row locks.
+    if mysql() == Engine::MySql {
+        check_contended_bank(Engine::MySql).await;
+    }
+}
