@@ -450,7 +450,7 @@ impl<E: Error + 'static> From<E> for Failure {
             Some(transaction::Error::Overlap(_)) => failure.reason = Some("overlap"),
             Some(transaction::Error::Deadlock(_)) => failure.reason = Some("deadlock"),
             Some(transaction::Error::Invalid(message)) if message == SIBLING_LOCK => {
-                failure.reason = Some("sibling")
+                failure.reason = Some("sibling");
             }
             _ => {}
         }

@@ -206,7 +206,7 @@ impl<V: LockViews> WaitSource for V {
             match self.cancel_statement(branch, connection).await {
                 Ok(()) => _ = self.slots().set_cancel_pending(branch, false),
                 Err(error) => {
-                    tracing::info!(%branch, %error, "cannot cancel the statement of a deadlock's victim")
+                    tracing::info!(%branch, %error, "cannot cancel the statement of a deadlock's victim");
                 }
             }
         })

@@ -53,19 +53,3 @@ pub(super) async fn restart_as_standby(server: &PrivateServer, _admin: &mut MySq
 pub(super) async fn make_read_only(admin: &mut MySqlConnection) {
     run(admin, "SET GLOBAL read_only = 1").await.unwrap();
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn c14_every_start_checks_the_database_although_it_is_already_bound() {
-    let coordinator = synod::testing::Coordinator::start().await.unwrap();
-    let url = super::SERVER.create_database("checked_again").unwrap();
-    let start = async || {
-        let participant = coordinator.participant().await.unwrap();
-        participant.attach(MySqlDatabase::open(&url).await.unwrap()).await
-    };
-    start().await.unwrap();
-    crate::query(&url, ["CREATE TABLE notes (id INT) ENGINE = MyISAM"])
-        .await
-        .unwrap();
-    let error = start().await.unwrap_err().to_string();
-    assert!(error.contains("non-transactional engine"), "{error}");
-}

@@ -570,3 +570,19 @@ async fn t25_session_that_skips_the_binary_log_is_rejected() {
     let rejection = run(&mut shop.admin, &begin).await.unwrap_err().to_string();
     assert!(rejection.contains("turn on sql_log_bin"), "{rejection}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c14_every_start_checks_the_database_although_it_is_already_bound() {
+    let coordinator = synod::testing::Coordinator::start().await.unwrap();
+    let url = SERVER.create_database("checked_again").unwrap();
+    let start = async || {
+        let participant = coordinator.participant().await.unwrap();
+        participant.attach(MySqlDatabase::open(&url).await.unwrap()).await
+    };
+    start().await.unwrap();
+    crate::query(&url, ["CREATE TABLE notes (id INT) ENGINE = MyISAM"])
+        .await
+        .unwrap();
+    let error = start().await.unwrap_err().to_string();
+    assert!(error.contains("non-transactional engine"), "{error}");
+}
