@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use futures::future::{LocalBoxFuture, join_all};
+use futures::future::{LocalBoxFuture, join, join_all};
 use serde_json::{Value, json};
 use synod_processes::eventually;
 use synod_processes::process::Signal;
@@ -369,8 +369,11 @@ async fn conflicts_are_retried_or_explained(world: &World) {
     let is_postgres = world.adapter.engine == Engine::Postgres;
     assert!(committed == 2 || is_postgres && committed == 1, "{responses:?}");
     assert_eq!(world.ledgers("careless").await[0].len(), committed);
-    lock_of_a_sibling_is_final(world).await;
-    lock_of_a_stranger_is_retryable(world).await;
+    join(
+        lock_of_a_sibling_is_final(world),
+        lock_of_a_stranger_is_retryable(world),
+    )
+    .await;
     let late = json!({ "ops": [count(3), { "sleep": 600 }], "deadline_ms": 300 });
     assert_eq!(world.initiate(0, &late).await["outcome"], "deadline");
 }
@@ -378,6 +381,11 @@ async fn conflicts_are_retried_or_explained(world: &World) {
 async fn lock_of_a_sibling_is_final(world: &World) {
     // The keys promise that the calls touch different rows.
     let calls = ["bolt", "nut"].map(|key| world.call([independent(key), count(2)]));
+    // MariaDB shows a lock's holder only with the `PROCESS` privilege, which these agents lack. An unknown one is retryable.
+    if world.adapter.engine == Engine::MariaDb {
+        world.expect("retry", json!(calls)).await;
+        return;
+    }
     let response = world
         .initiate(0, &json!({ "ops": calls, "max_attempts": 20 }))
         .await;
