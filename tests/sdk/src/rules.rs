@@ -381,7 +381,7 @@ async fn conflicts_are_retried_or_explained(world: &World) {
 async fn lock_of_a_sibling_is_final(world: &World) {
     // The keys promise that the calls touch different rows.
     let calls = ["bolt", "nut"].map(|key| world.call([independent(key), count(2)]));
-    // MariaDB does not show which transaction holds a lock, so there is no evidence against a retry.
+    // MariaDB shows a lock's holder only with the `PROCESS` privilege, which these agents lack. An unknown one is retryable.
     if world.adapter.engine == Engine::MariaDb {
         world.expect("retry", json!(calls)).await;
         return;
