@@ -8,7 +8,10 @@ use crate::stores::sql::{
 };
 
 /// A routine's body is quoted with `$body$`. To replace one, a migration repeats its parameters exactly.
-pub(super) const MIGRATIONS: [&str; 1] = [include_str!("migrations/0001_initial.sql")];
+pub(super) const MIGRATIONS: [&str; 2] = [
+    include_str!("migrations/0001_initial.sql"),
+    include_str!("migrations/0002_finish_work.sql"),
+];
 
 /// Several processes may start concurrently. One runs a migration while the others wait. Its lock waits end before the
 /// default `deadlock_timeout`, so that it gives way to the application's transactions.

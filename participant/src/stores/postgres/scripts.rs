@@ -5,7 +5,7 @@ use synod_proto::ids::{BranchId, UnixMillis};
 
 use super::messages::DIALECT;
 use super::standbys::HAS_STANDBYS;
-use super::transaction_sql::{FORBID_WRITES, SERVER_FINGERPRINT, TransactionSql, cursor_name, gid};
+use super::transaction_sql::{FORBID_WRITES, SERVER_FINGERPRINT, TransactionSql, end_read_only_work, gid};
 use super::{PgBranchPhase, PostgresDatabase, termination};
 use crate::inbox::Delivery;
 use crate::resource::{BranchContext, ResourceError};
@@ -57,7 +57,7 @@ impl TransactionSql {
         Scripts {
             begin: vec![unterminated(&format!("{begin} {FORBID_WRITES}"))],
             end: vec![
-                format!("CLOSE {}", cursor_name(application)),
+                unterminated(&end_read_only_work(enlistment.tag)),
                 "ROLLBACK".to_owned(),
             ],
             rollback: Vec::new(),

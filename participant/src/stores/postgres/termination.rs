@@ -2,7 +2,6 @@
 //! terminate it. See `sql/termination.rs`.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::sync::Arc;
 
 use sqlx::PgConnection;
@@ -107,39 +106,14 @@ impl DeadlineSettings {
         })
     }
 
-    /// Returns the SQL that sets the server's timeouts and publishes the deadline and a branch's gtid until the
-    /// transaction ends or is prepared.
-    pub(super) fn sql(&self, left_ms: u64, gtid: Option<Gtid>) -> String {
-        self.sql_with_name(left_ms, gtid, &self.application_name)
-    }
-
-    /// Like [`sql`](Self::sql), for a connection that goes by another name.
-    pub(super) fn sql_with_name(&self, left_ms: u64, gtid: Option<Gtid>, name: &str) -> String {
-        let delay_ms = termination_delay_ms(left_ms);
-        let mut text = format!(
-            "SET LOCAL application_name = '{}'",
-            published_name(left_ms, gtid, name)
-        );
-        for (timeout, configured_ms) in &self.timeouts {
-            if *configured_ms == 0 {
-                let _ = write!(text, "; SET LOCAL {timeout} = {delay_ms}");
-            } else if *configured_ms > delay_ms {
-                // A running `transaction_timeout` ignores a new value unless it is stopped first.
-                let _ = write!(
-                    text,
-                    "; SET LOCAL {timeout} = 0; SET LOCAL {timeout} = {delay_ms}"
-                );
-            }
-        }
-        text
-    }
-
-    /// Returns a list of expressions that set the same timeouts as [`sql`](Self::sql). `delay_ms` is a text parameter.
+    /// Returns a list of expressions that set the server's timeouts until the transaction ends or is prepared. `delay_ms` is
+    /// a text parameter or a string literal.
     pub(super) fn set_timeouts(&self, delay_ms: &str) -> String {
         let expressions = self.timeouts.iter().map(|(timeout, configured_ms)| {
             let set = |value| format!("set_config('{timeout}', {value}, true)");
             match configured_ms {
                 0 => set(delay_ms),
+                // A running `transaction_timeout` ignores a new value unless it is stopped first.
                 _ => format!(
                     "CASE WHEN {configured_ms} > {delay_ms}::bigint THEN concat({}, {}) END",
                     set("'0'"),

@@ -2,6 +2,9 @@
 //! agent (T24). The folder `snapshots` has the resulting scripts.
 //!
 //! Every piece is empty or ends with a semicolon.
+//!
+//! A value that differs between transactions belongs in a query or in the arguments of `EXECUTE`. In a statement such as `SET`,
+//! `CALL` or `DECLARE`, each value would get its own entry in `pg_stat_statements`, and evict one of the application's.
 
 use synod_proto::ids::{BranchId, Gtid};
 
@@ -16,6 +19,9 @@ const FORBID_OTHER_WRITES: &str = "SET default_transaction_read_only = on;";
 
 /// Follows the begin script of a read-only route. The work cannot undo it, because that script has run a query.
 pub(super) const FORBID_WRITES: &str = "SET TRANSACTION READ ONLY;";
+
+/// Undoes [`forbid_commit`]. It fails if a statement has failed or the transaction has ended.
+const PERMIT_COMMIT: &str = "CLOSE synod_open;";
 
 /// An expression for whether the server is read-only, whatever the session has set.
 pub(super) const IS_SERVER_READ_ONLY: &str = "set_config('default_transaction_read_only', NULL, true)";
@@ -74,20 +80,26 @@ pub(super) struct TransactionSql {
 impl TransactionSql {
     /// Begins a transaction that the work can neither commit, nor continue after a rollback.
     pub(super) fn begin(&self, owner: ConnectionOwner, left_ms: u64, gtid: Option<Gtid>) -> String {
-        let start = match owner {
-            Library(isolation) => return self.begin_on_own_connection(isolation, left_ms, gtid),
+        match owner {
+            Library(isolation) => self.begin_on_own_connection(isolation, left_ms, gtid),
             // The driver has sent `BEGIN`. A session's setting would not work behind a pooler in transaction mode, so
             // the SDK forbids other writes, for example by making the driver's transactions read-only.
+            //
+            // This calls no routine of Synod's, because the session may have a role without access to them.
             Application(enlistment) => {
                 let [_, server] = enlistment.fingerprint;
-                format!("SET TRANSACTION READ WRITE; {}", require_primary(server))
+                let setup = format!(
+                    "{}, {}",
+                    self.set_time_limits(owner, left_ms, gtid),
+                    lock_tag(enlistment.tag)
+                );
+                format!(
+                    "SET TRANSACTION READ WRITE; {} {}",
+                    require_primary(server, &setup),
+                    forbid_commit(owner)
+                )
             }
-        };
-        format!(
-            "{start} {} {}",
-            self.limit_time(owner, left_ms, gtid),
-            forbid_commit(owner)
-        )
+        }
     }
 
     /// Returns whether the server is read-only.
@@ -110,17 +122,25 @@ impl TransactionSql {
 
     /// Sets the server's timeouts, and publishes the deadline.
     pub(super) fn limit_time(&self, owner: ConnectionOwner, left_ms: u64, gtid: Option<Gtid>) -> String {
-        let deadline = match owner {
-            Library(_) => self.deadline_settings.sql(left_ms, gtid),
-            // The agent does not know the connection's id, and finds it by the tag.
-            Application(enlistment) => {
-                let name = format!("{:x}", enlistment.tag);
-                self.deadline_settings.sql_with_name(left_ms, gtid, &name)
-            }
-        };
         format!(
-            "SET LOCAL lock_timeout = {}; {deadline};",
-            left_ms.min(self.lock_timeout_ms)
+            "SELECT 1 WHERE concat({}) = '';",
+            self.set_time_limits(owner, left_ms, gtid)
+        )
+    }
+
+    /// Returns [`limit_time`](Self::limit_time) as a list of expressions.
+    fn set_time_limits(&self, owner: ConnectionOwner, left_ms: u64, gtid: Option<Gtid>) -> String {
+        let name = match owner {
+            Library(_) => &self.deadline_settings.application_name,
+            // The agent does not know the connection's id, and finds it by the tag.
+            Application(enlistment) => &format!("{:x}", enlistment.tag),
+        };
+        let delay_ms = format!("'{}'", termination_delay_ms(left_ms));
+        format!(
+            "set_config('lock_timeout', '{}', true), set_config('application_name', '{}', true), {}",
+            left_ms.min(self.lock_timeout_ms),
+            published_name(left_ms, gtid, name),
+            self.deadline_settings.set_timeouts(&delay_ms)
         )
     }
 
@@ -132,13 +152,13 @@ impl TransactionSql {
         has_savepoint: bool,
         branch: Option<BranchId>,
     ) -> String {
-        let check = format!("{} CLOSE {};", release_sql(has_savepoint), cursor_name(owner));
+        let check = format!("{} {PERMIT_COMMIT}", release_sql(has_savepoint));
         match owner {
             // The pool has checked the connection's login and server. The role is restored only if it has changed, and
             // the commit marker is a prepared statement of the session.
             Library(_) => check,
-            // A script has no prepared statements, so it always sets the role. The procedure checks the login, and
-            // inserts a branch's commit marker. It only resets `synchronous_commit`, whose default may be too weak.
+            // A script has no prepared statements, so it always sets the role. The function checks the tag and the
+            // login, inserts a branch's commit marker, and raises `synchronous_commit`.
             Application(enlistment) => {
                 let [login, _] = enlistment.fingerprint;
                 let role = self
@@ -149,8 +169,8 @@ impl TransactionSql {
                 let marker = branch.map_or_else(String::new, |branch| format!(", {}", marker_values(branch)));
                 format!(
                     "{check} {RUN_DEFERRED_CHECKS} SET LOCAL role = {role}; \
-                     CALL {schema}.synod_end_work({login}{marker}); {}",
-                    raise_durability(SettingScope::Transaction)
+                     SELECT 1 WHERE NOT {schema}.synod_finish_work({}, {login}{marker});",
+                    enlistment.tag
                 )
             }
         }
@@ -312,18 +332,27 @@ fn forbid_commit(owner: ConnectionOwner) -> String {
         Application(_) => "a savepoint",
     };
     format!(
-        "DECLARE {} CURSOR WITH HOLD FOR \
-         SELECT current_setting('synod: the work may not end its local transaction, use {remedy}');",
-        cursor_name(owner)
+        "DECLARE synod_open CURSOR WITH HOLD FOR \
+         SELECT current_setting('synod: the work may not end its local transaction, use {remedy}');"
     )
 }
 
-pub(super) fn cursor_name(owner: ConnectionOwner) -> String {
-    match owner {
-        Library(_) => "synod_open".to_owned(),
-        // With the tag, an `end` script fails on the connection of another scope.
-        Application(enlistment) => format!("synod_{:x}", enlistment.tag),
-    }
+/// Returns an expression that marks the transaction with a tag, so that the `end` script of another scope fails in it.
+/// `application_name` has the tag too, and is faster to check, but only the lock survives a `RESET ALL` by the work.
+fn lock_tag(tag: u64) -> String {
+    format!("pg_try_advisory_xact_lock_shared({tag})")
+}
+
+/// Checks the work of an application's read-only route. It repeats the check of the tag in `synod_finish_work`, because such
+/// a route needs no access to Synod's routines.
+#[cfg(feature = "agent")]
+pub(super) fn end_read_only_work(tag: u64) -> String {
+    format!(
+        "{PERMIT_COMMIT} SELECT current_setting('synod: this connection belongs to another scope, run the end script where \
+         its begin script ran') WHERE CASE WHEN split_part(current_setting('application_name'), ' ', 2) <> '{tag:x}' \
+         THEN NOT EXISTS (SELECT FROM pg_catalog.pg_lock_status() WHERE pid = pg_backend_pid() AND locktype = 'advisory' \
+         AND (classid::bigint << 32 | objid::bigint) = {tag}) END;"
+    )
 }
 
 fn marker_values(branch: BranchId) -> String {
@@ -341,10 +370,13 @@ fn marker_values(branch: BranchId) -> String {
 ///
 /// Also fails, with `DROPPED_LOGIN`, in a session that has outlived its login. That has lost its privileges, and its pool
 /// would keep it.
-fn require_primary(server: i64) -> String {
+///
+/// Otherwise it evaluates the expressions in `setup`, which saves a statement.
+fn require_primary(server: i64, setup: &str) -> String {
     format!(
         "SELECT current_setting('synod: {NOT_PRIMARY}') WHERE {SERVER_FINGERPRINT} <> {server} \
-         OR set_config('default_transaction_read_only', NULL, true)::bool OR session_user IS NULL;"
+         OR set_config('default_transaction_read_only', NULL, true)::bool OR session_user IS NULL \
+         OR concat({setup}) = '';"
     )
 }
 

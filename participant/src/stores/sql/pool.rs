@@ -244,6 +244,7 @@ where
         *state.count_mut(purpose) += 1;
         PooledConnection {
             base_depth: depth(&idle.connection),
+            is_out_of_savepoint_names: false,
             connection: Some(idle.connection),
             id: idle.id,
             opened_at: idle.opened_at,
@@ -314,6 +315,8 @@ pub(in crate::stores) struct PooledConnection<C: Connection> {
     pub(super) was_idle: bool,
     /// At least [`SessionSql::base_depth`].
     base_depth: usize,
+    /// Set if the connection must be replaced after its transaction.
+    is_out_of_savepoint_names: bool,
     is_silent: bool,
     pub(super) access: ServerAccess,
     /// When the server must be checked again.
@@ -364,9 +367,14 @@ where
     /// transaction gets a name that no earlier savepoint has.
     #[cfg(feature = "postgres")]
     pub(in crate::stores) async fn skip_savepoint_name(&mut self) -> Result<(), sqlx::Error> {
+        /// Before PostgreSQL 17, each name takes up to three entries of `pg_stat_statements`. A new connection starts with
+        /// the first name again.
+        const MAX_SAVEPOINT_NAMES: usize = 128;
+
         let release = format!("RELEASE SAVEPOINT _sqlx_savepoint_{}", depth(&**self));
         std::mem::forget(C::begin(self).await?);
         self.base_depth += 1;
+        self.is_out_of_savepoint_names = self.base_depth >= MAX_SAVEPOINT_NAMES;
         // Each open savepoint would hold a lock until the end of the transaction.
         C::run_script(self, release).await.map(drop)
     }
@@ -436,7 +444,8 @@ where
 
     /// Returns the connection to the pool. It must have no open transaction or statement in progress.
     pub(in crate::stores) fn recycle(mut self) {
-        if !self.is_at_base_depth() || self.is_silent || self.access == ServerAccess::ReadOnly {
+        let has_usable_depth = self.is_at_base_depth() && !self.is_out_of_savepoint_names;
+        if !has_usable_depth || self.is_silent || self.access == ServerAccess::ReadOnly {
             return;
         }
         let connection = self

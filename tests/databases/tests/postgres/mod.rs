@@ -2,6 +2,7 @@
 //! contract common to all resource managers.
 
 mod administration;
+mod agent;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "../blocking.rs"]
 mod blocking;
@@ -21,9 +22,11 @@ mod outages;
 mod outcomes;
 mod participant;
 mod pooler;
+mod scripts;
 mod servers;
 mod stale_id;
 mod standbys;
+mod statistics;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "../steps/cases.rs"]
 mod steps;

@@ -11,7 +11,7 @@ use synod::stores::postgres::PostgresOptions;
 use synod_conformance::PrivateServer;
 
 use super::Release::{self, Current, Next};
-use super::{BEFORE_FIRST_RELEASE, sql};
+use super::{BEFORE_FIRST_RELEASE, next_version, sql};
 use crate::database_cli::database;
 
 /// The output of `sha256sum` in `participant/src/stores`.
@@ -81,20 +81,30 @@ async fn check_versions(server: &PrivateServer, first_migration: &str) {
     sql(&url, "UPDATE synod_schema SET checksum_1 = DEFAULT").await;
     tokio::try_join!(open(&url, Next), open(&url, Next), open(&url, Current)).unwrap();
 
-    // What a dump of the schema alone restores, if another build has applied the second migration.
-    let dump = "DELETE FROM synod_schema; DELETE FROM synod_resource; \
-                ALTER TABLE synod_schema ALTER COLUMN checksum_2 SET DEFAULT 'other'";
-    sql(&url, dump).await;
+    // What a dump of the schema alone restores, if another build has applied the next migration.
+    let next = next_version(&url);
+    let dump = format!(
+        "DELETE FROM synod_schema; DELETE FROM synod_resource; \
+         ALTER TABLE synod_schema ALTER COLUMN checksum_{next} SET DEFAULT 'other'"
+    );
+    sql(&url, &dump).await;
     open(&url, Current)
         .await
         .expect("this build does not know that migration");
-    assert_rejected(&url, Next, "migration 2 of the `synod_…` tables").await;
+    assert_rejected(&url, Next, &format!("migration {next} of the `synod_…` tables")).await;
 
-    sql(&url, "UPDATE synod_schema SET oldest_compatible_2 = 2").await;
+    sql(
+        &url,
+        &format!("UPDATE synod_schema SET oldest_compatible_{next} = {next}"),
+    )
+    .await;
     assert_rejected(
         &url,
         Current,
-        "require schema version 2, but this build supports only up to 1",
+        &format!(
+            "require schema version {next}, but this build supports only up to {}",
+            next - 1
+        ),
     )
     .await;
 
@@ -135,6 +145,37 @@ async fn j9_postgres_role_of_the_previous_release_needs_no_new_privileges() {
     assert_rejected(&url, Next, "lacks privileges on `synod_priority").await;
     sql(&admin, "GRANT ALL ON synod_priority TO previous").await;
     assert_rejected(&url, Next, "lacks privileges on `synod_priority_priority_seq`").await;
+}
+
+#[tokio::test]
+async fn j9_second_postgres_migration_keeps_the_grants_and_waits_for_no_branch() {
+    let admin = crate::postgres::SERVER.create_database("first_version").unwrap();
+    let url = format!("postgres://First@{}", admin.rsplit_once('@').unwrap().1);
+    let script = PostgresOptions::default().ddl(Some("First"));
+    let (first_migration, rest) = script.split_once("-- Migration 2").unwrap();
+    let grants = &rest[rest.find("GRANT USAGE ON SCHEMA").unwrap()..];
+    let setup = "CREATE USER \"First\"; ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON ROUTINES FROM PUBLIC;";
+    sql(&admin, &format!("{setup} {first_migration} {grants}")).await;
+    let previous_branch = |number: u32| {
+        format!(
+            "BEGIN; CALL synod.synod_end_work(hashtextextended('first_version/First/First', 0), \
+             decode(repeat('77', 16), 'hex'), {number}, 1); PREPARE TRANSACTION 'first_version_{number}'"
+        )
+    };
+    sql(&url, &previous_branch(1)).await;
+
+    assert_rejected(&url, Current, "migration 2 failed").await;
+    open(&admin, Current).await.unwrap();
+    open(&url, Current).await.unwrap();
+
+    assert_eq!(
+        sql(&url, "SELECT oldest_compatible_2 FROM synod_schema").await,
+        ["1"]
+    );
+    sql(&url, &previous_branch(2)).await;
+    for number in [1, 2] {
+        sql(&url, &format!("COMMIT PREPARED 'first_version_{number}'")).await;
+    }
 }
 
 #[tokio::test]

@@ -26,3 +26,8 @@ enum Release {
 const BEFORE_FIRST_RELEASE: &str = "DROP TABLE synod_schema, synod_branch_horizon; \
     ALTER TABLE synod_resource ADD COLUMN schema_version BIGINT NOT NULL DEFAULT 1; \
     ALTER TABLE synod_branch DROP COLUMN is_tombstone, DROP COLUMN resolution_count";
+
+/// Returns the version of the tables that [`Release::Next`] creates.
+fn next_version(url: &str) -> u32 {
+    if url.starts_with("postgres:") { 3 } else { 2 }
+}

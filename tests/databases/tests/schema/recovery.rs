@@ -6,13 +6,10 @@ use synod_processes::process::{command, run};
 
 use super::Release::{Current, Next};
 use super::deployment::{Deployment, ServiceInstance, create_database, effects};
-use super::{BEFORE_FIRST_RELEASE, sql};
+use super::{BEFORE_FIRST_RELEASE, next_version, sql};
 use crate::database_cli::database;
 
 const EDITED_MIGRATION: &str = "UPDATE synod_schema SET checksum_1 = 'other'";
-
-const INCOMPATIBLE_MIGRATION: &str = "ALTER TABLE synod_schema ADD COLUMN checksum_2 VARCHAR(64) NOT NULL DEFAULT 'later', \
-                                      ADD COLUMN oldest_compatible_2 BIGINT NOT NULL DEFAULT 2";
 
 const EDITED_FUNCTION: &str =
     "CREATE OR REPLACE FUNCTION synod.lock_topic(topic TEXT) RETURNS VOID LANGUAGE sql AS ''";
@@ -25,10 +22,16 @@ const EDITED_PROCEDURE: &str =
 async fn j9_branches_are_recovered_from_tables_that_every_other_command_rejects() {
     let (postgres, mysql) = (PrivateServer::postgres().unwrap(), crate::start_mysql().unwrap());
     let deployment = Deployment::start().await;
-    let check_server = async |server: &PrivateServer, edited_routine| {
+    let check_server = async |server: &PrivateServer, edited_routine: (&str, &str)| {
+        let next = next_version(server.url());
+        let incompatible_migration = format!(
+            "ALTER TABLE synod_schema ADD COLUMN checksum_{next} VARCHAR(64) NOT NULL DEFAULT 'later', \
+             ADD COLUMN oldest_compatible_{next} BIGINT NOT NULL DEFAULT {next}"
+        );
+        let too_new = format!("require schema version {next}");
         for (change, expected) in [
             (EDITED_MIGRATION, "has the checksum other"),
-            (INCOMPATIBLE_MIGRATION, "require schema version 2"),
+            (&*incompatible_migration, &*too_new),
             (BEFORE_FIRST_RELEASE, "a build before Synod 0.1.0"),
             edited_routine,
         ] {
