@@ -255,6 +255,7 @@ where
         *state.count_mut(purpose) += 1;
         PooledConnection {
             base_depth: depth(&idle.connection),
+            is_out_of_savepoint_names: false,
             connection: Some(idle.connection),
             id: idle.id,
             opened_at: idle.opened_at,
@@ -325,6 +326,8 @@ pub(in crate::stores) struct PooledConnection<C: Connection> {
     pub(super) was_idle: bool,
     /// At least [`SessionSql::base_depth`].
     base_depth: usize,
+    /// Set if the connection must be replaced after its transaction.
+    is_out_of_savepoint_names: bool,
     is_silent: bool,
     pub(super) access: ServerAccess,
     /// When the server must be checked again.
@@ -375,9 +378,14 @@ where
     /// transaction gets a name that no earlier savepoint has.
     #[cfg(feature = "postgres")]
     pub(in crate::stores) async fn skip_savepoint_name(&mut self) -> Result<(), sqlx::Error> {
+        /// Before PostgreSQL 17, each name takes up to three entries of `pg_stat_statements`. A new connection starts with
+        /// the first name again.
+        const MAX_SAVEPOINT_NAMES: usize = 128;
+
         let release = format!("RELEASE SAVEPOINT _sqlx_savepoint_{}", depth(&**self));
         std::mem::forget(C::begin(self).await?);
         self.base_depth += 1;
+        self.is_out_of_savepoint_names = self.base_depth >= MAX_SAVEPOINT_NAMES;
         // Each open savepoint would hold a lock until the end of the transaction.
         C::run_script(self, release).await.map(drop)
     }
@@ -449,7 +457,11 @@ where
     pub(in crate::stores) fn recycle(mut self) {
         let may_be_cancelled = self.slot.as_ref().is_some_and(|slot| !slot.detach_connection());
         let is_broken = !self.is_at_base_depth() || self.is_silent;
-        if may_be_cancelled || is_broken || self.access == ServerAccess::ReadOnly {
+        if may_be_cancelled
+            || is_broken
+            || self.is_out_of_savepoint_names
+            || self.access == ServerAccess::ReadOnly
+        {
             return;
         }
         let connection = self
