@@ -180,7 +180,7 @@ async fn check_victims_page_shows_the_cycle(world: &World, console: &ConsoleProc
     let output = run(world.cluster.cli_command(None, &["txn", "get", &victim_gtid])).await;
     let printed = String::from_utf8(output.stdout).unwrap();
     assert!(
-        printed.contains("\ndeadlock: this transaction waited"),
+        printed.contains("\n  deadlock: this transaction waited"),
         "{printed}"
     );
 }

@@ -44,12 +44,14 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 const MAX_FAILURE_MESSAGE_BYTES: usize = 120;
 
 /// Maximum size of the votes that this library writes, before base64 encoding.
-#[cfg(any(test, feature = "grpc"))]
 pub(crate) const MAX_VOTES_BYTES: usize = 9 << 10;
 
 /// Size up to which votes are filled with a timeline, before base64 encoding. A proxy may accept only 4 KiB of
 /// response headers, and the timeline must not be what exceeds that.
 const MAX_VOTES_WITH_TIMELINE_BYTES: usize = 1 << 10;
+
+/// Maximum size of a timeline that has only the number of its omitted spans.
+const EMPTY_TIMELINE_BYTES: usize = 8;
 
 /// The content of [`VOTES_HEADER`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -152,6 +154,10 @@ pub(super) fn encode_votes(context: &CallContext, response: ResponseVotes) -> He
             Contention::Overload => WireContention::Overload(v1::Empty {}),
         }),
     };
+    // Only the votes of very many branches leave no space for a deadlock's description. The failure stays retryable.
+    if wire.encoded_len() > MAX_VOTES_BYTES - EMPTY_TIMELINE_BYTES {
+        wire.contention = None;
+    }
     timeline.shrink_to(MAX_VOTES_WITH_TIMELINE_BYTES.saturating_sub(wire.encoded_len()));
     wire.timeline = v1::Timeline::from(timeline).encode_to_vec().into();
     encode(&wire)
