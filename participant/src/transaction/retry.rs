@@ -183,7 +183,7 @@ impl Participant {
     ///
     /// # Errors
     /// Returns the work's error unchanged, or an [`Error`] from the commit or the deadline, converted with `From`.
-    /// [`Error::Overlap`] and [`Error::Deadlock`] replace any error of the work.
+    /// [`Error::Overlap`] replaces any error of the work. So does [`Error::Deadlock`], unless that error reports an unknown outcome.
     /// If a step may have run, a conflict, an outage or an expired deadline is replaced by [`Error::AfterStep`].
     /// [`Error::InDoubt`] must be resolved before the work runs again. The type can be an enum that derives
     /// `thiserror::Error`, `anyhow::Error`, [`BoxError`](crate::BoxError) or [`Error`] itself.
@@ -248,11 +248,12 @@ impl Participant {
                 },
                 Err(error) => {
                     // The work may have taken a consequence of an overlap or a deadlock for a business refusal.
-                    let error = txn
-                        .scope()
-                        .check_overlap_after_work()
-                        .and_then(|()| txn.scope().check_deadlock())
-                        .map_or_else(E::from, |()| error);
+                    let mut checked = txn.scope().check_overlap_after_work();
+                    // A deadlock is retried, which must not repeat another transaction that the work may have committed.
+                    if ErrorClass::of(error.as_error()) != ErrorClass::MayHaveCommitted {
+                        checked = checked.and_then(|()| txn.scope().check_deadlock());
+                    }
+                    let error = checked.map_or_else(E::from, |()| error);
                     let mut class = ErrorClass::of(error.as_error());
                     if class != ErrorClass::MayHaveCommitted && txn.scope().has_retryable_failure() {
                         class = ErrorClass::Transient;

@@ -258,6 +258,28 @@ async fn t28_waiting_for_the_own_transaction_is_final_only_behind_another_call()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn t28_victim_is_not_retried_if_its_work_may_have_committed_another_transaction() {
+    if !has_lock_views() {
+        return;
+    }
+    let (_coordinator, _, [first, second]) = start_instances().await;
+    let [other] = first.begin();
+    let running = first.participant.transaction(async |txn| {
+        let call = txn.start_call(&Method::POST, "stock")?;
+        first.serve(&call.headers(), "bolt", "bolt").await.0?;
+        let (repeated, votes) = second.serve(&call.headers(), "bolt", "bolt").await;
+        assert_deadlock(&repeated.unwrap_err());
+        call.fail("the victim's response", true, Some(&votes));
+        Err::<(), _>(Error::Unknown {
+            gtid: other.gtid(),
+            message: "its response was lost".to_owned(),
+        })
+    });
+    let error = Box::pin(running).await.unwrap_err();
+    assert!(matches!(error, Error::Unknown { .. }), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn t28_queue_behind_a_slow_holder_has_no_victim() {
     let (coordinator, url) = (Coordinator::start().await.unwrap(), create_stock(&SERVER).await);
     let service = StockService::start(&coordinator, &url, Options::default().max_connections(4)).await;
