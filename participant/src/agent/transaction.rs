@@ -319,7 +319,7 @@ impl<'a> Work<'a> {
         let txn = self.txn;
         let mut expired = std::pin::pin!(async {
             txn.expired().await;
-            // A victim has got an error, so it normally rolls back by itself.
+            // A victim has got an error, so its SDK normally rolls back.
             if txn.scope().check_victim().is_err() {
                 sleep(TERMINATION_GRACE.min(txn.scope().remaining())).await;
             }

@@ -76,18 +76,9 @@ impl<R: ResourceManager> BranchTransaction<R> {
         let mut span = PendingSpan::with_default_error(span, NOT_ENDED);
         let beginning = async {
             match start {
-                BranchStart::New(branch) => {
-                    begin_local(scope, resource, branch)
-                        .instrument(span.span().clone())
-                        .await
-                }
-                BranchStart::Continue(_) => {
-                    continue_local(resource, idle)
-                        .instrument(span.span().clone())
-                        .await
-                }
+                BranchStart::New(branch) => begin_local(scope, resource, branch).await,
+                BranchStart::Continue(_) => continue_local(resource, idle).await,
                 BranchStart::Shared(call) => shared_branch::borrow(scope, resource, call)
-                    .instrument(span.span().clone())
                     .await
                     .map(|(tx, loan)| (tx, TransactionOwner::Shared(loan))),
             }
@@ -95,7 +86,7 @@ impl<R: ResourceManager> BranchTransaction<R> {
         // A victim that is waiting for a connection has no statement to cancel.
         let begun = tokio::select! {
             biased;
-            begun = beginning => begun,
+            begun = beginning.instrument(span.span().clone()) => begun,
             error = scope.failed_as_victim() => Err(error),
         };
         match begun {

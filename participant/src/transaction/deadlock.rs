@@ -53,8 +53,8 @@ pub(super) struct WatchedBranch {
     /// Whether an agent's application runs its statements, which this process does not see.
     pub(super) is_external: bool,
     pub(super) external_pool_wait: Option<ExternalPoolWait>,
-    /// The latest wait that the session was told.
-    reported: Option<Wait>,
+    /// Whether the session has a wait of this branch, which must be withdrawn when it ends.
+    is_reported: bool,
     /// Whether it was waiting for its own transaction when [`ResourceManager::blocker`] last found it waiting.
     pub(super) has_waited_for_itself: bool,
 }
@@ -110,7 +110,7 @@ impl Scope {
             waits,
             is_external: false,
             external_pool_wait: None,
-            reported: None,
+            is_reported: false,
             has_waited_for_itself: false,
         })
     }
@@ -187,8 +187,8 @@ impl Scope {
     }
 
     fn report_wait(&self, branch: &mut WatchedBranch, wait: Option<Wait>) {
-        if wait.is_some() || branch.reported.is_some() {
-            branch.reported = wait;
+        if wait.is_some() || branch.is_reported {
+            branch.is_reported = wait.is_some();
             self.participant().session().report_wait(WaitReport {
                 branch: branch.id,
                 resource: branch.resource,
@@ -273,7 +273,7 @@ impl Waiter for Scope {
     }
 
     fn on_chosen_as_victim(self: Arc<Self>, branch: BranchId, cycle: &Cycle) {
-        let is_waiting = |known: &WatchedBranch| known.id == branch && known.reported.is_some();
+        let is_waiting = |known: &WatchedBranch| known.id == branch && known.is_reported;
         let has_reported = self.state().watched.iter().any(is_waiting);
         if has_reported {
             let description = truncate_text(cycle.describe(self.gtid()).to_string());

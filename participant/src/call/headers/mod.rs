@@ -155,7 +155,7 @@ pub(super) fn encode_votes(context: &CallContext, response: ResponseVotes) -> He
         }),
     };
     // Only the votes of very many branches leave no space for a deadlock's description. The failure stays retryable.
-    if wire.encoded_len() > MAX_VOTES_BYTES - EMPTY_TIMELINE_BYTES {
+    if wire.contention.is_some() && wire.encoded_len() > MAX_VOTES_BYTES - EMPTY_TIMELINE_BYTES {
         wire.contention = None;
     }
     timeline.shrink_to(MAX_VOTES_WITH_TIMELINE_BYTES.saturating_sub(wire.encoded_len()));

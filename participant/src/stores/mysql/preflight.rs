@@ -69,7 +69,6 @@ pub(super) async fn check_two_phase(inner: &MySqlInner) -> Result<(), ResourceEr
     let mut connection = inner.sql_store.connections.acquire_reserved().await?;
     let report = with_timeout(check_server(&mut connection, inner.usage)).await?;
     phase_two::xa_recover(&mut connection).await?;
-    let has_prepared_branches = !inner.list_unchecked(&mut connection).await?.is_empty();
     if inner.usage != Usage::Branches {
         connection.recycle();
         return Ok(());
@@ -79,6 +78,7 @@ pub(super) async fn check_two_phase(inner: &MySqlInner) -> Result<(), ResourceEr
     // A handler may have changed the connection's default database.
     let schema = inner.sql_store.tables.quoted_schema();
     with_timeout(connection.run_script(format!("USE {schema}"))).await?;
+    let has_prepared_branches = !inner.list_unchecked(&mut connection).await?.is_empty();
     let checking = with_timeout(check_tables(&mut connection, inner.flavor));
     let checked = match has_prepared_branches {
         true => tokio::time::timeout(TABLE_CHECK_TIMEOUT, checking).await.ok(),

@@ -403,10 +403,7 @@ impl ResourceManager for PostgresDatabase {
     }
 
     async fn identity(&self, bind: Option<ClusterId>) -> Result<ResourceIdentity, ResourceError> {
-        let check_two_phase = async {
-            preflight::check_two_phase(&self.inner).await?;
-            self.inner.check_lock_views().await
-        };
+        let check_two_phase = preflight::check_two_phase(&self.inner);
         self.inner.sql_store.bind(bind, check_two_phase).await
     }
 

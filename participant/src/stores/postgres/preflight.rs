@@ -65,7 +65,7 @@ pub(super) async fn check_two_phase(inner: &PostgresInner) -> Result<(), Resourc
     })
     .await?;
     connection.recycle();
-    Ok(())
+    inner.check_lock_views().await
 }
 
 /// Returns the checks that are repeated while the service runs.
