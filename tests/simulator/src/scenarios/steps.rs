@@ -28,15 +28,16 @@ pub(super) fn steps_return_after_watermark() -> CheckKind {
     world.add_workload(Box::new(steps));
     world.add_workload(Box::new(messages));
 
-    // Finds a successful step that is not finished, and whose branch is in this state.
+    // Finds a successful step that is not finished, and whose intent is taken by a branch in this state. That may be the
+    // application's branch, in which case the one in the step's id never gets a state.
     let find = |world: &World, state: Option<RowState>| {
         let is_match = |(id, step): &(&StepId, &StepRecord)| {
             let named = world.checkers.outcomes.committed_branches(id.branch.gtid);
             let mut named = named.unwrap_or_default().iter();
             step.has_succeeded
-                && world.databases.state(step.resource, id.branch) == state
+                && world.databases.state(step.resource, step.branch) == state
                 && match state {
-                    Some(_) => named.any(|named| named.execution == id.branch.execution),
+                    Some(_) => named.any(|named| named.execution == step.branch.execution),
                     None => step.selected_at.is_none(),
                 }
         };
