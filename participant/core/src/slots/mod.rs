@@ -74,7 +74,7 @@ impl<T> SlotQueue<T> {
         if ahead_count < self.slot_count.max(1) {
             return false;
         }
-        let since = self.grant_times[self.grant_times.len().saturating_sub(ahead_count)];
+        let since = self.grant_times[self.grant_times.len().saturating_sub(ahead_count + 1)];
         now.duration_since(since) > time_limit / TIME_LIMIT_DIVISOR
     }
 

@@ -76,6 +76,19 @@ fn neither_a_burst_nor_a_short_queue_behind_slow_holders_is_refused() {
 }
 
 #[test]
+fn expected_wait_includes_one_whole_turn_per_waiter_ahead() {
+    let mut queue = SlotQueue::new(1);
+    for began_at_ms in 1..=4 {
+        request(&mut queue, 0, began_at_ms);
+    }
+    release(&mut queue, 5_000);
+    release(&mut queue, 6_000);
+    let new = ticket(&mut queue, 6_000);
+    let refusals = [6_250, 6_251].map(|ms| queue.is_overloaded(at(ms), new, TIME_LIMIT));
+    assert_eq!(refusals, [false, true]);
+}
+
+#[test]
 fn pool_is_stalled_25_ms_after_its_last_grant() {
     let mut queue = SlotQueue::new(1);
     request(&mut queue, 0, 1);
