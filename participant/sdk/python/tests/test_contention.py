@@ -168,6 +168,16 @@ def test_waiter_reports_the_holders_until_it_is_the_victim(client, proxy, small_
     assert proxy.requests["pool_wait"]["holders"] == [holder]
 
 
+def test_victim_is_not_retried_if_an_independent_transaction_is_in_doubt(proxy):
+    def work():
+        raise synod.InDoubtError("its response was lost", gtid_at(1))
+
+    proxy.on_reply["end"] = lambda reply: reply.update(error="retry", status=503, reason="deadlock")
+    with contextlib.closing(synod.Client(proxy.address)) as client, pytest.raises(synod.AbortedError) as aborted:
+        client.transactional(max_attempts=2)(work)()
+    assert (aborted.type, proxy.ops.count("begin")) == (synod.AbortedError, 1)
+
+
 def test_overloaded_pool_rejects_a_new_transaction_and_serves_its_waiter(client, proxy, small_pool):
     proxy.set_lock_timeout(NEVER_MS)
     proxy.on_reply["pool_wait"] = lambda reply: reply.update(delay_ms=NEVER_MS)

@@ -90,7 +90,7 @@ class Initiator:
                     yield scope
                 await scope.prepare()
             except BaseException as error:
-                raise await scope.fail(_as_aborted(error))  # noqa: B904
+                raise await _abort(scope, error)  # noqa: B904
             await commit(scope, expects_visibility=not self._skips_visibility_wait)
 
     @contextlib.contextmanager
@@ -159,14 +159,19 @@ class Initiator:
         return await _repeat(self._agent, send, ends_at)
 
 
-def _as_aborted(error: BaseException) -> BaseException:
-    """Keep the in-doubt error of an independent transaction from looking like the outcome of the one around it."""
+async def _abort(scope: Scope, error: BaseException) -> BaseException:
+    """End an attempt whose work has failed, and return the error to raise.
+
+    The in-doubt error of an independent transaction must not look like the outcome of the one around it. Nor may a
+    retry repeat that transaction, even if this one was a deadlock's victim.
+    """
     in_doubt = error.subgroup(InDoubtError) if isinstance(error, ExceptionGroup) else error
     if not isinstance(in_doubt, InDoubtError | ExceptionGroup):
-        return error
+        return await scope.fail(error)
     aborted = AbortedError(f"aborted, because an independent transaction is in doubt: {in_doubt}")
     aborted.__cause__ = error
-    return aborted
+    reported = await scope.fail(aborted)
+    return aborted if isinstance(reported, RetryableError) else reported
 
 
 async def commit(scope: Scope, *, expects_visibility: bool = True) -> None:

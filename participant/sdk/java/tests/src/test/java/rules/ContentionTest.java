@@ -5,11 +5,14 @@ import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.assertj.core.api.Assertions.catchThrowable;
 import static org.awaitility.Awaitility.await;
 
+import example.synod.AbortedException;
+import example.synod.InDoubtException;
 import example.synod.RegisteredPool;
 import example.synod.RetryableException;
 import example.synod.Synod;
 import example.synod.Transaction;
 import example.synod.TransactionOptions;
+import example.synod.Work;
 import java.io.IOException;
 import java.sql.Connection;
 import java.time.Duration;
@@ -23,6 +26,7 @@ import javax.sql.DataSource;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.RegisterExtension;
+import org.springframework.beans.BeanUtils;
 
 /** The limits on the wait for a pool, and its reports to the agent. */
 class ContentionTest {
@@ -95,6 +99,19 @@ class ContentionTest {
         assertThat(proxy.requests("pool_wait"))
                 .extracting(request -> request.at("/holders/0").asText())
                 .containsExactly(holder, holder);
+    }
+
+    @Test
+    void victimIsNotRetriedIfAnIndependentTransactionIsInDoubt() throws NoSuchMethodException {
+        var constructor = InDoubtException.class.getDeclaredConstructor(String.class, Object.class);
+        Work<?, RuntimeException> work = () -> {
+            throw BeanUtils.instantiateClass(constructor, "inner", new IOException());
+        };
+        proxy.onReplyTo(
+                "end", reply -> List.of(AgentProxy.asError(reply, "retry").put("reason", "deadlock")));
+        TransactionOptions options = TransactionOptions.DEFAULTS.withMaxAttempts(2);
+        assertThatThrownBy(() -> synod.transaction(options, work)).isExactlyInstanceOf(AbortedException.class);
+        assertThat(proxy.requests("begin")).hasSize(1);
     }
 
     @Test

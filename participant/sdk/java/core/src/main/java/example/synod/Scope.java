@@ -440,10 +440,13 @@ public final class Scope {
 
     /** Keeps the outcome of another transaction, which the work has run, from looking like this one's. */
     private Throwable asAborted(Throwable error) {
-        boolean suggestsCommit = error instanceof InDoubtException || error instanceof AfterCommitException;
-        if (kind != Kind.INITIATOR || !suggestsCommit) return error;
+        if (kind != Kind.INITIATOR || !suggestsCommit(error)) return error;
         String message = gtid + " aborted after an error of another transaction: " + error.getMessage();
         return new AbortedException(message, 500, null, error);
+    }
+
+    private static boolean suggestsCommit(Throwable error) {
+        return error instanceof InDoubtException || error instanceof AfterCommitException;
     }
 
     /**
@@ -594,6 +597,8 @@ public final class Scope {
         // A barrier succeeds despite the failure if a duplicate did the work.
         if (error.isEmpty()) return kind == Kind.BARRIER ? null : failure;
         outcome = Outcome.ABORTED;
+        // A retry would repeat another transaction, which the work may have committed.
+        if (error.equals("retry") && kind == Kind.INITIATOR && suggestsCommit(failure.getCause())) return failure;
         if (error.equals("retry") || ending.has("reason")) return Channel.failure(ending, failure);
         return hasExpired ? expiry(failure) : failure;
     }
