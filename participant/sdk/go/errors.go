@@ -53,7 +53,10 @@ type Error struct {
 	isLost bool
 }
 
-func (e *Error) Error() string { return "synod: " + e.Message }
+func (e *Error) Error() string {
+	// The agent's message may repeat another Error, which the SDK has reported to it.
+	return "synod: " + strings.TrimPrefix(e.Message, "synod: ")
+}
 
 // Unwrap returns the application's own error, if that was the cause.
 func (e *Error) Unwrap() error { return e.cause }
