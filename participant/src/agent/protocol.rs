@@ -19,7 +19,7 @@ use crate::steps::{BarrierError, Phase, StepId};
 use crate::stores::mysql::READ_ONLY_SERVER;
 use crate::stores::postgres::{DROPPED_LOGIN, NOT_PRIMARY};
 use crate::stores::sql::ReplicationError;
-use crate::transaction::{self, SIBLING_LOCK, TransactionHandle};
+use crate::transaction::{self, TransactionHandle};
 
 /// The version of the protocol. `participant/sdk/protocol.md` says when it changes.
 pub const VERSION: u32 = 4;
@@ -449,9 +449,7 @@ impl<E: Error + 'static> From<E> for Failure {
         match caused_by(&error) {
             Some(transaction::Error::Overlap(_)) => failure.reason = Some("overlap"),
             Some(transaction::Error::Deadlock(_)) => failure.reason = Some("deadlock"),
-            Some(transaction::Error::Invalid(message)) if message == SIBLING_LOCK => {
-                failure.reason = Some("sibling");
-            }
+            Some(transaction::Error::SiblingLock) => failure.reason = Some("sibling"),
             _ => {}
         }
         failure

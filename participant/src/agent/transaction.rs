@@ -27,7 +27,7 @@ use crate::steps::external::{FinishTry, TryRequest};
 use crate::steps::{Phase, StepId};
 use crate::trace::headers::{TRACEPARENT, TRACESTATE, read_from_request};
 use crate::trace::spans;
-use crate::transaction::{Contention, Error, SIBLING_LOCK, Transaction, TransactionHandle};
+use crate::transaction::{Contention, Error, Transaction, TransactionHandle};
 
 /// How long the reply to a failed `end` waits for the rollbacks, so that the next attempt finds the rows free.
 const ROLLBACK_WAIT: Duration = Duration::from_secs(1);
@@ -237,7 +237,7 @@ async fn explain(txn: &TransactionHandle, branches: &[ScopeBranch], error: &AppE
     }
     for branch in branches {
         if error.is_lock_timeout() && has_waited_for_sibling(txn, branch).await {
-            return Failure::invalid(format!("{error}; {SIBLING_LOCK}")).because("sibling");
+            return Failure::invalid(format!("{error}; {}", Error::SiblingLock)).because("sibling");
         }
     }
     for ScopeBranch { database, .. } in branches {

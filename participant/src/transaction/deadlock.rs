@@ -31,9 +31,6 @@ const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Time after which a victim's work is interrupted, even if its statement could not be cancelled yet.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(250);
 
-pub(crate) const SIBLING_LOCK: &str = "another branch of this transaction holds a lock that this one needs, and keeps it \
-     until the outcome; it belongs to a discarded call, or to one that is not independent of this one";
-
 /// How contention has made a scope or one of its calls fail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Contention {

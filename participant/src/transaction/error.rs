@@ -60,6 +60,9 @@ pub enum Error {
     /// The transaction was waiting for a lock or a connection in a cycle with other transactions, and the coordinator has
     /// chosen it as the victim. The message names those transactions and the databases. A new transaction may succeed.
     Deadlock(String),
+    /// A statement was waiting for a lock that another branch of the same transaction keeps until the outcome. A retry would fail
+    /// in the same way. Merge the two calls, or correct the keys by which they are independent.
+    SiblingLock,
     /// The deadline expired before the work had finished. If the work is expected to take this long, set a
     /// later [deadline](crate::TransactionOptions::deadline).
     DeadlineExceeded {
@@ -156,6 +159,10 @@ impl fmt::Display for Error {
                 write!(f, "the coordinator is unavailable: {}", error_message(&**source))
             }
             Self::Deadlock(cycle) => write!(f, "deadlock: {cycle}; run the transaction again"),
+            Self::SiblingLock => f.write_str(
+                "another branch of this transaction holds a lock that this one needs, and keeps it until the outcome; it \
+                 belongs to a discarded call, or to one that is not independent of this one",
+            ),
             Self::Overloaded(message) => write!(f, "overloaded: {message}"),
             Self::Aborted { gtid, cause } => write!(f, "{gtid} aborted: {cause}"),
             Self::AfterStep { message, .. } => write!(f, "{message} (a step may have run)"),
@@ -199,9 +206,12 @@ impl std::error::Error for Error {
             Self::Closed { .. } | Self::RollbackOnly { .. } => ErrorClass::Rejected,
             Self::DeadlineExceeded { .. } => ErrorClass::DeadlineExceeded,
             Self::InvalidContext(_) => ErrorClass::InvalidRequest,
-            Self::Overlap(_) | Self::Panicked(_) | Self::Invalid(_) | Self::Publish(_) | Self::Barrier(_) => {
-                ErrorClass::Permanent
-            }
+            Self::Overlap(_)
+            | Self::SiblingLock
+            | Self::Panicked(_)
+            | Self::Invalid(_)
+            | Self::Publish(_)
+            | Self::Barrier(_) => ErrorClass::Permanent,
         };
         class.as_source()
     }

@@ -37,8 +37,6 @@ pub use branch::BranchTransaction;
 pub(crate) use branch::IdleTransaction;
 pub use database::{AsDatabase, Attached};
 pub(crate) use deadlock::Contention;
-#[cfg(feature = "agent")]
-pub(crate) use deadlock::SIBLING_LOCK;
 pub use error::Error;
 pub use handle::TransactionHandle;
 pub use initiator::{Committed, InDoubt, Transaction, TransactionOptions};

@@ -23,7 +23,7 @@ use synod_proto::text::redact_urls;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::deadlock::{Contention, SIBLING_LOCK, WatchedBranch};
+use super::deadlock::{Contention, WatchedBranch};
 use super::hooks::Hook;
 use super::outcome::OutcomeCell;
 use super::report::{EarlierAttempts, ReportRecorder};
@@ -733,7 +733,7 @@ impl Scope {
             Expiry::Deadline => Error::DeadlineExceeded { gtid },
             Expiry::Revoked(message) => Error::Closed { gtid, message },
             Expiry::Deadlock(cycle) => Error::Deadlock(cycle),
-            Expiry::SiblingLock => Error::Invalid(SIBLING_LOCK.to_owned()),
+            Expiry::SiblingLock => Error::SiblingLock,
         }
     }
 }

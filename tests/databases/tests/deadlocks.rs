@@ -118,17 +118,22 @@ impl StockService {
         Ok(result?)
     }
 
-    /// Calls a handler that is independent by `key`, sells the item, and reports success whatever happens.
+    /// Calls a handler that sells the item.
     async fn call(&self, txn: &TransactionHandle, key: &str, item: &str) -> Result<(), Error> {
+        self.call_sql(txn, key, &sell(item)).await
+    }
+
+    /// Calls a handler that is independent by `key`, runs the statement, and reports success whatever happens.
+    async fn call_sql(&self, txn: &TransactionHandle, key: &str, sql: &str) -> Result<(), Error> {
         let call = txn.start_call(&Method::POST, "stock")?;
-        let (result, headers) = self.serve(&call.headers(), key, item).await;
+        let (result, headers) = self.serve(&call.headers(), key, sql).await;
         let status = result
             .as_ref()
             .map_or_else(synod::http_status, |()| StatusCode::OK);
         result.and(call.complete(status, &headers))
     }
 
-    async fn serve(&self, headers: &HeaderMap, key: &str, item: &str) -> (Result<(), Error>, HeaderMap) {
+    async fn serve(&self, headers: &HeaderMap, key: &str, sql: &str) -> (Result<(), Error>, HeaderMap) {
         let accepted = self
             .participant
             .accept_call(&Method::POST, headers)
@@ -136,7 +141,7 @@ impl StockService {
             .unwrap();
         let call = accepted.join();
         call.independent_by(key).unwrap();
-        let handler = async { _ = self.run(&call, &sell(item)).await };
+        let handler = async { _ = self.run(&call, sql).await };
         Box::pin(accepted.serve(handler, |()| None)).await
     }
 }
@@ -233,12 +238,12 @@ async fn t28_waiting_for_the_own_transaction_is_final_only_behind_another_call()
     first.call(&with_sibling, "one", "bolt").await.unwrap();
     let failed = timeout(STEP_TIMEOUT, second.call(&with_sibling, "other", "bolt")).await;
     let error = failed.unwrap().unwrap_err();
-    assert!(error.to_string().starts_with("another branch"), "{error}");
+    assert!(matches!(error, Error::SiblingLock), "{error}");
     assert!(!is_retryable(&error) && !is_retryable(&with_sibling.commit().await.unwrap_err()));
 
     let call = with_duplicate.start_call(&Method::POST, "stock").unwrap();
-    let (_, votes) = first.serve(&call.headers(), "bolt", "bolt").await;
-    let repeated = timeout(STEP_TIMEOUT, second.serve(&call.headers(), "bolt", "bolt")).await;
+    let (_, votes) = first.serve(&call.headers(), "bolt", &sell("bolt")).await;
+    let repeated = timeout(STEP_TIMEOUT, second.serve(&call.headers(), "bolt", &sell("bolt"))).await;
     assert_deadlock(&repeated.unwrap().0.unwrap_err());
     call.complete(StatusCode::OK, &votes).unwrap();
     with_duplicate.commit().await.unwrap();
@@ -257,6 +262,30 @@ async fn t28_waiting_for_the_own_transaction_is_final_only_behind_another_call()
     assert_eq!(stock(&url).await, ["98", "99"]);
 }
 
+/// PostgreSQL reports every prepared blocker with the same pid.
+#[tokio::test(flavor = "multi_thread")]
+async fn t28_sibling_with_a_compatible_table_lock_is_not_the_blocker() {
+    if !is_postgres() {
+        return;
+    }
+    let (_coordinator, url, [first, second]) = start_instances().await;
+    let [writer, reader] = first.begin();
+    first.call(&writer, "bolt", "bolt").await.unwrap();
+    // The server lists locks in no particular order, so several siblings make a wrong choice likely.
+    for key in 0..8 {
+        let read = format!("CREATE TABLE copy_{key} AS SELECT * FROM items");
+        first.call_sql(&reader, &key.to_string(), &read).await.unwrap();
+    }
+    let locking = second.call_sql(&reader, "all", "LOCK TABLE items IN SHARE MODE");
+    let holding = async {
+        await_blocked(&url).await;
+        sleep(Duration::from_millis(500)).await;
+        writer.commit().await.unwrap();
+    };
+    resolved(locking, holding).await.0.unwrap();
+    reader.commit().await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn t28_victim_is_not_retried_if_its_work_may_have_committed_another_transaction() {
     if !has_lock_views() {
@@ -266,8 +295,8 @@ async fn t28_victim_is_not_retried_if_its_work_may_have_committed_another_transa
     let [other] = first.begin();
     let running = first.participant.transaction(async |txn| {
         let call = txn.start_call(&Method::POST, "stock")?;
-        first.serve(&call.headers(), "bolt", "bolt").await.0?;
-        let (repeated, votes) = second.serve(&call.headers(), "bolt", "bolt").await;
+        first.serve(&call.headers(), "bolt", &sell("bolt")).await.0?;
+        let (repeated, votes) = second.serve(&call.headers(), "bolt", &sell("bolt")).await;
         assert_deadlock(&repeated.unwrap_err());
         call.fail("the victim's response", true, Some(&votes));
         Err::<(), _>(Error::Unknown {

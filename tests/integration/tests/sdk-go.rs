@@ -54,7 +54,7 @@ sdk_tests! {
 
 #[tokio::test]
 async fn grpc_calls_work_with_tonic() {
-    grpc::check(&World::start(pgx_with_sqlc::ADAPTER).await).await;
+    grpc::check(&mut World::start(pgx_with_sqlc::ADAPTER).await).await;
 }
 
 /// Held by the tests that generate ent's client in the SDK's directory.

@@ -56,7 +56,7 @@ sdk_tests! {
 async fn grpc_calls_work_with_tonic() {
     let (engine, integration, command) = (Engine::Postgres, "grpc-postgresql", plain);
     grpc::check(
-        &World::start(Adapter {
+        &mut World::start(Adapter {
             engine,
             integration,
             command,

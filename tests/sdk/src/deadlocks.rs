@@ -9,14 +9,16 @@ use crate::rules::{count, independent, insert};
 use crate::safety::{new_id, row_count, with};
 use crate::{Engine, World};
 
-/// Checks that each deadlock has one victim. It restarts the agents with a lock timeout beyond every deadline, so that
-/// only the detector can resolve one.
+/// The agents' variables for a lock timeout beyond every deadline, so that only the detector can resolve a deadlock.
+pub const LONG_LOCK_TIMEOUT: [(&str, &str); 1] = [("SYNOD_LOCK_TIMEOUT_MS", "120000")];
+
+/// Checks that each deadlock has one victim. It restarts the agents.
 pub async fn check(world: &mut World) {
-    world.restart_agents(&[("SYNOD_LOCK_TIMEOUT_MS", "120000")]).await;
+    world.restart_agents(&LONG_LOCK_TIMEOUT).await;
     // MariaDB has only the lock timeout for rows.
     if world.adapter.engine != Engine::MariaDb {
         rows_in_two_databases(world).await;
-        rows_of_prepared_branches(world).await;
+        rows_of_prepared_branches(world, |ops| world.call(ops)).await;
         deadlock_replaces_a_callees_own_500(world).await;
     }
     // Django has a pool only for PostgreSQL.
@@ -41,9 +43,10 @@ async fn rows_in_two_databases(world: &World) {
     }
 }
 
-async fn rows_of_prepared_branches(world: &World) {
+/// `call` returns the operation that runs the given ones in a callee.
+pub(crate) async fn rows_of_prepared_branches(world: &World, call: impl Fn(Value) -> Value) {
     let id = new_id();
-    let reserve = |item: u32| world.call([independent(&item.to_string()), count(item)]);
+    let reserve = |item: u32| call(json!([independent(&item.to_string()), count(item)]));
     let cart = |first, second| json!([reserve(first), { "note": id }, reserve(second)]);
     expect_one_victim(world, &id, [cart(0, 1), cart(1, 0)]).await;
 }

@@ -12,11 +12,13 @@ use tonic::transport::{Endpoint, Server};
 use tonic::{Code, Request, Response, Status};
 
 use crate::World;
+use crate::deadlocks::{LONG_LOCK_TIMEOUT, rows_of_prepared_branches};
 use crate::peer::Peer;
 use crate::rules::insert;
 
 /// Checks both directions, and a call between the adapter's instances.
-pub async fn check(world: &World) {
+pub async fn check(world: &mut World) {
+    world.restart_agents(&LONG_LOCK_TIMEOUT).await;
     let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
     let rust = incoming.local_addr().unwrap().to_string();
     let mut server = Server::builder().layer(world.peer.participant.grpc_layer());
@@ -63,6 +65,8 @@ pub async fn check(world: &World) {
         let ops = Value::from_iter([insert("a", "grpc-1")].into_iter().chain(calls));
         world.expect(outcome, ops).await;
     }
+
+    rows_of_prepared_branches(world, to_other).await;
 
     let endpoint = Endpoint::from_shared(format!("http://{}", world.grpc_address(0)));
     let channel = endpoint.unwrap().connect().await.unwrap();

@@ -1,4 +1,4 @@
-//! A bank whose transfers deadlock all the time, while the leader and the agents are killed (T28).
+//! Agents under deadlocks and overload (T28).
 
 use std::cell::{Cell, RefCell};
 
@@ -7,12 +7,11 @@ use serde_json::{Value, json};
 use synod_processes::cluster::Cluster;
 use synod_processes::eventually;
 use synod_processes::metrics::Scrape;
+use synod_sdk_tests::deadlocks::LONG_LOCK_TIMEOUT;
+use synod_sdk_tests::wire::Wire;
 use synod_sdk_tests::{Engine, World};
 
 use crate::{adapter, mysql};
-
-/// The lock timeout is beyond every deadline, so only the detector ends a deadlock in time.
-const AGENT_VARIABLES: [(&str, &str); 1] = [("SYNOD_LOCK_TIMEOUT_MS", "120000")];
 
 const CLIENT_COUNT: usize = 8;
 
@@ -72,7 +71,7 @@ impl BankClients {
 
 async fn restart_agent(world: &mut World, index: usize) {
     world.agents[index].take().unwrap().kill().await;
-    world.start_agent_with(index, &AGENT_VARIABLES).await;
+    world.start_agent_with(index, &LONG_LOCK_TIMEOUT).await;
 }
 
 async fn check_contended_bank(engine: Engine) {
@@ -133,5 +132,68 @@ async fn t28_contended_bank_keeps_its_sum_and_its_progress_under_kills_on_mysql(
     // MariaDB has only the timeout for row locks.
     if mysql() == Engine::MySql {
         check_contended_bank(Engine::MySql).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "harness"]
+async fn overload_of_a_callee_reaches_its_initiator() {
+    let world = World::without_apps(adapter(Engine::Postgres)).await;
+    let mut initiator = Wire::connect(&world.socket(0)).await.unwrap();
+    let mut callee = Wire::connect(&world.socket(1)).await.unwrap();
+    let send = async |wire: &mut Wire, request: Value| wire.request(&request).await.unwrap();
+
+    send(&mut initiator, json!({ "op": "begin" })).await;
+    let call = json!({ "op": "call", "method": "POST", "target": "http://stock/reserve" });
+    let call = send(&mut initiator, call).await;
+    let join = json!({ "op": "join", "method": "POST", "headers": call["headers"] });
+    send(&mut callee, join).await;
+    let refusal = json!({ "message": "the queue is full", "retryable": true, "overloaded": true });
+    let response = send(&mut callee, json!({ "op": "end", "error": refusal })).await;
+
+    let votes = &response["headers"]["synod-votes-bin"];
+    let result = json!({ "op": "result", "call": call["call"], "status": 503, "votes": votes });
+    send(&mut initiator, result).await;
+    let end = json!({ "op": "end", "error": { "message": "cannot reserve" } });
+    let ended = send(&mut initiator, end).await;
+    assert_eq!(
+        [&ended["error"], &ended["reason"]],
+        ["retry", "overload"],
+        "{ended}"
+    );
+}
+
+async fn check_missing_privilege(engine: Engine, revoke: &str) {
+    let warning_count = |world: &World| {
+        let log = world.agents[0].as_ref().unwrap().log_output();
+        log.matches("will last until the lock timeout").count()
+    };
+    let mut world = World::without_apps(adapter(engine)).await;
+    assert_eq!(warning_count(&world), 0, "the printed grants are enough");
+
+    for database in ["a", "b"] {
+        world.query(database, revoke).await;
+    }
+    restart_agent(&mut world, 0).await;
+    world.start_apps().await;
+    let update = json!({ "sql": "UPDATE counters SET count = 1", "database": "a" });
+    world.expect("committed", json!([update, { "sleep": 300 }])).await;
+    assert_eq!(warning_count(&world), 2, "one warning per database");
+}
+
+#[tokio::test]
+#[ignore = "harness"]
+async fn agent_without_access_to_the_lock_views_warns_once_and_serves() {
+    for privilege in ["SELECT ON pg_locks", "EXECUTE ON FUNCTION pg_cancel_backend"] {
+        check_missing_privilege(Engine::Postgres, &format!("REVOKE {privilege} FROM PUBLIC")).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL and MariaDB"]
+async fn agent_without_access_to_the_lock_views_warns_once_and_serves_on_mysql() {
+    if mysql() == Engine::MySql {
+        let revoke = "REVOKE IF EXISTS SELECT ON performance_schema.data_locks FROM shop";
+        check_missing_privilege(Engine::MySql, revoke).await;
     }
 }

@@ -153,7 +153,7 @@ impl MySqlDatabase {
         let (ttl, rows) = match self.inner.sql_store.run_check(query.to_owned()).await {
             Ok(result) => (LIST_TTL, result.rows),
             Err(sqlx::Error::Database(error)) => {
-                tracing::info!(%error, "cannot list lock waits, so the console will not name their blockers");
+                tracing::info!(%error, "the console cannot name every blocking session; deadlock detection is not affected");
                 (ERROR_TTL, Vec::new())
             }
             Err(_) => (LIST_TTL, Vec::new()),

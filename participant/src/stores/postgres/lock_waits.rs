@@ -31,6 +31,9 @@ const CONTENDED_LOCKS: &str = "WITH sessions AS MATERIALIZED (SELECT pid, usesys
      FROM locks LEFT JOIN writers USING (owner) LEFT JOIN sessions USING (pid) \
      WHERE target IN (SELECT target FROM locks WHERE NOT granted)";
 
+/// The server checks the privilege for a function even if no row needs it.
+const CANCEL_NOTHING: &str = "SELECT pg_cancel_backend(pid) FROM pg_stat_get_activity(NULL) WHERE pid < 0";
+
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
 struct LockRow<'a> {
@@ -71,18 +74,38 @@ impl<'a> LockRow<'a> {
             // The lock of a row is that of its writer's transaction id.
             "transactionid" => self.is_granted && self.mode == "ExclusiveLock" && self.is_name_verified,
             "tuple" => self.is_granted,
-            _ => waiter
-                .blocking_pids
-                .split(' ')
-                .any(|pid| pid.parse() == Ok(self.pid)),
+            // A pid alone is not enough: all prepared transactions have the pid 0, and a session can have several modes.
+            _ => {
+                let mut blocking_pids = waiter.blocking_pids.split(' ');
+                blocking_pids.any(|pid| pid.parse() == Ok(self.pid)) && modes_conflict(self.mode, waiter.mode)
+            }
         }
     }
+}
+
+/// Implements the table "Conflicting Lock Modes" in the chapter "Explicit Locking" of PostgreSQL's manual.
+fn modes_conflict(held: &str, requested: &str) -> bool {
+    // Each mode has an `X` at the position of every mode with which it conflicts.
+    const MODES: [(&str, &[u8; 8]); 8] = [
+        ("AccessShareLock", b".......X"),
+        ("RowShareLock", b"......XX"),
+        ("RowExclusiveLock", b"....XXXX"),
+        ("ShareUpdateExclusiveLock", b"...XXXXX"),
+        ("ShareLock", b"..XX.XXX"),
+        ("ShareRowExclusiveLock", b"..XXXXXX"),
+        ("ExclusiveLock", b".XXXXXXX"),
+        ("AccessExclusiveLock", b"XXXXXXXX"),
+    ];
+    let position = |mode| MODES.iter().position(|(name, _)| *name == mode);
+    let cell = position(held).zip(position(requested));
+    cell.is_some_and(|(row, column)| MODES[row].1[column] == b'X')
 }
 
 impl PostgresInner {
     /// Turns on deadlock detection, unless an administrator has revoked the default privileges that it needs.
     pub(super) async fn check_lock_views(&self) -> Result<(), ResourceError> {
-        match self.sql_store.run_check(CONTENDED_LOCKS.to_owned()).await {
+        let script = format!("{CONTENDED_LOCKS}; {CANCEL_NOTHING}");
+        match self.sql_store.run_check(script).await {
             Ok(_) => self.lock_poller.enable(),
             Err(error) if error_code(&error).as_deref() == Some(INSUFFICIENT_PRIVILEGE) => tracing::warn!(
                 database = self.name,
