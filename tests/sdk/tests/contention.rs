@@ -197,3 +197,29 @@ async fn agent_without_access_to_the_lock_views_warns_once_and_serves_on_mysql()
         check_missing_privilege(Engine::MySql, revoke).await;
     }
 }
+
+/// The first call takes the gap lock that a page split can give it by chance.
+#[tokio::test]
+#[ignore = "needs PostgreSQL and MariaDB"]
+async fn t28_commit_marker_behind_a_siblings_gap_lock_is_retryable_on_mysql() {
+    if mysql() != Engine::MySql {
+        return;
+    }
+    let mut world = World::without_apps(adapter(Engine::MySql)).await;
+    for index in [0, 1] {
+        restart_agent(&mut world, index).await;
+    }
+    world.start_apps().await;
+    let call =
+        |key: &str, sql: &str| world.call(json!([{ "independent": key }, { "sql": sql, "database": "a" }]));
+    let ops = json!([
+        call("first", "DELETE FROM synod_branch WHERE gtid > x'ff'"),
+        call("second", "UPDATE counters SET count = 1"),
+    ]);
+    let response = world.initiate(0, &json!({ "ops": ops })).await;
+    assert_eq!(
+        [&response["outcome"], &response["reason"]],
+        ["retry", "deadlock"],
+        "{response}"
+    );
+}

@@ -141,7 +141,6 @@ impl LockViews for MySqlInner {
             .flat_map(|row| [row[0].integer(), row[1].integer()])
             .collect();
         let owners = with_timeout(self.identify(&mut connection, &ids)).await?;
-        connection.recycle();
 
         let requested_locks = BTreeSet::from_iter(rows.iter().map(|row| row[2].text()));
         let unknown = || LockOwner::Other("an unknown transaction".to_owned());
@@ -150,20 +149,26 @@ impl LockViews for MySqlInner {
         for row in &rows {
             let (waiter_id, blocker_id) = (row[0].integer(), row[1].integer());
             let is_holder = !requested_locks.contains(row[3].text());
-            let wait = ServerWait {
+            let mut wait = ServerWait {
                 waiter_id,
                 blocker_id,
                 waiter: owner(waiter_id),
                 blocker: is_holder.then(|| owner(blocker_id)),
             };
             if let LockOwner::Branch { gtid: own, .. } = wait.waiter
-                && matches!(wait.blocker, Some(LockOwner::Branch { gtid, .. }) if gtid == own)
+                && let Some(LockOwner::Branch { gtid, tag, .. }) = &mut wait.blocker
+                && *gtid == own
             {
                 // The next poll must notice if this sibling has been prepared.
                 self.lock_owners.lock().remove(&blocker_id);
+                if !with_timeout(is_requested_by_work(&mut connection, waiter_id)).await? {
+                    // Without a tag, the blocker is no evidence of a sibling, and the deadlock is retryable.
+                    *tag = None;
+                }
             }
             waits.push(wait);
         }
+        connection.recycle();
         Ok(waits)
     }
 
@@ -201,6 +206,22 @@ async fn open_transactions(
         (id.integer(), owner)
     });
     Ok(owners.collect())
+}
+
+/// Returns whether a transaction is waiting for a lock that its work needs, rather than its commit marker.
+///
+/// Once a marker's lock is listed, a page split can copy it to the gap before the marker, unless its branch runs at
+/// `READ COMMITTED`. The next marker of the same transaction may fall into that gap, whereas those of a retry do not. See
+/// `findings/mysql-skip-locked-lets-a-prepared-insert-block-other-inserts.sh`.
+async fn is_requested_by_work(
+    connection: &mut PooledConnection<MySqlConnection>,
+    waiter_id: u64,
+) -> Result<bool, sqlx::Error> {
+    let select = format!(
+        "SELECT 1 FROM performance_schema.data_locks WHERE engine_transaction_id = {waiter_id} \
+         AND lock_status = 'WAITING' AND object_name <> 'synod_branch'"
+    );
+    Ok(!connection.run_script(select).await?.rows.is_empty())
 }
 
 /// Parses the key of a commit marker as the server prints it: `0xGTID, CALL, EXECUTION`.
