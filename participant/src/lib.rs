@@ -51,6 +51,7 @@
 //! | [`Error::InDoubt`] | the response was lost; the transaction may have committed | call [`InDoubt::resolve`] before running the work again |
 //! | [`Error::Unknown`] | the transaction may have committed, and this process can no longer find out | inspect the databases |
 //! | [`Error::Overlap`] | two branches use one database; the transaction has no effect | change the calls as the message says |
+//! | [`Error::SiblingLock`] | two branches need the same row; the second has no effect | merge the calls, or correct their keys |
 //! | [`Error::Invalid`], [`Error::Mismatch`] | a bug or a wrong clock | fix the cause |
 //! | [`CompletionError::Pending`] | committed, but a service is unavailable | continue; the remaining branches will commit |
 //! | [`ConnectError`], [`AttachError`] | the process cannot participate | see the error message |
