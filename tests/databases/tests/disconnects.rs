@@ -30,8 +30,8 @@ use tokio::sync::{Barrier, Notify};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The transactions' deadline and lock timeout. It is much longer than [`STEP_TIMEOUT`], so that neither can be
-/// what releases a branch.
+/// The transactions' deadline, and their timeouts for locks and connections. It is much longer than [`STEP_TIMEOUT`], so that
+/// none of these can be what releases a branch, and no pool refuses a request on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(300);
 
 /// There are more clients than connections, so that requests also wait for the pool.
@@ -629,7 +629,11 @@ impl SqlStore for PostgresDatabase {
 
     async fn open(url: &str) -> Result<Self, ResourceError> {
         let options = PostgresOptions::default().max_connections(POOL_SIZE);
-        options.lock_timeout(DEADLINE).open(url).await
+        options
+            .lock_timeout(DEADLINE)
+            .acquire_timeout(DEADLINE)
+            .open(url)
+            .await
     }
 }
 
@@ -652,7 +656,11 @@ impl SqlStore for MySqlDatabase {
 
     async fn open(url: &str) -> Result<Self, ResourceError> {
         let options = MySqlOptions::default().max_connections(POOL_SIZE);
-        options.lock_timeout(DEADLINE).open(url).await
+        options
+            .lock_timeout(DEADLINE)
+            .acquire_timeout(DEADLINE)
+            .open(url)
+            .await
     }
 }
 

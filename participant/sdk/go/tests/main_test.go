@@ -41,6 +41,10 @@ func TestMain(m *testing.M) {
 	if err := os.Setenv("SYNOD_VISIBILITY_TIMEOUT_MS", "10000"); err != nil {
 		log.Fatal(err)
 	}
+	// Some tests queue dozens of transactions for a small pool, which can take longer than the default of 5 s.
+	if err := os.Setenv("SYNOD_LOCK_TIMEOUT_MS", "120000"); err != nil {
+		log.Fatal(err)
+	}
 	// The core module's tests share their `synod dev`.
 	endpoints := os.Getenv("SYNOD_TEST_ENDPOINTS")
 	servers := map[synod.Engine]string{synod.Postgres: os.Getenv("DATABASE_URL"), synod.MySQL: os.Getenv("MYSQL_URL")}
