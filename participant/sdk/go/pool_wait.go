@@ -5,6 +5,7 @@ package synod
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"time"
@@ -87,6 +88,10 @@ func (p *Pool) reportWait(waiter *slotRequest) (time.Duration, error) {
 	// An interruption would close the channel, which the scope still needs.
 	req := withDatabase(p.Database, request{"op": "pool_wait", "holders": holders})
 	r, err := s.channel.request(context.Background(), req, agentTimeout)
+	if own := (*Error)(nil); s.kind == calleeScope && errors.As(err, &own) && own.Reason == "deadlock" {
+		p.slots.reserveForCallees(time.Now())
+		time.AfterFunc(reservationTime, func() { p.slots.grantFreeSlots(p.limit(), time.Now()) })
+	}
 	if err != nil || r.DelayMS == nil {
 		return reportRecheckDelay, err
 	}

@@ -14,6 +14,8 @@ import (
 const (
 	// A pool that has waiters and grants no slot for this long is stalled, and may be part of a deadlock.
 	stallThreshold = 25 * time.Millisecond
+	// How long a pool keeps a slot for callees after one of them was a deadlock's victim.
+	reservationTime = 5 * time.Second
 	// The protocol's limit for `pool_wait`.
 	maxReportedHolders = 64
 	// How many more grants than waiters are remembered, so that the wait of a burst can be estimated.
@@ -33,6 +35,8 @@ type slotQueue struct {
 	progress []time.Time
 	// Nil unless a waiter has asked for [slotQueue.stalled].
 	stall chan struct{}
+	// See [slotQueue.reserveForCallees].
+	reservedUntil time.Time
 }
 
 // slotRequest is a scope that waits for a slot.
@@ -92,6 +96,21 @@ func (q *slotQueue) release(s *scope, limit int, now time.Time) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	delete(q.holders, s)
+	q.grant(limit, now)
+}
+
+// reserveForCallees keeps initiators from holding all slots for reservationTime. If two services call each other, their
+// queued initiators would otherwise fill both pools again after each victim.
+func (q *slotQueue) reserveForCallees(now time.Time) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.reservedUntil = now.Add(reservationTime)
+}
+
+// grantFreeSlots is for the end of a reservation, at which no scope needs to arrive or leave.
+func (q *slotQueue) grantFreeSlots(limit int, now time.Time) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
 	q.grant(limit, now)
 }
 
@@ -163,7 +182,7 @@ func (q *slotQueue) countChildren(waiters waiterList) (count int) {
 }
 
 func (q *slotQueue) grant(limit int, now time.Time) {
-	for next := q.nextWaiter(limit); next != nil; next = q.nextWaiter(limit) {
+	for next := q.nextWaiter(limit, now); next != nil; next = q.nextWaiter(limit, now) {
 		q.dequeue(next)
 		q.holders[next.scope] = true
 		close(next.granted)
@@ -176,14 +195,14 @@ func (q *slotQueue) grant(limit int, now time.Time) {
 //
 // A holder may be waiting for a transaction that it has begun with [Outside], so such a child goes first. It gets the last
 // connection only if no other child holds a slot, because none might be released otherwise.
-func (q *slotQueue) nextWaiter(limit int) *slotRequest {
+func (q *slotQueue) nextWaiter(limit int, now time.Time) *slotRequest {
 	freeCount := limit - len(q.holders)
 	if freeCount < 1 || len(q.waiters) == 0 {
 		return nil
 	}
 	child := q.oldestChild()
 	if freeCount > 1 {
-		return cmp.Or(child, q.waiters[0])
+		return cmp.Or(child, q.oldestAdmitted(limit, now))
 	}
 	for holder := range q.holders {
 		if q.isChild(holder) {
@@ -191,6 +210,30 @@ func (q *slotQueue) nextWaiter(limit int) *slotRequest {
 		}
 	}
 	return child
+}
+
+func (q *slotQueue) oldestAdmitted(limit int, now time.Time) *slotRequest {
+	admitsInitiator := q.admitsInitiator(limit, now)
+	for _, waiter := range q.waiters {
+		if admitsInitiator || waiter.scope.kind != initiatorScope {
+			return waiter
+		}
+	}
+	return nil
+}
+
+func (q *slotQueue) admitsInitiator(limit int, now time.Time) bool {
+	if !now.Before(q.reservedUntil) {
+		return true
+	}
+	initiatorCount := 0
+	for holder := range q.holders {
+		if holder.kind == initiatorScope {
+			initiatorCount++
+		}
+	}
+	slotCount := limit - 1
+	return initiatorCount == 0 || initiatorCount+1 < slotCount
 }
 
 func (q *slotQueue) oldestChild() *slotRequest {

@@ -76,3 +76,21 @@ func TestOnlyTheYoungestTransactionsAreReportedAsHolders(t *testing.T) {
 		t.Errorf("got %v", holders)
 	}
 }
+
+func TestCalleesPassOlderInitiatorsToTheReservedSlot(t *testing.T) {
+	var queue slotQueue
+	now := time.UnixMilli(0)
+	queue.reserveForCallees(now)
+	first, second := queue.enqueue(transactionAt(1), 3, now), queue.enqueue(transactionAt(2), 3, now)
+	callee := transactionAt(9)
+	callee.kind = calleeScope
+	if !first.isGranted() || !queue.enqueue(callee, 3, now).isGranted() {
+		t.Fatal("an initiator and a callee do not hold the two slots")
+	}
+	if queue.release(callee, 3, time.UnixMilli(4999)); second.isGranted() {
+		t.Error("initiators hold both slots during the reservation")
+	}
+	if queue.grantFreeSlots(3, time.UnixMilli(5000)); !second.isGranted() {
+		t.Error("the reservation has not ended")
+	}
+}

@@ -25,7 +25,7 @@ pub use synod_proto::history::Blocker;
 pub use synod_proto::session::Outcome;
 #[doc(hidden)]
 pub use waits::WaitMonitor;
-pub(crate) use waits::{LockHolder, WaitSource};
+pub(crate) use waits::{IS_INITIATOR, LockHolder, WaitSource};
 
 /// The identity stored in a database.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,6 +6,12 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use synod_proto::ids::{BranchId, Gtid};
 
+tokio::task_local! {
+    /// Whether the branch that is beginning belongs to its transaction's initiator. Only a pool's queue needs that, so it
+    /// is not in the branch's context, which every store must persist.
+    pub(crate) static IS_INITIATOR: bool;
+}
+
 /// Gives the participant access to a store's waits.
 #[doc(hidden)]
 pub struct WaitMonitor(pub(crate) Arc<dyn WaitSource>);
@@ -27,6 +33,9 @@ pub(crate) trait WaitSource: Send + Sync {
     /// Returns `None` unless the branch is waiting for a connection from the store's own pool. If that pool is stalled, the
     /// result has the transactions that hold its connections.
     fn pool_holders(&self, branch: BranchId) -> Option<Vec<Gtid>>;
+
+    /// See [`SlotQueue::reserve_for_callees`](synod_participant_core::slots::SlotQueue::reserve_for_callees).
+    fn reserve_for_callees(&self);
 
     /// Cancels the statement in which the branch is waiting for a lock. If that fails, the lock timeout remains.
     fn cancel(&self, branch: BranchId) -> BoxFuture<'_, ()>;

@@ -14,7 +14,7 @@ use super::scope::{IdleBranch, NOT_ENDED, PendingBranch};
 use super::shared_branch::{self, SharedBranchLoan};
 use super::{Attached, Error, Scope};
 use crate::resource::{
-    BranchContext, Connection, Continuation, PrepareResult, ResourceError, ResourceManager,
+    BranchContext, Connection, Continuation, IS_INITIATOR, PrepareResult, ResourceError, ResourceManager,
 };
 use crate::session::WorkGuard;
 use crate::trace::{PendingSpan, spans};
@@ -132,10 +132,13 @@ async fn begin_local<R: ResourceManager>(
     let context = scope.admit(branch, resource.id(), resource.participant())?;
     let work = scope.work_started(branch, resource.id());
     let is_read_only = scope.is_read_only();
-    let tx = match is_read_only {
-        true => Box::pin(resource.begin_read_only(&context)).await?,
-        false => resource.begin(&context).await?,
+    let beginning = async {
+        match is_read_only {
+            true => Box::pin(resource.begin_read_only(&context)).await,
+            false => resource.begin(&context).await,
+        }
     };
+    let tx = IS_INITIATOR.scope(scope.is_initiator(), beginning).await?;
     let resource = resource.clone();
     let branch = DedicatedBranch {
         resource,

@@ -270,11 +270,17 @@ impl Waiter for Scope {
     }
 
     fn on_chosen_as_victim(self: Arc<Self>, branch: BranchId, cycle: &Cycle) {
-        let is_waiting = |known: &WatchedBranch| known.id == branch && known.is_reported;
-        let has_reported = self.state().watched.iter().any(is_waiting);
-        if has_reported {
-            let description = truncate_text(cycle.describe(self.gtid()).to_string());
-            self.fail_as_victim(branch, Expiry::Deadlock(description));
+        let is_waiting = |known: &&WatchedBranch| known.id == branch && known.is_reported;
+        let Some(waiting) = self.state().watched.iter().find(is_waiting).cloned() else {
+            return;
+        };
+        if !self.is_initiator()
+            && let Some(waits) = waiting.waits
+            && waits.pool_holders(branch).is_some()
+        {
+            waits.reserve_for_callees();
         }
+        let description = truncate_text(cycle.describe(self.gtid()).to_string());
+        self.fail_as_victim(branch, Expiry::Deadlock(description));
     }
 }

@@ -18,7 +18,7 @@ use synod::{
 use synod_conformance::PrivateServer;
 use synod_processes::proxy::{Proxy, RequestFault};
 use synod_processes::{STEP_TIMEOUT, eventually};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::dialect::{COUNT_BLOCKED, Options, Store};
 use super::{SERVER, connect, run};
@@ -426,4 +426,36 @@ async fn pool_serves_the_oldest_transaction_first_and_refuses_one_that_would_wai
     };
     resolved(waiting, refusing).await;
     assert_eq!(served.into_inner().unwrap(), expected);
+}
+
+/// Without the reserved connection, a backlog of initiators would fill both pools again after each victim.
+#[tokio::test(flavor = "multi_thread")]
+async fn t28_initiators_leave_a_connection_for_5_s_after_a_callee_has_deadlocked_in_the_pool() {
+    const READ: &str = "SELECT 1";
+    let coordinator = Coordinator::start().await.unwrap();
+    let start = async |max_connections| {
+        let options = Options::default().max_connections(max_connections);
+        StockService::start(&coordinator, &create_stock(&SERVER).await, options).await
+    };
+    let (east, west) = (start(2).await, start(1).await);
+    let [first, second, third] = east.begin();
+    sleep(Duration::from_millis(2)).await;
+    let [youngest] = west.begin();
+    for (service, txn) in [(&east, &first), (&east, &second), (&west, &youngest)] {
+        service.run(txn, READ).await.unwrap();
+    }
+
+    let began_at = Instant::now();
+    let surviving = join_all([&first, &second].map(|txn| west.call_sql(txn, "key", READ)));
+    let losing = async {
+        assert_deadlock(&east.call_sql(&youngest, "key", READ).await.unwrap_err());
+        drop(youngest);
+    };
+    let (results, ()) = resolved(surviving, losing).await;
+    results.into_iter().for_each(Result::unwrap);
+
+    second.commit().await.unwrap();
+    let admitted = timeout(STEP_TIMEOUT, east.run(&third, READ)).await;
+    admitted.expect("the reservation ends").unwrap();
+    assert!(began_at.elapsed() >= Duration::from_secs(5));
 }

@@ -1,5 +1,7 @@
 //! Deadlocks that no database sees, because they pass through two databases, prepared branches, or pools.
 
+use std::time::{Duration, Instant};
+
 use futures::future::{join, join_all};
 use serde_json::{Value, json};
 use synod::Transaction;
@@ -88,22 +90,39 @@ async fn pools_of_services_that_call_each_other(world: &World) {
         let second = json!([independent("second"), row("second"), { "note": id }, third]);
         json!([independent("first"), row("first"), { "call": world.url(app), "ops": second }])
     };
-    expect_one_victim(world, &id, [work(0), work(1)]).await;
+    let began_at = Instant::now();
+    let survivor = expect_one_victim(world, &id, [work(0), work(1)]).await;
     assert_eq!(row_count(world, &id).await, 3);
+
+    // The victim's callee has waited for the survivor's pool, which now keeps one of its slots from initiators.
+    let id = new_id();
+    let work = [0, 1].map(|key| json!([insert("a", &format!("{id}-{key}")), { "note": id }]));
+    for response in run_together(world, &id, [survivor; 2], work).await {
+        assert_eq!(response["outcome"], "committed", "{response}");
+    }
+    assert!(
+        began_at.elapsed() >= Duration::from_secs(5),
+        "initiators took all slots of a pool within 5 s of a callee's deadlock there"
+    );
 }
 
-/// Runs one transaction in each instance, and holds both at their `note` until both have reached it.
-async fn expect_one_victim(world: &World, note: &str, work: [Value; 2]) {
+/// Runs two transactions in these instances, and holds both at their `note` until both have reached it.
+async fn run_together(world: &World, note: &str, apps: [usize; 2], work: [Value; 2]) -> Vec<Value> {
     let hold = world.peer.hold.write().await;
-    let running = join_all([0, 1].map(|app| world.initiate(app, &json!({ "ops": work[app] }))));
+    let running = join_all([0, 1].map(|index| world.initiate(apps[index], &json!({ "ops": work[index] }))));
     let releasing = async {
         let have_arrived = async || (world.peer.count_notes(note) == 2).then_some(());
-        eventually("each transaction holds what the other needs", have_arrived).await;
+        eventually("both transactions have reached their note", have_arrived).await;
         drop(hold);
     };
-    let (mut responses, ()) = join(running, releasing).await;
-    responses.sort_by_key(|response| response["outcome"] != "committed");
-    let (survivor, victim) = (&responses[0], &responses[1]);
+    join(running, releasing).await.0
+}
+
+/// Runs one transaction in each instance, and returns the instance whose transaction has committed.
+async fn expect_one_victim(world: &World, note: &str, work: [Value; 2]) -> usize {
+    let responses = run_together(world, note, [0, 1], work).await;
+    let surviving_app = usize::from(responses[0]["outcome"] != "committed");
+    let (survivor, victim) = (&responses[surviving_app], &responses[1 - surviving_app]);
     assert_eq!(
         [&survivor["outcome"], &victim["outcome"], &victim["reason"]],
         ["committed", "retry", "deadlock"],
@@ -119,4 +138,5 @@ async fn expect_one_victim(world: &World, note: &str, work: [Value; 2]) {
         2,
         "the victim was retried without `max_attempts`"
     );
+    surviving_app
 }

@@ -12,6 +12,9 @@ use synod_proto::time::Timestamp;
 /// Time without a grant after which the waiters may be in a deadlock.
 pub const STALL_TIME: Duration = Duration::from_millis(25);
 
+/// Time for which a pool keeps a slot for callees after one of them was a deadlock's victim.
+pub const RESERVATION_TIME: Duration = Duration::from_secs(5);
+
 /// A transaction is refused if it would wait for more than this fraction of its time limit. The estimate lags behind a
 /// growing queue, and the transaction still needs time for its work.
 const TIME_LIMIT_DIVISOR: u32 = 4;
@@ -28,6 +31,8 @@ pub struct SlotQueue<T> {
     /// When the queue last became non-empty, followed by the time of each grant since.
     grant_times: VecDeque<Timestamp>,
     ticket_count: u64,
+    /// See [`reserve_for_callees`](Self::reserve_for_callees).
+    reserved_until: Timestamp,
 }
 
 /// Identifies a request for a slot. Lower tickets are served first.
@@ -36,6 +41,15 @@ pub struct SlotTicket {
     began_at: UnixMillis,
     gtid: Option<Gtid>,
     number: u64,
+    is_initiator: bool,
+}
+
+impl SlotTicket {
+    /// Sets whether the request comes from the transaction's initiator, as opposed to a callee or other work.
+    #[must_use]
+    pub const fn of_initiator(self, is_initiator: bool) -> Self {
+        Self { is_initiator, ..self }
+    }
 }
 
 impl<T> SlotQueue<T> {
@@ -47,6 +61,7 @@ impl<T> SlotQueue<T> {
             waiters: BTreeMap::new(),
             grant_times: VecDeque::new(),
             ticket_count: 0,
+            reserved_until: Timestamp(0),
         }
     }
 
@@ -57,12 +72,19 @@ impl<T> SlotQueue<T> {
             began_at: gtid.map_or(wall, Gtid::began_at),
             gtid,
             number: self.ticket_count,
+            is_initiator: false,
         }
     }
 
     #[must_use]
     pub fn has_free_slot(&self) -> bool {
         self.holders.len() < self.slot_count
+    }
+
+    /// Returns whether a request would get a slot without waiting.
+    #[must_use]
+    pub fn can_grant(&self, now: Timestamp, ticket: SlotTicket) -> bool {
+        self.has_free_slot() && (!ticket.is_initiator || self.admits_initiator(now))
     }
 
     /// Returns whether to refuse a transaction that can wait for at most `time_limit`. Its expected wait is the time that
@@ -78,9 +100,9 @@ impl<T> SlotQueue<T> {
         now.duration_since(since) > time_limit / TIME_LIMIT_DIVISOR
     }
 
-    /// Grants a slot if one [is free](Self::has_free_slot), and otherwise queues the request.
+    /// Grants a slot if it [can](Self::can_grant), and otherwise queues the request.
     pub fn request(&mut self, now: Timestamp, ticket: SlotTicket, value: T) {
-        if self.has_free_slot() {
+        if self.can_grant(now, ticket) {
             self.holders.insert(ticket, value);
             return;
         }
@@ -95,7 +117,27 @@ impl<T> SlotQueue<T> {
     pub fn release(&mut self, now: Timestamp, ticket: SlotTicket) -> Option<&mut T> {
         self.waiters.remove(&ticket);
         self.holders.remove(&ticket)?;
-        let (next, value) = self.waiters.pop_first()?;
+        self.grant_next(now)
+    }
+
+    /// Keeps initiators from holding all slots for [`RESERVATION_TIME`], after which the driver must call
+    /// [`grant_next`](Self::grant_next).
+    ///
+    /// This follows a deadlock of a callee that was waiting here. If two services call each other, their queued initiators
+    /// would otherwise fill both pools again after each victim.
+    pub fn reserve_for_callees(&mut self, now: Timestamp) {
+        self.reserved_until = now.plus_duration(RESERVATION_TIME);
+    }
+
+    /// Grants a free slot to the oldest waiter that may have it, and returns that waiter.
+    pub fn grant_next(&mut self, now: Timestamp) -> Option<&mut T> {
+        if !self.has_free_slot() {
+            return None;
+        }
+        let admits_initiator = self.admits_initiator(now);
+        let mut waiters = self.waiters.keys().copied();
+        let next = waiters.find(|ticket| admits_initiator || !ticket.is_initiator)?;
+        let value = self.waiters.remove(&next)?;
         self.grant_times.push_back(now);
         while self.grant_times.len() > self.waiters.len() + SPARE_GRANT_TIMES {
             self.grant_times.pop_front();
@@ -116,6 +158,7 @@ impl<T> SlotQueue<T> {
             began_at: gtid.began_at(),
             gtid: Some(gtid),
             number,
+            is_initiator: false,
         };
         self.waiters
             .range(ticket(0)..=ticket(u64::MAX))
@@ -128,6 +171,14 @@ impl<T> SlotQueue<T> {
 
     pub fn holders(&self) -> impl Iterator<Item = (SlotTicket, &T)> {
         self.holders.iter().map(|(ticket, value)| (*ticket, value))
+    }
+
+    fn admits_initiator(&self, now: Timestamp) -> bool {
+        if now >= self.reserved_until {
+            return true;
+        }
+        let initiator_count = self.holders.keys().filter(|ticket| ticket.is_initiator).count();
+        initiator_count == 0 || initiator_count + 1 < self.slot_count
     }
 }
 

@@ -101,6 +101,28 @@ fn pool_is_stalled_25_ms_after_its_last_grant() {
 }
 
 #[test]
+fn initiators_leave_one_slot_for_5_s_after_a_deadlock_unless_it_is_the_only_one() {
+    let initiate = |queue: &mut SlotQueue<u64>, began_at_ms| {
+        let ticket = ticket(queue, began_at_ms).of_initiator(true);
+        queue.request(at(0), ticket, began_at_ms);
+    };
+    let mut queue = SlotQueue::new(2);
+    queue.reserve_for_callees(at(0));
+    (1..=3).for_each(|began_at_ms| initiate(&mut queue, began_at_ms));
+    let callees = [8, 9].map(|began_at_ms| request(&mut queue, 0, began_at_ms));
+    let successors = callees.map(|callee| queue.release(at(10), callee).copied());
+    assert_eq!(successors, [Some(9), None]);
+    assert_eq!(release(&mut queue, 20), Some(2));
+    let granted = [4_999, 5_000].map(|ms| queue.grant_next(at(ms)).copied());
+    assert_eq!(granted, [None, Some(3)]);
+
+    let mut queue = SlotQueue::new(1);
+    queue.reserve_for_callees(at(0));
+    initiate(&mut queue, 1);
+    assert!(!queue.has_free_slot());
+}
+
+#[test]
 fn t28_pool_has_a_blocker_only_if_no_holder_is_working() {
     let holders = [1, 3, 2].map(gtid);
     assert_eq!(pool_blocker(gtid(9), &holders, |_| true), Some(gtid(3)));

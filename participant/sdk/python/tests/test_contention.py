@@ -23,9 +23,10 @@ def gtid_at(ms):
     return f"00000000-{ms:04x}-7000-8000-000000000000"
 
 
-def enqueue(slots, ms, *, is_handler=False, depth=0):
+def enqueue(slots, ms, *, is_handler=False, is_initiator=False, depth=0):
     """Return the slot of a scope that began at this time and can wait 4 s, or None if it is rejected."""
-    slot = Slot(slots, gtid="" if is_handler else gtid_at(ms), began_at=ms / 1000, depth=depth)
+    gtid = "" if is_handler else gtid_at(ms)
+    slot = Slot(slots, gtid=gtid, is_initiator=is_initiator, began_at=ms / 1000, depth=depth)
     return slot if slots.enqueue(slot, 4) else None
 
 
@@ -39,6 +40,21 @@ def test_slots_go_to_the_oldest_scope_first():
         holder.release()
         holder = waiters[index]
         assert holder.is_granted
+
+
+def test_callees_pass_older_initiators_to_the_reserved_slot():
+    now = 0
+    slots = Slots(3, clock=lambda: now)
+    slots.reserve_for_callees()
+    first, second = (enqueue(slots, ms, is_initiator=True) for ms in (1, 2))
+    callee = enqueue(slots, 9)
+    assert [slot.is_granted for slot in (first, second, callee)] == [True, False, True]
+    now = 4.999
+    callee.release()
+    assert not second.is_granted
+    now = 5
+    asyncio.run(slots.wait(Asyncio(), second, now, until_stall=True))
+    assert second.is_granted
 
 
 def test_only_transactions_that_would_wait_too_long_are_rejected():

@@ -94,7 +94,13 @@ export class PoolWait {
     const holders = this.#pool.slots.youngestHolders();
     if (holders.length === 0) return reportRecheckDelayMs;
     const request = { op: 'pool_wait', database: this.#pool.database, holders };
-    return (await this.#scope.request<{ delay_ms: number }>(request)).delay_ms;
+    try {
+      return (await this.#scope.request<{ delay_ms: number }>(request)).delay_ms;
+    } catch (error) {
+      const isVictim = error instanceof RetryableError && error.reason === 'deadlock';
+      if (isVictim && this.#scope.kind === 'callee') this.#pool.slots.reserveForCallees();
+      throw error;
+    }
   }
 
   /** Sets no timer if the scope expires first. */

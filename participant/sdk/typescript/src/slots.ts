@@ -3,6 +3,9 @@
 /** A pool that has waiters and grants no slot for this long is stalled, and may be part of a deadlock. */
 const stallThresholdMs = 25;
 
+/** How long a pool keeps a slot for callees after one of them was a deadlock's victim. */
+const reservationTimeMs = 5_000;
+
 /** The protocol's limit for `pool_wait`. */
 const maxReportedHolders = 64;
 
@@ -11,6 +14,7 @@ const spareGrantTimes = 1024;
 
 /** What the queue needs to know about a scope. */
 export interface SlotOwner {
+  readonly kind: string;
   /** Empty for a handler. */
   readonly gtid: string;
   /** As a Unix time. */
@@ -44,6 +48,7 @@ export class SlotQueue {
   /** The waiters that want to learn of a stall. They share one timer, so a queue that moves does not wake them. */
   readonly #watchers = new Set<SlotRequest>();
   #stallTimer: NodeJS.Timeout | undefined;
+  #reservedUntil = -Infinity;
 
   constructor(pool: { readonly maxConnections: number }, now = () => performance.now()) {
     this.#pool = pool;
@@ -79,6 +84,14 @@ export class SlotQueue {
     if (!this.#stallTimer) this.#scheduleStallCheck();
   }
 
+  /**
+   * Keeps initiators from holding all slots for a few seconds. If two services call each other, their queued initiators would
+   * otherwise fill both pools again after each victim.
+   */
+  reserveForCallees(): void {
+    this.#reservedUntil = this.#now() + reservationTimeMs;
+  }
+
   /** Returns the field `holders` of `pool_wait`. */
   youngestHolders(): string[] {
     const gtids = [...this.#holders].map(({ gtid }) => gtid).filter(Boolean);
@@ -92,6 +105,8 @@ export class SlotQueue {
 
   #checkStall(): void {
     this.#stallTimer = undefined;
+    // The pool may have stalled because of a reservation that has ended since.
+    this.#grant();
     if (this.#msSinceGrant(0) >= stallThresholdMs) {
       for (const watcher of this.#watchers) watcher.wake?.();
       this.#watchers.clear();
@@ -140,8 +155,19 @@ export class SlotQueue {
     const freeCount = this.#pool.maxConnections - this.#holders.size;
     if (freeCount < 1) return undefined;
     const child = this.#outsiders.find(({ owner }) => this.#isChild(owner));
-    if (freeCount > 1) return child ?? this.#waiters[0];
+    if (freeCount > 1) return child ?? this.#oldestAdmitted();
     return child && ![...this.#holders].some((holder) => this.#isChild(holder)) ? child : undefined;
+  }
+
+  #oldestAdmitted(): SlotRequest | undefined {
+    return this.#admitsInitiator() ? this.#waiters[0] : this.#waiters.find(({ owner }) => owner.kind !== 'initiator');
+  }
+
+  #admitsInitiator(): boolean {
+    if (this.#now() >= this.#reservedUntil) return true;
+    const initiatorCount = [...this.#holders].filter(({ kind }) => kind === 'initiator').length;
+    const slotCount = this.#pool.maxConnections - 1;
+    return initiatorCount === 0 || initiatorCount + 1 < slotCount;
   }
 
   #isChild({ parent }: SlotOwner): boolean {

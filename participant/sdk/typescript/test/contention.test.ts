@@ -12,8 +12,8 @@ import { postgres, startProxy, waitUntil } from './support.ts';
 const neverMs = 600_000;
 
 const gtidAt = (ms: number) => `00000000-${ms.toString(16).padStart(4, '0')}-7000-8000-000000000000`;
-const transactionAt = (ms: number): SlotOwner => ({ gtid: gtidAt(ms), beganAtMs: 0 });
-const handlerAt = (ms: number): SlotOwner => ({ gtid: '', beganAtMs: ms });
+const transactionAt = (ms: number): SlotOwner => ({ kind: 'initiator', gtid: gtidAt(ms), beganAtMs: 0 });
+const handlerAt = (ms: number): SlotOwner => ({ kind: 'consumer', gtid: '', beganAtMs: ms });
 
 test('slots go to the oldest scope first', () => {
   const queue = new SlotQueue({ maxConnections: 2 }, () => 0);
@@ -30,6 +30,25 @@ test('slots go to the oldest scope first', () => {
     assert.deepEqual([wasGranted, next.isGranted], [false, true]);
     holder = next;
   }
+});
+
+test('callees pass older initiators to the reserved slot', async () => {
+  let now = 0;
+  const queue = new SlotQueue({ maxConnections: 3 }, () => now);
+  const enqueue = (owner: SlotOwner) => queue.enqueue(owner, 4_000) ?? assert.fail('rejected');
+  queue.reserveForCallees();
+  const first = enqueue(transactionAt(1));
+  const second = enqueue(transactionAt(2));
+  const callee = enqueue({ ...transactionAt(9), kind: 'callee' });
+  now = 4_999;
+  queue.release(callee.owner);
+  assert.deepEqual([first.isGranted, second.isGranted, callee.isGranted], [true, false, true]);
+  now = 5_000;
+  queue.wakeAtStall(second);
+  await new Promise<void>((resolve) => {
+    second.wake = resolve;
+  });
+  assert.ok(second.isGranted);
 });
 
 test('only transactions that would wait too long are rejected', () => {

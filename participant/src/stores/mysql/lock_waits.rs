@@ -4,7 +4,7 @@
 //! An open branch is therefore found by the thread that took its table locks, and a prepared one by the lock on its commit marker.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use sqlx::MySqlConnection;
 use synod_proto::ids::{BranchId, CallId, ExecutionId, Gtid};
@@ -129,7 +129,7 @@ impl LockViews for MySqlInner {
         &self.lock_poller
     }
 
-    fn slots(&self) -> &Slots {
+    fn slots(&self) -> &Arc<Slots> {
         &self.sql_store.connections.working
     }
 

@@ -2,6 +2,7 @@
 //! a prepared one in its name. By default, every role can read both.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use synod_proto::ids::{BranchId, Gtid};
 
@@ -146,7 +147,7 @@ impl LockViews for PostgresInner {
         &self.lock_poller
     }
 
-    fn slots(&self) -> &Slots {
+    fn slots(&self) -> &Arc<Slots> {
         &self.sql_store.connections.working
     }
 

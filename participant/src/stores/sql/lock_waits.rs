@@ -33,7 +33,7 @@ const ERROR_PAUSE: Duration = Duration::from_secs(2);
 pub(in crate::stores) trait LockViews: Send + Sync + 'static {
     fn poller(&self) -> &LockPoller;
 
-    fn slots(&self) -> &Slots;
+    fn slots(&self) -> &Arc<Slots>;
 
     fn list_waits(&self) -> impl Future<Output = Result<Vec<ServerWait>, ResourceError>> + Send;
 
@@ -198,6 +198,10 @@ impl<V: LockViews> WaitSource for V {
 
     fn pool_holders(&self, branch: BranchId) -> Option<Vec<Gtid>> {
         self.slots().holders_ahead_of(branch)
+    }
+
+    fn reserve_for_callees(&self) {
+        self.slots().reserve_for_callees();
     }
 
     fn cancel(&self, branch: BranchId) -> BoxFuture<'_, ()> {

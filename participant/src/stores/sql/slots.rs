@@ -4,10 +4,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use synod_participant_core::Timestamp;
-use synod_participant_core::slots::{SlotQueue, SlotTicket};
+use synod_participant_core::slots::{RESERVATION_TIME, SlotQueue, SlotTicket};
 use synod_proto::ids::{BranchId, Gtid};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
+
+use crate::resource::IS_INITIATOR;
 
 pub(in crate::stores) struct Slots {
     queue: Mutex<SlotQueue<SlotState>>,
@@ -55,13 +57,18 @@ impl Slots {
     pub(super) async fn acquire(self: &Arc<Self>, branch: Option<BranchId>) -> Slot {
         let (slot, granted) = {
             let mut queue = self.queue();
-            let (sender, receiver) = (!queue.has_free_slot()).then(oneshot::channel).unzip();
+            let ticket = queue
+                .issue_ticket(super::now(), branch.map(|branch| branch.gtid))
+                .of_initiator(IS_INITIATOR.try_get().unwrap_or(false));
+            let now = self.now();
+            let (sender, receiver) = (!queue.can_grant(now, ticket)).then(oneshot::channel).unzip();
             let state = SlotState {
                 branch,
                 granted: sender,
                 ..SlotState::default()
             };
-            (self.request(&mut queue, state), receiver)
+            queue.request(now, ticket, state);
+            (self.slot(ticket), receiver)
         };
         if let Some(granted) = granted {
             granted.await.expect("only this slot removes its request");
@@ -71,9 +78,23 @@ impl Slots {
 
     pub(super) fn try_acquire(self: &Arc<Self>) -> Option<Slot> {
         let mut queue = self.queue();
-        queue
-            .has_free_slot()
-            .then(|| self.request(&mut queue, SlotState::default()))
+        queue.has_free_slot().then(|| {
+            let ticket = queue.issue_ticket(super::now(), None);
+            queue.request(self.now(), ticket, SlotState::default());
+            self.slot(ticket)
+        })
+    }
+
+    /// See [`SlotQueue::reserve_for_callees`].
+    pub(super) fn reserve_for_callees(self: &Arc<Self>) {
+        self.queue().reserve_for_callees(self.now());
+        let slots = self.clone();
+        tokio::spawn(async move {
+            tokio::time::sleep(RESERVATION_TIME).await;
+            if let Some(next) = slots.queue().grant_next(slots.now()) {
+                next.wake();
+            }
+        });
     }
 
     /// See [`WaitSource::pool_holders`](crate::resource::WaitSource::pool_holders).
@@ -114,9 +135,7 @@ impl Slots {
         state.connection
     }
 
-    fn request(self: &Arc<Self>, queue: &mut SlotQueue<SlotState>, state: SlotState) -> Slot {
-        let ticket = queue.issue_ticket(super::now(), state.branch.map(|branch| branch.gtid));
-        queue.request(self.now(), ticket, state);
+    fn slot(self: &Arc<Self>, ticket: SlotTicket) -> Slot {
         Slot {
             slots: self.clone(),
             ticket,
@@ -129,6 +148,15 @@ impl Slots {
 
     fn now(&self) -> Timestamp {
         Timestamp(0).plus_duration(self.created_at.elapsed())
+    }
+}
+
+impl SlotState {
+    fn wake(&mut self) {
+        if let Some(granted) = self.granted.take() {
+            // A waiter that has been cancelled is about to release the slot again.
+            _ = granted.send(());
+        }
     }
 }
 
@@ -150,11 +178,8 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let mut queue = self.slots.queue();
-        let next = queue.release(self.slots.now(), self.ticket);
-        if let Some(granted) = next.and_then(|state| state.granted.take()) {
-            // A waiter that has been cancelled is about to release the slot again.
-            _ = granted.send(());
+        if let Some(next) = self.slots.queue().release(self.slots.now(), self.ticket) {
+            next.wake();
         }
     }
 }

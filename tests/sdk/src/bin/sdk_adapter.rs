@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use synod_sdk_tests::sql::{Sql, join_script};
 use synod_sdk_tests::wire::Wire;
 use tokio::sync::{Mutex, Notify, Semaphore, SemaphorePermit};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// An error in the format of the protocol: either a reply, or what `end` takes.
 type Result<T> = std::result::Result<T, Value>;
@@ -34,6 +34,8 @@ static FIRST_AGENT: AtomicUsize = AtomicUsize::new(0);
 static POOLS: [Semaphore; 2] = [const { Semaphore::const_new(2) }; 2];
 /// The gtids of the scopes that hold a permit of each pool.
 static HOLDERS: [std::sync::Mutex<Vec<Value>>; 2] = [const { std::sync::Mutex::new(Vec::new()) }; 2];
+/// When a wait for a pool last ended in a deadlock.
+static DEADLOCKED_AT: std::sync::Mutex<Option<Instant>> = std::sync::Mutex::new(None);
 /// The connections that have run a branch and are clean, with their databases.
 static IDLE: Mutex<Vec<(String, Sql)>> = Mutex::const_new(Vec::new());
 static INTERRUPT: Notify = Notify::const_new();
@@ -199,6 +201,7 @@ struct Scope {
     wire: Wire,
     opening: Value,
     opened_at: Instant,
+    is_initiator: bool,
     /// The field `branches` of `end`.
     reports: BTreeMap<String, Value>,
     /// Whether the transaction may have committed.
@@ -249,6 +252,7 @@ impl Scope {
             wire,
             opening: Value::Null,
             opened_at: Instant::now(),
+            is_initiator: request["op"] == "begin",
             reports: BTreeMap::new(),
             is_committing: false,
             branches: BTreeMap::new(),
@@ -308,7 +312,12 @@ impl Scope {
     }
 
     /// Waits for a slot, and reports the wait. Unlike an SDK's queue, this one is in order of arrival and rejects no scope.
+    /// After a deadlock, it reserves all slots for callees instead of one.
     async fn acquire_slot(&mut self, database: &str) -> Result<Slot> {
+        let deadlocked_at = *DEADLOCKED_AT.lock().unwrap();
+        if let Some(deadlocked_at) = deadlocked_at.filter(|_| self.is_initiator) {
+            sleep_until(deadlocked_at + Duration::from_secs(5)).await;
+        }
         let pool = usize::from(database == "b");
         let gives_up_at =
             Instant::now() + Duration::from_millis(self.opening["lock_timeout_ms"].as_u64().unwrap());
@@ -321,7 +330,11 @@ impl Scope {
             let holders = HOLDERS[pool].lock().unwrap().clone();
             if !holders.is_empty() {
                 let report = json!({ "op": "pool_wait", "database": database, "holders": holders });
-                delay_ms = self.request(&report).await?["delay_ms"].as_u64().unwrap();
+                let reply = self.request(&report).await;
+                if reply.as_ref().is_err_and(|error| error["reason"] == "deadlock") {
+                    *DEADLOCKED_AT.lock().unwrap() = Some(Instant::now());
+                }
+                delay_ms = reply?["delay_ms"].as_u64().unwrap();
             }
         }
         let error = json!({ "message": "the pool had no free connection", "retryable": true });

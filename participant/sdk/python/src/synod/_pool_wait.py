@@ -30,7 +30,8 @@ class PoolWait:
 
     async def acquire_slot(self, slots: Slots, depth: int) -> Slot:
         scope = self._scope
-        slot = Slot(slots, gtid=scope.progress.gtid, began_at=scope.began_at, depth=depth)
+        is_initiator = scope.kind == "initiator"
+        slot = Slot(slots, gtid=scope.progress.gtid, is_initiator=is_initiator, began_at=scope.began_at, depth=depth)
         try:
             if not slots.enqueue(slot, min(scope.lock_timeout, scope.remaining)):
                 raise self._overload_error()
@@ -76,7 +77,12 @@ class PoolWait:
             return REPORT_RECHECK_DELAY
         if not (holders := slots.youngest_holders()):
             return REPORT_RECHECK_DELAY
-        reply = await self._scope.request("pool_wait", database=self._database, holders=holders)
+        try:
+            reply = await self._scope.request("pool_wait", database=self._database, holders=holders)
+        except RetryableError as error:
+            if self._scope.kind == "callee" and error.reason == "deadlock":
+                slots.reserve_for_callees()
+            raise
         return float(reply["delay_ms"]) / 1000
 
     def _overload_error(self) -> RetryableError:

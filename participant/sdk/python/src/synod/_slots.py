@@ -13,6 +13,8 @@ from ._io import Runtime
 
 # A pool that has waiters and grants no slot for this many seconds is stalled, and may be part of a deadlock.
 STALL_THRESHOLD = 0.025
+# The seconds for which a pool keeps a slot for callees after one of them was a deadlock's victim.
+RESERVATION_TIME = 5.0
 # The protocol's limit for `pool_wait`.
 MAX_REPORTED_HOLDERS = 64
 # How many more grants than waiters are remembered, so that the wait of a burst can be estimated.
@@ -25,9 +27,10 @@ _rank = operator.attrgetter("rank")
 class Slot:
     """A scope's right to one connection, or its request for that. `began_at` is the scope's start, as a Unix time."""
 
-    def __init__(self, slots: "Slots", *, gtid: str, began_at: float, depth: int) -> None:
+    def __init__(self, slots: "Slots", *, gtid: str, is_initiator: bool, began_at: float, depth: int) -> None:
         self.slots = slots
         self.gtid = gtid
+        self.is_initiator = is_initiator
         self.depth = depth
         # A gtid is a UUIDv7, whose first 12 digits are the Unix time in milliseconds.
         age = gtid.replace("-", "") or f"{int(began_at * 1000):012x}"
@@ -63,6 +66,7 @@ class Slots:
         # The waiters that want to learn of a stall. Only the first watches the clock, and it wakes the next when it
         # leaves. Otherwise a long queue would wake all of them 40 times a second.
         self._watchers: OrderedDict[Slot, None] = OrderedDict()
+        self._reserved_until = clock()
 
     def enqueue(self, slot: Slot, max_wait: float) -> bool:
         """Request a slot. Return false if the pool is overloaded, given the seconds that the scope can wait."""
@@ -82,6 +86,8 @@ class Slots:
             while True:
                 with self._lock:
                     if until_stall:
+                        # The pool may have stalled because of a reservation that has ended since.
+                        self._grant()
                         self._watchers.setdefault(slot)
                     stalls_at = self._progress[-1] + STALL_THRESHOLD
                     wakes_at = min(ends_at, stalls_at) if self._first_watcher() is slot else ends_at
@@ -102,6 +108,15 @@ class Slots:
                 del self._waiting[index]
             self._grant()
 
+    def reserve_for_callees(self) -> None:
+        """Keep initiators from holding all slots for a few seconds.
+
+        If two services call each other, their queued initiators would otherwise fill both pools again after each
+        victim.
+        """
+        with self._lock:
+            self._reserved_until = self._clock() + RESERVATION_TIME
+
     def youngest_holders(self) -> list[str]:
         """Return the field `holders` of `pool_wait`."""
         with self._lock:
@@ -114,18 +129,28 @@ class Slots:
         return ahead_count >= slot_count and expected_wait > max_wait / 4
 
     def _grant(self) -> None:
-        while self._waiting and len(self._held) < self._max_connections:
-            first = self._waiting[0]
+        while len(self._held) < self._max_connections and (first := self._first_admitted()):
             is_last = len(self._held) == self._max_connections - 1
             if is_last and any(slot.depth >= first.depth for slot in self._held):
                 break
-            del self._waiting[0]
+            self._waiting.remove(first)
             self._held.add(first)
             first.is_granted = True
             first.wake()
             self._progress.append(self._clock())
         while len(self._progress) > len(self._waiting) + SPARE_GRANT_TIMES:
             self._progress.popleft()
+
+    def _first_admitted(self) -> Slot | None:
+        admits_initiator = self._admits_initiator()
+        return next((slot for slot in self._waiting if admits_initiator or slot.depth or not slot.is_initiator), None)
+
+    def _admits_initiator(self) -> bool:
+        if self._clock() >= self._reserved_until:
+            return True
+        initiator_count = sum(slot.is_initiator for slot in self._held)
+        slot_count = self._max_connections - 1
+        return initiator_count == 0 or initiator_count + 1 < slot_count
 
     def _first_watcher(self) -> Slot | None:
         return next(iter(self._watchers), None)

@@ -27,7 +27,8 @@ final class PoolWait {
     }
 
     Slot acquireSlot() {
-        Slot slot = pool.slots.enqueue(scope.gtid, scope.beganAtMs, maxWaitMs);
+        boolean isInitiator = scope.kind() == Scope.Kind.INITIATOR;
+        Slot slot = pool.slots.enqueue(scope.gtid, isInitiator, scope.beganAtMs, maxWaitMs);
         if (slot == null) {
             String message = pool + " is overloaded, so the transaction was rejected instead of queued; "
                     + "retry later, reduce the load, or enlarge the pool";
@@ -72,8 +73,13 @@ final class PoolWait {
         if (holders.isEmpty()) return REPORT_RECHECK_DELAY_MS;
         Request request =
                 new Request("pool_wait").with("database", pool.database).with("holders", holders);
-        Reply reply = scope.requestUnlessBusy(request);
-        return reply.isPresent() ? reply.get("delay_ms").asLong() : REPORT_RECHECK_DELAY_MS;
+        try {
+            Reply reply = scope.requestUnlessBusy(request);
+            return reply.isPresent() ? reply.get("delay_ms").asLong() : REPORT_RECHECK_DELAY_MS;
+        } catch (RetryableException error) {
+            if (scope.kind() == Scope.Kind.CALLEE && "deadlock".equals(error.reason())) pool.slots.reserveForCallees();
+            throw error;
+        }
     }
 
     private long remainingNs() {

@@ -20,6 +20,8 @@ import java.util.function.LongSupplier;
 final class SlotQueue {
     /** A pool that has waiters and grants no slot for this long is stalled, and may be part of a deadlock. */
     private static final long STALL_THRESHOLD_NS = TimeUnit.MILLISECONDS.toNanos(25);
+    /** How long a pool keeps a slot for callees after one of them was a deadlock's victim. */
+    private static final long RESERVATION_TIME_NS = TimeUnit.SECONDS.toNanos(5);
     /** The protocol's limit for {@code pool_wait}. */
     private static final int MAX_REPORTED_HOLDERS = 64;
     /** How many more grants than waiters are remembered, so that the wait of a burst can be estimated. */
@@ -31,6 +33,7 @@ final class SlotQueue {
     /** A scope's slot, or its request for one. */
     final class Slot {
         private final String gtid;
+        private final boolean isInitiator;
         /** Hexadecimal digits that sort the oldest scope first. */
         private final String age;
 
@@ -38,8 +41,9 @@ final class SlotQueue {
         private final Condition wakeup = lock.newCondition();
         private volatile boolean isGranted;
 
-        private Slot(String gtid, long beganAtMs) {
+        private Slot(String gtid, boolean isInitiator, long beganAtMs) {
             this.gtid = gtid;
+            this.isInitiator = isInitiator;
             // A gtid is a UUIDv7, whose first 12 digits are the Unix time in milliseconds.
             this.age = gtid == null ? "%012x".formatted(beganAtMs) : gtid.replace("-", "");
         }
@@ -64,10 +68,13 @@ final class SlotQueue {
     private final Set<Slot> watchers = new LinkedHashSet<>();
 
     private long arrivalCount;
+    /** See {@link #reserveForCallees}. */
+    private long reservedUntilNs;
 
     SlotQueue(int slotCount, LongSupplier clockNs) {
         this.slotCount = slotCount;
         this.clockNs = clockNs;
+        this.reservedUntilNs = clockNs.getAsLong();
     }
 
     /**
@@ -76,14 +83,14 @@ final class SlotQueue {
      * @param gtid null for a handler
      * @param beganAtMs the scope's start, as a Unix time
      */
-    Slot enqueue(String gtid, long beganAtMs, long maxWaitMs) {
+    Slot enqueue(String gtid, boolean isInitiator, long beganAtMs, long maxWaitMs) {
         lock.lock();
         try {
             if (waiters.isEmpty()) {
                 progressNs.clear();
                 progressNs.add(clockNs.getAsLong());
             }
-            Slot slot = new Slot(gtid, beganAtMs);
+            Slot slot = new Slot(gtid, isInitiator, beganAtMs);
             int aheadCount = -Collections.binarySearch(waiters, slot, OLDEST_FIRST) - 1;
             if (gtid != null && isOverloaded(aheadCount, maxWaitMs)) return null;
             waiters.add(aheadCount, slot);
@@ -114,6 +121,8 @@ final class SlotQueue {
     void awaitGrantOrStall(Slot slot, long timeoutNs) throws InterruptedException {
         lock.lock();
         try {
+            // The pool may have stalled because of a reservation that has ended since.
+            grant();
             watchers.add(slot);
             awaitGrant(slot, timeoutNs);
         } finally {
@@ -130,6 +139,19 @@ final class SlotQueue {
             int index = Collections.binarySearch(waiters, slot, OLDEST_FIRST);
             if (index >= 0) waiters.remove(index);
             grant();
+        } finally {
+            lock.unlock();
+        }
+    }
+
+    /**
+     * Keeps initiators from holding all slots for a few seconds. If two services call each other, their queued
+     * initiators would otherwise fill both pools again after each victim.
+     */
+    void reserveForCallees() {
+        lock.lock();
+        try {
+            reservedUntilNs = clockNs.getAsLong() + RESERVATION_TIME_NS;
         } finally {
             lock.unlock();
         }
@@ -161,15 +183,31 @@ final class SlotQueue {
     }
 
     private void grant() {
-        while (!waiters.isEmpty() && holders.size() < slotCount) {
-            Slot oldest = waiters.remove(0);
-            holders.add(oldest);
-            oldest.isGranted = true;
-            oldest.wakeup.signal();
+        for (Slot next = nextWaiter(); next != null; next = nextWaiter()) {
+            waiters.remove(next);
+            holders.add(next);
+            next.isGranted = true;
+            next.wakeup.signal();
             progressNs.add(clockNs.getAsLong());
         }
         int excessCount = progressNs.size() - waiters.size() - SPARE_GRANT_TIMES;
         if (excessCount > 0) progressNs.subList(0, excessCount).clear();
+    }
+
+    /** Returns the waiter that gets a slot now, or null. */
+    private Slot nextWaiter() {
+        if (holders.size() >= slotCount) return null;
+        boolean admitsInitiator = admitsInitiator();
+        for (Slot waiter : waiters) {
+            if (admitsInitiator || !waiter.isInitiator) return waiter;
+        }
+        return null;
+    }
+
+    private boolean admitsInitiator() {
+        if (clockNs.getAsLong() - reservedUntilNs >= 0) return true;
+        long initiatorCount = holders.stream().filter(slot -> slot.isInitiator).count();
+        return initiatorCount == 0 || initiatorCount + 1 < slotCount;
     }
 
     private boolean isFirstWatcher(Slot slot) {

@@ -62,17 +62,33 @@ class SlotQueueTest {
         assertThat(queue.youngestHolders()).isEqualTo(youngest);
     }
 
+    @Test
+    void calleesPassOlderInitiatorsToTheReservedSlot() throws InterruptedException {
+        queue = new SlotQueue(2, () -> TimeUnit.MILLISECONDS.toNanos(nowMs));
+        queue.reserveForCallees();
+        assertThat(transactionAt(1).isGranted()).isTrue();
+        Slot second = transactionAt(2);
+        Slot callee = queue.enqueue(gtidAt(9), false, 0, MAX_WAIT_MS);
+        assertThat(callee.isGranted()).isTrue();
+        nowMs = 4_999;
+        queue.release(callee);
+        assertThat(second.isGranted()).isFalse();
+        nowMs = 5_000;
+        queue.awaitGrantOrStall(second, 0);
+        assertThat(second.isGranted()).isTrue();
+    }
+
     private void assertAdmitted(Slot slot) {
         assertThat(slot).isNotNull();
         queue.release(slot);
     }
 
     private Slot transactionAt(int ms) {
-        return queue.enqueue(gtidAt(ms), 0, MAX_WAIT_MS);
+        return queue.enqueue(gtidAt(ms), true, 0, MAX_WAIT_MS);
     }
 
     private Slot handlerAt(int ms) {
-        return queue.enqueue(null, ms, MAX_WAIT_MS);
+        return queue.enqueue(null, false, ms, MAX_WAIT_MS);
     }
 
     private static String gtidAt(int ms) {
