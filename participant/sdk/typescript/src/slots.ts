@@ -160,7 +160,9 @@ export class SlotQueue {
   }
 
   #oldestAdmitted(): SlotRequest | undefined {
-    return this.#admitsInitiator() ? this.#waiters[0] : this.#waiters.find(({ owner }) => owner.kind !== 'initiator');
+    return this.#admitsInitiator()
+      ? this.#waiters[0]
+      : this.#waiters.find(({ owner }) => owner.kind !== 'initiator');
   }
 
   #admitsInitiator(): boolean {
