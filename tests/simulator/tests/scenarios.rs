@@ -18,6 +18,12 @@ fn l3_lower_ballot_value_does_not_replace_lost_record() -> CheckKind {
     run_scenario("lost-record-with-lower-value")
 }
 
+/// P2c.
+#[test]
+fn new_leader_proposes_the_value_of_the_highest_ballot() -> CheckKind {
+    run_scenario("two-values-in-one-slot")
+}
+
 #[test]
 fn l3_replicas_repair_each_others_lost_records() -> CheckKind {
     run_scenario("each-lacks-a-record")
@@ -94,6 +100,11 @@ fn j9_rolling_upgrade() -> CheckKind {
 #[test]
 fn t9_branch_returning_after_watermark_receives_commit() -> CheckKind {
     run_scenario("branch-returns-after-watermark")
+}
+
+#[test]
+fn t9_transaction_below_the_watermark_gets_no_new_outcome() -> CheckKind {
+    run_scenario("commit-requested-after-watermark")
 }
 
 #[test]

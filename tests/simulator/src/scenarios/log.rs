@@ -118,6 +118,32 @@ pub(super) fn last_record_lost() -> CheckKind {
 /// L3: as above, but the third replica is an earlier leader that was isolated and holds its own undecided
 /// values in the same slots, from lower ballots.
 pub(super) fn lost_record_with_lower_value() -> CheckKind {
+    let (mut world, [old, leader, holder], decide) = two_values_in_last_slot()?;
+    let last = lose_last_record(&mut world, holder)?;
+    expect_waiting(&mut world, [holder, old], leader, last, &decide)
+}
+
+/// P2c: the two remaining replicas have accepted different values in the last slot, and neither knows that the one from
+/// the higher ballot is decided. The next leader must propose that one.
+pub(super) fn two_values_in_one_slot() -> CheckKind {
+    let (mut world, [old, leader, holder], _) = two_values_in_last_slot()?;
+    world.on_fault(Fault::Crash(holder, UnsyncedWrite::Kept))?;
+    let store = &world.hosts[&holder].store;
+    let last = store.readable().last().unwrap_or_default();
+    require(store.meta().decided_up_to < last, || {
+        format!("scenario precondition failed: replica {holder} knows that slot {last} is decided")
+    })?;
+    world.on_fault(Fault::Heal)?;
+    world.on_fault(Fault::Start(holder))?;
+    let is_decided = |world: &World| decided_up_to(world, old) >= Some(last);
+    world.wait_until(2 * ELECTION_US, "the slot is decided again", is_decided)?;
+    world.on_fault(Fault::Start(leader))?;
+    converge_after(&mut world, 1_000_000)
+}
+
+/// Isolates a leader with undecided values. Its successor decides a commit in one of their slots, and crashes. Returns the
+/// isolated leader, its successor and the follower that has accepted the commit, followed by that commit.
+fn two_values_in_last_slot() -> Result<(World, [ReplicaId; 3], Decide), Violation> {
     let (mut world, old, others) = fixture(7)?;
     world.on_fault(Fault::Topology(topology(&[(others[0].0, others[1].0)])))?;
     let mut client = TestSession::open(&mut world, old);
@@ -135,12 +161,12 @@ pub(super) fn lost_record_with_lower_value() -> CheckKind {
     let mut client = TestSession::open(&mut world, leader);
     expect_committed(&mut world, &mut client, &decide)?;
     world.on_fault(Fault::Crash(leader, UnsyncedWrite::Kept))?;
-    let last = lose_last_record(&mut world, holder)?;
+    let last = world.hosts[&holder].store.readable().last().unwrap_or_default();
     let holds_another = world.hosts[&old].store.record(last).is_some();
     require(holds_another, || {
         format!("scenario precondition failed: replica {old} has no record in slot {last}")
     })?;
-    expect_waiting(&mut world, [holder, old], leader, last, &decide)
+    Ok((world, [old, leader, holder], decide))
 }
 
 /// L3: one replica is down, and each of the others lacks a record that the other has. They repair each other

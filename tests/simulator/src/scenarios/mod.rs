@@ -19,9 +19,10 @@ use crate::checkers::CheckKind;
 /// Runs a scenario. Fails if a checker reports a violation or the scenario's rule is broken.
 pub type Scenario = fn() -> CheckKind;
 
-pub const ALL: [(&str, Scenario); 28] = [
+pub const ALL: [(&str, Scenario); 30] = [
     ("last-record-lost", log::last_record_lost),
     ("lost-record-with-lower-value", log::lost_record_with_lower_value),
+    ("two-values-in-one-slot", log::two_values_in_one_slot),
     ("each-lacks-a-record", log::each_lacks_a_record),
     ("late-accept-over-lost-record", log::late_accept_over_lost_record),
     ("lost-record-in-a-chain", log::lost_record_in_a_chain),
@@ -61,6 +62,10 @@ pub const ALL: [(&str, Scenario); 28] = [
     (
         "commit-retried-after-long-outage",
         outcomes::commit_retried_after_long_outage,
+    ),
+    (
+        "commit-requested-after-watermark",
+        outcomes::commit_requested_after_watermark,
     ),
     ("full-outcome-table", outcomes::full_outcome_table),
     ("clocks-temporarily-ahead", clocks::clocks_temporarily_ahead),

@@ -8,7 +8,7 @@ use crate::script::{
     ELECTION_US, TestSession, abort, branch, cluster_id, gtid, prepared_commit, started, started_with,
 };
 use crate::world::{World, WorldSetup};
-use synod_proto::ids::ResourceId;
+use synod_proto::ids::{Gtid, ResourceId};
 use synod_proto::limits::DEFAULT_WATERMARK_LAG_MS;
 use synod_proto::session::{Decision, InquiryResult, Outcome, Rejection, SessionRequest, SessionResponse};
 
@@ -30,6 +30,21 @@ fn attached(world: &mut World) -> Result<TestSession, Violation> {
         format!("an attach request got the response {reply:?}")
     })?;
     Ok(client)
+}
+
+/// Runs until the watermark has passed a transaction, and the finished records of its age have been dropped.
+fn run_until_expired(world: &mut World, gtid: Gtid) -> CheckKind {
+    // Records are dropped in batches, some time after the watermark has passed them. This later one shows when.
+    world.run_for(10_000)?;
+    let later = self::gtid(world, 2, 0);
+    let abort = abort(world, later);
+    TestSession::at_leader(world).decide(world, &abort)?;
+    world.run_for((DEFAULT_WATERMARK_LAG_MS + 30_000) * 1_000)?;
+    let machine = world.checkers.log.reference();
+    let is_expired = machine.watermark() > gtid.began_at() && machine.outcomes().record(later).is_none();
+    require(is_expired, || {
+        "scenario precondition failed: the watermark has not passed the transaction".to_string()
+    })
 }
 
 /// T9: a fully delivered commit is discarded once the watermark passes it, but not before services that were
@@ -92,18 +107,8 @@ pub(super) fn branch_returns_after_watermark() -> CheckKind {
     require(is_committed, || {
         format!("a commit request got the response {reply:?}")
     })?;
-    // A later transaction that finishes immediately, which gives the watermark a reason to advance.
-    world.run_for(10_000)?;
-    let over = self::gtid(&world, 2, 0);
-    let mut other = TestSession::at_leader(&mut world);
-    let abort = abort(&world, over);
-    other.decide(&mut world, &abort)?;
     world.close_session(client.session);
-    world.run_for((DEFAULT_WATERMARK_LAG_MS + 30_000) * 1_000)?;
-    let is_passed = world.checkers.log.reference().watermark() > gtid.began_at();
-    require(is_passed, || {
-        "scenario precondition failed: the watermark has not passed the transaction".to_string()
-    })?;
+    run_until_expired(&mut world, gtid)?;
 
     let client = attached(&mut world)?;
     let branch = branch(gtid, &named);
@@ -131,6 +136,21 @@ pub(super) fn branch_returns_after_watermark() -> CheckKind {
         .finish(ABSENT_RESOURCE, branch, Outcome::Committed);
     let resource = ABSENT_RESOURCE;
     world.send_request(client.session, SessionRequest::Acknowledge { branch, resource });
+    converge_after(&mut world, 1_000_000)
+}
+
+/// T9: an initiator requests the commit after the record of its transaction's abort has been dropped. A branch may have
+/// rolled back, so the transaction cannot get a new outcome.
+pub(super) fn commit_requested_after_watermark() -> CheckKind {
+    let (mut world, _) = started(WorldSetup::scripted(34, 3), 1)?;
+    let (_, decide) = prepared_commit(&mut world, 1, resource(0));
+    let abort = abort(&world, decide.gtid);
+    TestSession::at_leader(&mut world).decide(&mut world, &abort)?;
+    run_until_expired(&mut world, decide.gtid)?;
+    let decision = TestSession::at_leader(&mut world).decision(&mut world, &decide)?;
+    require(decision == Decision::Expired, || {
+        format!("a commit request below the watermark got the response {decision:?}")
+    })?;
     converge_after(&mut world, 1_000_000)
 }
 
