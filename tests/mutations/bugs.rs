@@ -91,7 +91,7 @@ bugs! {
     AcceptsCountedOverBallots: "P2b", "an acceptance in one ballot is counted for another", Exploration("leader-restart");
     MinorityDecides: "P2b", "a slot is decided with one acceptance less than a quorum", Seeds(20);
     HighestNotProposedAgain: "P2c", "a new leader proposes a no-op in a slot with a reported accepted value", Seeds(60);
-    LowestProposedAgain: "P2c", "a new leader re-proposes the accepted value with the lowest ballot", Seeds(500);
+    LowestProposedAgain: "P2c", "a new leader re-proposes the accepted value with the lowest ballot", Seeds(500), Scenario("two-values-in-one-slot");
     NoopOverUnreadable: "L3", "a new leader proposes a no-op in a slot without a quorum of readable reports", Scenario("last-record-lost");
     LowerValueOverUnreadable: "L3", "a new leader re-proposes a reported value without a quorum of readable reports", Seeds(200), Scenario("lost-record-with-lower-value");
     UnreadableReportedEmpty: "L3", "an unreadable slot is reported as empty", Seeds(60), Scenario("last-record-lost");
@@ -121,7 +121,7 @@ bugs! {
     AppliedSlotLowered: "L8", "a replica installs a peer's snapshot that is older than its applied state", Seeds(100);
     // The coordinator.
     SecondOutcomeOverwrites: "T9", "a second outcome overwrites the first", Seeds(100);
-    WatermarkNotChecked: "T9", "an outcome is recorded for a gtid below the watermark", Seeds(200);
+    WatermarkNotChecked: "T9", "an outcome is recorded for a gtid below the watermark", Seeds(200), Scenario("commit-requested-after-watermark");
     UnfinishedForgotten: "T9", "a commit with an unacknowledged branch is discarded below the watermark", Scenario("branch-returns-after-watermark");
     WatermarkCheckedBeforeRecord: "T9", "below the watermark, an inquiry returns aborted before the record is looked up", Scenario("branch-returns-after-watermark");
     LostDecidedAgain: "T9", "after a restore, a transaction is committed that the lost log may have decided differently", Scenario("restored-after-a-month");

@@ -12,15 +12,13 @@ mod search;
 use clap::Parser;
 use search::{SearchResult, detect, search_seeds};
 use std::process::{Command, ExitCode, Stdio};
-use std::sync::mpsc;
-use std::thread;
-use std::time::Duration;
 use synod_proto::mutation::{Bug, DetectionMethod, MUTATIONS, Mutation, select};
 use synod_simulator::plan::seed::parse_seed;
 use synod_simulator::threads::{core_count, parallel_map};
 
-/// Timeout for one search, since a mutation can keep a run from terminating.
-const TIMEOUT: Duration = Duration::from_secs(900);
+/// The CPU time of one search, since a mutation can keep a run from terminating. A limit on the elapsed time would also end
+/// a search that is paused, or that runs at a low priority on a busy machine.
+const MAX_CPU_SECONDS: u32 = 900;
 
 /// Checks that the simulator detects deliberately introduced bugs (mutations).
 #[derive(Debug, Parser)]
@@ -98,13 +96,14 @@ fn main() -> ExitCode {
     let outcomes = find_all(&searches, thread_count);
     let detected = outcomes
         .iter()
-        .map(|outcome| outcome.as_ref().is_some_and(|outcome| outcome.found.is_some()));
-    let results: Vec<(Search, bool)> = searches.iter().copied().zip(detected).collect();
+        .map(|outcome| outcome.as_ref().map(|outcome| outcome.found.is_some()));
+    let results: Vec<(Search, Option<bool>)> = searches.iter().copied().zip(detected).collect();
     println!("| Mutation | Rule | Defect | Must be detected by |\n|---|---|---|---|");
     for group in results.chunk_by(|((left, _), _), ((right, _), _)| left.bug == right.bug) {
         println!("{}", row(group));
     }
-    let mut passed = results.len() == searches.len() && results.iter().all(|&(_, is_detected)| is_detected);
+    let mut passed =
+        results.len() == searches.len() && results.iter().all(|&(_, is_detected)| is_detected == Some(true));
     if arguments.all {
         // Control run over as many seeds as any mutation may need: a failure there would be mistaken for a
         // detection.
@@ -135,12 +134,7 @@ fn search(arguments: &MutationArgs, (mutation, method): Search, thread_count: us
     if !arguments.without {
         select(mutation.bug);
     }
-    let first = arguments.from;
-    let (ended, outcome) = mpsc::channel();
-    thread::spawn(move || ended.send(detect(method, first, thread_count)));
-    let Ok(outcome) = outcome.recv_timeout(TIMEOUT) else {
-        return ExitCode::FAILURE;
-    };
+    let outcome = detect(method, arguments.from, thread_count);
     println!(
         "{}",
         serde_json::to_string(&outcome).expect("a search result is serializable")
@@ -150,7 +144,7 @@ fn search(arguments: &MutationArgs, (mutation, method): Search, thread_count: us
 
 // ---- parent process ----
 
-/// Runs the searches and returns their results in order; `None` for one that timed out.
+/// Runs the searches and returns their results in order; `None` for one that crashed or ran out of CPU time.
 fn find_all(searches: &[Search], thread_count: usize) -> Vec<Option<SearchResult>> {
     // With fewer searches than threads, each search gets several threads.
     let threads_each = (thread_count / searches.len()).max(1);
@@ -184,13 +178,15 @@ fn find(number: usize, thread_count: usize) -> Option<SearchResult> {
 /// Runs this binary again with the same arguments, followed by overriding ones.
 fn run_child(number: usize, overrides: &[&str]) -> Option<SearchResult> {
     let own = std::env::current_exe().expect("cannot locate the current executable");
-    let output = Command::new(own)
+    let output = Command::new("prlimit")
+        .arg(format!("--cpu={MAX_CPU_SECONDS}"))
+        .arg(own)
         .args(std::env::args_os().skip(1))
         .args(["--only", &number.to_string()])
         .args(overrides)
         .stderr(Stdio::inherit())
         .output()
-        .expect("cannot start a child process");
+        .expect("cannot start a child process with util-linux's `prlimit`");
     serde_json::from_slice(&output.stdout).ok()
 }
 
@@ -207,7 +203,7 @@ fn describe_method(method: DetectionMethod) -> String {
 /// Formats a search's result for the progress output.
 fn describe_result(outcome: Option<&SearchResult>) -> String {
     let Some(outcome) = outcome else {
-        return "exited without a result".to_string();
+        return "NO RESULT: the search crashed or ran out of CPU time".to_string();
     };
     match (&outcome.found, outcome.seed_count) {
         (None, _) => "NOT DETECTED".to_string(),
@@ -217,10 +213,14 @@ fn describe_result(outcome: Option<&SearchResult>) -> String {
 }
 
 /// Formats one mutation's searches as a row of the table in `tests/mutations/README.md`.
-fn row(results: &[(Search, bool)]) -> String {
+fn row(results: &[(Search, Option<bool>)]) -> String {
     let ((mutation, _), _) = results[0];
     let methods = results.iter().map(|&((_, method), is_detected)| {
-        let suffix = if is_detected { "" } else { " (NOT DETECTED)" };
+        let suffix = match is_detected {
+            Some(true) => "",
+            Some(false) => " (NOT DETECTED)",
+            None => " (NO RESULT)",
+        };
         format!("{}{suffix}", describe_method(method))
     });
     let methods = methods.collect::<Vec<_>>().join(" and ");
