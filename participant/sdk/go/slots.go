@@ -156,20 +156,29 @@ func (q *slotQueue) timeUntilStall() time.Duration {
 
 // isOverloadedFor expects the waiters ahead of a new one to take as long as the same number of recent grants did.
 func (q *slotQueue) isOverloadedFor(waiter *slotRequest, limit int, now time.Time) bool {
-	aheadCount := q.countAhead(waiter)
+	aheadCount := q.countAhead(waiter, limit, now)
 	slotCount := limit - 1
 	expectedWait := now.Sub(q.progress[max(len(q.progress)-1-aheadCount, 0)])
 	tolerableWait := min(waiter.scope.lockTimeout, waiter.scope.deadline.Sub(now)) / 4
 	return aheadCount >= slotCount && expectedWait > tolerableWait
 }
 
-func (q *slotQueue) countAhead(waiter *slotRequest) int {
+func (q *slotQueue) countAhead(waiter *slotRequest, limit int, now time.Time) int {
 	olderOutsiderCount, _ := q.outsiders.search(waiter)
 	if q.isChild(waiter.scope) {
 		return q.countChildren(q.outsiders[:olderOutsiderCount])
 	}
 	olderCount, _ := q.waiters.search(waiter)
-	return olderCount + q.countChildren(q.outsiders[olderOutsiderCount:])
+	aheadCount := olderCount + q.countChildren(q.outsiders[olderOutsiderCount:])
+	if waiter.scope.kind != initiatorScope && !q.admitsInitiator(limit, now) {
+		// A reservation lets it pass the initiators.
+		for _, older := range q.waiters[:olderCount] {
+			if older.scope.kind == initiatorScope && !q.isChild(older.scope) {
+				aheadCount--
+			}
+		}
+	}
+	return aheadCount
 }
 
 func (q *slotQueue) countChildren(waiters waiterList) (count int) {

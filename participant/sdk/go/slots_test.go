@@ -94,3 +94,20 @@ func TestCalleesPassOlderInitiatorsToTheReservedSlot(t *testing.T) {
 		t.Error("the reservation has not ended")
 	}
 }
+
+func TestInitiatorsThatACalleeWillPassDoNotGetItRejected(t *testing.T) {
+	var queue slotQueue
+	queue.reserveForCallees(time.UnixMilli(0))
+	for ms := range 3 {
+		queue.enqueue(transactionAt(1+ms), 3, time.UnixMilli(0))
+	}
+	now := time.UnixMilli(2000)
+	if queue.enqueue(transactionAt(8), 3, now) != nil {
+		t.Error("an initiator was admitted")
+	}
+	callee := transactionAt(9)
+	callee.kind = calleeScope
+	if request := queue.enqueue(callee, 3, now); request == nil || !request.isGranted() {
+		t.Error("the callee did not get the reserved slot")
+	}
+}

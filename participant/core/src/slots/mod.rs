@@ -91,7 +91,12 @@ impl<T> SlotQueue<T> {
     /// the pool has just taken to serve as many waiters as are ahead of it.
     #[must_use]
     pub fn is_overloaded(&self, now: Timestamp, ticket: SlotTicket, time_limit: Duration) -> bool {
-        let ahead_count = self.waiters.range(..ticket).count();
+        let passes_initiators = !ticket.is_initiator && !self.admits_initiator(now);
+        let older = self.waiters.range(..ticket);
+        let ahead_count = match passes_initiators {
+            true => older.filter(|(waiter, _)| !waiter.is_initiator).count(),
+            false => older.count(),
+        };
         // A short queue behind slow holders is no overload.
         if ahead_count < self.slot_count.max(1) {
             return false;

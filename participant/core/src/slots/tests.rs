@@ -123,6 +123,20 @@ fn initiators_leave_one_slot_for_5_s_after_a_deadlock_unless_it_is_the_only_one(
 }
 
 #[test]
+fn initiators_that_a_callee_will_pass_do_not_get_it_refused() {
+    let mut queue = SlotQueue::new(2);
+    queue.reserve_for_callees(at(0));
+    for began_at_ms in 1..=3 {
+        let initiator = ticket(&mut queue, began_at_ms).of_initiator(true);
+        queue.request(at(0), initiator, began_at_ms);
+    }
+    let callee = ticket(&mut queue, 9);
+    let are_refused =
+        [callee, callee.of_initiator(true)].map(|new| queue.is_overloaded(at(2_000), new, TIME_LIMIT));
+    assert_eq!(are_refused, [false, true]);
+}
+
+#[test]
 fn t28_pool_has_a_blocker_only_if_no_holder_is_working() {
     let holders = [1, 3, 2].map(gtid);
     assert_eq!(pool_blocker(gtid(9), &holders, |_| true), Some(gtid(3)));

@@ -57,6 +57,17 @@ def test_callees_pass_older_initiators_to_the_reserved_slot():
     assert second.is_granted
 
 
+def test_initiators_that_a_callee_will_pass_do_not_get_it_rejected():
+    now = 0
+    slots = Slots(3, clock=lambda: now)
+    slots.reserve_for_callees()
+    for ms in (1, 2, 3):
+        enqueue(slots, ms, is_initiator=True)
+    now = 2
+    assert enqueue(slots, 8, is_initiator=True) is None
+    assert enqueue(slots, 9).is_granted
+
+
 def test_only_transactions_that_would_wait_too_long_are_rejected():
     def admits(ms, **options):
         if slot := enqueue(slots, ms, **options):

@@ -133,7 +133,11 @@ export class SlotQueue {
     const olderChildCount = countBefore(children, request);
     if (this.#isChild(request.owner)) return olderChildCount;
     const youngerChildCount = children.length - olderChildCount;
-    return countBefore(this.#waiters, request) + youngerChildCount;
+    const passesInitiators = request.owner.kind !== 'initiator' && !this.#admitsInitiator();
+    const rivals = passesInitiators
+      ? this.#waiters.filter(({ owner }) => owner.kind !== 'initiator' || this.#isChild(owner))
+      : this.#waiters;
+    return countBefore(rivals, request) + youngerChildCount;
   }
 
   #grant(): void {

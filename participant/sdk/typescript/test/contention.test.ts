@@ -51,6 +51,16 @@ test('callees pass older initiators to the reserved slot', async () => {
   assert.ok(second.isGranted);
 });
 
+test('initiators that a callee will pass do not get it rejected', () => {
+  let now = 0;
+  const queue = new SlotQueue({ maxConnections: 3 }, () => now);
+  queue.reserveForCallees();
+  for (const ms of [1, 2, 3]) queue.enqueue(transactionAt(ms), 4_000);
+  now = 2_000;
+  assert.equal(queue.enqueue(transactionAt(8), 4_000), undefined);
+  assert.ok(queue.enqueue({ ...transactionAt(9), kind: 'callee' }, 4_000)?.isGranted);
+});
+
 test('only transactions that would wait too long are rejected', () => {
   let nowMs = 0;
   const queue = new SlotQueue({ maxConnections: 2 }, () => nowMs);

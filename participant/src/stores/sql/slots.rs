@@ -49,7 +49,7 @@ impl Slots {
     /// See [`SlotQueue::is_overloaded`].
     pub(super) fn is_overloaded(&self, gtid: Gtid, time_limit: Duration) -> bool {
         let mut queue = self.queue();
-        let ticket = queue.issue_ticket(super::now(), Some(gtid));
+        let ticket = issue_ticket(&mut queue, Some(gtid));
         queue.is_overloaded(self.now(), ticket, time_limit)
     }
 
@@ -57,9 +57,7 @@ impl Slots {
     pub(super) async fn acquire(self: &Arc<Self>, branch: Option<BranchId>) -> Slot {
         let (slot, granted) = {
             let mut queue = self.queue();
-            let ticket = queue
-                .issue_ticket(super::now(), branch.map(|branch| branch.gtid))
-                .of_initiator(IS_INITIATOR.try_get().unwrap_or(false));
+            let ticket = issue_ticket(&mut queue, branch.map(|branch| branch.gtid));
             let now = self.now();
             let (sender, receiver) = (!queue.can_grant(now, ticket)).then(oneshot::channel).unzip();
             let state = SlotState {
@@ -182,4 +180,9 @@ impl Drop for Slot {
             next.wake();
         }
     }
+}
+
+fn issue_ticket(queue: &mut SlotQueue<SlotState>, gtid: Option<Gtid>) -> SlotTicket {
+    let is_initiator = IS_INITIATOR.try_get().unwrap_or(false);
+    queue.issue_ticket(super::now(), gtid).of_initiator(is_initiator)
 }

@@ -32,6 +32,8 @@ class Slot:
         self.gtid = gtid
         self.is_initiator = is_initiator
         self.depth = depth
+        # Whether a reservation skips it.
+        self.yields_to_callees = is_initiator and not depth
         # A gtid is a UUIDv7, whose first 12 digits are the Unix time in milliseconds.
         age = gtid.replace("-", "") or f"{int(began_at * 1000):012x}"
         self.rank = (-depth, age, next(_arrivals))
@@ -73,10 +75,13 @@ class Slots:
         with self._lock:
             if not self._waiting:
                 self._progress = deque([self._clock()])
-            ahead_count = bisect.bisect(self._waiting, slot.rank, key=_rank)
+            index = bisect.bisect(self._waiting, slot.rank, key=_rank)
+            ahead_count = index
+            if not slot.yields_to_callees and not self._admits_initiator():
+                ahead_count = sum(not older.yields_to_callees for older in self._waiting[:index])
             if slot.gtid and self._is_overloaded(ahead_count, max_wait):
                 return False
-            self._waiting.insert(ahead_count, slot)
+            self._waiting.insert(index, slot)
             self._grant()
             return True
 
@@ -143,7 +148,7 @@ class Slots:
 
     def _first_admitted(self) -> Slot | None:
         admits_initiator = self._admits_initiator()
-        return next((slot for slot in self._waiting if admits_initiator or slot.depth or not slot.is_initiator), None)
+        return next((slot for slot in self._waiting if admits_initiator or not slot.yields_to_callees), None)
 
     def _admits_initiator(self) -> bool:
         if self._clock() >= self._reserved_until:

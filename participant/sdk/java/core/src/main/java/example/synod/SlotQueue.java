@@ -91,9 +91,9 @@ final class SlotQueue {
                 progressNs.add(clockNs.getAsLong());
             }
             Slot slot = new Slot(gtid, isInitiator, beganAtMs);
-            int aheadCount = -Collections.binarySearch(waiters, slot, OLDEST_FIRST) - 1;
-            if (gtid != null && isOverloaded(aheadCount, maxWaitMs)) return null;
-            waiters.add(aheadCount, slot);
+            int index = -Collections.binarySearch(waiters, slot, OLDEST_FIRST) - 1;
+            if (gtid != null && isOverloaded(countAhead(slot, waiters.subList(0, index)), maxWaitMs)) return null;
+            waiters.add(index, slot);
             grant();
             return slot;
         } finally {
@@ -170,6 +170,11 @@ final class SlotQueue {
         } finally {
             lock.unlock();
         }
+    }
+
+    private int countAhead(Slot slot, List<Slot> olderWaiters) {
+        if (slot.isInitiator || admitsInitiator()) return olderWaiters.size();
+        return (int) olderWaiters.stream().filter(older -> !older.isInitiator).count();
     }
 
     /** Expects the waiters ahead of a new one to take as long as the same number of recent grants did. */

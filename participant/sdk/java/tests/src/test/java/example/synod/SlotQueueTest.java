@@ -78,6 +78,16 @@ class SlotQueueTest {
         assertThat(second.isGranted()).isTrue();
     }
 
+    @Test
+    void initiatorsThatACalleeWillPassDoNotGetItRejected() {
+        queue = new SlotQueue(2, () -> TimeUnit.MILLISECONDS.toNanos(nowMs));
+        queue.reserveForCallees();
+        for (int ms = 1; ms <= 3; ms++) transactionAt(ms);
+        nowMs = 2_000;
+        assertThat(transactionAt(8)).isNull();
+        assertThat(queue.enqueue(gtidAt(9), false, 0, MAX_WAIT_MS).isGranted()).isTrue();
+    }
+
     private void assertAdmitted(Slot slot) {
         assertThat(slot).isNotNull();
         queue.release(slot);
