@@ -98,7 +98,7 @@ func TestCalleesPassOlderInitiatorsToTheReservedSlot(t *testing.T) {
 func TestInitiatorsThatACalleeWillPassDoNotGetItRejected(t *testing.T) {
 	var queue slotQueue
 	queue.reserveForCallees(time.UnixMilli(0))
-	for ms := range 3 {
+	for ms := range int64(3) {
 		queue.enqueue(transactionAt(1+ms), 3, time.UnixMilli(0))
 	}
 	now := time.UnixMilli(2000)
