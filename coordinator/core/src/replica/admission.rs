@@ -12,7 +12,7 @@ use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use synod_proto::ids::{Incarnation, ReplicaId};
+use synod_proto::ids::{Incarnation, ProcessNonce, ReplicaId};
 
 /// Whether this replica's data directory may take part in consensus.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -178,11 +178,18 @@ impl Replica {
             }
             AdmissionState::Pending { consistent, .. } => !consistent.contains(&peer),
             // A peer ignores the votes of a process that it does not know.
-            AdmissionState::Admitted => !self.confirmed_by.contains(&peer) && self.peers.has_connection(peer),
+            AdmissionState::Admitted => self.peers.has_connection(peer) && !self.is_confirmed_by(peer),
             // Resend even after a response: a late `Hello` from an earlier process may have replaced this one
             // at the peer.
             AdmissionState::Rejected { .. } => self.is_applicant() && self.peers.has_connection(peer),
         }
+    }
+
+    /// Returns whether a connected process of the peer has confirmed this data directory. A late response
+    /// from the peer's previous process says nothing about its successor, whose directory may have been wiped.
+    fn is_confirmed_by(&self, peer: ReplicaId) -> bool {
+        let responder = self.confirmed_by.get(&peer);
+        responder.is_some_and(|process| self.peers.is_connected(peer, *process))
     }
 
     // ---- handshake responses ----
@@ -194,7 +201,7 @@ impl Replica {
     pub(super) fn on_hello_response(
         &mut self,
         now: Now,
-        from: ReplicaId,
+        (from, responder): (ReplicaId, ProcessNonce),
         requester: PeerIdentity,
         (result, promised): (HandshakeResult, Ballot),
         acknowledged: PeerAck,
@@ -237,7 +244,7 @@ impl Replica {
         };
         match contradiction {
             Some(contradiction) => self.reject(now, contradiction, has_lost, effects),
-            None => self.on_consistent(from, promised, effects),
+            None => self.on_consistent(from, responder, promised, effects),
         }
     }
 
@@ -246,7 +253,7 @@ impl Replica {
     /// must neither promise nor accept.
     fn on_duplicate_process(&mut self, now: Now, from: ReplicaId, effects: &mut Effects<Unsynced>) {
         // A peer that has persisted this process does not prefer an earlier one.
-        if self.confirmed_by.contains(&from) {
+        if self.confirmed_by.contains_key(&from) {
             return self.ignore(IgnoreReason::StaleResponse);
         }
         if self.own_ballot().is_some() {
@@ -283,8 +290,14 @@ impl Replica {
     }
 
     /// Counts a peer's confirmation of this data directory, and admits it if there are enough.
-    fn on_consistent(&mut self, from: ReplicaId, promised: Ballot, effects: &mut Effects<Unsynced>) {
-        self.confirmed_by.insert(from);
+    fn on_consistent(
+        &mut self,
+        from: ReplicaId,
+        responder: ProcessNonce,
+        promised: Ballot,
+        effects: &mut Effects<Unsynced>,
+    ) {
+        self.confirmed_by.insert(from, responder);
         if !self.was_admitted() && self.members.admitted(self.config.replica).is_some() {
             // The new data directory does not know the old one's promises, so it adopts those of its peers.
             // Every quorum of a leader from before the admission includes a peer that has promised a higher

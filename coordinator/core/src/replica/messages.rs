@@ -71,7 +71,7 @@ impl Replica {
             PeerMessage::HelloResponse {
                 incarnation,
                 start,
-                process,
+                process: requesting_process,
                 result,
                 ballot,
                 slot,
@@ -80,11 +80,11 @@ impl Replica {
                 let requester = PeerIdentity {
                     incarnation,
                     start,
-                    process,
+                    process: requesting_process,
                 };
                 self.on_hello_response(
                     now,
-                    from,
+                    (from, process),
                     requester,
                     (result, promised),
                     PeerAck { ballot, slot },

@@ -47,7 +47,7 @@ use crate::state_machine::StateMachine;
 use crate::stats::CoreStats;
 use crate::time::{Now, Timestamp};
 use alloc::boxed::Box;
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -172,8 +172,8 @@ pub struct Replica {
     admission: AdmissionState,
     /// When to resend `Hello` to the peers that have not responded.
     hello_at: Timestamp,
-    /// Peers that have confirmed this process's data directory.
-    confirmed_by: BTreeSet<ReplicaId>,
+    /// Peers that have confirmed this process's data directory, each with its process that responded.
+    confirmed_by: BTreeMap<ReplicaId, ProcessNonce>,
     peers: PeerTable,
     /// Random nonce of this process.
     process: ProcessNonce,
@@ -248,7 +248,7 @@ impl Replica {
             hello_at: Timestamp(0),
             process,
             step_count: 0,
-            confirmed_by: BTreeSet::new(),
+            confirmed_by: BTreeMap::new(),
             peers: PeerTable::default(),
             repairs: BTreeMap::new(),
             deferred: None,

@@ -397,13 +397,39 @@ fn l10_handshake_is_retried_until_a_connected_peer_responds() {
     bench.receive(3, response(2, None));
     assert_eq!(bench.replica.status().admission, AdmissionState::Admitted);
     bench.step(connect(2, PEER_PROCESS));
-    let hello_count = |out: StepOutput| {
-        let is_hello = |one: &&Envelope| matches!(one.message, PeerMessage::Hello { .. });
-        out.gated.iter().filter(is_hello).count()
-    };
-    assert_eq!(hello_count(bench.wait(200_000)), 1);
+    assert_eq!(hello_count(&bench.wait(200_000)), 1);
     bench.receive(2, response(2, None));
-    assert_eq!(hello_count(bench.wait(200_000)), 0);
+    assert_eq!(hello_count(&bench.wait(200_000)), 0);
+}
+
+/// A peer's successor may run on a wiped data directory, so the previous process's response does not end the
+/// retries, whether it arrives before or after that process disconnects. (Regression: a wiped replica ignored
+/// its leader until it was readmitted.)
+#[test]
+fn l10_late_response_of_a_previous_process_does_not_end_the_handshake() {
+    let successor = ProcessNonce(0x5c);
+    let late_response = || message_from(2, PEER_PROCESS, response(2, None));
+    let disconnection = || disconnect(2, PEER_PROCESS);
+    for inputs in [
+        [late_response(), disconnection()],
+        [disconnection(), late_response()],
+    ] {
+        let (mut bench, _) = ReplicaFixture::started(3, admitted_before(), vec![]);
+        bench.receive(3, response(2, None));
+        bench.step(connect(2, PEER_PROCESS));
+        bench.step(connect(2, successor));
+        for input in inputs {
+            bench.step(input);
+        }
+        assert_eq!(hello_count(&bench.wait(200_000)), 1);
+        bench.step(message_from(2, successor, response(2, None)));
+        assert_eq!(hello_count(&bench.wait(200_000)), 0);
+    }
+}
+
+fn hello_count(out: &StepOutput) -> usize {
+    let is_hello = |one: &&Envelope| matches!(one.message, PeerMessage::Hello { .. });
+    out.gated.iter().filter(is_hello).count()
 }
 
 /// Returns the disk of a replica 1 that was admitted earlier.
