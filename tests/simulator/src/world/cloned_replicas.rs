@@ -58,6 +58,18 @@ impl World {
         self.on_clone_output(id, output)
     }
 
+    /// Runs until all clones have exited, and their messages have arrived. Healing restarts and cuts off replicas, which
+    /// would let a clone replace its original (L10).
+    pub(super) fn await_clones(&mut self) -> CheckKind {
+        if self.clones.is_empty() {
+            return Ok(());
+        }
+        while !self.clones.is_empty() {
+            self.run_for(TICK_US)?;
+        }
+        self.run_for(TICK_US)
+    }
+
     pub(super) fn on_clone_event(&mut self, id: ReplicaId, event: CloneEvent) -> CheckKind {
         match event {
             CloneEvent::Connect => self.connect_clone(id),

@@ -213,6 +213,7 @@ impl World {
     /// Stops every fault: all links work, and all replicas run with healthy disks and correct clocks on a
     /// healthy network.
     pub fn heal(&mut self) -> CheckKind {
+        self.await_clones()?;
         self.healings.push(self.now());
         self.unhealed.clear();
         self.armed_trigger = None;
