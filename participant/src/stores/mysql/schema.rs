@@ -5,7 +5,10 @@ use crate::stores::sql::{
     Migrations, Migrator, SchemaVersion, SqlConnection, SqlValue, SystemTables, with_checksum,
 };
 
-pub(super) const MIGRATIONS: [&str; 1] = [include_str!("migrations/0001_initial.sql")];
+pub(super) const MIGRATIONS: [&str; 2] = [
+    include_str!("migrations/0001_initial.sql"),
+    include_str!("migrations/0002_leases.sql"),
+];
 
 /// The procedures that applications call, each with the statement that creates it. No migration does, because
 /// `mysqldump` omits procedures by default. Each records its version and checksum in its `COMMENT`, since only its
