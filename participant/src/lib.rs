@@ -140,6 +140,7 @@ mod panic;
 mod pruning;
 mod random;
 mod spawn_on_drop;
+mod task_lease;
 #[cfg(any(feature = "mysql", feature = "postgres", feature = "rabbitmq"))]
 mod url_parameters;
 

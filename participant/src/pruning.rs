@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::resource::ResourceError;
+use crate::task_lease::{SHORT_TTL, TaskLease};
 
 /// Bounds on the interval between two rounds, which is otherwise half the retention.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
@@ -34,20 +35,32 @@ impl Pruner {
         Some(round.await.inspect(|_| *self.behind_since() = None))
     }
 
-    /// Periodically calls `prune`, which deletes a piece, until it has caught up. Every process of a service does this,
-    /// which is harmless.
+    /// Periodically calls `prune`, which deletes a piece, until it has caught up. `lease` returns the claim on
+    /// this work for a TTL.
     pub(crate) async fn run_forever<Fut: Future<Output = Result<u64, ResourceError>>>(
         &self,
         name: &str,
         retention: Duration,
+        lease: impl FnOnce(Duration) -> TaskLease,
         prune: impl Fn() -> Fut,
     ) {
+        let interval = (retention / 2).clamp(MIN_INTERVAL, MAX_INTERVAL);
+        let lease = lease(2 * interval + SHORT_TTL);
         loop {
-            sleep((retention / 2).clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
+            sleep(interval).await;
+            if !lease.is_due().await {
+                *self.behind_since() = None;
+                continue;
+            }
             // Without a pause between the pieces, which would limit the rate to less than the table can be filled at.
             let round = async {
-                while prune().await? >= MIN_PIECE_ROWS {}
-                Ok(())
+                loop {
+                    let count = prune().await?;
+                    lease.renew(Instant::now());
+                    if count < MIN_PIECE_ROWS {
+                        return Ok(());
+                    }
+                }
             };
             if let Some(Err(error)) = self.run(round).await {
                 tracing::warn!(name, %error, "cannot prune deduplication rows; retrying later");
@@ -95,7 +108,7 @@ mod tests {
             observed
         };
         tokio::select! {
-            () = pruner.run_forever("test", Duration::MAX, prune) => unreachable!(),
+            () = pruner.run_forever("test", Duration::MAX, |_| TaskLease::default(), prune) => unreachable!(),
             observed = observe => assert_eq!(observed, [(0, false), (110, false), (120, false), (0, true)]),
         }
     }

@@ -15,8 +15,12 @@ pub(crate) struct TerminationSignals(SelectAll<BoxStream<'static, Signal>>);
 
 impl TerminationSignals {
     pub(crate) fn listen() -> Result<Self, CliError> {
+        Self::listen_for(&[Signal::TERM, Signal::INT, Signal::HUP])
+    }
+
+    fn listen_for(signals: &[Signal]) -> Result<Self, CliError> {
         let mut listeners = SelectAll::new();
-        for signal in [Signal::TERM, Signal::INT, Signal::HUP] {
+        for &signal in signals {
             if !is_ignored(signal) {
                 let mut listener = listen(signal)?;
                 let received = stream::poll_fn(move |cx| listener.poll_recv(cx));
@@ -38,7 +42,20 @@ impl TerminationSignals {
 /// Starts a graceful shutdown at the first termination signal. A second one exits immediately, which is safe for
 /// the replicated log.
 pub(crate) fn shut_down_on_signal(shutdown: CancellationToken) -> Result<(), CliError> {
-    let mut signals = TerminationSignals::listen()?;
+    shut_down_on(TerminationSignals::listen()?, shutdown);
+    Ok(())
+}
+
+/// Like [`shut_down_on_signal`], for a process that reloads its configuration at SIGHUP. Returns the listener for that.
+pub(crate) fn reload_on_hangup(shutdown: CancellationToken) -> Result<unix::Signal, CliError> {
+    shut_down_on(
+        TerminationSignals::listen_for(&[Signal::TERM, Signal::INT])?,
+        shutdown,
+    );
+    listen(Signal::HUP)
+}
+
+fn shut_down_on(mut signals: TerminationSignals, shutdown: CancellationToken) {
     tokio::spawn(async move {
         signals.next().await;
         tracing::info!("shutting down");
@@ -48,7 +65,6 @@ pub(crate) fn shut_down_on_signal(shutdown: CancellationToken) -> Result<(), Cli
         stderr::finish();
         process::exit(i32::from(ExitKind::Failed as u8));
     });
-    Ok(())
 }
 
 /// Installs a handler for a signal, even if it is ignored.

@@ -434,3 +434,19 @@ tests:
             exp_annotations:
               summary: No instance of orders can read the outbox of the database orders.
               runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodmessagemetricsstale
+
+  # One agent that lacks one database is enough.
+  - interval: 1m
+    input_series:
+      - { series: 'synod_agent_database_up{job="orders",instance="a",database="acme",optional="true"}', values: 1x4 0x5 }
+      - { series: 'synod_agent_database_up{job="orders",instance="b",database="acme",optional="true"}', values: 1x10 }
+      - { series: 'synod_agent_database_up{job="orders",instance="a",database="globex",optional="true"}', values: 1x10 }
+    alert_rule_test:
+      - { alertname: SynodAgentDatabaseDown, eval_time: 6m, exp_alerts: [] }
+      - alertname: SynodAgentDatabaseDown
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: orders, database: acme }
+            exp_annotations:
+              summary: An agent of orders cannot use the database acme.
+              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodagentdatabasedown

@@ -216,3 +216,11 @@ groups:
         annotations:
           summary: No instance of {{ $labels.job }} can read the outbox of the database {{ $labels.database }}.
           runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodmessagemetricsstale
+
+      - alert: SynodAgentDatabaseDown
+        expr: min by (job, database) (synod_agent_database_up) == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: An agent of {{ $labels.job }} cannot use the database {{ $labels.database }}.
+          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodagentdatabasedown

@@ -14,7 +14,7 @@
 //! | [`step`] | 2 work, 5 delivery | TCC and saga steps: their ids, and which to cancel |
 //! | [`session`] | 4 outcome, 5 delivery | the coordinator session: requests, inquiries, acknowledgements |
 //! | [`store`] | 3 prepare, 5 delivery | the results that a resource manager returns |
-//! | [`relay`] | 6 relay | decides which outbox messages are read, sent and retried |
+//! | [`relay`] | 6 relay | decides which outbox messages are read, sent and retried, and by which process |
 //! | [`inbox`] | 7 inbox | groups deliveries into transactions, and checks them against the horizon |
 //!
 //! The core is deterministic: every step receives [`Now`], `next_timeout` returns when to step again, and

@@ -63,19 +63,22 @@ impl ScopeBranches {
             self.offered.insert(database.name(), (offered, work));
             Some(scripts)
         };
-        let databases = service.databases.iter();
-        databases
-            .map(|(name, database)| (name.clone(), offer(database)))
-            .collect()
+        let databases = service.databases();
+        let offers = databases.entries().map(|entry| {
+            let scripts = entry.served.as_ref().and_then(|served| offer(&served.database));
+            (entry.name().to_owned(), scripts)
+        });
+        offers.collect()
     }
 
     /// Returns the names of the databases on which a branch is known to fail.
     pub(super) fn rejected(&self, service: &Service) -> Vec<String> {
-        let rejected = service
-            .databases
-            .iter()
-            .filter(|(_, database)| database.would_reject(&self.txn));
-        rejected.map(|(name, _)| name.clone()).collect()
+        let databases = service.databases();
+        let rejected = databases
+            .open()
+            .into_iter()
+            .filter(|database| database.would_reject(&self.txn));
+        rejected.map(|database| database.name()).collect()
     }
 
     /// Gives a scope without branches an empty one, for whose commit its hooks can wait.
@@ -83,9 +86,10 @@ impl ScopeBranches {
         if !self.begun.is_empty() {
             return Ok(());
         }
-        let database = service.databases.values().next();
-        let database = database
-            .ok_or_else(|| Failure::invalid("a callee's after-commit hooks need an agent with a database"))?;
+        let database = service.databases().open().first().copied().cloned();
+        let database = database.ok_or_else(|| {
+            Failure::retry("a callee's after-commit hooks need an agent with an open database")
+        })?;
         Ok(database.add_marker(&self.txn).await?)
     }
 

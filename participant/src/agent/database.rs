@@ -28,6 +28,7 @@ use crate::steps::{Barrier, BarrierError, BarrierStore, Phase, StepId, StepStore
 use crate::stores::mysql::OTHER_SERVER;
 use crate::stores::sql::scripts::{ScriptStore, Scripts};
 use crate::stores::sql::{BranchTag, Enlistment};
+use crate::task_lease::SHORT_TTL;
 use crate::transaction::{Attached, Error, IdleBranch, TransactionHandle};
 
 /// How long an application that has not sent `end` keeps its connection after a deadline or disconnect. Its SDK rolls
@@ -166,7 +167,14 @@ pub(super) trait Database: Send + Sync {
 
     async fn inbox(&self, topic: &str, handler: Arc<dyn ExternalHandler>) -> Result<Inbox, InboxError>;
 
-    fn add_metrics(&self, metrics: Option<Box<MessageMetrics>>) -> Box<MessageMetrics>;
+    /// Starts sampling the metrics of its messages.
+    fn metrics(&self) -> Box<MessageMetrics>;
+
+    /// Returns whether this agent knows a prepared branch whose outcome it has not applied.
+    fn has_unfinished_branches(&self) -> bool;
+
+    /// See [`Attached::detach`].
+    async fn detach(&self);
 }
 
 pub(super) trait Store: StepStore + BarrierStore + ScriptStore {}
@@ -214,9 +222,12 @@ impl<S: Store> SqlDatabase<S> {
             attached = Some((database, steps));
         }
         let fingerprints = Arc::new(Fingerprints::new(store.clone()));
+        let refreshing = fingerprints
+            .clone()
+            .refresh(store.task_lease("identify the server", SHORT_TTL));
         Ok(Self {
             barrier: Barrier::builder(&store, service).open().await?,
-            _refreshing: AbortOnDropHandle::new(tokio::spawn(fingerprints.clone().refresh())),
+            _refreshing: AbortOnDropHandle::new(tokio::spawn(refreshing)),
             store,
             service: service.to_owned(),
             attached,
@@ -344,6 +355,7 @@ impl<S: Store> Database for SqlDatabase<S> {
         age: Option<Duration>,
     ) -> Result<Arc<ExternalBranch>, Error> {
         let (database, _) = self.attached();
+        self.fingerprints.mark_used();
         let start = |context: BranchContext, work| async move {
             let branch = match offered {
                 Some(offered) => {
@@ -433,11 +445,22 @@ impl<S: Store> Database for SqlDatabase<S> {
             .await
     }
 
-    fn add_metrics(&self, metrics: Option<Box<MessageMetrics>>) -> Box<MessageMetrics> {
-        let metrics = metrics.map_or_else(
-            || MessageMetrics::of(&self.store),
-            |metrics| metrics.and(&self.store),
-        );
-        metrics.barrier(&self.barrier)
+    fn metrics(&self) -> Box<MessageMetrics> {
+        MessageMetrics::of(&self.store).barrier(&self.barrier)
+    }
+
+    fn has_unfinished_branches(&self) -> bool {
+        self.attached.as_ref().is_some_and(|(database, _)| {
+            let unfinished = database.participant().in_doubt();
+            unfinished
+                .iter()
+                .any(|(_, resource, _)| *resource == database.id())
+        })
+    }
+
+    async fn detach(&self) {
+        if let Some((database, _)) = &self.attached {
+            database.detach().await;
+        }
     }
 }

@@ -1,5 +1,5 @@
-//! The [fingerprint](ScriptStore::fingerprint) of a database's current server. It is kept fresh in the background, so that
-//! opening a scope needs no query.
+//! The [fingerprint](ScriptStore::fingerprint) of a database's current server. While the application uses the database,
+//! it is kept fresh in the background, so that opening a scope needs no query.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::resource::ResourceError;
+use crate::resource::{ResourceError, TaskLease};
 use crate::stores::sql::scripts::ScriptStore;
 
 /// After a restart or failover of the server, the application's transactions fail for at most this long.
@@ -15,12 +15,16 @@ const MAX_AGE: Duration = Duration::from_secs(1);
 
 const REFRESH_INTERVAL: Duration = Duration::from_millis(800);
 
+/// Time for which an agent keeps the fingerprint fresh after it was last needed.
+const KEEP_FRESH: Duration = Duration::from_secs(10);
+
 /// For this long after the agent has moved to another server, an application on a different one is not misconfigured.
 const SWITCHOVER_PERIOD: Duration = Duration::from_secs(60);
 
 pub(super) struct Fingerprints<S> {
     store: S,
     latest: watch::Sender<Option<KnownFingerprint>>,
+    used_at: watch::Sender<Instant>,
     /// Held during a query, so that those who wait for it need none of their own.
     reading: Mutex<()>,
 }
@@ -37,18 +41,29 @@ impl<S: ScriptStore> Fingerprints<S> {
         Self {
             store,
             latest: watch::Sender::default(),
+            used_at: watch::Sender::new(Instant::now()),
             reading: Mutex::default(),
         }
     }
 
-    /// Runs until it is dropped.
-    pub(super) async fn refresh(self: Arc<Self>) {
+    /// Runs until it is dropped. One agent continues while all are idle, because reading also recovers the handlers that a
+    /// crash of the server has left with their locks.
+    pub(super) async fn refresh(self: Arc<Self>, lease: TaskLease) {
         loop {
-            if let Err(error) = self.read(Duration::ZERO).await {
-                tracing::debug!(%error, "cannot identify the database's server; retrying");
+            let is_used = self.used_at.borrow().elapsed() < KEEP_FRESH;
+            if is_used || lease.is_due().await {
+                match self.read(Duration::ZERO).await {
+                    Ok(known) if !is_used => lease.renew(known.read_at),
+                    Ok(_) => {}
+                    Err(error) => tracing::debug!(%error, "cannot identify the database's server; retrying"),
+                }
             }
             sleep(REFRESH_INTERVAL).await;
         }
+    }
+
+    pub(super) fn mark_used(&self) {
+        self.used_at.send_replace(Instant::now());
     }
 
     /// Returns the fingerprint, unless the server has not confirmed it recently.
@@ -57,6 +72,7 @@ impl<S: ScriptStore> Fingerprints<S> {
     }
 
     pub(super) async fn get(&self) -> Result<[i64; 2], ResourceError> {
+        self.mark_used();
         match self.recent() {
             Some(value) => Ok(value),
             None => Ok(self.read(MAX_AGE).await?.value),

@@ -37,7 +37,10 @@ pub(super) async fn subscribe(
         Subject::Step(_) => crate::outbox::DEFAULT_TIMEOUT,
     };
     let timeout = handler_timeout(timeout_ms, default)?;
-    Ok(Worker::new(service.subscribe(database, subject).await?, timeout))
+    Ok(Worker::new(
+        service.database(database)?.subscribe(subject).await?,
+        timeout,
+    ))
 }
 
 /// Serves `next`.
@@ -49,9 +52,13 @@ pub(super) async fn run_job(
     let next = async {
         tokio::select! {
             job = timeout(POLL_TIMEOUT, worker.next()) => job.ok(),
-            () = service.shutdown.cancelled() => None,
+            () = worker.queue.closed.cancelled() => None,
         }
     };
+    // The SDK then subscribes again, and learns that the database has been removed or replaced.
+    if worker.queue.closed.is_cancelled() {
+        return Err(ConnectionClosed);
+    }
     let Some(job) = client.attend(next).await? else {
         return client.send(Ok(Reply::Empty {})).await;
     };
@@ -88,7 +95,7 @@ pub(super) async fn guard(
     };
     let found = service.database(database.as_deref());
     let (database, input) =
-        match found.and_then(|(_, database)| Ok((database, RawValue::from_string(input)?))) {
+        match found.and_then(|served| Ok((served.database.clone(), RawValue::from_string(input)?))) {
             Ok(parsed) => parsed,
             Err(failure) => return client.send(Err(failure)).await,
         };
@@ -108,7 +115,7 @@ pub(super) async fn guard(
     };
     let handler = Handler::new(
         service,
-        database,
+        &database,
         Some(Record::Barrier(&barrier, id, &row)),
         timeout,
     );
@@ -249,7 +256,10 @@ impl<'a> Handler<'a> {
         let record = self
             .record
             .ok_or_else(|| Failure::invalid("a confirm or cancel has no transaction to enlist in"))?;
-        let is_other = name.is_some() && !Arc::ptr_eq(self.service.database(name)?.1, self.database);
+        let is_other = name.is_some_and(|name| name != self.database.name());
+        if is_other {
+            self.service.database(name)?;
+        }
         if is_other || self.enlistment.is_some() {
             return Err(Failure::invalid(
                 "a handler can enlist only one connection, to the database that records it",

@@ -13,6 +13,9 @@
 //! | `connection.rs` | framing and the handshake |
 //! | `fingerprint.rs` | the server that an application's connection must lead to |
 //! | `database.rs` | a database, and the vote for a branch that the application has prepared |
+//! | `databases.rs` | the list of databases, and the task that opens, checks and removes each |
+//! | `served.rs` | the topics and steps of an open database |
+//! | `metrics.rs` | the metrics of the databases |
 //! | `queue.rs` | messages, confirms and cancels that wait for a worker |
 //! | `workers.rs` | how many workers are connected, idle and busy |
 //! | `service.rs` | what all connections share |
@@ -24,15 +27,18 @@
 mod branch;
 mod connection;
 mod database;
+mod databases;
 mod fingerprint;
 mod handler;
 mod hooks;
+mod metrics;
 mod protocol;
 mod queue;
 mod reply;
 mod retry;
 #[cfg(test)]
 mod schema;
+mod served;
 mod service;
 mod transaction;
 mod workers;
@@ -42,29 +48,27 @@ use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use synod_proto::secrets;
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::BoxError;
 use crate::inbox::Inbox;
-use crate::outbox::{Consumer, declared_queue};
-use crate::resource::{ResourceError, ResourceManager as _};
+use crate::outbox::{Queue, declared_queue};
 use crate::session::Participant;
-use crate::stores::mysql::MySqlOptions;
-use crate::stores::postgres::PostgresOptions;
 use crate::stores::sql::AgentLimits;
 use connection::ConnectionClosed;
-use database::{Database, SqlDatabase};
-use protocol::Request;
+use metrics::DatabaseMetrics;
+use protocol::{FailureKind, Request};
 use queue::Worker;
 use reply::Reply;
 use service::{GaugeGuard, Service};
 
 pub use connection::Client;
 pub use database::Running;
+pub use databases::{ConnectionSettings, DatabaseHealth, DatabaseList, DatabaseSettings};
 pub use protocol::VERSION;
-pub use service::OpenSource;
+pub use served::OpenSource;
 
 /// The fewest connections with which an agent can serve a database.
 pub const MIN_CONNECTIONS: u32 = AgentLimits::MIN_TOTAL;
@@ -89,28 +93,24 @@ pub async fn fuzz(input: &[u8]) -> Vec<u8> {
     replies
 }
 
-/// A database of the service.
-pub struct DatabaseSettings {
-    /// Defaults to the name on the server.
-    pub name: Option<String>,
-    /// A `postgres://` or `mysql://` URL, or `@FILE`.
-    pub url: String,
-    /// The PostgreSQL schema of Synod's tables.
-    pub schema: Option<String>,
-    /// The role that the logins of the agents and applications share.
-    pub role: Option<String>,
-    /// The agent's own connections, at least [`MIN_CONNECTIONS`].
-    pub max_connections: u32,
-    /// The destinations of the database's outbox.
-    pub consumers: Vec<Consumer>,
+/// Returns the queue for [`DatabaseSettings::subscriptions`].
+///
+/// # Errors
+/// Says which name is invalid.
+pub fn subscription(consumer: &str, topic: &str) -> Result<Queue, String> {
+    declared_queue(consumer, topic)
 }
 
 /// Serves the applications of one service.
 pub struct Agent {
-    service: Service,
-    relays: Vec<Running>,
-    inboxes: Vec<Inbox>,
+    service: Arc<Service>,
     client_count: Gauge,
+}
+
+impl Drop for Agent {
+    fn drop(&mut self) {
+        self.service.exited.cancel();
+    }
 }
 
 impl Agent {
@@ -118,119 +118,64 @@ impl Agent {
     #[must_use]
     pub fn new(service: &str, participant: Option<Participant>, shutdown: CancellationToken) -> Self {
         Self {
-            service: Service::new(service, participant, shutdown),
-            relays: Vec::new(),
-            inboxes: Vec::new(),
+            service: Arc::new(Service::new(service, participant, shutdown)),
             client_count: Gauge::default(),
         }
     }
 
     /// Sets how long the reply to a commit waits until its writes are visible. See
-    /// [`TransactionOptions::visibility_timeout`](crate::TransactionOptions::visibility_timeout).
+    /// [`TransactionOptions::visibility_timeout`](crate::TransactionOptions::visibility_timeout). Call it first.
     pub fn set_visibility_timeout(&mut self, timeout: Duration) {
-        self.service.transaction_options = self.service.transaction_options.visibility_timeout(timeout);
+        let options = &mut self.unshared_service().transaction_options;
+        *options = options.visibility_timeout(timeout);
     }
 
-    /// Sets how long the application waits for a lock or a connection. Call it before adding a database.
+    /// Sets how long the application waits for a lock or a connection. Call it first.
     pub fn set_lock_timeout(&mut self, timeout: Duration) {
-        self.service.lock_timeout = timeout;
+        self.unshared_service().lock_timeout = timeout;
     }
 
-    /// Opens a database, recovers its branches, and relays its outbox.
-    ///
-    /// # Errors
-    /// If the error [is retryable](crate::is_retryable), the server is unavailable.
-    pub async fn add_database(&mut self, settings: &DatabaseSettings) -> Result<(), BoxError> {
-        let Service {
-            name: service,
-            participant,
-            lock_timeout,
-            ..
-        } = &self.service;
-        let (limits, participant) = (
-            AgentLimits::for_total(settings.max_connections),
-            participant.as_ref(),
-        );
-        let url = secrets::read_url(&settings.url).map_err(|text| ResourceError::Unavailable(text.into()))?;
-        let (name, database): (_, Arc<dyn Database>) = if url.starts_with("postgres") {
-            let options = settings.name.iter().fold(
-                PostgresOptions::default().lock_timeout(*lock_timeout),
-                PostgresOptions::name,
-            );
-            let options = settings.schema.iter().fold(options, PostgresOptions::schema);
-            let options = settings.role.iter().fold(options, PostgresOptions::role);
-            let store = options.for_agent(limits).open(&settings.url).await?;
-            (
-                store.name(),
-                Arc::new(SqlDatabase::open(store, service, participant).await?),
-            )
-        } else {
-            let options = settings.name.iter().fold(
-                MySqlOptions::default().lock_timeout(*lock_timeout),
-                MySqlOptions::name,
-            );
-            let options = settings.role.iter().fold(options, MySqlOptions::role);
-            let store = options.for_agent(limits).open(&settings.url).await?;
-            (
-                store.name(),
-                Arc::new(SqlDatabase::open(store, service, participant).await?),
-            )
-        };
-        if self.service.databases.contains_key(&name) {
-            return Err(format!("two databases have the name `{name}`").into());
-        }
-        self.relays
-            .push(database.relay(settings.consumers.clone()).await?);
-        self.service.databases.insert(name, database);
-        Ok(())
+    fn unshared_service(&mut self) -> &mut Service {
+        Arc::get_mut(&mut self.service).expect("the agent has neither databases nor metrics yet")
     }
 
-    /// Keeps a topic's messages for a consumer that may not have started yet.
-    ///
-    /// # Errors
-    /// If the error [is retryable](crate::is_retryable), the server is unavailable. Otherwise a name is invalid.
-    pub async fn add_subscription(
-        &self,
-        database: Option<&str>,
-        consumer: &str,
-        topic: &str,
-    ) -> Result<(), BoxError> {
-        let (_, database) = self
-            .service
-            .database(database)
-            .map_err(|failure| failure.message)?;
-        Ok(database.subscribe(declared_queue(consumer, topic)?).await?)
+    /// Replaces the list of databases. In the background, each new one is opened, its branches are recovered, and its outbox
+    /// is relayed. One that is already listed with the same [`ConnectionSettings`] only takes the new
+    /// [`is_optional`](DatabaseSettings::is_optional). Any other gets no new work, and is closed once its prepared branches
+    /// are finished.
+    pub fn set_databases(&self, databases: Vec<DatabaseSettings>) {
+        databases::replace(&self.service, databases);
     }
 
-    /// Returns the inbox of a topic whose messages come from elsewhere. `open` is called whenever it gets its first worker.
+    /// Returns the databases and their health, now and after each change.
+    #[must_use]
+    pub fn databases(&self) -> watch::Receiver<Arc<DatabaseList>> {
+        self.service.databases.list.subscribe()
+    }
+
+    /// Returns the inbox of a topic whose messages come from elsewhere, once its database is open. `open` is called whenever
+    /// it gets its first worker.
     ///
     /// # Errors
     /// Fails if the database or the topic is invalid.
     pub async fn add_source(
-        &mut self,
+        &self,
         database: Option<&str>,
         topic: &str,
         open: OpenSource,
     ) -> Result<Inbox, BoxError> {
-        let inbox = self
-            .service
-            .add_source(database, topic, open)
+        let mut databases = self.databases();
+        let served = loop {
+            let found = databases.borrow_and_update().find(database);
+            match found {
+                Err(failure) if failure.error == FailureKind::Retry => databases.changed().await?,
+                found => break found.map_err(|failure| failure.message)?,
+            }
+        };
+        Ok(served
+            .add_source(topic, open)
             .await
-            .map_err(|failure| failure.message)?;
-        self.inboxes.push(inbox.clone());
-        Ok(inbox)
-    }
-
-    /// Opens a new connection to each database. Existing connections keep working after their password has expired.
-    ///
-    /// # Errors
-    /// Names a database whose login fails or does not reach a suitable primary.
-    pub async fn check_logins(&self) -> Result<(), String> {
-        for (name, database) in &self.service.databases {
-            let checked = database.scripts().check_login().await;
-            checked.map_err(|problem| format!("the database `{name}`: {problem}"))?;
-        }
-        Ok(())
+            .map_err(|failure| failure.message)?)
     }
 
     /// Returns the metrics of the agent, its participant and its databases.
@@ -250,15 +195,7 @@ impl Agent {
         if let Some(participant) = &self.service.participant {
             registry.register_collector(participant.metrics());
         }
-        let databases = self.service.databases.values();
-        if let Some(messages) = databases.fold(None, |metrics, database| Some(database.add_metrics(metrics)))
-        {
-            let messages = self
-                .inboxes
-                .iter()
-                .fold(messages, |metrics, inbox| metrics.inbox(inbox));
-            registry.register_collector(messages);
-        }
+        registry.register_collector(Box::new(DatabaseMetrics(self.service.clone())));
         registry
     }
 
@@ -283,7 +220,9 @@ impl Agent {
             self.service.drain_ended.cancel();
             _ = timeout(LAST_REPLY_TIMEOUT, clients).await;
         }
-        self.service.close_queues().await;
+        let databases = self.service.databases();
+        let served = databases.entries().filter_map(|entry| entry.served.as_ref());
+        futures::future::join_all(served.map(|served| served.close())).await;
     }
 
     /// Serves a request outside a scope, and the whole scope if it opens one.
@@ -292,7 +231,7 @@ impl Agent {
         client: &mut Client,
         worker: &mut Option<Worker>,
     ) -> Result<(), ConnectionClosed> {
-        let service = &self.service;
+        let service = &*self.service;
         let request = tokio::select! {
             biased;
             () = service.shutdown.cancelled() => return Err(ConnectionClosed),

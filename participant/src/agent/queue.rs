@@ -54,7 +54,8 @@ pub(super) struct JobQueue {
     sender: mpsc::Sender<(Job, Pickup)>,
     receiver: Mutex<mpsc::Receiver<(Job, Pickup)>>,
     workers: WorkerTracker,
-    shutdown: CancellationToken,
+    /// Cancelled when the database is removed, or the agent shuts down.
+    pub(super) closed: CancellationToken,
 }
 
 /// A connection that has subscribed to a queue.
@@ -87,14 +88,14 @@ impl Worker {
 }
 
 impl JobQueue {
-    pub(super) fn new(database: Arc<dyn Database>, shutdown: CancellationToken) -> Arc<Self> {
+    pub(super) fn new(database: Arc<dyn Database>, closed: CancellationToken) -> Arc<Self> {
         let (sender, receiver) = mpsc::channel(1);
         Arc::new(Self {
             database,
             sender,
             receiver: Mutex::new(receiver),
             workers: WorkerTracker::default(),
-            shutdown,
+            closed,
         })
     }
 
@@ -107,7 +108,7 @@ impl JobQueue {
         loop {
             tokio::select! {
                 biased;
-                () = self.shutdown.cancelled() => return,
+                () = self.closed.cancelled() => return,
                 () = self.workers.until(|counts| counts.connected > 0) => {}
             }
             match open().await {
@@ -171,7 +172,7 @@ impl JobQueue {
             .until_lasting(PICKUP_TIMEOUT, |counts| counts.idle + counts.busy == 0);
         let reason = tokio::select! {
             biased;
-            () = self.shutdown.cancelled() => "the agent is shutting down",
+            () = self.closed.cancelled() => "the agent is shutting down, or has removed the database",
             () = offering => return Ok(()),
             () = self.workers.until(|counts| counts.connected == 0) => NO_WORKER,
             () = unresponsive => "the application's workers do not respond",
@@ -345,6 +346,10 @@ impl Sink for StepSink {
 
     fn max_concurrent_runs(&self) -> usize {
         self.0.capacity()
+    }
+
+    fn is_local(&self) -> bool {
+        true
     }
 }
 

@@ -72,6 +72,7 @@ pub(super) async fn initiate(
     client: &mut Client,
     begin: Begin,
 ) -> Result<(), ConnectionClosed> {
+    let _open = service.track_transaction();
     let admitted = service.participant().and_then(|participant| {
         let mut options = participant.admit_initiator(begin.route.mode(), service.transaction_options)?;
         if begin.skip_visibility_wait == Some(true) {
@@ -147,6 +148,7 @@ pub(super) async fn join(
     headers: Headers,
     route: &RouteFields,
 ) -> Result<(), ConnectionClosed> {
+    let _open = service.track_transaction();
     let accepted = service.participant().and_then(|participant| {
         let method = Method::from_bytes(method.as_bytes()).map_err(Failure::invalid)?;
         participant
@@ -396,8 +398,8 @@ impl<'a> Work<'a> {
         }
         Ok(Some(match request {
             Request::Branch { database } => {
-                let (_, database) = self.service.database(database.as_deref())?;
-                Reply::Branch(self.branches.begin(database).await?)
+                let served = self.service.database(database.as_deref())?;
+                Reply::Branch(self.branches.begin(&served.database).await?)
             }
             Request::PoolWait { database, holders } => self.on_pool_wait(database.as_deref(), &holders)?,
             Request::Independent { key } => {
@@ -454,7 +456,7 @@ impl<'a> Work<'a> {
     }
 
     fn on_pool_wait(&self, database: Option<&str>, holders: &[String]) -> Result<Reply, Failure> {
-        let (_, database) = self.service.database(database)?;
+        let database = &self.service.database(database)?.database;
         let holders = holders.iter().take(MAX_POOL_HOLDERS).map(|gtid| gtid.parse());
         let holders = holders.collect::<Result<_, _>>().map_err(Failure::invalid)?;
         let age = self.branches.opened_at.elapsed();
@@ -519,13 +521,13 @@ impl<'a> Work<'a> {
     }
 
     async fn begin_try(&mut self, database: Option<&str>, request: TryRequest) -> Result<Reply, Failure> {
-        let (name, database) = self.service.database(database)?;
-        let subscribing = self.service.subscribe_step(name, &request.step);
+        let served = self.service.database(database)?;
+        let subscribing = served.subscribe_step(&request.step);
         let subscribed = timeout(self.txn.scope().remaining(), subscribing).await;
         subscribed.map_err(|_| Error::DeadlineExceeded {
             gtid: self.txn.gtid(),
         })??;
-        let (id, finish) = database.begin_try(self.txn, request).await?;
+        let (id, finish) = served.database.begin_try(self.txn, request).await?;
         self.tries.insert(id, finish);
         let key = id.idempotency_key(Phase::Try);
         Ok(Reply::Try { id, key })

@@ -243,6 +243,10 @@ impl Sink for Inbox {
     fn max_concurrent_runs(&self) -> usize {
         self.external().map_or(MAX_READ_COUNT, ExternalHandler::capacity)
     }
+
+    fn is_local(&self) -> bool {
+        true
+    }
 }
 
 /// Configures an [`Inbox`].
@@ -403,8 +407,9 @@ impl<S: InboxStore> InboxBuilder<S> {
         let pruner = Arc::<Pruner>::default();
         let running = pruner.clone();
         let pruning = async move {
+            let lease = |ttl| store.task_lease(&format!("prune {name} {retention:?}"), ttl);
             running
-                .run_forever(&name, shortest, || store.prune(&name, retention))
+                .run_forever(&name, shortest, lease, || store.prune(&name, retention))
                 .await;
         };
         let inner = InboxInner {

@@ -11,6 +11,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
+use serde::{Deserialize, Serialize};
 use synod_proto::database::DatabaseName;
 use synod_proto::environment::WallClock;
 use tokio::sync::watch;
@@ -20,9 +21,9 @@ use tokio_util::task::AbortOnDropHandle;
 use super::encode_family;
 use crate::error::BoxError;
 use crate::inbox::{GAP_TOPIC, Inbox};
-use crate::outbox::QueueStatus;
-use crate::outbox::store::{DeliveryRecorder, INBOX_PREFIX, OutboxStore, Side};
+use crate::outbox::store::{DeliveryRecorder, INBOX_PREFIX, OutboxStore, OutboxTables, Side};
 use crate::pruning::Pruner;
+use crate::resource::{ResourceError, TaskLease};
 use crate::steps::{Barrier, BarrierStore};
 use crate::transaction::AsDatabase;
 
@@ -39,9 +40,9 @@ const SAMPLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// `synod_step_`. It needs no coordinator.
 ///
 /// It covers every consumer in a database, including [steps](crate::steps) and the consumers of other processes, so all
-/// instances of a service report the same gauges; only the counters are those of this process. A background task
-/// samples them every 5 s, or down to every 2 minutes if a backlog makes that slow. While a database is unavailable,
-/// its last values remain and `synod_outbox_sample_age_seconds` grows.
+/// instances of a service report the same gauges; only the counters are those of this process. One instance samples
+/// them every 5 s, or down to every 2 minutes if a backlog makes that slow, and the others copy its values. While a
+/// database is unavailable, its last values remain and `synod_outbox_sample_age_seconds` grows.
 #[derive(Debug)]
 pub struct MessageMetrics {
     samplers: Vec<Sampler>,
@@ -51,11 +52,11 @@ pub struct MessageMetrics {
     pruners: Vec<(String, Arc<Pruner>)>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Sampler {
     latest: watch::Receiver<QueueSample>,
     recorder: Arc<DeliveryRecorder>,
-    _task: AbortOnDropHandle<Infallible>,
+    _task: Arc<AbortOnDropHandle<Infallible>>,
 }
 
 #[derive(Clone, Debug)]
@@ -64,18 +65,37 @@ struct QueueSample {
     database: String,
     /// Before the first sample, the time at which sampling began.
     taken_at: Instant,
-    queues: Vec<QueueStatus>,
+    values: SampledValues,
+}
+
+/// What the process that takes a sample passes to the others, as JSON in its lease. One that cannot decode it takes its own.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct SampledValues {
+    /// By the consumer's stored name.
+    backlogs: BTreeMap<String, Backlog>,
     oldest_open_try_age: Duration,
+    /// The time from the sample until its lease expires.
+    ttl: Duration,
 }
 
 /// The messages of one consumer, over all its topics. A broker chooses an inbox's topics, so they are not a label.
-#[derive(Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Backlog {
     pending_count: u64,
     scheduled_count: u64,
     dead_count: u64,
     gap_count: u64,
     oldest_pending_age: Duration,
+}
+
+impl Backlog {
+    fn add(&mut self, other: &Self) {
+        self.pending_count += other.pending_count;
+        self.scheduled_count += other.scheduled_count;
+        self.dead_count += other.dead_count;
+        self.gap_count += other.gap_count;
+        self.oldest_pending_age = self.oldest_pending_age.max(other.oldest_pending_age);
+    }
 }
 
 type BacklogLabels<'a> = [(&'static str, &'a str); 2];
@@ -108,10 +128,39 @@ impl MessageMetrics {
     /// Adds the duplicates that an inbox drops in this process, and the lag of its pruning.
     #[must_use]
     pub fn inbox(mut self: Box<Self>, inbox: &Inbox) -> Box<Self> {
+        self.add_inbox(inbox);
+        self
+    }
+
+    pub(crate) fn add_inbox(&mut self, inbox: &Inbox) {
         let (name, duplicate_count, pruner) = inbox.counter();
         self.inboxes.push((name.clone(), duplicate_count));
         self.pruners.push((name, pruner));
-        self
+    }
+
+    /// Returns a collector that reports the same databases, inboxes and barriers.
+    #[cfg(feature = "agent")]
+    pub(crate) fn share(&self) -> Self {
+        Self {
+            samplers: self.samplers.clone(),
+            inboxes: self.inboxes.clone(),
+            pruners: self.pruners.clone(),
+        }
+    }
+
+    #[cfg(feature = "agent")]
+    pub(crate) fn combine(parts: impl Iterator<Item = Self>) -> Self {
+        let (mut samplers, mut inboxes, mut pruners) = (Vec::new(), Vec::new(), Vec::new());
+        for part in parts {
+            samplers.extend(part.samplers);
+            inboxes.extend(part.inboxes);
+            pruners.extend(part.pruners);
+        }
+        Self {
+            samplers,
+            inboxes,
+            pruners,
+        }
     }
 
     /// Adds the lag of a barrier's pruning.
@@ -221,7 +270,7 @@ impl MessageMetrics {
             let (confirm_count, cancel_count, age) = steps.entry([database]).or_default();
             *confirm_count += counts.confirm_count;
             *cancel_count += counts.cancel_count;
-            *age = sample.oldest_open_try_age.max(*age);
+            *age = sample.values.oldest_open_try_age.max(*age);
         }
         encode_family(
             encoder,
@@ -261,22 +310,14 @@ impl MessageMetrics {
 fn backlogs(samples: &[QueueSample], side: Side) -> BTreeMap<BacklogLabels<'_>, Backlog> {
     let mut backlogs = BTreeMap::<_, Backlog>::new();
     for sample in samples {
-        for status in &sample.queues {
-            let consumer = match (side, status.queue.consumer.strip_prefix(INBOX_PREFIX)) {
-                (Side::Outbox, None) => &*status.queue.consumer,
+        for (stored_name, backlog) in &sample.values.backlogs {
+            let consumer = match (side, stored_name.strip_prefix(INBOX_PREFIX)) {
+                (Side::Outbox, None) => stored_name,
                 (Side::Inbox, Some(inbox)) => inbox,
                 (Side::Outbox, Some(_)) | (Side::Inbox, None) => continue,
             };
             let labels = [("database", &*sample.database), ("consumer", consumer)];
-            let backlog = backlogs.entry(labels).or_default();
-            backlog.pending_count += status.pending_count;
-            backlog.scheduled_count += status.scheduled_count;
-            backlog.dead_count += status.dead_count;
-            if status.queue.topic == GAP_TOPIC {
-                backlog.gap_count += status.dead_count + status.pending_count;
-            }
-            let age = status.oldest_pending_age.unwrap_or_default();
-            backlog.oldest_pending_age = backlog.oldest_pending_age.max(age);
+            backlogs.entry(labels).or_default().add(backlog);
         }
     }
     backlogs
@@ -287,10 +328,12 @@ impl Sampler {
         let (sender, latest) = watch::channel(QueueSample {
             database: DatabaseName::new(&store.name()).to_string(),
             taken_at: Instant::now(),
-            queues: Vec::new(),
-            oldest_open_try_age: Duration::ZERO,
+            values: SampledValues::default(),
         });
-        let _task = AbortOnDropHandle::new(tokio::spawn(sample_forever(store.clone(), sender)));
+        let _task = Arc::new(AbortOnDropHandle::new(tokio::spawn(sample_forever(
+            store.clone(),
+            sender,
+        ))));
         let recorder = store.outbox_tables().recorder().clone();
         Self {
             latest,
@@ -301,11 +344,12 @@ impl Sampler {
 }
 
 async fn sample_forever(store: impl OutboxStore, latest: watch::Sender<QueueSample>) -> Infallible {
+    let lease = store.task_lease("sample the metrics", lease_ttl(MAX_PAUSE));
     let mut is_failing = false;
     loop {
         let database = latest.borrow().database.clone();
         let started_at = Instant::now();
-        let sampled = timeout(SAMPLE_TIMEOUT, sample(&store, database.clone())).await;
+        let sampled = timeout(SAMPLE_TIMEOUT, sample(&store, &lease, database.clone())).await;
         match sampled.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(sample) => {
                 is_failing = false;
@@ -317,26 +361,74 @@ async fn sample_forever(store: impl OutboxStore, latest: watch::Sender<QueueSamp
                 }
             }
         }
-        sleep((started_at.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+        sleep(pause_after(started_at)).await;
     }
 }
 
-async fn sample(store: &impl OutboxStore, mut database: String) -> Result<QueueSample, BoxError> {
+fn pause_after(started_at: Instant) -> Duration {
+    (started_at.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)
+}
+
+/// Leaves time for the next sample after a pause.
+fn lease_ttl(pause: Duration) -> Duration {
+    pause + pause / 2
+}
+
+async fn sample(
+    store: &impl OutboxStore,
+    lease: &TaskLease,
+    mut database: String,
+) -> Result<QueueSample, BoxError> {
     if database.is_empty() {
         database = store.identity(None).await?.resource.to_string();
     }
-    let tables = store.outbox_tables();
+    if let Some(other) = lease.other_holder().await
+        && let Ok(values) = serde_json::from_str::<SampledValues>(&other.result)
+        && let Some(taken_at) = other.expires_at.checked_sub(values.ttl)
+    {
+        return Ok(QueueSample {
+            database,
+            taken_at,
+            values,
+        });
+    }
+    let values = read_values(&*store.outbox_tables()).await?;
+    let taken_at = Instant::now();
+    lease.publish(taken_at + values.ttl, serde_json::to_string(&values)?);
+    Ok(QueueSample {
+        database,
+        taken_at,
+        values,
+    })
+}
+
+async fn read_values(tables: &dyn OutboxTables) -> Result<SampledValues, ResourceError> {
+    let started_at = Instant::now();
     let (queues, tries) = (tables.status().await?, tables.open_tries(None).await?);
+    let mut backlogs = BTreeMap::<_, Backlog>::new();
+    for status in queues {
+        let is_gap = status.queue.topic == GAP_TOPIC;
+        backlogs.entry(status.queue.consumer).or_default().add(&Backlog {
+            pending_count: status.pending_count,
+            scheduled_count: status.scheduled_count,
+            dead_count: status.dead_count,
+            gap_count: if is_gap {
+                status.dead_count + status.pending_count
+            } else {
+                0
+            },
+            oldest_pending_age: status.oldest_pending_age.unwrap_or_default(),
+        });
+    }
     let age_ms = tries.first().map_or(0, |oldest| {
         WallClock::system()
             .now()
             .0
             .saturating_sub(oldest.id.branch.gtid.began_at().0)
     });
-    Ok(QueueSample {
+    Ok(SampledValues {
+        backlogs,
         oldest_open_try_age: Duration::from_millis(age_ms),
-        database,
-        taken_at: Instant::now(),
-        queues,
+        ttl: lease_ttl(pause_after(started_at)),
     })
 }

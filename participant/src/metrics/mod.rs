@@ -34,7 +34,7 @@ use prometheus_client::metrics::TypedMetric;
 pub use messages::MessageMetrics;
 
 /// Encodes a metric with one series for each label set.
-fn encode_family<L: EncodeLabelSet, M: EncodeMetric + TypedMetric>(
+pub(crate) fn encode_family<L: EncodeLabelSet, M: EncodeMetric + TypedMetric>(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,

@@ -43,7 +43,10 @@ impl Consumer {
     pub fn new(name: impl Into<String>, sink: impl Sink) -> Self {
         Self {
             name: name.into(),
-            options: RelayOptions::default(),
+            options: RelayOptions {
+                is_shareable: sink.is_local(),
+                ..RelayOptions::default()
+            },
             sink: Arc::new(sink),
             topics: BTreeSet::new(),
             timeout: DEFAULT_TIMEOUT,

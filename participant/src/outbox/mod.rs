@@ -138,7 +138,8 @@ pub use synod_proto::message::{Delivery, SendError, SendErrorKind};
 ///
 /// It relays the messages of its consumers in the background until its last clone is dropped, which loses nothing. Of
 /// the processes that configure a consumer and topic, one relays those messages, and another takes over within about 5 s
-/// if it dies, or keeps failing to deliver them. Errors are logged and retried, and `synod outbox status` shows those that stop a queue.
+/// if it dies, or keeps failing to deliver them. The processes share a busy topic if its sink [is local](Sink::is_local).
+/// Errors are logged and retried, and `synod outbox status` shows those that stop a queue.
 #[derive(Clone)]
 #[must_use = "dropping an outbox stops its relay"]
 pub struct Outbox<S> {

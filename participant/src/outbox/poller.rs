@@ -1,27 +1,37 @@
-//! Maintains the leases of a process's queues, and polls those that it holds. The relays of an outbox, of steps and of an
-//! inbox share one poller per database, so that an idle service runs few statements.
+//! Maintains the leases of a process's queues, and polls those in which it has partitions. The relays of an outbox, of steps
+//! and of an inbox share one poller per database, so that an idle service runs few statements.
 //!
 //! A lease keeps other processes from sending the same messages. It only saves work: two workers on one queue cause
-//! duplicates, but neither loss nor reordering.
+//! duplicates, but neither loss nor reordering. A process without a lease only reads who has them. Idle queues collect at one
+//! process, and a busy one is [shared](plan_share) by all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use synod_participant_core::relay::{
+    LoadMeter, Partitions, Relay, RelayOptions, RelayState, Share, plan_share,
+};
+use synod_proto::time::Timestamp;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::DeadLetterPolicy;
-use super::store::{OutboxTables, Queue};
-use crate::random::random_u64;
+use super::store::{MemberChange, OutboxTables, Queue, QueueOwnership};
+use crate::clock::Clock;
 use crate::resource::ResourceError;
+use crate::task_lease::{SHORT_TTL, new_holder_name};
 
 /// Time after which another process takes over from a relay that was killed, paused or cut off.
 const LEASE_TTL: Duration = Duration::from_secs(4);
 const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval at which a process without a lease looks for one that was given up, and for queues that are shared.
+const STANDBY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Time without a message after which a queue moves to the process that polls the idle ones.
+const IDLE_TIME: Duration = Duration::from_secs(20);
 
 /// Interval at which idle queues are checked for messages from other processes, and for due ones.
 const POLL_INTERVAL: Duration = Duration::from_millis(210);
@@ -31,20 +41,80 @@ const POLL_INTERVAL: Duration = Duration::from_millis(210);
 pub struct PollerSlot(Mutex<Weak<PollerTask>>);
 
 /// The state that the poller shares with the worker of one queue.
-#[derive(Default)]
 pub(super) struct QueueLease {
-    pub(super) policy: DeadLetterPolicy,
-    pub(super) is_held: watch::Sender<bool>,
-    /// The process offers the lease if it holds it, and otherwise takes it only when it expires.
-    pub(super) is_failing: AtomicBool,
+    options: RelayOptions,
+    /// The partitions that the worker may read.
+    pub(super) assigned: watch::Sender<Partitions>,
     /// A poll has found a message.
     pub(super) ready: Notify,
+    pub(super) clock: Clock,
+    status: Mutex<WorkerStatus>,
+}
+
+/// What a worker has last reported about its relay.
+#[derive(Default)]
+struct WorkerStatus {
+    /// The process offers the lease if it holds it, and otherwise takes it only when it expires.
+    is_failing: bool,
+    in_use: Partitions,
+    load: LoadMeter,
+}
+
+impl QueueLease {
+    pub(super) fn new(options: &RelayOptions) -> Arc<Self> {
+        Arc::new(Self {
+            options: options.clone(),
+            assigned: watch::Sender::default(),
+            ready: Notify::new(),
+            clock: Clock::start(),
+            status: Mutex::default(),
+        })
+    }
+
+    pub(super) fn record_status(&self, relay: &Relay, now: Timestamp) {
+        let mut status = self.status();
+        status.is_failing = relay.is_failing(now);
+        status.in_use = relay.partitions_in_use();
+        // The poller may have sampled the load since `now`.
+        status.load.observe(self.clock.now(), relay.lane_count());
+    }
+
+    fn status(&self) -> MutexGuard<'_, WorkerStatus> {
+        self.status.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// `ownership` is `None` in a database that only this process can open.
+    fn plan(&self, name: &str, has_lease: bool, ownership: Option<&QueueOwnership>) -> Share {
+        let mut status = self.status();
+        let load = status.load.sample(self.clock.now());
+        let Some(ownership) = ownership.filter(|_| self.options.is_shareable) else {
+            let assigned = if has_lease {
+                Partitions::ALL
+            } else {
+                Partitions::NONE
+            };
+            return Share {
+                member: None,
+                assigned,
+            };
+        };
+        let own = RelayState {
+            name,
+            has_lease,
+            is_failing: status.is_failing,
+            assigned: *self.assigned.borrow(),
+            in_use: status.in_use,
+            load,
+        };
+        let other_holder = (!ownership.is_available_to(name, false)).then_some(&*ownership.holder);
+        plan_share(own, other_holder, &ownership.members)
+    }
 }
 
 pub(super) type QueueLeases = BTreeMap<Queue, Arc<QueueLease>>;
 
 /// A relay's part in a poller. Dropping it gives up its leases, so that another process need not wait for them to expire.
-pub(super) struct Membership {
+pub(super) struct Registration {
     task: Arc<PollerTask>,
     queues: Vec<Queue>,
 }
@@ -64,7 +134,7 @@ pub(super) struct Poller {
     acquired: Notify,
 }
 
-impl Membership {
+impl Registration {
     /// Joins the database's poller. A second relay of the same queue gets its own, and competes like another process.
     pub(super) fn new(tables: &Arc<dyn OutboxTables>, leases: &QueueLeases) -> Self {
         let unshared = PollerSlot::default();
@@ -91,7 +161,7 @@ impl Membership {
     }
 }
 
-impl Drop for Membership {
+impl Drop for Registration {
     fn drop(&mut self) {
         let (poller, queues) = (self.task.poller.clone(), std::mem::take(&mut self.queues));
         poller.leases().retain(|queue, _| !queues.contains(queue));
@@ -106,7 +176,7 @@ impl Poller {
     fn spawn(tables: Arc<dyn OutboxTables>) -> Arc<PollerTask> {
         let poller = Arc::new(Self {
             tables,
-            name: format!("pid {} ({:016x})", std::process::id(), random_u64()),
+            name: new_holder_name(),
             leases: Mutex::default(),
             joined: Notify::new(),
             acquired: Notify::new(),
@@ -125,43 +195,104 @@ impl Poller {
         let mut is_failing = false;
         self.joined.notified().await;
         loop {
-            let claimed = self.claim().await;
+            let updated = self.update_leases().await;
             // The workers continue, because an expired lease is harmless.
-            if let (Err(error), false) = (&claimed, is_failing) {
+            if let (Err(error), false) = (&updated, is_failing) {
                 tracing::warn!(%error, "cannot acquire or renew the outbox relay's leases; retrying");
             }
-            is_failing = claimed.is_err();
-            _ = timeout(LEASE_RENEWAL_INTERVAL, self.joined.notified()).await;
+            is_failing = updated.is_err();
+            _ = timeout(updated.unwrap_or(LEASE_RENEWAL_INTERVAL), self.joined.notified()).await;
         }
     }
 
-    async fn claim(&self) -> Result<(), ResourceError> {
+    /// Returns the time until the next update.
+    async fn update_leases(&self) -> Result<Duration, ResourceError> {
         let leases = self.leases().clone();
-        let (failing, healthy): (Vec<_>, Vec<_>) = leases
-            .keys()
-            .cloned()
-            .partition(|queue| leases[queue].is_failing.load(Ordering::Relaxed));
+        let ownership = self.tables.ownership().await?;
+        let ownership_of = |queue: &Queue| ownership.as_ref()?.get(queue);
+        // A restore or a failover can remove a subscription.
+        let is_subscribed = |queue| ownership_of(queue).is_some_and(|known| known.is_subscribed);
+        if !leases.keys().all(is_subscribed) {
+            let queues = Vec::from_iter(self.leases().keys().cloned());
+            self.tables.subscribe(&queues).await?;
+        }
         let mut held = BTreeSet::new();
-        for (queues, is_failing) in [(healthy, false), (failing, true)] {
+        for is_failing in [false, true] {
+            let is_wanted = |queue: &&Queue| {
+                leases[*queue].status().is_failing == is_failing
+                    && ownership_of(queue).is_none_or(|known| known.is_available_to(&self.name, is_failing))
+            };
+            let queues = Vec::from_iter(leases.keys().filter(is_wanted).cloned());
             held.extend(
                 self.tables
                     .claim(&self.name, &queues, is_failing, LEASE_TTL)
                     .await?,
             );
         }
-        for (queue, lease) in &leases {
-            let is_held = held.contains(queue);
-            if lease
-                .is_held
-                .send_if_modified(|was_held| std::mem::replace(was_held, is_held) != is_held)
-            {
+        let is_member = self.assign_partitions(&leases, &held, ownership_of).await?;
+        self.hand_over_idle_queues(&leases, &held).await?;
+        if is_member || !held.is_empty() || ownership.is_none() {
+            return Ok(LEASE_RENEWAL_INTERVAL);
+        }
+        let lease_left = |queue| Some(ownership_of(queue)?.lease_left).filter(|left| !left.is_zero());
+        let expiries = leases.keys().filter_map(lease_left);
+        Ok(expiries.fold(STANDBY_INTERVAL, Duration::min))
+    }
+
+    /// Plans and publishes this process's share of each queue, and passes it to the worker. Returns whether any is shared.
+    async fn assign_partitions<'a>(
+        &self,
+        leases: &QueueLeases,
+        held: &BTreeSet<Queue>,
+        ownership_of: impl Fn(&Queue) -> Option<&'a QueueOwnership>,
+    ) -> Result<bool, ResourceError> {
+        let (mut changes, mut assignments, mut is_member) = (Vec::new(), Vec::new(), false);
+        for (queue, lease) in leases {
+            let (ownership, has_lease) = (ownership_of(queue), held.contains(queue));
+            let Share { member, assigned } = lease.plan(&self.name, has_lease, ownership);
+            assignments.push((lease, assigned));
+            let Some(ownership) = ownership else { continue };
+            let expired = ownership.expired_members.iter();
+            let expired = expired.filter(|relay| has_lease && **relay != self.name);
+            let was_member = ownership.members.iter().any(|one| one.relay == self.name)
+                || ownership.expired_members.contains(&self.name);
+            let removed = expired.chain((was_member && member.is_none()).then_some(&self.name));
+            let removals = removed.cloned().map(|relay| MemberChange::Remove { relay });
+            is_member |= member.is_some();
+            let own_changes = removals.chain(member.map(MemberChange::Publish));
+            changes.extend(own_changes.map(|change| (queue.clone(), change)));
+        }
+        if !changes.is_empty() {
+            self.tables.change_members(&changes, LEASE_TTL).await?;
+        }
+        for (lease, assigned) in assignments {
+            let replace = |previous: &mut Partitions| std::mem::replace(previous, assigned) != assigned;
+            if lease.assigned.send_if_modified(replace) {
                 self.acquired.notify_one();
             }
         }
-        if held.len() < leases.len() {
-            // Usually another relay has the others, but a restore or a failover can also remove a subscription.
-            let queues = Vec::from_iter(self.leases().keys().cloned());
-            self.tables.subscribe(&queues).await?;
+        Ok(is_member)
+    }
+
+    /// Lets one process poll all idle queues. Those that start together would otherwise each keep a few, and a connection.
+    async fn hand_over_idle_queues(
+        &self,
+        leases: &QueueLeases,
+        held: &BTreeSet<Queue>,
+    ) -> Result<(), ResourceError> {
+        let is_idle = |queue: &&Queue| leases[*queue].status().load.idle_time() >= IDLE_TIME;
+        let idle = Vec::from_iter(held.iter().filter(is_idle).cloned());
+        if idle.is_empty() {
+            return Ok(());
+        }
+        // The task has the same name only in processes that relay the same queues.
+        let task = format!("poll {:?}", leases.keys());
+        let polling = self.tables.task_lease(&task, SHORT_TTL).held_as(&self.name);
+        if let Some(other) = polling.other_holder().await {
+            return self.tables.transfer(&self.name, &idle, &other.holder).await;
+        }
+        if leases.values().all(|lease| !lease.status().is_failing) {
+            polling.renew(Instant::now());
         }
         Ok(())
     }
@@ -170,8 +301,11 @@ impl Poller {
         let mut is_failing = false;
         loop {
             let mut leases = self.leases().clone();
-            leases.retain(|_, lease| *lease.is_held.borrow());
-            let queues = Vec::from_iter(leases.iter().map(|(queue, lease)| (queue.clone(), lease.policy)));
+            leases.retain(|_, lease| !lease.assigned.borrow().is_empty());
+            let policies = leases
+                .iter()
+                .map(|(queue, lease)| (queue.clone(), lease.options.policy));
+            let queues = Vec::from_iter(policies);
             let started_at = Instant::now();
             let polled = self.tables.poll(&queues).await;
             if let (Err(error), false) = (&polled, is_failing) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Consumer;
-use super::poller::{Membership, QueueLeases};
+use super::poller::{QueueLeases, Registration};
 use super::store::{OutboxTables, Queue};
 use super::worker::QueueWorker;
 use crate::resource::ResourceError;
@@ -65,9 +65,9 @@ impl Relay {
             .iter()
             .map(|(queue, worker)| (queue.clone(), worker.new_lease()));
         let leases: QueueLeases = leases.collect();
-        let membership = Membership::new(&self.tables, &leases);
+        let registration = Registration::new(&self.tables, &leases);
         let _tasks = Vec::from_iter(leases.into_iter().map(|(queue, lease)| {
-            let running = self.workers[&queue].clone().run(membership.poller(), lease);
+            let running = self.workers[&queue].clone().run(registration.poller(), lease);
             AbortOnDropHandle::new(tokio::spawn(running))
         }));
         std::future::pending().await

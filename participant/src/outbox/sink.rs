@@ -50,6 +50,13 @@ pub trait Sink: Send + Sync + 'static {
     fn max_concurrent_runs(&self) -> usize {
         DEFAULT_CONCURRENT_RUNS
     }
+
+    /// Returns whether the sink does its work in this process, so that more instances of the service add capacity. They then
+    /// divide the keys of a busy topic among themselves. Otherwise one instance at a time sends the topic's messages. Defaults
+    /// to false; it is true for an [`Inbox`](crate::inbox::Inbox) and for [`sink_fn`].
+    fn is_local(&self) -> bool {
+        false
+    }
 }
 
 /// Creates a [`Sink`] from a closure that delivers one message.
@@ -87,6 +94,10 @@ where
             sent.map_err(|error| error.after(index))?;
         }
         Ok(())
+    }
+
+    fn is_local(&self) -> bool {
+        true
     }
 }
 

@@ -24,13 +24,15 @@ use synod_proto::history::{MessagePurpose, PublishedMessage, step_of_topic};
 use synod_proto::ids::{Gtid, MessageId, ResourceId, Sequence, UnixMillis};
 use synod_proto::message::SOURCE_PREFIX;
 
-pub use synod_participant_core::relay::{Failure, QueuedMessage, ReadRequest, RelayResults, RowId};
+pub use synod_participant_core::relay::{
+    Failure, Partitions, QueueMember, QueuedMessage, ReadRequest, RelayResults, RowId,
+};
 
 pub use super::poller::PollerSlot;
 
 use self::sealed::Sealed;
 use super::{DeadLetterPolicy, Delivery, Message, PublishError};
-use crate::resource::{Connection, DeliveryReporter, ResourceError, ResourceManager};
+use crate::resource::{Connection, DeliveryReporter, ResourceError, ResourceManager, TaskLease};
 
 /// Starts the consumer name of an inbox's queues. A publisher never writes to them.
 pub const INBOX_PREFIX: &str = "inbox:";
@@ -188,8 +190,33 @@ pub trait OutboxTables: Send + Sync {
         ttl: Duration,
     ) -> Result<BTreeSet<Queue>, ResourceError>;
 
-    /// Gives up those of these leases that `relay` holds.
+    /// Gives up those of these leases that `relay` holds, and its share of these queues.
     async fn resign(&self, relay: &str, queues: &[Queue]) -> Result<(), ResourceError>;
+
+    /// Returns who relays each queue. Returns `None` if only one process can open the database, in which case the next three
+    /// methods have no effect.
+    async fn ownership(&self) -> Result<Option<BTreeMap<Queue, QueueOwnership>>, ResourceError> {
+        Ok(None)
+    }
+
+    /// Changes the members of queues. One that is published expires after `ttl`.
+    async fn change_members(
+        &self,
+        _changes: &[(Queue, MemberChange)],
+        _ttl: Duration,
+    ) -> Result<(), ResourceError> {
+        Ok(())
+    }
+
+    /// Passes those of these leases that `relay` holds to another relay, without extending them.
+    async fn transfer(&self, _relay: &str, _queues: &[Queue], _successor: &str) -> Result<(), ResourceError> {
+        Ok(())
+    }
+
+    /// Returns a claim on a periodic task of this database.
+    fn task_lease(&self, _task: &str, _ttl: Duration) -> TaskLease {
+        TaskLease::default()
+    }
 
     /// Records why `relay` makes no progress, unless another one has taken its lease. An empty text clears the error.
     async fn report(&self, relay: &str, queue: &Queue, error: &str) -> Result<(), ResourceError>;
@@ -250,6 +277,42 @@ pub trait OutboxTables: Send + Sync {
         before: Option<u64>,
         max_count: usize,
     ) -> Result<Vec<AuditRecord>, ResourceError>;
+}
+
+/// The lease and the members of a queue.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct QueueOwnership {
+    /// False if only members remain.
+    pub is_subscribed: bool,
+    /// The last relay that held the lease.
+    pub holder: String,
+    /// Zero if the lease has expired.
+    pub lease_left: Duration,
+    /// Whether the holder is failing.
+    pub is_offered: bool,
+    /// The unexpired members, sorted by name.
+    pub members: Vec<QueueMember>,
+    /// The names of the others.
+    pub expired_members: Vec<String>,
+}
+
+impl QueueOwnership {
+    /// Returns whether a relay's [claim](OutboxTables::claim) would succeed.
+    pub(super) fn is_available_to(&self, relay: &str, is_failing: bool) -> bool {
+        self.holder == relay || self.lease_left.is_zero() || (self.is_offered && !is_failing)
+    }
+}
+
+/// A change to the members of a queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MemberChange {
+    /// Adds or replaces a member.
+    Publish(QueueMember),
+    /// Removes a member, if it exists.
+    Remove {
+        /// Its name.
+        relay: String,
+    },
 }
 
 /// Selects the queues of the outbox, or those whose consumer starts with [`INBOX_PREFIX`].

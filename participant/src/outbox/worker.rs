@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, Fuse, FutureExt as _};
@@ -18,7 +17,6 @@ use super::send_spans::SendSpans;
 use super::sink::{DynSink, catch_panic};
 use super::store::{DeliveryRecorder, Queue};
 use super::{Consumer, Delivery, SendError};
-use crate::clock::Clock;
 use crate::error::text::error_message;
 use crate::random::random_u64;
 
@@ -74,14 +72,10 @@ impl QueueWorker {
     }
 
     pub(super) fn new_lease(&self) -> Arc<QueueLease> {
-        let policy = self.options.policy;
-        Arc::new(QueueLease {
-            policy,
-            ..QueueLease::default()
-        })
+        QueueLease::new(&self.options)
     }
 
-    /// Relays whenever the process holds the lease.
+    /// Relays the partitions that the poller assigns.
     pub(super) async fn run(self: Arc<Self>, poller: Arc<Poller>, lease: Arc<QueueLease>) -> Infallible {
         loop {
             let Err(panic) = crate::panic::catch(self.relay(&poller, &lease)).await;
@@ -96,21 +90,21 @@ impl QueueWorker {
     }
 
     async fn relay(&self, poller: &Poller, lease: &QueueLease) -> Infallible {
-        let mut is_held = lease.is_held.subscribe();
+        let mut assigned = lease.assigned.subscribe();
         let mut health = tokio::time::interval(HEALTH_INTERVAL);
         health.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let clock = Clock::start();
+        let clock = &lease.clock;
         let mut core = relay::Relay::new(clock.now(), self.options.clone(), random_u64());
         let mut runs = FuturesUnordered::new();
         let mut operation = Fuse::<BoxFuture<'_, OperationResult>>::terminated();
         let (mut report, mut has_lease_changed) = (ErrorReport::default(), false);
         loop {
             let now = clock.now();
-            let has_lease = *is_held.borrow_and_update();
-            core.on_lease(now, has_lease);
+            let partitions = *assigned.borrow_and_update();
+            core.on_assigned(now, partitions);
             core.set_max_concurrent_runs(self.sink.max_concurrent_runs());
             let is_failing = core.is_failing(now);
-            lease.is_failing.store(is_failing, Ordering::Relaxed);
+            lease.record_status(&core, now);
             while let Some((id, run)) = core.poll_run(now) {
                 runs.push(self.send(id, run));
             }
@@ -145,8 +139,8 @@ impl QueueWorker {
                 }
                 () = self.published.notified() => core.on_published(clock.now()),
                 () = lease.ready.notified() => core.on_ready(clock.now()),
-                _ = is_held.changed() => has_lease_changed = true,
-                _ = health.tick(), if has_lease || is_failing => {}
+                _ = assigned.changed() => has_lease_changed = true,
+                _ = health.tick(), if !partitions.is_empty() || is_failing => {}
                 () = clock.sleep_until(core.next_timeout()) => {}
             }
         }

@@ -12,11 +12,14 @@ mod waits;
 
 use std::future::Future;
 use std::ops::{Deref, DerefMut};
+use std::time::Duration;
 
 use synod_proto::history::PublishedMessage;
 use synod_proto::ids::{BranchId, ClusterId, FencingToken, Gtid, ResourceId};
 
 pub use crate::error::{ResourceError, RetryAdvice};
+#[doc(hidden)]
+pub use crate::task_lease::TaskLease;
 pub use synod_participant_core::store::{
     BranchContext, FinishResult, InDoubtBranch, PrepareResult, Watermark,
 };
@@ -304,6 +307,12 @@ pub trait ResourceManager: Send + Sync + 'static {
     /// share needs this, because a paused process cannot roll back. It MUST NOT finish a prepared branch. The
     /// default does nothing.
     fn enforce_deadlines(&self) {}
+
+    /// Returns a claim on a periodic task that one of the processes sharing a built-in store runs for all.
+    #[doc(hidden)]
+    fn task_lease(&self, _task: &str, _ttl: Duration) -> TaskLease {
+        TaskLease::default()
+    }
 
     /// Connects the relays of a built-in store's outbox to the participant that has attached it.
     #[doc(hidden)]

@@ -12,6 +12,7 @@ use crate::error::AttachError;
 use crate::pruning::Pruner;
 use crate::random::{random_id, random_u64};
 use crate::resource::{InDoubtBranch, ResourceError, Watermark};
+use crate::task_lease::{SHORT_TTL, new_holder_name};
 use crate::trace::PrepareSpans;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -119,6 +120,16 @@ impl SharedSessionState {
         Ok(())
     }
 
+    /// Unregisters a resource manager, unless another one has replaced it. Returns whether it has done so.
+    #[cfg(feature = "agent")]
+    pub(super) fn remove_resource(&self, id: ResourceId, resource: &Arc<dyn ErasedResource>) -> bool {
+        let mut resources = unpoisoned(self.resources.lock());
+        let is_current = resources
+            .get(&id)
+            .is_some_and(|current| Arc::ptr_eq(current, resource));
+        is_current && resources.remove(&id).is_some()
+    }
+
     /// Returns whether the coordinator has accepted every registered database. The core alone cannot tell, because it
     /// learns of a new database only once that is bound.
     pub(super) fn are_all_attached(&self) -> bool {
@@ -194,6 +205,7 @@ pub(super) fn spawn(config: SessionConfig, options: SessionOptions) -> SessionCh
         results,
         connected,
         notice_log: NoticeLog::default(),
+        lease_holder: new_holder_name(),
         stream: None,
         probe: None,
         responders: BTreeMap::new(),
@@ -242,6 +254,8 @@ struct SessionDriver {
     results: mpsc::UnboundedSender<SessionInput>,
     connected: watch::Sender<Option<ClusterId>>,
     notice_log: NoticeLog,
+    /// This session's name in the leases of its databases.
+    lease_holder: String,
     stream: Option<ActiveStream>,
     probe: Option<ActiveStream>,
     responders: BTreeMap<RequestTicket, oneshot::Sender<CallerReply>>,
@@ -449,7 +463,7 @@ impl SessionDriver {
                 }
             }
             SessionEffect::FailVictim { branch, cycle } => self.shared.waiters.fail_victim(branch, &cycle),
-            SessionEffect::List { resource } => self.list(resource),
+            SessionEffect::List { resource, is_routine } => self.list(resource, is_routine),
             SessionEffect::Forget { resource, watermark } => self.forget(resource, watermark),
             SessionEffect::Prove {
                 resource,
@@ -519,7 +533,7 @@ impl SessionDriver {
             let Some(store) = self.shared.resource(resource.id) else {
                 continue;
             };
-            let results = self.results.clone();
+            let (shared, results) = (self.shared.clone(), self.results.clone());
             tokio::spawn(async move {
                 while let Err(error) = store.identity_bound_to(Some(cluster_id)).await {
                     if let ResourceError::ForeignClusterId { expected, found } = error {
@@ -536,7 +550,7 @@ impl SessionDriver {
                     }
                     tracing::warn!(database = %resource, %error, "failed to bind the new database to the coordinator; retrying");
                     tokio::time::sleep(BIND_RETRY_DELAY).await;
-                    if results.is_closed() {
+                    if results.is_closed() || shared.resource(resource.id).is_none() {
                         return;
                     }
                 }
@@ -572,7 +586,8 @@ impl SessionDriver {
     }
 
     fn finish(&mut self, branch: BranchId, resource: ResourceId, outcome: Outcome) {
-        self.finishing_count += 1;
+        // A database that is being detached is no longer there.
+        self.finishing_count += usize::from(self.shared.resource(resource).is_some());
         let shared = self.shared.clone();
         let database = fmt::from_fn(|f| write!(f, "{}", self.shared.database(resource).name));
         let span = shared.prepare_spans.start_delivery(branch, &database, outcome);
@@ -591,9 +606,22 @@ impl SessionDriver {
         });
     }
 
-    fn list(&self, resource: ResourceId) {
+    fn list(&self, resource: ResourceId, is_routine: bool) {
+        let (shared, holder) = (self.shared.clone(), self.lease_holder.clone());
         self.spawn_store_call(resource, move |store| async move {
+            let lease = store.listing_lease().held_as(&holder);
+            if is_routine && !lease.is_due().await {
+                return Some(SessionInput::ListingSkipped { resource });
+            }
+            let began_at = Instant::now();
+            let until = shared.clocks.now().wall.plus(SHORT_TTL.as_secs() * 1000);
             let branches = list_in_doubt(resource, store).await;
+            if let Some(listed) = &branches
+                && is_routine
+                && shared.core().may_list_for_others(resource, listed, until)
+            {
+                lease.renew(began_at);
+            }
             Some(SessionInput::Listed { resource, branches })
         });
     }

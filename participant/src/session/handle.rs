@@ -321,6 +321,15 @@ impl SessionHandle {
         }
     }
 
+    /// Stops serving a database, unless it has been attached again through another resource manager.
+    #[cfg(feature = "agent")]
+    pub(crate) async fn detach(&self, resource: ResourceId, store: Arc<dyn ErasedResource>) {
+        let _adding = self.shared.adding_resource.lock().await;
+        if self.shared.remove_resource(resource, &store) {
+            self.send(SessionCommand::Input(SessionInput::Detach { resource }));
+        }
+    }
+
     pub(crate) fn now(&self) -> UnixMillis {
         self.shared.clocks.now().wall
     }

@@ -4,6 +4,7 @@ use crate::error::text::error_message;
 use crate::resource::{
     FinishResult, InDoubtBranch, ResourceError, ResourceIdentity, ResourceManager, Watermark,
 };
+use crate::task_lease::{SHORT_TTL, TaskLease};
 use futures::future::BoxFuture;
 use synod_proto::database::DatabaseName;
 use synod_proto::ids::{BranchId, ClusterId, Gtid};
@@ -16,6 +17,9 @@ pub(crate) trait ErasedResource: Send + Sync + 'static {
 
     /// Lists the database's prepared branches from all processes.
     fn list(&self) -> BoxFuture<'_, Result<Vec<InDoubtBranch>, ResourceError>>;
+
+    /// Returns a new claim on the routine listings.
+    fn listing_lease(&self) -> TaskLease;
 
     /// Deletes commit markers below the watermark.
     fn forget_below(&self, watermark: Watermark) -> BoxFuture<'_, Result<u64, ResourceError>>;
@@ -52,6 +56,10 @@ impl<R: ResourceManager> ErasedResource for R {
 
     fn list(&self) -> BoxFuture<'_, Result<Vec<InDoubtBranch>, ResourceError>> {
         Box::pin(self.in_doubt())
+    }
+
+    fn listing_lease(&self) -> TaskLease {
+        self.task_lease("list prepared branches", SHORT_TTL)
     }
 
     fn forget_below(&self, watermark: Watermark) -> BoxFuture<'_, Result<u64, ResourceError>> {

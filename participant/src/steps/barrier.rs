@@ -173,8 +173,9 @@ impl<S: BarrierStore> BarrierBuilder<S> {
 }
 
 async fn prune<S: BarrierStore>(pruner: Arc<Pruner>, store: S, name: Arc<str>, retention: Duration) {
+    let lease = |ttl| store.task_lease(&format!("prune {name} {retention:?}"), ttl);
     pruner
-        .run_forever(&name, retention, || store.prune_steps(&name, retention))
+        .run_forever(&name, retention, lease, || store.prune_steps(&name, retention))
         .await;
 }
 

@@ -19,6 +19,7 @@ use super::{dispatch, intents};
 use crate::outbox::store::STEPS_CONSUMER;
 use crate::outbox::{DeadLetterPolicy, Relay};
 use crate::resource::ResourceError;
+use crate::task_lease::{SHORT_TTL, TaskLease};
 use crate::transaction::Attached;
 
 /// Interval at which the intents are listed while there are none, and this process releases no step.
@@ -26,6 +27,9 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Interval at which they are listed otherwise.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Interval at which a process that leaves the listing to another one asks whether that has stopped.
+const STANDBY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Limit to which the interval grows while rounds are slow, for example with many branches in doubt.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -59,16 +63,30 @@ impl<S: StepStore> Drop for StepGuard<S> {
 
 impl<S: StepStore> Canceller<S> {
     pub(super) async fn run(&self) -> Infallible {
+        let lease = self
+            .database
+            .task_lease(&format!("cancel {}", self.topic), SHORT_TTL);
         let mut is_failing = false;
         loop {
+            // Each process cancels its own steps at once. One of them watches the deadlines of all.
+            if self.released().is_empty() && self.is_watched_by_another(&lease).await {
+                _ = timeout(STANDBY_INTERVAL, self.on_release.notified()).await;
+                continue;
+            }
             let started_at = Instant::now();
             let result = self.cancel_steps().await;
+            if let Ok(earliest) = result {
+                lease.renew_with(
+                    started_at,
+                    earliest.map_or_else(String::new, |deadline| deadline.0.to_string()),
+                );
+            }
             if let (Err(error), false) = (&result, is_failing) {
                 tracing::warn!(topic = self.topic, %error, "cannot cancel steps; retrying");
             }
             is_failing = result.is_err();
             sleep(started_at.elapsed().clamp(POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
-            if matches!(result, Ok(0)) {
+            if matches!(result, Ok(None)) {
                 _ = timeout(IDLE_INTERVAL, self.on_release.notified()).await;
             }
         }
@@ -78,8 +96,16 @@ impl<S: StepStore> Canceller<S> {
         step_topic(&self.topic, step)
     }
 
-    /// Returns the number of intents that it found.
-    async fn cancel_steps(&self) -> Result<usize, ResourceError> {
+    /// Returns whether another process lists the intents, and has seen none whose deadline has passed. That process may be
+    /// unable to cancel it, or have a slow clock.
+    async fn is_watched_by_another(&self, lease: &TaskLease) -> bool {
+        let is_overdue = |earliest: u64| UnixMillis(earliest) <= self.database.participant().now();
+        let other = lease.other_holder().await;
+        other.is_some_and(|other| !other.result.parse().is_ok_and(is_overdue))
+    }
+
+    /// Returns the earliest deadline of the intents that it found.
+    async fn cancel_steps(&self) -> Result<Option<UnixMillis>, ResourceError> {
         // Copied first, so that a step that is missing from the list has ended, and was not merely inserted later.
         let mut released = self.released().clone();
         let intents = self.database.list_intents(&self.topic, None).await?;
@@ -98,7 +124,7 @@ impl<S: StepStore> Canceller<S> {
         results
             .into_iter()
             .collect::<Result<(), _>>()
-            .map(|()| intents.len())
+            .map(|()| deadlines.values().min().copied())
     }
 
     async fn cancel(&self, id: StepId, deadline: UnixMillis) -> Result<(), ResourceError> {

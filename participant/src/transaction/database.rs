@@ -131,6 +131,15 @@ impl<R: ResourceManager> Attached<R> {
         self.id
     }
 
+    /// Leaves the database's prepared branches to other processes. No branch may begin on it afterwards.
+    #[cfg(feature = "agent")]
+    pub(crate) async fn detach(&self) {
+        self.participant
+            .session()
+            .detach(self.id, self.manager.clone())
+            .await;
+    }
+
     pub(super) fn manager(&self) -> Arc<R> {
         self.manager.clone()
     }

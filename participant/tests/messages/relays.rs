@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use synod::UnixMillis;
 use synod::inbox::Inbox;
-use synod::outbox::store::{Failure, OutboxStore, Queue, ReadRequest, RelayResults, RowId};
+use synod::outbox::store::{Failure, OutboxStore, Partitions, Queue, ReadRequest, RelayResults, RowId};
 use synod::outbox::{DeadLetterPolicy, Sink, sink_fn};
 use synod::stores::redb::{RedbDatabase, RedbOptions};
 use tokio::sync::{Barrier, Semaphore};
@@ -101,6 +101,7 @@ async fn late_failure_does_not_undo_a_requeue() {
     let request = ReadRequest {
         max_count: 1,
         policy: DeadLetterPolicy::HoldKey,
+        partitions: Partitions::ALL,
         excluded_keys: Vec::new(),
         excluded_rows: Vec::new(),
     };
@@ -169,6 +170,7 @@ async fn h18_result_for_a_reused_sequence_number_deletes_nothing() {
     let request = ReadRequest {
         max_count: 10,
         policy: DeadLetterPolicy::HoldKey,
+        partitions: Partitions::ALL,
         excluded_keys: Vec::new(),
         excluded_rows: Vec::new(),
     };

@@ -15,6 +15,7 @@ mod contention;
 mod databases;
 mod delay;
 mod etcd;
+mod fleet;
 mod initiator_kill;
 mod locks;
 mod outbox;
@@ -50,6 +51,8 @@ enum ComparisonSubcommand {
     Sdk(sdk::SdkArgs),
     /// Measure deadlocks, small pools and overload in services that use the Go SDK
     Contention(contention::ContentionArgs),
+    /// Measure forty agents on one database, and the speedup of a consumer with four instances
+    Fleet(fleet::FleetArgs),
     /// Compare Synod with mutual TLS to Synod without it, and to etcd with mutual TLS
     Tls {
         #[command(flatten)]
@@ -209,6 +212,7 @@ fn main() -> Result<(), ComparisonError> {
         ComparisonSubcommand::Console(paths) => return runtime.block_on(console::compare(&paths)),
         ComparisonSubcommand::Sdk(args) => return runtime.block_on(sdk::compare(&args)),
         ComparisonSubcommand::Contention(args) => return runtime.block_on(contention::compare(&args)),
+        ComparisonSubcommand::Fleet(args) => return runtime.block_on(fleet::compare(&args)),
         ComparisonSubcommand::Outbox(args) => return outbox::compare(&args),
         // Use a multi-threaded runtime, as a service would.
         ComparisonSubcommand::Postgres(args) => return Runtime::new()?.block_on(purchases::compare(&args)),

@@ -84,16 +84,28 @@ impl<'a> Build<'a> {
         variables: &[(String, String)],
     ) -> ChildProcess {
         let endpoints = Vec::from_iter(self.cluster.urls()).join(",");
+        let variables = [variables, &[("SYNOD_ENDPOINTS".to_owned(), endpoints)]].concat();
+        self.start_agent_without_coordinator(name, socket, &variables)
+            .await
+    }
+
+    pub(crate) async fn start_agent_without_coordinator(
+        &self,
+        name: &str,
+        socket: &Path,
+        variables: &[(String, String)],
+    ) -> ChildProcess {
         let mut agent = Command::new(self.binary);
-        agent
-            .args(["agent", "--log=warn", "--endpoints", &endpoints, "--listen"])
-            .arg(socket);
+        agent.args(["agent", "--log=warn", "--listen"]).arg(socket);
         // An older build has no flag for the name.
         agent
             .env("SYNOD_NAME", name)
             .envs(variables.to_vec())
             .kill_on_drop(true);
         let mut agent = ChildProcess::spawn("agent", agent);
+        if variables.iter().any(|(name, _)| name == "SYNOD_METRICS_LISTEN") {
+            agent.line("metrics").await;
+        }
         agent.line("listening").await;
         agent
     }

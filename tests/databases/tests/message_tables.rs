@@ -8,7 +8,8 @@ use sqlx::AssertSqlSafe;
 use synod::inbox::store::{DedupState, InboxStore, Retention};
 use synod::outbox::DeadLetterPolicy::{self, HoldKey, Skip};
 use synod::outbox::store::{
-    AdminChange, Failure, MAX_READ_BYTES, OutboxTables, QueuedMessage, ReadRequest, RelayResults, RowId, Side,
+    AdminChange, Failure, MAX_READ_BYTES, OutboxTables, Partitions, QueuedMessage, ReadRequest, RelayResults,
+    RowId, Side,
 };
 use synod::outbox::{Delivery, Message, MessageFilter, MessageState, PublishError, Queue};
 use synod::resource::{BranchContext, RetryAdvice};
@@ -205,6 +206,7 @@ impl<S: InboxStore> Fixture<S> {
         let request = ReadRequest {
             max_count: 2,
             policy: HoldKey,
+            partitions: Partitions::ALL,
             excluded_keys: vec!["a".into(), "z".into()],
             excluded_rows: vec![rows[1].clone(), rows[2].clone()],
         };
@@ -491,6 +493,7 @@ impl<S: InboxStore> Fixture<S> {
         let request = ReadRequest {
             max_count: 1024,
             policy,
+            partitions: Partitions::ALL,
             excluded_keys: Vec::new(),
             excluded_rows: Vec::new(),
         };

@@ -1,6 +1,7 @@
 //! The harness that every SDK passes: two instances of an *adapter* service, two agents, a cluster and real databases.
 //! `README.md` specifies the adapter.
 
+pub mod application;
 mod calls;
 pub mod deadlocks;
 pub mod faults;

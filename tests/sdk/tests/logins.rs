@@ -58,15 +58,12 @@ impl Relay {
             received,
             directory,
         };
-        relay.wait_for_log("cannot read a URL from ./url").await;
-        for (name, contents) in [
-            ("pgpass", pgpass),
-            ("url", database_url),
-            ("hook", &hook),
-            ("token", "one"),
-        ] {
-            relay.write(name, contents);
-        }
+        relay.wait_for_log("cannot read a URL from ./hook").await;
+        relay.write("hook", &hook);
+        relay.write("token", "one");
+        relay.wait_for_log("cannot read the URL from ./url").await;
+        relay.write("pgpass", pgpass);
+        relay.write("url", database_url);
         relay.wait_for_readiness(200).await;
         relay
     }

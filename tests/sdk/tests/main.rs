@@ -5,10 +5,12 @@ mod contention;
 mod credentials;
 mod dev;
 mod durability;
+mod fleet;
 mod history;
 mod logins;
 mod operation;
 mod protocol;
+mod tenants;
 mod workers;
 
 use std::panic::AssertUnwindSafe;

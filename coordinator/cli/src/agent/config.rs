@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use synod::agent::{DatabaseSettings, MIN_CONNECTIONS};
+use synod::agent::{ConnectionSettings, DatabaseSettings, MIN_CONNECTIONS};
 use synod_proto::limits::MAX_DEADLINE_MS;
 use synod_proto::secrets;
 use toml::{Table, Value};
@@ -68,6 +68,8 @@ pub(crate) struct DatabaseConfig {
     pub(crate) schema: Option<String>,
     pub(crate) role: Option<String>,
     pub(crate) max_connections: Option<u32>,
+    /// Whether the agent is ready without it.
+    pub(crate) optional: bool,
 }
 
 /// The topics whose messages are kept for a consumer, even before its first start.
@@ -166,13 +168,10 @@ impl AgentConfig {
         }
     }
 
-    /// Checks that each `@FILE` has been written.
+    /// Checks that each `@FILE` has been written, except those of the databases, which wait for theirs separately.
     pub(super) fn check_files(&self) -> Result<(), String> {
         let endpoints = || self.consumers.values().chain(self.sources.values());
-        let database_urls = self.databases.values().map(|database| &database.url);
-        let urls = database_urls
-            .chain(&self.database_url)
-            .chain(endpoints().map(|endpoint| &endpoint.url));
+        let urls = endpoints().map(|endpoint| &endpoint.url);
         for setting in urls.filter(|setting| secrets::is_file(setting)) {
             let url = secrets::read("a URL", setting)?;
             #[cfg(feature = "full")]
@@ -195,7 +194,7 @@ impl AgentConfig {
         Ok(())
     }
 
-    /// Returns the databases, still without their consumers.
+    /// Returns the databases, still without their consumers and subscriptions.
     pub(super) fn databases(&self) -> Result<Vec<DatabaseSettings>, CliError> {
         let unnamed = self.database_url.clone().map(|url| DatabaseConfig {
             url,
@@ -217,23 +216,25 @@ impl AgentConfig {
                     name.map_or(String::new(), |name| format!(" `{name}`"))
                 ))
             };
-            let url = secrets::read_url(&database.url).map_err(|text| problem(&text))?;
             let max_connections = database.max_connections.unwrap_or(DEFAULT_MAX_CONNECTIONS);
-            match (url.split_once("://").unwrap_or_default().0, &database.schema) {
-                _ if max_connections < MIN_CONNECTIONS => Err(problem(&format!(
+            if max_connections < MIN_CONNECTIONS {
+                return Err(problem(&format!(
                     "`max_connections` must be at least {MIN_CONNECTIONS}"
-                ))),
-                ("postgres" | "postgresql", _) | ("mysql" | "mariadb", None) => Ok(DatabaseSettings {
-                    name: name.cloned(),
+                )));
+            }
+            database.check_url().map_err(|text| problem(&text))?;
+            Ok(DatabaseSettings {
+                name: name.cloned(),
+                connection: ConnectionSettings {
                     url: database.url.clone(),
                     schema: database.schema.clone(),
                     role: database.role.clone().or_else(|| self.role.clone()),
                     max_connections,
-                    consumers: Vec::new(),
-                }),
-                ("mysql" | "mariadb", _) => Err(problem("`schema` applies only to PostgreSQL")),
-                _ => Err(problem("`url` must start with `postgres://` or `mysql://`")),
-            }
+                },
+                is_optional: database.optional,
+                consumers: Vec::new(),
+                subscriptions: Vec::new(),
+            })
         };
         unnamed
             .iter()
@@ -241,6 +242,21 @@ impl AgentConfig {
             .chain(named)
             .map(settings)
             .collect()
+    }
+}
+
+impl DatabaseConfig {
+    /// Accepts a file that has not been written yet.
+    fn check_url(&self) -> Result<(), String> {
+        let url = secrets::read_url(&self.url);
+        if secrets::is_file(&self.url) && !url.as_ref().is_ok_and(|url| url.contains("://")) {
+            return Ok(());
+        }
+        match (url?.split_once("://").unwrap_or_default().0, &self.schema) {
+            ("postgres" | "postgresql", _) | ("mysql" | "mariadb", None) => Ok(()),
+            ("mysql" | "mariadb", _) => Err("`schema` applies only to PostgreSQL".into()),
+            _ => Err("`url` must start with `postgres://` or `mysql://`".into()),
+        }
     }
 }
 
@@ -266,7 +282,7 @@ fn set(table: &mut Table, path: &[&str], text: &str) -> Result<(), String> {
             key,
             text.parse::<i64>().map_err(|error| error.to_string())?.into(),
         ),
-        [key @ "trust_id"] => (
+        [key @ ("optional" | "trust_id")] => (
             key,
             text.parse::<bool>().map_err(|error| error.to_string())?.into(),
         ),

@@ -97,7 +97,7 @@ impl Endpoint {
     }
 
     /// Adds a source of each topic. For HTTP, starts a server with the route `/TOPIC` for each, and returns its address.
-    pub(super) async fn add_source(&self, name: &str, agent: &mut Agent) -> Result<Option<String>, CliError> {
+    pub(super) async fn add_source(&self, name: &str, agent: &Agent) -> Result<Option<String>, CliError> {
         let problem = |error: BoxError| invalid(format!("the source `{name}`: {error}"));
         let scheme = self.scheme().map_err(problem)?;
         let has_consumer_key = self.max_attempts.is_some()

@@ -1,6 +1,7 @@
 //! `synod agent`: the participant for services in other languages, and a standalone relay.
 
 mod config;
+mod databases;
 mod endpoints;
 mod listener;
 
@@ -9,21 +10,22 @@ use crate::exit::{CliError, ExitKind};
 use crate::logging;
 use crate::metrics;
 use crate::output::announce;
-use crate::signals::shut_down_on_signal;
+use crate::signals::reload_on_hangup;
 use crate::tls::TlsArgs;
 use config::invalid;
-use futures::StreamExt as _;
+use databases::Reloader;
+use futures::future::{OptionFuture, try_join_all};
+use futures::{FutureExt as _, StreamExt as _};
+use std::convert::Infallible;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 use synod::Participant;
-use synod::agent::{Agent, DatabaseSettings};
+use synod::agent::{Agent, DatabaseHealth, DatabaseList};
 use synod_tls::Tls;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use config::{AgentConfig, DatabaseConfig};
 pub(crate) use listener::{Access, AgentListener};
@@ -34,9 +36,6 @@ const DEFAULT_SOCKET: &str = "/run/synod/agent.sock";
 const DEFAULT_MAX_CLIENTS: usize = 1024;
 
 const OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// Time between the logins that `/readyz` reports on. Its requests cause none, because they are not authenticated.
-const LOGIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The longest that a shutdown waits for open scopes. It covers the default timeouts of transactions and of all handlers.
 const DEFAULT_DRAIN_TIMEOUT_MS: u64 = 45_000;
@@ -68,23 +67,38 @@ impl std::fmt::Debug for AgentArgs {
     }
 }
 
-pub(super) fn run(mut args: AgentArgs, log_filter: Option<&str>) -> Result<ExitKind, CliError> {
-    let variables = std::env::vars_os()
-        .map(|(name, value)| (name.to_string_lossy().into(), value.to_string_lossy().into()));
-    let mut config = AgentConfig::read(args.config.as_deref(), variables)?;
-    config.database_url = args.database.or(config.database_url);
-    config.name = args.name.or(config.name);
-    config.listen = args.listen.or(config.listen);
-    if !args.endpoints.is_empty() {
-        config.endpoints = args.endpoints;
+pub(super) fn run(args: AgentArgs, log_filter: Option<&str>) -> Result<ExitKind, CliError> {
+    let AgentArgs {
+        config: file,
+        name,
+        database,
+        endpoints,
+        listen,
+        mut tls,
+    } = args;
+    let read = move || {
+        let variables = std::env::vars_os()
+            .map(|(name, value)| (name.to_string_lossy().into(), value.to_string_lossy().into()));
+        let mut config = AgentConfig::read(file.as_deref(), variables)?;
+        config.database_url = database.clone().or(config.database_url);
+        config.name = name.clone().or(config.name);
+        Ok(config)
+    };
+    let mut config = read()?;
+    config.listen = listen.or(config.listen);
+    if !endpoints.is_empty() {
+        config.endpoints = endpoints;
     }
     config.name()?;
-    args.tls.tls_dir = args.tls.tls_dir.or(config.tls_dir.take());
+    tls.tls_dir = tls.tls_dir.or(config.tls_dir.take());
     logging::select_format(config.log_format);
     block_on(async {
         let _traces = logging::init_with_traces(log_filter.or(config.log.as_deref()).unwrap_or("info"))?;
-        let (tls, shutdown) = (args.tls.load()?, CancellationToken::new());
-        shut_down_on_signal(shutdown.clone())?;
+        let (tls, shutdown) = (tls.load()?, CancellationToken::new());
+        let reloader = Reloader {
+            hangups: reload_on_hangup(shutdown.clone())?,
+            read: Box::new(read),
+        };
         // A standalone relay has no clients.
         let is_relay =
             config.endpoints.is_empty() && config.sources.is_empty() && !config.consumers.is_empty();
@@ -102,16 +116,18 @@ pub(super) fn run(mut args: AgentArgs, log_filter: Option<&str>) -> Result<ExitK
         let ready = listener.as_ref().map_or("relaying".to_owned(), |listener| {
             format!("listening {}", listener.url)
         });
-        serve(config, tls, listener, &ready, shutdown).await
+        serve(config, tls, listener, &ready, Some(reloader), shutdown).await
     })
 }
 
-/// Opens the databases, prints the line `ready`, and serves until the shutdown.
+/// Opens the databases, and serves until the shutdown. Prints the line `ready` once the agent is ready. Without a reloader, a
+/// wrong configuration cannot be fixed while the agent runs, so every database must open first.
 pub(crate) async fn serve(
     config: AgentConfig,
     tls: Option<Tls>,
     listener: Option<AgentListener>,
     ready: &str,
+    reloader: Option<Reloader>,
     shutdown: CancellationToken,
 ) -> Result<ExitKind, CliError> {
     let participant = (!config.endpoints.is_empty()).then(|| {
@@ -121,14 +137,6 @@ pub(crate) async fn serve(
             .connect_lazy()
     });
     let participant = participant.transpose().map_err(invalid)?;
-    let registry = Arc::new(OnceLock::new());
-    let can_log_in = Arc::new(AtomicBool::new(true));
-    if let Some(address) = &config.metrics_listen {
-        announce(format!(
-            "metrics {}\n",
-            metrics::serve_agent(address, registry.clone(), can_log_in.clone(), shutdown.clone()).await?
-        ));
-    }
     let mut agent = Agent::new(config.name()?, participant.clone(), shutdown.clone());
     if let Some(timeout_ms) = config.visibility_timeout_ms {
         agent.set_visibility_timeout(Duration::from_millis(timeout_ms));
@@ -136,14 +144,38 @@ pub(crate) async fn serve(
     if let Some(timeout) = config.lock_timeout()? {
         agent.set_lock_timeout(timeout);
     }
-    let opening = open(&mut agent, &config, participant.as_ref());
-    if shutdown.run_until_cancelled(opening).await.transpose()?.is_some() {
-        _ = registry.set(agent.metrics());
-        announce(format!("{ready}\n"));
-        let agent = Arc::new(agent);
-        let start_checks = || AbortOnDropHandle::new(tokio::spawn(check_logins(agent.clone(), can_log_in)));
-        let _checks = config.metrics_listen.is_some().then(start_checks);
-        serve_clients(agent, listener, &config, &shutdown).await;
+    let agent = Arc::new(agent);
+    // Cancelled once the agent accepts clients, and once it has printed that it is ready.
+    let (serving, started) = (CancellationToken::new(), CancellationToken::new());
+    if let Some(address) = &config.metrics_listen {
+        let check_ready = readiness_check(&agent, &started, &shutdown);
+        let bound = metrics::serve_agent(address, agent.metrics(), check_ready).await?;
+        announce(format!("metrics {bound}\n"));
+    }
+    let managing = async {
+        let may_fail_alone = reloader.is_some();
+        set_databases(&agent, &config, participant.as_ref()).await?;
+        let starting = async {
+            databases::wait_for_first(agent.databases(), may_fail_alone).await?;
+            wait_for_coordinator(participant.as_ref()).await;
+            let announce_ready = || {
+                started.cancel();
+                announce(format!("{ready}\n"));
+            };
+            start_sources(&agent, &config, || serving.cancel(), announce_ready).await
+        };
+        let reloading = OptionFuture::from(reloader.map(|reloader| reloader.run(&agent, &config)));
+        futures::try_join!(starting, reloading.map(Ok))?;
+        std::future::pending::<Result<Infallible, CliError>>().await
+    };
+    let clients = async {
+        if shutdown.run_until_cancelled(serving.cancelled()).await.is_some() {
+            serve_clients(agent.clone(), listener, &config, &shutdown).await;
+        }
+    };
+    tokio::select! {
+        Err(error) = managing => return Err(error),
+        () = clients => {}
     }
     if let Some(participant) = participant {
         participant.shutdown().await;
@@ -151,28 +183,24 @@ pub(crate) async fn serve(
     Ok(ExitKind::Success)
 }
 
-fn databases_with_consumers(config: &AgentConfig) -> Result<Vec<DatabaseSettings>, CliError> {
-    let mut databases = config.databases()?;
-    let is_single = databases.len() == 1;
-    for (name, endpoint) in &config.consumers {
-        let problem = |text: &dyn std::fmt::Display| invalid(format!("the consumer `{name}`: {text}"));
-        let is_meant = |one: &&mut DatabaseSettings| {
-            one.name == endpoint.database || (is_single && endpoint.database.is_none())
-        };
-        let database = databases
-            .iter_mut()
-            .find(is_meant)
-            .ok_or_else(|| problem(&"`database` must name one of `databases`"))?;
-        database
-            .consumers
-            .push(endpoint.consumer(name).map_err(|error| problem(&error))?);
+/// The agent stays ready without its coordinator, like [a service](Participant::is_ready).
+fn readiness_check(
+    agent: &Agent,
+    started: &CancellationToken,
+    shutdown: &CancellationToken,
+) -> impl Fn() -> Result<(), &'static str> + Clone + use<> {
+    let (databases, started, shutdown) = (agent.databases(), started.clone(), shutdown.clone());
+    move || match databases.borrow().is_ready() {
+        _ if shutdown.is_cancelled() => Err("shutting down"),
+        _ if !started.is_cancelled() => Err("starting: opening the databases"),
+        false => Err("cannot log in to the primary of a database; see the log"),
+        true => Ok(()),
     }
-    Ok(databases)
 }
 
-/// Waits for files and databases that are unavailable, so that everything can start in any order.
-async fn open(
-    agent: &mut Agent,
+/// Waits for the secrets that have not been written yet, and starts to open the databases.
+async fn set_databases(
+    agent: &Agent,
     config: &AgentConfig,
     participant: Option<&Participant>,
 ) -> Result<(), CliError> {
@@ -180,62 +208,70 @@ async fn open(
         tracing::warn!(error, "cannot read a secret; retrying");
         sleep(OPEN_RETRY_DELAY).await;
     }
-    for database in &databases_with_consumers(config)? {
-        while let Err(error) = agent.add_database(database).await {
-            if !synod::is_retryable(&error) {
-                return Err(invalid(error));
-            }
-            tracing::warn!(database = database.name, %error, "cannot open the database; retrying");
-            sleep(OPEN_RETRY_DELAY).await;
-        }
+    let databases = databases::settings(config)?;
+    // Until it has a leader, the agent takes its cluster id from the first database, which may be the wrong one of many.
+    if databases.len() > 1 {
+        wait_for_coordinator(participant).await;
     }
-    add_subscriptions(agent, config).await?;
-    for (name, source) in &config.sources {
-        if let Some(address) = source.add_source(name, agent).await? {
-            announce(format!("source {name} {address}\n"));
-        }
-    }
-    // Spares the first transactions a retry. Messages do not need the coordinator, so the wait is short.
+    agent.set_databases(databases);
+    Ok(())
+}
+
+/// Spares the first transactions a retry. Messages do not need the coordinator, so the wait is short.
+async fn wait_for_coordinator(participant: Option<&Participant>) {
     let connecting = async {
         while participant.is_some_and(|participant| !participant.is_ready()) {
             sleep(Duration::from_millis(10)).await;
         }
     };
     _ = timeout(OPEN_RETRY_DELAY, connecting).await;
-    Ok(())
 }
 
-async fn add_subscriptions(agent: &Agent, config: &AgentConfig) -> Result<(), CliError> {
-    for (consumer, subscription) in &config.subscriptions {
-        let problem =
-            |text: &dyn std::fmt::Display| invalid(format!("the subscription `{consumer}`: {text}"));
-        if subscription.topics.is_empty() {
-            return Err(problem(&"`topics` is missing"));
+/// Starts each source once its database is open. Calls `on_serving` when those of the available databases have started, and then
+/// `on_ready` when the agent is ready.
+async fn start_sources(
+    agent: &Agent,
+    config: &AgentConfig,
+    on_serving: impl FnOnce(),
+    on_ready: impl FnOnce(),
+) -> Result<(), CliError> {
+    let starting = Vec::from_iter(
+        config
+            .sources
+            .iter()
+            .map(|source| (source, CancellationToken::new())),
+    );
+    let sources = try_join_all(starting.iter().map(async |((name, source), started)| {
+        if let Some(address) = source.add_source(name, agent).await? {
+            announce(format!("source {name} {address}\n"));
         }
-        let database = subscription.database.as_deref();
-        for topic in &subscription.topics {
-            while let Err(error) = agent.add_subscription(database, consumer, topic).await {
-                if !synod::is_retryable(&error) {
-                    return Err(problem(&error));
-                }
-                tracing::warn!(consumer, topic, %error, "cannot store the subscription; retrying");
-                sleep(OPEN_RETRY_DELAY).await;
+        started.cancel();
+        Ok(())
+    }));
+    let wait_for_sources = async |list: Arc<DatabaseList>| {
+        for ((_, source), started) in &starting {
+            let is_down = |(name, health): (Option<&str>, &DatabaseHealth)| {
+                name == source.database.as_deref() && *health != DatabaseHealth::Available
+            };
+            if !list.health().any(is_down) {
+                started.cancelled().await;
             }
         }
-    }
-    Ok(())
-}
-
-async fn check_logins(agent: Arc<Agent>, can_log_in: Arc<AtomicBool>) {
-    loop {
-        sleep(LOGIN_CHECK_INTERVAL).await;
-        let checked = agent.check_logins().await;
-        match (can_log_in.swap(checked.is_ok(), Ordering::Relaxed), checked) {
-            (true, Err(error)) => tracing::warn!(error, "not ready"),
-            (false, Ok(())) => tracing::info!("ready again"),
-            _ => {}
-        }
-    }
+    };
+    let becoming_ready = async {
+        let mut databases = agent.databases();
+        let current = databases.borrow().clone();
+        wait_for_sources(current).await;
+        on_serving();
+        let ready = databases
+            .wait_for(|list| list.is_ready())
+            .await
+            .map(|list| list.clone());
+        wait_for_sources(ready.expect("the agent keeps its list")).await;
+        on_ready();
+        Ok(())
+    };
+    futures::try_join!(sources, becoming_ready).map(drop)
 }
 
 async fn serve_clients(

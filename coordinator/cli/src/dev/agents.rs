@@ -162,7 +162,7 @@ async fn run_agent(
         );
     }
     stop.run_until_cancelled(wait_for_leader(&config.endpoints)).await;
-    agent::serve(config, None, Some(listener), &exports.join("\n"), stop).await
+    agent::serve(config, None, Some(listener), &exports.join("\n"), None, stop).await
 }
 
 /// Reads the agent's variables for two timeouts, which tests on a busy machine need to raise. Its other variables are meant

@@ -22,8 +22,7 @@ use hyper_util::service::TowerToHyperService;
 use prometheus_client::encoding::prometheus_text;
 use prometheus_client::registry::Registry;
 use std::future::ready;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::SystemTime;
 use std::{io, thread};
 use synod_coordinator::config::ReplicaSettings;
@@ -112,26 +111,16 @@ impl MetricsPort {
     }
 }
 
-/// Serves an agent's metrics and probes, and returns the address. The agent is ready once `registry` is set. It stays so
-/// without its coordinator, like [a service](synod::Participant::is_ready).
+/// Serves an agent's metrics and probes, and returns the address.
 pub(super) async fn serve_agent(
     address: &str,
-    registry: Arc<OnceLock<Registry>>,
-    can_log_in: Arc<AtomicBool>,
-    shutdown: CancellationToken,
+    registry: Registry,
+    check_ready: impl Fn() -> Result<(), &'static str> + Clone + Send + Sync + 'static,
 ) -> Result<String, CliError> {
     let cannot_listen = |error| crate::start::cannot_listen(address, &error);
     let listeners = Listeners::bind(address).await.map_err(cannot_listen)?;
-    let (bound, opened) = (listeners.addresses().map_err(cannot_listen)?, registry.clone());
-    let check_ready = move || match (opened.get(), shutdown.is_cancelled()) {
-        (_, true) => Err("shutting down"),
-        (None, _) => Err("starting: opening the databases"),
-        _ if !can_log_in.load(Ordering::Relaxed) => {
-            Err("cannot log in to the primary of a database; see the log")
-        }
-        _ => Ok(()),
-    };
-    let metrics = move || metrics_response(registry.get().unwrap_or(&Registry::default()));
+    let (bound, registry) = (listeners.addresses().map_err(cannot_listen)?, Arc::new(registry));
+    let metrics = move || metrics_response(&registry);
     let limiter = ConnectionLimiter::global();
     let max_connections = limiter.reserve_for_metrics();
     tokio::spawn(serve(

@@ -23,18 +23,14 @@
 //! lost, a relay that [reserves runs](RelayOptions::reserves_runs) therefore keeps postponing the first message of each run in
 //! flight, like a visibility timeout in SQS. A relay that is not failing writes nothing for this.
 //!
+//! **Partitions.** While a queue is [shared](plan_share), the relay reads only the partitions that it is assigned. Without any,
+//! it has no lease. It reserves the runs of a partition that it hands over, so that the next relay need not wait for them.
+//!
 //! After every input, the driver calls [`poll_run`](Relay::poll_run) until it returns `None`, and then
 //! [`poll_operation`](Relay::poll_operation).
 
 mod read_bound;
-/// An error must leave a message to which it applies, whatever a faulty sink reports.
-fn count_delivered(run_len: usize, result: &Result<(), SendError>) -> usize {
-    match result {
-        Ok(()) => run_len,
-        Err(error) => error.delivered_count.min(run_len - 1),
-    }
-}
-
+mod sharing;
 #[cfg(test)]
 mod tests;
 mod types;
@@ -49,6 +45,7 @@ use synod_proto::random::Random;
 use synod_proto::time::Timestamp;
 
 pub use read_bound::{QueueSnapshot, ReadBound};
+pub use sharing::{Load, LoadMeter, Partitions, QueueMember, RelayState, Share, plan_share};
 pub use types::{
     DeadLetterPolicy, Failure, Operation, QueuedMessage, RESERVATION_RENEWAL_INTERVAL, RESERVATION_TTL,
     ReadRequest, RelayOptions, RelayResults, RowId, RunId,
@@ -130,6 +127,9 @@ pub struct Relay {
     buffered_bytes: usize,
     /// Results that have not been handed to the driver yet.
     results: RelayResults,
+    /// The partitions of those results, and of the results that are being written.
+    unwritten: Partitions,
+    writing: Partitions,
 
     operation: Option<ActiveOperation>,
     /// Number of consecutive failed operations, and the end of their backoff.
@@ -137,7 +137,7 @@ pub struct Relay {
     retry_at: Timestamp,
     needs_check: bool,
 
-    has_lease: bool,
+    assigned: Partitions,
     /// The first failure since the last delivery.
     failing_since: Option<Timestamp>,
     delivered_at: Timestamp,
@@ -161,6 +161,7 @@ pub struct Relay {
 #[derive(Clone, Debug)]
 struct Lane {
     messages: VecDeque<QueuedMessage>,
+    partition: Partitions,
     round: u64,
     is_probe: bool,
 }
@@ -177,6 +178,14 @@ struct Run {
     reserve_at: Timestamp,
     /// Whether a reservation may have been written.
     is_reserved: bool,
+    /// A healthy relay has handed its partition over.
+    is_handed_over: bool,
+}
+
+impl Run {
+    fn has_confirmed_reservation(&self) -> bool {
+        self.reserve_at > self.sent_at
+    }
 }
 
 /// The latest read.
@@ -204,8 +213,14 @@ enum ReadAhead {
 
 #[derive(Clone, Debug)]
 enum ActiveOperation {
-    CheckSink { started_at: Timestamp },
-    Read { started_at: Timestamp, max_count: usize },
+    CheckSink {
+        started_at: Timestamp,
+    },
+    Read {
+        started_at: Timestamp,
+        max_count: usize,
+        partitions: Partitions,
+    },
     Write(RelayResults),
     Reserve(Vec<RunId>),
 }
@@ -225,11 +240,13 @@ impl Relay {
             buffered_count: 0,
             buffered_bytes: 0,
             results: RelayResults::default(),
+            unwritten: Partitions::NONE,
+            writing: Partitions::NONE,
             operation: None,
             failure_count: 0,
             retry_at: now,
             needs_check: true,
-            has_lease: true,
+            assigned: Partitions::ALL,
             failing_since: None,
             delivered_at: now,
             yield_until: now,
@@ -280,6 +297,7 @@ impl Relay {
                 sent_at: now,
                 reserve_at: now,
                 is_reserved: false,
+                is_handed_over: false,
             },
         );
         Some((self.last_run, deliveries))
@@ -299,8 +317,9 @@ impl Relay {
         let (active, operation) =
             if !self.results.is_empty() && !matches!(self.read_ahead, ReadAhead::Reading) {
                 let results = core::mem::take(&mut self.results);
+                self.writing = self.writing | core::mem::take(&mut self.unwritten);
                 (ActiveOperation::Write(results.clone()), Operation::Write(results))
-            } else if core::mem::take(&mut self.needs_check) || !self.has_lease {
+            } else if core::mem::take(&mut self.needs_check) || !self.has_lease() {
                 self.recheck_at = now.plus_duration(YIELD_PAUSE);
                 (
                     ActiveOperation::CheckSink { started_at: now },
@@ -311,6 +330,7 @@ impl Relay {
                 let active = ActiveOperation::Read {
                     started_at: now,
                     max_count: self.window,
+                    partitions: self.assigned,
                 };
                 (active, Operation::Read(self.read_request()))
             };
@@ -333,7 +353,7 @@ impl Relay {
     /// Returns when to read, to write results, or to check the sink.
     fn next_round_step_at(&self) -> Option<Timestamp> {
         let mut at = self.retry_at;
-        if !self.has_lease {
+        if !self.has_lease() {
             let check_at = self
                 .failing_since
                 .filter(|_| self.is_drained())
@@ -357,15 +377,49 @@ impl Relay {
     }
 
     fn next_reservation_at(&self) -> Option<Timestamp> {
-        if !self.options.reserves_runs {
+        if !self.options.reserves_runs && !self.options.is_shareable {
             return None;
         }
-        let due_at = self.in_flight.values().map(|run| run.reserve_at).min()?;
-        let needed_at = match !self.has_lease || due_at < self.yield_until {
-            true => due_at,
-            false => due_at.max(self.failing_at()?),
-        };
+        let failing_at = self.failing_at();
+        let runs = self.in_flight.values();
+        let needed_at = runs
+            .filter_map(|run| self.reservation_at(run, failing_at))
+            .min()?;
         Some(needed_at.max(self.retry_at))
+    }
+
+    /// Returns when a run needs to be reserved next, unless a delivery comes first.
+    fn reservation_at(&self, run: &Run, failing_at: Option<Timestamp>) -> Option<Timestamp> {
+        if !self.options.reserves_runs {
+            return run.is_handed_over.then_some(run.reserve_at);
+        }
+        match !self.assigned.contains(run.lane.partition) || run.reserve_at < self.yield_until {
+            true => Some(run.reserve_at),
+            false => Some(run.reserve_at.max(failing_at?)),
+        }
+    }
+
+    fn has_lease(&self) -> bool {
+        !self.assigned.is_empty()
+    }
+
+    /// Returns the partitions in which another relay could now repeat one of this relay's messages.
+    #[must_use]
+    pub fn partitions_in_use(&self) -> Partitions {
+        let runs = self.in_flight.values();
+        let unreserved = runs.filter(|run| !run.has_confirmed_reservation());
+        let sets = unreserved.map(|run| run.lane.partition);
+        // An interrupted run leaves no result.
+        let unwritten = (!self.results.is_empty()).then_some(self.unwritten);
+        sets.chain(unwritten)
+            .chain([self.assigned, self.writing])
+            .collect()
+    }
+
+    /// Returns the number of keys, and of messages without a key, that are in flight or waiting for the sink.
+    #[must_use]
+    pub fn lane_count(&self) -> usize {
+        self.in_flight.len() + self.waiting.len()
     }
 
     /// Changes [`RelayOptions::max_concurrent_runs`].
@@ -403,11 +457,19 @@ impl Relay {
         after_failures.into_iter().chain(after_silence).min()
     }
 
-    /// The process has acquired or lost the queue's lease. Without it, the relay only finishes the runs in flight, since a
-    /// slow call that was cancelled at each change of the lease would never complete.
-    pub fn on_lease(&mut self, now: Timestamp, has_lease: bool) {
-        if core::mem::replace(&mut self.has_lease, has_lease) == has_lease {
+    /// The process has acquired or lost the queue's lease, or some of its partitions. The relay finishes the runs in flight,
+    /// since a slow call that was cancelled at each change of the lease would never complete.
+    pub fn on_assigned(&mut self, now: Timestamp, assigned: Partitions) {
+        if core::mem::replace(&mut self.assigned, assigned) == assigned {
             return;
+        }
+        let is_handover = self.options.is_shareable && !self.is_failing(now);
+        for run in self.in_flight.values_mut() {
+            run.is_handed_over = is_handover && !assigned.contains(run.lane.partition);
+        }
+        // Its recorded attempt expires like that of a crash.
+        if let Some(probe) = self.probe.take_if(|probe| !assigned.contains(probe.partition)) {
+            self.end_lane(&probe);
         }
         // A message may have crashed the previous holder, so the relay starts with a probe.
         (self.needs_check, self.window, self.suspect) = (true, 1, None);
@@ -431,7 +493,7 @@ impl Relay {
     /// Completes [`Operation::CheckSink`].
     pub fn on_sink_ready(&mut self) {
         self.end_operation();
-        if !self.has_lease {
+        if !self.has_lease() {
             (self.failing_since, self.suspect) = (None, None);
         } else if let Some(suspect) = self.suspect.take() {
             self.record_no_result(&suspect);
@@ -446,11 +508,12 @@ impl Relay {
         let ActiveOperation::Read {
             started_at,
             max_count,
+            partitions,
         } = self.end_operation()
         else {
             panic!("no read is in progress");
         };
-        if self.window < max_count || !self.has_lease {
+        if self.window < max_count || partitions != self.assigned {
             // After a run was interrupted during the read, the next message must be a probe.
             self.read_ahead = ReadAhead::Off;
             return self.read_by(now);
@@ -492,6 +555,7 @@ impl Relay {
             ..
         } = self.in_flight.remove(&run).expect("the run is in flight");
         self.buffered_bytes -= content_bytes;
+        self.unwritten = self.unwritten | lane.partition;
         if let Err(error) = &result
             && error.kind == SendErrorKind::Interrupted
         {
@@ -514,7 +578,9 @@ impl Relay {
             });
         }
         match result {
-            Ok(()) if !lane.messages.is_empty() && self.has_lease => return self.waiting.push_back(lane),
+            Ok(()) if !lane.messages.is_empty() && self.assigned.contains(lane.partition) => {
+                return self.waiting.push_back(lane);
+            }
             Ok(()) => {}
             Err(error) => self.on_send_error(now, &lane.messages[0], error),
         }
@@ -545,6 +611,7 @@ impl Relay {
             }
             return;
         }
+        self.writing = Partitions::NONE;
         self.waiting.extend(self.probe.take());
         self.poll_interval = MIN_POLL_INTERVAL;
         self.read_by(now);
@@ -580,16 +647,19 @@ impl Relay {
     }
 
     fn reserve(&mut self, now: Timestamp) -> Operation {
-        let mut reserved = Vec::new();
         let mut results = RelayResults::default();
-        for (&id, run) in self.in_flight.iter_mut().filter(|(_, run)| run.reserve_at <= now) {
+        let failing_at = self.failing_at();
+        let is_due = |run: &Run| self.reservation_at(run, failing_at).is_some_and(|at| at <= now);
+        let due = self.in_flight.iter().filter(|(_, run)| is_due(run));
+        let reserved = Vec::from_iter(due.map(|(id, _)| *id));
+        for id in &reserved {
+            let run = self.in_flight.get_mut(id).expect("the run is in flight");
             run.is_reserved = true;
             let head = &run.lane.messages[0];
             // A probe's attempt stays counted until it has a result.
             let failed_count = head.failed_count.saturating_add(run.lane.is_probe.into());
             let reservation = Failure::reservation(head.delivery.attempt, failed_count, head.requeue_count);
             results.failed.push((head.row_id(), reservation));
-            reserved.push(id);
         }
         self.read_ahead = ReadAhead::Off;
         self.operation = Some(ActiveOperation::Reserve(reserved));
@@ -632,6 +702,7 @@ impl Relay {
         let mut request = ReadRequest {
             max_count: self.window,
             policy: self.options.policy,
+            partitions: self.assigned,
             excluded_keys: Vec::new(),
             excluded_rows: self.results.delivered.clone(),
         };
@@ -783,6 +854,14 @@ impl Relay {
     }
 }
 
+/// An error must leave a message to which it applies, whatever a faulty sink reports.
+fn count_delivered(run_len: usize, result: &Result<(), SendError>) -> usize {
+    match result {
+        Ok(()) => run_len,
+        Err(error) => error.delivered_count.min(run_len - 1),
+    }
+}
+
 /// Groups messages into lanes, which are ordered by their first message.
 fn group_by_key(messages: Vec<QueuedMessage>, round: u64, is_probe: bool) -> Vec<Lane> {
     let mut lanes: Vec<Lane> = Vec::new();
@@ -795,6 +874,7 @@ fn group_by_key(messages: Vec<QueuedMessage>, round: u64, is_probe: bool) -> Vec
         match lanes.get_mut(index) {
             Some(lane) => lane.messages.push_back(message),
             None => lanes.push(Lane {
+                partition: message.partition,
                 messages: [message].into(),
                 round,
                 is_probe,

@@ -11,11 +11,16 @@ fn message(sequence: u64, key: &str) -> QueuedMessage {
     QueuedMessage {
         gtid: None,
         sequence: Sequence(sequence),
+        partition: partition_of(key),
         delivery: Delivery::new("", sequence.to_string(), "")
             .with_key(Bytes::copy_from_slice(key.as_bytes())),
         failed_count: 0,
         requeue_count: 0,
     }
+}
+
+fn partition_of(key: &str) -> Partitions {
+    Partitions::of(key.bytes().map(u64::from).sum())
 }
 
 /// Returns one message per key, numbered from 1.
@@ -463,7 +468,7 @@ fn slow_run_is_reserved_while_the_lease_is_offered_or_lost() {
     assert_eq!(driver.write_results(), "3 retried 0/1");
     assert_eq!(driver.now, offered_at);
 
-    driver.relay.on_lease(driver.now, false);
+    driver.relay.on_assigned(driver.now, Partitions::NONE);
     assert_eq!(driver.write_results(), "1 retried 0/1, 3 retried 0/1");
     assert_eq!(driver.now, offered_at.plus_duration(RESERVATION_RENEWAL_INTERVAL));
 
@@ -491,4 +496,40 @@ fn h9_reservation_does_not_hide_an_interrupted_message_from_the_probe() {
         panic!("expected a write");
     };
     assert_eq!(results.failed[0].1.retry_after, Some(Duration::ZERO));
+}
+
+#[test]
+fn partition_is_in_use_until_its_runs_are_reserved_and_its_results_are_written() {
+    let mut driver = Driver::warm(RelayOptions {
+        is_shareable: true,
+        max_concurrent_runs: 3,
+        ..RelayOptions::default()
+    });
+    let [a, b, c] = ["a", "b", "c"].map(partition_of);
+    driver.read(messages(&["a", "b", "c", "d"]));
+    assert_eq!(driver.runs(), [[1], [2], [3]]);
+    driver.finish(3, Ok(()));
+
+    driver.relay.on_assigned(driver.now, a);
+    assert_eq!(
+        driver.runs(),
+        [[0; 0]; 0],
+        "the waiting message is left to the next relay"
+    );
+    assert_eq!(driver.relay.partitions_in_use(), a | b | c);
+    assert_eq!(driver.write_results(), "2 retried 0/1");
+    assert_eq!(driver.relay.partitions_in_use(), a | c);
+    assert_eq!(driver.write_results(), "3 delivered");
+    assert_eq!(driver.relay.partitions_in_use(), a);
+    driver.check_sink();
+    assert_eq!(driver.read(vec![]).partitions, a);
+}
+
+#[test]
+fn read_that_began_before_a_handover_is_discarded() {
+    let mut driver = Driver::started(RelayOptions::default());
+    assert!(matches!(driver.operation(), Operation::Read(_)));
+    driver.relay.on_assigned(driver.now, partition_of("a"));
+    driver.relay.on_read(driver.now, messages(&["b"]));
+    assert!(driver.relay.is_drained());
 }

@@ -1,5 +1,6 @@
 //! The relay's options, inputs and outputs.
 
+use super::Partitions;
 use alloc::string::String;
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -36,6 +37,8 @@ pub struct RelayOptions {
     /// Whether another relay must wait for the runs in flight when it takes the lease. That suits a sink that calls the
     /// application's handlers. A remote destination may only be unreachable from this process, so waiting would not help.
     pub reserves_runs: bool,
+    /// Whether the relays of several processes [share](super::plan_share) the queue while it is busy.
+    pub is_shareable: bool,
 }
 
 impl Default for RelayOptions {
@@ -49,6 +52,7 @@ impl Default for RelayOptions {
             max_backoff: Duration::from_secs(60),
             max_concurrent_runs: 1024,
             reserves_runs: false,
+            is_shareable: false,
         }
     }
 }
@@ -65,6 +69,8 @@ pub struct RowId {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueuedMessage {
     pub sequence: Sequence,
+    /// The same for all messages of a key. The store chooses the hash function.
+    pub partition: Partitions,
     /// Its `attempt` is one more than the recorded [`Failure::attempt_count`].
     pub delivery: Delivery,
     /// The global transaction that published it, if any.
@@ -94,6 +100,8 @@ impl QueuedMessage {
 pub struct ReadRequest {
     pub max_count: usize,
     pub policy: DeadLetterPolicy,
+    /// Only messages in these partitions are returned.
+    pub partitions: Partitions,
     /// Keys that are in flight. None is empty.
     pub excluded_keys: Vec<Bytes>,
     /// Rows that are in flight or delivered. They are left out, but later rows of their keys are not.

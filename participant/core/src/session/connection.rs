@@ -464,6 +464,15 @@ impl Session {
         }
     }
 
+    /// Replaces the stream, because the leader routes a database's outcomes to a session for as long as it lasts.
+    pub(super) fn reattach(&mut self, now: Now, effects: &mut Vec<SessionEffect>) {
+        if self.connection.serving().is_some() || !self.connection.attachments.is_empty() {
+            let connection = self.connection.id;
+            effects.push(SessionEffect::Disconnect { connection });
+            self.reconnect(now, "a database was detached".into(), None, effects);
+        }
+    }
+
     fn reconnect(
         &mut self,
         now: Now,

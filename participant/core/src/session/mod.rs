@@ -213,6 +213,8 @@ impl Session {
             SessionInput::Listed { resource, branches } => {
                 self.on_listed(now, resource, branches, &mut effects);
             }
+            SessionInput::ListingSkipped { resource } => self.on_listing_skipped(now, resource, &mut effects),
+            SessionInput::Detach { resource } => self.on_detach(now, resource, &mut effects),
             SessionInput::Finished {
                 branch,
                 outcome,

@@ -226,6 +226,10 @@ pub enum SessionInput {
     },
     /// A branch ended without being prepared: it was rolled back or read-only.
     Ended { branch: BranchId },
+    /// A routine listing was left to another process.
+    ListingSkipped { resource: ResourceId },
+    /// This process no longer serves the database, and leaves its remaining branches to others.
+    Detach { resource: ResourceId },
     /// The result of [`SessionEffect::List`]; `None` if the listing failed.
     Listed {
         resource: ResourceId,
@@ -302,7 +306,12 @@ pub enum SessionEffect {
     /// [Fail the scope](crate::scope::TransactionScope::fail_as_victim) of this waiting branch, and then end its wait.
     FailVictim { branch: BranchId, cycle: Cycle },
     /// List the database's prepared branches.
-    List { resource: ResourceId },
+    List {
+        resource: ResourceId,
+        /// The listing only looks for branches that other processes have abandoned. One process per database is enough for
+        /// that, so the driver may reply with [`SessionInput::ListingSkipped`].
+        is_routine: bool,
+    },
     /// Let the database delete commit markers below the watermark. Best effort: the coordinator resends the
     /// watermark.
     Forget {

@@ -328,6 +328,10 @@ impl FakeStore {
 }
 
 impl ErasedResource for FakeStore {
+    fn listing_lease(&self) -> crate::resource::TaskLease {
+        crate::resource::TaskLease::default()
+    }
+
     fn database_name(&self) -> DatabaseName {
         database().name
     }

@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 
 use crate::outbox::DeadLetterPolicy;
-use crate::outbox::store::{Failure, MAX_READ_BYTES, Queue, ReadRequest, RowId};
+use crate::outbox::store::{Failure, MAX_READ_BYTES, Partitions, Queue, ReadRequest, RowId};
 use crate::stores::sql::{
     MESSAGE_COLUMNS, MessageSql, ServerBound, SqlValue, Statement, duration_value, in_queue, statement,
 };
@@ -43,6 +43,18 @@ impl MessageSql for MySqlMessageSql {
             self.epoch(),
             timestamp
         )
+    }
+
+    /// CRC32 is linear, so its low bits alone would put some regular series of keys into few partitions.
+    fn partition(&self) -> Statement {
+        statement!(format!(
+            "CAST(CRC32(IF(message_key = '', id, message_key)) % 65521 % {} AS SIGNED)",
+            Partitions::COUNT
+        ))
+    }
+
+    fn is_in_partitions(&self, partitions: Partitions) -> Statement {
+        statement!("(? >> ?) & 1 = 1", partitions.0, self.partition())
     }
 
     fn indexed(&self, table: &str, index: &str) -> Statement {

@@ -28,6 +28,8 @@ pub(super) static DIALECT: Dialect = Dialect {
     begin: "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; START TRANSACTION",
     bytes: ("x'", "'"),
     text: ("_utf8mb4 x'", "'"),
+    name: |text| text.as_bytes().into(),
+    lease_settings: "",
     may_delete_range: false,
     insert_if_absent: ("INSERT IGNORE INTO", ""),
     on_conflict: |_| "ON DUPLICATE KEY UPDATE".to_owned(),

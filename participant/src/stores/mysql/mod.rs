@@ -40,7 +40,7 @@
 //! with and without TLS, also when a restart has emptied MySQL's password cache.
 //!
 //! Each process opens up to [`MySqlOptions::max_connections`] connections for branches and inbox handlers, two
-//! for phase 2, two for steps, six for relays and pruning, and those of the pool. On MariaDB, each of its 64 most recent
+//! for phase 2, two for steps, six for leases and relays, and those of the pool. On MariaDB, each of its 64 most recent
 //! in-doubt branches also keeps one. The server's `max_connections` must exceed the total for all processes.
 //!
 //! # Replication
@@ -88,13 +88,13 @@
 //! connection and are not probed: on a silent connection they wait until they are cancelled or TCP gives up. Give
 //! requests a timeout; dropping the guard ends the server's side of the connection and releases its locks.
 //!
-//! **Connection limits.** From the first branch on, two connections are kept open for phase 2. If the server
+//! **Connection limits.** One connection is kept open for phase 2, and other idle ones are closed. If the server
 //! refuses a further connection, a branch waits for an existing one until the
 //! [acquire timeout](MySqlOptions::acquire_timeout).
 //!
 //! # Deadlines
 //! A paused or unreachable process cannot roll back, so a branch or an inbox handler is ended from outside, about
-//! 4 s after its deadline. Each process that has attached the database or built an inbox on it kills the
+//! 4 s after its deadline. One of the processes that have attached the database or built an inbox on it kills the
 //! connections of overdue transactions of its role, and logs a warning. It reads the deadline from named locks, so
 //! do not run `RELEASE_ALL_LOCKS()` or `USE` in a transaction. Without another process, the server's
 //! `net_write_timeout` and `wait_timeout` (MariaDB: `idle_transaction_timeout`) apply, which restart at each statement.
@@ -217,7 +217,7 @@ use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
     Blocker, BranchContext, BranchState, Continuation, DeliveryReporter, FinishResult, InDoubtBranch,
-    PrepareResult, ResourceError, ResourceIdentity, ResourceManager, WaitMonitor, Watermark,
+    PrepareResult, ResourceError, ResourceIdentity, ResourceManager, TaskLease, WaitMonitor, Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::sql::{self, BranchName, SqlStore, SystemDatabase as _};
@@ -486,6 +486,10 @@ impl ResourceManager for MySqlDatabase {
 
     fn set_delivery_reporter(&self, reporter: DeliveryReporter) {
         self.inner.sql_store.recorder().set_reporter(reporter);
+    }
+
+    fn task_lease(&self, task: &str, ttl: Duration) -> TaskLease {
+        self.inner.sql_store.task_lease(task, ttl)
     }
 
     fn enforce_deadlines(&self) {

@@ -232,7 +232,8 @@ impl MySqlOptions {
                     identity,
                     server::recheck(flavor, usage),
                     None,
-                ),
+                )
+                .share_tasks(self.mode),
                 branches: Mutex::default(),
                 prepared: Mutex::default(),
                 lock_poller: sql::LockPoller::default(),

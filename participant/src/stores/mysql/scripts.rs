@@ -12,12 +12,8 @@ use super::transaction_sql::{
 use super::{MySqlDatabase, error_number, termination, xid};
 use crate::inbox::Delivery;
 use crate::resource::{BranchContext, ResourceError};
-use crate::stores::sql::scripts::{Record, RecordSql, ScriptStore, Scripts};
+use crate::stores::sql::scripts::{HealthCheck, Record, RecordSql, ScriptStore, Scripts};
 use crate::stores::sql::{BranchName, ConnectionOwner, DEDUP_TIME_COLUMNS, Enlistment, SqlValue};
-
-fn name(text: &str) -> SqlValue {
-    text.as_bytes().into()
-}
 
 /// Returns the tag in a row of `XA RECOVER`, if that lists the transaction of a handler.
 fn handler_tag(row: &[SqlValue]) -> Option<u64> {
@@ -74,7 +70,7 @@ impl TransactionSql {
             mut condition,
             update,
             ..
-        } = RecordSql::new(&DIALECT, record, name);
+        } = RecordSql::new(&DIALECT, record);
         let (replaced, update) = match update {
             Some(update) => ("state = state".to_owned(), update),
             None => {
@@ -124,8 +120,8 @@ impl ScriptStore for MySqlDatabase {
         self.inner.flavor == Flavor::MariaDb
     }
 
-    async fn check_login(&self) -> Result<(), String> {
-        self.inner.sql_store.connections.check_login().await
+    fn health_check(&self) -> Box<dyn HealthCheck> {
+        self.inner.sql_store.health_check()
     }
 
     /// The default database does not matter, because the scripts name the agent's.
@@ -208,7 +204,7 @@ impl ScriptStore for MySqlDatabase {
         let store = &self.inner.sql_store;
         store
             .find_applied(
-                RecordSql::new(&DIALECT, Record::Message(inbox, delivery), name),
+                RecordSql::new(&DIALECT, Record::Message(inbox, delivery)),
                 "is_applied",
             )
             .await

@@ -124,7 +124,7 @@ pub(super) async fn terminate_overdue(inner: Arc<MySqlInner>) -> Result<QueryRes
         numbers(&mut DEADLINE_UNITS.into_iter()),
         numbers(&mut (0..PROBES_PER_UNIT)),
     );
-    let mut terminated = QueryResult::default();
+    let (mut terminated, mut failure) = (QueryResult::default(), None);
     for row in inner.sql_store.run_check(find).await?.rows {
         let [id, due] = &row[..] else { continue };
         let (id, due) = (id.integer(), due.text());
@@ -134,10 +134,13 @@ pub(super) async fn terminate_overdue(inner: Arc<MySqlInner>) -> Result<QueryRes
         match inner.sql_store.run_check(kill).await {
             Ok(killed) => terminated.rows.extend(killed.rows),
             // For example, the connection belongs to another role.
-            Err(error) => tracing::debug!(connection = id, %error, "cannot terminate an overdue transaction"),
+            Err(error) => failure = Some(error),
         }
     }
-    Ok(terminated)
+    // Without a lease, a process that has the privilege runs the next check.
+    failure
+        .filter(|_| terminated.rows.is_empty())
+        .map_or(Ok(terminated), Err)
 }
 
 /// Returns the SQL that records a fencing token, and returns the highest one and the nonce.

@@ -2,7 +2,7 @@
 //! a statement does not depend on their length.
 
 use crate::outbox::DeadLetterPolicy;
-use crate::outbox::store::{Failure, MAX_READ_BYTES, Queue, ReadRequest, RowId};
+use crate::outbox::store::{Failure, MAX_READ_BYTES, Partitions, Queue, ReadRequest, RowId};
 use crate::stores::sql::{
     MAX_BLOCKERS, MESSAGE_COLUMNS, MessageSql, ServerBound, SqlValue, Statement, duration_value, in_queue,
     statement, unindexed,
@@ -46,6 +46,17 @@ impl MessageSql for PostgresMessageSql {
     fn unix_ms(&self, timestamp: Statement) -> Statement {
         // `extract` would compute with `numeric`. A double holds every millisecond up to the year 9999.
         statement!("(date_part('epoch', ?) * 1000)::bigint", timestamp)
+    }
+
+    fn partition(&self) -> Statement {
+        statement!(format!(
+            "(hashtext(CASE WHEN message_key = '' THEN id ELSE encode(message_key, 'hex') END) & {})::bigint",
+            Partitions::COUNT - 1
+        ))
+    }
+
+    fn is_in_partitions(&self, partitions: Partitions) -> Statement {
+        statement!("(? >> ?::int) & 1 = 1", partitions.0, self.partition())
     }
 
     fn indexed(&self, table: &str, _index: &str) -> Statement {

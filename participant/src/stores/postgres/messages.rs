@@ -17,7 +17,7 @@ use crate::outbox::{Message, PublishError};
 use crate::resource::{FencingStore, ResourceError};
 use crate::stores::sql::{
     DEDUP_TIME_COLUMNS, Dialect, MESSAGE_COLUMNS, PooledConnection, Replication as _, SqlConnection as _,
-    SqlOutboxTables, SqlValue, dedup_times_sql, horizon_sql, in_lock_order, is_on_side, prune,
+    SqlOutboxTables, SqlValue, dedup_times_sql, escape_nul, horizon_sql, in_lock_order, is_on_side, prune,
     published_values, statement, time_value, with_timeout, work_error,
 };
 
@@ -31,6 +31,8 @@ pub(super) static DIALECT: Dialect = Dialect {
         "(convert_from(decode('",
         "', 'hex'), 'UTF8') COLLATE pg_catalog.\"default\")",
     ),
+    name: |text| SqlValue::Text(escape_nul(text.to_owned())),
+    lease_settings: "SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = '1s';",
     may_delete_range: true,
     insert_if_absent: ("INSERT INTO", "ON CONFLICT DO NOTHING"),
     on_conflict: |key| format!("ON CONFLICT ({key}) DO UPDATE SET"),

@@ -32,10 +32,10 @@
 //! so all processes of a service must use the same login, or the same shared [role](PostgresOptions::role).
 //!
 //! Each process opens up to [`PostgresOptions::max_connections`] connections for branches and inbox handlers, two
-//! for phase 2, two for steps, six for relays and pruning, and those of the pool: 52 with the defaults. The server's
+//! for phase 2, two for steps, six for leases and relays, and those of the pool: 52 with the defaults. The server's
 //! `max_connections` must exceed the total for all processes. A prepared branch needs no connection, but counts
 //! against `max_prepared_transactions` until its outcome is known. During a coordinator failover, every request may
-//! leave a prepared branch, so allow for half a second of requests from all services. If the server requires
+//! leave a prepared branch. `coordinator/docs/databases.md` in the repository has the formulas. If the server requires
 //! TLS, enable one of sqlx's `tls-rustls-…` features.
 //!
 //! # Connections
@@ -59,13 +59,13 @@
 //! `ignore_startup_parameters = extra_float_digits`. In transaction mode it also needs `max_prepared_statements`
 //! (1.21 or later), unless the URL sets `statement-cache-capacity=0`.
 //!
-//! **Connection limits.** From the first branch on, two connections are kept open for phase 2. If the server
+//! **Connection limits.** One connection is kept open for phase 2, and other idle ones are closed. If the server
 //! refuses a further connection, a branch waits for an existing one until the
 //! [acquire timeout](PostgresOptions::acquire_timeout).
 //!
 //! # Deadlines
 //! A paused or unreachable process cannot roll back, so a branch or an inbox handler is ended from outside, about
-//! 3 s after its deadline. Each process that has attached the database or built an inbox on it terminates the
+//! 3 s after its deadline. One of the processes that have attached the database or built an inbox on it terminates the
 //! connections of overdue transactions of its role, and logs a warning. It reads the deadline from the
 //! transaction's `application_name`, which starts with `synod:` and has a branch's gtid. Do not change that setting in
 //! a transaction, and keep `track_activities` on. Without another process, the server's timeouts apply:
@@ -197,7 +197,7 @@ use synod_proto::ids::{BranchId, ClusterId, Gtid};
 
 use crate::resource::{
     Blocker, BranchContext, BranchState, Continuation, DeliveryReporter, FinishResult, InDoubtBranch,
-    PrepareResult, ResourceError, ResourceIdentity, ResourceManager, WaitMonitor, Watermark,
+    PrepareResult, ResourceError, ResourceIdentity, ResourceManager, TaskLease, WaitMonitor, Watermark,
 };
 use crate::spawn_on_drop::spawn_on_drop;
 use crate::stores::sql::{self, SqlStore, SystemDatabase as _};
@@ -421,6 +421,10 @@ impl ResourceManager for PostgresDatabase {
 
     fn set_delivery_reporter(&self, reporter: DeliveryReporter) {
         self.inner.sql_store.recorder().set_reporter(reporter);
+    }
+
+    fn task_lease(&self, task: &str, ttl: Duration) -> TaskLease {
+        self.inner.sql_store.task_lease(task, ttl)
     }
 
     fn enforce_deadlines(&self) {

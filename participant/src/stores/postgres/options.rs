@@ -262,7 +262,8 @@ impl PostgresOptions {
                     identity,
                     preflight::recheck(self.max_connections, standbys.clone()),
                     Some(standbys.clone()),
-                ),
+                )
+                .share_tasks(self.mode),
                 standbys,
                 foreign: sql::ForeignBranches::default(),
                 branches: Mutex::default(),

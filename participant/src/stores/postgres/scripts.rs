@@ -9,10 +9,10 @@ use super::transaction_sql::{FORBID_WRITES, SERVER_FINGERPRINT, TransactionSql, 
 use super::{PgBranchPhase, PostgresDatabase, termination};
 use crate::inbox::Delivery;
 use crate::resource::{BranchContext, ResourceError};
-use crate::stores::sql::scripts::{Record, RecordSql, ScriptStore, Scripts};
+use crate::stores::sql::scripts::{HealthCheck, Record, RecordSql, ScriptStore, Scripts};
 use crate::stores::sql::{
     BranchName, ConnectionOwner, Enlistment, Replication as _, ReplicationError, SqlConnection as _,
-    SqlValue, escape_nul, with_timeout,
+    SqlValue, with_timeout,
 };
 
 /// Returns the query for the expressions that `synod_end_work` and the `begin` script evaluate.
@@ -21,10 +21,6 @@ fn fingerprint_sql(is_role_shared: bool) -> String {
     format!(
         "SELECT hashtextextended(concat_ws('/', current_database(), {login} current_user), 0), {SERVER_FINGERPRINT}"
     )
-}
-
-fn name(text: &str) -> SqlValue {
-    SqlValue::Text(escape_nul(text.to_owned()))
 }
 
 fn unterminated(sql: &str) -> String {
@@ -71,7 +67,7 @@ impl TransactionSql {
             owner,
             update,
             ..
-        } = RecordSql::new(&DIALECT, record, name);
+        } = RecordSql::new(&DIALECT, record);
         // A duplicate message violates the primary key.
         if update.is_some() {
             insert.push_str(" ON CONFLICT (barrier, id) DO UPDATE SET id = excluded.id");
@@ -111,8 +107,8 @@ impl ScriptStore for PostgresDatabase {
         "postgres"
     }
 
-    async fn check_login(&self) -> Result<(), String> {
-        self.inner.sql_store.connections.check_login().await
+    fn health_check(&self) -> Box<dyn HealthCheck> {
+        self.inner.sql_store.health_check()
     }
 
     async fn fingerprint(&self) -> Result<[i64; 2], ResourceError> {
@@ -178,7 +174,7 @@ impl ScriptStore for PostgresDatabase {
         delivery: &Delivery,
     ) -> Result<(Option<u64>, UnixMillis), ResourceError> {
         let store = &self.inner.sql_store;
-        let mut record = RecordSql::new(&DIALECT, Record::Message(inbox, delivery), name);
+        let mut record = RecordSql::new(&DIALECT, Record::Message(inbox, delivery));
         // Otherwise the planner may read all rows of the inbox.
         record.is_row = record.is_row.replacen("consumer", "consumer || ''", 1);
         store.find_applied(record, "TRUE").await

@@ -1,5 +1,5 @@
-//! Which connection the pool hands out: it keeps the reserved connections open, and queues branches while the
-//! server refuses new connections.
+//! Which connection the pool hands out: it keeps one open for phase 2, avoids logins for short statements, closes idle
+//! connections, and queues branches while the server refuses new ones.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -8,21 +8,33 @@ use sqlx::Connection;
 use tokio::time::Instant;
 
 use super::connector::is_connection_limit;
-use super::pool::{
-    CHECK_INTERVAL, RESERVED_CONNECTIONS, SETUP_STEP_TIMEOUTS, is_timeout, timeout_error,
-    within_connect_timeout,
-};
+use super::pool::{CHECK_INTERVAL, SETUP_STEP_TIMEOUTS, is_timeout, timeout_error, within_connect_timeout};
 use super::slots::Slot;
-use super::{ConnectionPool, PooledConnection, ServerAccess, SqlConnection};
+use super::{ConnectionPool, PooledConnection, SqlConnection};
 
 /// Time between connection attempts while the server refuses them because of a connection limit.
 const REFUSAL_BACKOFF: Duration = Duration::from_millis(500);
 
-/// Idle time after which a connection is closed, unless it is reserved.
+/// Number of connections that stay open for phase 2, however idle the process is.
+const KEPT_CONNECTIONS: usize = 1;
+
+/// Idle time after which any other connection is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Interval at which the reserved connections are checked and reopened.
-const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
+/// The same for a connection that was needed for less than this. After a rollout or a restart of the server, every process may
+/// open one for a moment.
+const BRIEF_USE: Duration = Duration::from_secs(5);
+
+/// How long a short statement waits for the connection of another one before it logs in, which costs the server far more.
+const SHARING_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Number of such waits per [`MAINTENANCE_INTERVAL`]. More show that the pool needs another connection.
+const MAX_SHARING_WAITS: u32 = 16;
+
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Time after which the kept connection is checked, which also keeps firewalls and the server from ending it.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct IdleConnection<C> {
     pub(super) connection: C,
@@ -37,7 +49,7 @@ pub(super) struct IdleConnection<C> {
 /// What a connection is acquired for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// Work that may block on locks. It leaves the reserved connections alone.
+    /// Work that may block on locks. It leaves the kept connection alone.
     Working,
     Finishing,
 }
@@ -47,7 +59,15 @@ pub(super) struct PoolState<C> {
     pub(super) idle: Vec<IdleConnection<C>>,
     working_count: usize,
     finishing_count: usize,
-    /// False until the first branch begins, so that a tool that runs none needs only one connection.
+    /// The logins in progress for [`Purpose::Finishing`] each hold a clone.
+    finishing_logins: Arc<()>,
+    sharing_wait_count: u32,
+    /// When a connection last completed its work.
+    pub(super) worked_at: Instant,
+    /// When an idle connection was last closed, and whether the pool has logged in soon afterwards.
+    closed_at: Option<Instant>,
+    was_closed_too_soon: bool,
+    /// False until the database is attached or a transaction begins, so that a tool needs only one connection.
     pub(super) keeps_reserve: bool,
     /// Set from a refused connection attempt until the next successful one.
     pub(super) refusal: Option<Refusal>,
@@ -65,6 +85,11 @@ impl<C> PoolState<C> {
             idle: Vec::new(),
             working_count: 0,
             finishing_count: 0,
+            finishing_logins: Arc::new(()),
+            sharing_wait_count: 0,
+            worked_at: Instant::now(),
+            closed_at: None,
+            was_closed_too_soon: false,
             keeps_reserve: false,
             refusal: None,
         }
@@ -83,15 +108,48 @@ impl<C> PoolState<C> {
     }
 
     pub(super) fn is_reserve_short(&self) -> bool {
-        self.keeps_reserve && self.unblocked_count() < RESERVED_CONNECTIONS
+        self.keeps_reserve && self.unblocked_count() < KEPT_CONNECTIONS
+    }
+
+    fn is_logging_in(&self) -> bool {
+        Arc::strong_count(&self.finishing_logins) > 1
+    }
+
+    fn needs_reserve_login(&self) -> bool {
+        self.is_reserve_short() && !self.is_logging_in()
     }
 
     fn may_take_idle(&self, purpose: Purpose) -> bool {
-        // If other clients have taken all remaining connections, one branch at a time still makes progress.
-        let borrowed = usize::from(self.refusal.is_some() && self.working_count == 0);
-        purpose == Purpose::Finishing
-            || !self.keeps_reserve
-            || self.unblocked_count() + borrowed > RESERVED_CONNECTIONS
+        purpose == Purpose::Finishing || !self.keeps_reserve || self.unblocked_count() > KEPT_CONNECTIONS
+    }
+
+    /// Returns whether a short statement should wait for the connection of another one.
+    fn claim_sharing_wait(&mut self) -> bool {
+        let is_in_use = self.finishing_count > 0 || self.is_logging_in();
+        self.sharing_wait_count = self.sharing_wait_count.saturating_add(is_in_use.into());
+        is_in_use && self.sharing_wait_count <= MAX_SHARING_WAITS
+    }
+
+    fn idle_timeout(&self, idle: &IdleConnection<C>) -> Duration {
+        let was_used_briefly = idle.since.duration_since(idle.opened_at) < BRIEF_USE;
+        match self.refusal {
+            // At a connection limit, other processes may be waiting for these connections.
+            Some(_) => CHECK_INTERVAL,
+            None if was_used_briefly && !self.was_closed_too_soon => BRIEF_USE,
+            None => IDLE_TIMEOUT,
+        }
+    }
+
+    fn close_surplus(&mut self) {
+        let kept_count = if self.keeps_reserve { KEPT_CONNECTIONS } else { 0 };
+        let surplus_count = self.idle.len().saturating_sub(kept_count);
+        for index in (0..surplus_count).rev() {
+            let idle = &self.idle[index];
+            if idle.since.elapsed() > self.idle_timeout(idle) {
+                self.idle.remove(index);
+                self.closed_at = Some(Instant::now());
+            }
+        }
     }
 
     /// Returns the time until which a connection attempt must wait, or `None` if the caller may make one now.
@@ -118,7 +176,7 @@ where
         since: Instant,
     ) -> Result<PooledConnection<C>, sqlx::Error> {
         let time_left = || self.acquire_timeout.saturating_sub(since.elapsed());
-        let mut turn = None;
+        let (mut turn, mut sharing_until) = (None, None);
         let mut connection = loop {
             if self.state().refusal.is_none() {
                 turn = None;
@@ -127,13 +185,19 @@ where
                 turn = Some(waited.map_err(|_| self.refusal_error())?);
                 continue;
             }
-            let released = self.released.notified();
+            let mut released = std::pin::pin!(self.released.notified());
             if let Some(mut connection) = self.take_idle(purpose) {
                 if connection.is_usable().await {
                     break connection;
                 }
                 self.close_idle();
                 continue;
+            }
+            if purpose == Purpose::Finishing && self.state().claim_sharing_wait() {
+                let until = *sharing_until.get_or_insert_with(|| Instant::now() + SHARING_TIMEOUT);
+                if tokio::time::timeout_at(until, released.as_mut()).await.is_ok() {
+                    continue;
+                }
             }
             let retry_at = self.state().claim_connection_attempt();
             if let Some(retry_at) = retry_at {
@@ -174,6 +238,7 @@ where
 
     /// Opens a connection and checks its server.
     async fn open(self: &Arc<Self>, purpose: Purpose) -> Result<PooledConnection<C>, sqlx::Error> {
+        let _login = (purpose == Purpose::Finishing).then(|| self.state().finishing_logins.clone());
         let [first, second] = SETUP_STEP_TIMEOUTS;
         match self.open_within(purpose, first).await {
             Err(error) if is_timeout(&error) => {}
@@ -205,57 +270,45 @@ where
             has_marker_statement: false,
             restore_sql,
         };
-        self.state().refusal = None;
-        let mut connection = self.lend(&mut self.state(), new, purpose);
+        let mut connection = {
+            let mut state = self.state();
+            state.refusal = None;
+            state.was_closed_too_soon = state.closed_at.is_some_and(|at| at.elapsed() < IDLE_TIMEOUT);
+            self.lend(&mut state, new, purpose)
+        };
         connection.was_idle = false;
         within_connect_timeout(step_timeout, connection.check()).await?;
         Ok(connection)
     }
 
-    /// Keeps the reserved connections open and closes surplus ones, until the pool is dropped.
+    /// Keeps a connection open for phase 2 and closes idle ones, until the pool is dropped.
     pub(super) async fn maintain(pool: Weak<Self>) {
         loop {
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
             let Some(pool) = pool.upgrade() else { return };
-            pool.close_surplus();
-            // The check is also the traffic that keeps firewalls and the server from ending an idle connection.
-            for _ in 0..RESERVED_CONNECTIONS {
-                let Some(mut connection) = pool.take_least_recently_used() else {
-                    break;
-                };
+            pool.state().sharing_wait_count = 0;
+            pool.state().close_surplus();
+            if let Some(mut connection) = pool.take_unchecked_reserve() {
                 match connection.is_usable().await {
                     true => connection.recycle(),
                     false => pool.close_idle(),
                 }
             }
-            while pool.state().is_reserve_short() {
-                match pool.open(Purpose::Finishing).await {
-                    Ok(connection) if connection.access == ServerAccess::ReadWrite => connection.recycle(),
-                    _ => break,
-                }
+            if pool.state().needs_reserve_login()
+                && let Ok(connection) = pool.open(Purpose::Finishing).await
+            {
+                connection.recycle();
             }
         }
     }
 
-    fn close_surplus(&self) {
-        let mut state = self.state();
-        // At a connection limit, other processes may be waiting for these connections.
-        let idle_timeout = match state.refusal {
-            Some(_) => CHECK_INTERVAL,
-            None => IDLE_TIMEOUT,
-        };
-        let expired_count = state
-            .idle
-            .partition_point(|idle| idle.since.elapsed() > idle_timeout);
-        let surplus_count = state.idle.len().saturating_sub(RESERVED_CONNECTIONS);
-        state.idle.drain(..expired_count.min(surplus_count));
-    }
-
     /// Returns `None` if there are surplus connections, which must be left to expire.
-    fn take_least_recently_used(self: &Arc<Self>) -> Option<PooledConnection<C>> {
+    fn take_unchecked_reserve(self: &Arc<Self>) -> Option<PooledConnection<C>> {
         let mut state = self.state();
-        let is_reserved = (1..=RESERVED_CONNECTIONS).contains(&state.idle.len());
-        let idle = is_reserved.then(|| state.idle.remove(0))?;
+        let is_reserved = state.keeps_reserve && state.idle.len() == KEPT_CONNECTIONS;
+        let is_due =
+            |idle: &mut IdleConnection<C>| is_reserved && idle.check_at.elapsed() > KEEP_ALIVE_INTERVAL;
+        let idle = state.idle.pop_if(is_due)?;
         Some(self.lend(&mut state, idle, Purpose::Finishing))
     }
 }

@@ -12,7 +12,7 @@ use synod_proto::secrets;
 use tokio::time::{Instant, sleep};
 
 use super::SqlConnection;
-use super::pool::{SLOW_STEP_TIMEOUT, within_connect_timeout};
+use super::pool::{SLOW_STEP_TIMEOUT, is_timeout, within_connect_timeout};
 use super::url::{DatabaseUrl, Driver, Host, TlsLevel};
 use crate::error::sql::is_rejected_login;
 use crate::error::text::explain_certificate;
@@ -80,6 +80,8 @@ pub(in crate::stores) struct Connector<C: Connection> {
     user: Mutex<CurrentUser>,
     /// The failure that was logged last, until a login succeeds.
     last_failure: Mutex<Option<String>>,
+    /// The URL as it was read before the last successful login, unless the server has since rejected one.
+    verified_url: Mutex<Option<String>>,
 }
 
 /// The URL's latest user that could log in.
@@ -122,6 +124,7 @@ impl<C: Connection + SqlConnection + 'static> Connector<C> {
                 since: None,
             }),
             last_failure: Mutex::default(),
+            verified_url: Mutex::default(),
         }
     }
 
@@ -153,15 +156,32 @@ impl<C: Connection + SqlConnection + 'static> Connector<C> {
 
     /// Connects and logs in, within `timeout` for each host. Does not run the application's callback.
     pub(super) async fn log_in(&self, timeout: Duration) -> Result<C, sqlx::Error> {
+        let url = self.url_text();
         let connection = self
             .try_log_in(timeout)
             .await
             .map_err(|error| self.on_failure(error))?;
+        *lock(&self.verified_url) = url;
         self.has_logged_in.store(true, Ordering::Relaxed);
         if lock(&self.last_failure).take().is_some() {
             tracing::info!("logins to the database succeed again");
         }
         Ok(connection)
+    }
+
+    fn url_text(&self) -> Option<String> {
+        secrets::read_url(&self.source.as_ref()?.setting).ok()
+    }
+
+    /// Returns whether this process has reason to expect that its next login succeeds.
+    #[cfg(feature = "agent")]
+    pub(super) fn is_url_verified(&self) -> bool {
+        let current = self.url_text();
+        current.is_some() && current == *lock(&self.verified_url)
+    }
+
+    pub(super) fn user_name(&self) -> String {
+        lock(&self.user).name.clone()
     }
 
     async fn try_log_in(&self, timeout: Duration) -> Result<C, sqlx::Error> {
@@ -209,6 +229,9 @@ impl<C: Connection + SqlConnection + 'static> Connector<C> {
     fn on_failure(&self, error: sqlx::Error) -> sqlx::Error {
         if is_connection_limit(&error) {
             return error;
+        }
+        if !is_timeout(&error) {
+            *lock(&self.verified_url) = None;
         }
         let has_logged_in = self.has_logged_in.load(Ordering::Relaxed);
         let is_file = self

@@ -2,22 +2,25 @@
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError};
+use std::time::Duration;
 
 use sqlx::Connection;
 use synod_proto::ids::{ClusterId, ResourceId};
 use tokio::time::Instant;
 
+use super::leases::SqlLeases;
 use super::server_check::ServerCheck;
 use super::{
-    CheckSettings, ConnectionPool, MessageSql, PooledConnection, QueryResult, Replication, SqlConnection,
-    SqlValue, Statement, SystemTables, now, with_timeout,
+    CheckSettings, ConnectionPool, MessageSql, OpenMode, PooledConnection, QueryResult, Replication,
+    SqlConnection, SqlValue, Statement, SystemTables, now, with_timeout,
 };
 use crate::outbox::store::{DeliveryRecorder, PollerSlot};
 use crate::resource::{BranchContext, ResourceError, ResourceIdentity};
 use crate::stores::check_cluster_id;
+use crate::task_lease::{TaskLease, TaskLeases};
 
-/// Maximum number of connections for the outbox's tables and for pruning. Leases also use the pool's reserve.
+/// Maximum number of connections for the outbox's tables and for pruning.
 pub(in crate::stores) const MESSAGING_CONNECTIONS: usize = 4;
 
 /// The connection limits of a process in which the application runs no SQL.
@@ -30,7 +33,7 @@ pub(crate) struct AgentLimits {
 
 #[cfg(feature = "agent")]
 impl AgentLimits {
-    /// The reserves of both pools, a connection for probes, and one more for each pool.
+    /// Two each for phase 2 and for leases, one for probes, and one more for each pool.
     pub(crate) const MIN_TOTAL: u32 = 7;
 
     pub(crate) fn for_total(total: u32) -> Self {
@@ -50,6 +53,10 @@ pub(in crate::stores) struct Dialect {
     pub(in crate::stores) bytes: (&'static str, &'static str),
     /// Prefix and suffix of a hex-encoded UTF-8 text literal.
     pub(in crate::stores) text: (&'static str, &'static str),
+    /// Converts a name to a value for [`fill`](Self::fill) that equals the name as a parameter would store it.
+    pub(in crate::stores) name: fn(&str) -> SqlValue,
+    /// Statements for a transaction that only writes leases, and so need not wait for the disk, a standby or a lock.
+    pub(in crate::stores) lease_settings: &'static str,
     /// Whether a `DELETE` of a range passes over the rows of prepared branches, instead of blocking on them.
     pub(in crate::stores) may_delete_range: bool,
     /// Prefix and suffix of an `INSERT` that does nothing if the row exists.
@@ -113,6 +120,11 @@ pub(in crate::stores) trait SystemDatabase: Send + Sync {
 
     fn poller(&self) -> &PollerSlot;
 
+    fn leases(&self) -> &SqlLeases;
+
+    /// See [`ResourceManager::task_lease`](crate::resource::ResourceManager::task_lease).
+    fn task_lease(&self, task: &str, ttl: Duration) -> TaskLease;
+
     fn recorder(&self) -> &Arc<DeliveryRecorder>;
 
     fn resource(&self) -> ResourceId;
@@ -129,9 +141,6 @@ pub(in crate::stores) trait SystemDatabase: Send + Sync {
     /// Like [`run_messaging`](Self::run_messaging), but succeeds only if what the statement has written or read will survive a
     /// failover (T25). Use it if another system acts on the result.
     async fn run_confirmed(&self, statement: Statement) -> Result<QueryResult, ResourceError>;
-
-    /// Like [`run_messaging`](Self::run_messaging), but does not wait for the statements of busy queues.
-    async fn run_lease(&self, statements: Vec<Statement>) -> Result<QueryResult, ResourceError>;
 }
 
 /// State shared by the resource managers of all SQL databases.
@@ -148,6 +157,9 @@ pub(in crate::stores) struct SqlStore<C: Connection> {
     pub(super) runtime: tokio::runtime::Handle,
     pub(super) deadline_task: Once,
     poller: PollerSlot,
+    leases: Arc<SqlLeases>,
+    /// Unset in a tool, which must not leave its work to a service, and may have opened tables without leases.
+    task_leases: OnceLock<Arc<TaskLeases>>,
     recorder: Arc<DeliveryRecorder>,
 }
 
@@ -173,8 +185,11 @@ where
         });
         for pool in [&connections, &messaging_connections] {
             pool.server_check.get_or_init(|| server_check.clone());
+            tokio::spawn(ConnectionPool::maintain(Arc::downgrade(pool)));
         }
         Arc::new(Self {
+            leases: SqlLeases::new(connections.clone(), tables.clone(), dialect),
+            task_leases: OnceLock::new(),
             connections,
             tables,
             messaging_connections,
@@ -187,6 +202,15 @@ where
             poller: PollerSlot::default(),
             recorder: Arc::default(),
         })
+    }
+
+    /// Lets the processes of a service run each periodic task once.
+    pub(in crate::stores) fn share_tasks(self: Arc<Self>, mode: OpenMode) -> Arc<Self> {
+        if mode == OpenMode::Service {
+            self.task_leases
+                .get_or_init(|| TaskLeases::new(self.leases.clone()));
+        }
+        self
     }
 
     async fn acquire(&self) -> Result<PooledConnection<C>, ResourceError> {
@@ -231,16 +255,6 @@ where
         *self.known_identity() = bound.clone();
         check_cluster_id(bound.cluster_id, cluster_id)?;
         Ok(bound)
-    }
-
-    async fn run_each(
-        &self,
-        mut connection: PooledConnection<C>,
-        statements: Vec<Statement>,
-    ) -> Result<QueryResult, ResourceError> {
-        // After an error the connection is closed, and the server rolls back.
-        let result = with_timeout(self.tables.run_each(&mut connection, statements)).await;
-        Ok(connection.finish(result)?)
     }
 
     /// Runs a query that looks for the row of an earlier commit. A row counts only once it will survive a failover (T25).
@@ -292,6 +306,15 @@ where
         &self.poller
     }
 
+    fn leases(&self) -> &SqlLeases {
+        &self.leases
+    }
+
+    fn task_lease(&self, task: &str, ttl: Duration) -> TaskLease {
+        let leases = self.task_leases.get();
+        leases.map_or_else(TaskLease::default, |leases| leases.lease(task, ttl))
+    }
+
     fn recorder(&self) -> &Arc<DeliveryRecorder> {
         &self.recorder
     }
@@ -315,8 +338,10 @@ where
     }
 
     async fn run_messaging(&self, statements: Vec<Statement>) -> Result<QueryResult, ResourceError> {
-        let connection = self.messaging_connections.acquire().await?;
-        self.run_each(connection, statements).await
+        let mut connection = self.messaging_connections.acquire().await?;
+        // After an error the connection is closed, and the server rolls back.
+        let result = with_timeout(self.tables.run_each(&mut connection, statements)).await;
+        Ok(connection.finish(result)?)
     }
 
     async fn run_confirmed(&self, statement: Statement) -> Result<QueryResult, ResourceError> {
@@ -332,10 +357,5 @@ where
                 .await?;
         }
         Ok(connection.finish(result)?)
-    }
-
-    async fn run_lease(&self, statements: Vec<Statement>) -> Result<QueryResult, ResourceError> {
-        let connection = self.messaging_connections.acquire_reserved().await?;
-        self.run_each(connection, statements).await
     }
 }

@@ -12,7 +12,10 @@ mod copies;
 mod database;
 mod delete_by_key;
 mod foreign_branches;
+#[cfg(feature = "agent")]
+mod health;
 mod inbox;
+mod leases;
 mod lock_waits;
 mod outbox;
 mod outbox_rows;

@@ -13,18 +13,18 @@ use super::outbox_rows::{
     boolean, decode_count, decode_queue, decode_time, in_queue, in_state, is_on_side, is_one_of, park_sql,
     queued_columns, queued_message, row_values, time_column,
 };
-use super::statement::{duration_value, unindexed};
+use super::statement::unindexed;
 use super::{
     MessageSql, QueryResult, ServerBound, SqlValue, Statement, SystemDatabase, audit_log, gtid_hex,
     statement, steps,
 };
 use crate::outbox::store::{
-    AdminChange, AuditRecord, DeliveryRecorder, Failure, MAX_OPEN_TRIES, MessageFilter, MessageState,
-    OutboxTables, PollerSlot, Queue, QueueStatus, QueuedMessage, ReadRequest, RelayResults, RowId,
-    STEPS_CONSUMER, Side, StoredMessage,
+    AdminChange, AuditRecord, DeliveryRecorder, Failure, MAX_OPEN_TRIES, MemberChange, MessageFilter,
+    MessageState, OutboxTables, Partitions, PollerSlot, Queue, QueueOwnership, QueueStatus, QueuedMessage,
+    ReadRequest, RelayResults, RowId, STEPS_CONSUMER, Side, StoredMessage,
 };
 use crate::outbox::{DeadLetterPolicy, Delivery};
-use crate::resource::ResourceError;
+use crate::resource::{ResourceError, TaskLease};
 
 /// Maximum number of rows that one statement names. MySQL allows 65,535 parameters.
 pub(super) const MAX_STATEMENT_ROWS: usize = 1024;
@@ -65,21 +65,8 @@ impl SqlOutboxTables {
 
     fn insert_subscription(&self, queue: &Queue) -> Statement {
         let (insert, if_absent) = self.database.dialect().insert_if_absent;
-        let insert =
-            format!("{insert} synod_outbox_subscription (consumer, topic) VALUES (?, ?) {if_absent}");
-        statement!(insert, &*queue.consumer, &*queue.topic)
-    }
-
-    fn subscription_table(&self) -> Statement {
-        self.sql.indexed("synod_outbox_subscription", "PRIMARY")
-    }
-
-    fn is_any_queue(&self, queues: &[Queue]) -> Statement {
-        let names = queues
-            .iter()
-            .map(|queue| ((&*queue.consumer).into(), (&*queue.topic).into()));
-        let (consumers, topics) = names.unzip();
-        self.sql.is_among("consumer, topic", vec![consumers, topics])
+        let insert = format!("{insert} synod_outbox_subscription (consumer, topic) VALUES (?) {if_absent}");
+        statement!(insert, self.database.leases().queue_values(queue))
     }
 
     /// Returns the queue's bound, if it was found with this policy and is not too old.
@@ -208,14 +195,17 @@ impl OutboxTables for SqlOutboxTables {
     }
 
     async fn subscriptions(&self) -> Result<BTreeSet<Queue>, ResourceError> {
-        let select = statement!("SELECT consumer, topic FROM synod_outbox_subscription");
-        Ok(decode_queues(self.run(select).await?))
+        self.database.leases().subscriptions().await
     }
 
+    /// Like the leases, this needs no connection for messages, because every process runs it when it starts.
     async fn subscribe(&self, queues: &[Queue]) -> Result<(), ResourceError> {
         let known = self.subscriptions().await?;
         for queue in queues.iter().filter(|queue| !known.contains(queue)) {
-            self.run(self.insert_subscription(queue)).await?;
+            let Statement { sql, values } = self.insert_subscription(queue);
+            self.database
+                .change(&[self.database.dialect().fill(&sql, &values)])
+                .await?;
         }
         Ok(())
     }
@@ -230,46 +220,37 @@ impl OutboxTables for SqlOutboxTables {
         if queues.is_empty() {
             return Ok(BTreeSet::new());
         }
-        let update = statement!(
-            format!(
-                "UPDATE ? SET is_failing = {is_failing}, relay = ?, lease_until = ? \
-                 WHERE ? AND (relay = ? OR lease_until IS NULL OR lease_until <= ? OR (is_failing AND NOT {is_failing}))"
-            ),
-            self.subscription_table(),
-            relay,
-            self.sql.after(duration_value(Some(ttl)).into()),
-            self.is_any_queue(queues),
-            relay,
-            self.sql.now()
-        );
-        match self.database.run_lease(vec![update]).await?.rows_affected {
-            0 => return Ok(BTreeSet::new()),
-            count if count == queues.len() as u64 => return Ok(queues.iter().cloned().collect()),
-            _ => {}
-        }
-        let select = statement!(
-            "SELECT consumer, topic FROM synod_outbox_subscription WHERE relay = ?",
-            relay
-        );
-        let mut leased = decode_queues(self.database.run_lease(vec![select]).await?);
-        leased.retain(|queue| queues.contains(queue));
-        Ok(leased)
+        self.database.leases().claim(relay, queues, is_failing, ttl).await
     }
 
     async fn resign(&self, relay: &str, queues: &[Queue]) -> Result<(), ResourceError> {
-        let update = statement!(
-            "UPDATE ? SET relay = '', lease_until = NULL WHERE ? AND relay = ?",
-            self.subscription_table(),
-            self.is_any_queue(queues),
-            relay
-        );
-        self.database.run_lease(vec![update]).await.map(drop)
+        self.database.leases().resign(relay, queues).await
+    }
+
+    async fn ownership(&self) -> Result<Option<BTreeMap<Queue, QueueOwnership>>, ResourceError> {
+        self.database.leases().ownership().await.map(Some)
+    }
+
+    async fn change_members(
+        &self,
+        changes: &[(Queue, MemberChange)],
+        ttl: Duration,
+    ) -> Result<(), ResourceError> {
+        self.database.leases().change_members(changes, ttl).await
+    }
+
+    async fn transfer(&self, relay: &str, queues: &[Queue], successor: &str) -> Result<(), ResourceError> {
+        self.database.leases().transfer(relay, queues, successor).await
+    }
+
+    fn task_lease(&self, task: &str, ttl: Duration) -> TaskLease {
+        self.database.task_lease(task, ttl)
     }
 
     async fn report(&self, relay: &str, queue: &Queue, error: &str) -> Result<(), ResourceError> {
         let update = statement!(
             "UPDATE ? SET last_error = ? WHERE ? AND relay = ?",
-            self.subscription_table(),
+            self.sql.indexed("synod_outbox_subscription", "PRIMARY"),
             error,
             in_queue(queue),
             relay
@@ -341,6 +322,10 @@ impl OutboxTables for SqlOutboxTables {
                 let is_excluded = unindexed(self.sql.is_among(column, excluded));
                 is_candidate = statement!("? AND NOT ?", is_candidate, is_excluded);
             }
+        }
+        if request.partitions != Partitions::ALL {
+            let is_assigned = self.sql.is_in_partitions(request.partitions);
+            is_candidate = statement!("? AND ?", is_candidate, is_assigned);
         }
         let bound = self.bound(queue, request.policy);
         let select = self.sql.read(
@@ -537,13 +522,6 @@ impl OutboxTables for SqlOutboxTables {
     ) -> Result<Vec<AuditRecord>, ResourceError> {
         audit_log::read(&*self.database, gtid, before, max_count).await
     }
-}
-
-fn decode_queues(found: QueryResult) -> BTreeSet<Queue> {
-    let queues = found
-        .into_arrays()
-        .map(|[consumer, topic]| decode_queue(consumer, topic));
-    queues.collect()
 }
 
 fn stored_message(row: [SqlValue; 13]) -> StoredMessage {

@@ -6,7 +6,9 @@ use synod_proto::ids::{Sequence, UnixMillis};
 
 use super::statement::{duration_value, time_value, unindexed};
 use super::{MessageSql, SqlValue, Statement, gtid_hex, statement};
-use crate::outbox::store::{Failure, INBOX_PREFIX, MessageState, Queue, QueuedMessage, RowId, Side};
+use crate::outbox::store::{
+    Failure, INBOX_PREFIX, MessageState, Partitions, Queue, QueuedMessage, RowId, Side,
+};
 use crate::outbox::{Delivery, DueTime, Message};
 use crate::resource::ResourceError;
 
@@ -84,12 +86,13 @@ pub(super) fn park_sql(
 pub(super) fn queued_columns(sql: &dyn MessageSql) -> Statement {
     statement!(
         "sequence, source, id, topic, message_key, headers, body, ?, attempt_count, failed_count, requeue_count, \
-         is_forced, gtid",
-        time_column(sql)
+         is_forced, gtid, ?",
+        time_column(sql),
+        sql.partition()
     )
 }
 
-pub(super) fn queued_message(row: [SqlValue; 13]) -> Result<QueuedMessage, ResourceError> {
+pub(super) fn queued_message(row: [SqlValue; 14]) -> Result<QueuedMessage, ResourceError> {
     let [
         sequence,
         source,
@@ -104,6 +107,7 @@ pub(super) fn queued_message(row: [SqlValue; 13]) -> Result<QueuedMessage, Resou
         requeue_count,
         is_forced,
         gtid,
+        partition,
     ] = row;
     let sequence = Sequence(sequence.integer());
     let headers = serde_json::from_str(headers.text()).map_err(|error| {
@@ -114,6 +118,7 @@ pub(super) fn queued_message(row: [SqlValue; 13]) -> Result<QueuedMessage, Resou
     })?;
     Ok(QueuedMessage {
         sequence,
+        partition: Partitions::of(partition.integer()),
         delivery: Delivery::new(source.into_text(), id.into_text(), topic.into_text())
             .with_key(key.into_bytes())
             .with_headers(headers)

@@ -22,8 +22,12 @@ use super::{Connector, QueryResult, ServerAccess, SqlConnection, SqlValue, remai
 use crate::resource::{BranchContext, ResourceError};
 
 /// Number of connections reserved for phase 2. Active branches may hold all the others while waiting for a
-/// lock that only a commit or rollback releases. They are kept open, because the server may refuse new ones.
-pub(super) const RESERVED_CONNECTIONS: usize = 2;
+/// lock that only a commit or rollback releases. One of them is kept open, because the server may refuse new ones.
+const RESERVED_CONNECTIONS: usize = 2;
+
+/// Number of connections that the statements on leases add to the pool's limit. A dump's table locks can block these statements, so
+/// they must not count against the reserve.
+const LEASE_CONNECTIONS: usize = 2;
 
 /// Number of connections that [`Quota::Steps`] adds to the pool's limit.
 const STEP_CONNECTIONS: usize = 2;
@@ -98,6 +102,7 @@ pub(in crate::stores) struct ConnectionPool<C: Connection> {
     pub(in crate::stores) max_connections: usize,
     pub(in crate::stores) working: Arc<Slots>,
     finishing: Arc<Slots>,
+    leases: Arc<Slots>,
     steps: Arc<Slots>,
     pub(super) acquire_timeout: Duration,
 }
@@ -154,6 +159,7 @@ where
             max_connections,
             working: Slots::new(max_connections),
             finishing: Slots::new(RESERVED_CONNECTIONS),
+            leases: Slots::new(LEASE_CONNECTIONS),
             steps: Slots::new(STEP_CONNECTIONS),
             acquire_timeout,
         })
@@ -162,6 +168,11 @@ where
     /// Leaves [`Quota::Steps`] no connections of its own, for a pool on which the application runs no branches.
     pub(in crate::stores) fn remove_step_quota(&self) {
         self.steps.remove_all();
+    }
+
+    /// From now on, keeps a connection open for phase 2.
+    pub(super) fn keep_reserve(&self) {
+        self.state().keeps_reserve = true;
     }
 
     /// Acquires a connection for work that may block on locks. Waits if the connection limit is reached.
@@ -178,9 +189,7 @@ where
         branch: Option<&BranchContext>,
         text: impl Fn(u64) -> String,
     ) -> Result<(PooledConnection<C>, QueryResult), ResourceError> {
-        if !std::mem::replace(&mut self.state().keeps_reserve, true) {
-            tokio::spawn(Self::maintain(Arc::downgrade(self)));
-        }
+        self.keep_reserve();
         if let (Quota::Application, Some(context)) = (quota, branch) {
             let time_limit = self
                 .acquire_timeout
@@ -229,6 +238,18 @@ where
             None => self.finishing.acquire(None).await,
         };
         self.checkout(slot, Purpose::Finishing, Instant::now()).await
+    }
+
+    /// Acquires a connection for a statement on leases. If it is an idle one, its server is not checked.
+    pub(super) async fn acquire_for_lease(self: &Arc<Self>) -> Result<PooledConnection<C>, sqlx::Error> {
+        let slot = self.leases.acquire(None).await;
+        match self.take_idle(Purpose::Finishing) {
+            Some(mut connection) => {
+                connection.slot = Some(slot);
+                Ok(connection)
+            }
+            None => self.checkout(slot, Purpose::Finishing, Instant::now()).await,
+        }
     }
 
     /// Kills the connection with the given id. Retries on another connection if an idle one turns out to be
@@ -399,6 +420,11 @@ where
         self.check_at <= Instant::now()
     }
 
+    /// Makes the next use check the server.
+    pub(super) fn expire_check(&mut self) {
+        self.check_at = Instant::now();
+    }
+
     /// Returns whether the connection has the current user and leads to a suitable primary, which it checks if that is due.
     pub(super) async fn is_usable(&mut self) -> bool {
         if self.connections.connector.is_outdated(self.opened_at.elapsed()) {
@@ -500,7 +526,7 @@ where
     }
 
     /// Closes the connection after a failed statement. If the connection to the server was lost, the idle ones
-    /// are checked before their next use. Closing them could lose the reserved connections to other clients.
+    /// are checked before their next use. Closing them could lose the reserved connection to other clients.
     pub(in crate::stores) fn discard(self, error: &sqlx::Error) {
         if is_lost(error) {
             let now = Instant::now();
@@ -518,10 +544,12 @@ impl<C: Connection> PooledConnection<C> {
         if let Some(purpose) = self.purpose.take() {
             *state.count_mut(purpose) -= 1;
         }
-        state.idle.extend(idle);
-        if state.refusal.is_some() {
-            self.connections.released.notify_waiters();
+        if let Some(idle) = idle {
+            state.worked_at = idle.since;
+            state.idle.push(idle);
         }
+        drop(state);
+        self.connections.released.notify_waiters();
     }
 }
 

@@ -109,27 +109,10 @@ where
             .clone()
     }
 
-    /// Checks that a new connection reaches a suitable primary. A connection limit is not a failure, because the pool then
-    /// shares the connections that it has.
+    /// Waits until no probe runs, and holds off the next one. The agent's limit has one connection for probes and test logins.
     #[cfg(feature = "agent")]
-    pub(in crate::stores) async fn check_login(&self) -> Result<(), String> {
-        use super::connector::describe;
-        use super::pool::{SLOW_STEP_TIMEOUT, within_connect_timeout};
-
-        // The agent's limit has one connection for this and for probes.
-        let _no_probe = self.probe.latest.lock().await;
-        let mut connection = match self.connect(SLOW_STEP_TIMEOUT).await {
-            Ok((connection, ..)) => connection,
-            Err(error) if is_connection_limit(&error) => return Ok(()),
-            Err(error) => return Err(describe(&error)),
-        };
-        let check = self.server_check.get().expect("the database is open");
-        let access = within_connect_timeout(SLOW_STEP_TIMEOUT, check.run(&mut connection)).await;
-        let _is_closed = timeout(PROBE_TIMEOUT, connection.close()).await;
-        match access.map_err(|error| describe(&error))? {
-            super::ServerAccess::ReadWrite => Ok(()),
-            super::ServerAccess::ReadOnly => Err("the server is read-only".to_owned()),
-        }
+    pub(super) async fn pause_probes(&self) -> impl Drop {
+        self.probe.latest.lock().await
     }
 
     async fn ask_server(self: &Arc<Self>, suspects: &[u64]) -> Result<Vec<bool>, sqlx::Error> {

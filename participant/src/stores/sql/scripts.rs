@@ -8,9 +8,10 @@ use synod_participant_core::step::StepId;
 use synod_participant_core::step::barrier::StepState;
 use synod_proto::ids::{BranchId, UnixMillis};
 
+pub(crate) use super::health::HealthCheck;
 use super::{
-    DEDUP_TIME_COLUMNS, Dialect, Enlistment, SqlConnection, SqlStore, SqlValue, Statement,
-    SystemDatabase as _, dedup_times_sql, horizon_sql, state_name, statement, time_value,
+    DEDUP_TIME_COLUMNS, Dialect, Enlistment, SqlConnection, SqlStore, Statement, SystemDatabase as _,
+    dedup_times_sql, horizon_sql, state_name, statement, time_value,
 };
 use crate::inbox::Delivery;
 use crate::inbox::store::digest;
@@ -51,8 +52,8 @@ pub(crate) trait ScriptStore: Send + Sync {
     /// could prepare a branch in a copy of the database, where no agent looks (T11).
     async fn fingerprint(&self) -> Result<[i64; 2], ResourceError>;
 
-    /// Opens a new connection, and returns the problem if it does not reach a suitable primary.
-    async fn check_login(&self) -> Result<(), String>;
+    /// Returns the check that decides whether the agent reports the database as available.
+    fn health_check(&self) -> Box<dyn HealthCheck>;
 
     /// Returns the scripts of a branch. `end` prepares it.
     fn branch_scripts(
@@ -115,9 +116,8 @@ pub(in crate::stores) struct RecordSql {
 }
 
 impl RecordSql {
-    /// `name` converts text for the columns that identify a row.
-    pub(in crate::stores) fn new(dialect: &Dialect, record: Record<'_>, name: fn(&str) -> SqlValue) -> Self {
-        let sql = dialect.messages;
+    pub(in crate::stores) fn new(dialect: &Dialect, record: Record<'_>) -> Self {
+        let (sql, name) = (dialect.messages, dialect.name);
         let fill = |statement: Statement| dialect.fill(&statement.sql, &statement.values);
         match record {
             Record::Message(inbox, delivery) => {

@@ -6,7 +6,7 @@ use synod_proto::ids::UnixMillis;
 
 use super::{ServerBound, SqlValue};
 use crate::outbox::DeadLetterPolicy;
-use crate::outbox::store::{Failure, Queue, ReadRequest, RowId};
+use crate::outbox::store::{Failure, Partitions, Queue, ReadRequest, RowId};
 
 /// The end of the year 9999, the last time that every database can store. Later times are stored as this one.
 const MAX_TIME: UnixMillis = UnixMillis(253_402_300_799_999);
@@ -79,6 +79,12 @@ pub(in crate::stores) trait MessageSql: Sync {
 
     /// Converts a timestamp to milliseconds since the Unix epoch.
     fn unix_ms(&self, timestamp: Statement) -> Statement;
+
+    /// Returns the expression for the number of a message's partition, from a hash of its key or, without one, of its id.
+    fn partition(&self) -> Statement;
+
+    /// Returns the condition that a message is in one of these partitions.
+    fn is_in_partitions(&self, partitions: Partitions) -> Statement;
 
     /// Returns the table reference that forces the named index, in databases that have index hints.
     fn indexed(&self, table: &str, index: &str) -> Statement;

@@ -10,9 +10,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use sqlx::Connection;
+use tokio::time::Instant;
 
 use super::pool::timeout_error;
-use super::{QueryFuture, QueryResult, SqlConnection, SqlStore};
+use super::{QueryFuture, QueryResult, SqlConnection, SqlStore, SystemDatabase as _};
+use crate::task_lease::{SHORT_TTL, new_holder_name};
 
 /// Time after the deadline in which a running process can still roll back, and keep its connection.
 const GRACE_MS: u64 = 2_000;
@@ -73,9 +75,9 @@ where
     }
 
     /// Starts a task that calls `terminate_overdue` periodically until `owner` is dropped, unless it already
-    /// runs. `terminate_overdue` returns a row with the id of each connection that it terminated.
+    /// runs. One process per login does so for all. `terminate_overdue` returns a row with the id of each connection that it terminated.
     pub(in crate::stores) fn enforce_deadlines<T, Fut>(
-        &self,
+        self: &Arc<Self>,
         database: &str,
         owner: Weak<T>,
         terminate_overdue: fn(Arc<T>) -> Fut,
@@ -83,13 +85,25 @@ where
         T: Send + Sync + 'static,
         Fut: Future<Output = Result<QueryResult, sqlx::Error>> + Send + 'static,
     {
-        let database = database.to_owned();
+        self.connections.keep_reserve();
+        let (database, store) = (database.to_owned(), Arc::downgrade(self));
+        let holder = new_holder_name();
         let enforcing = async move {
             loop {
                 tokio::time::sleep(DEADLINE_CHECK_INTERVAL).await;
-                let Some(owner) = owner.upgrade() else { return };
+                let (Some(owner), Some(store)) = (owner.upgrade(), store.upgrade()) else {
+                    return;
+                };
+                // Another login may be unable to see or terminate this one's connections.
+                let task = format!("terminate as {}", store.connections.connector.user_name());
+                let lease = store.task_lease(&task, SHORT_TTL).held_as(&holder);
+                if !lease.is_due().await {
+                    continue;
+                }
+                let began_at = Instant::now();
                 match terminate_overdue(owner).await {
                     Ok(terminated) => {
+                        lease.renew(began_at);
                         for connection in connection_ids(&terminated) {
                             tracing::warn!(
                                 database,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use sqlx::{AssertSqlSafe, Executor as _, Row as _};
-use synod::agent::{Agent, Client, DatabaseSettings, Running};
+use synod::agent::{Agent, Client, ConnectionSettings, DatabaseSettings, Running};
 use synod::inbox::{Delivery, Inbox};
 use synod::outbox::Sink as _;
 use synod::steps::StepId;
@@ -31,18 +31,22 @@ pub(super) struct AgentSubject {
 
 impl AgentSubject {
     pub(super) async fn new(participant: Participant, url: &str) -> Self {
-        let mut agent = Agent::new("agent", Some(participant), CancellationToken::new());
+        let agent = Agent::new("agent", Some(participant), CancellationToken::new());
         let settings = DatabaseSettings {
             name: None,
-            url: url.to_owned(),
-            schema: None,
-            role: None,
-            // Every second connection above the minimum is for work, so each concurrent run gets its own. On a
-            // busy machine, they could time out in the queue for a shared one.
-            max_connections: synod::agent::MIN_CONNECTIONS + 2 * u32::try_from(GROUP_LEN).unwrap(),
+            connection: ConnectionSettings {
+                url: url.to_owned(),
+                schema: None,
+                role: None,
+                // Every second connection above the minimum is for work, so each concurrent run gets its own. On a
+                // busy machine, they could time out in the queue for a shared one.
+                max_connections: synod::agent::MIN_CONNECTIONS + 2 * u32::try_from(GROUP_LEN).unwrap(),
+            },
+            is_optional: false,
             consumers: Vec::new(),
+            subscriptions: Vec::new(),
         };
-        agent.add_database(&settings).await.unwrap();
+        agent.set_databases(vec![settings]);
         // The test is the source, so there is nothing to open.
         let source = agent.add_source(
             None,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use sqlx::PgConnection;
-use synod::agent::{Agent, Client, DatabaseSettings, MIN_CONNECTIONS, Running};
+use synod::agent::{Agent, Client, ConnectionSettings, DatabaseSettings, MIN_CONNECTIONS, Running};
 use synod::inbox::Inbox;
 use synod::steps::StepId;
 use synod::testing::Coordinator;
@@ -47,16 +47,20 @@ impl InProcessAgent {
     pub(super) async fn start(url: &str) -> Self {
         let coordinator = Coordinator::start().await.unwrap();
         let participant = coordinator.participant().await.unwrap();
-        let mut agent = Agent::new("shop", Some(participant), CancellationToken::new());
+        let agent = Agent::new("shop", Some(participant), CancellationToken::new());
         let settings = DatabaseSettings {
             name: None,
-            url: url.to_owned(),
-            schema: None,
-            role: None,
-            max_connections: MIN_CONNECTIONS,
+            connection: ConnectionSettings {
+                url: url.to_owned(),
+                schema: None,
+                role: None,
+                max_connections: MIN_CONNECTIONS,
+            },
+            is_optional: false,
             consumers: Vec::new(),
+            subscriptions: Vec::new(),
         };
-        agent.add_database(&settings).await.unwrap();
+        agent.set_databases(vec![settings]);
         // The test is the source, so there is nothing to open.
         let source = agent.add_source(
             None,

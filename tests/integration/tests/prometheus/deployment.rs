@@ -42,6 +42,7 @@ pub(crate) struct Deployment {
     checkout: Checkout,
     inventory: ShopService,
     _orders: ShopService,
+    _agent: ChildProcess,
     pub(crate) console: ConsoleProcess,
     http: reqwest::Client,
     cluster: Cluster,
@@ -94,11 +95,23 @@ impl Deployment {
 
         let console = ConsoleProcess::start(&cluster, Some(OPERATOR), &["--database", &checkout_url]).await;
 
+        let mut agent = command("synod");
+        agent
+            .args(["agent", "--name=shipping", "--listen"])
+            .arg(directory.path().join("agent.sock"))
+            .env(
+                "SYNOD_DATABASE_URL",
+                postgres.create_database("shipping").unwrap(),
+            )
+            .env("SYNOD_METRICS_LISTEN", "127.0.0.1:0");
+        let mut agent = ChildProcess::start("agent", agent, directory.path());
+
         let targets = vec![
             ("synod", REPLICAS.map(|id| cluster.metrics_address(id)).to_vec()),
             ("checkout", vec![checkout.metrics_address.clone()]),
             ("inventory", inventory.addresses()),
             ("orders", orders.addresses()),
+            ("shipping", vec![agent.line("metrics").await]),
         ];
         let prometheus = Prometheus::start(&targets, directory.path()).await;
         prometheus
@@ -110,6 +123,7 @@ impl Deployment {
             checkout,
             inventory,
             _orders: orders,
+            _agent: agent,
             console,
             http: reqwest::Client::builder().no_proxy().build().unwrap(),
             cluster,

@@ -66,6 +66,7 @@ pub(super) const REQUIRED: &[&str] = &[
     "ignored: unknown branch",
     "ignored: late or duplicate response",
     "ignored: listing failed",
+    "listing left to another process",
     "ignored: phase 2 in flight",
     "ignored: phase 2 retry scheduled",
     "ignored: undecided",

@@ -150,6 +150,14 @@ impl KnownOutcome {
 }
 
 impl TrackedBranch {
+    fn resource(&self) -> Option<ResourceId> {
+        match self {
+            Self::Working => None,
+            Self::InDoubt(known) => Some(known.resource),
+            Self::Decided(decided) => Some(decided.resource),
+        }
+    }
+
     /// Returns whether a shutdown waits for the branch. It does not for another process's undecided branch, or for one
     /// that its database does not know, which holds no locks.
     pub(super) fn delays_shutdown(&self) -> bool {
@@ -212,20 +220,87 @@ impl Session {
         };
         self.resources.insert(resource, state);
         self.compare_restores(now, restore_count, effects);
-        effects.push(SessionEffect::List { resource });
+        let is_routine = false;
+        effects.push(SessionEffect::List { resource, is_routine });
         self.attach_late(resource, effects);
     }
 
+    pub(super) fn on_detach(&mut self, now: Now, resource: ResourceId, effects: &mut Vec<SessionEffect>) {
+        if self.resources.remove(&resource).is_none() {
+            return effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownResource));
+        }
+        self.timers.cancel(SessionTimer::List(resource));
+        let branches = self.branches.iter();
+        let abandoned = branches.filter(|(_, entry)| entry.resource() == Some(resource));
+        for branch in Vec::from_iter(abandoned.map(|(branch, _)| *branch)) {
+            self.forget(branch, effects);
+        }
+        self.reattach(now, effects);
+    }
+
     pub(super) fn on_list_timer(&mut self, now: Now, resource: ResourceId, effects: &mut Vec<SessionEffect>) {
+        let is_routine = !self.needs_listing(resource);
         if let Some(state) = self.resources.get_mut(&resource)
             && state.listing_since.is_none()
         {
             state.listing_since = Some(now.monotonic);
-            effects.push(SessionEffect::List { resource });
+            effects.push(SessionEffect::List { resource, is_routine });
             if let AttachmentState::Rejected(_) = state.attachment {
                 self.attach_late(resource, effects);
             }
         }
+    }
+
+    /// Returns whether this process waits for a listing of its own: its first, one for a lost initiator (T17), or one that
+    /// shows whether a branch is gone.
+    fn needs_listing(&self, resource: ResourceId) -> bool {
+        let may_be_gone = |entry: &TrackedBranch| match entry {
+            TrackedBranch::Working => false,
+            TrackedBranch::InDoubt(known) => !known.is_own,
+            TrackedBranch::Decided(decided) => decided.unknown.is_some(),
+        };
+        let mut entries = self.branches.values();
+        let state = self.resources.get(&resource);
+        state.is_some_and(|state| !state.is_listed || !state.lost_initiators.is_empty())
+            || entries.any(|entry| entry.resource() == Some(resource) && may_be_gone(entry))
+    }
+
+    pub(super) fn on_listing_skipped(
+        &mut self,
+        now: Now,
+        resource: ResourceId,
+        effects: &mut Vec<SessionEffect>,
+    ) {
+        let Some(state) = self.resources.get_mut(&resource) else {
+            return effects.push(SessionEffect::Ignored(SessionIgnoreReason::UnknownResource));
+        };
+        state.listing_since = None;
+        state.finished_while_listing.clear();
+        match state.lost_initiators.is_empty() {
+            true => self.schedule_listing(now, resource),
+            false => self.on_list_timer(now, resource, effects),
+        }
+    }
+
+    fn schedule_listing(&mut self, now: Now, resource: ResourceId) {
+        let interval = self.random.jittered(self.config.list_interval);
+        self.timers.set(
+            SessionTimer::List(resource),
+            now.monotonic.plus_duration(interval),
+        );
+    }
+
+    /// Returns whether other processes may skip their routine listings until `until`, because this one has just listed
+    /// these branches. It may lose its leader without noticing, so none of them may reach its deadline by then.
+    #[must_use]
+    pub fn may_list_for_others(
+        &self,
+        resource: ResourceId,
+        listed: &[InDoubtBranch],
+        until: UnixMillis,
+    ) -> bool {
+        let has_leader = self.is_ready() && self.is_attached(resource);
+        has_leader && listed.iter().all(|branch| branch.context.deadline > until)
     }
 
     pub(super) fn mark_attached(&mut self, offered: &[ResourceId], effects: &mut Vec<SessionEffect>) {
@@ -271,16 +346,12 @@ impl Session {
         let requested_at = state.listing_since.take().unwrap_or(now.monotonic);
         let finished = core::mem::take(&mut state.finished_while_listing);
         let lost_initiators = core::mem::take(&mut state.lost_initiators);
-        let interval = self.random.jittered(self.config.list_interval);
-        self.timers.set(
-            SessionTimer::List(resource),
-            now.monotonic.plus_duration(interval),
-        );
+        let is_first = !state.is_listed;
+        state.is_listed |= branches.is_some();
+        self.schedule_listing(now, resource);
         let Some(branches) = branches else {
             return effects.push(SessionEffect::Ignored(SessionIgnoreReason::ListFailed));
         };
-        let is_first = !state.is_listed;
-        state.is_listed = true;
 
         let present: BTreeSet<BranchId> = branches.iter().map(|listed| listed.context.branch).collect();
         for listed in branches {
@@ -393,6 +464,9 @@ impl Session {
         let is_awaited = self.awaiting_applied.contains_key(&branch.gtid);
         if is_awaited || (is_first && !is_working) {
             self.inquire(now, branch, effects);
+        } else if deadline <= now.wall {
+            // The process that listed before this one may have failed, which has already cost time.
+            self.timers.set(SessionTimer::Branch(branch), now.monotonic);
         } else {
             self.schedule_inquiry(now, branch);
         }

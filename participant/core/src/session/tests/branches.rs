@@ -188,7 +188,10 @@ fn awaiting_two_branches_during_a_listing() -> (Session, BranchId) {
     };
     let mut session = serving();
     let effects = session.step(at(2_000), SessionInput::Tick);
-    assert!(effects.contains(&SessionEffect::List { resource: RESOURCE }));
+    assert!(effects.contains(&SessionEffect::List {
+        resource: RESOURCE,
+        is_routine: true
+    }));
     for branch in [branch(1), second] {
         session.step(
             at(2_000),
@@ -582,7 +585,7 @@ fn database_outage_does_not_delay_recovery() {
     let (mut listed_ms, mut finished_ms) = (0, 0);
     for ms in (0..120_000).step_by(100) {
         for effect in session.step(at(ms), SessionInput::Tick) {
-            if let SessionEffect::List { resource } = effect {
+            if let SessionEffect::List { resource, .. } = effect {
                 let branches = None;
                 session.step(at(ms), SessionInput::Listed { resource, branches });
                 listed_ms = ms;
@@ -886,7 +889,10 @@ fn failed_listing_is_retried() {
     };
     assert_eq!(
         session.step(now, SessionInput::Tick),
-        vec![SessionEffect::List { resource: RESOURCE }]
+        vec![SessionEffect::List {
+            resource: RESOURCE,
+            is_routine: true
+        }]
     );
     assert!((1_000..=2_001).contains(&(next.0 / 1000)));
 }

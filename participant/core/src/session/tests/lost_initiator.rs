@@ -55,7 +55,10 @@ fn t17_branches_that_a_lost_initiator_left_in_a_shared_database_inquire_at_once(
     let mut session = serving();
     assert_eq!(
         session.step(at(10), initiator_lost(1, &[RESOURCE])),
-        [SessionEffect::List { resource: RESOURCE }]
+        [SessionEffect::List {
+            resource: RESOURCE,
+            is_routine: false
+        }]
     );
     let branches = [1, 2].map(|number| InDoubtBranch {
         context: context(number),
@@ -66,4 +69,21 @@ fn t17_branches_that_a_lost_initiator_left_in_a_shared_database_inquire_at_once(
         branches: Some(branches.to_vec()),
     };
     assert_eq!(session.step(at(11), listed), [inquiry(1)]);
+}
+
+#[test]
+fn t17_listing_for_a_lost_initiator_is_never_left_to_another_process() {
+    let mut session = serving();
+    let list = |is_routine| {
+        [SessionEffect::List {
+            resource: RESOURCE,
+            is_routine,
+        }]
+    };
+    let skipped = || SessionInput::ListingSkipped { resource: RESOURCE };
+    assert_eq!(session.step(at(2_000), SessionInput::Tick), list(true));
+    assert_eq!(session.step(at(2_001), skipped()), []);
+    assert_eq!(session.step(at(4_001), SessionInput::Tick), list(true));
+    assert_eq!(session.step(at(4_002), initiator_lost(1, &[RESOURCE])), []);
+    assert_eq!(session.step(at(4_003), skipped()), list(false));
 }

@@ -13,6 +13,7 @@ use synod_proto::session::{AbortCause, AbortKind, Decision, Outcome, Rejection};
 mod branches;
 mod denials;
 mod failover;
+mod listings;
 mod lost_initiator;
 mod random;
 mod reports;
@@ -184,7 +185,7 @@ pub(super) fn run_until(session: &mut Session, until_ms: u64) -> Vec<(u64, Sessi
             wall: UnixMillis(WALL_AT_START + next.0 / 1000),
         };
         for effect in session.step(now, SessionInput::Tick) {
-            if let SessionEffect::List { resource } = effect {
+            if let SessionEffect::List { resource, .. } = effect {
                 let branches = Some(vec![]);
                 let effects = session.step(now, SessionInput::Listed { resource, branches });
                 let is_warning = |effects: &SessionEffect| {
@@ -456,7 +457,13 @@ fn every_database_is_attached_again_on_every_stream() {
     let offered = offer(2, Some(CLUSTER_ID), &[second]);
     assert_eq!(
         session.step(at(5), attach(second)),
-        vec![SessionEffect::List { resource: second }, offered]
+        vec![
+            SessionEffect::List {
+                resource: second,
+                is_routine: false
+            },
+            offered
+        ]
     );
     let effects = SessionEffect::Attached { resource: second };
     let response = received(1, attached(2, CLUSTER_ID, 0));

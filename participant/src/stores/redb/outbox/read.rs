@@ -8,7 +8,7 @@ use synod_proto::ids::{Sequence, UnixMillis};
 
 use super::tables::{MessageRow, QueueReader, RowState};
 use crate::outbox::store::{
-    INBOX_PREFIX, MAX_READ_BYTES, MessageFilter, MessageState, Queue, QueueStatus, QueuedMessage,
+    INBOX_PREFIX, MAX_READ_BYTES, MessageFilter, MessageState, Partitions, Queue, QueueStatus, QueuedMessage,
     ReadRequest, Side, StoredMessage,
 };
 use crate::outbox::{DeadLetterPolicy, Delivery};
@@ -46,13 +46,18 @@ impl QueueReader {
             if row.is_ready(now) || is_skipped(&row, request.policy) {
                 candidates.extend(self.successor(sequence, &row)?);
             }
-            if row.is_ready(now) && !excluded_rows.contains(&(sequence, &*row.id)) {
+            let partition = partition_of(&row);
+            if row.is_ready(now)
+                && request.partitions.contains(partition)
+                && !excluded_rows.contains(&(sequence, &*row.id))
+            {
                 let (failed_count, requeue_count) = (row.failed_count, row.requeue_count);
                 let gtid = row.gtid;
                 let delivery = self.delivery(row)?;
                 byte_count += delivery.body.len();
                 messages.push(QueuedMessage {
                     sequence,
+                    partition,
                     delivery,
                     gtid,
                     failed_count,
@@ -176,6 +181,16 @@ impl QueueReader {
             .with_attempt(row.attempt_count.saturating_add(1))
             .with_forced(row.is_forced))
     }
+}
+
+/// Only one process can open the file, so its queues are shared only in tests, and any hash will do.
+fn partition_of(row: &MessageRow) -> Partitions {
+    let hashed = if row.key.is_empty() {
+        row.id.as_bytes()
+    } else {
+        &row.key
+    };
+    Partitions::of(hashed.iter().map(|byte| u64::from(*byte)).sum())
 }
 
 /// Returns whether the row is a dead letter that the later messages of its key may overtake.

@@ -265,8 +265,9 @@ impl SimServiceProcess {
                 self.state.cancel(branch);
             }
             SessionEffect::FailVictim { branch, cycle } => fail_victim(&self.state, branch, cycle.0.len()),
-            SessionEffect::List { resource } => {
-                self.tasks.spawn(Box::pin(list(self.state.clone(), resource)));
+            SessionEffect::List { resource, is_routine } => {
+                self.tasks
+                    .spawn(Box::pin(list(self.state.clone(), resource, is_routine)));
             }
             SessionEffect::Forget { resource, watermark } => {
                 let state = self.state.clone();
@@ -410,7 +411,14 @@ async fn finish(state: Rc<ProcessState>, branch: BranchId, resource: ResourceId,
     });
 }
 
-async fn list(state: Rc<ProcessState>, resource: ResourceId) {
+/// In one of every four periods of this length, the lease on the routine listings belongs to a process that does nothing.
+const LISTING_LEASE_US: u64 = 5_000_000;
+
+async fn list(state: Rc<ProcessState>, resource: ResourceId, is_routine: bool) {
+    if is_routine && state.now().0 / LISTING_LEASE_US % 4 == 3 {
+        state.count("listing left to another process");
+        return state.input(SessionInput::ListingSkipped { resource });
+    }
     let branches = match state.store.as_ref().filter(|store| store.resource == resource) {
         None => None,
         Some(store) => store.in_doubt().await.ok(),

@@ -167,7 +167,7 @@ impl ModelParticipant {
         let mut effects = VecDeque::from(effects);
         while let Some(effect) = effects.pop_front() {
             let input = match effect {
-                SessionEffect::List { resource } => SessionInput::Listed {
+                SessionEffect::List { resource, .. } => SessionInput::Listed {
                     resource,
                     branches: Some(self.list()),
                 },

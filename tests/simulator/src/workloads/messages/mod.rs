@@ -56,6 +56,8 @@ pub(super) const REQUIRED: &[&str] = &[
     "duplicate detected by the inbox",
     "duplicate from before the horizon",
     "failing relay offered its lease",
+    "read from a shared queue",
+    "partitions handed over with messages in memory",
     "run reserved",
     "handler timed out",
     "local transaction failed to publish",
@@ -151,6 +153,7 @@ pub(super) fn setup_of(
             max_backoff: Duration::from_millis(random.between(500, 4_000)),
             max_concurrent_runs: pick(&mut random, &[1, 2, 1_024]),
             reserves_runs: consumer % 2 == 0,
+            is_shareable: false,
         },
         timeout_us: random.between(1_000_000, 4_000_000),
         relay_count: pick(&mut random, &[1, 1, 1, 2]),
@@ -159,7 +162,7 @@ pub(super) fn setup_of(
     });
     let consumers = consumers.map(|consumer| ConsumerSetup {
         has_cut_off_relay: consumer.relay_count == 2 && consumer.timeout_us % 2 == 0,
-        ..consumer
+        ..consumer.sometimes_shareable()
     });
     let poison_ppm = match random.between(0, 2) {
         0 => 0,

@@ -103,21 +103,24 @@ pub(super) fn enable(setup: &mut ServiceSetup, provider: ActorId, history: &Shar
         return;
     };
     let mut random = stream(setup.seed, 1);
-    messages.consumers.push(ConsumerSetup {
-        name: "steps".to_string(),
-        to: provider,
-        topics: &STEP_TOPICS,
-        options: RelayOptions {
-            max_attempts: 2,
-            max_backoff: Duration::from_secs(2),
-            reserves_runs: true,
-            ..RelayOptions::default()
-        },
-        timeout_us: random.between(500_000, 2_000_000),
-        relay_count: pick(&mut random, &[1, 1, 2]),
-        has_cut_off_relay: false,
-        may_discard: false,
-    });
+    messages.consumers.push(
+        ConsumerSetup {
+            name: "steps".to_string(),
+            to: provider,
+            topics: &STEP_TOPICS,
+            options: RelayOptions {
+                max_attempts: 2,
+                max_backoff: Duration::from_secs(2),
+                reserves_runs: true,
+                ..RelayOptions::default()
+            },
+            timeout_us: random.between(500_000, 2_000_000),
+            relay_count: pick(&mut random, &[1, 1, 2]),
+            has_cut_off_relay: false,
+            may_discard: false,
+        }
+        .sometimes_shareable(),
+    );
     setup.steps = Some(StepSetup {
         provider,
         peer_skew_ms: pick(&mut random, &[None, Some(0), Some(1_000), Some(4_000)]),

@@ -27,7 +27,7 @@ use crate::actors::databases::{ModelDatabases, RowState};
 use crate::schedule::Micros;
 use futures::channel::oneshot;
 use inbox::SimInbox;
-use relay::SimRelay;
+use relay::{SharedQueue, SimRelay};
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -53,12 +53,21 @@ pub struct ConsumerSetup {
     pub options: RelayOptions,
     /// Time limit for a response from the inbox.
     pub timeout_us: Micros,
-    /// Number of relays per queue. They share one lease, as if each believed that it held it.
+    /// Number of relays per queue. Unless the queue is shareable, each believes that it holds the lease.
     pub relay_count: usize,
     /// The relays compete for the lease instead, and the first one can never reach the consumer.
     pub has_cut_off_relay: bool,
     /// Whether the operator may discard its dead letters.
     pub may_discard: bool,
+}
+
+impl ConsumerSetup {
+    /// Lets two relays divide the partitions of their queues, in half of the setups.
+    #[must_use]
+    pub fn sometimes_shareable(mut self) -> Self {
+        self.options.is_shareable = self.relay_count == 2 && self.timeout_us % 4 >= 2;
+        self
+    }
 }
 
 /// Messaging configuration of a service.
@@ -90,6 +99,7 @@ pub(super) struct Messaging {
     is_quiescing: Rc<Cell<bool>>,
     /// Empty until the consumers have subscribed.
     relays: RefCell<Vec<Rc<SimRelay>>>,
+    shared_queues: RefCell<BTreeMap<Queue, SharedQueue>>,
     /// The relays' calls that await a response.
     calls: RefCell<BTreeMap<u64, oneshot::Sender<Result<(), SendError>>>>,
     inbox: SimInbox,
@@ -125,6 +135,7 @@ impl Messaging {
             begun_count: begun_count.clone(),
             is_quiescing: is_quiescing.clone(),
             relays: RefCell::default(),
+            shared_queues: RefCell::default(),
             calls: RefCell::default(),
             inbox: SimInbox::default(),
             is_polling: Cell::new(false),

@@ -7,7 +7,7 @@ use crate::actors::service::process_state::ProcessState;
 use crate::schedule::Micros;
 use futures::channel::oneshot;
 use futures::future::{Either, select};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
@@ -17,7 +17,10 @@ use synod::outbox::{Delivery, SendError, SendErrorKind};
 use synod::resource::ResourceError;
 use synod_coordinator_core::random::Random;
 use synod_participant_core::Timestamp;
-use synod_participant_core::relay::{Operation, QueuedMessage, Relay, RelayResults, RunId};
+use synod_participant_core::relay::{
+    Load, Operation, Partitions, QueueMember, QueuedMessage, Relay, RelayResults, RelayState, RunId,
+    plan_share,
+};
 use synod_participant_core::session::SessionInput;
 use synod_proto::ids::Sequence;
 
@@ -28,12 +31,29 @@ const MAX_LATE_US: Micros = 10_000_000;
 /// As in the library.
 const LEASE_TTL: Duration = Duration::from_secs(4);
 
+/// Share of the polls at which a relay of a shared queue stops renewing for longer than that, and continues to send.
+const STALL_PPM: u64 = 20_000;
+
+/// Share of the polls at which it reports that it is saturated, and that it is idle. Its real load would cause few handovers.
+const SATURATED_PPM: u64 = 200_000;
+const IDLE_PPM: u64 = 200_000;
+
+/// What an SQL database stores about a shared queue.
+#[derive(Default)]
+pub(super) struct SharedQueue {
+    /// The lease holder, unless it offers the lease. Each entry has its expiry.
+    holder: Option<(String, Timestamp)>,
+    members: BTreeMap<String, (QueueMember, Timestamp)>,
+}
+
 pub(super) struct SimRelay {
     pub(super) queue: Queue,
     consumer: ConsumerSetup,
     /// Among the relays of its queue.
     number: usize,
     core: RefCell<Relay>,
+    assigned: Cell<Partitions>,
+    stalled_until: Cell<Timestamp>,
     /// The first message of each run in flight.
     in_flight: RefCell<BTreeMap<RunId, String>>,
 }
@@ -51,6 +71,8 @@ impl SimRelay {
             consumer: consumer.clone(),
             number,
             core: RefCell::new(Relay::new(process.now(), consumer.options.clone(), seed)),
+            assigned: Cell::new(Partitions::ALL),
+            stalled_until: Cell::default(),
             in_flight: RefCell::default(),
         })
     }
@@ -75,14 +97,19 @@ impl SimRelay {
         self.core.borrow_mut().on_ready(process.now());
     }
 
-    /// Competes for the lease, unless the relays of the queue share it.
+    /// Competes for the lease and for partitions, unless each relay of the queue believes that it holds the lease.
     pub(super) async fn claim(
         &self,
         messages: &Messaging,
         process: &ProcessState,
         tables: &dyn OutboxTables,
     ) -> Result<(), ResourceError> {
-        if !self.consumer.has_cut_off_relay {
+        let is_shareable = self.consumer.options.is_shareable;
+        if is_shareable && !messages.is_quiescing.get() && process.happens(STALL_PPM) {
+            self.stalled_until
+                .set(process.now().plus_duration(LEASE_TTL * 3 / 2));
+        }
+        if !(self.consumer.has_cut_off_relay || is_shareable) || process.now() < self.stalled_until.get() {
             return Ok(());
         }
         let (name, queues) = (self.number.to_string(), [self.queue.clone()]);
@@ -94,8 +121,57 @@ impl SimRelay {
         if is_failing && has_lease {
             messages.count("failing relay offered its lease");
         }
-        self.core.borrow_mut().on_lease(process.now(), has_lease);
+        let assigned = match (is_shareable, has_lease) {
+            (true, _) => self.plan_share(messages, process, has_lease, is_failing),
+            (false, true) => Partitions::ALL,
+            (false, false) => Partitions::NONE,
+        };
+        self.assigned.set(assigned);
+        self.core.borrow_mut().on_assigned(process.now(), assigned);
         Ok(())
+    }
+
+    fn plan_share(
+        &self,
+        messages: &Messaging,
+        process: &ProcessState,
+        has_lease: bool,
+        is_failing: bool,
+    ) -> Partitions {
+        let (name, now) = (self.number.to_string(), process.now());
+        let expires_at = now.plus_duration(LEASE_TTL);
+        let mut queues = messages.shared_queues.borrow_mut();
+        let shared = queues.entry(self.queue.clone()).or_default();
+        shared.members.retain(|_, (_, until)| now < *until);
+        if has_lease {
+            shared.holder = (!is_failing).then(|| (name.clone(), expires_at));
+        }
+        let holder = shared
+            .holder
+            .as_ref()
+            .filter(|(holder, until)| *holder != name && now < *until);
+        let is_saturated = process.happens(SATURATED_PPM);
+        let own = RelayState {
+            name: &name,
+            has_lease,
+            is_failing,
+            assigned: self.assigned.get(),
+            in_use: self.core.borrow().partitions_in_use(),
+            load: Load {
+                busy_percent: if process.happens(IDLE_PPM) { 0 } else { 30 },
+                is_saturated,
+            },
+        };
+        let members = Vec::from_iter(shared.members.values().map(|(member, _)| member.clone()));
+        let share = plan_share(own, holder.map(|(holder, _)| &**holder), &members);
+        if !share.assigned.contains(own.assigned) && !share.assigned.is_empty() && !self.is_drained() {
+            messages.count("partitions handed over with messages in memory");
+        }
+        match share.member {
+            Some(member) => shared.members.insert(name, (member, expires_at)),
+            None => shared.members.remove(&name),
+        };
+        share.assigned
     }
 
     /// Starts the runs and the operation that are due.
@@ -221,6 +297,9 @@ impl SimRelay {
                         .await
                         .ok()?,
                 };
+                if !found.is_empty() && request.partitions != Partitions::ALL {
+                    messages.count("read from a shared queue");
+                }
                 if !found.is_empty() {
                     // The rows can change before the relay sees them.
                     process.disk_latency().await;

@@ -1,0 +1,383 @@
+//! The agent's list of databases. Each one is opened, checked and closed by a task of its own, so it fails alone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use synod_proto::secrets;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::database::{Database, SqlDatabase};
+use super::protocol::Failure;
+use super::served::ServedDatabase;
+use super::service::Service;
+use crate::error::BoxError;
+use crate::outbox::{Consumer, Queue};
+use crate::resource::ResourceError;
+use crate::stores::mysql::MySqlOptions;
+use crate::stores::postgres::PostgresOptions;
+use crate::stores::sql::AgentLimits;
+
+const OPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The delay after an error that needs an administrator, such as a missing database or privilege.
+const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Time between the checks that `/readyz` reports on. Its requests cause none, because they are not authenticated.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Interval at which a removed database's prepared branches are listed, and at which those that remain are logged.
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const REMOVAL_WARNING_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How long a removed database may be unreachable before it is presumed to have been dropped.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A database of the service.
+#[derive(Clone)]
+pub struct DatabaseSettings {
+    /// Only a service's single database may have none. It then has its name on the server.
+    pub name: Option<String>,
+    /// Where it is, and how it is used.
+    pub connection: ConnectionSettings,
+    /// Whether the agent is ready without it.
+    pub is_optional: bool,
+    /// The destinations of the database's outbox.
+    pub consumers: Vec<Consumer>,
+    /// The queues whose messages are kept for a consumer that may not have started yet.
+    pub subscriptions: Vec<Queue>,
+}
+
+/// The settings of a database that cannot change while it is open.
+#[derive(Clone, PartialEq, Eq)]
+pub struct ConnectionSettings {
+    /// A `postgres://` or `mysql://` URL, or `@FILE`.
+    pub url: String,
+    /// The PostgreSQL schema of Synod's tables.
+    pub schema: Option<String>,
+    /// The role that the logins of the agents and applications share.
+    pub role: Option<String>,
+    /// The agent's own connections, at least [`MIN_CONNECTIONS`](super::MIN_CONNECTIONS).
+    pub max_connections: u32,
+}
+
+/// Whether the agent serves a database.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DatabaseHealth {
+    /// The first attempt to open it has not ended.
+    Opening,
+    /// It is open, and has passed its last check.
+    Available,
+    /// It could not be opened, or has failed its last check, for this reason.
+    Unavailable(String),
+    /// It could not be opened, and waiting will not help. The agent still retries.
+    Rejected(String),
+}
+
+/// An entry of the [`DatabaseList`].
+#[derive(Clone)]
+pub(super) struct DatabaseEntry {
+    settings: DatabaseSettings,
+    pub(super) health: DatabaseHealth,
+    /// Set once it is open, whatever its health.
+    pub(super) served: Option<Arc<ServedDatabase>>,
+    removed: CancellationToken,
+}
+
+/// The configured databases, by the name in their settings.
+#[derive(Clone, Default)]
+pub struct DatabaseList(BTreeMap<Option<String>, DatabaseEntry>);
+
+/// The current list, and the databases that have left it but may still have prepared branches.
+#[derive(Default)]
+pub(super) struct Databases {
+    pub(super) list: watch::Sender<Arc<DatabaseList>>,
+    /// Each name is listed once per removal.
+    removing: Mutex<Vec<String>>,
+}
+
+impl DatabaseEntry {
+    /// Returns the name by which applications refer to it, which is empty until a database without one is open.
+    pub(super) fn name(&self) -> &str {
+        let served = self.served.as_ref().map(|served| &*served.name);
+        served.or(self.settings.name.as_deref()).unwrap_or_default()
+    }
+
+    pub(super) fn is_optional(&self) -> bool {
+        self.settings.is_optional
+    }
+}
+
+impl DatabaseList {
+    /// Returns whether all databases are available, except optional ones, and at least one is.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        let is_available = |entry: &DatabaseEntry| entry.health == DatabaseHealth::Available;
+        self.entries().any(is_available)
+            && self
+                .entries()
+                .all(|entry| entry.is_optional() || is_available(entry))
+    }
+
+    /// Returns the health of each database, with the name in its settings.
+    pub fn health(&self) -> impl Iterator<Item = (Option<&str>, &DatabaseHealth)> {
+        self.0
+            .iter()
+            .map(|(name, entry)| (name.as_deref(), &entry.health))
+    }
+
+    pub(super) fn entries(&self) -> impl Iterator<Item = &DatabaseEntry> {
+        self.0.values()
+    }
+
+    /// Returns the databases that are open, those that are available first.
+    pub(super) fn open(&self) -> Vec<&Arc<dyn Database>> {
+        let mut entries = Vec::from_iter(self.entries());
+        entries.sort_by_key(|entry| (entry.health != DatabaseHealth::Available, entry.is_optional()));
+        let served = entries.into_iter().filter_map(|entry| entry.served.as_ref());
+        served.map(|served| &served.database).collect()
+    }
+
+    /// Without a name, returns the only database.
+    pub(super) fn find(&self, name: Option<&str>) -> Result<Arc<ServedDatabase>, Failure> {
+        let is_meant = |entry: &&DatabaseEntry| name.map_or(self.0.len() == 1, |name| name == entry.name());
+        let Some(entry) = self.entries().find(is_meant) else {
+            let problem = name.map_or("no database is named".to_owned(), |name| {
+                format!("there is no database {name:?}")
+            });
+            let names = Vec::from_iter(self.entries().map(DatabaseEntry::name));
+            return Err(Failure::invalid(format!("{problem}; the agent has {names:?}")));
+        };
+        entry.served.clone().ok_or_else(|| {
+            let problem = match &entry.health {
+                DatabaseHealth::Unavailable(problem) | DatabaseHealth::Rejected(problem) => problem,
+                DatabaseHealth::Opening | DatabaseHealth::Available => "it is still trying",
+            };
+            Failure::retry(format!(
+                "the agent has not opened the database `{}`: {problem}",
+                entry.name()
+            ))
+        })
+    }
+}
+
+impl Databases {
+    pub(super) fn removing(&self) -> MutexGuard<'_, Vec<String>> {
+        self.removing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// See [`Agent::set_databases`](super::Agent::set_databases).
+pub(super) fn replace(service: &Arc<Service>, databases: Vec<DatabaseSettings>) {
+    service.databases.list.send_modify(|list| {
+        let DatabaseList(entries) = Arc::make_mut(list);
+        let mut previous = std::mem::take(entries);
+        for settings in databases {
+            let name = settings.name.clone();
+            let kept = previous
+                .get(&name)
+                .filter(|entry| entry.settings.connection == settings.connection);
+            let entry = match kept.is_some().then(|| previous.remove(&name)).flatten() {
+                Some(entry) => DatabaseEntry { settings, ..entry },
+                None => DatabaseTask::spawn(service, settings),
+            };
+            entries.insert(name, entry);
+        }
+        previous.values().for_each(|entry| entry.removed.cancel());
+    });
+}
+
+/// Follows one database from its addition to the list until its last prepared branch is finished.
+struct DatabaseTask {
+    service: Arc<Service>,
+    settings: DatabaseSettings,
+    removed: CancellationToken,
+}
+
+impl DatabaseTask {
+    fn spawn(service: &Arc<Service>, settings: DatabaseSettings) -> DatabaseEntry {
+        let task = Self {
+            service: service.clone(),
+            settings: settings.clone(),
+            removed: CancellationToken::new(),
+        };
+        let removed = task.removed.clone();
+        tokio::spawn(service.exited.clone().run_until_cancelled_owned(task.run()));
+        DatabaseEntry {
+            settings,
+            health: DatabaseHealth::Opening,
+            served: None,
+            removed,
+        }
+    }
+
+    async fn run(self) {
+        let Some(served) = self.removed.run_until_cancelled(self.open()).await else {
+            tracing::warn!(
+                database = self.settings.name,
+                "removed a database that this agent has never opened; if it has prepared branches, and no other agent \
+                 serves it, finish them with `synod database recover`"
+            );
+            return;
+        };
+        self.removed
+            .run_until_cancelled(self.check_forever(&served))
+            .await;
+        self.service.databases.removing().push(served.name.clone());
+        served.close().await;
+        self.service.wait_for_open_transactions().await;
+        self.finish_branches(&served).await;
+        served.database.detach().await;
+        let mut removing = self.service.databases.removing();
+        let position = removing.iter().position(|name| *name == served.name);
+        removing.remove(position.expect("it was added above"));
+    }
+
+    async fn open(&self) -> Arc<ServedDatabase> {
+        loop {
+            let error = match self.try_open().await {
+                Ok(served) => {
+                    self.update(|entry| entry.served = Some(served.clone()));
+                    self.set_health(DatabaseHealth::Available);
+                    return served;
+                }
+                Err(error) => error,
+            };
+            let (health, delay) = match crate::is_retryable(&error) {
+                true => (DatabaseHealth::Unavailable(error.to_string()), OPEN_RETRY_DELAY),
+                false => (DatabaseHealth::Rejected(error.to_string()), REJECTED_RETRY_DELAY),
+            };
+            if self.set_health(health).is_some() {
+                tracing::warn!(database = self.settings.name, %error, "cannot open the database; retrying");
+            }
+            sleep(delay).await;
+        }
+    }
+
+    async fn try_open(&self) -> Result<Arc<ServedDatabase>, BoxError> {
+        let database = self.connect().await?;
+        for queue in &self.settings.subscriptions {
+            database.subscribe(queue.clone()).await?;
+        }
+        let relay = database.relay(self.settings.consumers.clone()).await?;
+        Ok(ServedDatabase::new(&self.service, database, relay))
+    }
+
+    async fn connect(&self) -> Result<Arc<dyn Database>, BoxError> {
+        let (service, participant) = (&self.service.name, self.service.participant.as_ref());
+        let (name, lock_timeout) = (self.settings.name.iter(), self.service.lock_timeout);
+        let settings = &self.settings.connection;
+        let limits = AgentLimits::for_total(settings.max_connections);
+        let url = secrets::read_url(&settings.url).map_err(|text| ResourceError::Unavailable(text.into()))?;
+        if url.starts_with("postgres") {
+            let options = PostgresOptions::default().lock_timeout(lock_timeout);
+            let options = name.fold(options, PostgresOptions::name);
+            let options = settings.schema.iter().fold(options, PostgresOptions::schema);
+            let options = settings.role.iter().fold(options, PostgresOptions::role);
+            let store = options.for_agent(limits).open(&settings.url).await?;
+            return Ok(Arc::new(SqlDatabase::open(store, service, participant).await?));
+        }
+        if settings.schema.is_some() && url.contains("://") {
+            return Err("`schema` applies only to PostgreSQL".into());
+        }
+        let options = name.fold(
+            MySqlOptions::default().lock_timeout(lock_timeout),
+            MySqlOptions::name,
+        );
+        let options = settings.role.iter().fold(options, MySqlOptions::role);
+        let store = options.for_agent(limits).open(&settings.url).await?;
+        Ok(Arc::new(SqlDatabase::open(store, service, participant).await?))
+    }
+
+    async fn check_forever(&self, served: &ServedDatabase) {
+        let (database, check) = (&served.name, served.database.scripts().health_check());
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            match check.run().await {
+                Ok(()) if self.set_health(DatabaseHealth::Available).is_some() => {
+                    tracing::info!(database, "the database is available again");
+                }
+                Ok(()) => {}
+                Err(error) => {
+                    if self.set_health(DatabaseHealth::Unavailable(error.clone()))
+                        == Some(DatabaseHealth::Available)
+                    {
+                        tracing::warn!(database, error, "the database is unavailable");
+                    }
+                }
+            }
+        }
+    }
+
+    /// Waits until the branches that are prepared now have been finished. Later ones belong to agents that still serve the
+    /// database.
+    async fn finish_branches(&self, served: &ServedDatabase) {
+        let database = &served.name;
+        let (mut awaited, mut listed_at, mut warned_at) =
+            (None::<BTreeSet<_>>, Instant::now(), None::<Instant>);
+        loop {
+            let mut should_warn = || {
+                let is_due = warned_at.is_none_or(|at| at.elapsed() >= REMOVAL_WARNING_INTERVAL);
+                is_due.then(|| warned_at = Some(Instant::now())).is_some()
+            };
+            match served.database.prepared().await {
+                Ok(prepared) => {
+                    let awaited = awaited.get_or_insert_with(|| BTreeSet::clone(&prepared));
+                    awaited.retain(|branch| prepared.contains(branch));
+                    listed_at = Instant::now();
+                    let count = awaited.len();
+                    if count == 0 {
+                        return tracing::info!(
+                            database,
+                            "removed the database, which has no prepared branches left"
+                        );
+                    }
+                    if should_warn() {
+                        tracing::warn!(
+                            database,
+                            count,
+                            "keeping the removed database until its prepared branches are finished"
+                        );
+                    }
+                }
+                Err(error)
+                    if listed_at.elapsed() >= REMOVAL_TIMEOUT
+                        && !served.database.has_unfinished_branches() =>
+                {
+                    return tracing::error!(
+                        database,
+                        %error,
+                        "removed the database without being able to list its prepared branches; if it still exists, and no \
+                         other agent serves it, finish them with `synod database recover`"
+                    );
+                }
+                Err(error) if should_warn() => {
+                    tracing::warn!(database, %error, "cannot list the removed database's prepared branches; retrying");
+                }
+                Err(_) => {}
+            }
+            sleep(REMOVAL_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the previous health, if it differs.
+    fn set_health(&self, health: DatabaseHealth) -> Option<DatabaseHealth> {
+        let replace = |entry: &mut DatabaseEntry| {
+            (entry.health != health).then(|| std::mem::replace(&mut entry.health, health))
+        };
+        self.update(replace).flatten()
+    }
+
+    /// Returns `None` if the entry has been removed.
+    fn update<T>(&self, change: impl FnOnce(&mut DatabaseEntry) -> T) -> Option<T> {
+        let mut result = None;
+        self.service.databases.list.send_modify(|list| {
+            let DatabaseList(entries) = Arc::make_mut(list);
+            let entry = entries.get_mut(&self.settings.name);
+            result = entry.filter(|_| !self.removed.is_cancelled()).map(change);
+        });
+        result
+    }
+}

@@ -1,0 +1,156 @@
+//! An open database of the agent, with the topics and steps that its workers have subscribed to.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, MutexGuard, PoisonError};
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::database::{Database, Running};
+use super::protocol::{Failure, Subject};
+use super::queue::{JobQueue, LINGER, StepSink, TopicHandler};
+use super::service::Service;
+use crate::error::BoxError;
+use crate::inbox::Inbox;
+use crate::metrics::MessageMetrics;
+use crate::outbox::store::Queue;
+use crate::outbox::{Consumer, check_name};
+use crate::steps::external::step_queue;
+
+/// Maximum number of topics and steps in a database. Each one has a task, and stays until the database is closed.
+const MAX_SUBJECTS: usize = 1024;
+
+/// Connects an inbox to a broker.
+pub type OpenSource = Box<dyn Fn(Inbox) -> BoxFuture<'static, Result<Running, BoxError>> + Send + Sync>;
+
+type QueueMap = BTreeMap<Subject, (Arc<JobQueue>, AbortOnDropHandle<()>)>;
+
+pub(super) struct ServedDatabase {
+    pub(super) name: String,
+    pub(super) database: Arc<dyn Database>,
+    /// Names the inbox and the steps.
+    service: String,
+    /// Cancelled when the database is removed, or the agent shuts down.
+    closed: CancellationToken,
+    /// Relays to the configured consumers.
+    relay: Mutex<Option<Running>>,
+    queues: Mutex<QueueMap>,
+    /// The steps whose subscription is stored.
+    steps: Mutex<BTreeSet<String>>,
+    metrics: std::sync::Mutex<MessageMetrics>,
+}
+
+impl ServedDatabase {
+    pub(super) fn new(service: &Service, database: Arc<dyn Database>, relay: Running) -> Arc<Self> {
+        Arc::new(Self {
+            name: database.name(),
+            metrics: std::sync::Mutex::new(*database.metrics()),
+            database,
+            service: service.name.clone(),
+            closed: service.shutdown.child_token(),
+            relay: Mutex::new(Some(relay)),
+            queues: Mutex::default(),
+            steps: Mutex::default(),
+        })
+    }
+
+    pub(super) fn metrics(&self) -> MutexGuard<'_, MessageMetrics> {
+        self.metrics.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Disconnects the workers, and waits for the relays and sources to close.
+    pub(super) async fn close(&self) {
+        self.closed.cancel();
+        self.relay.lock().await.take();
+        let closing = async {
+            let queues = std::mem::take(&mut *self.queues.lock().await);
+            futures::future::join_all(queues.into_values().map(|(_, feeding)| feeding)).await;
+        };
+        _ = timeout(2 * LINGER, closing).await;
+    }
+
+    /// Stores a step's subscription, without which it could be neither confirmed nor cancelled.
+    pub(super) async fn subscribe_step(&self, step: &str) -> Result<(), Failure> {
+        if !self.steps.lock().await.contains(step) {
+            let queue = step_queue(&self.service, step);
+            check_name("step", step)
+                .and(check_name("step", &queue.topic))
+                .map_err(Failure::invalid)?;
+            self.database.subscribe(queue).await?;
+            let mut known = self.steps.lock().await;
+            if known.len() < MAX_SUBJECTS {
+                known.insert(step.to_owned());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the queue of a topic or step. Unless the topic has a source, its messages come from the database's own outbox.
+    pub(super) async fn subscribe(&self, subject: Subject) -> Result<Arc<JobQueue>, Failure> {
+        let mut queues = self.queues.lock().await;
+        if let Some((queue, _)) = queues.get(&subject) {
+            return Ok(queue.clone());
+        } else if queues.len() >= MAX_SUBJECTS {
+            return Err(Failure::invalid(format!(
+                "an agent serves at most {MAX_SUBJECTS} topics and steps in a database"
+            )));
+        }
+        let queue = JobQueue::new(self.database.clone(), self.closed.clone());
+        let consumer = match &subject {
+            Subject::Topic(topic) => {
+                let inbox = self.inbox(&queue, topic).await?;
+                let subscription = Queue {
+                    consumer: self.service.clone(),
+                    topic: topic.clone(),
+                };
+                self.database.subscribe(subscription).await?;
+                Consumer::new(&self.service, inbox).topic(topic)
+            }
+            Subject::Step(step) => {
+                self.subscribe_step(step).await?;
+                let Queue { consumer, topic } = step_queue(&self.service, step);
+                Consumer::new(consumer, StepSink(queue.clone())).topic(topic)
+            }
+        };
+        // Each handler has its own timeout.
+        let consumer = consumer.timeout(std::time::Duration::MAX).reserve_runs();
+        let database = self.database.clone();
+        let feeding = queue.clone().feed(move || {
+            let (database, consumer) = (database.clone(), consumer.clone());
+            async move { database.relay(vec![consumer]).await }.boxed()
+        });
+        queues.insert(
+            subject,
+            (queue.clone(), AbortOnDropHandle::new(tokio::spawn(feeding))),
+        );
+        Ok(queue)
+    }
+
+    pub(super) async fn add_source(&self, topic: &str, open: OpenSource) -> Result<Inbox, Failure> {
+        let queue = JobQueue::new(self.database.clone(), self.closed.clone());
+        let inbox = self.inbox(&queue, topic).await?;
+        let fed = inbox.clone();
+        let feeding = AbortOnDropHandle::new(tokio::spawn(queue.clone().feed(move || open(fed.clone()))));
+        let subject = Subject::Topic(topic.to_owned());
+        if self
+            .queues
+            .lock()
+            .await
+            .insert(subject, (queue, feeding))
+            .is_some()
+        {
+            return Err(Failure::invalid(format!("the topic `{topic}` has two sources")));
+        }
+        self.metrics().add_inbox(&inbox);
+        Ok(inbox)
+    }
+
+    async fn inbox(&self, queue: &Arc<JobQueue>, topic: &str) -> Result<Inbox, Failure> {
+        let handler = TopicHandler::new(queue.clone(), &self.service);
+        Ok(self.database.inbox(topic, Arc::new(handler)).await?)
+    }
+}
