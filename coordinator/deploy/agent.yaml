@@ -22,8 +22,10 @@ spec:
           args: [agent]
           env:
             - { name: SYNOD_NAME, value: orders } # Never the pod's name, or anything else that can change.
-            - { name: SYNOD_ENDPOINTS, value: "synod-0.synod:7401,synod-1.synod:7401,synod-2.synod:7401" }
-            - { name: SYNOD_DATABASE_URL, valueFrom: { secretKeyRef: { name: orders-database, key: url } } }
+            # The replicas' certificate is valid only for these full names.
+            - { name: SYNOD_ENDPOINTS, value: "synod-0.synod.shop.svc:7401,synod-1.synod.shop.svc:7401,synod-2.synod.shop.svc:7401" }
+            # The agent reads the file for each login, so the secret can rotate. A `subPath` mount would never be updated.
+            - { name: SYNOD_DATABASE_URL, value: "@/etc/synod/database/url" }
             - { name: SYNOD_TLS_DIR, value: /etc/synod/tls }
             - { name: SYNOD_METRICS_LISTEN, value: "0.0.0.0:7501" }
           livenessProbe: { httpGet: { path: /livez, port: 7501 } }
@@ -32,6 +34,7 @@ spec:
           securityContext: { readOnlyRootFilesystem: true, allowPrivilegeEscalation: false }
           volumeMounts:
             - { name: socket, mountPath: /run/synod }
+            - { name: database, mountPath: /etc/synod/database, readOnly: true }
             - { name: tls, mountPath: /etc/synod/tls, readOnly: true }
       containers:
         - name: orders
@@ -42,4 +45,5 @@ spec:
       terminationGracePeriodSeconds: 100
       volumes:
         - { name: socket, emptyDir: { medium: Memory } }
+        - { name: database, secret: { secretName: orders-database, defaultMode: 0440 } }
         - { name: tls, secret: { secretName: orders-tls, defaultMode: 0440 } }

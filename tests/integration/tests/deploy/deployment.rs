@@ -59,13 +59,14 @@ impl Deployment {
 
     pub(crate) fn spawn(&self, spec: &ReplicaSpec, address: Ipv4Addr) -> ChildProcess {
         let localize = |value: &String| {
-            if !value.starts_with('/') {
+            let path = value.strip_prefix('@').unwrap_or(value);
+            if !path.starts_with('/') {
                 return value.replace("0.0.0.0", &address.to_string());
             }
             let mount = spec
                 .mounts
                 .iter()
-                .rfind(|(point, _)| Path::new(value).starts_with(point));
+                .rfind(|(point, _)| Path::new(path).starts_with(point));
             let (point, local) = mount.unwrap_or_else(|| panic!("{value} is not on a volume"));
             value.replacen(point, local.to_str().unwrap(), 1)
         };

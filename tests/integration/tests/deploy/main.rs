@@ -4,9 +4,11 @@ mod deployment;
 mod manifests;
 mod network;
 
+use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
 use std::time::Duration;
 
+use synod_conformance::PrivateServer;
 use synod_integration::nginx_server;
 use synod_processes::eventually;
 use synod_processes::load::{TransferLoad, assert_none_lost};
@@ -84,6 +86,50 @@ async fn survivor_of_a_lost_quorum_is_live_but_not_ready() {
     pods.start_and_publish_all().await;
     pods.wait_until_ready(&ORDINALS).await;
     assert_commits(&pods).await;
+}
+
+#[tokio::test]
+async fn sidecar_logs_in_with_a_rotated_secret_without_a_restart() {
+    let mut pods = Deployment::of(manifests::kubernetes).await;
+    pods.start_and_publish_all().await;
+    let server = PrivateServer::postgres().unwrap();
+    server.sql("CREATE USER orders PASSWORD 'first'", None).unwrap();
+    server.sql("CREATE DATABASE orders OWNER orders", None).unwrap();
+    server.require_passwords().unwrap();
+    let url = |password| format!("postgres://orders:{password}@{}/orders", server.address());
+
+    let directory = pods.directory.path().to_owned();
+    fs::write(directory.join("url"), url("first")).unwrap();
+    let secrets = [
+        ("orders-database", directory.join("url")),
+        ("orders-tls", directory.join("certs/service/orders")),
+    ];
+    let mut spec = manifests::agent(&directory, &secrets.into());
+    // The default is on a volume, but only the paths in variables are replaced.
+    spec.environment
+        .insert("SYNOD_LISTEN".to_owned(), "/run/synod/agent.sock".to_owned());
+    let address = pods.network.allocate();
+    let mut agent = pods.spawn(&spec, address);
+    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let is_ready = async || {
+        let response = client.get(manifests::agent_readiness_url(address)).send().await;
+        response.ok()?.error_for_status().ok()
+    };
+    eventually("the agent is ready", &is_ready).await;
+
+    server.sql("ALTER USER orders PASSWORD 'second'", None).unwrap();
+    manifests::update_secret(&spec.mounts["/etc/synod/database"], "url", &url("second"));
+    server.start().unwrap();
+    eventually("the agent logs in with the new password", async || {
+        let sessions = server.sql(
+            "SELECT pid FROM pg_stat_activity WHERE usename = 'orders' AND state = 'idle'",
+            None,
+        );
+        (!sessions.unwrap().trim().is_empty()).then_some(())
+    })
+    .await;
+    eventually("the agent is ready again", &is_ready).await;
+    assert!(!agent.has_exited());
 }
 
 #[tokio::test]

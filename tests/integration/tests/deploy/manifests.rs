@@ -13,6 +13,7 @@ use yaml_rust2::{Yaml, YamlLoader};
 const README: &str = include_str!("../../../../coordinator/deploy/README.md");
 const DOCKERFILE: &str = include_str!("../../../../coordinator/deploy/Dockerfile");
 const KUBERNETES: &str = include_str!("../../../../coordinator/deploy/kubernetes.yaml");
+const AGENT: &str = include_str!("../../../../coordinator/deploy/agent.yaml");
 const COMPOSE: &str = include_str!("../../../../coordinator/deploy/compose.yaml");
 const UNIT: &str = include_str!("../../../../coordinator/deploy/synod.service");
 const OPERATIONS: &str = include_str!("../../../../coordinator/docs/operations.md");
@@ -22,7 +23,7 @@ pub(crate) const PASSWORD: &str = "lovelace";
 
 const IMAGE: &str = concat!("synod:", env!("CARGO_PKG_VERSION"));
 
-/// What a platform needs to know to start one replica.
+/// What a platform needs to know to start one replica, or another process of the same binary.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicaSpec {
     /// The name under which the platform publishes the replica's address.
@@ -113,6 +114,50 @@ pub(crate) async fn kubernetes(directory: &Path) -> Vec<ReplicaSpec> {
     (0..set["spec"]["replicas"].as_i64().unwrap())
         .map(replica)
         .collect()
+}
+
+/// Returns the sidecar of `agent.yaml`. `secrets` has a directory for each secret, with a file for each key.
+pub(crate) fn agent(directory: &Path, secrets: &BTreeMap<&str, PathBuf>) -> ReplicaSpec {
+    let pod = &YamlLoader::load_from_str(AGENT).unwrap()[0]["spec"]["template"]["spec"];
+    let container = &pod["initContainers"][0];
+    let mut spec = from_image(&container["image"], &container["args"]);
+    text(&container["name"]).clone_into(&mut spec.host);
+    for variable in container["env"].as_vec().unwrap() {
+        let name = text(&variable["name"]);
+        let value = variable["value"].as_str();
+        let value = value.unwrap_or_else(|| panic!("{name} comes from a secret, and so cannot rotate"));
+        spec.environment.insert(name.to_owned(), value.to_owned());
+    }
+    for mount in container["volumeMounts"].as_vec().unwrap() {
+        assert!(mount["subPath"].is_badvalue(), "the kubelet would not update it");
+        let target = directory.join(&spec.host).join(text(&mount["name"]));
+        match named(&pod["volumes"], &mount["name"])["secret"]["secretName"].as_str() {
+            Some(secret) => project(&secrets[secret], &target),
+            None => fs::create_dir_all(&target).unwrap(),
+        }
+        spec.mounts.insert(text(&mount["mountPath"]).to_owned(), target);
+    }
+    spec
+}
+
+/// Returns the URL of the sidecar's readiness probe.
+pub(crate) fn agent_readiness_url(pod: Ipv4Addr) -> String {
+    let spec = &YamlLoader::load_from_str(AGENT).unwrap()[0]["spec"]["template"]["spec"];
+    let request = &spec["initContainers"][0]["readinessProbe"]["httpGet"];
+    format!(
+        "http://{pod}:{}{}",
+        request["port"].as_i64().unwrap(),
+        text(&request["path"])
+    )
+}
+
+/// Replaces the only key of a mounted secret, as the kubelet does.
+pub(crate) fn update_secret(mount: &Path, key: &str, value: &str) {
+    fs::create_dir(mount.join("..2")).unwrap();
+    fs::write(mount.join("..2").join(key), value).unwrap();
+    symlink("..2", mount.join("..data_tmp")).unwrap();
+    fs::rename(mount.join("..data_tmp"), mount.join("..data")).unwrap();
+    fs::remove_dir_all(mount.join("..1")).unwrap();
 }
 
 /// Returns the replicas of the Compose file.
