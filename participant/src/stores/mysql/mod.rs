@@ -109,7 +109,8 @@
 //! of individual tables (`FLUSH TABLES … FOR EXPORT`, `mariadb-backup --export`) include the changes of
 //! in-doubt branches as if they were committed.
 //!
-//! **Change no schema while `XA RECOVER` lists a branch.** A plain `ALTER` waits or times out. On MySQL it does so even
+//! **While the service runs, make only the schema changes that the operations guide lists** under "Schema changes on MySQL
+//! and MariaDB". Those wait for a prepared branch, or time out. On MySQL they do so even
 //! for a table that the branch has only read, and killing the connection that `sys` blames does not help. Other changes
 //! can lose data:
 //! - On MariaDB, `DROP PARTITION` and `TRUNCATE` of a partitioned table can report a timeout and delete committed rows

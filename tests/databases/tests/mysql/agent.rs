@@ -17,10 +17,14 @@ pub(super) struct Agent {
 
 impl Agent {
     pub(super) async fn start(url: &str) -> Result<Self, BoxError> {
+        Self::start_with(url, &[]).await
+    }
+
+    pub(super) async fn start_with(url: &str, arguments: &[&str]) -> Result<Self, BoxError> {
         let directory = tempfile::tempdir()?;
         let mut agent = command("synod");
         agent.args(["agent", "--name", "shop", "--database", url, "--listen"]);
-        agent.arg(directory.path().join("socket"));
+        agent.arg(directory.path().join("socket")).args(arguments);
         let mut process = ChildProcess::start("agent", agent, directory.path());
         process.line("listening").await;
         Ok(Self {
@@ -29,9 +33,13 @@ impl Agent {
         })
     }
 
+    pub(super) async fn connect(&self) -> std::io::Result<Wire> {
+        Wire::connect(&self.directory.path().join("socket")).await
+    }
+
     /// Returns the connection that keeps a new barrier open, and the scripts that begin and end its transaction.
     pub(super) async fn begin_barrier(&self) -> Result<(Wire, [String; 2]), BoxError> {
-        let mut wire = Wire::connect(&self.directory.path().join("socket")).await?;
+        let mut wire = self.connect().await?;
         let id = StepId {
             branch: branch(STEP_TIMEOUT).branch,
             number: 1,

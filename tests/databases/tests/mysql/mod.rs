@@ -21,6 +21,7 @@ mod newer_mariadb;
 mod outages;
 mod routing;
 mod row_locks;
+mod schema_changes;
 mod silent_rollback;
 mod stale_id;
 #[path = "../steps/cases.rs"]

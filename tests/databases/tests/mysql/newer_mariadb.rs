@@ -14,7 +14,7 @@ use crate::safe_defaults::{assert_mentions, attach_warnings};
 use crate::{query, retry_until_ok};
 
 /// `version` has the form of an executable comment's, such as 110200 for 11.2.
-async fn is_at_least(url: &str, version: &str) -> bool {
+pub(super) async fn is_at_least(url: &str, version: &str) -> bool {
     let [found] = query(url, [&format!("SELECT 0 /*M!{version} + 1 */")])
         .await
         .unwrap();
