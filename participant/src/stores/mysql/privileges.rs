@@ -14,6 +14,17 @@ const NO_PROCEDURE: u16 = 1305;
 const WRONG_ARGUMENT_COUNT: u16 = 1318;
 const EXECUTE_DENIED: u16 = 1370;
 
+/// The procedures run with their caller's privileges. `synod_publish` deletes its own rows again if it fails.
+const COMMENTED_PUBLISHER_GRANTS: &str = "
+-- For another login that calls the procedures, or is the definer of a trigger that does:
+-- GRANT EXECUTE ON PROCEDURE synod_publish TO publisher;
+-- GRANT EXECUTE ON PROCEDURE synod_lock_topic TO publisher;
+-- GRANT SELECT ON synod_resource TO publisher;
+-- GRANT SELECT ON synod_outbox_subscription TO publisher;
+-- GRANT SELECT, INSERT, UPDATE ON synod_outbox_lock TO publisher;
+-- GRANT SELECT (sequence), INSERT, DELETE ON synod_outbox TO publisher;
+";
+
 /// Returns the global privileges with which one login can see and kill the connections of another.
 fn termination_privileges(flavor: Flavor) -> &'static str {
     match flavor {
@@ -33,7 +44,7 @@ pub(super) fn setup_script(migrations: &Migrations, role: Option<&str>, login: O
         );
     }
     let Some(grantee) = role.or(login).map(quoted) else {
-        return script;
+        return script + COMMENTED_PUBLISHER_GRANTS;
     };
     script.push_str("\n-- `*` is the current database. Only MySQL runs the comments with a version, and only MariaDB the others.\n");
     _ = writeln!(script, "GRANT SELECT, INSERT, UPDATE, DELETE ON * TO {grantee};");
@@ -58,7 +69,7 @@ pub(super) fn setup_script(migrations: &Migrations, role: Option<&str>, login: O
             "/*!80400 GRANT SELECT ON performance_schema.{view} TO {grantee} */;"
         );
     }
-    script
+    script + COMMENTED_PUBLISHER_GRANTS
 }
 
 /// Checks that this login can terminate the transactions of the others that share `role`.

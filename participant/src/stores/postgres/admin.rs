@@ -31,15 +31,17 @@ impl PostgresOptions {
     }
 
     /// Returns the script with which an administrator creates the [schema](Self::schema) and all of Synod's objects. The
-    /// shared [role](Self::role) owns them. Without one, `login` is granted their use.
+    /// shared [role](Self::role) owns them. Without one, `login` is granted their use. Comments at the end have
+    /// the grants for another role that only publishes.
     #[must_use]
     pub fn ddl(&self, login: Option<&str>) -> String {
         let name = self.schema.as_deref().unwrap_or(DEFAULT_SCHEMA);
         let schema = quoted(name);
         let objects = SystemTables::new(&DIALECT, name, &schema).sql(&self.migrations().script());
+        let publisher = commented_publisher_grants(&schema);
         let Some(role) = self.role.as_deref().map(quoted) else {
             let grants = login.map_or_else(String::new, |login| login_grants(&schema, &quoted(login)));
-            return format!("CREATE SCHEMA IF NOT EXISTS {schema};\n{objects}\n{grants}\n");
+            return format!("CREATE SCHEMA IF NOT EXISTS {schema};\n{objects}\n{grants}\n{publisher}");
         };
         // An owner does not need these, but the role of an existing deployment does, if a superuser owns the objects.
         let grants = grants(&schema, &role).join("\n");
@@ -47,7 +49,7 @@ impl PostgresOptions {
             "CREATE SCHEMA IF NOT EXISTS {schema} AUTHORIZATION {role};\n\
              GRANT USAGE, CREATE ON SCHEMA {schema} TO {role};\n\
              GRANT {TERMINATION_ROLES} TO {role};\n\
-             SET ROLE {role};\n{objects}RESET ROLE;\n{grants}\n"
+             SET ROLE {role};\n{objects}RESET ROLE;\n{grants}\n{publisher}"
         )
     }
 }
@@ -59,4 +61,17 @@ fn login_grants(schema: &str, login: &str) -> String {
          GRANT pg_read_all_stats TO {login}; END IF; END $grant$;",
         grants(schema, login).join("\n")
     )
+}
+
+/// The routines run with their caller's privileges. These grants let a role neither read nor delete a message.
+fn commented_publisher_grants(schema: &str) -> String {
+    let text = format!(
+        "\nFor another role that publishes, directly or by firing a trigger:\n\
+         GRANT USAGE ON SCHEMA {schema} TO publisher;\n\
+         GRANT EXECUTE ON ALL ROUTINES IN SCHEMA {schema} TO publisher;\n\
+         GRANT SELECT ON {schema}.synod_resource, {schema}.synod_outbox_subscription TO publisher;\n\
+         GRANT INSERT ON {schema}.synod_outbox TO publisher;\n\
+         GRANT USAGE ON SEQUENCE {schema}.synod_outbox_sequence_seq TO publisher;"
+    );
+    text.replace('\n', "\n-- ") + "\n"
 }

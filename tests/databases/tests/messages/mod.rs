@@ -106,3 +106,11 @@ pub(crate) async fn coordinator(name: &str) -> (tempfile::TempDir, Cluster, Part
     let participant = cluster.participant().await;
     (directory, cluster, participant)
 }
+
+/// Returns the grants to the role `publisher`, which the setup script has as comments.
+fn publisher_grants(script: &str) -> String {
+    let comments = script.lines().filter_map(|line| line.strip_prefix("-- "));
+    let grants: String = comments.filter(|line| line.starts_with("GRANT ")).collect();
+    assert!(!grants.is_empty(), "the script has no grants for a publisher");
+    grants
+}

@@ -11,6 +11,8 @@ mod faults;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "fixture.rs"]
 mod fixture;
+#[path = "other_roles.rs"]
+mod other_roles;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "publishing.rs"]
 mod publishing;
