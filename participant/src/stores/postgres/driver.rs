@@ -39,11 +39,14 @@ pub(super) const DRIVER: Driver<PgConnection> = Driver {
 };
 
 /// Rejects a misspelled `PGSSLMODE`, which sqlx takes for `prefer`.
+///
+/// Omits the startup parameter `extra_float_digits`, which PgBouncer rejects by default. Since PostgreSQL 12, the server's
+/// default has the same effect as sqlx's value.
 fn configure(options: PgConnectOptions, parameters: &Parameters<'_>) -> Result<PgConnectOptions, String> {
     let is_overridden = parameters.iter().any(|(name, _)| *name == "sslmode");
     let mode = std::env::var("PGSSLMODE").unwrap_or_default();
     match is_overridden || mode.is_empty() || mode.parse::<PgSslMode>().is_ok() {
-        true => Ok(options),
+        true => Ok(options.extra_float_digits(None)),
         false => Err(format!(
             "unknown TLS mode `{mode}` in PGSSLMODE; use `verify-full`"
         )),

@@ -55,9 +55,10 @@
 //!
 //! **Connection poolers.** The library's own connections keep session state, so open the store with the server's
 //! direct URL, or through a pooler in session mode. [`publish`](crate::outbox::Outbox::publish) keeps none, and works
-//! on your own connections through a pooler in transaction mode. For sqlx, PgBouncer needs
-//! `ignore_startup_parameters = extra_float_digits`. In transaction mode it also needs `max_prepared_statements`
-//! (1.21 or later), unless the URL sets `statement-cache-capacity=0`.
+//! on your own connections through a pooler in transaction mode. PgBouncer rejects a sqlx pool that you
+//! create yourself, also for [`open_pool`](PostgresOptions::open_pool), unless its options have `extra_float_digits(None)`.
+//! In transaction mode it also needs `max_prepared_statements` (1.21 or later), unless the URL sets
+//! `statement-cache-capacity=0`.
 //!
 //! **Connection limits.** One connection is kept open for phase 2, and other idle ones are closed. If the server
 //! refuses a further connection, a branch waits for an existing one until the

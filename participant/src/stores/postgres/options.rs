@@ -217,7 +217,10 @@ impl PostgresOptions {
             self.acquire_timeout,
         );
         let (tables, identity) = preflight::open(&probing, &self).await?;
-        let deadline_settings = termination::DeadlineSettings::read(&mut probing.acquire().await?).await?;
+        let mut probe = probing.acquire().await?;
+        let deadline_settings = termination::DeadlineSettings::read(&mut probe).await?;
+        let startup_settings = transaction_sql::read_startup_settings(&mut probe).await?;
+        drop(probe);
         let connections = ConnectionPool::new(
             connector(),
             session_sql_with(
@@ -250,6 +253,7 @@ impl PostgresOptions {
                     tables: tables.clone(),
                     role: self.role.clone(),
                     deadline_settings,
+                    startup_settings,
                     lock_timeout_ms,
                     has_custom_settings: self.after_connect.is_set(),
                 },

@@ -83,7 +83,8 @@ impl PostgresTransaction {
         let gtid = self.context.as_ref().map(|context| context.branch.gtid);
         let store = self.store.clone();
         let timeouts = store.transaction_sql.limit_time(self.owner(), self.left_ms, gtid);
-        let setup = cleanup.map(|cleanup| format!("{timeouts} {cleanup}"));
+        let startup_settings = &store.transaction_sql.startup_settings;
+        let setup = cleanup.map(|cleanup| format!("{startup_settings}{timeouts} {cleanup}"));
         let script = transaction_sql::next_work(self.has_savepoint, setup.as_deref());
         self.has_savepoint = true;
         let connection = self.pooled();

@@ -11,7 +11,10 @@ use synod_proto::ids::{BranchId, Gtid};
 use super::role;
 use super::termination::{DeadlineSettings, published_name};
 use crate::stores::sql::ConnectionOwner::{self, Application, Library};
-use crate::stores::sql::{BranchName, Isolation, SAVEPOINT, SystemTables, release_sql, termination_delay_ms};
+use crate::stores::sql::{
+    BranchName, Isolation, SAVEPOINT, SqlConnection, SqlValue, SystemTables, release_sql,
+    termination_delay_ms,
+};
 
 /// Keeps a connection of the library read-only outside its transactions, so that if the work rolls one back, further writes
 /// fail. A startup parameter would hide that the server itself has become read-only, and poolers reject it.
@@ -72,6 +75,8 @@ pub(super) struct TransactionSql {
     /// The [role] that the logins share.
     pub(super) role: Option<String>,
     pub(super) deadline_settings: DeadlineSettings,
+    /// See [`read_startup_settings`].
+    pub(super) startup_settings: String,
     pub(super) lock_timeout_ms: u64,
     /// Whether the library's connections have settings from an `after_connect` callback.
     pub(super) has_custom_settings: bool,
@@ -263,13 +268,24 @@ impl TransactionSql {
     }
 
     /// Resets the settings after a transaction. A `SET` outlives even a branch that is rolled back after its vote.
-    fn reset_settings(&self) -> &'static str {
+    fn reset_settings(&self) -> String {
         // `RESET ALL` would undo the callback's settings.
         match self.has_custom_settings {
-            true => "",
-            false => "RESET ALL;",
+            true => String::new(),
+            false => format!("RESET ALL;{}", self.startup_settings),
         }
     }
+}
+
+/// Returns the statements that must follow `RESET ALL` to restore the driver's startup parameters. There are none on a direct
+/// connection. But PgBouncer applies those parameters with `SET`, so a reset would return to the server's time zone.
+pub(super) async fn read_startup_settings(
+    connection: &mut impl SqlConnection,
+) -> Result<String, sqlx::Error> {
+    let query = "SELECT coalesce(string_agg(format('SET %I = %L;', name, setting), ' '), '') FROM pg_settings \
+                 WHERE name IN ('application_name', 'client_encoding', 'DateStyle', 'TimeZone') AND source = 'session'";
+    let found = connection.run_script(query.to_owned()).await?;
+    Ok(found.value().map_or("", SqlValue::text).to_owned())
 }
 
 /// Makes a new connection of the library read-only, and defines statements that each do the work of several:
@@ -401,6 +417,7 @@ mod tests {
                 application_name: "shop".to_owned(),
             },
             role: None,
+            startup_settings: String::new(),
             lock_timeout_ms: 5000,
             has_custom_settings: false,
         }
