@@ -7,6 +7,7 @@ use std::sync::Arc;
 use synod_proto::ids::{BranchId, Gtid};
 
 use super::PostgresInner;
+use super::catalog_privileges::INSUFFICIENT_PRIVILEGE;
 use super::termination::CONNECTION_ID;
 use crate::resource::ResourceError;
 use crate::stores::sql::{
@@ -34,8 +35,6 @@ const CONTENDED_LOCKS: &str = "WITH sessions AS MATERIALIZED (SELECT pid, usesys
 
 /// The server checks the privilege for a function even if no row needs it.
 const CANCEL_NOTHING: &str = "SELECT pg_cancel_backend(pid) FROM pg_stat_get_activity(NULL) WHERE pid < 0";
-
-const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
 struct LockRow<'a> {
     /// 0 for a prepared transaction.

@@ -170,6 +170,7 @@
 
 mod admin;
 mod barrier;
+mod catalog_privileges;
 mod driver;
 mod lock_waits;
 mod message_sql;

@@ -26,7 +26,7 @@ pub struct PostgresOptions {
     pub(super) schema: Option<String>,
     pub(super) role: Option<String>,
     pub(super) max_connections: u32,
-    agent_limits: Option<sql::AgentLimits>,
+    pub(super) agent_limits: Option<sql::AgentLimits>,
     acquire_timeout: Duration,
     pub(super) after_connect: sql::AfterConnect<PgConnection>,
     lock_timeout: Duration,
@@ -216,7 +216,7 @@ impl PostgresOptions {
             1,
             self.acquire_timeout,
         );
-        let (tables, identity) = preflight::open(&probing, &self).await?;
+        let (tables, identity) = preflight::open(&probing, &self, options.get_username()).await?;
         let mut probe = probing.acquire().await?;
         let deadline_settings = termination::DeadlineSettings::read(&mut probe).await?;
         let startup_settings = transaction_sql::read_startup_settings(&mut probe).await?;

@@ -9,7 +9,7 @@ use super::messages::DIALECT;
 use super::role::{self, SHARE_A_ROLE};
 use super::standbys::{self, HAS_STANDBYS, Standbys};
 use super::transaction_sql::IS_SERVER_READ_ONLY;
-use super::{PostgresInner, PostgresOptions, schema};
+use super::{PostgresInner, PostgresOptions, catalog_privileges, schema};
 use crate::resource::ResourceError::{self, Invalid};
 use crate::resource::ResourceIdentity;
 use crate::stores::sql::{
@@ -27,8 +27,12 @@ const MIN_SERVER_VERSION: u64 = 130_000;
 pub(super) async fn open(
     connections: &Arc<ConnectionPool<PgConnection>>,
     options: &PostgresOptions,
+    login: &str,
 ) -> Result<(SystemTables, ResourceIdentity), ResourceError> {
-    let mut connection = connections.acquire().await?;
+    let grantee = options.role.as_deref().unwrap_or(login);
+    let acquired = connections.acquire().await;
+    let mut connection = acquired.map_err(|error| catalog_privileges::explain_setup_error(error, grantee))?;
+    catalog_privileges::check(&mut connection, options).await?;
     check_server(&mut connection, None, "0").await?;
     check_pooler(connections, &mut connection).await?;
     if let Some(role) = &options.role {

@@ -15,6 +15,7 @@ mod deadlocks;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "../guards.rs"]
 mod guards;
+mod hardening;
 #[allow(clippy::duplicate_mod, reason = "compiled once for each database")]
 #[path = "../instances.rs"]
 mod instances;
