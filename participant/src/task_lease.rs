@@ -13,8 +13,8 @@ use std::time::Duration;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, timeout};
 
+use crate::error::BoxError;
 use crate::random::random_u64;
-use crate::resource::ResourceError;
 use crate::spawn_on_drop::spawn_on_drop;
 
 /// The TTL of the tasks that run every second or two. Locks must be freed within 10 s of a deadline, which leaves time for
@@ -66,7 +66,7 @@ pub(crate) enum LeaseChange {
 #[tonic::async_trait]
 pub(crate) trait LeaseTable: Send + Sync {
     /// Applies the changes, and returns all leases. It need not be durable.
-    async fn exchange(&self, changes: BTreeMap<String, LeaseChange>) -> Result<StoredLeases, ResourceError>;
+    async fn exchange(&self, changes: BTreeMap<String, LeaseChange>) -> Result<StoredLeases, BoxError>;
 }
 
 /// A process's view of the leases in one database. Its tasks share each read and each write.

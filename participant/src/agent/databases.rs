@@ -13,7 +13,7 @@ use super::database::{Database, SqlDatabase};
 use super::protocol::Failure;
 use super::served::ServedDatabase;
 use super::service::Service;
-use crate::error::BoxError;
+use crate::error::{BoxError, is_retryable};
 use crate::outbox::{Consumer, Queue};
 use crate::resource::ResourceError;
 use crate::stores::mysql::MySqlOptions;
@@ -245,7 +245,7 @@ impl DatabaseTask {
                 }
                 Err(error) => error,
             };
-            let (health, delay) = match crate::is_retryable(&error) {
+            let (health, delay) = match is_retryable(&error) {
                 true => (DatabaseHealth::Unavailable(error.to_string()), OPEN_RETRY_DELAY),
                 false => (DatabaseHealth::Rejected(error.to_string()), REJECTED_RETRY_DELAY),
             };

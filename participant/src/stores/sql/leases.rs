@@ -15,6 +15,7 @@ use super::{
     ConnectionPool, Dialect, QueryResult, SqlConnection, SqlValue, Statement, SystemTables, duration_value,
     statement, with_timeout,
 };
+use crate::error::BoxError;
 use crate::outbox::store::{MemberChange, Queue, QueueOwnership};
 use crate::resource::ResourceError;
 use crate::task_lease::{LeaseChange, LeaseTable, StoredLease, StoredLeases};
@@ -53,7 +54,7 @@ pub(in crate::stores) struct SqlLeases {
 
 #[tonic::async_trait]
 impl LeaseTable for SqlLeases {
-    async fn exchange(&self, changes: BTreeMap<String, LeaseChange>) -> Result<StoredLeases, ResourceError> {
+    async fn exchange(&self, changes: BTreeMap<String, LeaseChange>) -> Result<StoredLeases, BoxError> {
         let changes = changes
             .iter()
             .map(|(task, change)| self.change_task(task, change));
