@@ -1,7 +1,7 @@
 //! The [fingerprint](ScriptStore::fingerprint) of a database's current server. While the application uses the database,
 //! it is kept fresh in the background, so that opening a scope needs no query.
 
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{Mutex, watch};
@@ -24,7 +24,7 @@ const SWITCHOVER_PERIOD: Duration = Duration::from_secs(60);
 pub(super) struct Fingerprints<S> {
     store: S,
     latest: watch::Sender<Option<KnownFingerprint>>,
-    used_at: watch::Sender<Instant>,
+    used_at: std::sync::Mutex<Instant>,
     /// Held during a query, so that those who wait for it need none of their own.
     reading: Mutex<()>,
 }
@@ -41,7 +41,7 @@ impl<S: ScriptStore> Fingerprints<S> {
         Self {
             store,
             latest: watch::Sender::default(),
-            used_at: watch::Sender::new(Instant::now()),
+            used_at: Instant::now().into(),
             reading: Mutex::default(),
         }
     }
@@ -50,7 +50,7 @@ impl<S: ScriptStore> Fingerprints<S> {
     /// crash of the server has left with their locks.
     pub(super) async fn refresh(self: Arc<Self>, lease: TaskLease) {
         loop {
-            let is_used = self.used_at.borrow().elapsed() < KEEP_FRESH;
+            let is_used = self.used_at().elapsed() < KEEP_FRESH;
             if is_used || lease.is_due().await {
                 match self.read(Duration::ZERO).await {
                     Ok(known) if !is_used => lease.renew(known.read_at),
@@ -63,7 +63,11 @@ impl<S: ScriptStore> Fingerprints<S> {
     }
 
     pub(super) fn mark_used(&self) {
-        self.used_at.send_replace(Instant::now());
+        *self.used_at() = Instant::now();
+    }
+
+    fn used_at(&self) -> MutexGuard<'_, Instant> {
+        self.used_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the fingerprint, unless the server has not confirmed it recently.

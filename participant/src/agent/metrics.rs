@@ -50,6 +50,6 @@ impl Collector for DatabaseMetrics {
         )?;
 
         let served = databases.entries().filter_map(|entry| entry.served.as_ref());
-        MessageMetrics::combine(served.map(|served| served.metrics().share())).encode(encoder)
+        MessageMetrics::combine(served.map(|served| served.metrics())).encode(encoder)
     }
 }

@@ -138,23 +138,14 @@ impl MessageMetrics {
         self.pruners.push((name, pruner));
     }
 
-    /// Returns a collector that reports the same databases, inboxes and barriers.
+    /// Returns a collector that reports the databases, inboxes and barriers of all these.
     #[cfg(feature = "agent")]
-    pub(crate) fn share(&self) -> Self {
-        Self {
-            samplers: self.samplers.clone(),
-            inboxes: self.inboxes.clone(),
-            pruners: self.pruners.clone(),
-        }
-    }
-
-    #[cfg(feature = "agent")]
-    pub(crate) fn combine(parts: impl Iterator<Item = Self>) -> Self {
+    pub(crate) fn combine(parts: impl Iterator<Item = impl std::ops::Deref<Target = Self>>) -> Self {
         let (mut samplers, mut inboxes, mut pruners) = (Vec::new(), Vec::new(), Vec::new());
         for part in parts {
-            samplers.extend(part.samplers);
-            inboxes.extend(part.inboxes);
-            pruners.extend(part.pruners);
+            samplers.extend_from_slice(&part.samplers);
+            inboxes.extend_from_slice(&part.inboxes);
+            pruners.extend_from_slice(&part.pruners);
         }
         Self {
             samplers,

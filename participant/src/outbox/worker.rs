@@ -97,7 +97,7 @@ impl QueueWorker {
         let mut core = relay::Relay::new(clock.now(), self.options.clone(), random_u64());
         let mut runs = FuturesUnordered::new();
         let mut operation = Fuse::<BoxFuture<'_, OperationResult>>::terminated();
-        let (mut report, mut has_lease_changed) = (ErrorReport::default(), false);
+        let (mut report, mut was_reassigned) = (ErrorReport::default(), false);
         loop {
             let now = clock.now();
             let partitions = *assigned.borrow_and_update();
@@ -109,7 +109,7 @@ impl QueueWorker {
                 runs.push(self.send(id, run));
             }
             if let Some(next) = core.poll_operation(now) {
-                report.is_recorded &= !std::mem::take(&mut has_lease_changed);
+                report.is_recorded &= !std::mem::take(&mut was_reassigned);
                 operation = self
                     .perform_and_report(poller, next, std::mem::take(&mut report))
                     .boxed()
@@ -139,7 +139,7 @@ impl QueueWorker {
                 }
                 () = self.published.notified() => core.on_published(clock.now()),
                 () = lease.ready.notified() => core.on_ready(clock.now()),
-                _ = assigned.changed() => has_lease_changed = true,
+                _ = assigned.changed() => was_reassigned = true,
                 _ = health.tick(), if !partitions.is_empty() || is_failing => {}
                 () = clock.sleep_until(core.next_timeout()) => {}
             }

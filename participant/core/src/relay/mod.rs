@@ -19,9 +19,8 @@
 //! **Yielding.** The cause of a failure may be local to the process, such as its network or its version. A relay that
 //! [is failing](Relay::is_failing) therefore offers its lease, and continues until another one takes it.
 //!
-//! **Reservations.** The next holder of the lease would repeat a handler that is only slow. While its lease is offered or
-//! lost, a relay that [reserves runs](RelayOptions::reserves_runs) therefore keeps postponing the first message of each run in
-//! flight, like a visibility timeout in SQS. A relay that is not failing writes nothing for this.
+//! **Reservations.** The next holder of the lease would repeat a handler that is only slow, so a relay that
+//! [reserves runs](RelayOptions::reserves_runs) keeps postponing them while its lease is offered or lost.
 //!
 //! **Partitions.** While a queue is [shared](plan_share), the relay reads only the partitions that it is assigned. Without any,
 //! it has no lease. It reserves the runs of a partition that it hands over, so that the next relay need not wait for them.
@@ -30,6 +29,7 @@
 //! [`poll_operation`](Relay::poll_operation).
 
 mod read_bound;
+mod reservations;
 mod sharing;
 #[cfg(test)]
 mod tests;
@@ -180,12 +180,6 @@ struct Run {
     is_reserved: bool,
     /// A healthy relay has handed its partition over.
     is_handed_over: bool,
-}
-
-impl Run {
-    fn has_confirmed_reservation(&self) -> bool {
-        self.reserve_at > self.sent_at
-    }
 }
 
 /// The latest read.
@@ -374,29 +368,6 @@ impl Relay {
             .read_at
             .filter(|_| self.waiting.is_empty() && self.has_capacity())?;
         Some(at.max(read_at).max(self.earliest_read_at))
-    }
-
-    fn next_reservation_at(&self) -> Option<Timestamp> {
-        if !self.options.reserves_runs && !self.options.is_shareable {
-            return None;
-        }
-        let failing_at = self.failing_at();
-        let runs = self.in_flight.values();
-        let needed_at = runs
-            .filter_map(|run| self.reservation_at(run, failing_at))
-            .min()?;
-        Some(needed_at.max(self.retry_at))
-    }
-
-    /// Returns when a run needs to be reserved next, unless a delivery comes first.
-    fn reservation_at(&self, run: &Run, failing_at: Option<Timestamp>) -> Option<Timestamp> {
-        if !self.options.reserves_runs {
-            return run.is_handed_over.then_some(run.reserve_at);
-        }
-        match !self.assigned.contains(run.lane.partition) || run.reserve_at < self.yield_until {
-            true => Some(run.reserve_at),
-            false => Some(run.reserve_at.max(failing_at?)),
-        }
     }
 
     fn has_lease(&self) -> bool {
@@ -603,13 +574,7 @@ impl Relay {
     /// Completes [`Operation::Write`].
     pub fn on_written(&mut self, now: Timestamp) {
         if let ActiveOperation::Reserve(reserved) = self.end_operation() {
-            // The interval begins now, so that slow renewals leave time for the other operations.
-            for id in reserved {
-                if let Some(run) = self.in_flight.get_mut(&id) {
-                    run.reserve_at = now.plus_duration(RESERVATION_RENEWAL_INTERVAL);
-                }
-            }
-            return;
+            return self.on_reserved(now, &reserved);
         }
         self.writing = Partitions::NONE;
         self.waiting.extend(self.probe.take());
@@ -644,38 +609,6 @@ impl Relay {
         self.retry_at = now.plus_duration(backoff);
         self.failing_since.get_or_insert(now);
         self.failure_count = self.failure_count.saturating_add(1);
-    }
-
-    fn reserve(&mut self, now: Timestamp) -> Operation {
-        let mut results = RelayResults::default();
-        let failing_at = self.failing_at();
-        let is_due = |run: &Run| self.reservation_at(run, failing_at).is_some_and(|at| at <= now);
-        let due = self.in_flight.iter().filter(|(_, run)| is_due(run));
-        let reserved = Vec::from_iter(due.map(|(id, _)| *id));
-        for id in &reserved {
-            let run = self.in_flight.get_mut(id).expect("the run is in flight");
-            run.is_reserved = true;
-            let head = &run.lane.messages[0];
-            // A probe's attempt stays counted until it has a result.
-            let failed_count = head.failed_count.saturating_add(run.lane.is_probe.into());
-            let reservation = Failure::reservation(head.delivery.attempt, failed_count, head.requeue_count);
-            results.failed.push((head.row_id(), reservation));
-        }
-        self.read_ahead = ReadAhead::Off;
-        self.operation = Some(ActiveOperation::Reserve(reserved));
-        Operation::Write(results)
-    }
-
-    /// Makes an interrupted message due at once, so that the next probe can find it.
-    fn end_reservation(&mut self, message: &QueuedMessage) {
-        let failure = Failure {
-            attempt_count: message.delivery.attempt,
-            failed_count: message.failed_count,
-            reason: NO_RESULT.into(),
-            retry_after: Some(Duration::ZERO),
-            requeue_count: message.requeue_count,
-        };
-        self.results.failed.push((message.row_id(), failure));
     }
 
     fn end_operation(&mut self) -> ActiveOperation {

@@ -176,10 +176,9 @@ fn balance(own: RelayState<'_>, members: &[QueueMember]) -> Partitions {
         .partition(|member| *member.relay < *own.name);
     let is_staying = |member: &&&QueueMember| !member.is_leaving;
     let staying_count = 1 + earlier.iter().chain(&later).filter(is_staying).count();
-    let quota = |rank: usize| {
-        let ranks = (0..Partitions::COUNT as usize).map(|index| index % staying_count);
-        ranks.filter(|one| *one == rank).map(|_| 1).sum::<u32>()
-    };
+    let staying_count = u32::try_from(staying_count).unwrap_or(u32::MAX);
+    // The first ranks get the remainder.
+    let quota = |rank: u32| Partitions::COUNT.saturating_sub(rank).div_ceil(staying_count);
 
     // Members that plan at the same moment divide the free partitions in the same way.
     let listed: Partitions = members.iter().map(|member| member.partitions).collect();

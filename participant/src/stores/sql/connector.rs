@@ -156,12 +156,10 @@ impl<C: Connection + SqlConnection + 'static> Connector<C> {
 
     /// Connects and logs in, within `timeout` for each host. Does not run the application's callback.
     pub(super) async fn log_in(&self, timeout: Duration) -> Result<C, sqlx::Error> {
-        let url = self.url_text();
         let connection = self
             .try_log_in(timeout)
             .await
             .map_err(|error| self.on_failure(error))?;
-        *lock(&self.verified_url) = url;
         self.has_logged_in.store(true, Ordering::Relaxed);
         if lock(&self.last_failure).take().is_some() {
             tracing::info!("logins to the database succeed again");
@@ -169,14 +167,11 @@ impl<C: Connection + SqlConnection + 'static> Connector<C> {
         Ok(connection)
     }
 
-    fn url_text(&self) -> Option<String> {
-        secrets::read_url(&self.source.as_ref()?.setting).ok()
-    }
-
     /// Returns whether this process has reason to expect that its next login succeeds.
     #[cfg(feature = "agent")]
     pub(super) fn is_url_verified(&self) -> bool {
-        let current = self.url_text();
+        let source = self.source.as_ref();
+        let current = source.and_then(|source| secrets::read_url(&source.setting).ok());
         current.is_some() && current == *lock(&self.verified_url)
     }
 
@@ -194,6 +189,7 @@ impl<C: Connection + SqlConnection + 'static> Connector<C> {
             true => self.log_in_to_primary(url.hosts, timeout).await?,
             false => within_connect_timeout(timeout, C::connect_with(&url.hosts[0].options)).await?,
         };
+        *lock(&self.verified_url) = Some(url.text);
         let mut user = lock(&self.user);
         if user.name != url.user && user.since < Some(read_at) {
             tracing::info!(

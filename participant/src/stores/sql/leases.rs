@@ -292,7 +292,7 @@ impl SqlLeases {
         Ok(self.connection.run(script).await?)
     }
 
-    fn subscription_table(&self) -> Statement {
+    pub(super) fn subscription_table(&self) -> Statement {
         self.dialect
             .messages
             .indexed("synod_outbox_subscription", "PRIMARY")

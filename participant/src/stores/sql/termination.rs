@@ -75,7 +75,8 @@ where
     }
 
     /// Starts a task that calls `terminate_overdue` periodically until `owner` is dropped, unless it already
-    /// runs. One process per login does so for all. `terminate_overdue` returns a row with the id of each connection that it terminated.
+    /// runs. One process per login does so for all. `terminate_overdue` returns a row with the id of each connection
+    /// that it terminated.
     pub(in crate::stores) fn enforce_deadlines<T, Fut>(
         self: &Arc<Self>,
         database: &str,

@@ -64,6 +64,8 @@ impl<C: Connection> Clone for Driver<C> {
 impl<C: Connection> Copy for Driver<C> {}
 
 pub(super) struct DatabaseUrl<C: Connection> {
+    /// Includes the password.
+    pub(super) text: String,
     /// Never empty.
     pub(super) hosts: Vec<Host<C>>,
     /// Whether a login must pass over a host that is not a writable primary.
@@ -129,6 +131,7 @@ impl<C: Connection> DatabaseUrl<C> {
         }
         let tls_level = (driver.tls_level)(&hosts[0].options);
         Ok(Self {
+            text: url.to_owned(),
             user: (driver.user)(&hosts[0].options).to_owned(),
             hosts,
             selects_primary,

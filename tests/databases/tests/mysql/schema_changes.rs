@@ -57,7 +57,7 @@ enum Outcome {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Timing {
+enum BranchSchedule {
     PreparedBeforeChange,
     PreparedWhileChangeWaits,
     BegunDuringChange,
@@ -119,14 +119,14 @@ async fn e12_documented_changes_wait_for_branches_and_keep_their_outcomes() {
     let service = Service::start().await;
     let cases = service.cases(documented_statements()).await;
     for client in [Client::Library, Client::Sdk] {
-        for timing in [
-            Timing::PreparedBeforeChange,
-            Timing::PreparedWhileChangeWaits,
-            Timing::BegunDuringChange,
+        for schedule in [
+            BranchSchedule::PreparedBeforeChange,
+            BranchSchedule::PreparedWhileChangeWaits,
+            BranchSchedule::BegunDuringChange,
         ] {
             let check = async |case: &Case| {
-                let contents = service.change_beside_branch(case, client, timing).await;
-                case.assert_left(&contents, &format!("{client:?}, {timing:?}"));
+                let contents = service.change_beside_branch(case, client, schedule).await;
+                case.assert_left(&contents, &format!("{client:?}, {schedule:?}"));
             };
             stream::iter(&cases)
                 .for_each_concurrent(CONCURRENT_CASES, check)
@@ -216,9 +216,14 @@ async fn e11_online_copy_loses_a_committed_branch_on_newer_mariadb() {
     let [committed, aborted] = &cases[..] else {
         panic!("a statement has two cases");
     };
-    for timing in [Timing::PreparedBeforeChange, Timing::BegunDuringChange] {
-        let contents = service.change_beside_branch(committed, Client::Sdk, timing).await;
-        assert_eq!(contents, aborted.expected, "{timing:?}");
+    for schedule in [
+        BranchSchedule::PreparedBeforeChange,
+        BranchSchedule::BegunDuringChange,
+    ] {
+        let contents = service
+            .change_beside_branch(committed, Client::Sdk, schedule)
+            .await;
+        assert_eq!(contents, aborted.expected, "{schedule:?}");
     }
 }
 
@@ -345,30 +350,35 @@ impl Service {
     }
 
     /// Returns the contents of the tables afterwards. Phase 2 runs while the statement waits, if that waits at all.
-    async fn change_beside_branch(&self, case: &Case, client: Client, timing: Timing) -> Vec<String> {
+    async fn change_beside_branch(
+        &self,
+        case: &Case,
+        client: Client,
+        schedule: BranchSchedule,
+    ) -> Vec<String> {
         let (tables, mut branch) = (self.create_tables().await, self.begin(client).await);
         let (work, mut blocker) = (tables.sql(WORK), connect(&self.url).await);
-        match timing {
-            Timing::PreparedBeforeChange => {
+        match schedule {
+            BranchSchedule::PreparedBeforeChange => {
                 branch.run(&work).await;
                 branch.prepare().await;
             }
-            Timing::PreparedWhileChangeWaits => branch.run(&work).await,
-            Timing::BegunDuringChange => {
+            BranchSchedule::PreparedWhileChangeWaits => branch.run(&work).await,
+            BranchSchedule::BegunDuringChange => {
                 let lock_row = tables.sql("BEGIN; SELECT * FROM orders WHERE id = 3 FOR UPDATE");
                 run(&mut blocker, &lock_row).await.unwrap();
             }
         }
         let beside = async |is_done: &Cell<bool>| {
-            match timing {
-                Timing::PreparedBeforeChange => {}
-                Timing::PreparedWhileChangeWaits => {
+            match schedule {
+                BranchSchedule::PreparedBeforeChange => {}
+                BranchSchedule::PreparedWhileChangeWaits => {
                     tables.wait_for_waiters(Lock::Metadata, 1, is_done).await;
                     branch.prepare().await;
                 }
                 // The branch queues behind the statement, which waits for the blocker. So it gets the table at the first
                 // moment at which the statement allows writes, however short that phase is.
-                Timing::BegunDuringChange => {
+                BranchSchedule::BegunDuringChange => {
                     tables.wait_for_waiters(Lock::Metadata, 1, is_done).await;
                     let unblock = async {
                         tables.wait_for_waiters(Lock::Metadata, 2, is_done).await;
@@ -382,7 +392,7 @@ impl Service {
             tables.finish_once_blocking(branch, case.outcome, is_done).await;
         };
         let changed = tables.change_during(case.statement, beside).await;
-        assert_eq!(changed, Ok(()), "{} ({client:?}, {timing:?})", case.statement);
+        assert_eq!(changed, Ok(()), "{} ({client:?}, {schedule:?})", case.statement);
         tables.contents().await
     }
 }
