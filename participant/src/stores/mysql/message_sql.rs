@@ -134,6 +134,16 @@ impl MessageSql for MySqlMessageSql {
         )
     }
 
+    /// The server plans each subquery of a poll every time. For 25 queues, that takes ten times as long as this query.
+    fn find_any_message(&self, queues: &[(Queue, DeadLetterPolicy)]) -> Option<Statement> {
+        Some(statement!(
+            "SELECT 1 FROM synod_outbox FORCE INDEX (by_order) \
+             WHERE (?) AND is_dead = FALSE AND (deliver_at IS NULL OR deliver_at <= ?) LIMIT 1",
+            Statement::join(" OR ", queues.iter().map(|(queue, _)| in_queue(queue))),
+            self.now()
+        ))
+    }
+
     fn poll(
         &self,
         _: &Queue,

@@ -22,8 +22,13 @@ pub(super) async fn insert_key_slots(
     connection: &mut dyn SqlConnection,
     tables: &SystemTables,
 ) -> Result<(), sqlx::Error> {
-    let count = tables.sql("SELECT count(*) FROM synod_outbox_lock");
-    if connection.run_script(count).await?.value() != Some(&(KEY_SLOTS + 1).into()) {
+    if has_key_slots(connection, tables).await? {
+        return Ok(());
+    }
+    // Instances that start together would otherwise each insert every row. The lock only saves work.
+    let lock = "DO GET_LOCK('synod_outbox_lock', 5)";
+    connection.run_script(lock.to_owned()).await?;
+    if !has_key_slots(connection, tables).await? {
         // Not recursive, because servers limit the number of iterations.
         let numbers = Vec::from_iter((0..KEY_SLOTS.isqrt()).map(|number| format!("SELECT {number}")));
         let insert = format!(
@@ -35,7 +40,16 @@ pub(super) async fn insert_key_slots(
         );
         connection.run_script(tables.sql(&insert)).await?;
     }
-    Ok(())
+    let release = "DO RELEASE_LOCK('synod_outbox_lock')";
+    connection.run_script(release.to_owned()).await.map(drop)
+}
+
+async fn has_key_slots(
+    connection: &mut dyn SqlConnection,
+    tables: &SystemTables,
+) -> Result<bool, sqlx::Error> {
+    let count = tables.sql("SELECT count(*) FROM synod_outbox_lock");
+    Ok(connection.run_script(count).await?.value() == Some(&(KEY_SLOTS + 1).into()))
 }
 
 /// Returns the statement that locks a message's key, given its [`lock_name`](crate::outbox::store::lock_name).

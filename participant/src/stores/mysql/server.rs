@@ -92,7 +92,7 @@ pub(super) async fn check(
 ) -> Result<ServerReport, ResourceError> {
     let text = "SELECT VERSION(), @@GLOBAL.innodb_flush_log_at_trx_commit, @@GLOBAL.read_only, @@GLOBAL.innodb_rollback_on_timeout, \
                 @@GLOBAL.log_bin AND @@GLOBAL.sync_binlog <> 1, @@GLOBAL.log_bin AND NOT @@SESSION.sql_log_bin, \
-                FIND_IN_SET('EMPTY_STRING_IS_NULL', @@SESSION.sql_mode)";
+                FIND_IN_SET('EMPTY_STRING_IS_NULL', @@SESSION.sql_mode), FALSE /*!90600 OR TRUE */";
     let result = connection.run_script(format!("{text}, {expression}")).await?;
     let Some(
         [
@@ -103,6 +103,7 @@ pub(super) async fn check(
             loses_log,
             skips_log,
             empty_is_null,
+            is_9_6_or_later,
             value,
         ],
     ) = result.rows.first().map(Vec::as_slice)
@@ -133,8 +134,10 @@ pub(super) async fn check(
         "`sql_mode` contains EMPTY_STRING_IS_NULL, which changes the library's statements; remove it from the \
          server's configuration, or in `after_connect`",
     )?;
+    // `SHOW VARIABLES` reads all variables, which takes the server a millisecond or two.
+    let may_have_setting = flavor == Flavor::MySql && is_9_6_or_later.integer() == 1;
     let has_foreign_key_setting =
-        flavor == Flavor::MySql && usage.runs_work() && check_foreign_keys(connection).await?;
+        may_have_setting && usage.runs_work() && check_foreign_keys(connection).await?;
     let replication_warning = match flavor {
         Flavor::MySql => check_mysql_replication(connection, usage).await?,
         Flavor::MariaDb => check_mariadb_replication(connection, usage).await?,

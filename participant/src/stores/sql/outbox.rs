@@ -250,7 +250,7 @@ impl OutboxTables for SqlOutboxTables {
     async fn report(&self, relay: &str, queue: &Queue, error: &str) -> Result<(), ResourceError> {
         let update = statement!(
             "UPDATE ? SET last_error = ? WHERE ? AND relay = ?",
-            self.sql.indexed("synod_outbox_subscription", "PRIMARY"),
+            self.database.leases().subscription_table(),
             error,
             in_queue(queue),
             relay
@@ -261,6 +261,11 @@ impl OutboxTables for SqlOutboxTables {
     async fn poll(&self, queues: &[(Queue, DeadLetterPolicy)]) -> Result<BTreeSet<Queue>, ResourceError> {
         let (mut ready, mut bounds) = (BTreeSet::new(), BTreeMap::new());
         for queues in queues.chunks(MAX_POLLED_QUEUES) {
+            if let Some(select) = self.sql.find_any_message(queues)
+                && self.run(select).await?.rows.is_empty()
+            {
+                continue;
+            }
             let known = Vec::from_iter(queues.iter().map(|(queue, policy)| self.bound(queue, *policy)));
             let selects = queues
                 .iter()

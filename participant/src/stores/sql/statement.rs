@@ -112,6 +112,11 @@ pub(in crate::stores) trait MessageSql: Sync {
         columns: Statement,
     ) -> Statement;
 
+    /// Returns a query that finds no row if these queues are idle, if the database has one that is much cheaper than a poll.
+    fn find_any_message(&self, _queues: &[(Queue, DeadLetterPolicy)]) -> Option<Statement> {
+        None
+    }
+
     /// Returns what precedes the union of a poll's queries.
     fn poll_prefix(&self) -> Statement {
         Statement::default()
