@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use synod_conformance::PrivateServer;
-use synod_processes::process::ChildProcess;
+use synod_processes::process::{ChildProcess, Signal};
 use synod_sdk_tests::application::{Application, Client, Job, check_effects, effects_table, publish_script};
 use synod_sdk_tests::sql::Sql;
 use tempfile::TempDir;
@@ -27,6 +27,9 @@ const ROUND_TIME: Duration = Duration::from_secs(4);
 const STARTING_CLIENT_COUNT: usize = 20;
 const LOAD_CLIENT_COUNT: usize = 32;
 
+/// The time that paused agents get to reconnect and to catch up on their periodic work.
+const RESUME_TIME: Duration = Duration::from_secs(5);
+
 const LATENCY_MESSAGE_COUNT: u32 = 41;
 
 /// The consumer whose speedup is measured.
@@ -40,7 +43,7 @@ const SPREAD_TIME: Duration = Duration::from_secs(10);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The keys of the results, which the README describes.
-const KEYS: [&str; 9] = [
+const KEYS: [&str; 10] = [
     "fleet_start_connections",
     "fleet_idle_connections",
     "fleet_idle_connections_older",
@@ -48,6 +51,7 @@ const KEYS: [&str; 9] = [
     "fleet_idle_cpu_ratio_older",
     "fleet_latency_ms",
     "fleet_latency_ms_older",
+    "fleet_commits_per_second",
     "fleet_commit_ratio_older",
     "fleet_consumer_speedup_4",
 ];
@@ -165,10 +169,11 @@ async fn measure_large_fleets(
     let mut clients = current.clients(LOAD_CLIENT_COUNT).await?;
     let mut older_clients = older.clients(LOAD_CLIENT_COUNT).await?;
     for _ in 0..ROUND_COUNT {
-        let (rate, older_rate) = (
-            commit_rate(&mut clients).await?,
-            commit_rate(&mut older_clients).await?,
-        );
+        current.run_instead_of(older).await;
+        let rate = commit_rate(&mut clients).await?;
+        older.run_instead_of(&current).await;
+        let older_rate = commit_rate(&mut older_clients).await?;
+        samples.add("fleet_commits_per_second", rate);
         samples.add("fleet_commit_ratio_older", rate / older_rate);
     }
     Ok(())
@@ -386,6 +391,14 @@ impl LargeFleet {
             _server: server,
         };
         Ok((large, peak_count))
+    }
+
+    /// Pauses the other fleet, whose periodic work would otherwise take CPU time from this one.
+    async fn run_instead_of(&self, other: &Self) {
+        for (large, signal) in [(other, Signal::STOP), (self, Signal::CONT)] {
+            large.fleet.agents.iter().for_each(|agent| agent.signal(signal));
+        }
+        sleep(RESUME_TIME).await;
     }
 
     async fn connection_count(&mut self) -> Result<f64, ComparisonError> {
