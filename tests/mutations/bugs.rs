@@ -185,6 +185,7 @@ bugs! {
     SharedFailureReported: "H9", "a handler's failure is charged to every run in its shared transaction", Seeds(60);
     RunContinuesAfterFailure: "H10", "the rest of a run is sent after one of its messages has failed", Seeds(60);
     RetryOvertaken: "H10", "a message that waits for a retry does not block later messages with its key", Seeds(40);
+    PartitionedById: "H10", "the messages of one key are in different partitions of a shared queue", Seeds(400);
     DeletedBySequenceAlone: "H18", "a relay deletes whichever row has the sequence number of a delivered message", Seeds(100);
     LateWorkPrepared: "C3", "work is prepared after its branch was rolled back", Scenario("late-work-in-a-store");
     // Steps.
