@@ -110,6 +110,9 @@ const YIELD_PAUSE: Duration = Duration::from_secs(10);
 pub const NO_RESULT: &str = "the attempt has no result, so the message may have taken effect; if this repeats, the \
                              message may be crashing the process that handles it";
 
+/// The reason that replaces [`NO_RESULT`] if the probe is not sent after all.
+const NOT_SENT: &str = "the attempt was postponed before it began";
+
 /// The relay of one queue. See the [module documentation](self).
 #[derive(Clone, Debug)]
 pub struct Relay {
@@ -438,9 +441,8 @@ impl Relay {
         for run in self.in_flight.values_mut() {
             run.is_handed_over = is_handover && !assigned.contains(run.lane.partition);
         }
-        // Its recorded attempt expires like that of a crash.
         if let Some(probe) = self.probe.take_if(|probe| !assigned.contains(probe.partition)) {
-            self.end_lane(&probe);
+            self.drop_unsent(&probe);
         }
         // A message may have crashed the previous holder, so the relay starts with a probe.
         (self.needs_check, self.window, self.suspect) = (true, 1, None);
@@ -598,7 +600,12 @@ impl Relay {
             ActiveOperation::Reserve(_) => {}
             ActiveOperation::Write(unwritten) => {
                 self.results.delivered.extend(unwritten.delivered);
-                self.results.failed.extend(unwritten.failed);
+                for (row, failure) in unwritten.failed {
+                    let is_superseded = self.results.failed.iter().any(|(newer, _)| *newer == row);
+                    if !is_superseded {
+                        self.results.failed.push((row, failure));
+                    }
+                }
             }
         }
         let backoff = self.random.backoff(
@@ -712,8 +719,28 @@ impl Relay {
 
     fn drop_waiting(&mut self) {
         while let Some(lane) = self.waiting.pop_front() {
-            self.end_lane(&lane);
+            self.drop_unsent(&lane);
         }
+    }
+
+    /// Withdraws the attempt that was recorded for a probe. Frequent handovers would otherwise turn a message that has never
+    /// been sent into a dead letter.
+    fn drop_unsent(&mut self, lane: &Lane) {
+        if lane.is_probe {
+            let message = &lane.messages[0];
+            let row = message.row_id();
+            let withdrawal = Failure {
+                attempt_count: message.delivery.attempt.saturating_sub(1),
+                failed_count: message.failed_count,
+                reason: NOT_SENT.into(),
+                retry_after: Some(Duration::ZERO),
+                requeue_count: message.requeue_count,
+            };
+            self.results.failed.retain(|(other, _)| *other != row);
+            self.results.failed.push((row, withdrawal));
+            self.unwritten = self.unwritten | lane.partition;
+        }
+        self.end_lane(lane);
     }
 
     fn release(&mut self, message: &QueuedMessage) {

@@ -533,3 +533,32 @@ fn read_that_began_before_a_handover_is_discarded() {
     driver.relay.on_read(driver.now, messages(&["b"]));
     assert!(driver.relay.is_drained());
 }
+
+#[test]
+fn h9_probe_that_is_handed_over_before_it_is_sent_has_no_attempt() {
+    let probing = || {
+        let mut driver = Driver::started(RelayOptions::default());
+        driver.read(vec![with_failures(message(1, "a"), 2)]);
+        driver
+    };
+    let assert_withdrawn = |mut driver: Driver| {
+        assert_eq!(driver.relay.partitions_in_use(), partition_of("a"));
+        assert_eq!(driver.write_results(), "1 retried 2/2");
+        assert!(driver.runs().is_empty() && driver.relay.is_drained());
+    };
+
+    let mut unrecorded = probing();
+    unrecorded.relay.on_assigned(unrecorded.now, Partitions::NONE);
+    assert_withdrawn(unrecorded);
+
+    let mut recording = probing();
+    recording.operation();
+    recording.relay.on_assigned(recording.now, Partitions::NONE);
+    recording.relay.on_operation_failed(recording.now);
+    assert_withdrawn(recording);
+
+    let mut recorded = probing();
+    assert_eq!(recorded.write_results(), "1 retried 3/3");
+    recorded.relay.on_assigned(recorded.now, Partitions::NONE);
+    assert_withdrawn(recorded);
+}
