@@ -30,8 +30,12 @@ const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which a process without a lease looks for one that was given up, and for queues that are shared.
 const STANDBY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Time without a message after which a queue moves to the process that polls the idle ones.
+/// Time without a message after which a queue moves to the process that polls the idle ones. It also counts from a takeover,
+/// because the previous holder may be that process, and dead.
 const IDLE_TIME: Duration = Duration::from_secs(20);
+
+/// Time after a relay's failure in which its process collects no idle queues. Those that it has yielded would return to it.
+const FAILURE_MEMORY: Duration = Duration::from_secs(600);
 
 /// Interval at which idle queues are checked for messages from other processes, and for due ones.
 const POLL_INTERVAL: Duration = Duration::from_millis(210);
@@ -56,8 +60,24 @@ pub(super) struct QueueLease {
 struct WorkerStatus {
     /// The process offers the lease if it holds it, and otherwise takes it only when it expires.
     is_failing: bool,
+    failed_at: Option<Instant>,
     in_use: Partitions,
+    /// Since when `in_use` has had a partition.
+    relaying_since: Option<Instant>,
     load: LoadMeter,
+}
+
+impl WorkerStatus {
+    fn is_idle(&self) -> bool {
+        let is_settled = self
+            .relaying_since
+            .is_some_and(|since| since.elapsed() >= IDLE_TIME);
+        is_settled && self.load.idle_time() >= IDLE_TIME
+    }
+
+    fn has_failed_recently(&self) -> bool {
+        self.failed_at.is_some_and(|at| at.elapsed() < FAILURE_MEMORY)
+    }
 }
 
 impl QueueLease {
@@ -74,7 +94,14 @@ impl QueueLease {
     pub(super) fn record_status(&self, relay: &Relay, now: Timestamp) {
         let mut status = self.status();
         status.is_failing = relay.is_failing(now);
+        if status.is_failing {
+            status.failed_at = Some(Instant::now());
+        }
         status.in_use = relay.partitions_in_use();
+        status.relaying_since = match status.in_use.is_empty() {
+            true => None,
+            false => status.relaying_since.or_else(|| Some(Instant::now())),
+        };
         // The poller may have sampled the load since `now`.
         status.load.observe(self.clock.now(), relay.lane_count());
     }
@@ -280,7 +307,7 @@ impl Poller {
         leases: &QueueLeases,
         held: &BTreeSet<Queue>,
     ) -> Result<(), ResourceError> {
-        let is_idle = |queue: &&Queue| leases[*queue].status().load.idle_time() >= IDLE_TIME;
+        let is_idle = |queue: &&Queue| leases[*queue].status().is_idle();
         let idle = Vec::from_iter(held.iter().filter(is_idle).cloned());
         if idle.is_empty() {
             return Ok(());
@@ -289,9 +316,13 @@ impl Poller {
         let task = format!("poll {:?}", leases.keys());
         let polling = self.tables.task_lease(&task, SHORT_TTL).held_as(&self.name);
         if let Some(other) = polling.other_holder().await {
+            // The workers stop first, so that no message is sent by both processes.
+            for queue in &idle {
+                leases[queue].assigned.send_replace(Partitions::NONE);
+            }
             return self.tables.transfer(&self.name, &idle, &other.holder).await;
         }
-        if leases.values().all(|lease| !lease.status().is_failing) {
+        if !leases.values().any(|lease| lease.status().has_failed_recently()) {
             polling.renew(Instant::now());
         }
         Ok(())

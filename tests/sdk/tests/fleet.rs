@@ -238,6 +238,20 @@ async fn check_idle_fleet(engine: Engine) {
         })
         .await;
     }
+
+    // The dead agent's lease for polling outlasts those of its queues, which must not be handed back to it.
+    let dead = fleet.query(&holders).await.remove(0);
+    let is_dead = |agent: &FleetAgent| dead.starts_with(&format!("pid {} ", agent.process.id()));
+    fleet.agents.retain(|agent| !is_dead(agent));
+    let is_taken_over = async || !fleet.query(&holders).await.contains(&dead);
+    eventually("the queues are taken over", async || {
+        is_taken_over().await.then_some(())
+    })
+    .await;
+    for _ in 0..30 {
+        sleep(Duration::from_millis(100)).await;
+        assert!(is_taken_over().await);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
