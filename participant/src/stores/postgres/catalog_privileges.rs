@@ -12,6 +12,8 @@ pub(super) const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
 /// What every process needs, besides what a connection needs to [read its own id](explain_setup_error).
 const RELATIONS: &[&str] = &[
+    "information_schema.columns",
+    "information_schema.tables",
     "pg_class",
     "pg_database",
     "pg_depend",

@@ -17,7 +17,7 @@ use crate::{CLUSTER_ID, branch};
 const GUIDE: &str = include_str!("../../../../coordinator/docs/databases.md");
 
 /// Revokes all system catalogs and views, and the functions that reveal or change the state of the server.
-const REVOKE_ALL: &str = "REVOKE ALL ON ALL TABLES IN SCHEMA pg_catalog FROM PUBLIC; \
+const REVOKE_ALL: &str = "REVOKE ALL ON ALL TABLES IN SCHEMA pg_catalog, information_schema FROM PUBLIC; \
      DO $$ DECLARE one regprocedure; BEGIN FOR one IN SELECT oid FROM pg_proc WHERE proname ~ \
      '^pg_((try_)?advisory|blocking|cancel|control|current_wal|is_in|lock|postmaster|prepared|relation|sequence|show|stat|terminate)' \
      LOOP EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', one); END LOOP; END $$";
@@ -85,7 +85,7 @@ async fn grants_that_the_errors_name_are_documented_and_sufficient() -> Result<(
     for _ in 0..2 {
         let error = open(&url).await.expect_err("it is rejected").to_string();
         let words = remedy(&error).split([' ', ',', '(']);
-        for object in words.filter(|word| word.starts_with("pg_")) {
+        for object in words.filter(|word| word.starts_with("pg_") || word.contains('.')) {
             assert!(GUIDE.contains(&format!("`{object}`")), "the guide omits {object}");
         }
         run(&mut shop.admin, remedy(&error)).await?;
