@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use serde_json::value::RawValue;
-use synod_proto::ids::{BranchId, Gtid};
+use synod_proto::database::DatabaseName;
+use synod_proto::ids::{BranchId, Gtid, ResourceId};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
@@ -15,14 +16,14 @@ use tokio_util::task::AbortOnDropHandle;
 use super::fingerprint::Fingerprints;
 use super::protocol::AppError;
 use super::reply::{ScriptSet, millis};
-use crate::error::BoxError;
+use crate::error::{AttachError, BoxError};
 use crate::inbox::{ExternalHandler, Inbox, InboxError};
 use crate::metrics::MessageMetrics;
 use crate::outbox::store::Queue;
 use crate::outbox::{Consumer, Outbox};
 use crate::random::random_u64;
 use crate::resource::{BranchContext, PrepareResult, ResourceError};
-use crate::session::{Participant, WorkGuard};
+use crate::session::{AttachOptions, Participant, WorkGuard};
 use crate::steps::external::{BarrierPlan, FinishTry, TryRequest};
 use crate::steps::{Barrier, BarrierError, BarrierStore, Phase, StepId, StepStore, Steps};
 use crate::stores::mysql::OTHER_SERVER;
@@ -103,6 +104,8 @@ impl ExternalBranch {
 pub(super) trait Database: Send + Sync {
     fn name(&self) -> String;
 
+    fn resource(&self) -> ResourceId;
+
     fn scripts(&self) -> &dyn ScriptStore;
 
     fn describe(&self, scripts: Scripts) -> ScriptSet {
@@ -173,8 +176,11 @@ pub(super) trait Database: Send + Sync {
     /// Returns whether this agent knows a prepared branch whose outcome it has not applied.
     fn has_unfinished_branches(&self) -> bool;
 
-    /// See [`Attached::detach`].
-    async fn detach(&self);
+    /// Returns whether the outbox has a pending message, or a step has been neither confirmed nor cancelled.
+    async fn has_pending_work(&self) -> Result<bool, ResourceError>;
+
+    /// Fails if the database has turned out to belong to another coordinator.
+    async fn check_cluster_id(&self) -> Result<(), AttachError>;
 }
 
 pub(super) trait Store: StepStore + BarrierStore + ScriptStore {}
@@ -183,6 +189,7 @@ impl<S: StepStore + BarrierStore + ScriptStore> Store for S {}
 
 pub(super) struct SqlDatabase<S: Store> {
     store: S,
+    resource: ResourceId,
     service: String,
     /// `None` without a coordinator.
     attached: Option<(Attached<S>, Steps<S>)>,
@@ -214,10 +221,11 @@ impl<S: Store> SqlDatabase<S> {
         store: S,
         service: &str,
         participant: Option<&Participant>,
+        options: AttachOptions,
     ) -> Result<Self, BoxError> {
         let mut attached = None;
         if let Some(participant) = participant {
-            let database = participant.attach(store.clone()).await?;
+            let database = participant.attach_with(store.clone(), options).await?;
             let steps = Steps::builder(&database, service).open().await?;
             attached = Some((database, steps));
         }
@@ -228,6 +236,7 @@ impl<S: Store> SqlDatabase<S> {
         Ok(Self {
             barrier: Barrier::builder(&store, service).open().await?,
             _refreshing: AbortOnDropHandle::new(tokio::spawn(refreshing)),
+            resource: store.identity(None).await?.resource,
             store,
             service: service.to_owned(),
             attached,
@@ -320,6 +329,10 @@ impl<S: Store> IdleBranch for UnverifiedBranch<S> {
 impl<S: Store> Database for SqlDatabase<S> {
     fn name(&self) -> String {
         self.store.name()
+    }
+
+    fn resource(&self) -> ResourceId {
+        self.resource
     }
 
     fn scripts(&self) -> &dyn ScriptStore {
@@ -458,9 +471,30 @@ impl<S: Store> Database for SqlDatabase<S> {
         })
     }
 
-    async fn detach(&self) {
-        if let Some((database, _)) = &self.attached {
-            database.detach().await;
+    async fn has_pending_work(&self) -> Result<bool, ResourceError> {
+        let tables = self.store.outbox_tables();
+        let queues = tables.status().await?;
+        let has_messages = queues
+            .iter()
+            .any(|queue| queue.pending_count + queue.scheduled_count > 0);
+        Ok(has_messages || !tables.open_tries(None).await?.is_empty())
+    }
+
+    async fn check_cluster_id(&self) -> Result<(), AttachError> {
+        let Some((database, _)) = &self.attached else {
+            return Ok(());
+        };
+        let expected = database.participant().session().cluster_id();
+        match expected.zip(self.store.identity(None).await?.cluster_id) {
+            Some((expected, found)) if expected != found => Err(AttachError::ForeignClusterId {
+                database: synod_proto::database::Database {
+                    id: self.resource,
+                    name: DatabaseName::new(&self.name()),
+                },
+                expected,
+                found,
+            }),
+            _ => Ok(()),
         }
     }
 }

@@ -4,18 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use synod_proto::ids::ResourceId;
 use synod_proto::secrets;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::database::{Database, SqlDatabase};
+use super::database::{Database, SqlDatabase, Store};
 use super::protocol::Failure;
 use super::served::ServedDatabase;
 use super::service::Service;
 use crate::error::{BoxError, is_retryable};
 use crate::outbox::{Consumer, Queue};
+use crate::random::random_u64;
 use crate::resource::ResourceError;
+use crate::session::{AttachOptions, AttachmentOwner};
 use crate::stores::mysql::MySqlOptions;
 use crate::stores::postgres::PostgresOptions;
 use crate::stores::sql::AgentLimits;
@@ -34,6 +37,9 @@ const REMOVAL_WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long a removed database may be unreachable before it is presumed to have been dropped.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long a removed database has to respond to a query.
+const REMOVAL_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A database of the service.
 #[derive(Clone)]
@@ -63,6 +69,20 @@ pub struct ConnectionSettings {
     pub max_connections: u32,
 }
 
+impl ConnectionSettings {
+    /// Checks the syntax of a URL that is not in a file.
+    ///
+    /// # Errors
+    /// Says what is malformed, without the password.
+    pub fn check_url(&self) -> Result<(), ResourceError> {
+        match &self.url {
+            file if secrets::is_file(file) => Ok(()),
+            url if url.starts_with("postgres") => PostgresOptions::check_url(url),
+            url => MySqlOptions::check_url(url),
+        }
+    }
+}
+
 /// Whether the agent serves a database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DatabaseHealth {
@@ -72,7 +92,7 @@ pub enum DatabaseHealth {
     Available,
     /// It could not be opened, or has failed its last check, for this reason.
     Unavailable(String),
-    /// It could not be opened, and waiting will not help. The agent still retries.
+    /// It cannot be used, and waiting will not help. The agent still retries.
     Rejected(String),
 }
 
@@ -83,6 +103,8 @@ pub(super) struct DatabaseEntry {
     pub(super) health: DatabaseHealth,
     /// Set once it is open, whatever its health.
     pub(super) served: Option<Arc<ServedDatabase>>,
+    /// Set once its tables have been read.
+    resource: Option<ResourceId>,
     removed: CancellationToken,
 }
 
@@ -107,6 +129,13 @@ impl DatabaseEntry {
 
     pub(super) fn is_optional(&self) -> bool {
         self.settings.is_optional
+    }
+
+    /// An open database rejects another one at its address, such as one that has been dropped and created again. A reload
+    /// confirms that the replacement is intended.
+    fn needs_reopening(&self) -> bool {
+        let can_reopen = self.served.as_ref().is_some_and(|served| !served.has_source());
+        can_reopen && self.health != DatabaseHealth::Available
     }
 }
 
@@ -178,7 +207,7 @@ pub(super) fn replace(service: &Arc<Service>, databases: Vec<DatabaseSettings>) 
             let name = settings.name.clone();
             let kept = previous
                 .get(&name)
-                .filter(|entry| entry.settings.connection == settings.connection);
+                .filter(|entry| entry.settings.connection == settings.connection && !entry.needs_reopening());
             let entry = match kept.is_some().then(|| previous.remove(&name)).flatten() {
                 Some(entry) => DatabaseEntry { settings, ..entry },
                 None => DatabaseTask::spawn(service, settings),
@@ -193,6 +222,7 @@ pub(super) fn replace(service: &Arc<Service>, databases: Vec<DatabaseSettings>) 
 struct DatabaseTask {
     service: Arc<Service>,
     settings: DatabaseSettings,
+    owner: AttachmentOwner,
     removed: CancellationToken,
 }
 
@@ -201,6 +231,7 @@ impl DatabaseTask {
         let task = Self {
             service: service.clone(),
             settings: settings.clone(),
+            owner: AttachmentOwner(random_u64()),
             removed: CancellationToken::new(),
         };
         let removed = task.removed.clone();
@@ -209,6 +240,7 @@ impl DatabaseTask {
             settings,
             health: DatabaseHealth::Opening,
             served: None,
+            resource: None,
             removed,
         }
     }
@@ -220,7 +252,7 @@ impl DatabaseTask {
                 "removed a database that this agent has never opened; if it has prepared branches, and no other agent \
                  serves it, finish them with `synod database recover`"
             );
-            return;
+            return self.detach();
         };
         self.removed
             .run_until_cancelled(self.check_forever(&served))
@@ -229,10 +261,16 @@ impl DatabaseTask {
         served.close().await;
         self.service.wait_for_open_transactions().await;
         self.finish_branches(&served).await;
-        served.database.detach().await;
+        self.detach();
         let mut removing = self.service.databases.removing();
         let position = removing.iter().position(|name| *name == served.name);
         removing.remove(position.expect("it was added above"));
+    }
+
+    fn detach(&self) {
+        if let Some(participant) = &self.service.participant {
+            participant.session().detach(self.owner);
+        }
     }
 
     async fn open(&self) -> Arc<ServedDatabase> {
@@ -266,7 +304,6 @@ impl DatabaseTask {
     }
 
     async fn connect(&self) -> Result<Arc<dyn Database>, BoxError> {
-        let (service, participant) = (&self.service.name, self.service.participant.as_ref());
         let (name, lock_timeout) = (self.settings.name.iter(), self.service.lock_timeout);
         let settings = &self.settings.connection;
         let limits = AgentLimits::for_total(settings.max_connections);
@@ -277,7 +314,7 @@ impl DatabaseTask {
             let options = settings.schema.iter().fold(options, PostgresOptions::schema);
             let options = settings.role.iter().fold(options, PostgresOptions::role);
             let store = options.for_agent(limits).open(&settings.url).await?;
-            return Ok(Arc::new(SqlDatabase::open(store, service, participant).await?));
+            return self.attach(store).await;
         }
         if settings.schema.is_some() && url.contains("://") {
             return Err("`schema` applies only to PostgreSQL".into());
@@ -288,13 +325,31 @@ impl DatabaseTask {
         );
         let options = settings.role.iter().fold(options, MySqlOptions::role);
         let store = options.for_agent(limits).open(&settings.url).await?;
-        Ok(Arc::new(SqlDatabase::open(store, service, participant).await?))
+        self.attach(store).await
+    }
+
+    async fn attach(&self, store: impl Store) -> Result<Arc<dyn Database>, BoxError> {
+        let resource = store.identity(None).await?.resource;
+        self.update(|entry| entry.resource = Some(resource));
+        let options = AttachOptions {
+            owner: self.owner,
+            waits_for_leader: self.service.databases().entries().count() > 1,
+        };
+        let (service, participant) = (&self.service.name, self.service.participant.as_ref());
+        Ok(Arc::new(
+            SqlDatabase::open(store, service, participant, options).await?,
+        ))
     }
 
     async fn check_forever(&self, served: &ServedDatabase) {
         let (database, check) = (&served.name, served.database.scripts().health_check());
         loop {
             sleep(CHECK_INTERVAL).await;
+            // The session has logged this error.
+            if let Err(error) = served.database.check_cluster_id().await {
+                self.set_health(DatabaseHealth::Rejected(error.to_string()));
+                continue;
+            }
             match check.run().await {
                 Ok(()) if self.set_health(DatabaseHealth::Available).is_some() => {
                     tracing::info!(database, "the database is available again");
@@ -304,7 +359,11 @@ impl DatabaseTask {
                     if self.set_health(DatabaseHealth::Unavailable(error.clone()))
                         == Some(DatabaseHealth::Available)
                     {
-                        tracing::warn!(database, error, "the database is unavailable");
+                        tracing::warn!(
+                            database,
+                            error,
+                            "the database is unavailable; if it has been replaced on purpose, send SIGHUP"
+                        );
                     }
                 }
             }
@@ -322,17 +381,14 @@ impl DatabaseTask {
                 let is_due = warned_at.is_none_or(|at| at.elapsed() >= REMOVAL_WARNING_INTERVAL);
                 is_due.then(|| warned_at = Some(Instant::now())).is_some()
             };
-            match served.database.prepared().await {
+            match within_removal_timeout(served.database.prepared()).await {
                 Ok(prepared) => {
                     let awaited = awaited.get_or_insert_with(|| BTreeSet::clone(&prepared));
                     awaited.retain(|branch| prepared.contains(branch));
                     listed_at = Instant::now();
                     let count = awaited.len();
                     if count == 0 {
-                        return tracing::info!(
-                            database,
-                            "removed the database, which has no prepared branches left"
-                        );
+                        return self.log_removal(served).await;
                     }
                     if should_warn() {
                         tracing::warn!(
@@ -341,6 +397,14 @@ impl DatabaseTask {
                             "keeping the removed database until its prepared branches are finished"
                         );
                     }
+                }
+                // Its new entry cannot be attached beside this one, since it might be a copy (T11).
+                Err(error) if self.is_listed_again(served) => {
+                    return tracing::info!(
+                        database,
+                        %error,
+                        "closed the database's previous connections; its new ones finish its prepared branches"
+                    );
                 }
                 Err(error)
                     if listed_at.elapsed() >= REMOVAL_TIMEOUT
@@ -362,6 +426,30 @@ impl DatabaseTask {
         }
     }
 
+    async fn log_removal(&self, served: &ServedDatabase) {
+        let (database, has_pending_work) = (&served.name, served.database.has_pending_work());
+        if self.is_listed_again(served) {
+            tracing::info!(database, "closed the database's previous connections");
+        } else if matches!(within_removal_timeout(has_pending_work).await, Ok(false)) {
+            tracing::info!(
+                database,
+                "removed the database, which has no prepared branches left"
+            );
+        } else {
+            tracing::warn!(
+                database,
+                "removed the database, whose prepared branches are finished, but which may have pending messages and steps; \
+                 they wait for an agent that serves it, so check `synod outbox status` before you drop it"
+            );
+        }
+    }
+
+    /// Returns whether the list has the same database, with other settings or under another name.
+    fn is_listed_again(&self, served: &ServedDatabase) -> bool {
+        let (list, resource) = (self.service.databases(), served.database.resource());
+        list.entries().any(|entry| entry.resource == Some(resource))
+    }
+
     /// Returns the previous health, if it differs.
     fn set_health(&self, health: DatabaseHealth) -> Option<DatabaseHealth> {
         let replace = |entry: &mut DatabaseEntry| {
@@ -380,4 +468,15 @@ impl DatabaseTask {
         });
         result
     }
+}
+
+async fn within_removal_timeout<T>(
+    query: impl Future<Output = Result<T, ResourceError>>,
+) -> Result<T, ResourceError> {
+    let result = timeout(REMOVAL_QUERY_TIMEOUT, query).await;
+    result.unwrap_or_else(|_| {
+        Err(ResourceError::Unavailable(
+            "the server did not respond in time".into(),
+        ))
+    })
 }

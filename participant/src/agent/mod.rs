@@ -141,8 +141,8 @@ impl Agent {
 
     /// Replaces the list of databases. In the background, each new one is opened, its branches are recovered, and its outbox
     /// is relayed. One that is already listed with the same [`ConnectionSettings`] only takes the new
-    /// [`is_optional`](DatabaseSettings::is_optional). Any other gets no new work, and is closed once its prepared branches
-    /// are finished.
+    /// [`is_optional`](DatabaseSettings::is_optional), and is opened again if it has become unavailable. Any other gets no new
+    /// work, and is closed once its prepared branches are finished.
     pub fn set_databases(&self, databases: Vec<DatabaseSettings>) {
         databases::replace(&self.service, databases);
     }

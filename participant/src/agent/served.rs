@@ -1,6 +1,7 @@
 //! An open database of the agent, with the topics and steps that its workers have subscribed to.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, MutexGuard, PoisonError};
 
 use futures::FutureExt as _;
@@ -39,6 +40,7 @@ pub(super) struct ServedDatabase {
     /// Relays to the configured consumers.
     relay: Mutex<Option<Running>>,
     queues: Mutex<QueueMap>,
+    has_source: AtomicBool,
     /// The steps whose subscription is stored.
     steps: Mutex<BTreeSet<String>>,
     metrics: std::sync::Mutex<MessageMetrics>,
@@ -54,12 +56,18 @@ impl ServedDatabase {
             closed: service.shutdown.child_token(),
             relay: Mutex::new(Some(relay)),
             queues: Mutex::default(),
+            has_source: AtomicBool::new(false),
             steps: Mutex::default(),
         })
     }
 
     pub(super) fn metrics(&self) -> MutexGuard<'_, MessageMetrics> {
         self.metrics.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether it has a source, which could not be started again after the database is closed.
+    pub(super) fn has_source(&self) -> bool {
+        self.has_source.load(Ordering::Relaxed)
     }
 
     /// Disconnects the workers, and waits for the relays and sources to close.
@@ -131,6 +139,7 @@ impl ServedDatabase {
     }
 
     pub(super) async fn add_source(&self, topic: &str, open: OpenSource) -> Result<Inbox, Failure> {
+        self.has_source.store(true, Ordering::Relaxed);
         let queue = JobQueue::new(self.database.clone(), self.closed.clone());
         let inbox = self.inbox(&queue, topic).await?;
         let fed = inbox.clone();

@@ -1,5 +1,6 @@
 //! The session driver: the task that owns the stream and the clock, steps the core and executes its effects.
 
+use super::attachments::Attachments;
 use super::handle::{SessionOptions, unpoisoned};
 use super::logging::NoticeLog;
 use super::recorder::MetricsRecorder;
@@ -26,7 +27,6 @@ use synod_participant_core::session::{
 use synod_proto::database::Database;
 use synod_proto::environment::Clocks;
 use synod_proto::ids::{BranchId, ClusterId, Gtid, InstanceId, ResourceId};
-use synod_proto::limits::MAX_RESOURCES;
 use synod_proto::net::Connector;
 use synod_proto::session::{Outcome, Rejection};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -57,7 +57,7 @@ pub(super) enum SessionCommand {
         resource: Database,
         /// The coordinator restore count recorded in the database.
         restore_count: u32,
-        /// Whether the database is already bound to this session's coordinator.
+        /// Whether the database is known to be bound to this session's coordinator.
         is_bound: bool,
         attached: oneshot::Sender<Result<(), Rejection>>,
     },
@@ -85,9 +85,7 @@ pub(super) struct SharedSessionState {
     pub(super) instance: InstanceId,
     /// Only the driver steps the core; handles inspect it.
     core: Mutex<Session>,
-    resources: Mutex<BTreeMap<ResourceId, Arc<dyn ErasedResource>>>,
-    /// Held from comparing a database with an attached one of the same id until it is added.
-    pub(super) adding_resource: tokio::sync::Mutex<()>,
+    attachments: Mutex<Attachments>,
     pub(super) clocks: Arc<Clocks>,
     ticket_count: AtomicU64,
     pub(super) prepare_spans: PrepareSpans,
@@ -110,31 +108,14 @@ impl SharedSessionState {
         RequestTicket(self.ticket_count.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Registers a resource manager. Fails if the session has reached its database limit.
-    pub(super) fn add_resource(&self, id: ResourceId, resource: Arc<dyn ErasedResource>) -> Result<(), ()> {
-        let mut resources = unpoisoned(self.resources.lock());
-        if resources.len() >= MAX_RESOURCES && !resources.contains_key(&id) {
-            return Err(());
-        }
-        resources.insert(id, resource);
-        Ok(())
-    }
-
-    /// Unregisters a resource manager, unless another one has replaced it. Returns whether it has done so.
-    #[cfg(feature = "agent")]
-    pub(super) fn remove_resource(&self, id: ResourceId, resource: &Arc<dyn ErasedResource>) -> bool {
-        let mut resources = unpoisoned(self.resources.lock());
-        let is_current = resources
-            .get(&id)
-            .is_some_and(|current| Arc::ptr_eq(current, resource));
-        is_current && resources.remove(&id).is_some()
+    pub(super) fn attachments(&self) -> MutexGuard<'_, Attachments> {
+        unpoisoned(self.attachments.lock())
     }
 
     /// Returns whether the coordinator has accepted every registered database. The core alone cannot tell, because it
     /// learns of a new database only once that is bound.
     pub(super) fn are_all_attached(&self) -> bool {
-        let resources = unpoisoned(self.resources.lock());
-        resources.keys().all(|&id| self.core().is_attached(id))
+        self.attachments().ids().all(|id| self.core().is_attached(id))
     }
 
     /// Returns a database's id and display name.
@@ -149,7 +130,7 @@ impl SharedSessionState {
     }
 
     pub(super) fn resource(&self, id: ResourceId) -> Option<Arc<dyn ErasedResource>> {
-        unpoisoned(self.resources.lock()).get(&id).cloned()
+        self.attachments().get(id)
     }
 }
 
@@ -178,8 +159,7 @@ pub(super) fn spawn(config: SessionConfig, options: SessionOptions) -> SessionCh
     let shared = Arc::new(SharedSessionState {
         instance,
         core: Mutex::new(Session::new(config, instance, random_u64())),
-        resources: Mutex::default(),
-        adding_resource: tokio::sync::Mutex::default(),
+        attachments: Mutex::default(),
         shared_branches: SharedBranchRegistry::new(
             instance,
             results.clone(),
@@ -260,8 +240,8 @@ struct SessionDriver {
     probe: Option<ActiveStream>,
     responders: BTreeMap<RequestTicket, oneshot::Sender<CallerReply>>,
     working: BTreeMap<BranchId, CancellationToken>,
-    /// New databases that are not yet bound to a coordinator.
-    unbound: Vec<Database>,
+    /// The databases that wait for the first leader's cluster id, with their restore counts.
+    unbound: Vec<(Database, u32)>,
     /// Callers waiting for a database to be attached.
     attaching: BTreeMap<ResourceId, Vec<oneshot::Sender<Result<(), Rejection>>>>,
     finishing_count: usize,
@@ -358,7 +338,7 @@ impl SessionDriver {
                         restore_count,
                     });
                 } else {
-                    self.unbound.push(resource);
+                    self.unbound.push((resource, restore_count));
                     self.bind_new_databases();
                 }
             }
@@ -529,7 +509,7 @@ impl SessionDriver {
         let Some(cluster_id) = *self.connected.borrow() else {
             return;
         };
-        for resource in self.unbound.drain(..) {
+        for (resource, restore_count) in self.unbound.drain(..) {
             let Some(store) = self.shared.resource(resource.id) else {
                 continue;
             };
@@ -537,8 +517,7 @@ impl SessionDriver {
             tokio::spawn(async move {
                 while let Err(error) = store.identity_bound_to(Some(cluster_id)).await {
                     if let ResourceError::ForeignClusterId { expected, found } = error {
-                        // Another process bound it first. `attach` has already returned, so the error can
-                        // only be logged.
+                        // `attach` has already returned, so the error can only be logged.
                         let database = resource;
                         let error = AttachError::ForeignClusterId {
                             database,
@@ -554,10 +533,12 @@ impl SessionDriver {
                         return;
                     }
                 }
-                let _driver_is_gone = results.send(SessionInput::Attach {
-                    resource,
-                    restore_count: 0,
-                });
+                if shared.resource(resource.id).is_some() {
+                    let _driver_is_gone = results.send(SessionInput::Attach {
+                        resource,
+                        restore_count,
+                    });
+                }
             });
         }
     }

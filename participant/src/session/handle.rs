@@ -1,6 +1,7 @@
 //! The session's interface to the rest of the library. A handle sends commands to the driver and awaits the
 //! responses; it makes no protocol decisions.
 
+use super::attachments::{AttachOptions, AttachmentOwner};
 use super::driver::{self, SessionCommand, SharedSessionState};
 use super::recorder::{MetricsRecorder, Timer};
 use super::resource::ErasedResource;
@@ -11,7 +12,6 @@ use crate::error::{AttachError, ConnectError};
 use crate::random::fill_random;
 use crate::resource::{BranchContext, DeliveryReporter, ResourceError};
 use crate::trace::PrepareSpans;
-use std::fmt::Display;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -36,6 +36,9 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time to wait for a database to be attached. Long enough to cover a failover.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time for an attached database to report its location, when another one with its identity is attached.
+const LOCATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of calls whose after-commit hooks are waiting or running. Each may query its database once per second.
 pub(crate) const MAX_WAITING_HOOK_CALLS: u32 = 256;
@@ -266,7 +269,11 @@ impl SessionHandle {
     /// resolves all its prepared branches, now and later. If the coordinator is unreachable, this is retried
     /// in the background indefinitely. If a leader is reached within the startup grace, waits for the
     /// attachment so that the first branch is not rejected.
-    pub(crate) async fn attach(&self, store: Arc<dyn ErasedResource>) -> Result<ResourceId, AttachError> {
+    pub(crate) async fn attach(
+        &self,
+        store: Arc<dyn ErasedResource>,
+        options: AttachOptions,
+    ) -> Result<ResourceId, AttachError> {
         let connected = *self.connected.borrow();
         store.locate().await?;
         let mut identity = store.identity_bound_to(None).await?;
@@ -276,37 +283,31 @@ impl SessionHandle {
         let id = identity.resource;
         let name = store.database_name();
         let database = Database { id, name };
+        let is_deferred = options.waits_for_leader && self.cluster_id().is_none();
+        let mut restore_count = 0;
         if let Some(found) = identity.cluster_id {
-            let expected = self.shared.core().bind(found);
-            if expected != found {
-                return Err(AttachError::ForeignClusterId {
-                    database,
-                    expected,
-                    found,
-                });
+            if !is_deferred {
+                let expected = self.shared.core().bind(found);
+                if expected != found {
+                    return Err(AttachError::ForeignClusterId {
+                        database,
+                        expected,
+                        found,
+                    });
+                }
+                restore_count = self.shared.core().restore_count();
             }
             // Binding is when a store checks its server for two-phase commit, and the server may have changed since.
             store.identity_bound_to(Some(found)).await?;
+            restore_count = store.raise_restore_count(restore_count).await?;
         }
-        let restore_count = self.shared.core().restore_count();
-        let restore_count = store.raise_restore_count(restore_count).await?;
-        let rejected = |text: &dyn Display| Err(AttachError::Rejected(text.to_string()));
-        let adding = self.shared.adding_resource.lock().await;
-        if let Some(attached) = self.shared.resource(id) {
-            check_is_same_database(&*attached, &*store).await?;
-        }
-        if self.shared.add_resource(id, store).is_err() {
-            return rejected(&format_args!(
-                "more than {MAX_RESOURCES} databases in one process"
-            ));
-        }
-        drop(adding);
+        self.add_attachment(id, options.owner, store).await?;
         self.recorder().add_database(&database);
         let (responder, attached) = oneshot::channel();
         self.send(SessionCommand::Attach {
             resource: database,
             restore_count,
-            is_bound: identity.cluster_id.is_some(),
+            is_bound: identity.cluster_id.is_some() && !is_deferred,
             attached: responder,
         });
         let grace = self.startup_ends_at.saturating_duration_since(Instant::now());
@@ -314,18 +315,45 @@ impl SessionHandle {
             return Ok(id);
         }
         match tokio::time::timeout(ATTACH_TIMEOUT, attached).await {
-            Ok(Ok(Err(rejection))) => rejected(&rejection),
-            Ok(Err(_ended)) => rejected(&RequestError::Closed),
+            Ok(Ok(Err(rejection))) => Err(AttachError::Rejected(rejection.to_string())),
+            Ok(Err(_ended)) => Err(AttachError::Rejected(RequestError::Closed.to_string())),
             // On timeout, the attachment continues in the background.
             Ok(Ok(Ok(()))) | Err(_) => Ok(id),
         }
     }
 
-    /// Stops serving a database, unless it has been attached again through another resource manager.
+    /// No lock is held while two databases are compared, because an unreachable one would delay all the others.
+    async fn add_attachment(
+        &self,
+        id: ResourceId,
+        owner: AttachmentOwner,
+        store: Arc<dyn ErasedResource>,
+    ) -> Result<(), AttachError> {
+        loop {
+            let compared = self.shared.resource(id);
+            if let Some(compared) = &compared {
+                check_is_same_database(&**compared, &*store).await?;
+            }
+            let mut attachments = self.shared.attachments();
+            if !attachments.has_capacity_for(id) {
+                let text = format!("more than {MAX_RESOURCES} databases in one process");
+                return Err(AttachError::Rejected(text));
+            }
+            let was_compared = |current| compared.is_some_and(|compared| Arc::ptr_eq(&compared, &current));
+            if attachments.get(id).is_none_or(was_compared) {
+                attachments.add(id, owner, store);
+                return Ok(());
+            }
+        }
+    }
+
+    /// Leaves the prepared branches of the owner's databases to other owners and processes. No branch may begin on its
+    /// resource managers afterwards.
     #[cfg(feature = "agent")]
-    pub(crate) async fn detach(&self, resource: ResourceId, store: Arc<dyn ErasedResource>) {
-        let _adding = self.shared.adding_resource.lock().await;
-        if self.shared.remove_resource(resource, &store) {
+    pub(crate) fn detach(&self, owner: AttachmentOwner) {
+        // The lock orders these commands before that of the database's next attachment.
+        let mut attachments = self.shared.attachments();
+        for resource in attachments.remove(owner) {
             self.send(SessionCommand::Input(SessionInput::Detach { resource }));
         }
     }
@@ -487,7 +515,15 @@ async fn check_is_same_database(
     attached: &dyn ErasedResource,
     new: &dyn ErasedResource,
 ) -> Result<(), ResourceError> {
-    let location = match attached.locate().await {
+    let located = tokio::time::timeout(LOCATION_TIMEOUT, attached.locate()).await;
+    let located = located.unwrap_or_else(|_| {
+        let text = format!(
+            "the attached database `{}`, which has the same identity, does not respond",
+            attached.database_name()
+        );
+        Err(ResourceError::Unavailable(text.into()))
+    });
+    let location = match located {
         Err(ResourceError::Closed | ResourceError::Failed(_)) => return Ok(()),
         location => location?,
     };

@@ -13,9 +13,11 @@
 //! | `retry_budget.rs` | the limit on retries under overload |
 //! | `stream.rs` | opening a stream, batching requests and decoding responses |
 //! | `resource.rs` | a type-erased resource manager for the driver |
+//! | `attachments.rs` | which resource manager serves each database, and who has attached it |
 //! | `logging.rs` | logging of the core's notices |
 //! | `recorder/` | the counters and histograms behind the participant's metrics |
 
+mod attachments;
 mod branch_outcome;
 mod driver;
 mod handle;
@@ -28,6 +30,9 @@ mod shared_branch;
 mod stream;
 mod waiters;
 
+pub(crate) use attachments::AttachOptions;
+#[cfg(feature = "agent")]
+pub(crate) use attachments::AttachmentOwner;
 pub(crate) use handle::{MAX_WAITING_HOOK_CALLS, SessionHandle, SessionOptions, WorkGuard};
 pub use participant::{Participant, ParticipantBuilder};
 pub(crate) use recorder::{AttemptResult, HookFailure};

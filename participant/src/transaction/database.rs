@@ -12,7 +12,7 @@ use crate::locks::FenceError;
 use crate::resource::{
     BranchContext, Connection, FencingStore, PrepareResult, ResourceError, ResourceManager,
 };
-use crate::session::Participant;
+use crate::session::{AttachOptions, Participant};
 use crate::trace::{PendingSpan, spans};
 
 /// A database that is [attached](Participant::attach) to the participant, so that branches can
@@ -102,8 +102,16 @@ impl Participant {
     /// rejected later and the reason is logged. Returns [`AttachError::Resource`] for a
     /// [copy](crate::stores::Identify) that still has its original's identity. See [`AttachError`] for other errors.
     pub async fn attach<R: ResourceManager>(&self, database: R) -> Result<Attached<R>, AttachError> {
+        self.attach_with(database, AttachOptions::default()).await
+    }
+
+    pub(crate) async fn attach_with<R: ResourceManager>(
+        &self,
+        database: R,
+        options: AttachOptions,
+    ) -> Result<Attached<R>, AttachError> {
         let manager = Arc::new(database);
-        let id = self.session().attach(manager.clone()).await?;
+        let id = self.session().attach(manager.clone(), options).await?;
         manager.enforce_deadlines();
         manager.set_delivery_reporter(self.session().delivery_reporter(id));
         let name = DatabaseName::new(&manager.name());
@@ -129,15 +137,6 @@ impl<R: ResourceManager> Attached<R> {
     #[must_use]
     pub fn id(&self) -> ResourceId {
         self.id
-    }
-
-    /// Leaves the database's prepared branches to other processes. No branch may begin on it afterwards.
-    #[cfg(feature = "agent")]
-    pub(crate) async fn detach(&self) {
-        self.participant
-            .session()
-            .detach(self.id, self.manager.clone())
-            .await;
     }
 
     pub(super) fn manager(&self) -> Arc<R> {

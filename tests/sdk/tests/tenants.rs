@@ -41,12 +41,18 @@ fn entries(url: &str, numbers: Range<usize>, is_optional: bool) -> String {
 
 impl Tenants {
     async fn start(configuration: &str) -> Self {
+        Self::start_with(configuration, |_| ()).await
+    }
+
+    /// `before_start` gets the proxy through which the agent reaches the leader.
+    async fn start_with(configuration: &str, before_start: impl FnOnce(&Proxy)) -> Self {
         let (directory, coordinator) = (tempfile::tempdir().unwrap(), Coordinator::start().await.unwrap());
         let (file, leader) = (
             directory.path().join("agent.toml"),
             Proxy::to(coordinator.address().trim_start_matches("http://")).await,
         );
         std::fs::write(&file, configuration).unwrap();
+        before_start(&leader);
         let mut agent = command("synod");
         agent
             .args(["agent", "--name=shop", "--endpoints", &leader.address, "--listen"])
@@ -95,6 +101,14 @@ impl Tenants {
         .await;
     }
 
+    async fn wait_for_removals(&self) {
+        eventually_within(OPEN_TIMEOUT, "no database is being removed", async || {
+            let Scrape(text) = Scrape::take(&self.metrics).await?;
+            (!text.contains("synod_agent_database_removing{")).then_some(())
+        })
+        .await;
+    }
+
     /// Begins a transaction, and returns the reply to its `branch`.
     async fn begin(&self, database: &str) -> (Wire, Value) {
         let mut wire = Wire::connect(&self.socket()).await.unwrap();
@@ -109,7 +123,11 @@ impl Tenants {
 
     /// Prepares a branch that creates the table `orders`, and returns the request that commits it.
     async fn prepare(&self, server: &PrivateServer, database: &str) -> (Wire, Value) {
-        let (wire, scripts) = self.begin(database).await;
+        // A removal makes the agent's session reconnect.
+        let (wire, scripts) = eventually("a branch can begin", async || {
+            Some(self.begin(database).await).filter(|(_, reply)| reply["error"] != "retry")
+        })
+        .await;
         let mut sql = Sql::connect(&format!("{}/{database}", server.url()))
             .await
             .unwrap();
@@ -180,6 +198,14 @@ async fn check_failures(count: usize) {
     tenants.wait_for(count - 1, 1, true).await;
     Worker::subscribe(&tenants.socket(), json!({ "database": "t0", "topic": "placed" })).await;
     tenants.commit(&server, "t0").await;
+
+    // A new database at the same address is served only after a reload.
+    server.sql("DROP DATABASE t2 WITH (FORCE)", Some("t0")).unwrap();
+    server.create_database("t2").unwrap();
+    tenants.wait_for(count - 2, 2, true).await;
+    tenants.reload(&configuration(true));
+    tenants.wait_for(count - 1, 1, true).await;
+    tenants.commit(&server, "t2").await;
     server.stop().unwrap();
     tenants.wait_for(0, count, false).await;
 }
@@ -213,6 +239,15 @@ async fn reload_adds_databases_and_removes_one_only_after_its_branches_are_finis
             "must start with",
         ),
         (String::new(), "give either one database"),
+        (configuration(0..65), "serves at most 64"),
+        (
+            configuration(0..1).replace("/t0'", "/t0?sslmode=requir'"),
+            "the database `t0`: invalid database URL",
+        ),
+        (
+            configuration(0..1) + "databases.t1 = 'postgres://shop:secret@db/t1'",
+            r#"string \"postgres://db/t1\""#,
+        ),
     ] {
         tenants.reload(&text);
         tenants.wait_for_log(error).await;
@@ -262,4 +297,78 @@ async fn reload_adds_databases_and_removes_one_only_after_its_branches_are_finis
     tenants.reload(&configuration(0..2));
     tenants.wait_for(2, 0, true).await;
     tenants.commit(&server, "t1").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "harness"]
+async fn committed_branch_is_finished_through_a_changed_url_while_the_previous_one_is_silent() {
+    let server = PrivateServer::postgres().unwrap();
+    server.create_database("t0").unwrap();
+    let previous = Proxy::to(server.url()).await;
+    let mut tenants = Tenants::start(&entries(&previous.url, 0..1, false)).await;
+    tenants.agent.line("listening").await;
+    let (mut wire, end) = tenants.prepare(&server, "t0").await;
+    previous.stall(|_| true);
+    request(&mut wire, end).await.unwrap();
+
+    tenants.reload(&entries(server.url(), 0..1, false));
+    tenants
+        .wait_for_log("closed the database's previous connections")
+        .await;
+    tenants.wait_for(1, 0, true).await;
+    eventually("the branch is committed", async || {
+        server.sql("SELECT FROM orders", Some("t0")).ok()
+    })
+    .await;
+    tenants.commit(&server, "t0").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "harness"]
+async fn removal_spares_a_second_name_and_reports_what_it_leaves_behind() {
+    let server = PrivateServer::postgres().unwrap();
+    for database in ["t0", "t1", "t2"] {
+        server.create_database(database).unwrap();
+    }
+    let (kept, silent) = (entries(server.url(), 0..1, false), Proxy::to(server.url()).await);
+    let mut tenants = Tenants::start(&kept).await;
+    tenants.agent.line("listening").await;
+    let alias = kept.replace("databases.t0", "databases.alias");
+    let subscription = "subscriptions.billing = { database = 't1', topics = ['placed'] }\n";
+    let others = entries(server.url(), 1..2, true) + &entries(&silent.url, 2..3, true);
+    tenants.reload(&format!("{kept}{alias}{others}{subscription}"));
+    tenants.wait_for(4, 0, true).await;
+    server
+        .sql("SELECT synod.publish('placed', 'order'::text)", Some("t1"))
+        .unwrap();
+
+    silent.stall(|_| true);
+    tenants.reload(&kept);
+    tenants.wait_for_log("may have pending messages and steps").await;
+    tenants.wait_for_removals().await;
+    tenants
+        .wait_for_log("removed the database without being able to list")
+        .await;
+    tenants.commit(&server, "t0").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "harness"]
+async fn t11_database_of_another_cluster_fails_alone_although_it_opens_before_a_leader_is_reached() {
+    let server = PrivateServer::postgres().unwrap();
+    for database in ["t0", "t1"] {
+        server.create_database(database).unwrap();
+    }
+    let foreign = entries(server.url(), 1..2, true);
+    let mut other_cluster = Tenants::start(&foreign).await;
+    other_cluster.agent.line("listening").await;
+    other_cluster.commit(&server, "t1").await;
+    drop(other_cluster);
+
+    let configuration = entries(server.url(), 0..1, false) + &foreign;
+    let tenants = Tenants::start_with(&configuration, |leader| leader.stall(|_| true)).await;
+    tenants.wait_for(2, 0, true).await;
+    tenants.leader.stall(|_| false);
+    tenants.wait_for(1, 1, true).await;
+    tenants.commit(&server, "t0").await;
 }

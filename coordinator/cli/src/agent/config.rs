@@ -11,8 +11,9 @@ use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use synod::agent::{ConnectionSettings, DatabaseSettings, MIN_CONNECTIONS};
-use synod_proto::limits::MAX_DEADLINE_MS;
+use synod_proto::limits::{MAX_DEADLINE_MS, MAX_RESOURCES};
 use synod_proto::secrets;
+use synod_proto::text::redact_urls;
 use toml::{Table, Value};
 
 /// The keys without a table. The TLS flags and `--log-format` read their own variables, and other `SYNOD_` variables belong
@@ -127,7 +128,7 @@ impl AgentConfig {
                         .matches('\n')
                         .count()
                         + 1;
-                    invalid(format!("{name}:{line}: {}", error.message()))
+                    invalid(format!("{name}:{line}: {}", redact_urls(error.message())))
                 })?;
         }
         let mut config = Self::deserialize(table.clone()).map_err(invalid)?;
@@ -136,7 +137,7 @@ impl AgentConfig {
             let path = Vec::from_iter(key.split("__"));
             if SIMPLE_KEYS.contains(&&*key) || (path.len() > 1 && TABLE_KEYS.contains(&path[0])) {
                 let parsed = set(&mut table, &path, &value).and_then(|()| {
-                    Self::deserialize(table.clone()).map_err(|error| error.message().to_owned())
+                    Self::deserialize(table.clone()).map_err(|error| redact_urls(error.message()))
                 });
                 config = parsed.map_err(|problem| invalid(format!("{name}: {problem}")))?;
             }
@@ -205,6 +206,12 @@ impl AgentConfig {
                 "give either one database with --database or SYNOD_DATABASE_URL, or a table `databases`",
             ));
         }
+        if self.databases.len() > MAX_RESOURCES {
+            return Err(invalid(format!(
+                "`databases` has {} entries, but an agent serves at most {MAX_RESOURCES}; divide them among several agents",
+                self.databases.len()
+            )));
+        }
         let named = self
             .databases
             .iter()
@@ -221,6 +228,9 @@ impl AgentConfig {
                 return Err(problem(&format!(
                     "`max_connections` must be at least {MIN_CONNECTIONS}"
                 )));
+            }
+            if database.schema.as_deref() == Some("") {
+                return Err(problem("`schema` is empty; omit it for the default"));
             }
             database.check_url().map_err(|text| problem(&text))?;
             Ok(DatabaseSettings {

@@ -128,6 +128,12 @@ impl Reloader {
             return Err(invalid("the service's name cannot change"));
         }
         let (databases, original) = (settings(&config)?, running.databases()?);
+        // At startup, a malformed URL affects only its own database. Here it would replace one that works.
+        for DatabaseSettings { name, connection, .. } in &databases {
+            let name = name.as_ref().map_or(String::new(), |name| format!(" `{name}`"));
+            let checked = connection.check_url();
+            checked.map_err(|error| invalid(format!("the database{name}: {error}")))?;
+        }
         for (name, source) in &running.sources {
             let is_single = original.len() == 1;
             let is_used = |one: &&DatabaseSettings| is_single || one.name == source.database;

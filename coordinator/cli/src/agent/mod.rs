@@ -209,7 +209,7 @@ async fn set_databases(
         sleep(OPEN_RETRY_DELAY).await;
     }
     let databases = databases::settings(config)?;
-    // Until it has a leader, the agent takes its cluster id from the first database, which may be the wrong one of many.
+    // Only a leader's cluster id shows which of several databases belongs to another coordinator.
     if databases.len() > 1 {
         wait_for_coordinator(participant).await;
     }

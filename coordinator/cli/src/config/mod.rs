@@ -129,7 +129,7 @@ impl RawConfig {
             Ok(draft) => Ok(Self { file, ..draft }),
             Err(error) => {
                 let offset = error.span().map_or(0, |span| span.start);
-                let text = error.message().replace('\n', " ");
+                let text = synod_proto::text::redact_urls(error.message()).replace('\n', " ");
                 Err(Self {
                     file,
                     ..Self::default()

@@ -3,6 +3,7 @@
 
 mod fake;
 
+use super::attachments::AttachOptions;
 use super::driver::BIND_RETRY_DELAY;
 use super::handle::{SessionHandle, SessionOptions};
 use super::stream::RequestQueue;
@@ -102,7 +103,10 @@ fn deciding(session: &SessionHandle, number: u8) -> JoinHandle<Result<Decision, 
 /// Starts a connected session and attaches the store.
 async fn serving(fake: &mut FakeReplica, store: &Arc<FakeStore>) -> (SessionHandle, fake::FakeStream) {
     let (session, mut stream) = connected(fake).await;
-    let (attached, attachment) = tokio::join!(session.attach(store.clone()), stream.attach());
+    let (attached, attachment) = tokio::join!(
+        session.attach(store.clone(), AttachOptions::default()),
+        stream.attach()
+    );
     assert_eq!(
         (attached.expect("attaches"), attachment),
         (RESOURCE, (Some(CLUSTER_ID), vec![database()]))
@@ -472,7 +476,7 @@ async fn work_of_an_aborted_transaction_is_cancelled() {
 async fn database_with_another_cluster_id_is_rejected() {
     let mut fake = FakeReplica::start().await;
     let (session, _stream) = connected(&mut fake).await;
-    let rejected = within(session.attach(FakeStore::bound_to(Some(OTHER)))).await;
+    let rejected = within(session.attach(FakeStore::bound_to(Some(OTHER)), AttachOptions::default())).await;
     let is_foreign = |rejected: &Result<_, AttachError>, ours, theirs| match rejected {
         Err(AttachError::ForeignClusterId { expected, found, .. }) => (*expected, *found) == (ours, theirs),
         _ => false,
@@ -480,12 +484,12 @@ async fn database_with_another_cluster_id_is_rejected() {
     assert!(is_foreign(&rejected, CLUSTER_ID, OTHER), "{rejected:?}");
 
     let early = start(&["127.0.0.1:9"]);
-    let attached = within(early.attach(FakeStore::bound_to(Some(OTHER)))).await;
+    let attached = within(early.attach(FakeStore::bound_to(Some(OTHER)), AttachOptions::default())).await;
     assert_eq!(
         attached.expect("no conflicting cluster id is known yet"),
         RESOURCE
     );
-    let rejected = within(early.attach(FakeStore::new())).await;
+    let rejected = within(early.attach(FakeStore::new(), AttachOptions::default())).await;
     assert!(is_foreign(&rejected, OTHER, CLUSTER_ID), "{rejected:?}");
 }
 
@@ -497,7 +501,7 @@ async fn binding_is_not_retried_after_a_concurrent_foreign_bind() {
     let session = start(&[&fake.address]);
     let mut stream = fake.stream().await;
     let store = FakeStore::bound_to(None);
-    let attached = within(session.attach(store.clone())).await;
+    let attached = within(session.attach(store.clone(), AttachOptions::default())).await;
     assert_eq!(
         attached.expect("no conflicting cluster id is known yet"),
         RESOURCE

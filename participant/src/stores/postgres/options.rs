@@ -86,6 +86,11 @@ impl PostgresOptions {
     }
 
     #[cfg(feature = "agent")]
+    pub(crate) fn check_url(url: &str) -> Result<(), ResourceError> {
+        DRIVER.check_url(url)
+    }
+
+    #[cfg(feature = "agent")]
     pub(crate) fn for_agent(mut self, limits: sql::AgentLimits) -> Self {
         self.agent_limits = Some(limits);
         self.max_connections(limits.working)

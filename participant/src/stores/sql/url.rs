@@ -55,6 +55,14 @@ pub(in crate::stores) struct Driver<C: Connection> {
     pub(in crate::stores) reject_replica: fn(&mut C) -> BoxFuture<'_, Result<(), ResourceError>>,
 }
 
+#[cfg(feature = "agent")]
+impl<C: Connection> Driver<C> {
+    pub(in crate::stores) fn check_url(&self, url: &str) -> Result<(), ResourceError> {
+        let parsed = DatabaseUrl::read(self, url).map(drop);
+        parsed.map_err(|error| ResourceError::Invalid(error.to_string()))
+    }
+}
+
 impl<C: Connection> Clone for Driver<C> {
     fn clone(&self) -> Self {
         *self
