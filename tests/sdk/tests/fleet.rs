@@ -243,15 +243,22 @@ async fn check_idle_fleet(engine: Engine) {
     let dead = fleet.query(&holders).await.remove(0);
     let is_dead = |agent: &FleetAgent| dead.starts_with(&format!("pid {} ", agent.process.id()));
     fleet.agents.retain(|agent| !is_dead(agent));
-    let is_taken_over = async || !fleet.query(&holders).await.contains(&dead);
+    let expiries = format!(
+        "SELECT concat(lease_until, '') FROM {} WHERE relay = '{dead}'",
+        fleet.table("synod_outbox_subscription")
+    );
+    // Its last renewal may still be running.
+    sleep(Duration::from_secs(2)).await;
+    let last = fleet.query(&expiries).await;
     eventually("the queues are taken over", async || {
-        is_taken_over().await.then_some(())
+        let current = fleet.query(&expiries).await;
+        assert!(
+            current.iter().all(|expiry| last.contains(expiry)),
+            "a lease was handed back"
+        );
+        current.is_empty().then_some(())
     })
     .await;
-    for _ in 0..30 {
-        sleep(Duration::from_millis(100)).await;
-        assert!(is_taken_over().await);
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
