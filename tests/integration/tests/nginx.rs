@@ -113,13 +113,13 @@ async fn t2_put_retried_after_the_prepare_commits_one_of_two_executions() {
     assert_eq!((crash.prepared_at_crash, crash.prepared_at_commit), (1, 2));
 }
 
-/// The second execution waits for the first one's lock until it times out. Only the abort of the transaction
+/// The second execution waits for the first one's lock, which is a deadlock within the transaction (T28). Only its abort
 /// releases that lock, so a new transaction does the work.
 #[tokio::test(flavor = "multi_thread")]
 async fn put_retried_on_a_prepared_row_takes_effect_once_in_a_new_transaction() {
     let crash = crash_during(Method::PUT, "/counter", Failpoint::AfterPrepare).await;
     assert_eq!(crash.requests[0], "first, second: 502, 503");
-    assert!(crash.errors[0].contains("lock timeout"), "{crash:?}");
+    assert!(crash.errors[0].contains("behind this transaction"), "{crash:?}");
     assert_eq!((crash.prepared_at_crash, crash.total), (1, 1));
 }
 
