@@ -109,6 +109,14 @@ impl Tenants {
         .await;
     }
 
+    /// Waits until the coordinator has registered the database again, after an outage or the removal of another database.
+    async fn wait_for_registration(&self, database: &str) {
+        eventually("a branch can begin", async || {
+            (self.begin(database).await.1["error"] != "retry").then_some(())
+        })
+        .await;
+    }
+
     /// Begins a transaction, and returns the reply to its `branch`.
     async fn begin(&self, database: &str) -> (Wire, Value) {
         let mut wire = Wire::connect(&self.socket()).await.unwrap();
@@ -123,11 +131,7 @@ impl Tenants {
 
     /// Prepares a branch that creates the table `orders`, and returns the request that commits it.
     async fn prepare(&self, server: &PrivateServer, database: &str) -> (Wire, Value) {
-        // A removal makes the agent's session reconnect.
-        let (wire, scripts) = eventually("a branch can begin", async || {
-            Some(self.begin(database).await).filter(|(_, reply)| reply["error"] != "retry")
-        })
-        .await;
+        let (wire, scripts) = self.begin(database).await;
         let mut sql = Sql::connect(&format!("{}/{database}", server.url()))
             .await
             .unwrap();
@@ -205,6 +209,7 @@ async fn check_failures(count: usize) {
     tenants.wait_for(count - 2, 2, true).await;
     tenants.reload(&configuration(true));
     tenants.wait_for(count - 1, 1, true).await;
+    tenants.wait_for_registration("t2").await;
     tenants.commit(&server, "t2").await;
     server.stop().unwrap();
     tenants.wait_for(0, count, false).await;
@@ -349,6 +354,7 @@ async fn removal_spares_a_second_name_and_reports_what_it_leaves_behind() {
     tenants
         .wait_for_log("removed the database without being able to list")
         .await;
+    tenants.wait_for_registration("t0").await;
     tenants.commit(&server, "t0").await;
 }
 
@@ -370,5 +376,6 @@ async fn t11_database_of_another_cluster_fails_alone_although_it_opens_before_a_
     tenants.wait_for(2, 0, true).await;
     tenants.leader.stall(|_| false);
     tenants.wait_for(1, 1, true).await;
+    tenants.wait_for_registration("t0").await;
     tenants.commit(&server, "t0").await;
 }
