@@ -451,6 +451,23 @@ async fn d14_outcome_is_applied_while_branches_and_other_clients_hold_all_connec
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn d14_statement_whose_login_hangs_takes_a_connection_that_has_become_idle() {
+    let (_database, gateway, store) = behind_gateway().await;
+    store.in_doubt().await.unwrap();
+    // The open connections are busy for so long that the other statements try to log in.
+    let stalled_at = std::time::Instant::now();
+    gateway.stall(|_| true);
+    let resuming = async {
+        sleep(Duration::from_secs(1)).await;
+        gateway.stall(move |connection| connection.opened_at > stalled_at);
+    };
+    let (listings, ()) = tokio::join!(join_all((0..4).map(|_| store.in_doubt())), resuming);
+    for listing in listings {
+        assert!(listing.unwrap().is_empty());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn settings_from_after_connect_apply_to_every_branch_and_to_the_pool() {
     let database = Database::new(&SERVER).await;
     let options = Options::default().after_connect(|connection| Box::pin(run(connection, admin::SET_TENANT)));

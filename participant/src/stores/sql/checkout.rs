@@ -8,7 +8,9 @@ use sqlx::Connection;
 use tokio::time::Instant;
 
 use super::connector::is_connection_limit;
-use super::pool::{CHECK_INTERVAL, SETUP_STEP_TIMEOUTS, is_timeout, timeout_error, within_connect_timeout};
+use super::pool::{
+    CHECK_INTERVAL, SETUP_STEP_TIMEOUTS, SLOW_STEP_TIMEOUT, is_timeout, timeout_error, within_connect_timeout,
+};
 use super::slots::Slot;
 use super::{ConnectionPool, PooledConnection, SqlConnection};
 
@@ -124,7 +126,10 @@ impl<C> PoolState<C> {
     }
 
     /// Returns whether a short statement should wait for the connection of another one.
-    fn claim_sharing_wait(&mut self) -> bool {
+    fn claim_sharing_wait(&mut self, has_login_timed_out: bool) -> bool {
+        if has_login_timed_out {
+            return self.finishing_count > 0;
+        }
         let is_in_use = self.finishing_count > 0 || self.is_logging_in();
         self.sharing_wait_count = self.sharing_wait_count.saturating_add(is_in_use.into());
         is_in_use && self.sharing_wait_count <= MAX_SHARING_WAITS
@@ -168,7 +173,7 @@ where
     C::Options: Sync,
 {
     /// Returns an idle connection or a new one. If the server refuses a new one, waits for an existing one until
-    /// the acquire timeout has passed `since` the given time.
+    /// the acquire timeout has passed `since` the given time. After a login has timed out, looks for an idle connection again.
     pub(super) async fn checkout(
         self: &Arc<Self>,
         slot: Slot,
@@ -177,6 +182,7 @@ where
     ) -> Result<PooledConnection<C>, sqlx::Error> {
         let time_left = || self.acquire_timeout.saturating_sub(since.elapsed());
         let (mut turn, mut sharing_until) = (None, None);
+        let mut login_timeouts = Vec::new();
         let mut connection = loop {
             if self.state().refusal.is_none() {
                 turn = None;
@@ -193,12 +199,16 @@ where
                 self.close_idle();
                 continue;
             }
-            if purpose == Purpose::Finishing && self.state().claim_sharing_wait() {
+            let has_login_timed_out = !login_timeouts.is_empty();
+            if purpose == Purpose::Finishing && self.state().claim_sharing_wait(has_login_timed_out) {
                 let until = *sharing_until.get_or_insert_with(|| Instant::now() + SHARING_TIMEOUT);
                 if tokio::time::timeout_at(until, released.as_mut()).await.is_ok() {
                     continue;
                 }
             }
+            let Some(&step_timeout) = SETUP_STEP_TIMEOUTS.get(login_timeouts.len()) else {
+                return Err(login_timeouts.pop().expect("every attempt has timed out"));
+            };
             let retry_at = self.state().claim_connection_attempt();
             if let Some(retry_at) = retry_at {
                 let released_or_due = tokio::time::timeout_at(retry_at, released);
@@ -206,12 +216,16 @@ where
                 let _is_released = waited.map_err(|_| self.refusal_error())?;
                 continue;
             }
-            match Box::pin(self.open(purpose)).await {
+            match Box::pin(self.open(purpose, step_timeout)).await {
                 Ok(connection) if purpose == Purpose::Working && connection.is_needed_as_reserve() => {
                     connection.recycle();
                 }
                 Ok(connection) => break connection,
                 Err(error) if is_connection_limit(&error) => {}
+                Err(error) if is_timeout(&error) => {
+                    login_timeouts.push(error);
+                    sharing_until = None;
+                }
                 Err(error) => return Err(error),
             }
         };
@@ -237,21 +251,12 @@ where
     }
 
     /// Opens a connection and checks its server.
-    async fn open(self: &Arc<Self>, purpose: Purpose) -> Result<PooledConnection<C>, sqlx::Error> {
-        let _login = (purpose == Purpose::Finishing).then(|| self.state().finishing_logins.clone());
-        let [first, second] = SETUP_STEP_TIMEOUTS;
-        match self.open_within(purpose, first).await {
-            Err(error) if is_timeout(&error) => {}
-            opened => return opened,
-        }
-        self.open_within(purpose, second).await
-    }
-
-    async fn open_within(
+    async fn open(
         self: &Arc<Self>,
         purpose: Purpose,
         step_timeout: Duration,
     ) -> Result<PooledConnection<C>, sqlx::Error> {
+        let _login = (purpose == Purpose::Finishing).then(|| self.state().finishing_logins.clone());
         let opened_at = Instant::now();
         let connected = Box::pin(self.connect(step_timeout)).await;
         let now = Instant::now();
@@ -295,7 +300,7 @@ where
                 }
             }
             if pool.state().needs_reserve_login()
-                && let Ok(connection) = pool.open(Purpose::Finishing).await
+                && let Ok(connection) = pool.open(Purpose::Finishing, SLOW_STEP_TIMEOUT).await
             {
                 connection.recycle();
             }
