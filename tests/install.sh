@@ -263,10 +263,16 @@ create_python_environment() {
     local prefix requirements=participant/sdk/python/tests/requirements.txt
     prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/python-$2")
     install_from_conda_forge "$prefix" "python=$2"
-    ! cmp -s "$requirements" "$1/requirements-$2.txt" || return 0
-    "$prefix/bin/python" -m venv --clear "$1"
-    "$1/bin/pip" install --quiet --no-deps --requirement "$requirements"
-    cp "$requirements" "$1/requirements-$2.txt"
+    if ! cmp -s "$requirements" "$1/requirements-$2.txt"; then
+        "$prefix/bin/python" -m venv --clear "$1"
+        "$1/bin/pip" install --quiet --no-deps --requirement "$requirements"
+        cp "$requirements" "$1/requirements-$2.txt"
+    fi
+    [ "${SYNOD_TEST_NEWEST_LIBRARIES:-}" = 1 ] || return 0
+    # The next ordinary run then restores the pinned versions.
+    rm "$1/requirements-$2.txt"
+    "$1/bin/pip" install --quiet --upgrade Django djangorestframework Flask-SQLAlchemy 'psycopg[binary,pool]' SQLAlchemy sqlmodel
+    "$1/bin/pip" list --format freeze | grep -iE '^(django|flask-sqlalchemy|psycopg|sqlalchemy)=='
 }
 
 # Builds the SDK's wheel, and installs it in SDK_PYTHON/venv, which has the oldest supported Python.

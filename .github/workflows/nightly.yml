@@ -26,6 +26,17 @@ jobs:
           path: target/sim
           if-no-files-found: ignore
 
+  # The Python SDK's guards rely on private interfaces, which a library's next release may change.
+  newest-libraries:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+        with:
+          cache: newest-libraries
+      - run: SYNOD_TEST_NEWEST_LIBRARIES=1 ./tests/run --integration sdk-python:follows_the_rules
+
   # Otherwise these would first run for a release.
   artifacts:
     strategy:

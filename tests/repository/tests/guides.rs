@@ -18,7 +18,7 @@ const GUIDES: [(&str, &str); 5] = [
     (
         "sdk/python",
         "console inventory.py mysite/settings.py mysite/urls.py order.py sh shop.py stock/apps.py \
-         stock/models.py stock/views.py test_shop.py",
+         stock/models.py stock/views.py test_order.py test_shop.py",
     ),
     (
         "sdk/typescript",
@@ -27,10 +27,11 @@ const GUIDES: [(&str, &str); 5] = [
 ];
 
 /// Any other block must be an excerpt from one of these, which tests run.
-const QUOTED: [&str; 5] = [
+const QUOTED: [&str; 6] = [
     "examples/order_inventory/services/inventory.rs",
     "examples/order_inventory/workload.rs",
     "tests/databases/tests/tutorial.rs",
+    "participant/sdk/python/tests/mode_cases.py",
     "participant/sdk/python/tests/test_outcomes.py",
     "participant/sdk/typescript/test/applications/nest/app.ts",
 ];

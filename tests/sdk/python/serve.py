@@ -7,10 +7,14 @@ import signal
 import sys
 
 import stack
+import synod
 
 if sys.argv[1:] == ["--versions"]:
     print(json.dumps(stack.versions()))
     sys.exit()
+
+# These cases are how a newer version gets tested.
+synod.allow_untested_versions("Django", "Flask-SQLAlchemy", "psycopg", "SQLAlchemy")
 
 listen = os.environ["LISTEN"]
 

@@ -20,6 +20,8 @@ from synod.testing import dev_agent
 
 STARTUP_TIMEOUT = 120
 
+pytest.register_assert_rewrite("mode_cases")
+
 
 def pytest_configure():
     name = os.environ.get("SYNOD_BINARY", "synod")

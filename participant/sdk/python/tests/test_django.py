@@ -5,13 +5,14 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import django
+import mode_cases
 import pymysql
 import pytest
 from django.conf import settings
 from django.core.asgi import get_asgi_application
 from django.db import IntegrityError, ProgrammingError, connection, connections, models, transaction
 from django.http import HttpResponse
-from django.test import override_settings
+from django.test import TestCase, override_settings
 from django.urls import include, path
 from django.utils.decorators import method_decorator
 from django.views import View
@@ -620,3 +621,47 @@ def test_read_only_view_cannot_write(client, wallets, balances):
             assert (rejected.status_code, http.get("/read").text) == (500, "100")
             execute(DEBIT)
     assert balances() == [90]
+
+
+class DjangoStore:
+    def __init__(self, wallets, balances):
+        self._wallets = wallets
+        self._balances = balances
+
+    def open_account(self, balance):
+        return self._wallets.create(balance=balance)
+
+    def execute(self, sql):
+        execute(sql)
+
+    def ignore_failed_statement(self):
+        with contextlib.suppress(IntegrityError):
+            self._wallets.create(id=1, balance=0)
+
+    def publish(self, topic, body):
+        synod.django.publish(topic, body, key="one")
+
+    def savepoint(self):
+        return transaction.atomic()
+
+    @contextlib.contextmanager
+    def local_transaction(self):
+        with transaction.atomic():
+            yield self.publish
+
+    def balances(self):
+        if connection.in_atomic_block:
+            return list(self._wallets.order_by("id").values_list("balance", flat=True))
+        return self._balances()
+
+
+class TestBothModes(mode_cases.Cases):
+    @pytest.fixture
+    def store(self, level, wallets, balances):
+        with contextlib.ExitStack() as stack:
+            if level.has_test_transaction:
+                stack.callback(TestCase._rollback_atomics, TestCase._enter_atomics())
+            yield DjangoStore(wallets, balances)
+
+    # Django enlists implicitly.
+    test_unenlisted_write_is_rejected = None

@@ -1,54 +1,26 @@
 import ast
 import importlib.util
-import inspect
-import pkgutil
-import re
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
+from django.db.utils import ConnectionHandler
+from psycopg_pool import ConnectionPool
+from sqlalchemy import create_engine
 
 import synod
 import synod.integration
+import synod.psycopg
+import synod.sqlalchemy
 
 ROOT = Path(synod.__file__).parent
 PUBLIC_NAMES = {
     "synod": [*synod.__all__, "asgi", "libpq", "mysql", "sqlalchemy", "wsgi"],
     "synod.integration": synod.integration.__all__,
 }
-INTEGRATIONS = [path for path in ROOT.glob("[a-z]*.py") if path.stem != "integration"] + [*ROOT.glob("*/*.py")]
-
-# The private or undocumented names that the integrations rely on, by the module or class whose source has them. Review
-# each before you raise the upper bound of its library.
-PRIVATE_INTERFACES = {
-    "django.core.handlers.base:BaseHandler": "make_view_atomic _non_atomic_requests",
-    "django.db.backends.base.base:BaseDatabaseWrapper": (
-        "atomic_blocks autocommit close_if_health_check_failed close_if_unusable_or_obsolete closed_in_transaction "
-        "commit_on_exit connect create_cursor ensure_connection execute_wrappers in_atomic_block needs_rollback "
-        "on_commit rollback_exc run_on_commit savepoint_ids set_rollback temporary_connection "
-        "validate_no_broken_transaction wrap_database_errors"
-    ),
-    "django.db.backends.postgresql.base:CursorDebugWrapper": "copy",
-    "django.db.backends.postgresql.base:DatabaseWrapper": "getconn pool",
-    "django.db.backends.utils:CursorWrapper": "__getattr__ execute",
-    "django.db.models:Model": "_state",
-    "django.db.models.deletion:Collector": "data delete using",
-    "django.db.transaction:Atomic": "durable get_connection savepoint using",
-    "django.db.transaction:on_commit": "get_connection",
-    "fastapi.routing": "fastapi_function_astack fastapi_inner_astack",
-    "psycopg.connection": "wait",
-    "psycopg.errors": "error_from_result",
-    "psycopg.generators": "execute",
-    "sqlalchemy:QueuePool": "_max_overflow _pool",
-    "sqlalchemy.dialects.postgresql.asyncpg:AsyncAdapt_asyncpg_connection": "autocommit isolation_level",
-    "sqlalchemy.event.attr": "for_modify",
-    "sqlalchemy.orm:InstanceState": "_modified_event",
-    "sqlalchemy.orm:Session": "_delete_impl dispatch",
-    "sqlalchemy.orm:SessionTransaction": "_prepare_impl _restore_snapshot",
-    "sqlalchemy.orm:scoped_session": "registry",
-    "sqlalchemy.util": "greenlet_spawn",
-    "sqlalchemy.util:ScopedRegistry": "createfunc scopefunc",
-}
+INTEGRATIONS = [path for path in ROOT.glob("[a-z]*.py") if path.stem not in ("integration", "testing")]
+INTEGRATIONS += ROOT.glob("*/*.py")
 
 
 def private_attributes(path, *, of_self):
@@ -74,26 +46,87 @@ def test_integration_uses_only_public_interfaces(path):
             if module.startswith("synod") and not is_own:
                 assert {alias.name for alias in node.names} <= set(PUBLIC_NAMES.get(module, ())), module
 
-    known = {name for names in PRIVATE_INTERFACES.values() for name in names.split()}
-    own = private_attributes(path, of_self=True) | {"_getframe", "_synod_branch", "_wait"}
-    assert private_attributes(path, of_self=False) - own <= known
+    # `register` checks that these exist. Only an instance of a model has `_state`, so it checks that object's class.
+    checked = {"_state", *(word for each in INTEGRATIONS for word in checked_interfaces(each))}
+    own = private_attributes(path, of_self=True) | {"_getframe", "_synod_branch"}
+    own |= {node.name for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.FunctionDef)}
+    assert private_attributes(path, of_self=False) - own <= checked
 
 
-@pytest.mark.parametrize("owner", PRIVATE_INTERFACES)
-def test_private_interface_exists(owner):
-    words = re.findall(r"\w+", inspect.getsource(pkgutil.resolve_name(owner)))
-    assert set(PRIVATE_INTERFACES[owner].split()) <= set(words)
+def checked_interfaces(path):
+    for function in ast.walk(ast.parse(path.read_text())):
+        if isinstance(function, ast.FunctionDef) and function.name.endswith("check_version"):
+            for pair in ast.walk(function):
+                if isinstance(pair, ast.Tuple) and isinstance(pair.elts[-1], ast.Constant):
+                    yield from str(pair.elts[-1].value).split()
+
+
+def register_django():
+    from synod.django._interception import check_version
+
+    # Registering would configure Django for the whole process.
+    check_version(ConnectionHandler({"default": {"ENGINE": "django.db.backends.sqlite3"}})["default"])
+
+
+def register_sqlalchemy():
+    synod.sqlalchemy.register(create_engine("postgresql+asyncpg://"))
+
+
+def register_sqlalchemy_with_psycopg():
+    synod.sqlalchemy.register(create_engine("postgresql+psycopg://"))
+
+
+def register_psycopg():
+    synod.psycopg.register(ConnectionPool(open=False))
+
+
+@pytest.mark.parametrize(
+    ("register", "library", "version", "interface"),
+    [
+        (register_django, "Django", "6.2a1", "django.db.models.deletion.Collector.delete"),
+        (register_psycopg, "psycopg", "3.4.0", "psycopg.generators.execute"),
+        (register_sqlalchemy, "SQLAlchemy", "2.2.0", "sqlalchemy.orm.SessionTransaction._prepare_impl"),
+        (register_sqlalchemy_with_psycopg, "psycopg", "3.4.0", "psycopg.AsyncConnection.wait"),
+    ],
+)
+def test_newer_version_needs_permission_and_the_private_interfaces(monkeypatch, register, library, version, interface):
+    monkeypatch.setattr("synod._versions._allowed", set())
+    monkeypatch.setattr(f"{library.lower()}.__version__", version)
+    synod.allow_untested_versions("another library")
+    with pytest.raises(synod.UsageError, match=f"{library} {version} is newer.*allow_untested_versions.*tests/run"):
+        register()
+
+    synod.allow_untested_versions(library)
+    register()
+    monkeypatch.delattr(interface)
+    with pytest.raises(synod.UsageError, match=f"has no `.*{interface.rpartition('.')[2]}`.*tests/run"):
+        register()
+
+
+@pytest.mark.parametrize(
+    ("register", "method", "use"),
+    [
+        (synod.psycopg.register, "psycopg_pool.ConnectionPool.getconn", lambda pool: pool.getconn()),
+        (synod.sqlalchemy.register, "sqlalchemy.Pool.connect", lambda engine: engine.connect()),
+    ],
+)
+def test_registration_does_not_hide_a_later_patch(register, method, use):
+    is_psycopg = register is synod.psycopg.register
+    pool = ConnectionPool(open=False) if is_psycopg else create_engine("postgresql+psycopg://")
+    register(pool)
+    with mock.patch(method, side_effect=PermissionError), pytest.raises(PermissionError):
+        use(pool)
 
 
 @pytest.mark.parametrize(
     ("module", "library", "versions"),
     [
-        ("django", "Django", ["4.2.20", "6.2a1"]),
+        ("django", "Django", ["4.2.20"]),
         ("fastapi", "FastAPI", ["0.115.0", "1.0.0"]),
         ("httpx", "httpx", ["0.27.2"]),
-        ("libpq", "psycopg", ["3.1.20", "3.4.0"]),
+        ("libpq", "psycopg", ["3.1.20"]),
         ("requests", "requests", ["2.31.0"]),
-        ("sqlalchemy", "SQLAlchemy", ["1.4.54", "2.2.0"]),
+        ("sqlalchemy", "SQLAlchemy", ["1.4.54"]),
     ],
 )
 def test_unsupported_version_is_named(monkeypatch, module, library, versions):

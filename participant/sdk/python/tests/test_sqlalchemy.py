@@ -28,7 +28,6 @@ def test_register_names_what_it_rejects(engine):
     for candidate, message in [
         (engine, "registered already"),
         (sessionmaker(engine), "sessionmaker"),
-        (create_engine("sqlite://"), "sqlite"),
         (create_engine(engine.url, poolclass=StaticPool), "StaticPool"),
         (create_engine(engine.url, pool_size=1, max_overflow=0), "at least 2"),
     ]:

@@ -21,6 +21,7 @@ from ._errors import (
 from ._outcome import Outcome
 from ._steps import AsyncStep, Step, StepContext
 from ._transaction import AsyncCall, AsyncTransaction, Call, Transaction
+from ._versions import allow_untested_versions
 from ._workers import Message
 
 __all__ = [
@@ -44,6 +45,7 @@ __all__ = [
     "SynodError",
     "Transaction",
     "UsageError",
+    "allow_untested_versions",
     "in_scope",
     "outside",
     "share",

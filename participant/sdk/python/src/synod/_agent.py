@@ -12,6 +12,7 @@ from urllib.parse import unquote, urlsplit
 
 from ._errors import RetryableError, UsageError, from_reply, in_doubt_from_reply
 from ._io import Endpoint, Runtime, Stream
+from ._stand_in import stand_in
 
 VERSION = 4
 DEFAULT_ADDRESS = "unix:///run/synod/agent.sock"
@@ -62,6 +63,9 @@ class Channel:
             raise from_reply(reply)
         return reply
 
+    async def after_prepare(self) -> None:
+        """Called when a scope's end scripts have run. The test mode has none, and commits a local transaction here."""
+
     def _parse_reply(self, op: str, line: bytes) -> Reply:
         if not line:
             raise ConnectionResetError("the agent closed the connection")
@@ -92,6 +96,9 @@ class Agent:
 
     async def open(self, op: str, timeout: float, /, **fields: Any) -> tuple[Channel, Reply]:
         """Send a request that is safe to repeat, and return its channel for the rest of the scope."""
+        if replacement := stand_in():
+            channel = replacement._connect(self)
+            return channel, await channel.request(op, timeout, **fields)
         while True:
             idle = self._take_idle()
             channel = idle or await self._connect()

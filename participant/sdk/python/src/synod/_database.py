@@ -34,6 +34,8 @@ _BEGINS_TRANSACTION = re.compile(
     re.IGNORECASE,
 )
 
+_ENDS_TRANSACTION = re.compile(r"\s*(ABORT|COMMIT|END|ROLLBACK(?!\s+((WORK|TRANSACTION)\s+)?TO\b))\b", re.IGNORECASE)
+
 
 class Branch(abc.ABC):
     """A scope's local transaction, on a connection from the application's pool.
@@ -42,9 +44,12 @@ class Branch(abc.ABC):
     `flush`, `finish`, `run` with the end script, `close` and `settle`. After an error, it skips to `close`; on MySQL
     and MariaDB, it first calls `run` with the rollback script.
     For a blocking library, the coroutines block and never suspend.
+
+    The engine `"local"` is for the test mode. Such a branch begins an ordinary transaction, and ends it through
+    `StandIn.hold`.
     """
 
-    def __init__(self, engine: EngineName) -> None:
+    def __init__(self, engine: EngineName | Literal["local"]) -> None:
         self.engine = engine
         self.allows_multi_statements = engine == "postgres"
         """Whether `run` accepts several statements in one string."""
@@ -99,7 +104,12 @@ class Branch(abc.ABC):
 
     def check_sql(self, sql: object) -> None:
         """Call this with each statement's SQL. It raises for a string that begins a transaction."""
-        if isinstance(sql, str) and not is_managing_branch.get() and _BEGINS_TRANSACTION.match(sql):
+        if not isinstance(sql, str) or is_managing_branch.get():
+            return
+        # The agent's scripts make the server reject a COMMIT. In test mode, it would also commit the test's rows.
+        if self.engine == "local" and _ENDS_TRANSACTION.match(sql) and not _BEGINS_TRANSACTION.match(sql):
+            self.reject("the work ended its transaction with SQL; leave that to the scope")
+        if _BEGINS_TRANSACTION.match(sql):
             self.reject(
                 "the work began a transaction with SQL on an enlisted connection, where Synod cannot track it; "
                 "use the library's own local transactions"
@@ -245,6 +255,10 @@ class Database(Generic[B]):
 
     def enlist_implicitly(self) -> None:
         """Override this if the library needs no `enlist`. It is called for a handler that has run no statement."""
+
+    def accept_redirection(self, pool: object, target: object) -> bool:
+        """Override this for `TestMode.redirect`. Return whether `pool` is this one, and raise for a bad `target`."""
+        return False
 
     def suspend(self) -> contextlib.AbstractContextManager[None]:
         """Override this if the library binds a connection to the thread, to bind another one during `outside`."""

@@ -1,4 +1,3 @@
-import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Literal
 
@@ -66,22 +65,6 @@ class UsageError(SynodError):
 
 class PermanentError(Exception):
     """Raise this in a consumer, confirm or cancel to make its message a dead letter at once."""
-
-
-def require_version(
-    library: str, version: str, *, minimum: tuple[int, ...], below: tuple[int, ...] | None = None
-) -> None:
-    """Raise a `UsageError` that names a library's version, unless it is in the supported range.
-
-    Set `below` if the integration relies on a private interface of the library.
-    """
-    numbers = tuple(int(number) for number in re.findall(r"\d+", version))
-    if numbers >= minimum and (below is None or numbers < below):
-        return
-    requirement = f"{library}>={'.'.join(map(str, minimum))}"
-    if below is not None:
-        requirement += f",<{'.'.join(map(str, below))}"
-    raise UsageError(f"{library} {version} is not supported; install {requirement}")
 
 
 def unwrap(error: BaseException | None) -> SynodError | None:

@@ -31,6 +31,7 @@ from ._hooks import run_hooks_after_commit, waiting_calls
 from ._initiator import Initiator, commit
 from ._io import Asyncio
 from ._scope import Scope
+from ._stand_in import stand_in
 from ._tracing import trace_headers
 
 T = TypeVar("T")
@@ -127,6 +128,8 @@ class IncomingRequest:
         self._scope: Scope | None = None
         self._error: Exception | None = None
         self._is_read_only = False
+        # In test mode, a route that requires a transaction runs without one.
+        self._requires_transaction = False
         # Whether the view has raised or is rollback-only. A 2xx response then does not claim that the work succeeded.
         self._has_refused = False
         # The view's context variables, for its after-commit hooks.
@@ -139,7 +142,7 @@ class IncomingRequest:
 
     def is_success(self, status: int) -> bool:
         """A browser takes the redirect after its POST for a success, but a transaction's caller does not."""
-        return 200 <= status < (300 if self.carries_transaction else 400)
+        return 200 <= status < (300 if self.carries_transaction or self._requires_transaction else 400)
 
     def rejection(self) -> Verdict:
         remedy = "mark the route's view with `@client.join`"
@@ -245,6 +248,7 @@ class IncomingRequest:
             raise UsageError("an async view can join only under an ASGI middleware")
         self.is_pending = True
         self._is_read_only = options.mode == "read_only"
+        self._requires_transaction = options.mode == "required"
         try:
             scope = self._scope = await self._open_scope(agent, options)
             scope.is_route = True
@@ -273,7 +277,7 @@ class IncomingRequest:
     async def _open_scope(self, agent: Agent, options: JoinOptions) -> Scope:
         headers = {**self._headers, **trace_headers()}
         fields: dict[str, Any] = {"mode": options.mode, "stale_reads": options.stale_reads}
-        if options.mode != "required" and not self.carries_transaction:
+        if not self.carries_transaction and (options.mode != "required" or stand_in()):
             return await Initiator(agent).begin(headers, **fields)
         check_opening()
         channel, opening = await agent.open(

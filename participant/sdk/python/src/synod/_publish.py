@@ -33,10 +33,8 @@ class _DefaultEncoder(json.JSONEncoder):
         raise TypeError(f"cannot encode a {type(value).__name__} as JSON; convert it, or give `publish` an `encoder`")
 
 
-def publish_statement(
-    engine: EngineName, placeholder: str, topic: str, body: object, options: PublishOptions
-) -> tuple[str, dict[str, Any]]:
-    """Return the SQL and its parameters. `placeholder` formats a parameter's name for the driver."""
+def encode_message(body: object, options: PublishOptions) -> tuple[bytes, dict[str, str]]:
+    """Check the arguments of `publish`, and return the message's body and headers."""
     if unknown := options.keys() - PublishOptions.__optional_keys__:
         raise TypeError(f"unexpected keyword arguments: {sorted(unknown)}")
     encoder = options.get("encoder", _DefaultEncoder)
@@ -48,13 +46,21 @@ def publish_statement(
         headers["content-type"] = "application/json"
     if (due := options.get("deliver_at")) and due.tzinfo is None:
         raise UsageError("`deliver_at` needs a time zone")
-    data = body.encode() if isinstance(body, str) else body
+    return body.encode() if isinstance(body, str) else body, {**headers, **options.get("headers", {})}
+
+
+def publish_statement(
+    engine: EngineName, placeholder: str, topic: str, body: object, options: PublishOptions
+) -> tuple[str, dict[str, Any]]:
+    """Return the SQL and its parameters. `placeholder` formats a parameter's name for the driver."""
+    data, headers = encode_message(body, options)
+    due = options.get("deliver_at")
     values = {
         "topic": topic,
         # aiomysql 0.3 cannot send bytes with PyMySQL 1.2.
         "body": data.hex() if engine == "mysql" else data,
         "key": options.get("key"),
-        "headers": json.dumps({**headers, **options.get("headers", {})}),
+        "headers": json.dumps(headers),
         "due": due.astimezone(UTC).replace(tzinfo=None) if due and engine == "mysql" else due,
     }
     names = [placeholder.format(name) for name in values]

@@ -2,7 +2,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from .testing import dev_agent
+from .testing import TestMode, dev_agent
+
+
+@pytest.fixture
+def synod_test_mode() -> Iterator[TestMode]:
+    """Run the test without an agent; see `synod.testing.TestMode`."""
+    with TestMode() as mode:
+        yield mode
 
 
 @pytest.fixture(scope="session")

@@ -325,6 +325,7 @@ class Scope:
                 self._unsettled = list(self._enlisted.values())
                 await self.agent.runtime.run_each(self._end_branch, self._unsettled)
             await self.close_branches()
+            await self.channel.after_prepare()
         except BaseException:
             self.settle(aborted=True)
             raise

@@ -97,11 +97,7 @@ class Worker:
 
     async def _handle(self, scope: Scope, job: Reply) -> None:
         try:
-            check_opening()
-            with continue_trace(job["headers"]):
-                async with scope.activate():
-                    await self._subscription.handle(job)
-                await scope.prepare()
+            await run_job(scope, self._subscription, job)
         except BaseException as error:
             if self._agent.runtime.stops_worker(error):
                 raise
@@ -110,3 +106,12 @@ class Worker:
         else:
             await scope.after_commit()
             await scope.end()
+
+
+async def run_job(scope: Scope, subscription: Subscription, job: Reply) -> None:
+    """Run the handler of a message, confirm or cancel, and commit its local transaction."""
+    check_opening()
+    with continue_trace(job["headers"]):
+        async with scope.activate():
+            await subscription.handle(job)
+        await scope.prepare()

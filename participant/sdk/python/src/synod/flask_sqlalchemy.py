@@ -13,12 +13,19 @@ from sqlalchemy.orm import Session
 from sqlalchemy.util import ScopedRegistry
 
 from . import UsageError, in_scope, sqlalchemy
-from .integration import Database, reject_in_scope, require_version
+from .integration import (
+    Database,
+    reject_in_scope,
+    require_interfaces,
+    require_tested_version,
+    require_version,
+    stand_in,
+)
 
 __all__ = ["register"]
 
-# No public interface replaces the session behind an existing `db.session`, so this replaces its `registry`.
-require_version("Flask-SQLAlchemy", version("flask-sqlalchemy"), minimum=(3, 1), below=(3, 2))
+_VERSION = version("flask-sqlalchemy")
+require_version("Flask-SQLAlchemy", _VERSION, minimum=(3, 1))
 
 
 def register(db: SQLAlchemy, app: flask.Flask, *, database: str | None = None) -> None:
@@ -27,6 +34,10 @@ def register(db: SQLAlchemy, app: flask.Flask, *, database: str | None = None) -
     `database` is its name at the agent, if that has several. For the engine of another bind key, use
     `synod.sqlalchemy`.
     """
+    # No public interface replaces the session behind an existing `db.session`, so this replaces its `registry`.
+    require_tested_version("Flask-SQLAlchemy", _VERSION, below=(3, 2))
+    require_interfaces("Flask-SQLAlchemy", _VERSION, [(db.session, "registry")])
+    require_interfaces("Flask-SQLAlchemy", _VERSION, [(db.session.registry, "createfunc scopefunc")])
     with app.app_context():
         sqlalchemy.register(db.engine, database=database)
     # An application factory uses the same extension for each application.
@@ -73,8 +84,22 @@ class _LocalSessions(Database[Any]):
         super().__init__(None, max_connections=None, is_async=False)
         self._db = db
         self._registry = registry
+        flask.request_started.connect(self._remember_test_transaction)
+
+    def _remember_test_transaction(self, *_: object) -> None:
+        """A test often shares its application context with its requests, and so leaves them its session."""
+        if stand_in() and self._registry.has():
+            vars(flask.g)["_synod_test_transaction"] = self._registry().get_transaction()
+
+    def _commit_test_transaction(self) -> None:
+        """Commit what the test has done so far, as the `commit` of the converted code used to."""
+        session = self._registry()
+        if not flask.has_request_context() or session.get_transaction() is flask.g.get("_synod_test_transaction"):
+            session.commit()
 
     def check_opening(self) -> None:
+        if stand_in() and flask.has_app_context() and self._registry.has():
+            self._commit_test_transaction()
         # The application would expect the scope to have that transaction's writes, locks and settings.
         if flask.has_app_context() and self._registry.has() and self._registry().in_transaction():
             raise UsageError(

@@ -1,7 +1,8 @@
 """The interfaces for adding a library. The built-in integrations import only public modules.
 
 - **A database library** creates a `Database` for each registered pool, and implements `Branch`. See `synod.psycopg`.
-  `synod.libpq` runs the scripts on psycopg, and `synod.mysql` on the MySQL drivers.
+  `synod.libpq` runs the scripts on psycopg, and `synod.mysql` on the MySQL drivers. For the test mode, it uses
+  `stand_in`.
 - **A server framework** creates an `IncomingRequest` for each request, and finds out with `mark_of` whether its view
   joins. See `synod.wsgi`, and `synod.flask` for `check_views` and `add_status_reader`.
 - **An HTTP or RPC client** wraps a request in `synod.Transaction.call` if it is `in_transaction`. See `synod.requests`.
@@ -12,13 +13,15 @@ Blocking and async libraries share these interfaces. With a `synod.Client` their
 
 from ._context import current_owner, in_transaction, lend_scope
 from ._database import Branch, Database, EngineName, Hook, check_object_saved, on_object_created, reject_in_scope
-from ._errors import require_version
 from ._hooks import wait_for_hooks
 from ._incoming import CONTEXT_HEADER, REQUEST_HEADERS, IncomingRequest, RouteList, Verdict
 from ._io import run as run_blocking
 from ._marks import ViewMark, check_views, mark_of
+from ._patching import wrap_method
 from ._publish import PublishOptions, publish_statement
 from ._responses import add_status_reader
+from ._stand_in import StandIn, stand_in
+from ._versions import require_interfaces, require_tested_version, require_version
 
 __all__ = [
     "CONTEXT_HEADER",
@@ -30,6 +33,7 @@ __all__ = [
     "IncomingRequest",
     "PublishOptions",
     "RouteList",
+    "StandIn",
     "Verdict",
     "ViewMark",
     "add_status_reader",
@@ -42,7 +46,11 @@ __all__ = [
     "on_object_created",
     "publish_statement",
     "reject_in_scope",
+    "require_interfaces",
+    "require_tested_version",
     "require_version",
     "run_blocking",
+    "stand_in",
     "wait_for_hooks",
+    "wrap_method",
 ]

@@ -7,19 +7,29 @@ application's row factory, and might prepare the script.
 from typing import Any
 
 import psycopg
-from psycopg import AsyncConnection, Connection, generators
+from psycopg import AsyncConnection, Connection, errors, generators
 from psycopg.abc import PQGen
-from psycopg.errors import error_from_result
 from psycopg.pq import ExecStatus, TransactionStatus
 
-from .integration import require_version
+from .integration import require_interfaces, require_tested_version, require_version
 
-__all__ = ["begin_statements", "run_script"]
+__all__ = ["begin_statements", "check_version", "run_script"]
 
-# `generators.execute`, `error_from_result` and `Connection.wait` are not public.
-require_version("psycopg", psycopg.__version__, minimum=(3, 2), below=(3, 4))
+require_version("psycopg", psycopg.__version__, minimum=(3, 2))
 
 AnyConnection = Connection[Any] | AsyncConnection[Any]
+
+
+def check_version() -> None:
+    """Call this in `register`. It raises unless psycopg has the private interfaces that the scripts and guards use."""
+    require_tested_version("psycopg", psycopg.__version__, below=(3, 4))
+    interfaces = [
+        (Connection, "wait"),
+        (AsyncConnection, "wait"),
+        (errors, "error_from_result"),
+        (generators, "execute"),
+    ]
+    require_interfaces("psycopg", psycopg.__version__, interfaces)
 
 
 def begin_statements(conn: AnyConnection) -> list[str]:
@@ -46,6 +56,6 @@ def _execute(conn: AnyConnection, sql: str) -> PQGen[str | None]:
     results = yield from generators.execute(conn.pgconn)
     for result in results:
         if result.status == ExecStatus.FATAL_ERROR:
-            raise error_from_result(result, encoding)
+            raise errors.error_from_result(result, encoding)
     value = results[-1].get_value(0, 0) if results[-1].ntuples else None
     return None if value is None else value.decode(encoding)

@@ -3,12 +3,12 @@
 import contextlib
 import functools
 import inspect
+import itertools
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterator
-from typing import Any, Self, Unpack, cast
+from typing import Any, Literal, Self, Unpack, cast
 
-import psycopg
-from psycopg import AsyncConnection, Connection
+from psycopg import AsyncConnection, Connection, Error
 from psycopg.pq import TransactionStatus
 from psycopg_pool import AsyncConnectionPool, ConnectionPool
 
@@ -18,16 +18,15 @@ from .integration import (
     Database,
     Hook,
     PublishOptions,
+    StandIn,
     publish_statement,
     reject_in_scope,
-    require_version,
     run_blocking,
+    stand_in,
+    wrap_method,
 )
 
 __all__ = ["async_enlist", "async_publish", "enlist", "publish", "register"]
-
-# The guards rely on every operation of a connection and its cursors passing through `Connection.wait`.
-require_version("psycopg", psycopg.__version__, minimum=(3, 2), below=(3, 4))
 
 
 def register(pool: ConnectionPool[Any] | AsyncConnectionPool[Any], *, database: str | None = None) -> None:
@@ -35,6 +34,9 @@ def register(pool: ConnectionPool[Any] | AsyncConnectionPool[Any], *, database: 
 
     `database` is its name at the agent, if that has several.
     """
+    libpq.check_version()
+    if (replacement := stand_in()) and replacement.is_mock(pool):
+        return
     if not isinstance(pool, ConnectionPool | AsyncConnectionPool):
         raise UsageError(f"cannot register a {type(pool).__name__}; register each psycopg_pool pool behind it")
     if "_synod_database" in vars(pool):
@@ -57,18 +59,27 @@ async def async_enlist(pool: AsyncConnectionPool[Any]) -> AsyncConnection[Any]:
 
 def publish(conn: Connection[Any], topic: str, body: object, **options: Unpack[PublishOptions]) -> None:
     """Publish a message if the connection's transaction commits. A body other than bytes or str is sent as JSON."""
-    _check_publisher(conn, Connection)
-    sql, values = publish_statement("postgres", "%({})s", topic, body, options)
-    conn.execute(sql.encode(), values)
+    run_blocking(_publish(conn, Connection, topic, body, options))
 
 
 async def async_publish(
     conn: AsyncConnection[Any], topic: str, body: object, **options: Unpack[PublishOptions]
 ) -> None:
     """Like `publish`."""
-    _check_publisher(conn, AsyncConnection)
+    await _publish(conn, AsyncConnection, topic, body, options)
+
+
+async def _publish(conn: Any, expected: type, topic: str, body: object, options: PublishOptions) -> None:
+    replacement = stand_in()
+    if replacement and replacement.is_mock(conn):
+        replacement.record(topic, body, options)
+        return
+    _check_publisher(conn, expected)
+    if replacement:
+        await _undo_on_rollback(conn, replacement.record(topic, body, options))
+        return
     sql, values = publish_statement("postgres", "%({})s", topic, body, options)
-    await conn.execute(sql.encode(), values)
+    await _maybe_await(conn.execute(sql.encode(), values))
 
 
 def _check_publisher(conn: object, expected: type) -> None:
@@ -81,13 +92,18 @@ def _check_publisher(conn: object, expected: type) -> None:
         )
 
 
-async def _enlist(pool: Any, *, is_async: bool) -> "_Handle":
+async def _enlist(pool: Any, *, is_async: bool) -> Any:
+    replacement = stand_in()
+    if replacement and replacement.is_mock(pool):
+        await replacement.enlist_mock()
+        return await pool.connection().__aenter__() if is_async else pool.connection().__enter__()
     database: _RegisteredPool | None = getattr(pool, "__dict__", {}).get("_synod_database")
     if database is None:
         raise UsageError(f"this {type(pool).__name__} is not registered; call `synod.psycopg.register` at startup")
     if database.is_async != is_async:
         raise UsageError("`enlist` takes a ConnectionPool, and `async_enlist` an AsyncConnectionPool")
-    branch = await database.enlist(functools.partial(_PsycopgBranch.open, pool))
+    open_branch = functools.partial(_LocalBranch.open_local, replacement) if replacement else _PsycopgBranch.open
+    branch = await database.enlist(functools.partial(open_branch, pool))
     return branch.handle
 
 
@@ -96,27 +112,35 @@ async def _maybe_await(result: Any) -> Any:
 
 
 class _RegisteredPool(Database["_PsycopgBranch"]):
-    """Guards a pool, and each connection while the application has it. The pool's own maintenance is not affected."""
+    """Guards a pool, and each connection while the application has it. The pool's own maintenance is not affected.
+
+    The guards rely on every operation of a connection and its cursors passing through `Connection.wait`.
+    """
 
     def __init__(self, pool: Any, name: str | None) -> None:
         super().__init__(name, max_connections=pool.max_size or None, is_async=isinstance(pool, AsyncConnectionPool))
-        self._getconn = pool.getconn
-        self._putconn = pool.putconn
-        pool.getconn = self._async_get if self.is_async else self._get
-        pool.putconn = self._put
+        wrap_method(pool, "getconn", self._async_get if self.is_async else self._get)
+        wrap_method(pool, "putconn", self._put)
 
-    def _get(self, timeout: float | None = None) -> Any:
+    def accept_redirection(self, pool: object, target: object) -> bool:
+        if getattr(pool, "__dict__", {}).get("_synod_database") is not self:
+            return False
+        if not isinstance(target, AsyncConnection if self.is_async else Connection):
+            raise UsageError(f"`redirect` takes a connection in place of a pool, not a {type(target).__name__}")
+        return True
+
+    def _get(self, getconn: Callable[..., Any], timeout: float | None = None) -> Any:
         self.check_unenlisted()
-        return self._guard(self._getconn(timeout))
+        return self._guard(getconn(timeout))
 
-    async def _async_get(self, timeout: float | None = None) -> Any:
+    async def _async_get(self, getconn: Callable[..., Any], timeout: float | None = None) -> Any:
         self.check_unenlisted()
-        return self._guard(await self._getconn(timeout))
+        return self._guard(await getconn(timeout))
 
-    def _put(self, conn: Any) -> Any:
+    def _put(self, putconn: Callable[..., Any], conn: Any) -> Any:
         vars(conn).pop("wait", None)
         vars(conn).pop("_synod_branch", None)
-        return self._putconn(conn)
+        return putconn(conn)
 
     def _guard(self, conn: Any) -> Any:
         def cancel() -> None:
@@ -134,8 +158,8 @@ class _RegisteredPool(Database["_PsycopgBranch"]):
 
 
 class _PsycopgBranch(Branch):
-    def __init__(self, pool: Any) -> None:
-        super().__init__("postgres")
+    def __init__(self, pool: Any, engine: Literal["postgres", "local"] = "postgres") -> None:
+        super().__init__(engine)
         self.conn: Any = None
         self.cursors: weakref.WeakSet[Any] = weakref.WeakSet()
         self.handle = _AsyncHandle(self) if isinstance(pool, AsyncConnectionPool) else _BlockingHandle(self)
@@ -215,6 +239,109 @@ class _PsycopgBranch(Branch):
     async def _set_autocommit(self, value: bool) -> None:
         if self.conn.autocommit != value:
             await _maybe_await(self.conn.set_autocommit(value))
+
+
+class _LocalBranch(_PsycopgBranch):
+    """The adapter for the test mode, in which a scope is a `transaction` block."""
+
+    def __init__(self, pool: Any, conn: Any, stand_in: StandIn, *, is_pooled: bool) -> None:
+        super().__init__(pool, "local")
+        self.conn = conn
+        self._is_pooled = is_pooled
+        self._block = contextlib.AsyncExitStack()
+        self._transaction: Any = None
+        self._complete = stand_in.hold(self._leave_block)
+        self._previous_wait = conn.wait
+        conn.wait = self._wait
+        conn._synod_branch = self
+
+    @classmethod
+    async def open_local(cls, stand_in: StandIn, pool: Any, timeout: float) -> Self:
+        if conn := stand_in.redirection(vars(pool)["_synod_database"]):
+            if "_synod_branch" in vars(conn):
+                raise UsageError("the test's connection already has a scope; do not redirect, or stub the callee")
+            return cls(pool, conn, stand_in, is_pooled=False)
+        return cls(pool, await _maybe_await(pool.getconn(min(timeout, pool.timeout))), stand_in, is_pooled=True)
+
+    async def begin(self) -> list[str]:
+        if not self._is_pooled:
+            # Without autocommit, this begins the transaction that the test will roll back, if it has not begun yet.
+            await _maybe_await(self.conn.execute("SELECT 1"))
+        block = self.conn.transaction()
+        is_async = isinstance(self.conn, AsyncConnection)
+        enter: Any = self._block.enter_async_context if is_async else self._block.enter_context
+        self._transaction = await _maybe_await(enter(block))
+        return []
+
+    async def close(self, *, failed: bool) -> None:
+        try:
+            await self._close_cursors()
+        finally:
+            self.conn.wait = self._previous_wait
+            del self.conn._synod_branch
+            if failed:
+                await self._complete(False)
+
+    async def _leave_block(self, commit: bool) -> None:
+        try:
+            if self._transaction:
+                self._transaction.force_rollback = not commit
+                await self._block.aclose()
+        finally:
+            if self._is_pooled:
+                await _maybe_await(self._pool.putconn(self.conn))
+
+
+# psycopg reports no rollbacks. So in test mode, each message adds its number to a setting, which a rollback restores.
+_MESSAGES = "synod.test_messages"
+_message_numbers = itertools.count(1)
+
+
+async def _undo_on_rollback(conn: Any, undo: Callable[[], None]) -> None:
+    """Call `undo` if the connection's transaction rolls back, or a savepoint that is open now."""
+    _check_messages_after_each_operation()
+    number = str(next(_message_numbers))
+    numbers = f"concat_ws(' ', current_setting('{_MESSAGES}', true), {number})"
+    try:
+        await _maybe_await(conn.execute(f"SELECT set_config('{_MESSAGES}', {numbers}, false)"))
+    except BaseException:
+        undo()
+        raise
+    if conn.info.transaction_status != TransactionStatus.IDLE:
+        vars(conn.connection).setdefault("_synod_undo_log", {})[number] = undo
+
+
+@functools.cache
+def _check_messages_after_each_operation() -> None:
+    async def wait_and_check(wait: Callable[..., Any], conn: Any, *args: Any, **kwargs: Any) -> Any:
+        try:
+            result = await _maybe_await(wait(conn, *args, **kwargs))
+        except Error:
+            # A commit that fails has rolled back.
+            await check(conn)
+            raise
+        await check(conn)
+        return result
+
+    async def check(conn: Any) -> None:
+        status = conn.info.transaction_status
+        can_query = status in (TransactionStatus.IDLE, TransactionStatus.INTRANS) and not conn.pgconn.pipeline_status
+        if can_query and (log := vars(conn).pop("_synod_undo_log", None)):
+            kept = await libpq.run_script(conn, f"SELECT current_setting('{_MESSAGES}')") or ""
+            for number in log.keys() - kept.split():
+                log.pop(number)()
+            if status == TransactionStatus.INTRANS:
+                vars(conn)["_synod_undo_log"] = log
+
+    def undo_and_close(close: Callable[..., Any], conn: Any) -> Any:
+        for undo in vars(conn).pop("_synod_undo_log", {}).values():
+            undo()
+        return close(conn)
+
+    wrap_method(Connection, "wait", lambda *args, **kwargs: run_blocking(wait_and_check(*args, **kwargs)))
+    wrap_method(AsyncConnection, "wait", wait_and_check)
+    for connection_class in (Connection, AsyncConnection):
+        wrap_method(connection_class, "close", undo_and_close)
 
 
 @functools.cache

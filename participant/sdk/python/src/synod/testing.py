@@ -1,14 +1,25 @@
-"""Runs a real cluster and agent for an application's tests. For pytest, use the fixture `synod_agent`."""
+"""Two levels of testing for an application.
+
+`TestMode` needs no agent, and keeps existing tests working. `dev_agent` runs a real cluster and agent, with which
+`vote` stands for a callee and `caller` for an initiator. pytest has the fixtures `synod_test_mode` and `synod_agent`.
+"""
 
 import contextlib
 import os
 import shutil
 import subprocess
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
-from . import SynodError, UsageError
+from ._agent import TIMEOUT, Agent, Reply
+from ._errors import SynodError, UsageError
+from ._incoming import CONTEXT_HEADER
+from ._io import Blocking, run
+from ._scope import END_GRACE
+from ._stand_in import stand_in
+from ._test_mode import TestMode
+from ._transaction import VOTES_HEADER
 
-__all__ = ["dev_agent"]
+__all__ = ["TestCall", "TestMode", "caller", "dev_agent", "vote"]
 
 
 @contextlib.contextmanager
@@ -18,6 +29,8 @@ def dev_agent(*databases: str) -> Iterator[str]:
     Without a database, it also runs a temporary PostgreSQL server, and sets `DATABASE_URL`, which must be unset.
     The binary is `SYNOD_BINARY`, or `synod` in the path. On exit it finishes all branches, and restores the variables.
     """
+    if stand_in():
+        raise UsageError("a TestMode is on, so no client would use this agent; turn it on only for the other tests")
     if not databases and "DATABASE_URL" in os.environ:
         raise UsageError(
             "DATABASE_URL is set, so code that has already read it would use that database instead of the temporary "
@@ -35,6 +48,58 @@ def dev_agent(*databases: str) -> Iterator[str]:
                 yield variables["SYNOD_AGENT"]
         finally:
             process.terminate()
+
+
+def vote(headers: Mapping[str, str], *, method: str = "POST") -> dict[str, str]:
+    """Return the headers with which a stub's 2xx response votes to commit, given the request's headers and method.
+
+    The result is empty if the request carries no transaction, as in test mode.
+    """
+    context = {CONTEXT_HEADER: _header(headers, CONTEXT_HEADER)}
+    if context[CONTEXT_HEADER] is None:
+        return {}
+    channel, _ = run(Agent(Blocking(), None, None).open("join", TIMEOUT, method=method, headers=context))
+    with contextlib.closing(channel.stream):
+        return dict(run(channel.request("end", END_GRACE, branches={}))["headers"])
+
+
+class TestCall:
+    """The request of a test client to a route that joins."""
+
+    # pytest would take the class for a test.
+    __test__ = False
+
+    def __init__(self, headers: dict[str, str]) -> None:
+        self.headers = headers
+        """The headers to add to the request."""
+        self._result: Reply | None = None
+
+    def complete(self, status: int, headers: Mapping[str, str]) -> None:
+        """Report the response."""
+        self._result = {"status": status, "votes": _header(headers, VOTES_HEADER)}
+
+
+@contextlib.contextmanager
+def caller(*, method: str = "POST") -> Iterator[TestCall]:
+    """Stand for a service that calls a joining route. The block must send one request, and `complete` the call.
+
+    After a 2xx response, the transaction commits at the end of the block, or raises `AbortedError`. After any other, it
+    aborts without an error. The block itself is in no scope, and may await.
+    """
+    channel, _ = run(Agent(Blocking(), None, None).open("begin", TIMEOUT, elapsed_ms=0))
+    with contextlib.closing(channel.stream):
+        opening = run(channel.request("call", TIMEOUT, method=method, target="the route under test", branches={}))
+        call = TestCall(opening["headers"])
+        yield call
+        if call._result is None:
+            raise UsageError("the call has no response; pass its status and headers to `complete`")
+        run(channel.request("result", TIMEOUT, call=opening["call"], **call._result))
+        end = channel.request if 200 <= call._result["status"] < 300 else channel.exchange
+        run(end("end", END_GRACE, branches={}, error=None))
+
+
+def _header(headers: Mapping[str, str], name: str) -> str | None:
+    return next((value for key, value in headers.items() if key.lower() == name), None)
 
 
 def _read_variables(lines: Iterable[str]) -> dict[str, str]:

@@ -1,26 +1,26 @@
 """The integration for Django: PostgreSQL with psycopg 3, and MySQL and MariaDB with mysqlclient or PyMySQL."""
 
 from typing import Any, Unpack
+from urllib.parse import quote
 
 import django
 
 from ..integration import require_version
 
-# No public interface reports the first use of a connection, hands over its `on_commit` hooks, or replaces the
-# transaction of ATOMIC_REQUESTS.
-require_version("Django", django.__version__, minimum=(5, 2), below=(6, 2))
+require_version("Django", django.__version__, minimum=(5, 2))
 
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from .. import UsageError
-from ..integration import PublishOptions, publish_statement, reject_in_scope
-from ._alias import LocalAlias, RegisteredAlias, local_aliases, registered_aliases
+from ..integration import PublishOptions, publish_statement, reject_in_scope, stand_in
+from ._alias import ONLY_IN_TEST_MODE, LocalAlias, RegisteredAlias, local_aliases, registered_aliases
 from ._branch import DjangoBranch
-from ._interception import intercept
+from ._interception import check_version, intercept
 from ._middleware import SynodMiddleware
 from ._mysql import MySqlBranch
+from ._test_adapter import undo_on_rollback
 
-__all__ = ["SynodMiddleware", "declare_local", "publish", "register"]
+__all__ = ["SynodMiddleware", "database_url", "declare_local", "publish", "register"]
 
 
 def register(using: str = DEFAULT_DB_ALIAS, *, database: str | None = None) -> None:
@@ -28,8 +28,10 @@ def register(using: str = DEFAULT_DB_ALIAS, *, database: str | None = None) -> N
 
     It then joins each scope that uses it, as if the scope were an `atomic` block. `on_commit` hooks run after the
     global commit. Every other alias in `DATABASES` must be registered too, or passed to `declare_local`.
+    SQLite is accepted, but works only in test mode.
     """
     connection: Any = connections[using]
+    check_version(connection)
     branch_class = _branch_class(connection)
     if not connection.settings_dict["AUTOCOMMIT"]:
         raise UsageError(f"the database {using!r} has `AUTOCOMMIT: False`, which is not supported; remove the setting")
@@ -53,9 +55,33 @@ def publish(topic: str, body: object, *, using: str = DEFAULT_DB_ALIAS, **option
     """Publish a message if the current transaction commits. A body other than bytes or str is sent as JSON."""
     if using not in registered_aliases:
         reject_in_scope(f"the database {using!r}, which lacks `synod.django.register`, was given to `publish`")
-    is_mysql = connections[using].vendor == "mysql"
-    with connections[using].cursor() as cursor:
+    connection = connections[using]
+    if replacement := stand_in():
+        # These enlist the connection, and fail where the statement would.
+        connection.ensure_connection()
+        connection.validate_no_broken_transaction()
+        undo_on_rollback(connection, replacement.record(topic, body, options))
+        return
+    if connection.vendor == "sqlite":
+        raise UsageError(ONLY_IN_TEST_MODE)
+    is_mysql = connection.vendor == "mysql"
+    with connection.cursor() as cursor:
         cursor.execute(*publish_statement("mysql" if is_mysql else "postgres", "%({})s", topic, body, options))
+
+
+def database_url(using: str = DEFAULT_DB_ALIAS) -> str:
+    """Return a database's URL for `synod.testing.dev_agent`, without its `OPTIONS`. Tests get the test database."""
+    connection = connections[using]
+    if connection.vendor == "sqlite":
+        raise UsageError(ONLY_IN_TEST_MODE)
+    settings = connection.settings_dict
+    user, password, name = (quote(settings[key] or "", safe="") for key in ("USER", "PASSWORD", "NAME"))
+    login = f"{user}:{password}" if password else user
+    host = settings["HOST"] or "localhost"
+    # The host may be an IPv6 address, or the directory of a socket.
+    address = f"[{host}]" if ":" in host else quote(host, safe="")
+    port = f":{settings['PORT']}" if settings["PORT"] else ""
+    return f"{connection.vendor}://{login}@{address}{port}/{name}"
 
 
 def _check_undeclared(using: str) -> None:
@@ -65,12 +91,16 @@ def _check_undeclared(using: str) -> None:
         )
 
 
-def _branch_class(connection: Any) -> type[DjangoBranch]:
+def _branch_class(connection: Any) -> type[DjangoBranch] | None:
     driver = connection.Database
     match connection.vendor, driver.__name__:
+        case "sqlite", _:
+            return None
         case "postgresql", "psycopg":
+            from .. import libpq
             from ._postgres import PostgresBranch
 
+            libpq.check_version()
             return PostgresBranch
         case "mysql", "MySQLdb":
             require_version("mysqlclient", ".".join(map(str, driver.version_info[:3])), minimum=(2, 2, 1))

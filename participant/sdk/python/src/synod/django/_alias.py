@@ -13,8 +13,14 @@ from django.db import Error, connections
 from django.db.transaction import Atomic
 
 from .. import Transaction, UsageError, in_scope
-from ..integration import Database, run_blocking
+from ..integration import Database, run_blocking, stand_in, wrap_method
 from ._branch import OPEN_BLOCK, OTHER_THREAD, DjangoBranch, branch_of, check_no_transaction
+from ._test_adapter import LocalBranch
+
+ONLY_IN_TEST_MODE = (
+    "SQLite cannot take part in a transaction or publish messages; use PostgreSQL, MySQL or MariaDB, "
+    "or in tests, turn on `synod.testing.TestMode`"
+)
 
 # The default `min_size` of psycopg's pool, which is also its limit if it has no `max_size`.
 _DEFAULT_POOL_SIZE = 4
@@ -27,10 +33,17 @@ _checkout_timeout: ContextVar[float | None] = ContextVar("checkout_timeout", def
 
 
 class RegisteredAlias(Database[DjangoBranch]):
-    def __init__(self, alias: str, name: str | None, branch_class: type[DjangoBranch]) -> None:
+    def __init__(self, alias: str, name: str | None, branch_class: type[DjangoBranch] | None) -> None:
+        """`branch_class` is None for a database that works only in test mode."""
         super().__init__(name, max_connections=_max_connections(connections[alias]), is_async=False)
         self._alias = alias
-        self._branch_class = branch_class
+        self._real_branch_class = branch_class
+
+    @property
+    def _branch_class(self) -> type[DjangoBranch]:
+        if self._real_branch_class is None:
+            raise UsageError(ONLY_IN_TEST_MODE)
+        return self._real_branch_class
 
     def check_opening(self) -> None:
         check_aliases()
@@ -61,6 +74,9 @@ class RegisteredAlias(Database[DjangoBranch]):
 
     def check_work(self, arguments: Sequence[object]) -> None:
         deferred = self.deferred_operations()
+        # In a test's transaction, the hooks are left to Django.
+        if deferred and stand_in() and connections[self._alias].in_atomic_block:
+            self.enlist_implicitly()
         while deferred:
             operation = deferred.pop(0)
             if isinstance(operation, Atomic):
@@ -82,7 +98,8 @@ class RegisteredAlias(Database[DjangoBranch]):
 
         async def connect(timeout: float) -> DjangoBranch:
             with _limiting_checkout(connection.pool, timeout) if needs_pool else contextlib.nullcontext():
-                return self._branch_class(connection)
+                replacement = stand_in()
+                return LocalBranch(connection, replacement) if replacement else self._branch_class(connection)
 
         branch = run_blocking(self.enlist(connect, has_connection=not needs_pool))
         if branch is not branch_of(connection):
@@ -95,8 +112,17 @@ class RegisteredAlias(Database[DjangoBranch]):
                 connection.on_commit(deferred[0])
             del deferred[0]
 
+    def suspend(self) -> contextlib.AbstractContextManager[None]:
+        connection = connections[self._alias]
+        branch = branch_of(connection)
+        if isinstance(branch, LocalBranch) and branch.shares_connection:
+            return branch.lend_connection()
+        if branch is None and stand_in():
+            return contextlib.nullcontext()
+        return self._replacing_connection()
+
     @contextlib.contextmanager
-    def suspend(self) -> Iterator[None]:
+    def _replacing_connection(self) -> Iterator[None]:
         original = connections[self._alias]
         connection = self._create_substitute(original) if original.in_atomic_block else original
         with _closing_if_opened(connection):
@@ -174,12 +200,12 @@ def _closing_if_opened(connection: Any) -> Iterator[None]:
 def _limiting_checkout(pool: Any, seconds: float) -> Iterator[None]:
     """Limit the caller's wait for psycopg's pool, to which Django passes no timeout."""
     if "_synod_is_limited" not in vars(pool):
-        getconn = pool.getconn
 
-        def limited_getconn(timeout: float | None = None) -> Any:
+        def limited_getconn(getconn: Callable[..., Any], timeout: float | None = None) -> Any:
             return getconn(_checkout_timeout.get() if timeout is None else timeout)
 
-        vars(pool).update(getconn=limited_getconn, _synod_is_limited=True)
+        wrap_method(pool, "getconn", limited_getconn)
+        vars(pool)["_synod_is_limited"] = True
     token = _checkout_timeout.set(min(seconds, pool.timeout))
     try:
         yield

@@ -4,12 +4,13 @@ import abc
 import functools
 import weakref
 from collections.abc import Callable
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, Literal, NamedTuple
 
+from django.db import transaction
 from django.db.models import Model
 
 from .. import UsageError
-from ..integration import Branch, EngineName, Hook
+from ..integration import Branch, EngineName, Hook, stand_in
 
 OPEN_BLOCK = "an `atomic` block was left open; leave it before the scope ends"
 OTHER_THREAD = (
@@ -28,7 +29,7 @@ class _Identity(NamedTuple):
 
 
 class DjangoBranch(Branch):
-    ENGINE: ClassVar[EngineName]
+    ENGINE: ClassVar[EngineName | Literal["local"]]
 
     def __init__(self, connection: Any) -> None:
         super().__init__(self.ENGINE)
@@ -48,34 +49,39 @@ class DjangoBranch(Branch):
         # After the scope, a cursor would write on its own, or in the transaction of the connection's next borrower.
         self._cursors: weakref.WeakSet[Any] = weakref.WeakSet()
         self._identities: list[_Identity] = []
-        connection.create_cursor = self._create_cursor
-        connection._synod_branch = self
+        # In test mode, the test's savepoints and the branch's own precede those of the work.
+        self._outer_savepoint_count = len(connection.savepoint_ids)
+        self._attach()
+
+    @property
+    def savepoint_ids(self) -> list[str | None]:
+        """The savepoint of each `atomic` block that the work is in, or None if the block has none."""
+        return list(self._connection.savepoint_ids[self._outer_savepoint_count :])
 
     def remember_identity(self, instance: Model) -> None:
         state = instance._state
         self._identities.append(_Identity(weakref.ref(instance), instance.pk, state.adding, state.db))
 
     @staticmethod
-    @abc.abstractmethod
     def canceller(connection: Any) -> Callable[[], None]:
         """Return a function with which any thread can cancel the running statement of a connection."""
+        raise NotImplementedError
 
     def on_cursor_close_error(self, error: Exception) -> None:
         """Report an error from closing a cursor, which Django ignores."""
 
     async def finish(self) -> list[Hook]:
-        if self._connection.savepoint_ids:
+        if self.savepoint_ids:
             raise UsageError(OPEN_BLOCK)
         # These raise if the work has closed the connection, called `set_rollback` or ignored an error.
         self._connection.ensure_connection()
         self._connection.validate_no_broken_transaction()
         self._close_cursors()
-        hooks, self._connection.run_on_commit = self._connection.run_on_commit, []
-        return [functools.partial(_run_hook, hook) for _, hook, _ in hooks]
+        return self._take_hooks()
 
     async def close(self, *, failed: bool) -> None:
         connection = self._connection
-        del connection.create_cursor, connection._synod_branch
+        self._detach()
         try:
             self._leave_atomic()
         finally:
@@ -98,9 +104,20 @@ class DjangoBranch(Branch):
     def _enter_atomic(self) -> None:
         """Connect, and put the connection in an `atomic` block without beginning a transaction at the server."""
 
-    @abc.abstractmethod
     def _leave_atomic(self) -> None:
         """Close the cursors, and leave all `atomic` blocks, including those that the application has left open."""
+        raise NotImplementedError
+
+    def _attach(self) -> None:
+        self._connection.create_cursor = self._create_cursor
+        self._connection._synod_branch = self
+
+    def _detach(self) -> None:
+        del self._connection.create_cursor, self._connection._synod_branch
+
+    def _take_hooks(self) -> list[Hook]:
+        hooks, self._connection.run_on_commit = self._connection.run_on_commit, []
+        return [functools.partial(_run_hook, hook) for _, hook, _ in hooks]
 
     def _create_cursor(self, name: str | None = None) -> Any:
         cursor = type(self._connection).create_cursor(self._connection, name)
@@ -121,13 +138,24 @@ async def _run_hook(hook: Callable[[], object]) -> None:
 
 def check_no_transaction(connection: Any) -> None:
     if connection.in_atomic_block:
+        if stand_in() and _is_test_transaction(connection):
+            return
         raise UsageError(
             "a scope was opened inside `atomic`, whose rollback could not undo it. Open the scope first. With "
             "ATOMIC_REQUESTS, install SynodMiddleware and put `@client.transactional` on the view or its handler "
-            "method, above `api_view`. In tests, use TransactionTestCase"
+            "method, above `api_view`. In tests, turn on `synod.testing.TestMode`, or use TransactionTestCase"
         )
     if connection.connection is not None and not connection.autocommit:
         raise UsageError("a scope was opened after `set_autocommit(False)`; end that transaction first")
+
+
+def _is_test_transaction(connection: Any) -> bool:
+    """Django rejects a durable block inside any other than those of `TestCase`. This one sends no statement."""
+    try:
+        with transaction.atomic(connection.alias, savepoint=False, durable=True):
+            return True
+    except RuntimeError:
+        return False
 
 
 def branch_of(connection: Any) -> DjangoBranch | None:

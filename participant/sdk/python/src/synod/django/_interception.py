@@ -5,15 +5,41 @@ import sys
 from collections.abc import Callable, Iterable
 from typing import Any
 
+import django
+from django.core.handlers.base import BaseHandler
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.utils import CursorWrapper
 from django.db.models import Model, QuerySet, signals
+from django.db.models.base import ModelState
 from django.db.models.deletion import Collector
 
 from .. import in_scope
-from ..integration import check_object_saved, on_object_created
+from ..integration import check_object_saved, on_object_created, require_interfaces, require_tested_version, wrap_method
 from ._alias import registered_aliases
 from ._branch import DjangoBranch, branch_of
+
+
+def check_version(connection: Any) -> None:
+    """No public interface reports the first use of a connection, hands over its hooks, or replaces ATOMIC_REQUESTS."""
+    require_tested_version("Django", django.__version__, below=(6, 2))
+    interfaces = [
+        (connection, "atomic_blocks autocommit closed_in_transaction commit_on_exit execute_wrappers in_atomic_block"),
+        (connection, "needs_rollback rollback_exc run_on_commit savepoint_ids wrap_database_errors"),
+        (connection, "close_if_health_check_failed close_if_unusable_or_obsolete connect create_cursor on_commit"),
+        (connection, "ensure_connection set_rollback temporary_connection validate_no_broken_transaction"),
+        (transaction, "get_connection"),
+        (transaction.atomic(), "durable savepoint using"),
+        (transaction.non_atomic_requests(lambda: None), "_non_atomic_requests"),
+        (BaseHandler, "make_view_atomic"),
+        (Collector(connection.alias), "data delete using"),
+        (CursorWrapper, "__getattr__ execute"),
+        (ModelState, "adding db"),
+    ]
+    if connection.vendor == "postgresql" and connection.Database.__name__ == "psycopg":
+        from django.db.backends.postgresql.base import CursorDebugWrapper
+
+        interfaces += [(connection, "pool"), (CursorDebugWrapper, "copy")]
+    require_interfaces("Django", django.__version__, interfaces)
 
 
 def intercept(connection: Any) -> None:
@@ -43,17 +69,13 @@ def _defer(connection: Any, operation: transaction.Atomic | Callable[[], object]
 def _intercept_backend(backend: type) -> None:
     """Enlist before a new cursor, and before a statement on an older cursor. `execute_wrapper` would miss COPY."""
 
-    def enlisting(method: Callable[..., Any]) -> Callable[..., Any]:
-        @functools.wraps(method)
-        def wrapper(connection: Any, *args: Any, **kwargs: Any) -> Any:
-            _before_use(connection)
-            return method(connection, *args, **kwargs)
-
-        return wrapper
+    def enlist_first(method: Callable[..., Any], connection: Any, *args: Any, **kwargs: Any) -> Any:
+        _before_use(connection)
+        return method(connection, *args, **kwargs)
 
     # `temporary_connection`, which reads the server's version, closes a connection unless that was open before it.
     for name in ("ensure_connection", "temporary_connection", "validate_no_broken_transaction"):
-        setattr(backend, name, enlisting(getattr(backend, name)))
+        wrap_method(backend, name, enlist_first)
 
 
 @functools.cache
@@ -78,47 +100,40 @@ def _intercept_atomic() -> None:
 
 @functools.cache
 def _intercept_on_commit(backend: Any) -> None:
-    on_commit = backend.on_commit
-
-    @functools.wraps(on_commit)
-    def add_or_defer(connection: Any, func: Any, robust: bool = False) -> None:
+    def add_or_defer(on_commit: Callable[..., None], connection: Any, func: Any, robust: bool = False) -> None:
         # Django reports a hook that is not callable.
         if not (callable(func) and _defer(connection, func)):
             _before_use(connection)
             on_commit(connection, func, robust)
 
-    backend.on_commit = add_or_defer
+    wrap_method(backend, "on_commit", add_or_defer)
 
 
 @functools.cache
 def _intercept_set_rollback(backend: Any) -> None:
     """Tell a deliberate rollback from an ignored error. Django sets the same flag for both."""
-    set_rollback = backend.set_rollback
 
-    @functools.wraps(set_rollback)
-    def record_rollback(connection: Any, rollback: bool) -> None:
+    def record_rollback(set_rollback: Callable[..., None], connection: Any, rollback: bool) -> None:
         if in_scope():
             _before_use(connection)
         set_rollback(connection, rollback)
-        if (branch := branch_of(connection)) and not any(connection.savepoint_ids):
+        if (branch := branch_of(connection)) and not any(branch.savepoint_ids):
             branch.is_rollback_only = rollback
 
-    backend.set_rollback = record_rollback
+    wrap_method(backend, "set_rollback", record_rollback)
 
 
 @functools.cache
 def _intercept_connect(backend: Any) -> None:
     """Reject `connect` in a scope. It forgets the `atomic` blocks, so later statements would commit on their own."""
-    connect = backend.connect
 
-    @functools.wraps(connect)
-    def checked_connect(connection: Any) -> None:
+    def checked_connect(connect: Callable[..., None], connection: Any) -> None:
         _before_use(connection)
         if branch := branch_of(connection):
             branch.reject("`connection.connect()` would replace the enlisted connection; reconnect before the scope")
         connect(connection)
 
-    backend.connect = checked_connect
+    wrap_method(backend, "connect", checked_connect)
 
 
 @functools.cache

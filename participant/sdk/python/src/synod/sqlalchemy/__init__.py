@@ -1,23 +1,23 @@
 """The integration for SQLAlchemy 2: PostgreSQL with psycopg 3 or asyncpg, and MySQL and MariaDB."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast, overload
 
 import sqlalchemy
 
 from ..integration import require_version
 
-# No public interface splits a session's commit in two, or returns the limit of a pool.
-require_version("SQLAlchemy", sqlalchemy.__version__, minimum=(2, 0, 22), below=(2, 2))
+require_version("SQLAlchemy", sqlalchemy.__version__, minimum=(2, 0, 22))
 
 from sqlalchemy import Connection, Engine, text
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from .. import UsageError
-from ..integration import PublishOptions, publish_statement, reject_in_scope, run_blocking
+from ..integration import PublishOptions, publish_statement, reject_in_scope, run_blocking, stand_in
 from ._branch import branch_of
 from ._drivers import engine_name
 from ._engine import RegisteredEngine, before_detached_change, database_of
+from ._test_adapter import blocking_side, undo_on_rollback
 
 # SQLAlchemy's asyncio extension needs greenlet, which is optional.
 if TYPE_CHECKING:
@@ -33,8 +33,10 @@ def register(engine: "Engine | AsyncEngine", *, database: str | None = None) -> 
     """Register an engine, once, at startup. Inside a scope, it can then be used only through `enlist` or in `outside`.
 
     That includes the engines that `execution_options` derives from it. `database` is its name at the agent, if that
-    has several.
+    has several. SQLite is accepted, but works only in test mode.
     """
+    if _is_mock(engine):
+        return
     sync_engine = getattr(engine, "sync_engine", engine)
     if type(sync_engine) is not Engine:
         raise UsageError(
@@ -67,9 +69,11 @@ def enlist(bind: Any, *, class_: Any = Session) -> Any:
 
     `class_` is a session class, such as SQLModel's, or a function that passes its keyword arguments to one.
     """
+    if _is_mock(bind):
+        return run_blocking(_enlist_mock(bind, class_))
     factory = bind if isinstance(bind, sessionmaker) else class_
     engine = _engine_of(bind) if isinstance(bind, sessionmaker) else bind
-    if not isinstance(engine, Engine):
+    if not isinstance(engine, Engine) and not _is_test_connection(engine):
         raise UsageError(f"`enlist` takes an Engine or a sessionmaker, not a {type(engine).__name__}")
     return run_blocking(_enlist(engine, factory))
 
@@ -90,9 +94,11 @@ async def async_enlist(bind: Any, *, class_: Any = None) -> Any:
     """Like `enlist`."""
     from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
 
+    if _is_mock(bind):
+        return await _enlist_mock(bind, class_ or AsyncSession)
     is_factory = isinstance(bind, async_sessionmaker | sessionmaker)
     engine = _engine_of(bind) if is_factory else bind
-    if not isinstance(engine, AsyncEngine):
+    if not isinstance(engine, AsyncEngine) and not _is_test_connection(engine):
         raise UsageError(f"`async_enlist` takes an AsyncEngine or an async_sessionmaker, not a {type(engine).__name__}")
     return await _enlist(engine, bind if is_factory else class_ or AsyncSession)
 
@@ -101,6 +107,10 @@ def publish(
     session: Session | scoped_session[Any] | Connection, topic: str, body: object, **options: Unpack[PublishOptions]
 ) -> None:
     """Publish a message if the session's transaction commits. A body other than bytes or str is sent as JSON."""
+    replacement = stand_in()
+    if replacement and replacement.is_mock(session):
+        replacement.record(topic, body, options)
+        return
     if isinstance(session, scoped_session):
         session = session()
     if not isinstance(session, Session | Connection):
@@ -110,6 +120,9 @@ def publish(
         branch.has_uncommitted_writes = True
     else:
         reject_in_scope(f"a {type(session).__name__} was given to `publish`")
+    if replacement:
+        undo_on_rollback(connection, replacement.record(topic, body, options))
+        return
     sql, values = publish_statement(engine_name(connection.dialect), ":{}", topic, body, options)
     session.execute(text(sql), values)
 
@@ -118,7 +131,25 @@ async def async_publish(
     session: "AsyncSession | AsyncConnection", topic: str, body: object, **options: Unpack[PublishOptions]
 ) -> None:
     """Like `publish`."""
+    if _is_mock(session):
+        return publish(cast(Any, session), topic, body, **options)
     await session.run_sync(lambda sync: publish(sync, topic, body, **options))
+
+
+def _is_mock(value: object) -> bool:
+    replacement = stand_in()
+    return replacement is not None and replacement.is_mock(value)
+
+
+def _is_test_connection(bind: object) -> bool:
+    return stand_in() is not None and isinstance(blocking_side(bind), Connection)
+
+
+async def _enlist_mock(bind: Any, session_class: Any) -> Any:
+    """Return the session that the application would have created itself."""
+    if replacement := stand_in():
+        await replacement.enlist_mock()
+    return session_class(bind) if isinstance(blocking_side(bind), Engine) or not callable(bind) else bind()
 
 
 def _engine_of(factory: Any) -> Any:
@@ -128,10 +159,10 @@ def _engine_of(factory: Any) -> Any:
     bind = factory.kw.get("bind")
     if bind is None:
         raise UsageError("the sessionmaker has no `bind`; bind it to a registered engine")
-    if isinstance(getattr(bind, "sync_connection", bind), Connection):
+    if isinstance(getattr(bind, "sync_connection", bind), Connection) and not stand_in():
         raise UsageError(
             "the sessionmaker is bound to a Connection, but a branch needs one of its own; bind it to the engine, "
-            "and in tests, truncate the tables instead of rolling back"
+            "or in tests, turn on `synod.testing.TestMode`"
         )
     return bind
 
@@ -139,7 +170,9 @@ def _engine_of(factory: Any) -> Any:
 async def _enlist(engine: Any, factory: Any) -> Any:
     database = database_of(engine)
     if database is None:
-        raise UsageError(f"the engine for {engine.url} is not registered; call `synod.sqlalchemy.register` at startup")
+        raise UsageError(
+            f"the engine for {engine.engine.url} is not registered; call `synod.sqlalchemy.register` at startup"
+        )
     branch = await database.enlist(lambda timeout: database.open_branch(engine, factory, timeout))
     # Another factory or derived engine may have other options or listeners, such as a tenant's schema.
     if branch.bind is not engine or branch.factory is not factory:

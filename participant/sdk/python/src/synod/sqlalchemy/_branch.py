@@ -4,21 +4,21 @@ import contextlib
 import re
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Literal, Self, TypeVar, cast
 
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.exc import ObjectDeletedError
 
 from .. import UsageError
-from ..integration import Branch, Hook, check_object_saved
+from ..integration import Branch, EngineName, Hook, check_object_saved
 from ._drivers import Driver, MySqlDriver, driver_for, engine_name
 
 T = TypeVar("T")
 
 _WRITES_NOTHING = re.compile(r"[\s(]*(SELECT|SHOW|SET|SAVEPOINT|RELEASE|ROLLBACK)\b", re.IGNORECASE)
 
-_ENDED = "the work ended the transaction of its enlisted session; to undo only a part of it, use `begin_nested`"
+ENDED = "the work ended the transaction of its enlisted session; to undo only a part of it, use `begin_nested`"
 
 
 def branch_of(connection: object) -> "SessionBranch | None":
@@ -35,8 +35,8 @@ class SessionBranch(Branch):
     _session: Session
     _root: SessionTransaction
 
-    def __init__(self, bind: Any, factory: Any) -> None:
-        super().__init__(engine_name(bind.dialect))
+    def __init__(self, bind: Any, factory: Any, engine: EngineName | Literal["local"]) -> None:
+        super().__init__(engine)
         self.bind = bind
         self.factory = factory
         # A Session or an AsyncSession.
@@ -49,7 +49,7 @@ class SessionBranch(Branch):
 
     @classmethod
     async def open(cls, bind: Any, factory: Any) -> Self:
-        branch = cls(bind, factory)
+        branch = cls(bind, factory, engine_name(bind.dialect))
         is_async = bind.dialect.is_async
         connection = await bind.connect() if is_async else bind.connect()
         branch._connection = connection.sync_connection if is_async else connection
@@ -57,8 +57,7 @@ class SessionBranch(Branch):
         try:
             branch._driver = driver_for(branch._connection)
             branch.allows_multi_statements = branch._driver.allows_multi_statements
-            branch.handle = factory(bind=connection, join_transaction_mode="rollback_only", close_resets_only=False)
-            branch._session = branch.handle.sync_session if is_async else branch.handle
+            branch._create_session(connection, "rollback_only")
         except BaseException:
             await branch._call(branch._connection.close)
             raise
@@ -106,6 +105,10 @@ class SessionBranch(Branch):
 
         return await greenlet_spawn(function, *args)
 
+    def _create_session(self, connection: Any, join_mode: str) -> None:
+        self.handle = self.factory(bind=connection, join_transaction_mode=join_mode, close_resets_only=False)
+        self._session = self.handle.sync_session if self.bind.dialect.is_async else self.handle
+
     def _begin(self) -> list[str]:
         self._begin_connection()
         self._begin_session()
@@ -122,12 +125,18 @@ class SessionBranch(Branch):
         if connection.dialect.driver == "asyncpg":
             # After a stray ROLLBACK, each statement would commit on its own.
             event.listen(connection, "before_cursor_execute", self._check_asyncpg)
-        event.listen(connection, "after_cursor_execute", self._after_statement)
-        event.listen(connection, "begin", self._reject_end)
-        event.listen(connection, "commit", self._reject_end)
-        event.listen(connection, "savepoint", lambda *_: self.on_savepoint_begin())
-        event.listen(connection, "release_savepoint", lambda *_: self.on_savepoint_end(rolled_back=False))
-        event.listen(connection, "rollback_savepoint", lambda *_: self.on_savepoint_end(rolled_back=True))
+        for name, listener in self._connection_listeners().items():
+            event.listen(connection, name, listener)
+
+    def _connection_listeners(self) -> dict[str, Callable[..., object]]:
+        return {
+            "after_cursor_execute": self._after_statement,
+            "begin": self._reject_end,
+            "commit": self._reject_end,
+            "savepoint": lambda *_: self.on_savepoint_begin(),
+            "release_savepoint": lambda *_: self.on_savepoint_end(rolled_back=False),
+            "rollback_savepoint": lambda *_: self.on_savepoint_end(rolled_back=True),
+        }
 
     def _begin_session(self) -> None:
         session = self._session
@@ -161,7 +170,7 @@ class SessionBranch(Branch):
 
     def _finish(self) -> None:
         if self._session.get_transaction() is not self._root or not self._root.is_active:
-            raise UsageError(_ENDED)
+            raise UsageError(ENDED)
         self.is_finishing = True
         # This is the first half of `commit`: its listeners and last flushes. The session then rejects statements.
         self._root._prepare_impl()
@@ -217,7 +226,7 @@ class SessionBranch(Branch):
     def _reject_end(self, connection: Connection) -> None:
         # After an error in a listener, SQLAlchemy would return the connection to its pool without a rollback.
         connection.invalidate()
-        self.reject(_ENDED)
+        self.reject(ENDED)
 
     def _reject_other_connection(self, _: Session, __: object, connection: Connection) -> None:
         if connection is not self._connection:
@@ -227,7 +236,7 @@ class SessionBranch(Branch):
     def _check_asyncpg(self, connection: Connection, *_: object) -> None:
         native: Any = connection.connection.driver_connection
         if self._has_begun and not native.is_closed() and not native.is_in_transaction():
-            self.reject(_ENDED)
+            self.reject(ENDED)
 
 
 class _SessionOverrides:
@@ -268,7 +277,7 @@ class _SessionOverrides:
 
     def rollback(self) -> None:
         # This does not raise, because the caller is usually about to report an error of its own.
-        self._branch.prevent_commit(UsageError(_ENDED))
+        self._branch.prevent_commit(UsageError(ENDED))
         if not self._branch.is_finishing:
             self._class.rollback(self._session)
 

@@ -2,14 +2,14 @@
 
 import abc
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from sqlalchemy import Connection, Dialect, Engine, event
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
 from .. import UsageError, mysql
-from ..integration import EngineName, run_blocking
+from ..integration import EngineName, run_blocking, wrap_method
 
 T = TypeVar("T")
 
@@ -30,6 +30,11 @@ def engine_name(dialect: Dialect) -> EngineName:
         return "mysql"
     if dialect.name == "postgresql" and dialect.driver in _POSTGRES_DRIVERS:
         return "postgres"
+    if dialect.name == "sqlite":
+        raise UsageError(
+            "SQLite cannot take part in a transaction or publish messages; use PostgreSQL, MySQL or MariaDB, "
+            "or in tests, turn on `synod.testing.TestMode`"
+        )
     drivers = ", ".join(_POSTGRES_DRIVERS + _MYSQL_DRIVERS)
     raise UsageError(f"{dialect.name}+{dialect.driver} is not supported; use one of the drivers {drivers}")
 
@@ -41,10 +46,8 @@ def driver_for(connection: Connection) -> "Driver":
 
 def intercept_driver(engine: Engine) -> None:
     """Pass an engine's scripts, rollbacks and checkins to the `Driver` of their connection, if it is enlisted."""
-    do_rollback = engine.dialect.do_rollback
-    do_execute = engine.dialect.do_execute_no_params
 
-    def roll_back(pooled: PoolProxiedConnection) -> None:
+    def roll_back(do_rollback: Callable[..., None], pooled: PoolProxiedConnection) -> None:
         try:
             driver = pooled.info.get(_DRIVER_KEY)
         except NotImplementedError:
@@ -55,7 +58,7 @@ def intercept_driver(engine: Engine) -> None:
         else:
             do_rollback(pooled)
 
-    def execute(cursor: Any, statement: str, context: Any = None) -> None:
+    def execute(do_execute: Callable[..., None], cursor: Any, statement: str, context: Any = None) -> None:
         if context and _EXECUTE_OPTION in context.execution_options:
             context.execution_options[_EXECUTE_OPTION]()
         else:
@@ -66,7 +69,8 @@ def intercept_driver(engine: Engine) -> None:
         if driver and not driver.reset():
             entry.invalidate()
 
-    vars(engine.dialect).update(do_rollback=roll_back, do_execute_no_params=execute)
+    wrap_method(engine.dialect, "do_rollback", roll_back)
+    wrap_method(engine.dialect, "do_execute_no_params", execute)
     event.listen(engine, "checkin", on_checkin)
 
 

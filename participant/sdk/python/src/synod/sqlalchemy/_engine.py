@@ -1,23 +1,34 @@
 """Rejects the use of a registered engine that is not enlisted."""
 
+import contextlib
 import functools
-import importlib
 import math
 import threading
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
 from typing import Any, cast
 
+import sqlalchemy
 from sqlalchemy import Connection, Engine, NullPool, Pool, QueuePool, event, inspect
 from sqlalchemy.exc import UnboundExecutionError
-from sqlalchemy.orm import InstanceState, Mapper, Session, SessionTransactionOrigin, object_session
+from sqlalchemy.orm import InstanceState, Mapper, Session, SessionTransaction, SessionTransactionOrigin, object_session
 from sqlalchemy.orm.attributes import instance_state
 
 from .. import SynodError, UsageError, in_scope
-from ..integration import Database, current_owner, on_object_created, reject_in_scope
+from ..integration import (
+    Database,
+    current_owner,
+    on_object_created,
+    reject_in_scope,
+    require_interfaces,
+    require_tested_version,
+    stand_in,
+    wrap_method,
+)
 from ._branch import SessionBranch, branch_of, pending_objects
 from ._drivers import engine_name, intercept_driver
+from ._test_adapter import LocalBranch, blocking_side
 
 # The sessions that each request, task or thread has used. No guard sees a change that was made to an object before
 # the scope and is still unflushed, so the scope inspects these sessions at its end.
@@ -32,32 +43,66 @@ _checkout_timeout = ContextVar("checkout_timeout", default=math.inf)
 
 class RegisteredEngine(Database[SessionBranch]):
     def __init__(self, engine: Engine, name: str | None) -> None:
-        # This rejects an unsupported driver at startup.
-        engine_name(engine.dialect)
-        if engine.dialect.driver == "psycopg":
-            # The import checks the driver's version.
-            importlib.import_module("synod.libpq")
-        super().__init__(name, max_connections=_max_connections(engine.pool), is_async=engine.dialect.is_async)
+        _check_version(engine)
+        max_connections = None
+        # SQLite works only in test mode, which may not be on yet.
+        if engine.dialect.name != "sqlite":
+            # This rejects an unsupported driver at startup.
+            engine_name(engine.dialect)
+            max_connections = _max_connections(engine.pool)
+        super().__init__(name, max_connections=max_connections, is_async=engine.dialect.is_async)
         self._engine = engine
+        self._local_branches: weakref.WeakSet[LocalBranch] = weakref.WeakSet()
 
     def install(self) -> None:
         _listen_to_orm()
         intercept_driver(self._engine)
-        self._guard_pool(self._engine)
-        event.listen(self._engine, "engine_disposed", self._guard_pool)
-        event.listen(self._engine, "before_cursor_execute", self._before_statement)
-        event.listen(self._engine, "after_cursor_execute", self._after_statement)
-        event.listen(self._engine, "commit", self._before_commit)
+        self._guard(self._engine)
+
+    def accept_redirection(self, pool: object, target: object) -> bool:
+        if blocking_side(pool) is not self._engine:
+            return False
+        target = blocking_side(target)
+        if not isinstance(target, Engine | Connection | Session):
+            raise UsageError(f"`redirect` takes a session, a connection or an engine, not a {type(target).__name__}")
+        engine = (target.get_bind() if isinstance(target, Session) else target).engine
+        if database_of(engine) is None:
+            self._guard(engine)
+        return True
+
+    @contextlib.contextmanager
+    def suspend(self) -> Iterator[None]:
+        with contextlib.ExitStack() as stack:
+            for branch in list(self._local_branches):
+                stack.enter_context(branch.lend_connection())
+            yield
+
+    def _guard(self, engine: Engine) -> None:
+        self._guard_pool(engine)
+        event.listen(engine, "engine_disposed", self._guard_pool)
+        event.listen(engine, "before_cursor_execute", self._before_statement)
+        event.listen(engine, "after_cursor_execute", self._after_statement)
+        event.listen(engine, "commit", self._before_commit)
 
     async def open_branch(self, bind: Any, factory: Any, timeout: float) -> SessionBranch:
         token = _checkout_timeout.set(timeout)
         try:
+            if replacement := stand_in():
+                branch = LocalBranch(bind, factory, self._redirection() or bind)
+                await branch.connect(replacement)
+                self._local_branches.add(branch)
+                return branch
             return await SessionBranch.open(bind, factory)
         finally:
             _checkout_timeout.reset(token)
 
+    def _redirection(self) -> Any:
+        """Return the session, connection or engine that a test has passed in place of this engine."""
+        replacement = stand_in()
+        return blocking_side(replacement.redirection(self)) if replacement else None
+
     def check_opening(self) -> None:
-        for session in _own_sessions():
+        for session in _own_sessions() - {self._redirection()}:
             transaction = session.get_transaction()
             # Any read begins a transaction implicitly, so only `begin` shows that the application relies on one.
             if transaction is None or transaction.origin is not SessionTransactionOrigin.BEGIN:
@@ -65,13 +110,14 @@ class RegisteredEngine(Database[SessionBranch]):
             if session.bind is not None and not branch_of(session.bind) and database_of(session.bind) is self:
                 raise UsageError(
                     "a scope was opened inside a session's `begin`, whose rollback could not undo it; "
-                    "open the scope first, and use the session that `enlist` returns"
+                    "open the scope first, and use the session that `enlist` returns. If the transaction is a test's, "
+                    "pass its session to `TestMode.redirect`"
                 )
 
     def check_work(self, arguments: Sequence[object]) -> None:
         sessions = _own_sessions()
         sessions.update(filter(None, map(_session_of, arguments)))
-        for session in sessions:
+        for session in sessions - {self._redirection()}:
             if branch_of(session.bind):
                 continue
             for instance in pending_objects(session):
@@ -80,13 +126,13 @@ class RegisteredEngine(Database[SessionBranch]):
 
     def _guard_pool(self, engine: Engine) -> None:
         """Check before the wait for a connection. The pool's `checkout` event fires only after it."""
-        connect = engine.pool.connect
 
-        def guarded_connect() -> Any:
+        def guarded_connect(connect: Callable[[], Any]) -> Any:
             self.check_unenlisted()
             return connect()
 
-        vars(engine.pool).update(connect=guarded_connect, _synod_database=self)
+        wrap_method(engine.pool, "connect", guarded_connect)
+        vars(engine.pool)["_synod_database"] = self
         # An async checkout is cancelled instead.
         if isinstance(engine.pool, QueuePool) and not self.is_async:
             _limit_checkouts(engine.pool)
@@ -126,15 +172,38 @@ def before_detached_change(instance: object, listener: Callable[[object], None])
     _change_listeners[instance_state(instance)] = listener
 
 
+def _check_version(engine: Engine) -> None:
+    """No public interface splits a session's commit in two, or returns the limit of a pool."""
+    require_tested_version("SQLAlchemy", sqlalchemy.__version__, below=(2, 2))
+    with Session() as session:
+        interfaces = [
+            (engine.dialect, "do_execute_no_params do_rollback"),
+            (InstanceState, "_modified_event"),
+            (session, "_delete_impl dispatch"),
+            (session.dispatch.after_commit, "for_modify"),
+            (SessionTransaction, "_prepare_impl _restore_snapshot"),
+        ]
+    if isinstance(engine.pool, QueuePool):
+        interfaces.append((engine.pool, "_max_overflow _pool"))
+    if engine.dialect.driver == "asyncpg":
+        from sqlalchemy.dialects.postgresql.asyncpg import AsyncAdapt_asyncpg_connection
+
+        interfaces.append((AsyncAdapt_asyncpg_connection, "autocommit isolation_level"))
+    require_interfaces("SQLAlchemy", sqlalchemy.__version__, interfaces)
+    if engine.dialect.driver == "psycopg":
+        from .. import libpq
+
+        libpq.check_version()
+
+
 def _limit_checkouts(pool: QueuePool) -> None:
     """Apply `_checkout_timeout` to the pool's queue. SQLAlchemy has only one timeout for all callers."""
-    get = pool._pool.get
 
-    def limited_get(block: bool = True, timeout: float | None = None) -> Any:
+    def limited_get(get: Callable[..., Any], block: bool = True, timeout: float | None = None) -> Any:
         limit = min(math.inf if timeout is None else timeout, _checkout_timeout.get())
         return get(block, None if limit == math.inf else limit)
 
-    vars(pool._pool).update(get=limited_get)
+    wrap_method(pool._pool, "get", limited_get)
 
 
 def _max_connections(pool: Pool) -> int | None:

@@ -1,0 +1,156 @@
+"""The first level of testing, which needs no agent. Only `synod.testing` imports this."""
+
+import base64
+from collections.abc import Coroutine
+from typing import Any, ClassVar, Self, Unpack, cast, overload
+
+from ._agent import Reply, to_milliseconds
+from ._client import AsyncClient, Client
+from ._database import registered_databases
+from ._errors import UsageError, from_reply
+from ._io import run
+from ._publish import PublishOptions
+from ._scope import Scope
+from ._stand_in import stand_in, stand_ins
+from ._test_agent import MemoryAgent, new_message
+from ._workers import Message, Subscription, run_job
+
+Pending = Coroutine[Any, Any, None]
+
+
+class TestMode:
+    """While this is on, all clients of the process work without an agent, and each scope is a local transaction.
+
+    Inside the test's own transaction, a scope is a savepoint. A view that joins runs without a header, and a call needs
+    only a 2xx response. Messages, confirms and cancels wait until the test asks for them. Use it in a `with` statement,
+    through the fixture `synod_test_mode`, or with `start`. One that starts inside another begins with no messages.
+    """
+
+    # pytest would take the class for a test.
+    __test__: ClassVar[bool] = False
+
+    def __init__(self) -> None:
+        self._memory = MemoryAgent(None)
+
+    def start(self) -> Self:
+        """Turn the test mode on, until `stop` or the end of the process."""
+        if self._memory in stand_ins:
+            raise UsageError("this TestMode is on already; create another one")
+        self._memory = MemoryAgent(cast(MemoryAgent | None, stand_in()))
+        stand_ins.append(self._memory)
+        return self
+
+    def stop(self) -> None:
+        """Turn the test mode off. `published` keeps its messages."""
+        self._memory.is_stopped = True
+        if self._memory in stand_ins:
+            stand_ins.remove(self._memory)
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+    def redirect(self, pool: object, *, to: object) -> None:
+        """Run the scopes of a registered engine or pool in the test's transaction, or on the test's database.
+
+        For SQLAlchemy, `to` is a session, a connection or another engine, and for psycopg, a connection. Django's
+        transaction is found without this.
+        """
+        self._check_on()
+        for database in registered_databases():
+            if database.accept_redirection(pool, to):
+                self._memory.redirections[database] = to
+                return
+        raise UsageError(
+            f"cannot redirect this {type(pool).__name__}; pass the engine or pool that `register` was given"
+        )
+
+    def published(self, topic: str | None = None) -> list[Message]:
+        """Return the messages that `publish` was given and that no rollback has undone, oldest first."""
+        return [message for message in [*self._memory.messages.values()] if topic in (None, message.topic)]
+
+    @overload
+    def consume(
+        self, client: Client, topic: str | Message, body: object = b"", **options: Unpack[PublishOptions]
+    ) -> None: ...
+
+    @overload
+    def consume(
+        self, client: AsyncClient, topic: str | Message, body: object = b"", **options: Unpack[PublishOptions]
+    ) -> Pending: ...
+
+    def consume(
+        self, client: Client | AsyncClient, topic: str | Message, body: object = b"", **options: Unpack[PublishOptions]
+    ) -> Pending | None:
+        """Run a client's consumer once, with one of the `published` messages or with the arguments of `publish`.
+
+        The consumer's exception is raised here, after its rollback. With an `AsyncClient`, await the result.
+        """
+        self._check_on()
+        message = topic if isinstance(topic, Message) else new_message(topic, body, options)
+        encoded = {name: base64.b64encode(getattr(message, name)).decode() for name in ("key", "body")}
+        job = {**vars(message), **encoded, "time_ms": message.time and round(message.time.timestamp() * 1000)}
+        return _complete(client, self._run(client, _subscription(client, "topic", message.topic), job))
+
+    @overload
+    def finish_steps(self, client: Client) -> None: ...
+
+    @overload
+    def finish_steps(self, client: AsyncClient) -> Pending: ...
+
+    def finish_steps(self, client: Client | AsyncClient) -> Pending | None:
+        """Run the confirms and cancels that are due for a client's steps; a transaction's cancels in reverse order.
+
+        A handler's exception is raised here, and its step stays due. With an `AsyncClient`, await the result.
+        """
+        self._check_on()
+
+        async def finish() -> None:
+            for step in [step for step in self._memory.due_steps if step.agent is client._agent]:
+                job = {**vars(step), "key": f"{step.id}-{step.phase}", "headers": {}}
+                await self._run(client, _subscription(client, "step", step.name), job)
+                self._memory.due_steps.remove(step)
+
+        return _complete(client, finish())
+
+    def abort_next_commit(self) -> None:
+        """Make the next transaction that would commit abort with a `RetryableError`, as after a conflict."""
+        self._check_on()
+        self._memory.faults.append(("retry", False))
+
+    def leave_next_commit_in_doubt(self, *, commits: bool) -> None:
+        """Make the next transaction that would commit raise `InDoubtError`. `Client.resolve` then returns `commits`."""
+        self._check_on()
+        self._memory.faults.append(("in_doubt", commits))
+
+    def _check_on(self) -> None:
+        if stand_in() is not self._memory:
+            raise UsageError("this TestMode is not on, or another one has started inside it; use the innermost one")
+
+    async def _run(self, client: Client | AsyncClient, subscription: Subscription, job: Reply) -> None:
+        channel = self._memory._connect(client._agent)
+        opening = channel.open({"job": job}, to_milliseconds(subscription.timeout))
+        is_step = "step" in subscription.fields
+        database = subscription.fields["database"]
+        scope = Scope(client._agent, channel, "step" if is_step else "consumer", opening, handler_database=database)
+        try:
+            await run_job(scope, subscription, job)
+        except BaseException as error:
+            await scope.end(error)
+            raise
+        if "error" in (reply := await scope.end()):
+            raise from_reply(reply)
+        await scope.after_commit()
+
+
+def _subscription(client: Client | AsyncClient, kind: str, name: str) -> Subscription:
+    for subscription in client._subscriptions:
+        if subscription.fields.get(kind) == name:
+            return subscription
+    raise UsageError(f"the client has no handler for the {kind} {name!r}; import the module that defines it")
+
+
+def _complete(client: Client | AsyncClient, work: Pending) -> Pending | None:
+    return work if isinstance(client, AsyncClient) else run(work)
