@@ -68,7 +68,7 @@ pub fn shell(directory: &Path, script: &str) -> Command {
 /// Runs a script that may take minutes, and asserts that it succeeds. Returns its output.
 pub async fn succeed(mut script: Command) -> String {
     script.stderr(std::process::Stdio::piped());
-    // With an empty build cache on a busy machine, Go's lints take over 20 minutes. `tests/run` ends a step after 40.
+    // With an empty build cache on a busy machine, Go's lints take over 20 minutes. `tests/run` ends a step after 60.
     let output = ChildProcess::spawn("script", script)
         .output(Duration::from_mins(35))
         .await;
