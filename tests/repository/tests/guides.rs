@@ -22,7 +22,7 @@ const GUIDES: [(&str, &str); 5] = [
     ),
     (
         "sdk/typescript",
-        "console sh inventory.mts order.mts shop.mts shop.test.mts",
+        "console sh inventory.mts order.mts ship.test.mts shop.mts shop.test.mts",
     ),
 ];
 

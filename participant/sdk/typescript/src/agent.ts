@@ -6,6 +6,7 @@ import net from 'node:net';
 import { join } from 'node:path';
 import tls from 'node:tls';
 import { AgentLostError, type Failure, fromReply, inDoubtFromReply, UsageError } from './errors.ts';
+import { standIn } from './stand-in.ts';
 
 const version = 4;
 const defaultAddress = 'unix:///run/synod/agent.sock';
@@ -20,7 +21,24 @@ export const reconnectDelayMs = 250;
 
 export type Request = { op: string } & Record<string, unknown>;
 
-export class Channel {
+export abstract class Channel {
+  /** Whether it can serve another scope. */
+  abstract readonly isOpen: boolean;
+
+  /** Returns the reply, even if it is an error. */
+  abstract exchange<T>(request: Request, waitMs: number): Promise<T & Partial<Failure>>;
+
+  abstract close(): void;
+
+  async request<T>(request: Request, waitMs: number): Promise<T> {
+    const reply = await this.exchange<T>(request, waitMs);
+    if (reply.error === 'in_doubt' && request.op === 'barrier') throw inDoubtFromReply(reply as Failure);
+    if (reply.error) throw fromReply(reply as Failure);
+    return reply;
+  }
+}
+
+class SocketChannel extends Channel {
   readonly #socket: net.Socket;
   #received = '';
   #seq = 0;
@@ -31,6 +49,7 @@ export class Channel {
   #previous: Promise<unknown> = Promise.resolve();
 
   constructor(socket: net.Socket) {
+    super();
     this.#socket = socket.setEncoding('utf8').setNoDelay().unref();
     socket.on('data', (chunk: string) => {
       this.#received += chunk;
@@ -44,18 +63,10 @@ export class Channel {
     return !this.#lost;
   }
 
-  /** Returns the reply, even if it is an error. */
   exchange<T>(request: Request, waitMs: number): Promise<T & Partial<Failure>> {
     const reply = this.#previous.then(() => this.#send(request, waitMs));
     this.#previous = reply.catch(() => {});
     return reply as Promise<T & Partial<Failure>>;
-  }
-
-  async request<T>(request: Request, waitMs: number): Promise<T> {
-    const reply = await this.exchange<T>(request, waitMs);
-    if (reply.error === 'in_doubt' && request.op === 'barrier') throw inDoubtFromReply(reply as Failure);
-    if (reply.error) throw fromReply(reply as Failure);
-    return reply;
   }
 
   close(reason = 'the scope has ended'): void {
@@ -133,6 +144,8 @@ export class Agent {
 
   /** Sends a request that is safe to repeat, and returns its channel for the rest of the scope. */
   async open<T>(request: Request, waitMs: number): Promise<[Channel, T]> {
+    const replacement = standIn()?.connect(this);
+    if (replacement) return [replacement, await replacement.request<T>(request, waitMs)];
     let idle = this.#idle.pop();
     while (idle && !idle.isOpen) idle = this.#idle.pop();
     const channel = idle ?? (await this.#connect());
@@ -163,7 +176,7 @@ export class Agent {
     const problems: string[] = [];
     for (let number = first; number < first + urls.length; number++) {
       const url = URL.parse(urls[number % urls.length]?.trim() ?? '');
-      const channel = new Channel(this.#dial(url));
+      const channel = new SocketChannel(this.#dial(url));
       try {
         await handshake(channel, decodeURIComponent(url?.username ?? ''));
         this.#failureCount = number;

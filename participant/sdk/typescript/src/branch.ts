@@ -2,7 +2,13 @@
 
 import { AsyncLocalStorage } from 'node:async_hooks';
 import { ambient, withoutScope } from './ambient.ts';
-import type { Branch, BranchConnection, Engine, RegisteredPool } from './database.ts';
+import {
+  type Branch,
+  type BranchConnection,
+  type Engine,
+  type RegisteredPool,
+  sqliteMessage,
+} from './database.ts';
 import { DeadlineExceededError, UsageError } from './errors.ts';
 import { PoolWait } from './pool-wait.ts';
 import type { ScopeState } from './scope.ts';
@@ -120,7 +126,8 @@ export class BranchState implements Branch {
       connection = await wait.checkOut(this);
       scripts ??= await this.#scope.takeScripts(database);
       this.database = scripts.database;
-      if (scripts.engine !== driver.engine) {
+      if (scripts.engine !== driver.engine && scripts.engine !== 'local') {
+        if (driver.engine === 'sqlite') this.reject(sqliteMessage);
         this.reject(
           `the pool is for ${driver.engine}, but the agent's database is ${scripts.engine}; check both URLs`,
         );
@@ -345,5 +352,6 @@ const transactionControl = {
  * the following statements belong to, so a rollback could undo the writes of a concurrent promise.
  */
 function findTransactionControl(engine: Engine, sql: string): string | undefined {
-  return transactionControl[engine].exec(sql.replace(quotedOrComment[engine], ' '))?.[1]?.toUpperCase();
+  const dialect = engine === 'sqlite' ? 'postgres' : engine;
+  return transactionControl[dialect].exec(sql.replace(quotedOrComment[dialect], ' '))?.[1]?.toUpperCase();
 }

@@ -59,6 +59,15 @@ export interface BarrierOptions extends DatabaseOptions {
   timeoutMs?: number;
 }
 
+const internals = new WeakMap<Synod, { agent: Agent; subscriptions: Subscription[] }>();
+
+/** For the test mode, which runs a client's handlers itself. */
+export function internalsOf(synod: Synod): { agent: Agent; subscriptions: Subscription[] } {
+  const found = internals.get(synod);
+  if (!found) throw new UsageError('expected the `Synod` on which the handlers are defined');
+  return found;
+}
+
 /** A service's connection to its agent. One per process is enough. */
 export class Synod {
   readonly #agent: Agent;
@@ -67,6 +76,7 @@ export class Synod {
 
   constructor(options: SynodOptions = {}) {
     this.#agent = new Agent(options);
+    internals.set(this, { agent: this.#agent, subscriptions: this.#subscriptions });
   }
 
   /**

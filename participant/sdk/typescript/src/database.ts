@@ -4,8 +4,14 @@ import { checkUnenlisted, surroundingScope } from './ambient.ts';
 import { nameOf, UsageError } from './errors.ts';
 import type { ScopeState } from './scope.ts';
 import { SlotQueue } from './slots.ts';
+import { standIn } from './stand-in.ts';
 
-export type Engine = 'postgres' | 'mysql';
+/** SQLite works only in test mode. */
+export type Engine = 'postgres' | 'mysql' | 'sqlite';
+
+export const sqliteMessage =
+  'SQLite cannot take part in a transaction or publish messages; use PostgreSQL, MySQL or MariaDB, ' +
+  "or in tests, call `startTestMode` of 'synod-sdk/testing'";
 
 export interface DatabaseOptions {
   /** The name of the database at the agent, if it has several. */
@@ -28,6 +34,8 @@ export interface Driver<Handle extends object> {
   install(guard: Guard): void;
   /** Takes a connection, without a transaction, from the pool. */
   connect(branch: Branch): Promise<BranchConnection<Handle>>;
+  /** Like `connect`, with what a test has passed to `TestMode.redirect`. Closing the result must leave that open. */
+  connectInTest?(branch: Branch, connection: object): Promise<BranchConnection<Handle>>;
 }
 
 /**
@@ -163,6 +171,8 @@ function addRegistration(target: object, registration: Registration): void {
 export function registrationOf(target: object): Registration {
   const registration = registrations.get(target);
   if (registration) return registration;
+  const mockPool = standIn()?.poolForMock(target);
+  if (mockPool) return { pool: mockPool, open: (handle) => handle };
   if (isMikroOrm(target)) throw new UsageError(mikroOrmMessage);
   throw new UsageError(
     `this ${nameOf(target)} is not registered; at startup, pass it to \`register\` of its library's module, ` +

@@ -30,6 +30,7 @@ export { batchKey } from './branch.ts';
 export type { Branch, BranchConnection, Driver, Engine, Guard } from './database.ts';
 export { registerLibrary, registerPool, registerTransactionCheck, unsupportedError } from './database.ts';
 export { publishStatement } from './publish.ts';
+export { isMock, isTestTransaction, reportStatement } from './stand-in.ts';
 
 // For the integration of a server framework, with `Synod.serve`.
 

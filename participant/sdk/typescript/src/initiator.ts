@@ -128,7 +128,7 @@ async function runAttempts<T>(
       const [idle, reply] = await open<{ delay_ms?: number }>('retry', question).catch(() => giveUp(error));
       agent.release(idle);
       if (reply.delay_ms === undefined) return giveUp(error);
-      await sleep(reply.delay_ms, 0, { signal });
+      if (reply.delay_ms > 0) await sleep(reply.delay_ms, 0, { signal });
     }
   }
 }

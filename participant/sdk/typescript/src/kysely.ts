@@ -2,7 +2,7 @@
 
 import type { PoolConnection } from 'mysql2/promise';
 import type { PoolClient } from 'pg';
-import { type Branch, type Enlistable, registerLibrary, unsupportedError } from './index.ts';
+import { type Branch, type Enlistable, isMock, registerLibrary, unsupportedError } from './index.ts';
 import * as mysql2 from './mysql2.ts';
 import * as pg from './pg.ts';
 
@@ -21,6 +21,7 @@ export async function register<Db extends object, Handle extends object>(
   db: Db & Kysely<Handle>,
   pool: RegisteredPool,
 ): Promise<Db & Enlistable<Handle>> {
+  if (isMock(db)) return db as unknown as Db & Enlistable<Handle>;
   if (typeof Object(db).connection !== 'function' || Object(db).isTransaction !== false) {
     throw unsupportedError(db, "'synod-sdk/kysely' takes the root Kysely instance");
   }

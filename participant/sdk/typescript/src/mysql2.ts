@@ -11,9 +11,11 @@ import {
   type Driver,
   type Enlistable,
   type Guard,
+  isMock,
   type PublishOptions,
   publishStatement,
   registerPool,
+  reportStatement,
   UsageError,
   unsupportedError,
   withoutScope,
@@ -26,6 +28,7 @@ export type RegisteredPool = Pool & Enlistable<PoolConnection>;
  * callback API. The connection that `txn.enlist(pool)` returns offers `query` and `execute`; its `release` does nothing.
  */
 export function register(pool: Pool, options: DatabaseOptions = {}): RegisteredPool {
+  if (isMock(pool)) return pool as RegisteredPool;
   const limit = Object(pool).pool?.config?.connectionLimit;
   if (typeof limit !== 'number' || typeof pool.getConnection !== 'function') {
     throw unsupportedError(pool, "'synod-sdk/mysql2' takes a pool of 'mysql2/promise', or `pool.promise()`");
@@ -43,6 +46,9 @@ export function register(pool: Pool, options: DatabaseOptions = {}): RegisteredP
         destroy ? connection.destroy() : connection.release(),
       );
     },
+    // TypeORM's query runner has a connection with the callback API.
+    connectInTest: async (branch, connection) =>
+      openBranch(branch, Object(connection).promise?.() ?? connection, () => {}),
   };
   return registerPool(pool, driver, options);
 }
@@ -136,6 +142,7 @@ function guardConnection(connection: CoreConnection, guard: Guard): void {
         connection.release = () => connection.destroy();
         throw error;
       }
+      if (target === connection) reportStatement(connection, sqlOf(args));
       return Reflect.apply(unguarded, target, args);
     });
   };
@@ -149,6 +156,10 @@ function guardConnection(connection: CoreConnection, guard: Guard): void {
       if (statement && !Object.hasOwn(statement, 'execute')) guardMethod(statement, 'execute');
       callback?.(error, statement);
     });
+}
+
+function sqlOf(args: unknown[]): string {
+  return String(Object(args[0]).sql ?? args[0]);
 }
 
 /** Drizzle tells a connection from its options by the name of the constructor. */
@@ -181,8 +192,9 @@ export function openBranch(
     });
 
   const send = (name: 'query' | 'execute', args: unknown[]) => {
-    const sql = String(Object(args[0]).sql ?? args[0]);
-    return branch.statement(sql, () => untilClosed(Reflect.apply(connection[name], connection, args)));
+    return branch.statement(sqlOf(args), () =>
+      untilClosed(Reflect.apply(connection[name], connection, args)),
+    );
   };
   const handle = Object.assign(new EnlistedConnection(), {
     query: (...args: unknown[]) => send('query', args),

@@ -9,9 +9,11 @@ import {
   type Driver,
   type Enlistable,
   type Guard,
+  isMock,
   type PublishOptions,
   publishStatement,
   registerPool,
+  reportStatement,
   UsageError,
   unsupportedError,
   withoutScope,
@@ -24,6 +26,7 @@ export type RegisteredPool = Pool & Enlistable<PoolClient>;
  * on top of it. The client that `txn.enlist(pool)` returns offers `query`, with promises; its `release` does nothing.
  */
 export function register(pool: Pool, options: DatabaseOptions = {}): RegisteredPool {
+  if (isMock(pool)) return pool as RegisteredPool;
   // The pool's class of clients is not a documented property, so its absence is an error too.
   const { Client } = Object(pool);
   if (!Client || typeof pool.totalCount !== 'number') {
@@ -38,6 +41,7 @@ export function register(pool: Pool, options: DatabaseOptions = {}): RegisteredP
       const client = await pool.connect();
       return openBranch(branch, client, client.release);
     },
+    connectInTest: async (branch, client) => openBranch(branch, client as ClientBase, () => {}),
   };
   return registerPool(pool, driver, options);
 }
@@ -127,9 +131,14 @@ function guardClient(client: PoolClient, guard: Guard): void {
       if (returnsPromise(args)) return Promise.reject(error);
       throw error;
     }
+    reportStatement(client, sqlOf(args));
     return Reflect.apply(unguarded, client, args);
   };
   Object.assign(client, { query });
+}
+
+function sqlOf(args: unknown[]): string {
+  return String(Object(args[0]).text ?? args[0]);
 }
 
 /** Given a callback, a cursor or a stream, `query` returns no promise. */
@@ -177,7 +186,7 @@ export function openBranch(
       branch.signal.throwIfAborted();
       return Reflect.apply(client.query, client, args);
     };
-    return branch.statement(String(Object(args[0]).text ?? args[0]), () => inTurn(send));
+    return branch.statement(sqlOf(args), () => inTurn(send));
   };
 
   const run = (sql: string) => client.query({ text: sql, ...rowsOfStrings }).then(lastValue);

@@ -4,6 +4,7 @@ import type { Branch, BranchConnection, RegisteredPool } from './database.ts';
 import { RetryableError } from './errors.ts';
 import type { ScopeState } from './scope.ts';
 import type { SlotRequest } from './slots.ts';
+import { standIn } from './stand-in.ts';
 
 /** The time that a driver has for a login, even if the wait for a slot has used up the lock timeout. */
 const minCheckoutTimeoutMs = 1_000;
@@ -39,7 +40,8 @@ export class PoolWait {
 
   /** Takes a connection from the driver's pool, which code outside any scope can exhaust. */
   async checkOut(branch: Branch): Promise<BranchConnection<object>> {
-    const connecting = this.#pool.driver.connect(branch);
+    const connecting =
+      standIn()?.checkOut(this.#scope, this.#pool, branch) ?? this.#pool.driver.connect(branch);
     const timedOut = Promise.withResolvers<undefined>();
     const timeoutMs = Math.max(this.#timesOutAt - performance.now(), minCheckoutTimeoutMs);
     const timer = this.#scheduleBeforeDeadline(() => timedOut.resolve(undefined), timeoutMs);

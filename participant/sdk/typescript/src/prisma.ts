@@ -7,6 +7,7 @@ import {
   type Branch,
   batchKey,
   type Enlistable,
+  isMock,
   type PublishOptions,
   publishStatement,
   registerLibrary,
@@ -53,6 +54,7 @@ export async function register<Client extends object, Tx extends RawClient>(
   prisma: Client & PrismaClient<Tx>,
   pool: RegisteredPool,
 ): Promise<Client & Enlistable<Tx>> {
+  if (isMock(prisma)) return prisma as unknown as Client & Enlistable<Tx>;
   if (typeof Object(prisma).$extends !== 'function') {
     throw unsupportedError(prisma, "'synod-sdk/prisma' takes the root PrismaClient");
   }

@@ -48,8 +48,8 @@ interface Enlisted {
 
 const states = new WeakMap<Scope, ScopeState>();
 
-/** Every handle that `enlist` has returned. */
-export const enlistedHandles = new WeakSet<object>();
+/** The branch of every handle that `enlist` has returned. */
+export const enlistedHandles = new WeakMap<object, BranchState>();
 
 /** A transaction, or the local transaction of a message's or a barrier's handler. Pass it to the code that is part of it. */
 export class Scope {
@@ -117,6 +117,7 @@ export function stateOf(scope: Scope): ScopeState {
 /** One attempt of a transaction, one incoming call, or one run of a handler. */
 export class ScopeState {
   readonly agent: Agent;
+  readonly channel: Channel;
   readonly kind: 'initiator' | 'callee' | 'consumer' | 'step' | 'barrier';
   readonly gtid: string;
   readonly beganAtMs = Date.now();
@@ -141,7 +142,6 @@ export class ScopeState {
   #key: string | undefined;
   /** When each database's scripts were taken, in microseconds since the scope was opened. */
   readonly #startTimes = new Map<string, number>();
-  readonly #channel: Channel;
   readonly #openedAt = performance.now();
   readonly #deadline: number;
   readonly #controller = new AbortController();
@@ -160,7 +160,7 @@ export class ScopeState {
     this.kind = kind;
     this.gtid = opening.gtid ?? '';
     this.lockTimeoutMs = opening.lock_timeout_ms ?? Infinity;
-    this.#channel = channel;
+    this.channel = channel;
     this.#deadline = this.#openedAt + opening.timeout_ms;
     this.#offers = opening.branches ?? {};
     this.#rejected = opening.rejected ?? [];
@@ -237,7 +237,7 @@ export class ScopeState {
     this.#mayHoldRemoteLocks ||= isSlow || request.op === 'call';
     if (isSlow) this.#slowRequestCount++;
     try {
-      return await this.#channel.request<T>(request, this.remainingMs + timeoutMs);
+      return await this.channel.request<T>(request, this.remainingMs + timeoutMs);
     } finally {
       if (isSlow) this.#slowRequestCount--;
     }
@@ -296,7 +296,8 @@ export class ScopeState {
     const { branch, handle: driverHandle } = this.#branches.get(pool) ?? this.#beginBranch(pool);
     const handle = withoutScope(async () => {
       const opened = await open(await driverHandle, branch);
-      enlistedHandles.add(opened);
+      // A mock is its own handle, in all scopes.
+      if (opened !== target) enlistedHandles.set(opened, branch);
       return opened;
     });
     this.#targets.set(target, { branch, handle });
@@ -362,10 +363,10 @@ export class ScopeState {
       branches: isGlobal ? this.#describeBranches() : undefined,
       hooks: !failure && this.#waitsForCommit ? true : undefined,
     };
-    const reply = await this.#channel.exchange<Ending>(request, waitMs);
+    const reply = await this.channel.exchange<Ending>(request, waitMs);
     this.ranStep = reply.ran_step ?? this.ranStep;
     const isWorker = this.kind === 'consumer' || this.kind === 'step';
-    if (!isWorker) this.agent.release(this.#channel);
+    if (!isWorker) this.agent.release(this.channel);
     return reply;
   }
 

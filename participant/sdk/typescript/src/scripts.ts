@@ -8,7 +8,8 @@ const rollbackTimeoutMs = 5_000;
 
 export interface Scripts {
   database: string;
-  engine: Engine;
+  /** In test mode, a branch is `local`, and its connection has begun an ordinary transaction. */
+  engine: Engine | 'local';
   begin: string[];
   end: string[];
   receipt?: string;

@@ -9,12 +9,15 @@ import {
   type BranchConnection,
   type DatabaseOptions,
   type Driver,
+  type Engine,
   type Enlistable,
   type Guard,
+  isMock,
   type PublishOptions,
   publishStatement,
   registerPool,
   registerTransactionCheck,
+  reportStatement,
   UsageError,
   unsupportedError,
   withoutScope,
@@ -45,12 +48,13 @@ export function register<Instance extends Sequelize>(
   sequelize: Instance,
   options: DatabaseOptions = {},
 ): Instance & Enlistable<Transaction> {
+  if (isMock(sequelize)) return sequelize as Instance & Enlistable<Transaction>;
   const { version } = Object(sequelize).constructor;
   if (!supportedVersions.test(version)) {
     throw unsupportedError(sequelize, `'synod-sdk/sequelize' takes an instance of Sequelize 6.37`);
   }
   const engine = sequelize.getDialect();
-  if (engine !== 'postgres' && engine !== 'mysql') {
+  if (engine !== 'postgres' && engine !== 'mysql' && engine !== 'sqlite') {
     throw unsupportedError(
       sequelize,
       `its dialect is '${engine}'; use 'postgres', or 'mysql', which also serves MariaDB`,
@@ -61,7 +65,7 @@ export function register<Instance extends Sequelize>(
 
   const driver: Driver<Transaction> = {
     engine,
-    maxConnections: sequelize.config.pool?.max ?? defaultPoolSize,
+    maxConnections: engine === 'sqlite' ? Infinity : (sequelize.config.pool?.max ?? defaultPoolSize),
     install(guard) {
       guardInstance(sequelize, guard);
       useSavepoints(sequelize);
@@ -69,6 +73,8 @@ export function register<Instance extends Sequelize>(
       registerTransactionCheck(sequelize, () => isInLocalTransaction(sequelize));
     },
     connect: (branch) => connect(sequelize, branch),
+    connectInTest: async (branch, transaction) =>
+      open(sequelize, branch, Object(transaction).connection, () => {}),
   };
   return registerPool(sequelize, driver, options);
 }
@@ -83,8 +89,9 @@ export async function publish(
   body: unknown,
   options: PublishOptions = {},
 ): Promise<void> {
+  if (isMock(transaction)) return void publishStatement('postgres', transaction, topic, body, options);
   const sequelize: Sequelize = Object(transaction).sequelize;
-  const engine = sequelize.getDialect() === 'postgres' ? 'postgres' : 'mysql';
+  const engine = sequelize.getDialect() as Engine;
   const { sql, values } = publishStatement(engine, transaction, topic, body, options);
   const parameters = engine === 'postgres' ? { bind: values } : { replacements: values };
   await sequelize.query(sql, { transaction, ...parameters });
@@ -114,6 +121,10 @@ function guardInstance(sequelize: Sequelize, guard: Guard): void {
     const { processID, threadId } = Object(query).connection ?? {};
     if (!branch) guard(processID ?? threadId);
     else if (options.instance) restoreAfterRollback(options.instance, branch);
+  });
+  sequelize.addHook('afterQuery', (_options, query) => {
+    const { connection, sql } = Object(query);
+    if (connection) reportStatement(connection, String(sql));
   });
 }
 
@@ -190,10 +201,19 @@ async function connect(sequelize: Sequelize, branch: Branch): Promise<BranchConn
     if (destroy) manager.destroyConnection(connection).catch(() => {});
     else manager.releaseConnection(connection);
   };
-  const opened =
-    sequelize.getDialect() === 'postgres'
-      ? openOnPg(branch, connection as ClientBase, release)
-      : openOnMysql(branch, connection as MysqlConnection, release);
+  return open(sequelize, branch, connection, release);
+}
+
+function open(
+  sequelize: Sequelize,
+  branch: Branch,
+  connection: object,
+  release: Release,
+): BranchConnection<Transaction> {
+  const openOn = { postgres: openOnPg, mysql: openOnMysql, sqlite: openOnSqlite }[
+    sequelize.getDialect() as Engine
+  ];
+  const opened = openOn(branch, connection as never, release);
   return { ...opened, handle: createTransaction(sequelize, opened.handle, branch) };
 }
 
@@ -227,6 +247,36 @@ function openOnMysql(
     execute: (...args: unknown[]) => send('execute', args),
   });
   return { ...opened, handle };
+}
+
+type SqliteMethod = (
+  sql: string,
+  parameters: unknown,
+  callback: (error: unknown, rows?: unknown) => void,
+) => void;
+type SqliteDatabase = Record<'all' | 'run', SqliteMethod>;
+
+/** For the test mode. Sequelize keeps this connection open, and shares it with all statements outside transactions. */
+function openOnSqlite(branch: Branch, database: SqliteDatabase): BranchConnection<object> {
+  const send = (name: keyof SqliteDatabase, sql: string, parameters: unknown = []) =>
+    new Promise<{ statement: unknown; rows: unknown }>((resolve, reject) => {
+      // sqlite3 passes the new row's id in `this`.
+      database[name](sql, parameters, function (this: unknown, error, rows) {
+        if (error) reject(error);
+        else resolve({ statement: this, rows });
+      });
+    });
+  const checked =
+    (name: keyof SqliteDatabase): SqliteMethod =>
+    (sql, ...args) => {
+      // Sequelize omits the parameters of its own PRAGMA statements.
+      const callback = args.at(-1) as (typeof args)[1];
+      const sending = branch.statement(sql, () => send(name, sql, args.length > 1 ? args[0] : undefined));
+      sending.then(({ statement, rows }) => callback.call(statement, null, rows), callback);
+    };
+  const handle = { serialize: (work: () => void) => work(), all: checked('all'), run: checked('run') };
+  const run = async (sql: string) => void (await send('all', sql));
+  return { handle, allowsMultiStatements: false, run, execute: run, close: async () => {}, destroy() {} };
 }
 
 function createTransaction(sequelize: Sequelize, connection: object, branch: Branch): Transaction {

@@ -18,6 +18,7 @@ import {
 import { settleHooks } from './hooks.ts';
 import { commit, outageLimitMs, repeat } from './initiator.ts';
 import { type Ending, type Opening, ScopeState, type Thrown } from './scope.ts';
+import { standIn } from './stand-in.ts';
 import { type Progress, Transaction } from './transaction.ts';
 
 /** The request header that carries a transaction. Hide it from a handler, which must not pass it on. */
@@ -102,7 +103,7 @@ export async function serve(agent: Agent, call: IncomingCall, handler: CallHandl
   try {
     scope = await openScope(agent, call);
     progress.gtid = scope.gtid;
-    return await runRoute(scope, progress, handler, call.signal);
+    return await runRoute(scope, progress, handler, call);
   } catch (error) {
     if (!(error instanceof SynodError)) throw error;
     if (scope?.ranStep) afterStep(error);
@@ -121,7 +122,7 @@ async function openScope(agent: Agent, call: IncomingCall): Promise<ScopeState> 
   const { traceparent, tracestate, [contextHeader]: transaction } = call.headers;
   const headers = { traceparent, tracestate, [contextHeader]: transaction, ...agent.traceHeaders() };
   const fields = { headers, route, mode, stale_reads: staleReads };
-  const begins = transaction === undefined && mode !== 'required';
+  const begins = transaction === undefined && (mode !== 'required' || standIn() !== undefined);
   const [channel, opening] = begins
     ? await repeat(
         () => agent.open<Opening>({ op: 'begin', ...fields }, timeoutMs),
@@ -139,14 +140,16 @@ async function runRoute(
   scope: ScopeState,
   progress: Progress,
   handler: CallHandler,
-  signal?: AbortSignal,
+  { mode = 'required', signal }: IncomingCall,
 ): Promise<CallResult> {
+  // In test mode, a route that requires a transaction begins one too.
+  const hasCaller = scope.kind === 'callee' || mode === 'required';
   /** The status of the held response, if it reports an error or the handler is rollback-only. */
   let refusalStatus: number | undefined;
   const work = async () => {
     const status = await handler(new Transaction(scope, progress));
     // A browser takes the redirect after its POST for a success, but a transaction's caller does not.
-    const isSuccess = status >= 200 && status < (scope.kind === 'initiator' ? 400 : 300);
+    const isSuccess = status >= 200 && status < (hasCaller ? 300 : 400);
     const isRefusal = !isSuccess || scope.isRollbackOnly;
     if (isRefusal && !scope.hasEnded) refusalStatus = status;
     if (!isSuccess) throw new SynodError(`status ${status}`);

@@ -1,9 +1,18 @@
-/** Runs a real cluster and agent for an application's tests. */
+/**
+ * Two levels of testing for an application. `startTestMode` needs no agent, and keeps existing tests working.
+ * `startDevAgent` runs a real cluster and agent, with which `vote` stands for a callee and `callRoute` for an initiator.
+ */
 
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { createInterface } from 'node:readline';
-import { SynodError, UsageError } from './index.ts';
+import { AbortedError, contextHeader, outside, Synod, SynodError, UsageError, votesHeader } from './index.ts';
+import { standIn } from './stand-in.ts';
+
+export { startTestMode, type TestMode } from './test-mode.ts';
+
+/** Those of `fetch`, or those of Node.js by their lowercase names. */
+export type AnyHeaders = Headers | Readonly<Record<string, string | string[] | number | undefined>>;
 
 export interface DevAgent extends AsyncDisposable {
   readonly address: string;
@@ -17,6 +26,9 @@ export interface DevAgent extends AsyncDisposable {
  * `SYNOD_BINARY`, or `synod` in the path.
  */
 export async function startDevAgent(...databases: string[]): Promise<DevAgent> {
+  if (standIn()) {
+    throw new UsageError('a test mode is on, so no client would use this agent; stop it first');
+  }
   const isTemporary = databases.length === 0;
   if (isTemporary && process.env.DATABASE_URL !== undefined) {
     throw new UsageError(
@@ -49,4 +61,54 @@ export async function startDevAgent(...databases: string[]): Promise<DevAgent> {
     return { address, stop, [Symbol.asyncDispose]: stop };
   }
   throw new SynodError('`synod dev` exited; its error is on stderr');
+}
+
+/**
+ * Returns the headers with which a stub's 2xx response votes to commit, given the headers of the request. The result is
+ * empty if the request carries no transaction, as in test mode.
+ */
+export async function vote(headers: AnyHeaders, method = 'POST'): Promise<Record<string, string>> {
+  const transaction = headerOf(headers, contextHeader);
+  if (transaction === undefined) return {};
+  const call = { method, route: 'a stub', headers: { [contextHeader]: transaction } };
+  const result = await withClient((synod) => synod.serve(call, async () => 200));
+  if (result.action !== 'respond') throw result.error;
+  return { ...result.headers };
+}
+
+/**
+ * Stands for a service that calls a joining route. `send` must add the headers to one request, and read its response.
+ * After a 2xx response, the transaction commits, or this throws `AbortedError`. After any other, it aborts without an error.
+ */
+export async function callRoute<
+  Response extends { headers: AnyHeaders } & ({ status: number } | { statusCode: number }),
+>(send: (headers: Record<string, string>) => PromiseLike<Response>, method = 'POST'): Promise<Response> {
+  let refusal: Response | undefined;
+  const exchange = async (headers: Record<string, string>) => {
+    const response = await outside(() => send(headers));
+    const status = 'status' in response ? response.status : response.statusCode;
+    if (status < 200 || status >= 300) refusal = response;
+    return { response, status, votes: headerOf(response.headers, votesHeader) };
+  };
+  try {
+    const { value } = await withClient((synod) =>
+      synod.transaction((txn) =>
+        txn.call(method, 'the route under test', ({ headers }) => exchange({ ...headers })),
+      ),
+    );
+    return value;
+  } catch (error) {
+    if (refusal && error instanceof AbortedError) return refusal;
+    throw error;
+  }
+}
+
+function withClient<T>(work: (synod: Synod) => Promise<T>): Promise<T> {
+  const synod = new Synod();
+  return outside(() => work(synod)).finally(() => synod.close());
+}
+
+function headerOf(headers: AnyHeaders, name: string): string | undefined {
+  const value = typeof headers.get === 'function' ? headers.get(name) : Object(headers)[name];
+  return value === undefined || value === null ? undefined : String(value);
 }

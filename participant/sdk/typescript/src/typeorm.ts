@@ -12,11 +12,17 @@ import type {
 import {
   type Branch,
   type DatabaseOptions,
+  type Driver,
+  type Engine,
   type Enlistable,
+  isMock,
+  isTestTransaction,
   type PublishOptions,
   publishStatement,
   registerLibrary,
+  registerPool,
   registerTransactionCheck,
+  reportStatement,
   type Scope,
   UsageError,
   unsupportedError,
@@ -56,6 +62,7 @@ const branches = new WeakMap<QueryRunner, Branch>();
  * as do its repositories. `txn.enlist(dataSource)` returns an `EntityManager`, whose `transaction` is a savepoint.
  */
 export function register(dataSource: DataSource, options: DatabaseOptions = {}): RegisteredDataSource {
+  if (isMock(dataSource)) return dataSource as RegisteredDataSource;
   if (typeof Object(dataSource).isInitialized !== 'boolean') {
     throw unsupportedError(dataSource, "'synod-sdk/typeorm' takes a DataSource of TypeORM 0.3 or 1");
   }
@@ -73,9 +80,7 @@ export function register(dataSource: DataSource, options: DatabaseOptions = {}):
     );
   };
   return registerLibrary(dataSource, pool, async (handle, branch) => {
-    const isPostgres = dataSource.options.type === 'postgres';
-    const runner = dataSource.createQueryRunner('master');
-    bindRunner(runner, isPostgres ? handle : mysql2.withCallbacks(handle as PoolConnection), branch);
+    const runner = await openRunner(dataSource, handle, branch);
     bindManager(runner.manager, branch);
     await notifySubscribers(dataSource, runner, branch);
     return runner.manager;
@@ -92,6 +97,7 @@ export function enlist<Repository extends AnyRepository>(
 ): Promise<Repository>;
 export function enlist(scope: Scope | undefined, source: DataSource | EntityManager): Promise<EntityManager>;
 export async function enlist(scope: Scope | undefined, source: AnyRepository | DataSource | EntityManager) {
+  if (isMock(source)) return scope ? scope.enlist(source as RegisteredDataSource) : source;
   const root = 'manager' in source ? source.manager : source;
   if (!scope) return 'target' in source ? source : root;
   if (isInLocalTransaction(root)) {
@@ -118,13 +124,20 @@ export async function publish(
   body: unknown,
   options: PublishOptions = {},
 ): Promise<void> {
-  const engine = dataSourceOf(manager).options.type === 'postgres' ? 'postgres' : 'mysql';
-  const { sql, values } = publishStatement(engine, manager, topic, body, options);
+  if (isMock(manager)) return void publishStatement('postgres', manager, topic, body, options);
+  const { sql, values } = publishStatement(engineOf(dataSourceOf(manager)), manager, topic, body, options);
   await manager.query(sql, values);
 }
 
+function engineOf({ options: { type } }: DataSource): Engine {
+  if (['sqlite', 'better-sqlite3', 'sqljs'].includes(type)) return 'sqlite';
+  return type === 'postgres' ? 'postgres' : 'mysql';
+}
+
 function isInLocalTransaction({ queryRunner }: EntityManager): boolean {
-  return queryRunner?.isTransactionActive === true && !branches.has(queryRunner);
+  return (
+    queryRunner?.isTransactionActive === true && !branches.has(queryRunner) && !isTestTransaction(queryRunner)
+  );
 }
 
 /** TypeORM 1 has renamed the property. */
@@ -134,6 +147,7 @@ function dataSourceOf(manager: EntityManager): DataSource {
 
 /** Returns the primary's pool. TypeORM's drivers declare their pools as public, but its manual does not mention them. */
 function registerPools(dataSource: DataSource, options: DatabaseOptions): Enlistable<object> {
+  if (engineOf(dataSource) === 'sqlite') return registerSqlite(dataSource.createQueryRunner(), options);
   const { type } = dataSource.options;
   const { master, slaves, pool, poolCluster } = Object(dataSource.driver);
   if (!['postgres', 'mysql', 'mariadb'].includes(type)) {
@@ -155,6 +169,55 @@ function registerPools(dataSource: DataSource, options: DatabaseOptions): Enlist
   // A read from a replica would miss the scope's own writes.
   for (const replica of slaves) pg.register(replica, options);
   return pg.register(master, options);
+}
+
+/** For the test mode. A data source on SQLite has one connection, and one runner for it. */
+function registerSqlite(runner: QueryRunner, options: DatabaseOptions): Enlistable<object> {
+  const run = async (sql: string) => void (await runner.query(sql));
+  const driver: Driver<object> = {
+    engine: 'sqlite',
+    maxConnections: Infinity,
+    install: (guard) =>
+      wrapMethods(runner, ['query'], async (call, [sql]) => {
+        guard();
+        reportStatement(runner, String(sql));
+        return call();
+      }),
+    connect: async () => ({
+      handle: runner,
+      allowsMultiStatements: false,
+      run,
+      execute: run,
+      close: async () => {},
+      destroy() {},
+    }),
+  };
+  return registerPool(runner, driver, options);
+}
+
+/** Returns a new runner for a branch, given the handle of its pool. */
+async function openRunner(dataSource: DataSource, handle: object, branch: Branch): Promise<QueryRunner> {
+  const engine = engineOf(dataSource);
+  if (engine !== 'sqlite') {
+    let runner = dataSource.createQueryRunner('master');
+    // A test's fixture may have replaced that method, to give all callers the runner of its own transaction.
+    if (runner.isTransactionActive)
+      runner = withManager(dataSource, dataSource.driver.createQueryRunner('master'));
+    bindRunner(
+      runner,
+      engine === 'postgres' ? handle : mysql2.withCallbacks(handle as PoolConnection),
+      branch,
+    );
+    return runner;
+  }
+  const runner = withManager(dataSource, Reflect.construct(handle.constructor, [dataSource.driver]));
+  wrapMethods(runner, ['query'], (call, [sql]) => branch.statement(String(sql), call));
+  bindRunner(runner, await (handle as QueryRunner).connect(), branch);
+  return runner;
+}
+
+function withManager(dataSource: DataSource, runner: QueryRunner): QueryRunner {
+  return Object.assign(runner, { manager: dataSource.createEntityManager(runner) });
 }
 
 /** Makes a runner send its statements to the branch, as if it had started that transaction. */

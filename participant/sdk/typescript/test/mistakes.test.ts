@@ -212,7 +212,7 @@ for (const [name, subject] of Object.entries(subjects)) {
       await started.promise;
       const accidental = queue.push(() => synod.transaction((txn) => write(txn, 2)));
       const explicit = queue.push(() => outside(() => synod.transaction((txn) => write(txn, 3))));
-      await assert.rejects(accidental, /txn\.run.*outside/);
+      await assert.rejects(accidental, /txn\.run.*outside.*shared queue/);
       await explicit;
       finished.resolve();
       await assert.rejects(first, /declined/);
