@@ -21,6 +21,8 @@ import (
 	"path/filepath"
 	"strings"
 	"time"
+
+	"synod.example/synod/internal/standin"
 )
 
 const (
@@ -75,8 +77,10 @@ func (r *reply) UnmarshalJSON(data []byte) error {
 }
 
 type channel struct {
-	net.Conn
+	standin.Conn
 	lines *bufio.Reader
+	// The test mode serves it, for one scope or request.
+	isStandIn bool
 	// The number of the latest request.
 	seq uint64
 }
@@ -133,16 +137,9 @@ func (ch *channel) request(ctx context.Context, req request, wait time.Duration)
 // open sends a request that is safe to repeat, and returns its channel for the rest of the scope.
 func (c *Client) open(ctx context.Context, req request, wait time.Duration) (*channel, reply, error) {
 	for {
-		var ch *channel
-		var err error
-		isNew := false
-		select {
-		case ch = <-c.idle:
-		default:
-			if ch, err = c.connect(ctx); err != nil {
-				return nil, reply{}, err
-			}
-			isNew = true
+		ch, isNew, err := c.takeChannel(ctx)
+		if err != nil {
+			return nil, reply{}, err
 		}
 		r, err := ch.request(ctx, req, wait)
 		if err == nil {
@@ -176,7 +173,24 @@ func (c *Client) openWithBackoff(
 	}
 }
 
+func (c *Client) takeChannel(ctx context.Context) (ch *channel, isNew bool, err error) {
+	if standIn := standin.Current(); standIn != nil {
+		return c.connectTo(standIn), true, nil
+	}
+	select {
+	case ch = <-c.idle:
+		return ch, false, nil
+	default:
+		ch, err = c.connect(ctx)
+		return ch, true, err
+	}
+}
+
 func (c *Client) release(ch *channel) {
+	if ch.isStandIn {
+		ch.Close()
+		return
+	}
 	select {
 	case c.idle <- ch:
 	default:

@@ -57,6 +57,11 @@ func (s *scope) endBranches() (err error) {
 	if len(s.branches) == 0 {
 		return nil
 	}
+	if s.channel.isStandIn {
+		if hasRolledBack, err := s.rollBackUnlessCommitted(); hasRolledBack {
+			return err
+		}
+	}
 	others := s.branches[1:]
 	results := make(chan error, len(others))
 	for _, branch := range others {

@@ -11,6 +11,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"synod.example/synod/internal/standin"
 )
 
 const (
@@ -33,7 +35,8 @@ type Event struct {
 	Schema string
 }
 
-// SQL returns the statement that publishes the event. In a transaction, it adds the trace context.
+// SQL returns the statement that publishes the event. In a transaction, it adds the trace context. In the test mode, it
+// records the event, and returns a statement without an effect.
 func (e Event) SQL(ctx context.Context, engine Engine) (query string, args []any, err error) {
 	headers := map[string]string{}
 	if s := scopeOf(ctx); s != nil {
@@ -52,6 +55,9 @@ func (e Event) SQL(ctx context.Context, engine Engine) (query string, args []any
 		}
 	}
 	maps.Copy(headers, e.Headers)
+	if standIn := standin.Current(); standIn != nil {
+		return recordInTest(ctx, standIn, Message{Topic: e.Topic, Key: []byte(e.Key), Body: body, Headers: headers}), nil, nil
+	}
 	encoded, err := json.Marshal(headers)
 	var key, due any
 	if e.Key != "" {
@@ -140,6 +146,10 @@ func (c *Client) StartWorkers(ctx context.Context) (stop func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.hasWorkers = true
+	if standin.IsOn() {
+		// The test runs each job itself.
+		return func() {}
+	}
 	ctx, cancel := context.WithCancel(withoutScope(ctx))
 	var starting, running sync.WaitGroup
 	for _, sub := range c.subscriptions {
@@ -184,19 +194,27 @@ func (c *Client) handleJobs(ctx context.Context, ch *channel, sub subscription) 
 		} else if job.Delivery == nil && job.Step == nil {
 			continue
 		}
-		kind := consumerScope
-		if job.Step != nil {
-			kind = stepScope
-		}
-		s := c.newScope(context.WithoutCancel(ctx), kind, ch, job)
-		handle := func(ctx context.Context) error { return sub.handle(ctx, job) }
-		_, failure, _ := s.conclude(protect(func() error { return s.perform(handle) }))
-		if failure != nil {
-			hookPanic := protect(func() error { s.runAbortHooks(); return nil })
-			c.config.Logger.WarnContext(ctx, "a handler failed", sub.kind, sub.name, "error", errors.Join(failure, hookPanic))
+		if err := c.runJob(context.WithoutCancel(ctx), ch, sub, job); err != nil {
+			c.config.Logger.WarnContext(ctx, "a handler failed", sub.kind, sub.name, "error", err)
 		}
 	}
 	return nil
+}
+
+// runJob runs the handler of a message or step in a scope, and returns its failure.
+func (c *Client) runJob(ctx context.Context, ch *channel, sub subscription, job reply) error {
+	kind := consumerScope
+	if job.Step != nil {
+		kind = stepScope
+	}
+	s := c.newScope(ctx, kind, ch, job)
+	handle := func(ctx context.Context) error { return sub.handle(ctx, job) }
+	_, failure, _ := s.conclude(protect(func() error { return s.perform(handle) }))
+	if failure == nil {
+		return nil
+	}
+	hookPanic := protect(func() error { s.runAbortHooks(); return nil })
+	return errors.Join(failure, hookPanic)
 }
 
 // protect turns a panic into an error, as net/http does, so that one message cannot stop the service.

@@ -8,6 +8,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"synod.example/synod/internal/standin"
 )
 
 // Mode is how a route takes part in its caller's transaction. Every mode rejects an invalid or expired transaction.
@@ -110,8 +112,8 @@ func (c *Client) openRoute(ctx context.Context, method string, route Route, head
 		}
 	}
 	maps.Copy(headers, c.traceHeaders(ctx))
-	if _, hasContext := headers[ContextHeader]; !hasContext && route.Mode != Required {
-		txn := &initiator{client: c, route: route, startedAt: time.Now()}
+	if _, hasContext := headers[ContextHeader]; !hasContext && (route.Mode != Required || standin.IsOn()) {
+		txn := &initiator{client: c, route: route, standsForCaller: route.Mode == Required, startedAt: time.Now()}
 		return txn.begin(ctx, headers)
 	}
 

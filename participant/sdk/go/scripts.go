@@ -112,7 +112,11 @@ func (e *enlistment) takeScripts(ctx context.Context) error {
 }
 
 func (e *enlistment) requestScripts(ctx context.Context) error {
-	r, err := e.scope.requestLocked(ctx, withDatabase(e.pool.Database, request{"op": "branch"}))
+	req := withDatabase(e.pool.Database, request{"op": "branch"})
+	if e.scope.channel.isStandIn {
+		req["engine"] = e.pool.Engine
+	}
+	r, err := e.scope.requestLocked(ctx, req)
 	if err == nil {
 		e.scripts = r.branchScripts
 	}

@@ -146,6 +146,8 @@ type initiator struct {
 	ranStep  bool
 	// Whether an overloaded pool has rejected the latest attempt, in any service.
 	wasOverloaded bool
+	// Set in the test mode, for a route that requires a caller's transaction.
+	standsForCaller bool
 }
 
 func (txn *initiator) run(ctx context.Context, work func(context.Context) error) (Result, error) {
@@ -178,6 +180,9 @@ func (txn *initiator) run(ctx context.Context, work func(context.Context) error)
 
 func (txn *initiator) begin(ctx context.Context, traceHeaders map[string]string) (*scope, error) {
 	req := txn.route.addTo(request{"op": "begin", "headers": traceHeaders})
+	if txn.standsForCaller {
+		req["mode"] = "required"
+	}
 	if txn.options.SkipVisibilityWait {
 		req["skip_visibility_wait"] = true
 	}

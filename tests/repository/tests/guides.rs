@@ -9,7 +9,10 @@ const GUIDES: [(&str, &str); 5] = [
         ".",
         "console sql src/bin/inventory.rs src/bin/orders.rs src/lib.rs toml",
     ),
-    ("sdk/go", "console first/main.go main.go main_test.go sh"),
+    (
+        "sdk/go",
+        "console first/main.go main.go main_test.go sh ship_test.go",
+    ),
     (
         "sdk/java",
         "console diff pom.xml sh src/main/java/shop/Orders.java src/main/java/shop/Shop.java \

@@ -12,12 +12,16 @@ import (
 	"gorm.io/gorm"
 
 	"synod.example/synod"
+	"synod.example/synod/internal/standin"
 	"synod.example/synod/synodsql"
 )
 
 // Register lets scopes enlist db. Call it once at startup, after adding other plugins. It returns an error unless all of
 // db's statements go to one registered pool.
 func Register(db *gorm.DB) error {
+	if isMock(db) {
+		return nil
+	}
 	if _, err := poolOf(context.Background(), db); err != nil {
 		return err
 	}
@@ -30,6 +34,9 @@ func Register(db *gorm.DB) error {
 //
 // If the scope aborts, the keys and timestamps that the session has set in models get their previous values back.
 func Enlist(ctx context.Context, db *gorm.DB) (*gorm.DB, error) {
+	if isMock(db) {
+		return db.WithContext(ctx), standin.EnlistMock(ctx)
+	}
 	pool, err := poolOf(ctx, db)
 	if err != nil {
 		return nil, err
@@ -80,6 +87,9 @@ func poolOf(ctx context.Context, db *gorm.DB) (*sql.DB, error) {
 		return pool, nil
 	case *enlistedPool:
 		return pool.registered, nil
+	}
+	if pool := poolOfTestTx(db); pool != nil {
+		return pool, nil
 	}
 	return nil, synod.Reject(ctx, fmt.Sprintf("cannot guard a *gorm.DB that runs on a %T; "+
 		"pass one that was opened on a registered *sql.DB, and is not in a local transaction", connPool))

@@ -63,7 +63,7 @@ func Serve(
 	handle func(http.ResponseWriter, *http.Request) error,
 ) error {
 	held := &heldResponse{header: w.Header().Clone(), minFailureStatus: http.StatusMultipleChoices}
-	if len(r.Header.Values(synod.ContextHeader)) == 0 {
+	if len(r.Header.Values(synod.ContextHeader)) == 0 && route.Mode != synod.Required {
 		// A browser takes the redirect after its POST for a success, but a transaction's caller does not.
 		held.minFailureStatus = http.StatusBadRequest
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"synod.example/synod"
+	"synod.example/synod/internal/standin"
 )
 
 // branch implements [synod.Branch].
@@ -29,6 +30,9 @@ type branch struct {
 var inertTx = pgx.TxOptions{BeginQuery: ";", CommitQuery: ";"}
 
 func (g *poolGuard) connectBranch(ctx context.Context, guard *synod.Guard) (synod.Branch, error) {
+	if redirection := standin.RedirectionOf(g.pool); redirection != nil {
+		return g.connectToTest(ctx, guard, redirection)
+	}
 	borrowed, err := g.pool.Acquire(ctx)
 	if err != nil {
 		return nil, err
@@ -109,7 +113,7 @@ func (b *branch) runScript(ctx context.Context, script string) (last pgconn.Resu
 		last = *results[len(results)-1]
 	}
 	b.pool.Tracer.TraceQueryEnd(ctx, b.conn, pgx.TraceQueryEndData{CommandTag: last.CommandTag, Err: err})
-	return last, err
+	return last, standin.Report(b.conn, script, err)
 }
 
 // checkScript returns a script's result. After an error, it keeps the connection out of the pool.

@@ -11,6 +11,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"synod.example/synod"
+	"synod.example/synod/internal/standin"
 )
 
 // The agent releases a scope's locks this long after its deadline, so a longer wait for a cancellation is of no use.
@@ -38,6 +39,9 @@ func (g *poolGuard) TraceAcquireStart(
 }
 
 func (g *poolGuard) TraceQueryStart(ctx context.Context, conn *pgx.Conn, data pgx.TraceQueryStartData) context.Context {
+	if standin.IsOn() {
+		ctx = context.WithValue(ctx, statementKey{}, data.SQL)
+	}
 	return g.admit(g.Tracer.TraceQueryStart(ctx, conn, data), conn, data.SQL)
 }
 
@@ -51,6 +55,9 @@ func (g *poolGuard) TraceCopyFromStart(ctx context.Context, conn *pgx.Conn, data
 
 func (g *poolGuard) TraceQueryEnd(ctx context.Context, conn *pgx.Conn, data pgx.TraceQueryEndData) {
 	g.awaitCancellation(ctx, conn)
+	if standin.IsOn() {
+		reportStatement(ctx, conn, data)
+	}
 	g.Tracer.TraceQueryEnd(ctx, conn, data)
 }
 

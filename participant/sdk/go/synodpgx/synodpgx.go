@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"synod.example/synod"
+	"synod.example/synod/internal/standin"
 )
 
 // Register replaces [pgxpool.New]. It returns a pool that can be enlisted, and that rejects statements whose context
@@ -53,23 +54,51 @@ func RegisterConfig(ctx context.Context, config *pgxpool.Config, database ...str
 	return guard.pool, err
 }
 
+// Pool is a registered [pgxpool.Pool]. It is an interface so that, in the test mode, it can also be a mock or the test's
+// transaction.
+type Pool interface {
+	Execer
+	Query(ctx context.Context, sql string, args ...any) (pgx.Rows, error)
+	QueryRow(ctx context.Context, sql string, args ...any) pgx.Row
+}
+
 // Enlist returns the transaction on a registered pool that is part of the context's scope. It suits sqlc's New and WithTx.
 // Synod ends it, so its Commit and Rollback abort the scope. Afterwards it rejects statements. Like any pgx.Tx, it is not
 // for concurrent use. Do not keep its Conn.
 //
 // Its Begin creates a savepoint. The scope aborts if such a local transaction is left open, or is rolled back after other
 // code has used the outer transaction in the meantime.
-func Enlist(ctx context.Context, pool *pgxpool.Pool) (pgx.Tx, error) {
-	guard, ok := pool.Config().ConnConfig.Tracer.(*poolGuard)
-	if !ok || guard.pool != pool {
-		return nil, synod.Reject(ctx, "cannot enlist a *pgxpool.Pool that is not registered; open it with synodpgx.Register")
+func Enlist(ctx context.Context, pool Pool) (pgx.Tx, error) {
+	if standin.IsMock(pool) {
+		return asTx(pool), standin.EnlistMock(ctx)
+	}
+	guard := guardOf(pool)
+	if guard == nil {
+		return nil, synod.Reject(ctx, fmt.Sprintf("cannot enlist a %T that is not registered; open a pool with "+
+			"synodpgx.Register, and pass that itself", pool))
 	}
 	enlisted, err := guard.registration.Enlist(ctx)
 	if err != nil {
 		return nil, err
 	}
+	if local, ok := enlisted.(*testBranch); ok {
+		enlisted = local.branch
+	}
 	b := enlisted.(*branch)
 	return &enlistedTx{Tx: *guard.closedTx.Load(), branch: b, guard: b.guard}, nil
+}
+
+// guardOf returns nil unless pool is registered, or is the transaction to which a test has redirected one that is.
+func guardOf(pool Pool) *poolGuard {
+	switch pool := pool.(type) {
+	case *pgxpool.Pool:
+		if guard, ok := pool.Config().ConnConfig.Tracer.(*poolGuard); ok && guard.pool == pool {
+			return guard
+		}
+	case pgx.Tx:
+		return guardOfTestTx(pool)
+	}
+	return nil
 }
 
 // Execer is a [pgx.Tx], a connection or a pool.
@@ -79,14 +108,16 @@ type Execer interface {
 
 // Publish publishes a message if tx commits. In a scope, tx must come from [Enlist], or be a local transaction in that.
 func Publish(ctx context.Context, tx Execer, event synod.Event) error {
-	if _, isEnlisted := tx.(*enlistedTx); synod.InScope(ctx) && !isEnlisted {
+	_, isEnlisted := tx.(*enlistedTx)
+	isMock := standin.IsMock(tx)
+	if synod.InScope(ctx) && !isEnlisted && !isMock {
 		return synod.Reject(ctx, fmt.Sprintf("Publish was given a %T that is not enlisted, so the message would survive "+
 			"an abort; pass the result of Enlist, or the context from synod.Outside if that is intended", tx))
 	}
 	query, args, err := event.SQL(ctx, synod.Postgres)
-	if err != nil {
+	if err != nil || isMock {
 		return err
 	}
 	_, err = tx.Exec(ctx, query, args...)
-	return err
+	return standin.Report(nil, query, err)
 }

@@ -11,6 +11,7 @@ import (
 	"sync"
 
 	"synod.example/synod"
+	"synod.example/synod/internal/standin"
 )
 
 // branch implements [synod.Branch] on a connection that it has borrowed from a registered pool.
@@ -36,21 +37,34 @@ type branch struct {
 }
 
 func (p *pool) connectBranch(ctx context.Context, guard *synod.Guard) (synod.Branch, error) {
+	if redirection := standin.RedirectionOf(p.db); redirection != nil {
+		return p.connectToTest(ctx, guard, redirection)
+	}
 	borrowed, err := p.db.Conn(ctx)
 	if err != nil {
 		return nil, err
 	}
-	b := &branch{pool: p, guard: guard, borrowed: borrowed, statements: map[*statement]struct{}{}}
-	err = borrowed.Raw(func(conn any) error {
-		b.conn = conn.(*pooledConn)
+	var conn *pooledConn
+	err = borrowed.Raw(func(raw any) error {
+		conn = raw.(*pooledConn)
 		return nil
 	})
 	if err != nil {
 		borrowed.Close()
 		return nil, err
 	}
-	b.handle = sql.OpenDB(enlistedConnector{b})
+	b := p.newBranch(guard, conn)
+	b.borrowed = borrowed
+	if needsTestBranch(conn) {
+		return &testBranch{branch: b}, nil
+	}
 	return b, nil
+}
+
+func (p *pool) newBranch(guard *synod.Guard, conn *pooledConn) *branch {
+	b := &branch{pool: p, guard: guard, conn: conn, statements: map[*statement]struct{}{}}
+	b.handle = sql.OpenDB(enlistedConnector{b})
+	return b
 }
 
 func (b *branch) Begin(ctx context.Context, scripts synod.Scripts) error {
@@ -64,7 +78,7 @@ func (b *branch) Begin(ctx context.Context, scripts synod.Scripts) error {
 
 func (b *branch) Exec(ctx context.Context, statement string) error {
 	_, err := b.conn.baseConn.ExecContext(ctx, statement, nil)
-	return err
+	return standin.Report(b.conn, statement, err)
 }
 
 func (b *branch) End(ctx context.Context, script []string, receiptQuery string) (string, error) {

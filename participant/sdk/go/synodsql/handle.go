@@ -8,6 +8,7 @@ import (
 	"sync"
 
 	"synod.example/synod"
+	"synod.example/synod/internal/standin"
 )
 
 // enlistedConnector is the connector of an enlisted handle.
@@ -88,7 +89,7 @@ func (c *enlistedConn) CheckNamedValue(arg *driver.NamedValue) error {
 	if enlisted, ok := arg.Value.(enlistedArgument); ok {
 		arg.Value = enlisted.value
 	}
-	return checkNamedValue(c.base, arg)
+	return c.branch.conn.CheckNamedValue(arg)
 }
 
 func (c *enlistedConn) exec(ctx context.Context, query string, send execFunc) (result driver.Result, err error) {
@@ -122,7 +123,7 @@ func (c *enlistedConn) run(ctx context.Context, query string, send func(context.
 		return err
 	}
 	return c.guard.Run(ctx, query, func(ctx context.Context) error {
-		return c.branch.checkResult(ctx, query, send(ctx))
+		return c.branch.checkResult(ctx, query, standin.Report(c.branch.conn, query, send(ctx)))
 	})
 }
 

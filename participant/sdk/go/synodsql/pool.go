@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 
 	"synod.example/synod"
+	"synod.example/synod/internal/standin"
 )
 
 // A closed handle reports only "database is closed", so the latest ones stay open to explain a late statement's error.
@@ -43,7 +44,15 @@ func (p *pool) Connect(ctx context.Context) (driver.Conn, error) {
 		conn.Close()
 		return nil, fmt.Errorf("synodsql: the driver's %T lacks the methods that take a context; upgrade it", conn)
 	}
-	return &pooledConn{baseConn: base, registration: p.registration}, nil
+	return &pooledConn{baseConn: base, db: p.db, registration: p.registration}, nil
+}
+
+func (p *pool) maxConns() int {
+	// Tests limit SQLite to one connection, because each has its own database in memory.
+	if p.registration.Engine == testEngine {
+		return 0
+	}
+	return p.db.Stats().MaxOpenConnections
 }
 
 // Close is called by [sql.DB.Close].
@@ -76,6 +85,7 @@ func (p *pool) retire(handle *sql.DB) {
 // pooledConn is a connection of a registered pool. It rejects statements whose context belongs to a scope.
 type pooledConn struct {
 	baseConn
+	db           *sql.DB
 	registration *synod.Pool
 	// The current borrower has sent a statement or begun a transaction, so the connection may not be in autocommit mode.
 	isUsed bool
@@ -113,14 +123,22 @@ func (c *pooledConn) BeginTx(ctx context.Context, options driver.TxOptions) (dri
 		return nil, err
 	}
 	c.isUsed = true
+	return c.begin(ctx, options)
+}
+
+func (c *pooledConn) begin(ctx context.Context, options driver.TxOptions) (driver.Tx, error) {
 	tx, err := c.baseConn.BeginTx(ctx, options)
-	if err != nil {
+	if standin.Report(c, "BEGIN", err) != nil {
 		return nil, err
 	}
 	return pooledTx{tx, c}, nil
 }
 
 func (c *pooledConn) CheckNamedValue(arg *driver.NamedValue) error {
+	if probe, ok := arg.Value.(*probeArgument); ok {
+		probe.conn = c
+		return driver.ErrRemoveArgument
+	}
 	return checkNamedValue(c.baseConn, arg)
 }
 
@@ -149,7 +167,7 @@ func (c *pooledConn) IsValid() bool {
 func (c *pooledConn) exec(ctx context.Context, query string, send execFunc) (result driver.Result, err error) {
 	err = c.run(ctx, c.needsTransaction(ctx, query), func(ctx context.Context) (err error) {
 		result, err = send(ctx)
-		return err
+		return standin.Report(c, query, err)
 	})
 	return result, err
 }
@@ -221,8 +239,10 @@ type pooledTx struct {
 	conn *pooledConn
 }
 
+func (tx pooledTx) Commit() error { return standin.Report(tx.conn, "COMMIT", tx.Tx.Commit()) }
+
 func (tx pooledTx) Rollback() error {
-	err := tx.Tx.Rollback()
+	err := standin.Report(tx.conn, "ROLLBACK", tx.Tx.Rollback())
 	if err != nil {
 		tx.conn.isBroken = true
 	}

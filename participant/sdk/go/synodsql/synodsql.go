@@ -11,6 +11,7 @@ import (
 	"reflect"
 
 	"synod.example/synod"
+	"synod.example/synod/internal/standin"
 )
 
 // Dialect describes a driver. Its fields are those of a [synod.Pool].
@@ -23,8 +24,9 @@ type Dialect struct {
 var Postgres = Dialect{Engine: synod.Postgres}
 
 const (
-	pgxPackage = "github.com/jackc/pgx/v5/stdlib"
-	pqPackage  = "github.com/lib/pq"
+	mysqlPackage = "github.com/go-sql-driver/mysql"
+	pgxPackage   = "github.com/jackc/pgx/v5/stdlib"
+	pqPackage    = "github.com/lib/pq"
 )
 
 func packageOf(value any) string { return reflect.Indirect(reflect.ValueOf(value)).Type().PkgPath() }
@@ -32,6 +34,8 @@ func packageOf(value any) string { return reflect.Indirect(reflect.ValueOf(value
 // Register replaces [sql.Open] for pgx and lib/pq. It returns a pool that can be enlisted, and that rejects statements
 // whose context belongs to a scope. If the pool gets a limit, that must be at least 2. database is at most one name: that
 // of the database at the agent, if it has several.
+//
+// In the test mode, it also accepts the drivers that only tests use, such as SQLite's.
 func Register(driverName, dataSourceName string, database ...string) (*sql.DB, error) {
 	// This makes no connection, and is the only way to look up a driver.
 	probe, err := sql.Open(driverName, dataSourceName)
@@ -40,9 +44,15 @@ func Register(driverName, dataSourceName string, database ...string) (*sql.DB, e
 	}
 	defer probe.Close()
 	base := probe.Driver()
-	if name := packageOf(base); name != pgxPackage && name != pqPackage {
+	dialect := Postgres
+	switch name := packageOf(base); {
+	case name == pgxPackage, name == pqPackage:
+	case name != mysqlPackage && standin.IsOn():
+		dialect = Dialect{Engine: testEngine}
+	default:
 		return nil, fmt.Errorf("synodsql: the driver %q is a %T, and not pgx 5 or lib/pq; use synodmysql.Register for "+
-			"MySQL, or name the driver behind a wrapper with RegisterConnector", driverName, base)
+			"MySQL, name the driver behind a wrapper with RegisterConnector, or in a test, turn on the test mode of "+
+			"package synodtest first", driverName, base)
 	}
 	var connector driver.Connector = dsnConnector{base, dataSourceName}
 	if opener, ok := base.(driver.DriverContext); ok {
@@ -50,7 +60,7 @@ func Register(driverName, dataSourceName string, database ...string) (*sql.DB, e
 			return nil, err
 		}
 	}
-	return RegisterConnector(connector, Postgres, database...)
+	return RegisterConnector(connector, dialect, database...)
 }
 
 // RegisterConnector is like [Register], and replaces [sql.OpenDB]. The connector may wrap the driver that dialect
@@ -64,7 +74,7 @@ func RegisterConnector(connector driver.Connector, dialect Dialect, database ...
 	p.registration = &synod.Pool{
 		Engine:   dialect.Engine,
 		Database: cmp.Or(database...),
-		MaxConns: func() int { return p.db.Stats().MaxOpenConnections },
+		MaxConns: p.maxConns,
 		Connect:  p.connectBranch,
 		Classify: dialect.Classify,
 	}
@@ -87,6 +97,9 @@ func IsRegistered(db *sql.DB) bool {
 // left open, has options, or is rolled back after other code has used the handle in the meantime.
 func Enlist(ctx context.Context, db *sql.DB) (*sql.DB, error) {
 	registered, ok := pools.Load(db)
+	if !ok && standin.IsMock(db.Driver()) {
+		return db, standin.EnlistMock(ctx)
+	}
 	if !ok {
 		return nil, synod.Reject(ctx, fmt.Sprintf("cannot enlist a *sql.DB (with a %T) that is not a registered pool; "+
 			"open it with synodsql.Register or synodmysql.Register", db.Driver()))
@@ -94,6 +107,9 @@ func Enlist(ctx context.Context, db *sql.DB) (*sql.DB, error) {
 	enlisted, err := registered.(*pool).registration.Enlist(ctx)
 	if err != nil {
 		return nil, err
+	}
+	if local, ok := enlisted.(*testBranch); ok {
+		enlisted = local.branch
 	}
 	b := enlisted.(*branch)
 	b.addHook.Do(func() { synod.BeforeEnd(ctx, b.rollBackCancelled) })
@@ -121,6 +137,9 @@ func Publish(ctx context.Context, db Execer, engine synod.Engine, event synod.Ev
 	if err != nil {
 		return err
 	}
+	if standin.IsOn() {
+		return publishInTest(ctx, db, query)
+	}
 	if synod.InScope(ctx) {
 		args[0] = enlistedArgument{ctx, args[0]}
 	}
@@ -136,6 +155,10 @@ type enlistedArgument struct {
 }
 
 func (a enlistedArgument) Value() (driver.Value, error) {
-	return nil, synod.Reject(a.ctx, "Publish was given a connection that is not enlisted, so the message would survive an "+
+	return nil, rejectPublish(a.ctx)
+}
+
+func rejectPublish(ctx context.Context) error {
+	return synod.Reject(ctx, "Publish was given a connection that is not enlisted, so the message would survive an "+
 		"abort; pass the handle that Enlist returns, or the context from synod.Outside if that is intended")
 }

@@ -1,4 +1,5 @@
-// Package synodtest runs a real cluster and agent for an application's tests.
+// Package synodtest has two levels of support for an application's tests. A [TestMode] needs no agent. [Start] runs a real
+// cluster and agent, for which [Vote] and [CallRoute] stand for the other services.
 package synodtest
 
 import (

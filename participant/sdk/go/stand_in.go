@@ -1,0 +1,90 @@
+package synod
+
+// What the test mode of package synodtest needs from a scope.
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"synod.example/synod/internal/standin"
+)
+
+// The agent's default for a consumer.
+const standInHandlerTimeout = 20 * time.Second
+
+func init() {
+	standin.RunJob = func(ctx context.Context, client any, kind, name string, job []byte) error {
+		return client.(*Client).runTestJob(ctx, kind, name, job)
+	}
+	standin.EnlistMock = func(ctx context.Context) error {
+		_, err := mockPool.Enlist(ctx)
+		return err
+	}
+	standin.HasMock = func(ctx context.Context) bool {
+		s := scopeOf(ctx)
+		return s != nil && slices.Contains(s.usedPools(), mockPool)
+	}
+}
+
+func (c *Client) connectTo(standIn standin.StandIn) *channel {
+	conn := standIn.Connect(c)
+	return &channel{Conn: conn, lines: bufio.NewReader(conn), isStandIn: true}
+}
+
+// rollBackUnlessCommitted asks the test mode for the outcome, which an end script must know there, since it commits.
+func (s *scope) rollBackUnlessCommitted() (hasRolledBack bool, err error) {
+	s.requesting.Lock()
+	r, err := s.channel.request(context.Background(), request{"op": "decide"}, agentTimeout)
+	s.requesting.Unlock()
+	if err == nil && r.Outcome == "committed" {
+		return false, nil
+	}
+	// The reply to `end` has the reason.
+	rollBack(errors.New("the test mode has aborted the scope"), s.branches...)
+	return true, err
+}
+
+func recordInTest(ctx context.Context, standIn standin.StandIn, message Message) (query string) {
+	if s := scopeOf(ctx); s != nil {
+		return standIn.Record(message, s.channel.Conn)
+	}
+	return standIn.Record(message, nil)
+}
+
+func (c *Client) runTestJob(ctx context.Context, kind, name string, encoded []byte) error {
+	c.mu.Lock()
+	subscriptions := c.subscriptions
+	c.mu.Unlock()
+	index := slices.IndexFunc(subscriptions, func(sub subscription) bool { return sub.kind == kind && sub.name == name })
+	if index < 0 {
+		return misuse(fmt.Sprintf("the client has no handler for the %s %q; register one first", kind, name))
+	}
+	sub := subscriptions[index]
+	job := reply{TimeoutMS: cmp.Or(sub.timeout, standInHandlerTimeout).Milliseconds()}
+	if err := job.UnmarshalJSON(encoded); err != nil {
+		return err
+	}
+	ch := c.connectTo(standin.Current())
+	defer ch.Close()
+	return c.runJob(withoutScope(ctx), ch, sub, job)
+}
+
+// mockPool stands for all mocks, whose statements Synod neither guards nor rolls back.
+var mockPool = &Pool{
+	Engine:   Postgres,
+	Database: "a mock",
+	MaxConns: func() int { return 0 },
+	Connect:  func(context.Context, *Guard) (Branch, error) { return mockBranch{}, nil },
+}
+
+type mockBranch struct{}
+
+func (mockBranch) Begin(context.Context, Scripts) error                  { return nil }
+func (mockBranch) Exec(context.Context, string) error                    { return nil }
+func (mockBranch) End(context.Context, []string, string) (string, error) { return "", nil }
+func (mockBranch) Close(context.Context, error) bool                     { return false }
