@@ -29,6 +29,7 @@ export { withoutScope } from './ambient.ts';
 export { batchKey } from './branch.ts';
 export type { Branch, BranchConnection, Driver, Engine, Guard } from './database.ts';
 export { registerLibrary, registerPool, registerTransactionCheck, unsupportedError } from './database.ts';
+export { originalMethod } from './patching.ts';
 export { publishStatement } from './publish.ts';
 export { isMock, isTestTransaction, reportStatement } from './stand-in.ts';
 

@@ -12,6 +12,7 @@ import {
   type Enlistable,
   type Guard,
   isMock,
+  originalMethod,
   type PublishOptions,
   publishStatement,
   registerPool,
@@ -102,7 +103,8 @@ type ConnectCallback = Parameters<CorePool['getConnection']>[0];
 
 /** The pool's `query` and `execute` call `getConnection` too. */
 function guardPool(pool: CorePool, guard: Guard): void {
-  const { getConnection, releaseConnection } = pool;
+  const getConnection = originalMethod(pool, 'getConnection');
+  const releaseConnection = originalMethod(pool, 'releaseConnection');
   const guardedConnections = new WeakSet<CoreConnection>();
 
   pool.getConnection = (callback) => {
@@ -124,17 +126,17 @@ function guardPool(pool: CorePool, guard: Guard): void {
       }
       callback(error, connection);
     });
-    withoutScope(() => getConnection.call(pool, onAcquired));
+    withoutScope(() => getConnection(onAcquired));
   };
 
   // After a connection is destroyed, this calls `getConnection` for a request that is waiting.
-  pool.releaseConnection = (connection) => withoutScope(() => releaseConnection.call(pool, connection));
+  pool.releaseConnection = (connection) => withoutScope(() => releaseConnection(connection));
 }
 
 /** A connection that was taken before a scope began can still be used inside it. */
 function guardConnection(connection: CoreConnection, guard: Guard): void {
   const guardMethod = (target: object, name: string) => {
-    const unguarded = Reflect.get(target, name);
+    const unguarded = originalMethod(Object(target), name);
     Reflect.set(target, name, (...args: unknown[]) => {
       try {
         guard(connection.threadId);
@@ -143,13 +145,13 @@ function guardConnection(connection: CoreConnection, guard: Guard): void {
         throw error;
       }
       if (target === connection) reportStatement(connection, sqlOf(args));
-      return Reflect.apply(unguarded, target, args);
+      return unguarded(...args);
     });
   };
   guardMethod(connection, 'query');
   guardMethod(connection, 'execute');
 
-  const prepare = connection.prepare.bind(connection);
+  const prepare = originalMethod(connection, 'prepare');
   connection.prepare = (sql, callback) =>
     prepare(sql, (error, statement) => {
       // A statement from the connection's cache has been guarded already.

@@ -10,6 +10,7 @@ import {
   type Enlistable,
   type Guard,
   isMock,
+  originalMethod,
   type PublishOptions,
   publishStatement,
   registerPool,
@@ -86,7 +87,7 @@ type ConnectCallback = (error: unknown, client?: PoolClient, release?: PoolClien
 
 /** The pool's `query` calls `connect` too. */
 function guardPool(pool: Pool, guard: Guard): void {
-  const connect = pool.connect;
+  const connect = originalMethod(pool, 'connect');
   const guardedClients = new WeakSet<PoolClient>();
 
   const acquire = (callback: ConnectCallback): void => {
@@ -110,7 +111,7 @@ function guardPool(pool: Pool, guard: Guard): void {
       client.release = (reason) => withoutScope(() => release?.(reason || rejectedClients.has(client)));
       callback(error, client, client.release);
     });
-    withoutScope(() => Reflect.apply(connect, pool, [onAcquired]));
+    withoutScope(() => connect(onAcquired));
   };
 
   const acquireWithPromise = () =>
@@ -122,7 +123,7 @@ function guardPool(pool: Pool, guard: Guard): void {
 
 /** A client that was taken before a scope began can still be used inside it. */
 function guardClient(client: PoolClient, guard: Guard): void {
-  const unguarded = client.query;
+  const unguarded = originalMethod(client, 'query');
   const query = (...args: unknown[]) => {
     try {
       guard(Reflect.get(client, 'processID') ?? undefined);

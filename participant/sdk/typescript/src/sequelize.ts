@@ -13,6 +13,7 @@ import {
   type Enlistable,
   type Guard,
   isMock,
+  originalMethod,
   type PublishOptions,
   publishStatement,
   registerPool,
@@ -109,7 +110,7 @@ function isInLocalTransaction(sequelize: Sequelize): boolean {
 
 function guardInstance(sequelize: Sequelize, guard: Guard): void {
   const manager = sequelize.connectionManager;
-  const getConnection = manager.getConnection.bind(manager);
+  const getConnection = originalMethod(manager, 'getConnection');
   manager.getConnection = async (options) => {
     guard();
     return withoutScope(() => getConnection(options));
@@ -157,7 +158,7 @@ function restoreAfterRollback(instance: Model, branch: Branch): void {
 
 /** After a deadlock, a repeated statement can only fail, and its error would replace the retryable one. */
 function disableRetries(sequelize: Sequelize): void {
-  const send = sequelize.query.bind(sequelize);
+  const send = originalMethod(sequelize, 'query');
   const query = (sql: string, options?: QueryOptions) =>
     send(sql, branchOf(options) ? { ...options, retry: { max: 1 } } : options);
   Object.assign(sequelize, { query });
@@ -165,7 +166,7 @@ function disableRetries(sequelize: Sequelize): void {
 
 /** Makes a transaction whose parent is enlisted a savepoint of that branch. */
 function useSavepoints(sequelize: Sequelize): void {
-  const begin = sequelize.transaction;
+  const begin = originalMethod(sequelize, 'transaction');
   const transaction = async (options?: TransactionOptions, work?: (transaction: unknown) => unknown) => {
     const branch = branchOf(options);
     if (!options || !branch) return Reflect.apply(begin, sequelize, [options, work]);
@@ -184,7 +185,7 @@ function useSavepoints(sequelize: Sequelize): void {
   // `findOrCreate` would catch a duplicate key in a temporary function, after which PostgreSQL cannot prepare.
   if (sequelize.getDialect() !== 'postgres') return;
   const queries = sequelize.getQueryInterface();
-  const insert = queries.insert.bind(queries);
+  const insert = originalMethod(queries, 'insert');
   queries.insert = (instance, table, values, options) => {
     const branch = branchOf(options);
     if (!branch || !Object(options).exception) return insert(instance, table, values, options);

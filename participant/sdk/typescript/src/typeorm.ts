@@ -17,6 +17,7 @@ import {
   type Enlistable,
   isMock,
   isTestTransaction,
+  originalMethod,
   type PublishOptions,
   publishStatement,
   registerLibrary,
@@ -323,9 +324,7 @@ function wrapMethods(
   wrapper: (call: () => Promise<unknown>, args: unknown[]) => Promise<unknown>,
 ): void {
   for (const name of names) {
-    const method = Reflect.get(target, name);
-    Reflect.set(target, name, (...args: unknown[]) =>
-      wrapper(() => Reflect.apply(method, target, args), args),
-    );
+    const method = originalMethod(Object(target), name);
+    Reflect.set(target, name, (...args: unknown[]) => wrapper(() => method(...args), args));
   }
 }

@@ -118,6 +118,55 @@ test('a second copy of the SDK does not load', () => {
   assert.throws(() => require(path), /loaded twice/);
 });
 
+describe('registration does not hide a later patch of a class', () => {
+  /** Asserts that `use` calls each inherited method, also on a connection that was guarded before the patch. */
+  async function assertPatched(t: TestContext, use: () => Promise<unknown>, methods: [object, string][]) {
+    await use();
+    const spies = methods.map(([object, name]) => t.mock.method(Object.getPrototypeOf(object), name));
+    await use();
+    const missed = methods.filter((_, index) => spies[index]?.mock.callCount() === 0);
+    assert.deepEqual(
+      missed.map(([, name]) => name),
+      [],
+    );
+  }
+
+  test('pg', async (t) => {
+    const pool = withPg.register(new pg.Pool({ connectionString: postgres.url }));
+    t.after(() => pool.end());
+    const client = await pool.connect();
+    client.release();
+    await assertPatched(t, () => pool.query('SELECT 1'), [
+      [pool, 'connect'],
+      [client, 'query'],
+    ]);
+  });
+
+  mysqlOrMariadb.test('mysql2', async (t) => {
+    const pool = withMysql.register(mysql.createPool(mysqlOrMariadb.url));
+    t.after(() => pool.end());
+    const { connection } = await pool.getConnection();
+    Object(connection).release();
+    await assertPatched(t, () => pool.query('SELECT 1').then(() => pool.execute('SELECT 1')), [
+      [pool.pool, 'getConnection'],
+      [pool.pool, 'releaseConnection'],
+      [connection, 'query'],
+      [connection, 'execute'],
+    ]);
+  });
+
+  test('Sequelize', async (t) => {
+    const sequelize = withSequelize.register(new Sequelize(postgres.url, { logging: false }));
+    t.after(() => sequelize.close());
+    const use = () => sequelize.transaction((transaction) => sequelize.query('SELECT 1', { transaction }));
+    await assertPatched(t, use, [
+      [sequelize, 'transaction'],
+      [sequelize, 'query'],
+      [sequelize.connectionManager, 'getConnection'],
+    ]);
+  });
+});
+
 describe('private interfaces', () => {
   test("pg's `Pool.Client` and `Client.processID`", async (t) => {
     const pool = new pg.Pool({ connectionString: postgres.url });
