@@ -17,7 +17,7 @@
 //! | `http` | in the module `cloudevents`: the same for webhooks; implies `axum` and `reqwest` |
 //! | `prometheus` | the module `metrics`: collectors for a `prometheus_client` registry |
 //! | `opentelemetry` | W3C trace context in calls and messages; see [Tracing](#tracing) |
-//! | `testing` | the module `testing`: an in-process coordinator |
+//! | `testing` | the module `testing`: an in-process coordinator, and helpers for stubs and test clients |
 //!
 //! Only `redb` is enabled by default. To support another HTTP framework, use [`call`].
 //!

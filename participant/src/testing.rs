@@ -1,4 +1,5 @@
-//! An in-process coordinator for an application's tests (feature `testing`).
+//! An in-process coordinator for an application's tests (feature `testing`). With this coordinator or with
+//! `synod dev`, [`vote`] lets a stub vote, and [`call_route`] lets a test call a route that joins.
 //!
 //! ```
 //! use synod::stores::redb::RedbDatabase;
@@ -20,16 +21,23 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use http::{HeaderMap, Method, Request, Response};
 use synod_coordinator::config::ReplicaSettings;
 use synod_coordinator::security::Security;
 use synod_coordinator::server;
 use synod_proto::ids::ReplicaId;
 use tokio::net::TcpListener;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tower::{Service, ServiceExt as _};
 
 use crate::error::{BoxError, ConnectError};
 use crate::session::Participant;
+use crate::transaction::Error;
+
+/// How long [`call_route`] waits for the route's writes to become visible. A busy machine can exceed the default of 1 s.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A real coordinator with one replica, which runs on the current tokio runtime and listens on a free loopback
 /// port. Dropping it stops the replica and deletes its data.
@@ -94,4 +102,77 @@ impl Coordinator {
             .connect()
             .await
     }
+}
+
+/// Returns the headers with which a stub's 2xx response votes to commit, given the method and the headers of the request.
+/// Without a vote, the caller's transaction aborts. The result is empty if the request carries no transaction.
+///
+/// ```
+/// use axum::http::{HeaderMap, Method};
+/// use axum::{Router, routing::post};
+///
+/// fn inventory_stub(participant: synod::Participant) -> Router {
+///     let reserve = async move |method: Method, headers: HeaderMap| {
+///         let vote = synod::testing::vote(&participant, &method, &headers).await;
+///         (vote.expect("a valid transaction"), "reserved")
+///     };
+///     Router::new().route("/reservations", post(reserve))
+/// }
+/// ```
+///
+/// # Errors
+/// Same as [`Participant::accept_call`].
+pub async fn vote(
+    participant: &Participant,
+    method: &Method,
+    headers: &HeaderMap,
+) -> Result<HeaderMap, Error> {
+    let Some(call) = participant.accept_call(method, headers)? else {
+        return Ok(HeaderMap::new());
+    };
+    let _joined = call.join();
+    let (result, votes) = call.serve(async {}, |()| None).await;
+    result.map(|()| votes)
+}
+
+/// Sends a request to a route that joins, inside a new transaction, and returns the response. `service` is an axum
+/// `Router`, or any other tower service.
+///
+/// After a 2xx response, the transaction commits, and its writes are visible when this returns. After any other, it aborts
+/// without an error.
+///
+/// ```
+/// # async fn test(participant: &synod::Participant, app: axum::Router) -> Result<(), synod::BoxError> {
+/// let request = axum::http::Request::post("/reservations").body("bolt".to_owned())?;
+/// let response = synod::testing::call_route(participant, app, request).await?;
+/// assert_eq!(response.status(), 200);
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Errors
+/// Returns the service's error, or an [`Error`] if the transaction does not commit after a 2xx response, for example
+/// because the route does not join.
+pub async fn call_route<S, RequestBody, ResponseBody>(
+    participant: &Participant,
+    service: S,
+    mut request: Request<RequestBody>,
+) -> Result<Response<ResponseBody>, BoxError>
+where
+    S: Service<Request<RequestBody>, Response = Response<ResponseBody>>,
+    S::Error: Into<BoxError>,
+{
+    let txn = participant.begin();
+    let call = txn.start_call(
+        request.method(),
+        &format!("{} {}", request.method(), request.uri()),
+    )?;
+    call.write_headers(request.headers_mut());
+    let response = service.oneshot(request).await.map_err(Into::into)?;
+    match call.complete(response.status(), response.headers()) {
+        Ok(()) => txn.commit().await?.completed(COMPLETION_TIMEOUT).await?,
+        Err(error) if response.status().is_success() => return Err(error.into()),
+        Err(error) => txn.abort(&error.to_string()).await?,
+    }
+    Ok(response)
 }

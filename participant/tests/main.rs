@@ -32,5 +32,6 @@ mod shutdown;
 mod spans;
 mod steps;
 mod support;
+mod test_helpers;
 mod tls;
 mod transactions;
