@@ -86,9 +86,11 @@ impl SourceArgs {
         // For `synod database`, the variable may name a redb file.
         urls.retain(|url| !self.database.is_empty() || !Path::new(url).is_file());
         let addresses = or_variable(&self.service, "SYNOD_SERVICE");
+        let (schema, role) = (self.schema.as_deref(), self.role.as_deref());
+        let allows_data_loss = false;
         let databases = urls
             .iter()
-            .map(|url| database(url, self.schema.as_deref(), self.role.as_deref()));
+            .map(|url| database(url, schema, role, allows_data_loss));
         databases
             .chain(addresses.iter().map(|address| service(address, endpoints)))
             .collect()
@@ -167,6 +169,7 @@ pub(super) fn database(
     argument: &str,
     schema: Option<&str>,
     role: Option<&str>,
+    allows_data_loss: bool,
 ) -> Result<OutboxSource, CliError> {
     let usage = |text: String| CliError::new(ExitKind::Usage, text);
     let url = secrets::read_url(argument).map_err(usage)?;
@@ -197,7 +200,8 @@ pub(super) fn database(
         argument.to_owned(),
         schema.map(str::to_owned),
         role.map(str::to_owned),
-    );
+    )
+    .allow_data_loss(allows_data_loss);
     location.check()?;
     let shared = Arc::new((location, OnceCell::new()));
     Ok(OutboxSource::database(name, flags, move || {

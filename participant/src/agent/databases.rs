@@ -313,6 +313,7 @@ impl DatabaseTask {
             let options = name.fold(options, PostgresOptions::name);
             let options = settings.schema.iter().fold(options, PostgresOptions::schema);
             let options = settings.role.iter().fold(options, PostgresOptions::role);
+            let options = options.allow_data_loss(self.service.allows_data_loss);
             let store = options.for_agent(limits).open(&settings.url).await?;
             return self.attach(store).await;
         }
@@ -324,6 +325,7 @@ impl DatabaseTask {
             MySqlOptions::name,
         );
         let options = settings.role.iter().fold(options, MySqlOptions::role);
+        let options = options.allow_data_loss(self.service.allows_data_loss);
         let store = options.for_agent(limits).open(&settings.url).await?;
         self.attach(store).await
     }

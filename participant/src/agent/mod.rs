@@ -135,6 +135,11 @@ impl Agent {
         self.unshared_service().lock_timeout = timeout;
     }
 
+    /// Makes the agent warn about settings such as `fsync = off` instead of rejecting the database. Call it first.
+    pub fn allow_data_loss(&mut self) {
+        self.unshared_service().allows_data_loss = true;
+    }
+
     fn unshared_service(&mut self) -> &mut Service {
         Arc::get_mut(&mut self.service).expect("the agent has neither databases nor metrics yet")
     }

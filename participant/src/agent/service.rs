@@ -31,6 +31,8 @@ pub(super) struct Service {
     pub(super) transaction_options: TransactionOptions,
     /// Limits each of the application's waits for a lock or a connection.
     pub(super) lock_timeout: Duration,
+    /// Whether a server may have settings such as `fsync = off`.
+    pub(super) allows_data_loss: bool,
     pub(super) shutdown: CancellationToken,
     /// Cancelled when a shutdown waits no longer for open scopes.
     pub(super) drain_ended: CancellationToken,
@@ -66,6 +68,7 @@ impl Service {
             databases: Databases::default(),
             transaction_options: TransactionOptions::default(),
             lock_timeout: DEFAULT_LOCK_TIMEOUT,
+            allows_data_loss: false,
             shutdown,
             drain_ended: CancellationToken::new(),
             exited: CancellationToken::new(),

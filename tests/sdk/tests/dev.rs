@@ -9,6 +9,7 @@ use serde_json::json;
 use synod_conformance::PrivateServer;
 use synod_processes::process::{self, ChildProcess, Signal, binary, command, command_in_path};
 use synod_processes::{STARTUP_TIMEOUT, eventually};
+use synod_sdk_tests::Engine;
 use synod_sdk_tests::sql::Sql;
 use synod_sdk_tests::tutorial::DevCluster;
 use synod_sdk_tests::wire::Wire;
@@ -29,18 +30,84 @@ async fn dev_agent_serves_the_same_database_twice() {
             .arg(&socket);
         let mut dev = ChildProcess::start("dev", dev, directory.path());
         while dev.line("").await != format!("export SYNOD_AGENT=unix://{}", socket.display()) {}
-        eventually("a branch begins", async || {
-            let mut wire = Wire::connect(&socket).await.unwrap();
-            wire.request(&json!({ "op": "begin" })).await.unwrap();
-            wire.request(&json!({ "op": "branch" }))
-                .await
-                .unwrap()
-                .get("end")
-                .map(drop)
-        })
-        .await;
+        wait_until_a_branch_begins(&socket).await;
         assert_eq!(dev.terminate().await, Some(0));
     }
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn only_dev_accepts_a_server_that_is_not_durable_on_postgres() {
+    let server = PrivateServer::postgres().unwrap();
+    let settings = [
+        ("fsync", "off"),
+        ("full_page_writes", "off"),
+        ("synchronous_commit", "off"),
+    ];
+    server.start_with(&settings).unwrap();
+    check_only_dev_accepts(&server, &["`fsync` is off"]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs MariaDB"]
+async fn only_dev_accepts_a_server_that_is_not_durable_on_mysql() {
+    let server = match crate::mysql() {
+        Engine::MySql => PrivateServer::mysql().unwrap(),
+        _ => PrivateServer::mariadb().unwrap(),
+    };
+    let settings = [
+        ("innodb_flush_log_at_trx_commit", "0"),
+        ("innodb_doublewrite", "OFF"),
+        ("log_bin", "binlog"),
+        ("sync_binlog", "0"),
+    ];
+    server.start_with(&settings).unwrap();
+    let problems = [
+        "`innodb_flush_log_at_trx_commit` is not 1",
+        "`sync_binlog` is not 1",
+    ];
+    check_only_dev_accepts(&server, &problems).await;
+}
+
+/// `synod dev` must warn about each problem, and both its agent and its console must use the database. `synod agent` must
+/// reject the first problem.
+async fn check_only_dev_accepts(server: &PrivateServer, problems: &[&str]) {
+    let url = server.create_database("shop").unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let socket = directory.path().join("socket");
+
+    let mut dev = command("synod");
+    dev.args(["dev", "--ports=0,0,0", "--database", &url, "--listen"])
+        .arg(&socket);
+    let mut dev = ChildProcess::start("dev", dev, directory.path());
+    let (mut console, mut has_agent) = (None, false);
+    while console.is_none() || !has_agent {
+        let line = dev.line_within(STARTUP_TIMEOUT, "").await;
+        console = console.or(line.strip_prefix("console ").map(str::to_owned));
+        has_agent |= line.starts_with("export SYNOD_AGENT=");
+    }
+    wait_until_a_branch_begins(&socket).await;
+    let outboxes = reqwest::Url::parse(&console.unwrap())
+        .unwrap()
+        .join("outboxes")
+        .unwrap();
+    let page = reqwest::get(outboxes).await.unwrap().text().await.unwrap();
+    assert!(page.contains("No queues"), "{page}");
+    for problem in problems {
+        let warning = format!("only `synod dev` accepts this server: {problem}");
+        assert!(dev.log_output().contains(&warning), "{}", dev.log_output());
+    }
+    assert_eq!(dev.terminate().await, Some(0));
+
+    let mut agent = command("synod");
+    agent
+        .args(["agent", "--name=app", "--database", &url, "--listen"])
+        .arg(&socket);
+    agent.env("SYNOD_ALLOWS_DATA_LOSS", "true");
+    let output = process::run(agent).await;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(errors.contains(&format!("synod: {}", problems[0])), "{errors}");
+    assert_eq!(output.status.code(), Some(3));
 }
 
 #[tokio::test]
@@ -121,6 +188,16 @@ async fn missing_postgres_program_is_reported_with_its_package() {
                     PATH, or on Debian and Ubuntu run `apt-get install postgresql`\n";
     assert_eq!(String::from_utf8_lossy(&output.stderr), expected);
     assert_eq!(output.status.code(), Some(3));
+}
+
+async fn wait_until_a_branch_begins(socket: &Path) {
+    eventually("a branch begins", async || {
+        let mut wire = Wire::connect(socket).await.unwrap();
+        wire.request(&json!({ "op": "begin" })).await.unwrap();
+        let reply = wire.request(&json!({ "op": "branch" })).await.unwrap();
+        reply.get("end").map(drop)
+    })
+    .await;
 }
 
 fn has_server_directory(parent: &Path) -> bool {

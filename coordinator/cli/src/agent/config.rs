@@ -60,6 +60,9 @@ pub(crate) struct AgentConfig {
     pub(crate) sources: BTreeMap<String, Endpoint>,
     /// By the consumer's name.
     pub(crate) subscriptions: BTreeMap<String, SubscriptionConfig>,
+    /// Whether a server may have settings such as `fsync = off`. Only `synod dev` sets it: no key or variable does.
+    #[serde(skip)]
+    pub(crate) allows_data_loss: bool,
 }
 
 #[derive(Default, Deserialize)]

@@ -144,6 +144,9 @@ pub(crate) async fn serve(
     if let Some(timeout) = config.lock_timeout()? {
         agent.set_lock_timeout(timeout);
     }
+    if config.allows_data_loss {
+        agent.allow_data_loss();
+    }
     let agent = Arc::new(agent);
     // Cancelled once the agent accepts clients, and once it has printed that it is ready.
     let (serving, started) = (CancellationToken::new(), CancellationToken::new());

@@ -26,6 +26,9 @@ pub(crate) struct LocationArgs {
     /// The database role that the service's logins share, if it has several.
     #[arg(long, env = "SYNOD_ROLE", value_name = "NAME")]
     role: Option<String>,
+    /// Whether the server may have settings such as `fsync = off`. Only `synod dev` sets it.
+    #[arg(skip)]
+    allows_data_loss: bool,
 }
 
 pub(super) enum Location {
@@ -57,7 +60,13 @@ impl LocationArgs {
             database,
             schema,
             role,
+            allows_data_loss: false,
         }
+    }
+
+    pub(crate) fn allow_data_loss(mut self, is_allowed: bool) -> Self {
+        self.allows_data_loss = is_allowed;
+        self
     }
 
     /// Checks the options without connecting.
@@ -104,15 +113,16 @@ impl LocationArgs {
                 let options = PostgresOptions::default().max_connections(1);
                 let options = schema.iter().fold(options, PostgresOptions::schema);
                 let options = self.role.iter().fold(options, PostgresOptions::role);
+                let options = options.allow_data_loss(self.allows_data_loss);
                 Ok(Location::Postgres(options, setting))
             }
             (_, Some(_)) => Err(usage("`--schema` applies only to a `postgres://` URL")),
-            (Some("mysql" | "mariadb"), None) => Ok(Location::MySql(
-                self.role
-                    .iter()
-                    .fold(MySqlOptions::default().max_connections(1), MySqlOptions::role),
-                setting,
-            )),
+            (Some("mysql" | "mariadb"), None) => {
+                let options = MySqlOptions::default().max_connections(1);
+                let options = self.role.iter().fold(options, MySqlOptions::role);
+                let options = options.allow_data_loss(self.allows_data_loss);
+                Ok(Location::MySql(options, setting))
+            }
             (None, None) if Path::new(&database).is_file() => Ok(Location::Redb(database.into())),
             (_, None) => Err(usage(
                 "the database is neither a `postgres://` or `mysql://` URL nor an existing redb file",

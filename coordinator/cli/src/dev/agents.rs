@@ -114,6 +114,7 @@ async fn run_agent(
     let mut config = AgentConfig {
         name: Some(settings.name),
         endpoints,
+        allows_data_loss: true,
         ..read_timeouts()?
     };
     for database in settings.databases {

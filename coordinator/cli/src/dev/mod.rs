@@ -320,10 +320,11 @@ async fn announce_leader_and_serve_console(
 ) {
     wait_for_leader(&addresses).await;
     announce(format!("ready {}\n", addresses.join(",")));
+    let allows_data_loss = true;
     // The agent reports an invalid URL.
     let outboxes = databases
         .iter()
-        .filter_map(|one| console::database(split_name(one).1, None, None).ok());
+        .filter_map(|one| console::database(split_name(one).1, None, None, allows_data_loss).ok());
     let console = Console::plaintext(addresses, outboxes.collect());
     let error = console::serve(console, ConsoleListener::bind(port).await).await;
     tracing::warn!("continuing without the console: {}", error.message);

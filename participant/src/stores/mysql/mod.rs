@@ -253,6 +253,7 @@ struct MySqlInner {
     flavor: flavor::Flavor,
     /// What the database is used for once it is attached.
     usage: server::Usage,
+    data_loss: sql::DataLossPolicy,
     foreign: sql::ForeignBranches,
     pool: MySqlPool,
     name: String,

@@ -34,6 +34,7 @@ pub struct MySqlOptions {
     role: Option<String>,
     max_connections: u32,
     agent_limits: Option<sql::AgentLimits>,
+    data_loss: sql::DataLossPolicy,
     acquire_timeout: Duration,
     after_connect: sql::AfterConnect<MySqlConnection>,
     lock_timeout: Duration,
@@ -48,6 +49,7 @@ impl Default for MySqlOptions {
             role: None,
             max_connections: 32,
             agent_limits: None,
+            data_loss: sql::DataLossPolicy::Reject,
             acquire_timeout: sql::DEFAULT_ACQUIRE_TIMEOUT,
             after_connect: sql::AfterConnect::default(),
             lock_timeout: sql::DEFAULT_LOCK_TIMEOUT,
@@ -90,6 +92,18 @@ impl MySqlOptions {
     pub(crate) fn for_agent(mut self, limits: sql::AgentLimits) -> Self {
         self.agent_limits = Some(limits);
         self.max_connections(limits.working)
+    }
+
+    /// Makes opening warn about settings such as `sync_binlog = 0` instead of failing. Only for `synod dev`.
+    #[cfg(feature = "agent")]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn allow_data_loss(mut self, is_allowed: bool) -> Self {
+        self.data_loss = match is_allowed {
+            true => sql::DataLossPolicy::Warn,
+            false => sql::DataLossPolicy::Reject,
+        };
+        self
     }
 
     /// Sets how long a branch waits for a free connection before it fails with a retryable error. Defaults to
@@ -199,11 +213,11 @@ impl MySqlOptions {
         let (usage, (report, tables, identity)) = match self.mode {
             OpenMode::Service => (
                 Usage::Branches,
-                preflight::open(&connections, &schema, &migrations).await?,
+                preflight::open(&connections, &schema, &migrations, self.data_loss).await?,
             ),
             mode => (
                 Usage::Recovery,
-                preflight::open_existing(&connections, &schema, &migrations, mode).await?,
+                preflight::open_existing(&connections, &schema, &migrations, mode, self.data_loss).await?,
             ),
         };
         let flavor = report.flavor;
@@ -235,7 +249,7 @@ impl MySqlOptions {
                     tables,
                     &messages::DIALECT,
                     identity,
-                    server::recheck(flavor, usage),
+                    server::recheck(flavor, usage, self.data_loss),
                     None,
                 )
                 .share_tasks(self.mode),
@@ -246,6 +260,7 @@ impl MySqlOptions {
                 blockers: BlockerCache::default(),
                 flavor,
                 usage,
+                data_loss: self.data_loss,
             }),
             isolation: Isolation::default(),
             quota: sql::Quota::default(),

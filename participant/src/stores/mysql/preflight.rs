@@ -14,8 +14,8 @@ use super::{MySqlInner, error_number, phase_two, quoted, row_locks, schema};
 use crate::resource::ResourceError::{self, Invalid};
 use crate::resource::ResourceIdentity;
 use crate::stores::sql::{
-    ConnectionPool, Migrations, OpenMode, PooledConnection, ServerAccess, SqlConnection, SqlValue,
-    SystemTables, with_timeout,
+    ConnectionPool, DataLossPolicy, Migrations, OpenMode, PooledConnection, ServerAccess, SqlConnection,
+    SqlValue, SystemTables, with_timeout,
 };
 
 /// Reading the engine of a table waits for an `ALTER TABLE`, which may be waiting for a prepared branch that this process is
@@ -27,9 +27,10 @@ pub(super) async fn open(
     connections: &Arc<ConnectionPool<MySqlConnection>>,
     schema: &str,
     migrations: &Migrations,
+    data_loss: DataLossPolicy,
 ) -> Result<(ServerReport, SystemTables, ResourceIdentity), ResourceError> {
     let mut connection = connections.acquire().await?;
-    let report = check_server(&mut connection, Usage::Messages).await?;
+    let report = check_server(&mut connection, Usage::Messages, data_loss).await?;
     if report.access == ServerAccess::ReadOnly {
         return Err(Invalid(
             "this server is read-only and may be a replica; connect to the primary".into(),
@@ -51,9 +52,10 @@ pub(super) async fn open_existing(
     schema: &str,
     migrations: &Migrations,
     mode: OpenMode,
+    data_loss: DataLossPolicy,
 ) -> Result<(ServerReport, SystemTables, ResourceIdentity), ResourceError> {
     let mut connection = connections.acquire().await?;
-    let report = check_server(&mut connection, Usage::Administration).await?;
+    let report = check_server(&mut connection, Usage::Administration, data_loss).await?;
     let tables = SystemTables::new(&DIALECT, schema, &quoted(schema));
     tables.check_opened(&mut connection).await?;
     if mode != OpenMode::Recovery {
@@ -67,7 +69,8 @@ pub(super) async fn open_existing(
 /// Checks that the server and the application's tables are suitable for two-phase commit.
 pub(super) async fn check_two_phase(inner: &MySqlInner) -> Result<(), ResourceError> {
     let mut connection = inner.sql_store.connections.acquire_reserved().await?;
-    let report = with_timeout(check_server(&mut connection, inner.usage)).await?;
+    let data_loss = inner.data_loss.for_recheck();
+    let report = with_timeout(check_server(&mut connection, inner.usage, data_loss)).await?;
     phase_two::xa_recover(&mut connection).await?;
     if inner.usage != Usage::Branches {
         connection.recycle();
@@ -98,8 +101,10 @@ pub(super) async fn check_two_phase(inner: &MySqlInner) -> Result<(), ResourceEr
 async fn check_server(
     connection: &mut PooledConnection<MySqlConnection>,
     usage: Usage,
+    data_loss: DataLossPolicy,
 ) -> Result<ServerReport, ResourceError> {
-    let checking = connection.query(|connection| Box::pin(server::check(connection, usage, "0").map(Ok)));
+    let checking =
+        connection.query(|connection| Box::pin(server::check(connection, usage, data_loss, "0").map(Ok)));
     checking.await?
 }
 

@@ -7,7 +7,7 @@ use sqlx::{MySqlConnection, Row as _};
 use super::error_number;
 use super::flavor::Flavor;
 use crate::resource::ResourceError::{self, Invalid};
-use crate::stores::sql::{CheckSettings, ServerAccess, SqlConnection as _};
+use crate::stores::sql::{CheckSettings, DataLossPolicy, ServerAccess, SqlConnection as _};
 
 /// What a database is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +67,11 @@ impl ServerReport {
 }
 
 /// Returns the checks that are repeated while the service runs. `usage` applies once the database is attached.
-pub(super) fn recheck(flavor: Flavor, usage: Usage) -> CheckSettings<MySqlConnection> {
+pub(super) fn recheck(
+    flavor: Flavor,
+    usage: Usage,
+    data_loss: DataLossPolicy,
+) -> CheckSettings<MySqlConnection> {
     Box::new(move |connection, is_attached, expression| {
         Box::pin(async move {
             let usage = if is_attached {
@@ -75,7 +79,7 @@ pub(super) fn recheck(flavor: Flavor, usage: Usage) -> CheckSettings<MySqlConnec
             } else {
                 usage.before_attaching()
             };
-            let report = check(connection, usage, expression).await?;
+            let report = check(connection, usage, data_loss.for_recheck(), expression).await?;
             if report.flavor != flavor {
                 let text = "the server has changed between MySQL and MariaDB; restart the service";
                 return Err(Invalid(text.into()));
@@ -88,6 +92,7 @@ pub(super) fn recheck(flavor: Flavor, usage: Usage) -> CheckSettings<MySqlConnec
 pub(super) async fn check(
     connection: &mut MySqlConnection,
     usage: Usage,
+    data_loss: DataLossPolicy,
     expression: &str,
 ) -> Result<ServerReport, ResourceError> {
     let text = "SELECT VERSION(), @@GLOBAL.innodb_flush_log_at_trx_commit, @@GLOBAL.read_only, @@GLOBAL.innodb_rollback_on_timeout, \
@@ -113,13 +118,13 @@ pub(super) async fn check(
         ));
     };
     let flavor = Flavor::of(version.text())?;
-    require(
+    data_loss.check(
         flush.integer() == 1,
         "`innodb_flush_log_at_trx_commit` is not 1, so a crash could lose prepared branches and messages; run \
          `SET GLOBAL innodb_flush_log_at_trx_commit = 1` and set it in the server's configuration",
     )?;
     // With the binary log enabled, crash recovery uses it to determine which transactions committed.
-    require(
+    data_loss.check(
         loses_log.integer() == 0,
         "`sync_binlog` is not 1, so a machine crash could lose commits; run `SET GLOBAL sync_binlog = 1` and set it \
          in the server's configuration",

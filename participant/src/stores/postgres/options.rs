@@ -27,6 +27,7 @@ pub struct PostgresOptions {
     pub(super) role: Option<String>,
     pub(super) max_connections: u32,
     pub(super) agent_limits: Option<sql::AgentLimits>,
+    pub(super) data_loss: sql::DataLossPolicy,
     acquire_timeout: Duration,
     pub(super) after_connect: sql::AfterConnect<PgConnection>,
     lock_timeout: Duration,
@@ -42,6 +43,7 @@ impl Default for PostgresOptions {
             role: None,
             max_connections: 32,
             agent_limits: None,
+            data_loss: sql::DataLossPolicy::Reject,
             acquire_timeout: sql::DEFAULT_ACQUIRE_TIMEOUT,
             after_connect: sql::AfterConnect::default(),
             lock_timeout: sql::DEFAULT_LOCK_TIMEOUT,
@@ -94,6 +96,18 @@ impl PostgresOptions {
     pub(crate) fn for_agent(mut self, limits: sql::AgentLimits) -> Self {
         self.agent_limits = Some(limits);
         self.max_connections(limits.working)
+    }
+
+    /// Makes opening warn about `fsync = off` instead of failing. Only for `synod dev`.
+    #[cfg(feature = "agent")]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn allow_data_loss(mut self, is_allowed: bool) -> Self {
+        self.data_loss = match is_allowed {
+            true => sql::DataLossPolicy::Warn,
+            false => sql::DataLossPolicy::Reject,
+        };
+        self
     }
 
     /// Sets how long a branch waits for a free connection before it fails with a retryable error. Defaults to
@@ -269,7 +283,7 @@ impl PostgresOptions {
                     tables,
                     &messages::DIALECT,
                     identity,
-                    preflight::recheck(self.max_connections, standbys.clone()),
+                    preflight::recheck(&self, standbys.clone()),
                     Some(standbys.clone()),
                 )
                 .share_tasks(self.mode),

@@ -13,8 +13,8 @@ use super::{PostgresInner, PostgresOptions, catalog_privileges, schema};
 use crate::resource::ResourceError::{self, Invalid};
 use crate::resource::ResourceIdentity;
 use crate::stores::sql::{
-    BranchName, CheckSettings, ConnectionPool, OpenMode, ServerAccess, SqlConnection, SqlValue, SystemTables,
-    with_timeout,
+    BranchName, CheckSettings, ConnectionPool, DataLossPolicy, OpenMode, ServerAccess, SqlConnection,
+    SqlValue, SystemTables, with_timeout,
 };
 
 /// Migration tools take unknown tables in the application's schema for drift, and offer to drop them.
@@ -33,7 +33,7 @@ pub(super) async fn open(
     let acquired = connections.acquire().await;
     let mut connection = acquired.map_err(|error| catalog_privileges::explain_setup_error(error, grantee))?;
     catalog_privileges::check(&mut connection, options).await?;
-    check_server(&mut connection, None, "0").await?;
+    check_server(&mut connection, None, options.data_loss, "0").await?;
     check_pooler(connections, &mut connection).await?;
     if let Some(role) = &options.role {
         role::assume(&mut connection, role).await?;
@@ -60,7 +60,14 @@ pub(super) async fn open(
 pub(super) async fn check_two_phase(inner: &PostgresInner) -> Result<(), ResourceError> {
     let mut connection = inner.sql_store.connections.acquire_reserved().await?;
     with_timeout(async {
-        check_server(&mut connection, Some(inner.options.max_connections), "0").await?;
+        let data_loss = inner.options.data_loss.for_recheck();
+        check_server(
+            &mut connection,
+            Some(inner.options.max_connections),
+            data_loss,
+            "0",
+        )
+        .await?;
         check_role(&mut connection, &inner.sql_store.identity()).await?;
         match inner.options.mode {
             OpenMode::Service => warn_about_objects(&mut connection).await,
@@ -73,11 +80,14 @@ pub(super) async fn check_two_phase(inner: &PostgresInner) -> Result<(), Resourc
 }
 
 /// Returns the checks that are repeated while the service runs.
-pub(super) fn recheck(max_branches: u32, standbys: Arc<Standbys>) -> CheckSettings<PgConnection> {
+pub(super) fn recheck(options: &PostgresOptions, standbys: Arc<Standbys>) -> CheckSettings<PgConnection> {
+    let max_branches = options.max_connections;
+    let data_loss = options.data_loss.for_recheck();
     Box::new(move |connection, is_attached, expression| {
         let standbys = standbys.clone();
         Box::pin(async move {
-            let status = check_server(connection, is_attached.then_some(max_branches), expression).await?;
+            let max_branches = is_attached.then_some(max_branches);
+            let status = check_server(connection, max_branches, data_loss, expression).await?;
             if status.has_standbys {
                 standbys.on_configured();
             }
@@ -98,6 +108,7 @@ struct PrimaryStatus {
 async fn check_server(
     connection: &mut dyn SqlConnection,
     max_branches: Option<u32>,
+    data_loss: DataLossPolicy,
     expression: &str,
 ) -> Result<PrimaryStatus, ResourceError> {
     let text = "SELECT current_setting('server_version_num')::bigint, current_setting('max_prepared_transactions')::bigint, \
@@ -136,13 +147,11 @@ async fn check_server(
     if is_standby.integer() == 1 {
         return Err(Invalid("this server is a standby; connect to the primary".into()));
     }
-    if is_synced.integer() == 0 {
-        return Err(Invalid(
-            "`fsync` is off, so a crash could lose prepared branches and messages; run `ALTER SYSTEM \
-             SET fsync = on; SELECT pg_reload_conf();`"
-                .into(),
-        ));
-    }
+    data_loss.check(
+        is_synced.integer() != 0,
+        "`fsync` is off, so a crash could lose prepared branches and messages; run `ALTER SYSTEM \
+         SET fsync = on; SELECT pg_reload_conf();`",
+    )?;
     if encoding.text() != "UTF8" {
         let encoding = encoding.text();
         return Err(Invalid(format!(

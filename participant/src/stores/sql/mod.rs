@@ -73,7 +73,7 @@ pub(crate) use replication::ReplicationError;
 #[cfg(feature = "mysql")]
 pub(super) use schema::with_checksum;
 pub(super) use schema::{Migrations, Migrator, OpenMode, SchemaVersion};
-pub(super) use server_check::{CheckSettings, ServerAccess};
+pub(super) use server_check::{CheckSettings, DataLossPolicy, ServerAccess};
 pub(super) use slots::Slots;
 #[cfg(feature = "postgres")]
 pub(super) use statement::unindexed;

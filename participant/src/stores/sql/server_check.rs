@@ -28,6 +28,39 @@ impl ServerAccess {
     }
 }
 
+/// What happens if a server has a setting with which a crash could lose data, such as `fsync = off`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::stores) enum DataLossPolicy {
+    Reject,
+    #[cfg_attr(
+        not(feature = "agent"),
+        expect(dead_code, reason = "only `synod dev` sets it")
+    )]
+    Warn,
+    Ignore,
+}
+
+impl DataLossPolicy {
+    /// Returns the policy for the checks that follow the first one, which has already warned.
+    pub(in crate::stores) fn for_recheck(self) -> Self {
+        match self {
+            Self::Reject => Self::Reject,
+            Self::Warn | Self::Ignore => Self::Ignore,
+        }
+    }
+
+    /// Applies the policy to one setting. `problem` says what is wrong unless `is_durable`.
+    pub(in crate::stores) fn check(self, is_durable: bool, problem: &str) -> Result<(), ResourceError> {
+        match self {
+            _ if is_durable => {}
+            Self::Reject => return Err(ResourceError::Invalid(problem.to_owned())),
+            Self::Warn => tracing::warn!("only `synod dev` accepts this server: {problem}"),
+            Self::Ignore => {}
+        }
+        Ok(())
+    }
+}
+
 /// Checks the server's role and settings, and also those for two-phase commit if the flag is set. The same query
 /// evaluates the given integer expression, whose value is returned.
 pub(in crate::stores) type CheckSettings<C> = Box<
