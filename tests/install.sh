@@ -93,6 +93,8 @@ install_servers() {
         install_packages postgresql
         as_root rm "$config"
     fi
+    # For the test of the servers' watchdog without /proc.
+    command -v ps >/dev/null || install_packages procps
     # Injects clock skew into replicas.
     compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || install_packages libfaketime
     # Creates certificates independently of `synod cert`.

@@ -17,14 +17,17 @@ const MAX_HANDSHAKES: usize = 1_024;
 /// Minimum interval between two log messages of the same kind.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Raises the process's soft limit on open files to the hard limit. If that fails, fewer clients can connect.
+/// The highest soft limit on open files that every version of macOS accepts (`OPEN_MAX`). Its default is only 256.
+const FALLBACK_FILE_LIMIT: u64 = 10_240;
+
+/// Raises the process's soft limit on open files to the hard limit. If that is rejected, as an unlimited one can be on
+/// macOS, raises it to 10,240. If both fail, fewer clients can connect.
 pub fn raise_limit() {
-    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    let all = Rlimit {
-        current: maximum,
-        maximum,
-    };
-    let _ = setrlimit(Resource::Nofile, all);
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let set = |current| setrlimit(Resource::Nofile, Rlimit { current, maximum });
+    if set(maximum).is_err() && current.is_some_and(|current| current < FALLBACK_FILE_LIMIT) {
+        let _ = set(Some(FALLBACK_FILE_LIMIT));
+    }
 }
 
 /// Limits the number of client connections. Clones share the limit.

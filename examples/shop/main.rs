@@ -125,7 +125,8 @@ async fn launch(options: ShopOptions) -> Result<(), BoxError> {
     let addresses = PORTS.map(|(name, port)| (name, SocketAddr::new(options.host, port)));
     for (_, address) in addresses {
         let bound = TcpListener::bind(address).await;
-        bound.map_err(|error| format!("cannot listen on {address}: {error}; try --host 127.0.0.2"))?;
+        let advice = "stop the process that uses the port, or on Linux try --host 127.0.0.2";
+        bound.map_err(|error| format!("cannot listen on {address}: {error}; {advice}"))?;
     }
     let directory = RunDirectory::choose("shop", None, "launcher.txt")?;
     let (_postgres, postgres_url) = server(options.postgres, "--postgres", PrivateServer::postgres)?;

@@ -185,7 +185,8 @@ async fn missing_postgres_program_is_reported_with_its_package() {
         .env("PATH", directory.path());
     let output = process::run(dev).await;
     let expected = "synod: cannot start a temporary PostgreSQL server: `initdb` is not installed; put its directory in \
-                    PATH, or on Debian and Ubuntu run `apt-get install postgresql`\n";
+                    PATH, or on Debian and Ubuntu run `apt-get install postgresql`, or on macOS \
+                    `brew install postgresql@18`\n";
     assert_eq!(String::from_utf8_lossy(&output.stderr), expected);
     assert_eq!(output.status.code(), Some(3));
 }

@@ -3,9 +3,8 @@
 use super::random_secret;
 use crate::exit::{CliError, ExitKind};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use synod_conformance::PrivateServer;
-use tokio::net::TcpSocket;
 
 /// The conventional port, after that of the agent.
 pub(super) const DEFAULT_PORT: u16 = 7405;
@@ -62,11 +61,28 @@ impl TemporaryPostgres {
     }
 }
 
-/// Binds a port without listening on it. PostgreSQL can still listen there, because it too sets `SO_REUSEADDR`, but the
-/// kernel picks the port for no other socket in the meantime.
-fn reserve(port: u16) -> io::Result<TcpSocket> {
-    let socket = TcpSocket::new_v4()?;
-    socket.set_reuseaddr(true)?;
-    socket.bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))?;
-    Ok(socket)
+/// Returns a socket that occupies the port without listening on it. PostgreSQL can still listen there, because it sets
+/// `SO_REUSEADDR`, but the kernel picks the port for no other socket in the meantime.
+///
+/// The socket is an accepted connection, because macOS lets no other socket share the address of an unconnected one.
+fn reserve(port: u16) -> io::Result<TcpStream> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
+    let _client = TcpStream::connect(listener.local_addr()?)?;
+    let (accepted, _) = listener.accept()?;
+    Ok(accepted)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::net::TcpSocket;
+
+    #[test]
+    fn reserved_port_is_in_use_except_for_a_server() {
+        let reservation = reserve(0).expect("a free port");
+        let address = reservation.local_addr().expect("bound");
+        let bound = TcpSocket::new_v4().expect("a socket").bind(address);
+        assert_eq!(bound.expect_err("reserved").kind(), io::ErrorKind::AddrInUse);
+        TcpListener::bind(address).expect("a listener sets `SO_REUSEADDR`");
+    }
 }

@@ -1,6 +1,7 @@
 //! `synod lock` and `synod elect`: acquire a lock through the library, and hold it until the command and all
 //! its descendants have exited.
 
+use super::process_tree::ProcessTree;
 use super::supervisor::Supervisor;
 use crate::client::{self, Endpoints};
 use crate::exit::{CliError, ExitKind};
@@ -24,7 +25,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 pub(crate) const SUPERVISION_HELP: &str = "\
 A supervisor process terminates the command and all its descendants when the lock is lost, when the command \
 exits, and when this process is killed. If the supervisor is killed too, or if this process is paused, they keep \
-running beside the next holder, and only the fencing token protects the resources that they modify.";
+running beside the next holder, and only the fencing token protects the resources that they modify. \
+Supervision needs Linux.";
 
 #[derive(Debug, clap::Args)]
 pub(super) struct ExecArgs {
@@ -51,6 +53,11 @@ pub(super) fn holder_name() -> String {
 
 /// Runs the command under the lock and returns its exit code. `value` makes the lock an election.
 pub(super) fn run(args: &ExecArgs, endpoints: &Endpoints, value: Option<&str>) -> Result<ExitCode, CliError> {
+    if !ProcessTree::is_supported() {
+        let text = "running a command under a lock needs Linux with `/proc` mounted, to find the command's descendants; \
+                    run this in a Linux container, or take the lock through the library or an SDK";
+        return Err(CliError::new(ExitKind::Failed, text));
+    }
     client::block_on(async {
         let mut signals = TerminationSignals::listen()?;
         let mut participant = None;

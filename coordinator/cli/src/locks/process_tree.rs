@@ -17,12 +17,15 @@ pub(super) struct ProcessTree {
 }
 
 impl ProcessTree {
+    /// Returns whether descendants can be found. Without Linux's `/proc`, the tree would always appear empty.
+    pub(super) fn is_supported() -> bool {
+        cfg!(target_os = "linux") && fs::metadata("/proc/self/stat").is_ok()
+    }
+
     /// Makes this process a subreaper, so that no descendant leaves the tree when its parent exits.
     pub(super) fn adopt() -> io::Result<Self> {
         #[cfg(target_os = "linux")]
         rustix::process::set_child_subreaper(Some(getpid()))?;
-        // Without `/proc` the tree would always appear empty.
-        fs::metadata("/proc/self/stat")?;
         let inherited = children(&parents(), getpid()).collect();
         Ok(Self { inherited })
     }

@@ -22,6 +22,41 @@ use environment::{ServerEnvironment, cannot_run, run};
 /// Startup timeout, allowing for crash recovery on a loaded machine.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
+const POSTGRES_PACKAGES: Packages = Packages {
+    debian: "postgresql",
+    homebrew: "postgresql@18",
+};
+
+const MARIADB_PACKAGES: Packages = Packages {
+    debian: "mariadb-server-core mariadb-client-core",
+    homebrew: "mariadb",
+};
+
+/// Where PostgreSQL is installed without being in `PATH`: a directory, and what precedes the major version in the names of
+/// its subdirectories.
+const POSTGRES_INSTALLATIONS: [(&str, &str); 3] = [
+    // Debian and Ubuntu.
+    ("/usr/lib/postgresql", ""),
+    // Homebrew, on Apple silicon and on Intel.
+    ("/opt/homebrew/opt", "postgresql@"),
+    ("/usr/local/opt", "postgresql@"),
+];
+
+/// Sorts by bytes, and knows the case of all letters. Older versions of macOS lack the locale `C.UTF-8`.
+const POSTGRES_LOCALE: &[&str] = if cfg!(target_os = "macos") {
+    &["--locale=C", "--lc-ctype=en_US.UTF-8"]
+} else {
+    &["--locale=C.UTF-8"]
+};
+
+/// After a kill, the default fsyncs every file individually, which takes seconds with many databases. Only Linux has the
+/// alternative.
+const POSTGRES_RECOVERY_SYNC: &str = if cfg!(target_os = "linux") {
+    "--recovery_init_sync_method=syncfs"
+} else {
+    "--recovery_init_sync_method=fsync"
+};
+
 /// Shell script that execs the server. `$1` is the server's directory; the remaining arguments are its
 /// command line.
 ///
@@ -31,6 +66,15 @@ const LAUNCH_SCRIPT: &str = r#"
 directory=$1
 shift
 
+# macOS has no /proc, and slim Linux images have no `ps`.
+list_children() {
+    if [ -d /proc/self ]; then
+        cat /proc/[0-9]*/stat | sed -n "s/^\([0-9]*\) (.*) [^Z] $$ .*/\1/p"
+    else
+        ps -A -o pid= -o ppid= -o stat= | awk -v parent=$$ '$2 == parent && $3 !~ /^Z/ { print $1 }'
+    fi
+}
+
 watch() {
     # If the parent dies, the kernel sends SIGHUP and SIGCONT to this orphaned process group once it has a stopped member.
     trap '' HUP
@@ -39,7 +83,7 @@ watch() {
         # PostgreSQL is many processes. Once the first one is stopped, there will be no new ones.
         while
             kill -STOP $$
-            children=$(cat /proc/[0-9]*/stat | sed -n "s/^\([0-9]*\) (.*) [^Z] $$ .*/\1/p")
+            children=$(list_children)
             [ -n "$children" ]
         do
             kill -KILL $children
@@ -72,8 +116,9 @@ exec "$@" 3<&- </dev/null
 /// # }
 /// ```
 ///
-/// The Debian packages are `postgresql`, and `mariadb-server-core` with `mariadb-client-core`. To test
-/// another version, put its binaries first in `PATH`. PostgreSQL must be version 14 or later.
+/// The Debian packages are `postgresql`, and `mariadb-server-core` with `mariadb-client-core`. Homebrew's are
+/// `postgresql@18` and `mariadb`. To test another version, put its binaries first in `PATH`. PostgreSQL must be version 14
+/// or later.
 ///
 /// Dropping the value kills the server and deletes the directory. The same happens if the test process exits
 /// without dropping it, for example because the value is a `static` or the process is killed.
@@ -90,6 +135,12 @@ pub struct PrivateServer {
     /// The server process. Its standard input is the pipe that [`LAUNCH_SCRIPT`] watches.
     process: Mutex<Option<Child>>,
     environment: ServerEnvironment,
+}
+
+/// The names under which a server is installed.
+struct Packages {
+    debian: &'static str,
+    homebrew: &'static str,
 }
 
 impl PrivateServer {
@@ -115,19 +166,30 @@ impl PrivateServer {
     }
 
     fn start_postgres(address: SocketAddr, password: Option<&str>) -> io::Result<Self> {
-        let directories = || search_path().chain(debian_postgres_directories());
+        let installed = || {
+            POSTGRES_INSTALLATIONS
+                .iter()
+                .flat_map(|(parent, prefix)| versioned_directories(Path::new(parent), prefix))
+        };
+        let directories = || search_path().chain(installed());
         // The directory in `PATH` may have only a link to it, without the other programs.
-        let postgres = fs::canonicalize(find_binary("postgres", directories(), "postgresql")?)?;
+        let postgres = fs::canonicalize(find_binary("postgres", directories(), &POSTGRES_PACKAGES)?)?;
         let own_directory = postgres.with_file_name("");
-        let initdb = find_binary("initdb", [own_directory.clone()], "postgresql")?;
+        let initdb = find_binary("initdb", [own_directory.clone()], &POSTGRES_PACKAGES)?;
         // Some packages of other versions do not include the client.
-        let psql = find_binary("psql", once(own_directory).chain(directories()), "postgresql")?;
+        let psql = find_binary(
+            "psql",
+            once(own_directory).chain(directories()),
+            &POSTGRES_PACKAGES,
+        )?;
 
         let mut environment = ServerEnvironment::new(Some("postgres"))?;
         environment.postgres_password = password.map(str::to_owned);
         let (data, ip, port) = (environment.data(), address.ip(), address.port());
         let mut initdb = environment.command(initdb);
-        initdb.args(["--no-sync", "--locale=C.UTF-8", "--encoding=UTF8"]);
+        initdb
+            .args(["--no-sync", "--encoding=UTF8"])
+            .args(POSTGRES_LOCALE);
         initdb.args(["--username=postgres", "--pgdata", &data]);
         let credentials = match password {
             Some(password) => {
@@ -157,9 +219,7 @@ impl PrivateServer {
             "--shared_buffers=32MB",
             // The default leaks shared memory when the server is killed.
             "--dynamic_shared_memory_type=mmap",
-            // After a kill, the default fsyncs every file individually, which takes seconds with many
-            // databases.
-            "--recovery_init_sync_method=syncfs",
+            POSTGRES_RECOVERY_SYNC,
         ];
         let client = [
             &*psql.to_string_lossy(),
@@ -188,10 +248,13 @@ impl PrivateServer {
     ///
     /// Returns an error if MariaDB is not installed or fails to start.
     pub fn mariadb() -> io::Result<Self> {
-        const PACKAGES: &str = "mariadb-server-core mariadb-client-core";
-        let mariadbd = find_binary("mariadbd", search_path().chain(["/usr/sbin".into()]), PACKAGES)?;
-        let install = find_binary("mariadb-install-db", search_path(), PACKAGES)?;
-        let mariadb = find_binary("mariadb", search_path(), PACKAGES)?;
+        let mariadbd = find_binary(
+            "mariadbd",
+            search_path().chain(["/usr/sbin".into()]),
+            &MARIADB_PACKAGES,
+        )?;
+        let install = find_binary("mariadb-install-db", search_path(), &MARIADB_PACKAGES)?;
+        let mariadb = find_binary("mariadb", search_path(), &MARIADB_PACKAGES)?;
 
         let environment = ServerEnvironment::new(Some("mysql"))?;
         let data = format!("--datadir={}", environment.data());
@@ -372,6 +435,8 @@ impl PrivateServer {
             .arg(self.environment.directory.path());
         command.args(&self.server);
         command.args(settings.iter().map(|(name, value)| format!("--{name}={value}")));
+        // On macOS, PostgreSQL fails to start unless its environment names a valid locale.
+        command.env("LC_ALL", "C");
         // Use a separate process group, because terminals and test runners kill the test's whole group.
         command.process_group(0);
         let process = command
@@ -443,30 +508,35 @@ fn search_path() -> impl Iterator<Item = PathBuf> {
     env::split_paths(&path).collect::<Vec<_>>().into_iter()
 }
 
-/// Returns the directories of Debian's PostgreSQL versions, newest first. They are not in `PATH`, and some may have only
-/// the client.
-fn debian_postgres_directories() -> impl Iterator<Item = PathBuf> {
-    let entries = fs::read_dir("/usr/lib/postgresql")
+/// Returns the `bin` directories of the versions that are installed in `parent`, newest first. Some may have only the client.
+fn versioned_directories(parent: &Path, prefix: &str) -> Vec<PathBuf> {
+    let mut versions = Vec::new();
+    for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
+        if let Some(version) = entry.file_name().to_string_lossy().strip_prefix(prefix) {
+            versions.push((version.parse::<u32>().ok(), entry.path().join("bin")));
+        }
+    }
+    versions.sort();
+    versions
         .into_iter()
-        .flatten()
-        .flatten();
-    let mut versions: Vec<_> = entries.map(|version| version.path()).collect();
-    versions.sort_by_key(|version| version.file_name()?.to_str()?.parse::<u32>().ok());
-    versions.into_iter().rev().map(|version| version.join("bin"))
+        .rev()
+        .map(|(_, directory)| directory)
+        .collect()
 }
 
 fn find_binary(
     program: &str,
     directories: impl IntoIterator<Item = PathBuf>,
-    packages: &str,
+    packages: &Packages,
 ) -> io::Result<PathBuf> {
     let mut files = directories.into_iter().map(|directory| directory.join(program));
     let is_program =
         |file: &PathBuf| fs::metadata(file).is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0);
     files.find(is_program).ok_or_else(|| {
+        let Packages { debian, homebrew } = packages;
         let missing = format!(
             "`{program}` is not installed; put its directory in PATH, or on Debian and Ubuntu run \
-             `apt-get install {packages}`"
+             `apt-get install {debian}`, or on macOS `brew install {homebrew}`"
         );
         io::Error::new(io::ErrorKind::NotFound, missing)
     })
@@ -476,13 +546,20 @@ fn find_binary(
 /// while the server is down. The kernel would also assign such a port a second time, so the ports are counted
 /// here, below its ephemeral range.
 fn free_address() -> io::Result<SocketAddr> {
-    static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
     // A process id has at most 22 bits.
     let [_, high, middle, low] = std::process::id().to_be_bytes();
-    let host = Ipv4Addr::new(127, 64 | high, middle, low);
+    free_address_on(Ipv4Addr::new(127, 64 | high, middle, low))
+}
+
+/// Falls back to any free port of 127.0.0.1 if `host` is not local. macOS has no other loopback address by default.
+fn free_address_on(host: Ipv4Addr) -> io::Result<SocketAddr> {
+    static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
     loop {
         match TcpListener::bind((host, NEXT_PORT.fetch_add(1, Ordering::Relaxed))) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+            Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
+                return TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr();
+            }
             bound => return bound?.local_addr(),
         }
     }

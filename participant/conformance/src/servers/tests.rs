@@ -1,10 +1,13 @@
+use std::io::{Read, Write};
+use std::net::Ipv4Addr;
 use std::os::unix::fs::symlink;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
-use super::{PrivateServer, ServerEnvironment};
+use super::{LAUNCH_SCRIPT, PrivateServer, ServerEnvironment, free_address_on, versioned_directories};
 
 /// Returns the processes whose working directory is under `directory`.
 fn processes_in(directory: &Path) -> Vec<PathBuf> {
@@ -99,6 +102,46 @@ fn link_in_the_directory_of_a_server_is_replaced_and_not_followed() {
     symlink(&other, other.with_file_name("log")).expect("linked");
     environment.write_file("log", "output").expect("written");
     assert_eq!(fs::read_to_string(other).expect("readable"), "unchanged");
+}
+
+/// macOS has no `/proc`. Unlike PostgreSQL's, this server's children do not exit when it does.
+#[test]
+fn watchdog_kills_the_children_of_a_server_with_and_without_proc() {
+    for proc in ["/proc", "/nonexistent"] {
+        let environment = ServerEnvironment::new(None).expect("a directory");
+        let directory = environment.directory.path();
+        let script = LAUNCH_SCRIPT.replace("/proc", proc);
+        let mut command = environment.command("sh");
+        command.args(["-c", &script, "sh"]).arg(directory);
+        command.args(["sh", "-c", "sleep 60 & sleep 60 & echo; wait"]);
+        command.process_group(0);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut server = command.spawn().expect("starts");
+        let output = server.stdout.as_mut().expect("piped");
+        output.read_exact(&mut [0]).expect("the children are running");
+
+        let input = server.stdin.as_mut().expect("piped");
+        input.write_all(b"KILL\n").expect("written");
+        server.wait().expect("exits");
+        assert!(eventually(|| processes_in(directory).is_empty()), "with {proc}");
+    }
+}
+
+#[test]
+fn homebrew_versions_of_postgres_are_found_newest_first() {
+    let parent = tempfile::tempdir().expect("a directory");
+    for name in ["postgresql@9", "openssl@3", "postgresql@18", "postgresql@14"] {
+        fs::create_dir(parent.path().join(name)).expect("created");
+    }
+    let expected = [18, 14, 9].map(|version| parent.path().join(format!("postgresql@{version}/bin")));
+    assert_eq!(versioned_directories(parent.path(), "postgresql@"), expected);
+}
+
+/// The address is reserved for documentation, so no machine has it.
+#[test]
+fn server_uses_localhost_where_its_own_address_is_not_local() {
+    let address = free_address_on(Ipv4Addr::new(192, 0, 2, 1)).expect("a free port");
+    assert_eq!(address.ip(), Ipv4Addr::LOCALHOST);
 }
 
 #[test]
