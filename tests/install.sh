@@ -172,6 +172,14 @@ EOF
     java -cp "$KAFKA_LIBS/*" kafka.Kafka --version 2>/dev/null || die "cannot run Kafka $version; it needs Java 17 or later in PATH"
 }
 
+# conda-forge has no standard library for macOS in the workspace's version of Rust. The toolchain stays out of PATH, where
+# it would build the other members too.
+install_macos() {
+    export MACOS_TOOLCHAIN
+    MACOS_TOOLCHAIN=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/rust-1.96-macos")
+    install_from_conda_forge "$MACOS_TOOLCHAIN" rust=1.96.0 rust-std-aarch64-apple-darwin=1.96.0 zig=0.15.2
+}
+
 install_sdk-harness() { :; }
 
 install_tutorial() { :; }

@@ -62,6 +62,7 @@ jobs:
           - browser
           - deploy
           - kafka
+          - macos
           - mariadb
           - mixed-shop
           - mysql-8
