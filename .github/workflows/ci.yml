@@ -53,6 +53,29 @@ jobs:
           cache: simulator
       - run: ./tests/run --simulator
 
+  # macOS is for development only. The other tests need Linux.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/setup
+        with:
+          cache: on-macos
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: brew install postgresql@18
+      - name: Run the README's example
+        run: cargo run --locked -p synod-examples --bin order_inventory
+      - name: Run the Python SDK's tests against `synod dev --postgres`
+        run: |
+          cargo build --locked --bin synod
+          export SYNOD_BINARY=$PWD/target/debug/synod
+          cd participant/sdk/python
+          pip install --no-deps --requirement tests/requirements.txt .
+          pytest
+
   integration:
     strategy:
       fail-fast: false

@@ -11,8 +11,10 @@ jobs:
   binary:
     strategy:
       matrix:
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+        runner: [ubuntu-24.04, ubuntu-24.04-arm, macos-15]
     runs-on: ${{ matrix.runner }}
+    # The archive for macOS is for development only, and must not block a release.
+    continue-on-error: ${{ startsWith(matrix.runner, 'macos') }}
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
@@ -20,6 +22,13 @@ jobs:
         run: |
           rustup toolchain install 1.95 --profile minimal
           rustup default 1.95
+      - name: Install the GNU tools that the scripts use
+        if: runner.os == 'macOS'
+        run: |
+          brew install bash coreutils gnu-sed grep
+          for formula in coreutils gnu-sed grep; do
+            echo "$(brew --prefix "$formula")/libexec/gnubin" >>"$GITHUB_PATH"
+          done
       - name: Build
         run: .ci/release binary
       - uses: actions/upload-artifact@v4
