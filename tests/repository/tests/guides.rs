@@ -30,13 +30,14 @@ const GUIDES: [(&str, &str); 5] = [
 ];
 
 /// Any other block must be an excerpt from one of these, which tests run.
-const QUOTED: [&str; 6] = [
+const QUOTED: [&str; 7] = [
     "examples/order_inventory/services/inventory.rs",
     "examples/order_inventory/workload.rs",
     "tests/databases/tests/tutorial.rs",
     "participant/sdk/python/tests/mode_cases.py",
     "participant/sdk/python/tests/test_outcomes.py",
     "participant/sdk/typescript/test/applications/nest/app.ts",
+    "participant/sdk/typescript/test/nest-unit.test.ts",
 ];
 
 #[test]
