@@ -14,6 +14,7 @@
   <modules>
     <module>core</module>
     <module>spring-boot-starter</module>
+    <module>testing</module>
   </modules>
 
   <profiles>

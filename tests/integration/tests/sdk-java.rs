@@ -137,7 +137,7 @@ async fn tutorial_works_in_an_empty_project() {
         package: &installed("sdk"),
         prepare: &export_options,
         activate: &export_options,
-        test_summary: "Tests run: 1, Failures: 0, Errors: 0, Skipped: 0",
+        test_summary: "Tests run: 3, Failures: 0, Errors: 0, Skipped: 0",
     };
     tutorial.follow().await;
 }

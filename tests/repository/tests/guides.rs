@@ -16,7 +16,8 @@ const GUIDES: [(&str, &str); 5] = [
     (
         "sdk/java",
         "console diff pom.xml sh src/main/java/shop/Orders.java src/main/java/shop/Shop.java \
-         src/main/resources/application.properties src/test/java/shop/ShopTest.java",
+         src/main/resources/application.properties src/test/java/shop/OrdersTest.java \
+         src/test/java/shop/ShopTest.java",
     ),
     (
         "sdk/python",
@@ -30,10 +31,11 @@ const GUIDES: [(&str, &str); 5] = [
 ];
 
 /// Any other block must be an excerpt from one of these, which tests run.
-const QUOTED: [&str; 7] = [
+const QUOTED: [&str; 8] = [
     "examples/order_inventory/services/inventory.rs",
     "examples/order_inventory/workload.rs",
     "tests/databases/tests/tutorial.rs",
+    "participant/sdk/java/tests/src/test/java/rules/ModeCases.java",
     "participant/sdk/python/tests/mode_cases.py",
     "participant/sdk/python/tests/test_outcomes.py",
     "participant/sdk/typescript/test/applications/nest/app.ts",

@@ -56,7 +56,7 @@ final class Agent {
     /** Sends a request that is safe to repeat, and returns its channel for the rest of the scope. */
     Opening open(Request request, long waitMs) {
         while (true) {
-            Channel reused = idle.pollFirst();
+            Channel reused = StandIn.current() == null ? idle.pollFirst() : null;
             Channel channel = reused == null ? connect() : reused;
             try {
                 return new Opening(channel, channel.request(request, waitMs));
@@ -79,7 +79,7 @@ final class Agent {
     }
 
     void release(Channel channel) {
-        if (!idle.offerFirst(channel)) channel.close();
+        if (channel instanceof StandInChannel || !idle.offerFirst(channel)) channel.close();
     }
 
     void close() {
@@ -103,6 +103,8 @@ final class Agent {
     }
 
     Channel connect() {
+        StandIn standIn = StandIn.current();
+        if (standIn != null) return new StandInChannel(standIn);
         List<String> problems = new ArrayList<>();
         for (int start = first, count = 0; count < addresses.size(); count++) {
             int index = (start + count) % addresses.size();
@@ -133,7 +135,8 @@ final class Agent {
                 socket.socket()
                         .connect(new InetSocketAddress(address.getHost(), address.getPort()), (int) Channel.TIMEOUT_MS);
             }
-            Channel channel = new Channel(socket, Channels.newInputStream(socket), Channels.newOutputStream(socket));
+            Channel channel =
+                    new RemoteChannel(socket, Channels.newInputStream(socket), Channels.newOutputStream(socket));
             if (address.getScheme().equals("tls")) {
                 var secure = (SSLSocket) tls.get()
                         .getSocketFactory()
@@ -141,7 +144,7 @@ final class Agent {
                 SSLParameters parameters = secure.getSSLParameters();
                 parameters.setEndpointIdentificationAlgorithm("HTTPS");
                 secure.setSSLParameters(parameters);
-                channel = new Channel(socket, secure.getInputStream(), secure.getOutputStream());
+                channel = new RemoteChannel(socket, secure.getInputStream(), secure.getOutputStream());
             }
             handshake(channel, address.getUserInfo());
             return channel;

@@ -84,12 +84,12 @@ final class Branch {
         }
         long timeoutMs = scope.remainingMs();
         try {
-            connection = wait.checkOut();
+            connection = scope.checkOut(pool, wait);
             scope.mayBlockOthers = true;
             schemas = new SchemaSelector(connection);
             autoCommit = connection.getAutoCommit();
             networkTimeoutMs = connection.getNetworkTimeout();
-            pool.checkDriver(connection);
+            if (scope.standIn() == null) pool.checkDriver(connection);
             return connection;
         } catch (SQLException | RuntimeException error) {
             scope.failToEnlist(error, timeoutMs);
@@ -219,7 +219,7 @@ final class Branch {
 
     /** Returns whether the connection is known to have no transaction afterwards. */
     private boolean rollBack() throws SQLException {
-        boolean isXaTransaction = isEnlisted() && !runner.isPostgres;
+        boolean isXaTransaction = isEnlisted() && !runner.isPostgres && !runner.isLocal;
         for (Statement statement : statements) {
             // A streaming query may still be running, and closing it would read all its rows.
             if (isXaTransaction && !statement.isClosed() && statement.getFetchSize() != 0) return false;

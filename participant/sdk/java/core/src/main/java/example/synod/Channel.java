@@ -3,26 +3,19 @@ package example.synod;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import example.synod.json.JsonCodec;
-import java.io.BufferedReader;
 import java.io.EOFException;
-import java.io.IOException;
-import java.io.InputStream;
-import java.io.InputStreamReader;
-import java.io.OutputStream;
 import java.net.ConnectException;
 import java.net.SocketException;
-import java.nio.channels.SocketChannel;
 import java.sql.SQLException;
 import java.sql.SQLRecoverableException;
 import java.sql.SQLTransientConnectionException;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.Objects;
-import java.util.concurrent.TimeUnit;
 import java.util.stream.Stream;
 
 /** A connection to the agent. {@code participant/sdk/protocol.md} specifies what it carries. */
-final class Channel {
+abstract class Channel {
     /** For connecting, and for a request that the agent answers from memory. */
     static final long TIMEOUT_MS = 5_000;
     /** After the deadline, the agent may still wait 15 s for an outcome. */
@@ -34,14 +27,6 @@ final class Channel {
     /** The protocol's encoding must not depend on the application's settings. */
     static final JsonCodec JSON = JsonCodec.standard();
 
-    private final SocketChannel socket;
-    private final BufferedReader input;
-    private final OutputStream output;
-    /** The number of the latest request. */
-    private long seq;
-
-    private volatile boolean isClosed;
-
     /** No reply arrived, so the agent may or may not have processed the request. */
     static final class AgentLostException extends RetryableException {
         AgentLostException(Object problem) {
@@ -49,58 +34,13 @@ final class Channel {
         }
     }
 
-    Channel(SocketChannel socket, InputStream input, OutputStream output) {
-        this.socket = socket;
-        this.input = new BufferedReader(new InputStreamReader(input, UTF_8));
-        this.output = output;
-    }
-
     /**
      * Returns the reply, even if it is an error. If no reply arrives, or one to another request does, it closes the
      * channel.
      */
-    Reply exchange(Request request, long waitMs) {
-        // The buffer may still hold replies, which must not be used.
-        if (isClosed) throw new AgentLostException("the connection is closed");
-        request.with("seq", ++seq);
-        byte[] line = (JSON.encode(request.fields) + "\n").getBytes(UTF_8);
-        // A pending interrupt would close the socket, and leave a commit in doubt.
-        boolean wasInterrupted = Thread.interrupted();
-        // A Unix domain socket has no read timeout.
-        var timeout = Timers.schedule(this::close, waitMs);
-        try {
-            write(line);
-            return readReplyTo(request);
-        } catch (IOException | RuntimeException error) {
-            close();
-            throw new AgentLostException(
-                    timeout.getDelay(TimeUnit.NANOSECONDS) > 0 ? error : "waited " + waitMs + " ms");
-        } finally {
-            timeout.cancel(false);
-            if (wasInterrupted) Thread.currentThread().interrupt();
-        }
-    }
+    abstract Reply exchange(Request request, long waitMs);
 
-    private Reply readReplyTo(Request request) throws IOException {
-        String line = input.readLine();
-        if (line == null) throw new EOFException("it closed the connection");
-        Reply reply = new Reply(JSON.decode(line, Object.class));
-        // An agent of protocol version 1 does not number the reply with which it rejects this SDK.
-        boolean isRejectedHello = request.fields.get("op").equals("hello") && reply.has("error");
-        long replySeq = reply.get("seq").asLong();
-        if (replySeq != seq && !isRejectedHello) {
-            throw new IOException("request " + seq + " got the reply to request " + replySeq);
-        }
-        return reply;
-    }
-
-    private void write(byte[] line) {
-        try {
-            output.write(line);
-        } catch (IOException ignored) {
-            // The read fails too, unless an agent that has shut down has sent its reply in advance.
-        }
-    }
+    abstract void close();
 
     Reply request(Request request, long waitMs) {
         Reply reply = exchange(request, waitMs);
@@ -110,15 +50,6 @@ final class Channel {
         }
         if (reply.has("error")) throw failure(reply, null);
         return reply;
-    }
-
-    void close() {
-        isClosed = true;
-        try {
-            socket.close();
-        } catch (IOException ignored) {
-            // Nothing was left to send.
-        }
     }
 
     static Map<String, String> headers(Reply reply) {

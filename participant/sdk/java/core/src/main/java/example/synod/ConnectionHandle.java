@@ -33,6 +33,10 @@ final class ConnectionHandle implements InvocationHandler {
                     + "|(ROLLBACK|ABORT)\\s+(WORK\\s+|TRANSACTION\\s+)?AND\\s+CHAIN)",
             Pattern.CASE_INSENSITIVE);
 
+    /** The database keeps these from committing a real branch, but not a local transaction of the test mode. */
+    private static final Pattern ENDS_TRANSACTION = Pattern.compile(
+            "\\s*(COMMIT\\b|(END|ROLLBACK|ABORT)(\\s+(WORK|TRANSACTION))?\\s*($|;))", Pattern.CASE_INSENSITIVE);
+
     final EnlistedConnection proxy = JdbcProxies.create(EnlistedConnection.class, this);
     private final Scope scope;
     private final RegisteredPool pool;
@@ -154,7 +158,7 @@ final class ConnectionHandle implements InvocationHandler {
         if (JdbcProxies.unwrapsTo(proxy, method, arguments)) return proxy;
         if (scope.isInCommitCallbacks()) {
             if (afterCommitConnection == null) {
-                afterCommitConnection = LocalConnection.guard(pool, pool.original.getConnection());
+                afterCommitConnection = LocalConnection.guard(pool, pool.borrowAlone());
                 afterCommitSchemas = new SchemaSelector(afterCommitConnection);
             }
             afterCommitSchemas.select(selection);
@@ -205,7 +209,12 @@ final class ConnectionHandle implements InvocationHandler {
     }
 
     private void rejectRawTransaction(Object sql) {
-        if (sql instanceof String text && BEGINS_TRANSACTION.matcher(text).lookingAt()) {
+        if (!(sql instanceof String text)) return;
+        if (scope.standIn() != null && ENDS_TRANSACTION.matcher(text).lookingAt()) {
+            throw scope.reject("the work ended its transaction with SQL on an enlisted connection; "
+                    + "remove the statement, since Synod commits when the work returns");
+        }
+        if (BEGINS_TRANSACTION.matcher(text).lookingAt()) {
             throw scope.reject("the work began a transaction with SQL on an enlisted connection, "
                     + "where Synod cannot track it; use a savepoint to undo only a part of the work");
         }

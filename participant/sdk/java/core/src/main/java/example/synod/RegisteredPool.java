@@ -10,6 +10,7 @@ import java.sql.DatabaseMetaData;
 import java.sql.SQLException;
 import java.sql.SQLFeatureNotSupportedException;
 import java.util.Collections;
+import java.util.Optional;
 import java.util.Set;
 import java.util.WeakHashMap;
 import java.util.logging.Logger;
@@ -33,6 +34,8 @@ public final class RegisteredPool implements DataSource, Closeable {
     final String database;
     /** One fewer than the pool has connections. Otherwise all branches could wait for a second one, and deadlock. */
     final SlotQueue slots;
+    /** Whether this is a mock in test mode, whose connections are neither guarded nor rolled back. */
+    final boolean isMock;
     /** Whether the user has enabled multi-statement strings on MySQL. Null until the first branch has probed that. */
     volatile Boolean allowsMultiStatements;
 
@@ -42,12 +45,13 @@ public final class RegisteredPool implements DataSource, Closeable {
         this.adapter = adapter;
         this.original = adapter.dataSource();
         this.database = database;
+        this.isMock = StandIn.passesThrough(original);
         int limit = adapter.maxConnections();
         if (limit < 2) {
             throw new UsageException(this + " is limited to " + limit
                     + " connection, but Synod keeps one free for work outside the transaction; allow at least 2");
         }
-        if (original instanceof RegisteredPool || !ORIGINALS.add(original)) {
+        if (!isMock && (original instanceof RegisteredPool || !ORIGINALS.add(original))) {
             throw new UsageException(this + " is registered already; register it once, and share the result");
         }
         this.slots = new SlotQueue(limit - 1, System::nanoTime);
@@ -55,13 +59,19 @@ public final class RegisteredPool implements DataSource, Closeable {
 
     /** Returns the registered pool that this data source is or wraps. */
     static RegisteredPool of(DataSource source) {
+        if (StandIn.passesThrough(source)) return Synod.register(source);
+        return find(source)
+                .orElseThrow(() -> new UsageException("this "
+                        + source.getClass().getName() + " is not registered; pass the result of Synod.register"));
+    }
+
+    static Optional<RegisteredPool> find(DataSource source) {
         try {
-            if (source.isWrapperFor(RegisteredPool.class)) return source.unwrap(RegisteredPool.class);
+            if (source.isWrapperFor(RegisteredPool.class)) return Optional.of(source.unwrap(RegisteredPool.class));
         } catch (SQLException error) {
             Synod.LOG.log(Level.DEBUG, "cannot unwrap a data source", error);
         }
-        throw new UsageException(
-                "this " + source.getClass().getName() + " is not registered; pass the result of Synod.register");
+        return Optional.empty();
     }
 
     /**
@@ -75,7 +85,22 @@ public final class RegisteredPool implements DataSource, Closeable {
             throw new UsageException("enlist was called on a thread that has no transaction or handler; "
                     + "call it in the work of Synod.transaction, or use getConnection to commit alone");
         }
-        return new ConnectionHandle(scope, this).proxy;
+        return isMock ? enlistMock() : new ConnectionHandle(scope, this).proxy;
+    }
+
+    private EnlistedConnection enlistMock() {
+        try {
+            Connection mock = original.getConnection();
+            return JdbcProxies.create(EnlistedConnection.class, (self, method, arguments) -> switch (method.getName()) {
+                case "equals" -> self == arguments[0];
+                case "pool" -> this;
+                case "beforeEachStatement" -> null;
+                case "isWrapperFor" -> ((Class<?>) arguments[0]).isInstance(self);
+                default -> JdbcProxies.call(mock, method, arguments);
+            });
+        } catch (SQLException error) {
+            throw Scope.<RuntimeException>rethrow(error);
+        }
     }
 
     /**
@@ -89,8 +114,9 @@ public final class RegisteredPool implements DataSource, Closeable {
 
     @Override
     public Connection getConnection() throws SQLException {
+        if (isMock) return original.getConnection();
         Scope scope = ThreadState.get().scopeOf(this);
-        if (scope == null || scope.isInCommitCallbacks()) return LocalConnection.guard(this, original.getConnection());
+        if (scope == null || scope.isInCommitCallbacks()) return LocalConnection.guard(this, borrowAlone());
         TransactionFramework framework = scope.synod.framework;
         if (!framework.enlistsAutomatically()) {
             throw scope.reject("getConnection was called on " + this + " in a transaction or handler; "
@@ -108,6 +134,12 @@ public final class RegisteredPool implements DataSource, Closeable {
                     + "use the pool's login, or Synod.outside for work that must commit alone");
         }
         return LocalConnection.guard(this, original.getConnection(user, password));
+    }
+
+    /** Returns an unguarded connection that belongs to no scope. */
+    Connection borrowAlone() throws SQLException {
+        StandIn standIn = StandIn.current();
+        return standIn == null ? original.getConnection() : standIn.getConnection(this, original);
     }
 
     /**

@@ -1,6 +1,7 @@
 package example.synod;
 
 import example.synod.Channel.AgentLostException;
+import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.ArrayList;
 import java.util.Collections;
@@ -88,6 +89,9 @@ public final class Scope {
     private final Kind kind;
     private final Thread owner = Thread.currentThread();
     private final ScopeListener.Completion completion;
+    /** Resumes a test's transaction that the test mode has set aside. */
+    private final Runnable resumeTest;
+
     private final List<Consumer<Outcome>> hooks = new ArrayList<>();
     /** A callee's hooks that need the outcome. */
     private final List<Consumer<Outcome>> waitingHooks = new ArrayList<>();
@@ -115,11 +119,18 @@ public final class Scope {
                     .reject("a transaction or handler was started inside another; call its work directly to make it "
                             + "part of the open one, or use Synod.outside to let it commit alone");
         }
-        synod.framework.beforeScope();
         this.synod = synod;
         this.kind = kind;
         this.traceHeaders = traceHeaders;
-        this.completion = synod.listener.beforeScope(kind, name, traceHeaders);
+        StandIn standIn = StandIn.current();
+        this.resumeTest = standIn == null ? () -> {} : standIn.beforeScope();
+        try {
+            synod.framework.beforeScope();
+            this.completion = synod.listener.beforeScope(kind, name, traceHeaders);
+        } catch (RuntimeException | Error error) {
+            resumeTest.run();
+            throw error;
+        }
     }
 
     /** Returns this thread's scope, or null. */
@@ -230,6 +241,7 @@ public final class Scope {
             enter(opening.channel(), opening.reply());
             return opening.reply();
         } catch (RuntimeException error) {
+            resumeTest.run();
             completion.afterScope(null, Outcome.ABORTED, error);
             throw error;
         }
@@ -301,6 +313,16 @@ public final class Scope {
         } finally {
             requesting.unlock();
         }
+    }
+
+    /** Returns null unless the scope runs in test mode. */
+    StandIn standIn() {
+        return channel instanceof StandInChannel local ? local.standIn : null;
+    }
+
+    /** Takes the connection of a branch from its pool. */
+    Connection checkOut(RegisteredPool pool, PoolWait wait) throws SQLException {
+        return channel instanceof StandInChannel local ? local.session.borrow(pool, pool.original) : wait.checkOut();
     }
 
     long remainingMs() {
@@ -458,6 +480,7 @@ public final class Scope {
         tasks.add(() -> synod.framework.afterScope(error != null));
         hooks.forEach(hook -> tasks.add(() -> hook.accept(outcome)));
         tasks.add(this::dispatchWaitingHooks);
+        tasks.add(resumeTest);
         Throwable thrown = error;
         for (Runnable task : tasks) {
             try {
@@ -480,8 +503,12 @@ public final class Scope {
             return;
         }
         if (holdsHookSlot) synod.hookRunner.releaseSlot();
-        // A read-only callee has nothing to commit, so it does not wait.
-        synod.hookRunner.run(gtid, isReadOnly && hasSucceeded ? Outcome.COMMITTED : outcome, waitingHooks);
+        synod.hookRunner.run(gtid, !awaitsOutcome() && hasSucceeded ? Outcome.COMMITTED : outcome, waitingHooks);
+    }
+
+    /** A read-only callee has nothing to commit, and one in test mode commits when it ends. */
+    private boolean awaitsOutcome() {
+        return !isReadOnly && standIn() == null;
     }
 
     private void end(Throwable error) {
@@ -515,12 +542,12 @@ public final class Scope {
             throw reject("the work began a local transaction with setAutoCommit(false), and left it open; "
                     + "remove the local transaction, since Synod commits when the work returns");
         }
-        if (recorder != null) branchOf(recorder).enlist(Branch.DEFAULT_ISOLATION);
+        if (recorder != null && !recorder.isMock) branchOf(recorder).enlist(Branch.DEFAULT_ISOLATION);
         if (output != null) branchOf(recorder).replaceEndScript(request(new Request("output").with("output", output)));
         checkOpen();
         for (Branch branch : branches.values()) branch.finishWork();
         if (remainingMs() < 0) throw expiry(null);
-        if (!waitingHooks.isEmpty() && !isReadOnly) {
+        if (!waitingHooks.isEmpty() && awaitsOutcome()) {
             synod.hookRunner.acquireSlot();
             holdsHookSlot = true;
         }

@@ -10,6 +10,8 @@ import java.util.List;
 /** Runs the agent's scripts on a connection, each in one round trip if the driver allows that. */
 final class ScriptRunner {
     final boolean isPostgres;
+    /** In test mode, a branch is a local transaction that has begun already, and has no scripts. */
+    final boolean isLocal;
 
     private final Connection connection;
     private final Reply scripts;
@@ -21,6 +23,7 @@ final class ScriptRunner {
         this.connection = connection;
         this.scripts = scripts;
         this.isPostgres = scripts.get("engine").asString().equals("postgres");
+        this.isLocal = scripts.get("engine").asString().equals("local");
         this.isCompound = scripts.get("compound").asBoolean(false);
     }
 
@@ -30,6 +33,7 @@ final class ScriptRunner {
     }
 
     void begin(RegisteredPool pool) throws SQLException {
+        if (isLocal) return;
         if (!isPostgres && !isCompound) {
             Boolean known = pool.allowsMultiStatements;
             joinsStatements = known == null ? isAccepted("DO 0; DO 0") : known;
@@ -40,6 +44,10 @@ final class ScriptRunner {
 
     /** Runs the end script from a reply, and returns the receipt, or null if the script cannot have one. */
     String end(Reply reply) throws SQLException {
+        if (isLocal) {
+            connection.commit();
+            return null;
+        }
         List<String> statements = statementsOf(reply.get("end"));
         boolean hasReceipt = joinsStatements && scripts.has("receipt");
         if (hasReceipt) statements.add(scripts.get("receipt").asString());

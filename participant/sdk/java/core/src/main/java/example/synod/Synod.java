@@ -18,6 +18,7 @@ import java.util.Locale;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.UUID;
 import java.util.function.Supplier;
 import java.util.function.UnaryOperator;
 import javax.net.ssl.SSLContext;
@@ -138,14 +139,18 @@ public final class Synod implements AutoCloseable {
 
     /**
      * Registers a configured HikariCP or Druid pool, once, at startup. Use only the result from then on: Synod cannot
-     * see statements on the original.
+     * see statements on the original. In test mode, it also accepts a mock, or a data source such as that of H2.
      *
      * @param database the name at the agent, or null if the agent has only one database
      * @throws UsageException for any other data source, and for a pool with fewer than two connections
      */
     public static RegisteredPool register(DataSource pool, String database) {
-        Optional<ConnectionPool> adapter = ConnectionPool.find(pool);
+        boolean isMock = StandIn.passesThrough(pool);
+        Optional<ConnectionPool> adapter = isMock ? Optional.empty() : ConnectionPool.find(pool);
         if (adapter.isEmpty()) {
+            boolean isTestDatabase =
+                    StandIn.current() != null && RegisteredPool.find(pool).isEmpty();
+            if (isMock || isTestDatabase) return register(ConnectionPool.of(pool, Integer.MAX_VALUE), database);
             throw new UsageException(
                     "Synod does not know the data source " + pool.getClass().getName()
                             + "; if it is a wrapper or router, register the pools behind it instead, "
@@ -245,24 +250,22 @@ public final class Synod implements AutoCloseable {
     public void publish(Connection connection, Event event) throws SQLException {
         requireEnabled();
         Scope scope = Scope.current();
-        if (scope != null && !connection.isWrapperFor(EnlistedConnection.class)) {
+        if (scope != null && !StandIn.passesThrough(connection) && !connection.isWrapperFor(EnlistedConnection.class)) {
             throw scope.reject("publish got a connection that is not enlisted, so the message would survive an abort; "
                     + "enlist a registered pool, or use Synod.outside to publish regardless of the outcome");
         }
-        Map<String, String> headers = new HashMap<>();
-        if (scope != null) headers.putAll(scope.traceHeaders);
-        headers.keySet().retainAll(List.of("traceparent", "tracestate"));
-        Object body = event.body() instanceof String text ? text.getBytes(UTF_8) : event.body();
-        if (!(body instanceof byte[])) {
-            body = json.encode(body).getBytes(UTF_8);
-            headers.put("content-type", "application/json");
+        StandIn standIn = scope == null ? StandIn.current() : scope.standIn();
+        if (standIn != null) {
+            standIn.publish(connection, event, toMessage(event));
+            return;
         }
-        headers.putAll(event.headers());
+        Map<String, String> headers = headersOf(event);
+        byte[] body = bodyOf(event);
         boolean isPostgres = connection.getMetaData().getDatabaseProductName().equals("PostgreSQL");
         try (PreparedStatement publish =
                 connection.prepareStatement(isPostgres ? publishSql : "CALL synod_publish(?, ?, ?, ?, ?)")) {
             publish.setString(1, event.topic());
-            publish.setBytes(2, (byte[]) body);
+            publish.setBytes(2, body);
             publish.setString(3, event.key());
             publish.setString(4, Channel.JSON.encode(headers));
             publish.setString(
@@ -429,6 +432,8 @@ public final class Synod implements AutoCloseable {
     public synchronized void startWorkers() throws InterruptedException {
         if (workers != null) return;
         workers = new ArrayList<>();
+        // In test mode, handlers run only when the test asks for them.
+        if (StandIn.current() != null) return;
         for (Worker.Subscription subscription : subscriptions) {
             for (int number = 0; number < subscription.concurrency(); number++) {
                 workers.add(new Worker(this, subscription, number));
@@ -456,6 +461,36 @@ public final class Synod implements AutoCloseable {
             workers = null;
             agent.close();
         }
+    }
+
+    /** Returns the handlers of a topic, or that of a step on a database. */
+    synchronized List<Worker.Subscription> subscriptionsTo(String field, String name, String database) {
+        return subscriptions.stream()
+                .filter(known -> known.field().equals(field) && known.name().equals(name))
+                .filter(known -> known.isTopic() || Objects.equals(known.database(), database))
+                .toList();
+    }
+
+    /** Returns what the consumer of an event gets in test mode. */
+    Message toMessage(Event event) {
+        String id = UUID.randomUUID().toString();
+        byte[] key = Objects.toString(event.key(), "").getBytes(UTF_8);
+        return new Message("test", id, event.topic(), key, bodyOf(event), headersOf(event), Instant.now(), 1);
+    }
+
+    private byte[] bodyOf(Event event) {
+        if (event.body() instanceof byte[] bytes) return bytes;
+        return (event.body() instanceof String text ? text : json.encode(event.body())).getBytes(UTF_8);
+    }
+
+    private static Map<String, String> headersOf(Event event) {
+        Map<String, String> headers = new HashMap<>();
+        if (Scope.current() != null) headers.putAll(Scope.current().traceHeaders);
+        headers.keySet().retainAll(List.of("traceparent", "tracestate"));
+        boolean isJson = !(event.body() instanceof String || event.body() instanceof byte[]);
+        if (isJson) headers.put("content-type", "application/json");
+        headers.putAll(event.headers());
+        return headers;
     }
 
     private UsageException disabled() {

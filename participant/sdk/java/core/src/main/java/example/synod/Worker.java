@@ -19,7 +19,33 @@ final class Worker extends Thread {
             RegisteredPool recorder,
             int concurrency,
             Duration timeout,
-            JobHandler handler) {}
+            JobHandler handler) {
+        boolean isTopic() {
+            return field.equals("topic");
+        }
+
+        Request request() {
+            return new Request("subscribe")
+                    .with(field, name)
+                    .with("database", database)
+                    .with("timeout_ms", Timers.toMillis(timeout));
+        }
+
+        Scope open(Synod synod, Channel channel, Reply opening, Reply job) {
+            Scope scope =
+                    new Scope(synod, isTopic() ? Scope.Kind.CONSUMER : Scope.Kind.STEP, name, Channel.headers(job));
+            scope.recorder = recorder;
+            scope.enter(channel, opening);
+            return scope;
+        }
+
+        void run(Scope scope, Reply job) throws Throwable {
+            scope.run(() -> {
+                handler.handle(job);
+                return null;
+            });
+        }
+    }
 
     interface JobHandler {
         void handle(Reply job) throws Throwable;
@@ -51,11 +77,9 @@ final class Worker extends Thread {
         for (boolean isReported = false; !isStopping; Timers.sleep(isStopping ? 0 : RECONNECT_DELAY_MS)) {
             Channel channel = null;
             try {
-                var request = new Request("subscribe")
-                        .with(subscription.field, subscription.name)
-                        .with("database", subscription.database)
-                        .with("timeout_ms", Timers.toMillis(subscription.timeout));
-                channel = synod.agent.open(request, POLL_TIMEOUT_MS).channel();
+                channel = synod.agent
+                        .open(subscription.request(), POLL_TIMEOUT_MS)
+                        .channel();
                 started.countDown();
                 isReported = false;
                 while (!isStopping) serve(channel);
@@ -76,17 +100,11 @@ final class Worker extends Thread {
         if (isStopping) return;
         Reply reply = channel.request(new Request("next"), POLL_TIMEOUT_MS);
         waiting = null;
-        Reply job = reply.get(subscription.recorder == null ? "step" : "message");
+        Reply job = reply.get(subscription.isTopic() ? "message" : "step");
         if (!job.isPresent()) return;
-        Scope.Kind kind = subscription.recorder == null ? Scope.Kind.STEP : Scope.Kind.CONSUMER;
-        Scope scope = new Scope(synod, kind, subscription.name, Channel.headers(job));
-        scope.recorder = subscription.recorder;
-        scope.enter(channel, reply);
+        Scope scope = subscription.open(synod, channel, reply, job);
         try {
-            scope.run(() -> {
-                subscription.handler.handle(job);
-                return null;
-            });
+            subscription.run(scope, job);
         } catch (Throwable error) {
             Synod.LOG.log(Level.WARNING, "the handler of " + subscription.name + " failed", error);
         }

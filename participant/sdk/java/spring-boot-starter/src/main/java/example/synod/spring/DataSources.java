@@ -1,9 +1,11 @@
 package example.synod.spring;
 
 import example.synod.RegisteredPool;
+import example.synod.StandIn;
 import example.synod.Synod;
 import example.synod.UsageException;
 import example.synod.pool.ConnectionPool;
+import java.sql.SQLException;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
@@ -39,7 +41,7 @@ final class DataSources {
     DataSource register(DataSource source, String name) {
         List<String> named = properties.poolsBehind().getOrDefault(name, List.of());
         DataSource replacement;
-        if (properties.localDataSources().contains(name)) {
+        if (properties.localDataSources().contains(name) || StandIn.passesThrough(source)) {
             replacement = source;
         } else if (!named.isEmpty() && !named.contains(name)) {
             replacement = guardRouter(source, name, namedPools(name));
@@ -85,10 +87,21 @@ final class DataSources {
             return wrapper;
         }
         boolean isUnpooled = source instanceof AbstractDriverBasedDataSource && hasSpringsBehavior(source);
-        ConnectionPool pool = isUnpooled
+        ConnectionPool pool = isUnpooled || isTestDatabase(source)
                 ? ConnectionPool.of(source, Integer.MAX_VALUE)
                 : ConnectionPool.find(source).orElseThrow(() -> unknown(source, name));
         return Synod.register(pool, properties.databases().get(name));
+    }
+
+    /** The test mode accepts any data source that leads to no registered pool, such as that of an embedded database. */
+    private static boolean isTestDatabase(DataSource source) {
+        try {
+            return StandIn.current() != null
+                    && ConnectionPool.find(source).isEmpty()
+                    && !source.isWrapperFor(RegisteredPool.class);
+        } catch (SQLException unsupported) {
+            return true;
+        }
     }
 
     private static DataSource guardRouter(DataSource router, String name, List<DataSource> pools) {
@@ -99,7 +112,7 @@ final class DataSources {
 
     /** Returns the registered pools and the local data sources to which a data source leads. */
     private List<DataSource> pools(DataSource source, String name) {
-        if (source instanceof RegisteredPool) return List.of(source);
+        if (source instanceof RegisteredPool || StandIn.passesThrough(source)) return List.of(source);
         String bean = beanNameOf(source).orElse("");
         if (properties.localDataSources().contains(bean)) return List.of(source);
         if (source instanceof DelegatingDataSource wrapper && hasSpringsBehavior(wrapper)) {

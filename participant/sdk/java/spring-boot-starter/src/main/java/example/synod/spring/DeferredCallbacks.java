@@ -1,6 +1,7 @@
 package example.synod.spring;
 
 import example.synod.Scope;
+import example.synod.StandIn;
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
@@ -15,20 +16,26 @@ import org.springframework.transaction.support.TransactionSynchronizationUtils;
  */
 final class DeferredCallbacks implements TransactionSynchronization {
     private final Scope scope;
+    /** Whether the local transaction's commit is also that of the scope. */
+    private final boolean isOutermost;
+
     private final List<TransactionSynchronization> taken = new ArrayList<>();
     /** What the callbacks expect to find in {@link TransactionSynchronizationManager} on the thread that runs them. */
     private final Map<Object, Object> resources = new HashMap<>();
 
     private boolean hasFinishedBeforeCommit;
 
-    DeferredCallbacks(Scope scope) {
+    DeferredCallbacks(Scope scope, boolean isOutermost) {
         this.scope = scope;
+        this.isOutermost = isOutermost;
     }
 
     @Override
     public void beforeCompletion() {
         hasFinishedBeforeCommit = true;
         takeRegistered();
+        StandIn testMode = StandIn.current();
+        if (testMode != null && isOutermost) testMode.skipFinalFlush();
     }
 
     /** Returns whether Spring has run the before-commit callbacks. An earlier commit is therefore not Spring's. */
@@ -82,6 +89,14 @@ final class DeferredCallbacks implements TransactionSynchronization {
         if (taken.isEmpty()) return;
         List<TransactionSynchronization> callbacks = List.copyOf(taken);
         taken.clear();
+        StandIn testMode = StandIn.current();
+        boolean isPostponed = testMode != null
+                && outcome == Scope.Outcome.COMMITTED
+                && testMode.postpone(testOutcome -> run(callbacks, testOutcome));
+        if (!isPostponed) run(callbacks, outcome);
+    }
+
+    private void run(List<TransactionSynchronization> callbacks, Scope.Outcome outcome) {
         int status = switch (outcome) {
             case COMMITTED -> STATUS_COMMITTED;
             case ABORTED -> STATUS_ROLLED_BACK;

@@ -190,7 +190,7 @@ final class LocalTransactions implements MethodInterceptor {
         boolean ownsCallbacks = status instanceof DefaultTransactionStatus own && own.isNewSynchronization();
         boolean defersCallbacks = ownsCallbacks && (abortsScope || !rollsBack);
 
-        DeferredCallbacks callbacks = new DeferredCallbacks(scope);
+        DeferredCallbacks callbacks = new DeferredCallbacks(scope, isOutermost);
         if (defersCallbacks) TransactionSynchronizationManager.registerSynchronization(callbacks);
         Runnable onConnectionCommit = () -> {
             if (defersCallbacks) {

@@ -44,7 +44,7 @@ final class SpringFramework implements TransactionFramework {
         if (holdsConnection || TransactionSynchronizationManager.isActualTransactionActive()) {
             throw new UsageException("a global transaction cannot begin inside a local one; "
                     + "annotate the outermost @Transactional method, use REQUIRES_NEW with its manager, "
-                    + "or remove @Transactional from the test");
+                    + "or remove @Transactional from the test unless it has @SynodTestMode");
         }
         HibernateSupport.disconnect();
     }

@@ -1,5 +1,6 @@
 package example.synod.spring;
 
+import example.synod.StandIn;
 import example.synod.Synod;
 import example.synod.UsageException;
 import java.lang.reflect.Method;
@@ -120,7 +121,8 @@ record StartupChecks(ConfigurableListableBeanFactory beans) {
     private void checkInitiator(String bean, Method method) {
         boolean isOverridable = (method.getModifiers() & (Modifier.PRIVATE | Modifier.FINAL | Modifier.STATIC)) == 0;
         reject(!isOverridable, "@SynodTransactional on the private, final or static " + method, "remove the modifier");
-        boolean lacksProxy = beans.containsSingleton(bean) && !AopUtils.isAopProxy(beans.getBean(bean));
+        Object instance = beans.containsSingleton(bean) ? beans.getBean(bean) : null;
+        boolean lacksProxy = instance != null && !AopUtils.isAopProxy(instance) && !StandIn.passesThrough(instance);
         reject(
                 lacksProxy || hasAnnotation(method, "jakarta.annotation.PostConstruct"),
                 "@SynodTransactional on " + method + ", which is called without a proxy",
