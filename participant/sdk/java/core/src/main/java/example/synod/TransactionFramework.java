@@ -14,6 +14,12 @@ public interface TransactionFramework {
     }
 
     /**
+     * Runs in a scope, before a registered pool decides to which scope a new connection belongs. It may
+     * {@linkplain Scope#suspend suspend} the scope, if the library has suspended its local transaction unnoticed.
+     */
+    default void beforeGetConnection() {}
+
+    /**
      * Returns whether the connection that the library is requesting must commit on its own, although a scope is open.
      */
     default boolean needsLocalConnection() {

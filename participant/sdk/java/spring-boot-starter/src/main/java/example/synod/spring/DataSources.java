@@ -7,12 +7,18 @@ import example.synod.UsageException;
 import example.synod.pool.ConnectionPool;
 import java.sql.SQLException;
 import java.util.ArrayList;
+import java.util.Collections;
+import java.util.IdentityHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.ConcurrentHashMap;
 import javax.sql.DataSource;
+import org.springframework.aop.framework.Advised;
+import org.springframework.aop.scope.ScopedObject;
+import org.springframework.aop.scope.ScopedProxyUtils;
+import org.springframework.aop.target.SimpleBeanTargetSource;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.jdbc.datasource.AbstractDriverBasedDataSource;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
@@ -24,6 +30,13 @@ final class DataSources {
     static final boolean HAS_DYNAMIC_DATASOURCE = ClassUtils.isPresent(
             "com.baomidou.dynamic.datasource.DynamicRoutingDataSource", DataSources.class.getClassLoader());
 
+    /** The packages of OpenTelemetry, datasource-proxy, p6spy, and the Spring Boot starters for the last two. */
+    private static final List<String> OBSERVER_PACKAGES = List.of(
+            "io.opentelemetry.instrumentation.",
+            "net.ttddyy.dsproxy.",
+            "com.p6spy.",
+            "com.github.gavlyukovskiy.boot.jdbc.");
+
     private final ConfigurableListableBeanFactory beans;
     private final SynodProperties properties;
     /** Each data source by its bean's name, before later post-processors have decorated it. */
@@ -32,6 +45,11 @@ final class DataSources {
     /** The guard of each router of dynamic-datasource, by its bean's name. */
     private final Map<String, DynamicRouterGuard> dynamicRouters = new ConcurrentHashMap<>();
 
+    /** The registration behind each {@link PoolProxy}. */
+    private final Map<DataSource, RegisteredPool> proxiedPools = Collections.synchronizedMap(new IdentityHashMap<>());
+
+    private final Map<String, RefreshablePool> refreshablePools = new ConcurrentHashMap<>();
+
     DataSources(ConfigurableListableBeanFactory beans, SynodProperties properties) {
         this.beans = beans;
         this.properties = properties;
@@ -39,9 +57,14 @@ final class DataSources {
 
     /** Returns the data source that replaces this bean. */
     DataSource register(DataSource source, String name) {
+        // Spring Cloud initializes a bean again to rebind its properties, and ignores the result.
+        boolean isRebound =
+                undecorated.containsKey(name) && beans.containsSingleton(name) && !beans.isFactoryBean(name);
+        if (isRebound) return source;
+
         List<String> named = properties.poolsBehind().getOrDefault(name, List.of());
         DataSource replacement;
-        if (properties.localDataSources().contains(name) || StandIn.passesThrough(source)) {
+        if (isLocal(name) || StandIn.passesThrough(source)) {
             replacement = source;
         } else if (!named.isEmpty() && !named.contains(name)) {
             replacement = guardRouter(source, name, namedPools(name));
@@ -51,7 +74,11 @@ final class DataSources {
             dynamicRouters.put(name, guard);
             replacement = guard.install();
         } else {
-            replacement = registerKnown(source, name);
+            replacement = isRefreshable(source, name) ? registerRefreshable(source, name) : registerKnown(source, name);
+            if (replacement != source && replacement instanceof RegisteredPool pool) {
+                replacement = PoolProxy.wrap(source, pool);
+                proxiedPools.put(replacement, pool);
+            }
         }
         undecorated.put(name, replacement);
         return replacement;
@@ -87,18 +114,52 @@ final class DataSources {
             return wrapper;
         }
         boolean isUnpooled = source instanceof AbstractDriverBasedDataSource && hasSpringsBehavior(source);
-        ConnectionPool pool = isUnpooled || isTestDatabase(source)
-                ? ConnectionPool.of(source, Integer.MAX_VALUE)
-                : ConnectionPool.find(source).orElseThrow(() -> unknown(source, name));
+        Optional<ConnectionPool> known = ConnectionPool.find(source);
+        if (known.isEmpty() && !isUnpooled && !isTestDatabase(source)) throw unknown(source, name);
+        ConnectionPool pool = known.orElseGet(() -> ConnectionPool.of(source, Integer.MAX_VALUE));
         return Synod.register(pool, properties.databases().get(name));
+    }
+
+    /** In another scope, such as that of a tenant, a bean's pools may lead to different databases. */
+    private boolean isRefreshable(DataSource source, String name) {
+        return hasRefreshScope(name) && ConnectionPool.find(source).isPresent();
+    }
+
+    private boolean hasRefreshScope(String name) {
+        return beans.containsBeanDefinition(name)
+                && "refresh".equals(beans.getMergedBeanDefinition(name).getScope());
+    }
+
+    private RegisteredPool registerRefreshable(DataSource source, String name) {
+        ConnectionPool pool = ConnectionPool.find(source).orElseThrow();
+        if (refreshablePools.containsKey(name)) {
+            refreshablePools.get(name).replace(pool);
+            return proxiedPools.remove(undecorated.get(name));
+        }
+        refreshablePools.put(name, new RefreshablePool(beans, name, pool));
+        return Synod.register(refreshablePools.get(name), properties.databases().get(declaredName(name)));
+    }
+
+    /** Returns the name of the bean behind a scoped proxy, or an empty string for any other data source. */
+    private static String scopedTargetOf(DataSource source) {
+        if (!(source instanceof ScopedObject && source instanceof Advised proxy)) return "";
+        return proxy.getTargetSource() instanceof SimpleBeanTargetSource target ? target.getTargetBeanName() : "";
+    }
+
+    private boolean isLocal(String bean) {
+        return properties.localDataSources().contains(bean)
+                || properties.localDataSources().contains(declaredName(bean));
+    }
+
+    /** Returns the name that the application has given a bean, which Spring changes if the bean has a scoped proxy. */
+    private static String declaredName(String name) {
+        return ScopedProxyUtils.isScopedTarget(name) ? ScopedProxyUtils.getOriginalBeanName(name) : name;
     }
 
     /** The test mode accepts any data source that leads to no registered pool, such as that of an embedded database. */
     private static boolean isTestDatabase(DataSource source) {
         try {
-            return StandIn.current() != null
-                    && ConnectionPool.find(source).isEmpty()
-                    && !source.isWrapperFor(RegisteredPool.class);
+            return StandIn.current() != null && !source.isWrapperFor(RegisteredPool.class);
         } catch (SQLException unsupported) {
             return true;
         }
@@ -113,8 +174,13 @@ final class DataSources {
     /** Returns the registered pools and the local data sources to which a data source leads. */
     private List<DataSource> pools(DataSource source, String name) {
         if (source instanceof RegisteredPool || StandIn.passesThrough(source)) return List.of(source);
+        if (proxiedPools.containsKey(source)) return List.of(proxiedPools.get(source));
+        String scopedTarget = scopedTargetOf(source);
+        if (hasRefreshScope(scopedTarget)) return pools(beans.getBean(scopedTarget, DataSource.class), name);
         String bean = beanNameOf(source).orElse("");
-        if (properties.localDataSources().contains(bean)) return List.of(source);
+        if (isLocal(bean)) return List.of(source);
+        boolean decoratesPool = proxiedPools.containsKey(undecorated.get(bean));
+        if (decoratesPool && onlyObserves(source)) return pools(undecorated.get(bean), name);
         if (source instanceof DelegatingDataSource wrapper && hasSpringsBehavior(wrapper)) {
             return pools(wrapper.getTargetDataSource(), name);
         }
@@ -155,6 +221,11 @@ final class DataSources {
                 .filter(name -> undecorated.get(name) == source
                         || beans.containsSingleton(name) && beans.getSingleton(name) == source)
                 .findFirst();
+    }
+
+    /** Returns whether this is a decorator that only logs or traces. Any other may lend another pool's connections. */
+    private static boolean onlyObserves(DataSource decorator) {
+        return OBSERVER_PACKAGES.stream().anyMatch(decorator.getClass().getName()::startsWith);
     }
 
     /** A subclass that overrides {@code getConnection} may route anywhere. */

@@ -49,7 +49,7 @@ final class DeferredCallbacks implements TransactionSynchronization {
         TransactionSynchronizationManager.clearSynchronization();
         TransactionSynchronizationManager.initSynchronization();
         for (TransactionSynchronization callback : registered) {
-            if (SpringFramework.isInfrastructure(callback)) {
+            if (SpringFramework.isInfrastructure(callback) || callback instanceof SuspensionDetector) {
                 TransactionSynchronizationManager.registerSynchronization(callback);
             } else if (callback != this) {
                 // A callee waits for its outcome only if it has a callback.

@@ -6,6 +6,7 @@ import java.util.function.BooleanSupplier;
 import javax.sql.DataSource;
 import org.springframework.aop.PointcutAdvisor;
 import org.springframework.aop.framework.ProxyFactory;
+import org.springframework.aop.support.AbstractPointcutAdvisor;
 import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.config.BeanPostProcessor;
 import org.springframework.cache.interceptor.CacheInterceptor;
@@ -13,9 +14,14 @@ import org.springframework.core.Ordered;
 import org.springframework.jdbc.datasource.DataSourceTransactionManager;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.interceptor.TransactionAspectSupport;
+import org.springframework.util.ClassUtils;
 
 /** Registers the data sources, and adapts Spring's transaction managers, rollback rules and cache annotations. */
 final class EnlistingPostProcessor implements BeanPostProcessor, Ordered {
+    private static final boolean HAS_POOL_METADATA = ClassUtils.isPresent(
+            "org.springframework.boot.jdbc.metadata.DataSourcePoolMetadataProvider",
+            EnlistingPostProcessor.class.getClassLoader());
+
     final DataSources dataSources;
     /** Whether an enlisted Hibernate has a second-level or query cache. */
     volatile boolean hasCache;
@@ -39,6 +45,10 @@ final class EnlistingPostProcessor implements BeanPostProcessor, Ordered {
         if (bean.getClass() == CacheInterceptor.class) {
             return new ScopedCacheInterceptor((CacheInterceptor) bean, beans);
         }
+        if (bean instanceof AbstractPointcutAdvisor advisor && isSchedulerLock(advisor)) {
+            // Like any lock, it must be held until the commit. By default, it would be just inside the scope.
+            advisor.setOrder(Math.min(advisor.getOrder(), GlobalTransactionInterceptor.ORDER - 1));
+        }
         if (DataSources.HAS_DYNAMIC_DATASOURCE && bean instanceof PointcutAdvisor advisor) {
             return DynamicTransactions.adapt(advisor);
         }
@@ -49,7 +59,11 @@ final class EnlistingPostProcessor implements BeanPostProcessor, Ordered {
         if (HibernateSupport.IS_PRESENT && HibernateSupport.manages(bean)) {
             return interceptJpa((PlatformTransactionManager) bean, name);
         }
-        return bean;
+        return HAS_POOL_METADATA ? PoolMetrics.adapt(bean) : bean;
+    }
+
+    private static boolean isSchedulerLock(PointcutAdvisor advisor) {
+        return advisor.getClass().getName().startsWith("net.javacrumbs.shedlock.");
     }
 
     private Object interceptJpa(PlatformTransactionManager manager, String name) {

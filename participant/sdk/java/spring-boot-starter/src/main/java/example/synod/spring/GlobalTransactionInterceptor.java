@@ -23,6 +23,7 @@ import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.annotation.BeanFactoryAnnotationUtils;
 import org.springframework.context.expression.MethodBasedEvaluationContext;
 import org.springframework.core.DefaultParameterNameDiscoverer;
+import org.springframework.core.Ordered;
 import org.springframework.core.annotation.AnnotatedElementUtils;
 import org.springframework.dao.CannotAcquireLockException;
 import org.springframework.dao.TransientDataAccessException;
@@ -40,6 +41,8 @@ import org.springframework.util.function.SingletonSupplier;
 
 /** Implements {@link SynodTransactional}, just outside Spring's own interceptor. */
 final class GlobalTransactionInterceptor implements MethodInterceptor {
+    static final int ORDER = Ordered.LOWEST_PRECEDENCE - 1;
+
     /** Lets Spring report a method's own timeout, which it rounds up to seconds. */
     static final Duration TIMEOUT_GRACE = Duration.ofSeconds(2);
 

@@ -15,6 +15,7 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.BooleanSupplier;
 import org.aopalliance.intercept.MethodInterceptor;
 import org.aopalliance.intercept.MethodInvocation;
+import org.springframework.jdbc.datasource.DataSourceTransactionManager;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.TransactionStatus;
@@ -72,9 +73,14 @@ final class LocalTransactions implements MethodInterceptor {
      * A local transaction that has begun in a scope, and has not completed.
      *
      * @param earlierResources the keys of the resources that the thread had when the transaction's work began
+     * @param detector null unless this is a new JDBC transaction in the scope
      */
     private record OpenTransaction(
-            LocalTransactions owner, TransactionStatus status, Scope scope, Set<Object> earlierResources) {}
+            LocalTransactions owner,
+            TransactionStatus status,
+            Scope scope,
+            Set<Object> earlierResources,
+            SuspensionDetector detector) {}
 
     LocalTransactions(PlatformTransactionManager manager, List<RegisteredPool> pools, BooleanSupplier actsOnCommit) {
         this.manager = manager;
@@ -105,6 +111,15 @@ final class LocalTransactions implements MethodInterceptor {
             }
         }
         return error;
+    }
+
+    /** Suspends the thread's scope if a manager that is not a bean has suspended its innermost local transaction. */
+    static void detectSuspension() {
+        for (OpenTransaction open : OPEN.get()) {
+            if (open.scope != Scope.current()) return;
+            if (open.detector != null) open.detector.check();
+            if (open.status.isNewTransaction()) return;
+        }
     }
 
     @Override
@@ -157,7 +172,7 @@ final class LocalTransactions implements MethodInterceptor {
             if (scope != null) {
                 Set<Object> resources = Set.copyOf(
                         TransactionSynchronizationManager.getResourceMap().keySet());
-                OpenTransaction open = new OpenTransaction(this, status, scope, resources);
+                OpenTransaction open = new OpenTransaction(this, status, scope, resources, detectorFor(status));
                 OPEN.get().push(open);
                 cleanup.push(() -> OPEN.get().remove(open));
             }
@@ -167,6 +182,16 @@ final class LocalTransactions implements MethodInterceptor {
             cleanup.forEach(Runnable::run);
             throw error;
         }
+    }
+
+    /** Another manager can suspend only a JDBC transaction, since it does not recognize that of JPA. */
+    private SuspensionDetector detectorFor(TransactionStatus status) {
+        boolean isNewInScope = status.isNewTransaction() && Scope.current() != null;
+        if (!isNewInScope || !TransactionSynchronizationManager.isSynchronizationActive()) return null;
+        if (!(manager instanceof DataSourceTransactionManager jdbc)) return null;
+        SuspensionDetector detector = new SuspensionDetector(jdbc.getDataSource(), pools);
+        TransactionSynchronizationManager.registerSynchronization(detector);
+        return detector;
     }
 
     private void complete(TransactionStatus status, boolean commits) {

@@ -27,6 +27,11 @@ final class SpringFramework implements TransactionFramework {
     }
 
     @Override
+    public void beforeGetConnection() {
+        LocalTransactions.detectSuspension();
+    }
+
+    @Override
     public boolean needsLocalConnection() {
         return HibernateSupport.isAllocatingIds();
     }

@@ -43,7 +43,6 @@ import org.springframework.context.annotation.Conditional;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.context.annotation.Import;
 import org.springframework.context.annotation.Role;
-import org.springframework.core.Ordered;
 import org.springframework.core.env.Environment;
 import org.springframework.util.ClassUtils;
 import org.springframework.util.function.SingletonSupplier;
@@ -86,7 +85,7 @@ public final class SynodAutoConfiguration {
                 .orElse(SynodProperties.of(environment).deadline());
         var pointcut = new AnnotationMatchingPointcut(null, SynodTransactional.class, true);
         var advisor = new DefaultPointcutAdvisor(pointcut, new GlobalTransactionInterceptor(beans, deadline));
-        advisor.setOrder(Ordered.LOWEST_PRECEDENCE - 1);
+        advisor.setOrder(GlobalTransactionInterceptor.ORDER);
         return advisor;
     }
 
