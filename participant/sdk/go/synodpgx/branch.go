@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"strings"
+	"sync/atomic"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -24,6 +25,9 @@ type branch struct {
 	hasScriptFailed bool
 	// Nil unless the work has asked for large objects, which pgx offers only on a Tx of its own.
 	largeObjectTx pgx.Tx
+	// Set while only a test's transaction can send statements on conn directly, so that those are not enlisted. The work
+	// clears it when it asks for the connection or for large objects.
+	isConnTheTests atomic.Bool
 }
 
 // These make pgx create and close a Tx with empty queries, which leave the connection's transaction as it is.

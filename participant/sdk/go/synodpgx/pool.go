@@ -76,7 +76,7 @@ func (g *poolGuard) admit(ctx context.Context, conn *pgx.Conn, sql string) conte
 		return ctx
 	}
 	enlisted, ok := g.branches.Load(conn)
-	if !ok {
+	if !ok || enlisted.(*branch).isConnTheTests.Load() {
 		return rejectOnError(g.registration.Admit(ctx))
 	}
 	// The statement comes from the Conn or the LargeObjects of an enlisted transaction.

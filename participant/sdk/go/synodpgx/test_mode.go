@@ -63,6 +63,7 @@ func (g *poolGuard) connectToTest(ctx context.Context, guard *synod.Guard, test 
 		return nil, fmt.Errorf("synodpgx: cannot use the test's transaction: %w", err)
 	}
 	b := &branch{pool: g, guard: guard, conn: conn}
+	b.isConnTheTests.Store(true)
 	g.branches.Store(conn, b)
 	return &testBranch{branch: b, release: release}, nil
 }

@@ -90,10 +90,14 @@ func (tx *enlistedTx) Prepare(ctx context.Context, name, query string) (prepared
 	return prepared, err
 }
 
-func (tx *enlistedTx) Conn() *pgx.Conn { return tx.branch.conn }
+func (tx *enlistedTx) Conn() *pgx.Conn {
+	tx.branch.isConnTheTests.Store(false)
+	return tx.branch.conn
+}
 
 func (tx *enlistedTx) LargeObjects() pgx.LargeObjects {
 	b := tx.branch
+	b.isConnTheTests.Store(false)
 	err := b.run(context.Background(), b.guard, "", func(ctx context.Context) (err error) {
 		if b.largeObjectTx == nil {
 			b.largeObjectTx, err = b.conn.BeginTx(ctx, inertTx)

@@ -19,7 +19,7 @@ var (
 	commitStatement   = regexp.MustCompile(`(?i)^commit\b`)
 	savepointCreation = regexp.MustCompile(`(?i)^savepoint\s+(\S+)$`)
 	savepointRollback = regexp.MustCompile(`(?i)^rollback\s+to\s+(?:savepoint\s+)?(\S+)$`)
-	rollbackStatement = regexp.MustCompile(`(?i)^rollback$`)
+	rollbackStatement = regexp.MustCompile(`(?i)^rollback(\s+(work|transaction))?$`)
 )
 
 // outbox holds the messages of a test mode. It follows the statements of each connection, to learn which are rolled back.

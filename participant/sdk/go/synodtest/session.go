@@ -25,8 +25,9 @@ const (
 // A serialization failure, a deadlock and a lock timeout in PostgreSQL, and the last two in MySQL.
 var conflictCodes = []string{"40001", "40P01", "55P03", "1213", "1205"}
 
-// With this, a route in the same process keeps its caller from committing, even if it responds with 2xx.
-const abortVote = "abort"
+// With this, a route in the same process keeps its caller from committing, even if it responds with 2xx. Like a real vote,
+// it is in base64, which gRPC decodes.
+const abortVote = "YWJvcnQ"
 
 // fields is a reply.
 type fields map[string]any
@@ -116,6 +117,9 @@ func (s *session) serve(req request) fields {
 	case "join":
 		return failure(http.StatusBadRequest,
 			"the request carries a real transaction, but this process is in Synod's test mode and cannot vote")
+	case "subscribe":
+		// From a worker that started before the test mode, and that tries again later.
+		return failure(http.StatusServiceUnavailable, "in Synod's test mode, only the test runs handlers")
 	case "branch":
 		return s.onBranch(req)
 	case "pool_wait":
@@ -230,8 +234,13 @@ func (s *session) onTried(req request) {
 	}
 }
 
+// isCallee reports whether the scope is that of a route which needs a caller's transaction.
+func (s *session) isCallee() bool {
+	return s.opening.Mode == "required" || s.opening.Mode == "read_only"
+}
+
 func (s *session) onLock(req request) fields {
-	if s.opening.Mode == "required" || s.opening.Mode == "read_only" {
+	if s.isCallee() {
 		return failure(http.StatusInternalServerError, "only the initiator of a transaction that may write can take a lock")
 	}
 	if s.fencingTokens[req.Name] == 0 {
@@ -271,7 +280,7 @@ func (s *session) decide() {
 	switch faults := s.agent.faults; {
 	case len(s.obstacles) > 0:
 		s.failure = s.obstacles[0].failure
-	case s.gtid != "" && s.opening.Mode != "read_only" && len(faults) > 0:
+	case s.gtid != "" && !s.isCallee() && len(faults) > 0:
 		s.agent.faults = faults[1:]
 		s.commits = faults[0].commits
 		s.failure = failure(http.StatusServiceUnavailable, "the test has made this commit fail")

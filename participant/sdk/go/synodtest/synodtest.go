@@ -18,9 +18,11 @@ import (
 	"testing"
 
 	"synod.example/synod"
+	"synod.example/synod/internal/standin"
 )
 
-// Start runs an agent for these databases with [Run] until the test ends, and returns a client for it.
+// Start runs an agent for these databases with [Run] until the test ends, and returns a client for it. It fails the
+// test if a [TestMode] is on.
 func Start(t testing.TB, database string, more ...string) *synod.Client {
 	t.Helper()
 	client, _ := start(t, append([]string{database}, more...))
@@ -35,6 +37,10 @@ func StartPostgres(t testing.TB) (client *synod.Client, databaseURL string) {
 
 func start(t testing.TB, databases []string) (*synod.Client, string) {
 	t.Helper()
+	if standin.IsOn() {
+		t.Fatal("synodtest: a test mode is on, so no client would use this agent; move this test to a package without " +
+			"EnableTestMode, or use StartTestMode in the other tests")
+	}
 	var log bytes.Buffer
 	t.Cleanup(func() {
 		if t.Failed() {

@@ -98,7 +98,8 @@ func (m *TestMode) FinishSteps(ctx context.Context, client *synod.Client) error 
 	return nil
 }
 
-// AbortNextCommit makes the next transaction that would commit abort with [synod.ErrRetryable], as after a conflict.
+// AbortNextCommit makes the next transaction that would commit abort with [synod.ErrRetryable], as after a conflict. It
+// does not affect a route that requires a caller's transaction.
 func (m *TestMode) AbortNextCommit() {
 	m.checkOn()
 	m.agent.addFault(fault{kind: "retry"})

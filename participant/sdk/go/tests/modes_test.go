@@ -40,6 +40,27 @@ var modeCases = map[string]func(*world){
 		w.expectEffects()
 	},
 
+	"a statement that is not enlisted aborts after Enlist too": func(w *world) {
+		w.expectMisuse(w.run(all(w.write("undone"), func(ctx context.Context) error {
+			w.store.pool().insert(ctx, "unenlisted")
+			return nil
+		})), notEnlisted)
+		w.expectEffects()
+	},
+
+	"a callee's vote to abort prevents the commit": func(w *world) {
+		for _, framework := range []string{"http", "grpc"} {
+			call := w.serve(framework, synod.Required, func(ctx context.Context, _ string) error {
+				return synod.SetRollbackOnly(ctx)
+			})
+			w.expectError(w.run(all(w.write("undone"), func(ctx context.Context) error {
+				call(ctx, "bolt")
+				return nil
+			})), synod.ErrAborted, "")
+		}
+		w.expectEffects()
+	},
+
 	"a message that is not enlisted aborts": func(w *world) {
 		w.expectMisuse(w.run(func(ctx context.Context) error {
 			w.store.pool().publish(ctx, w.event("unenlisted"))

@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os/exec"
+	"runtime"
 	"strings"
 	"testing"
 	"time"
@@ -52,6 +53,37 @@ func TestNextCommitCanAbortOrBeInDoubt(t *testing.T) {
 		}
 		w.expectEffects("true")
 	})
+}
+
+func TestCalleeLeavesAFaultToItsInitiator(t *testing.T) {
+	w := newWorld(t, libraries[0], testMode)
+	call := w.serve("http", synod.Required, func(context.Context, string) error { return nil })
+	w.mode.LeaveNextCommitInDoubt(true)
+	w.expectError(w.run(func(ctx context.Context) error { return call(ctx, "bolt") }), synod.ErrInDoubt, "")
+}
+
+// fatalRecorder keeps a helper from failing the test.
+type fatalRecorder struct {
+	testing.TB
+	message string
+}
+
+func (r *fatalRecorder) Fatal(values ...any) {
+	r.message = fmt.Sprint(values...)
+	runtime.Goexit()
+}
+
+func TestRealAgentIsRejectedInTheTestMode(t *testing.T) {
+	synodtest.StartTestMode(t)
+	recorder, done := &fatalRecorder{TB: t}, make(chan struct{})
+	go func() {
+		defer close(done)
+		synodtest.StartPostgres(recorder)
+	}()
+	<-done
+	if !strings.Contains(recorder.message, "a test mode is on") {
+		t.Errorf("got %q", recorder.message)
+	}
 }
 
 func TestConcurrentScopesKeepTheirOwnEffects(t *testing.T) {
