@@ -13,6 +13,7 @@ import { DeadlineExceededError, UsageError } from './errors.ts';
 import { PoolWait } from './pool-wait.ts';
 import type { ScopeState } from './scope.ts';
 import { ScriptRunner } from './scripts.ts';
+import { standIn } from './stand-in.ts';
 
 interface HeldConnection {
   readonly connection: BranchConnection<object>;
@@ -182,10 +183,12 @@ export class BranchState implements Branch {
       );
     }
     this.#runningCount++;
+    standIn()?.onBranchActivity(this);
     try {
       return await this.#scope.track(() => withoutScope(send));
     } finally {
       this.#runningCount--;
+      standIn()?.onBranchActivity(this);
     }
   }
 

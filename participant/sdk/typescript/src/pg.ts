@@ -108,7 +108,12 @@ function guardPool(pool: Pool, guard: Guard): void {
       if (!client) return callback(error, client, release);
       if (!guardedClients.has(client)) guardClient(client, guard);
       guardedClients.add(client);
-      client.release = (reason) => withoutScope(() => release?.(reason || rejectedClients.has(client)));
+      client.release = (reason) => {
+        const destroy = reason || rejectedClients.has(client);
+        withoutScope(() => release?.(destroy));
+        // The server rolls back the transaction of a connection that is closed.
+        if (destroy) reportStatement(client, 'ROLLBACK');
+      };
       callback(error, client, client.release);
     });
     withoutScope(() => connect(onAcquired));

@@ -13,6 +13,8 @@ export interface StandIn {
   record(message: Pick<Message, 'topic' | 'key' | 'body' | 'headers'>, branch: Branch | undefined): string;
   isRedirected(transaction: object): boolean;
   onStatement(connection: object, sql: string): void;
+  /** Called before and after each statement of a branch's work. */
+  onBranchActivity(branch: Branch): void;
   /** Returns the registration that passes a mock through, or nothing if `target` is no mock. */
   poolForMock(target: unknown): RegisteredPool | undefined;
 }

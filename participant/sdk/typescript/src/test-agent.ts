@@ -78,6 +78,8 @@ export class Memory {
   readonly unresolvable = new Set<string>();
   /** What the test has ordered for the coming commits. */
   readonly faults: { error: 'retry' | 'in_doubt'; commits: boolean }[] = [];
+  /** The calls of open scopes that have no response yet. */
+  readonly runningCalls = new Set<string>();
   fencingToken = 0n;
 }
 
@@ -95,6 +97,8 @@ export class MemoryChannel extends Channel {
   readonly #fencingTokens = new Map<string, bigint>();
   #opening: Fields | undefined;
   #gtid: string | undefined;
+  /** Whether a real agent would commit a transaction for this scope. Only such a scope takes a fault. */
+  #takesFault = false;
   /** A failed call has no votes, which would show whether its callee has run a step. */
   #mayHaveRunStep = false;
   #barrierOutput = 'null';
@@ -166,6 +170,9 @@ export class MemoryChannel extends Channel {
   #onBegin(request: Fields): Opening {
     this.#opening = request;
     this.#gtid = randomUUID();
+    // A call carries no header here, so a route that begins during a call is taken for its callee.
+    const isOwnTransaction = request.mode === 'optional' && this.#memory.runningCalls.size === 0;
+    this.#takesFault = request.mode === undefined || isOwnTransaction;
     const timeoutMs = Math.min(request.deadline_ms ?? defaultDeadlineMs, request.timeout_ms ?? Infinity);
     return { gtid: this.#gtid, timeout_ms: timeoutMs, lock_timeout_ms: lockTimeoutMs };
   }
@@ -173,11 +180,13 @@ export class MemoryChannel extends Channel {
   #onCall({ target }: Fields): object {
     const call = randomUUID();
     this.#callTargets.set(call, target);
+    this.#memory.runningCalls.add(call);
     this.#failures.set(call, failure(`the call ${target} has not finished`, 409));
     return { call, headers: {} };
   }
 
   #onResult({ call, status = 0, votes, error }: Fields): object {
+    this.#memory.runningCalls.delete(call);
     this.#failures.delete(call);
     if (status >= 200 && status < 300 && votes !== abortVote) return {};
     const cause = error ?? {
@@ -235,9 +244,10 @@ export class MemoryChannel extends Channel {
   }
 
   async #onEnd({ error }: Fields): Promise<object> {
+    for (const call of this.#callTargets.keys()) this.#memory.runningCalls.delete(call);
     let [reply] = [...this.#failures.values(), ...(error ? [failureFor(error, 'the work failed')] : [])];
     let commits = !reply;
-    const fault = commits && this.#gtid ? this.#memory.faults.shift() : undefined;
+    const fault = commits && this.#takesFault ? this.#memory.faults.shift() : undefined;
     if (fault) {
       commits = fault.commits;
       reply = { error: fault.error, status: 503, message: 'the test has made this commit fail' };

@@ -15,14 +15,25 @@ import type { Message } from './workers.ts';
 const rollbackWaitMs = 500;
 
 const publishMarker = /^SELECT 1 \/\* synod message ([\w-]+) \*\//;
+const comment = /\/\*.*?\*\/|--[^\n]*/gs;
 const transactionControl =
   /^\s*(?:(?<begin>begin|start\s+transaction)|(?<commit>commit|end)|savepoint\s+(?<savepoint>\S+?)|rollback\s+to\s+(?:savepoint\s+)?(?<target>\S+?)|(?<rollback>rollback))(?:[\s;]|$)/i;
 
 /** For each connection with an open transaction, its savepoints and what undoes its messages, oldest first. */
 const undoLogs = new WeakMap<object, (string | (() => void))[]>();
 
-/** For each connection that several scopes can use, the branches whose savepoints are open, oldest first. */
-const sharedConnections = new WeakMap<object, Branch[]>();
+/** The savepoint that stands for a branch, on a connection that several scopes can use. */
+interface BranchSavepoint {
+  readonly scope: ScopeState;
+  /** The open savepoints of its connection. */
+  readonly open: BranchSavepoint[];
+  /** Whether its scope has run a statement inside another scope's savepoint, or the reverse. */
+  isInterleaved: boolean;
+}
+
+/** For each connection that several scopes can use, the open savepoints, oldest first. */
+const sharedConnections = new WeakMap<object, BranchSavepoint[]>();
+const branchSavepoints = new WeakMap<Branch, BranchSavepoint>();
 
 let savepointCount = 0;
 
@@ -53,7 +64,7 @@ export class TestStandIn implements StandIn {
       : driver.connect(branch));
     // SQLite has one connection, on which an outermost savepoint begins a transaction.
     const shared = testConnection ?? (driver.engine === 'sqlite' ? pool : undefined);
-    const end = await (shared ? beginSavepoint(connection, shared, branch) : begin(connection)).catch(
+    const end = await (shared ? beginSavepoint(connection, shared, scope, branch) : begin(connection)).catch(
       (error) => {
         connection.destroy();
         throw error;
@@ -105,7 +116,8 @@ export class TestStandIn implements StandIn {
     const log = undoLogs.get(connection);
     const id = publishMarker.exec(sql)?.[1];
     if (id) log?.push(() => this.messages.delete(id));
-    const { begin, commit, savepoint, target, rollback } = transactionControl.exec(sql)?.groups ?? {};
+    const command = sql.replace(comment, ' ');
+    const { begin, commit, savepoint, target, rollback } = transactionControl.exec(command)?.groups ?? {};
     if (begin) undoLogs.set(connection, []);
     if (savepoint) undoLogs.set(connection, [...(log ?? []), savepoint]);
     if (target || rollback) {
@@ -113,6 +125,17 @@ export class TestStandIn implements StandIn {
       for (const entry of undone) if (typeof entry === 'function') entry();
     }
     if (commit || rollback) undoLogs.delete(connection);
+  }
+
+  /** A statement belongs to the connection's latest savepoint, so the rollback of a later scope would undo it. */
+  onBranchActivity(branch: Branch): void {
+    const own = branchSavepoints.get(branch);
+    if (!own?.open.includes(own)) return;
+    for (const later of own.open.slice(own.open.indexOf(own) + 1)) {
+      if (later.scope === own.scope) continue;
+      own.isInterleaved = true;
+      later.isInterleaved = true;
+    }
   }
 
   isRedirected(transaction: object): boolean {
@@ -154,16 +177,23 @@ async function begin(connection: BranchConnection<object>): Promise<Completion> 
 async function beginSavepoint(
   connection: BranchConnection<object>,
   shared: object,
+  scope: ScopeState,
   branch: Branch,
 ): Promise<Completion> {
   const name = `synod_test_${++savepointCount}`;
-  await connection.run(`SAVEPOINT ${name}`);
   const open = sharedConnections.get(shared) ?? [];
   sharedConnections.set(shared, open);
-  open.push(branch);
+  const savepoint: BranchSavepoint = { scope, open, isInterleaved: false };
+  branchSavepoints.set(branch, savepoint);
+  // Another scope's statement can follow SAVEPOINT before the response arrives.
+  open.push(savepoint);
+  await connection.run(`SAVEPOINT ${name}`).catch((error) => {
+    if (open.includes(savepoint)) open.splice(open.indexOf(savepoint), 1);
+    throw error;
+  });
   return async (commits) => {
-    const [own, ...later] = open.includes(branch) ? open.splice(open.indexOf(branch)) : [];
-    const isNested = own !== undefined && later.length === 0;
+    const [own, ...later] = open.includes(savepoint) ? open.splice(open.indexOf(savepoint)) : [];
+    const isNested = own !== undefined && later.length === 0 && !own.isInterleaved;
     const release = () => connection.run(`RELEASE SAVEPOINT ${name}`);
     const rollBack = () => connection.run(`ROLLBACK TO SAVEPOINT ${name}`).then(release);
     try {

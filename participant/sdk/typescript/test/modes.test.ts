@@ -13,6 +13,7 @@ import {
   type BarrierError,
   DeadlineExceededError,
   InDoubtError,
+  type JoinOptions,
   outside,
   type Phase,
   RetryableError,
@@ -327,6 +328,74 @@ test('scopes that overlap on one connection both fail', async (t) => {
   );
   await Promise.all([first, second].map((outcome) => assert.rejects(outcome, /overlapped/)));
   assert.deepEqual(await numbers(), []);
+});
+
+for (const [name, open] of Object.entries({ SQLite: openSqlite, "the test's connection": openPg })) {
+  test(`a scope that writes inside a later scope's savepoint fails, on ${name}`, async (t) => {
+    const { synod, insert, numbers } = await createWorld(t, await open(), startTestMode(), open === openPg);
+    const [begun, written] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
+    const first = synod.transaction(async (txn) => {
+      await insert(txn, 1);
+      const second = outside(() =>
+        synod.transaction((later) =>
+          insert(later, 2)
+            .then(() => begun.resolve())
+            .then(() => written.promise)
+            .then(fail),
+        ),
+      );
+      await begun.promise;
+      await insert(txn, 3);
+      written.resolve();
+      await second.catch(ignore);
+    });
+    await assert.rejects(first, /overlapped/);
+    assert.deepEqual(await numbers(), []);
+  });
+
+  test(`an awaited callee commits or rolls back inside its caller, on ${name}`, async (t) => {
+    const { synod, insert, numbers } = await createWorld(t, await open(), startTestMode(), open === openPg);
+    await synod.transaction(async (txn) => {
+      await insert(txn, 1);
+      await callInProcess(txn, synod, (callee) => insert(callee, 2));
+      await txn.discard(await callInProcess(txn, synod, (callee) => insert(callee, 3).then(fail)));
+      await insert(txn, 4);
+    });
+    assert.deepEqual(await numbers(), [1, 2, 4]);
+  });
+}
+
+test('only an initiator takes the fault of the next commit', async (t) => {
+  const mode = startTestMode();
+  t.after(() => mode.stop());
+  const synod = new Synod();
+  const request = async (routeMode: JoinOptions['mode']) =>
+    (await synod.serve({ method: 'POST', headers: {}, mode: routeMode }, async () => 200)).action;
+  const actions: string[] = [];
+  mode.abortNextCommit();
+  actions.push(await request('read_only'), await request('required'));
+  const work = async (txn: Transaction) => {
+    for (const routeMode of ['required', 'optional', 'read_only'] as const) {
+      actions.push((await callInProcess(txn, synod, ignore, { mode: routeMode })).action);
+    }
+  };
+  await assert.rejects(synod.transaction(work), /the test has made this commit fail/);
+  assert.deepEqual(actions, Array(5).fill('respond'));
+  mode.abortNextCommit();
+  assert.equal(await request('optional'), 'reject');
+});
+
+test('a ROLLBACK after a comment, or destroying the client, undoes a message', async (t) => {
+  const mode = startTestMode();
+  const { store } = await createWorld(t, openPg(), mode);
+  for (const sql of ['/* app=shop */ ROLLBACK', '-- shop\nROLLBACK', undefined]) {
+    const client = await (store.target as withPg.RegisteredPool).connect();
+    await client.query('BEGIN');
+    await withPg.publish(client, 'topic', 'body');
+    if (sql) await client.query(sql);
+    client.release(!sql);
+    assert.deepEqual(mode.published(), []);
+  }
 });
 
 test('a real transaction is refused', async (t) => {
