@@ -17,7 +17,7 @@ from sqlalchemy import StaticPool, create_engine, event, select, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
-from support import Abort, Account, Base
+from support import Abort, Account, Base, wsgi_client
 
 import synod.fastapi
 import synod.flask
@@ -194,6 +194,22 @@ def test_next_commit_can_abort_or_be_in_doubt(mode, sqlite):
     assert balances_of(sqlite) == [100, 2, 4]
 
 
+def test_only_an_initiator_takes_the_fault_of_the_next_commit(mode):
+    client = synod.Client()
+    app = flask.Flask(__name__)
+    app.wsgi_app = synod.flask.SynodMiddleware(app)
+    routes = ["required", "read_only", "optional"]
+    for route in routes:
+        app.get(f"/{route}", endpoint=route)(client.join(mode=route)(lambda: ""))
+    mode.abort_next_commit()
+    statuses = [app.test_client().get(f"/{route}").status_code for route in routes[:2]]
+    with pytest.raises(synod.RetryableError, match="the test has made"), wsgi_client(app) as http, client.transaction():
+        statuses += [http.get(f"/{route}").status_code for route in routes]
+    mode.abort_next_commit()
+    statuses.append(app.test_client().get("/optional").status_code)
+    assert statuses == [200, 200, 200, 200, 200, 503]
+
+
 def test_failed_consumer_raises_in_the_test_and_is_rolled_back(mode, sqlite):
     client = synod.Client()
 
@@ -300,6 +316,41 @@ def test_scopes_on_one_connection_must_be_nested(mode, sqlite):
         return errors
 
     assert ["overlapped" in str(error) for error in asyncio.run(overlap())] == [True, True]
+
+
+def test_scope_that_writes_inside_the_savepoint_of_a_later_scope_fails(mode):
+    client = synod.AsyncClient()
+    engine = create_async_engine("sqlite+aiosqlite://")
+    register(engine)
+
+    async def main():
+        first_began, second_began, written = (asyncio.Event() for _ in range(3))
+
+        @client.transactional
+        async def write():
+            session = await async_enlist(engine)
+            first_began.set()
+            await second_began.wait()
+            await session.execute(text("CREATE TABLE lost (n INT)"))
+            written.set()
+            await asyncio.wait([second])
+
+        @client.transactional
+        async def abort():
+            await first_began.wait()
+            await async_enlist(engine)
+            second_began.set()
+            await written.wait()
+            raise Abort
+
+        second = asyncio.create_task(abort())
+        errors = await asyncio.gather(write(), second, return_exceptions=True)
+        await engine.dispose()
+        return errors
+
+    first_error, second_error = asyncio.run(main())
+    assert "overlapped" in str(first_error)
+    assert isinstance(second_error, Abort)
 
 
 def test_message_of_a_failed_local_commit_is_undone(mode, engine, pool):

@@ -66,6 +66,8 @@ class MemoryAgent:
         self.unresolvable: set[str] = set()
         # For each coming commit that the test has manipulated, its error and whether it commits nevertheless.
         self.faults: list[tuple[str, bool]] = []
+        # The calls of open scopes that have no response yet.
+        self.running_calls: set[str] = set()
         self.fencing_tokens = itertools.count(1)
 
     def redirection(self, database: Database[Any]) -> Any:
@@ -127,6 +129,8 @@ class MemoryChannel(Channel):
         self._agent = agent
         self._opening: Reply = {}
         self._gtid: str | None = None
+        # Whether a real agent would commit a transaction for this scope. Only such a scope takes a fault.
+        self._takes_fault = False
         self._deadline = float("inf")
         self._completions: list[Completion] = []
         # For each call, try and so on, why it prevents the commit.
@@ -194,6 +198,9 @@ class MemoryChannel(Channel):
     def _on_begin(self, request: Reply) -> Reply:
         timeout_ms = min(request.get("deadline_ms", DEFAULT_DEADLINE_MS), request.get("timeout_ms", float("inf")))
         self._gtid = str(uuid.uuid4())
+        # A call carries no header here, so a route that begins during a call is taken for its callee.
+        is_own_transaction = request.get("mode") == "optional" and not self._memory.running_calls
+        self._takes_fault = "mode" not in request or is_own_transaction
         return {"gtid": self._gtid, "lock_timeout_ms": LOCK_TIMEOUT_MS, **self.open(request, timeout_ms)}
 
     def open(self, request: Reply, timeout_ms: int | None) -> Reply:
@@ -218,10 +225,12 @@ class MemoryChannel(Channel):
         call = uuid.uuid4().hex
         self._failures[call] = _failure(f"the call {request['target']} has not finished", status=409)
         self._call_targets[call] = request["target"]
+        self._memory.running_calls.add(call)
         return {"call": call, "headers": {}, "timeout_ms": round((self._deadline - time.monotonic()) * 1000)}
 
     def _on_result(self, request: Reply) -> Reply:
         target = self._call_targets[request["call"]]
+        self._memory.running_calls.discard(request["call"])
         self._failures.pop(request["call"], None)
         status = request.get("status", 0)
         if not 200 <= status < 300 or request.get("votes") == ABORT_VOTE:
@@ -297,9 +306,10 @@ class MemoryChannel(Channel):
 
     async def _decide(self, error: Reply | None) -> None:
         """Set the reply to `end`, and complete the local transactions. Raise the database's error if that fails."""
+        self._memory.running_calls.difference_update(self._call_targets)
         failure = self._find_failure(error)
         is_committed = failure is None
-        if is_committed and self._gtid and self._memory.faults:
+        if is_committed and self._gtid and self._takes_fault and self._memory.faults:
             fault, is_committed = self._memory.faults.pop(0)
             failure = _failure("the test has made this commit fail", error=fault)
             if fault == "in_doubt":

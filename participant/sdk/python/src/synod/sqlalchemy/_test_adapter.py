@@ -158,6 +158,8 @@ class _SharedSqlite:
 
     def __init__(self) -> None:
         self.branches: list[LocalBranch] = []
+        # The branches that have run a statement inside another's savepoint, or the reverse.
+        self._interleaved: set[LocalBranch] = set()
         # The user of each savepoint.
         self._users: list[PoolProxiedConnection] = []
 
@@ -168,16 +170,27 @@ class _SharedSqlite:
             for name in ("do_begin", "do_commit", "do_rollback"):
                 wrap_method(connection.dialect, name, functools.partial(_SharedSqlite._intercept, name))
             event.listen(connection.engine, "do_execute", _SharedSqlite._skip_begin)
+            for name in ("before_cursor_execute", "after_cursor_execute"):
+                event.listen(connection.engine, name, _SharedSqlite._on_statement)
         return cast(_SharedSqlite, connection.info.setdefault("synod_shared_sqlite", _SharedSqlite()))
 
     def leave(self, branch: LocalBranch) -> bool:
-        """Remove a branch, and return whether it has neither ended before a later one, nor outlived an earlier one."""
-        is_nested = self.branches[-1:] == [branch]
+        """Remove a branch, and return whether it was nested properly, in its statements and in the order of ending."""
+        is_nested = self.branches[-1:] == [branch] and branch not in self._interleaved
         if branch in self.branches:
             del self.branches[self.branches.index(branch) :]
         if not self.branches:
             self._users.clear()
+            self._interleaved.clear()
         return is_nested
+
+    @staticmethod
+    def _on_statement(connection: Connection, *_: object) -> None:
+        """A statement belongs to the latest savepoint, so the rollback of a later branch would undo it."""
+        branch = vars(connection).get("_synod_branch")
+        shared = branch._sqlite if isinstance(branch, LocalBranch) else None
+        if shared and branch in shared.branches[:-1]:
+            shared._interleaved.update(shared.branches[shared.branches.index(branch) :])
 
     @staticmethod
     def _intercept(name: str, method: Callable[..., None], pooled: PoolProxiedConnection) -> None:
