@@ -103,10 +103,7 @@ impl PostgresOptions {
     #[doc(hidden)]
     #[must_use]
     pub fn allow_data_loss(mut self, is_allowed: bool) -> Self {
-        self.data_loss = match is_allowed {
-            true => sql::DataLossPolicy::Warn,
-            false => sql::DataLossPolicy::Reject,
-        };
+        self.data_loss = sql::DataLossPolicy::for_opening(is_allowed);
         self
     }
 

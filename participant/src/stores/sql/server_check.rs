@@ -41,6 +41,16 @@ pub(in crate::stores) enum DataLossPolicy {
 }
 
 impl DataLossPolicy {
+    /// Returns the policy for the first check, when a database is opened.
+    #[cfg(feature = "agent")]
+    pub(in crate::stores) fn for_opening(allows_data_loss: bool) -> Self {
+        if allows_data_loss {
+            Self::Warn
+        } else {
+            Self::Reject
+        }
+    }
+
     /// Returns the policy for the checks that follow the first one, which has already warned.
     pub(in crate::stores) fn for_recheck(self) -> Self {
         match self {
