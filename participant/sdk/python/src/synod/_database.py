@@ -106,14 +106,14 @@ class Branch(abc.ABC):
         """Call this with each statement's SQL. It raises for a string that begins a transaction."""
         if not isinstance(sql, str) or is_managing_branch.get():
             return
-        # The agent's scripts make the server reject a COMMIT. In test mode, it would also commit the test's rows.
-        if self.engine == "local" and _ENDS_TRANSACTION.match(sql) and not _BEGINS_TRANSACTION.match(sql):
-            self.reject("the work ended its transaction with SQL; leave that to the scope")
         if _BEGINS_TRANSACTION.match(sql):
             self.reject(
                 "the work began a transaction with SQL on an enlisted connection, where Synod cannot track it; "
                 "use the library's own local transactions"
             )
+        # The agent's scripts make the server reject a COMMIT. In test mode, it would also commit the test's rows.
+        if self.engine == "local" and _ENDS_TRANSACTION.match(sql):
+            self.reject("the work ended its transaction with SQL; leave that to the scope")
 
     def prevent_commit(self, error: BaseException) -> None:
         """Make the scope fail at its end."""
