@@ -130,6 +130,24 @@ install_browser() {
     chromedriver --version || die "cannot run chromedriver; install it and chromium, and put both in PATH"
 }
 
+# Puts everything in `compose_servers`. Debian's podman package would add system services.
+install_compose() {
+    compose_servers=$(realpath -m "${CARGO_TARGET_DIR:-target}/servers/compose")
+    install_from_conda_forge "$compose_servers/podman" podman=5.8 runc=1.4 docker-compose=5.5.1
+    install_from_conda_forge "$compose_servers/postgresql" postgresql=18.6
+    create_python_environment "$compose_servers/venv" 3.11
+    command -v curl >/dev/null || install_packages curl
+    # For the containers' network, its published ports and its host names.
+    command -v ip >/dev/null || install_packages iproute2
+    [ -x /usr/sbin/iptables ] || install_packages iptables
+    [ -d "$compose_servers/aardvark-dns/usr" ] || unpack_package aardvark-dns "$compose_servers/aardvark-dns"
+    # The base image. All these packages are also in `debian:trixie-slim`.
+    if [ ! -e "$compose_servers/debian/installed" ]; then
+        unpack_from_debian trixie "$compose_servers/debian" base-files coreutils dash libgcc-s1 libssl3t64 zlib1g
+        touch "$compose_servers/debian/installed"
+    fi
+}
+
 # Only for `systemd-analyze`. Installing the package starts nothing.
 install_deploy() {
     command -v systemd-analyze >/dev/null || install_packages systemd

@@ -83,6 +83,7 @@ jobs:
         # A test in tests/repository checks that this lists every member.
         member:
           - browser
+          - compose
           - deploy
           - kafka
           - macos

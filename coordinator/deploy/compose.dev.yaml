@@ -1,7 +1,7 @@
-# For development without Linux: a cluster, an agent, and a PostgreSQL that can prepare. The application on the host uses
+# For development in containers: a cluster, an agent, and a PostgreSQL that can prepare. The application on the host uses
 #
 #   SYNOD_AGENT=tcp://development-token@127.0.0.1:7404
-#   postgres://app:app@127.0.0.1:5432/app
+#   DATABASE_URL=postgresql://app:app@127.0.0.1:5432/app
 name: synod-dev
 
 services:
