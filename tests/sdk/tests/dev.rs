@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+use std::process::Stdio;
 
 use serde_json::json;
 use synod_conformance::PrivateServer;
-use synod_processes::process::{self, ChildProcess, Signal, binary, command, command_in_path};
+use synod_processes::process::{self, ChildProcess, ReservedPort, Signal, binary, command, command_in_path};
 use synod_processes::{STARTUP_TIMEOUT, eventually};
 use synod_sdk_tests::Engine;
 use synod_sdk_tests::sql::Sql;
@@ -33,6 +34,27 @@ async fn dev_agent_serves_the_same_database_twice() {
         wait_until_a_branch_begins(&socket).await;
         assert_eq!(dev.terminate().await, Some(0));
     }
+}
+
+/// The SDKs' test helpers wait until `synod dev` is ready or exits.
+#[tokio::test]
+#[ignore = "harness"]
+async fn dev_exits_if_its_database_stays_unreachable() {
+    let closed = ReservedPort::take();
+    let mut dev = command("synod");
+    dev.args(["dev", "--ports=0,0,0", "--listen=127.0.0.1:0"])
+        .arg(format!(
+            "--database=shop=postgres://app@{}/shop",
+            closed.address()
+        ))
+        .stderr(Stdio::piped());
+    let output = ChildProcess::spawn("dev", dev).output(STARTUP_TIMEOUT).await;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        errors.contains("synod: cannot open the database `shop` after 60 s"),
+        "{errors}"
+    );
+    assert_eq!(output.status.code(), Some(6));
 }
 
 #[tokio::test]

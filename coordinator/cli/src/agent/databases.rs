@@ -1,7 +1,7 @@
 //! The agent's databases: their settings, the wait for them at startup, and their reload at SIGHUP.
 
 use super::config::{AgentConfig, invalid};
-use crate::exit::CliError;
+use crate::exit::{CliError, ExitKind};
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::sync::Arc;
@@ -9,10 +9,13 @@ use std::time::Duration;
 use synod::agent::{Agent, DatabaseHealth, DatabaseList, DatabaseSettings, subscription};
 use tokio::signal::unix::Signal;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// How long the first database that opens waits for the first attempts of the others, which spares the application errors.
 const FIRST_ATTEMPT_WAIT: Duration = Duration::from_secs(5);
+
+/// How long `synod dev` retries a database at startup. This is enough for a server that starts in a container beside it.
+const DEV_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reads the configuration again at each SIGHUP.
 pub(crate) struct Reloader {
@@ -58,7 +61,7 @@ fn find<'a>(
 ///
 /// # Errors
 /// Fails if every database has rejected the agent, since its configuration is then probably wrong. Unless `may_fail_alone`, one is
-/// enough.
+/// enough, and so is one that stays unavailable.
 pub(super) async fn wait_for_first(
     mut databases: watch::Receiver<Arc<DatabaseList>>,
     may_fail_alone: bool,
@@ -73,10 +76,13 @@ pub(super) async fn wait_for_first(
             .any(|(_, health)| *health == DatabaseHealth::Available),
         false => list.is_ready(),
     };
-    let list = databases
-        .wait_for(|list| has_failed(list) || can_serve(list))
-        .await;
-    let list = list.map(|list| list.clone()).expect("the agent keeps its list");
+    let giving_up = fail_if_still_unavailable(databases.clone());
+    let list = tokio::select! {
+        list = databases.wait_for(|list| has_failed(list) || can_serve(list)) => {
+            list.expect("the agent keeps its list").clone()
+        }
+        error = giving_up, if !may_fail_alone => return Err(error),
+    };
     if has_failed(&list) {
         return Err(invalid(rejections(&list).join("; ")));
     }
@@ -86,6 +92,25 @@ pub(super) async fn wait_for_first(
     };
     _ = timeout(FIRST_ATTEMPT_WAIT, databases.wait_for(have_all_tried)).await;
     Ok(())
+}
+
+/// A test that waits for `synod dev` would otherwise hang on a wrong URL. A database that is only slow to open is not an error.
+async fn fail_if_still_unavailable(mut databases: watch::Receiver<Arc<DatabaseList>>) -> CliError {
+    sleep(DEV_RETRY_TIMEOUT).await;
+    loop {
+        for (name, health) in databases.borrow_and_update().health() {
+            if let DatabaseHealth::Unavailable(problem) = health {
+                let database =
+                    name.map_or("the database".to_owned(), |name| format!("the database `{name}`"));
+                let message = format!(
+                    "cannot open {database} after {} s: {problem}; check its URL, and that its server runs",
+                    DEV_RETRY_TIMEOUT.as_secs()
+                );
+                return CliError::new(ExitKind::Unreachable, message);
+            }
+        }
+        databases.changed().await.expect("the agent keeps its list");
+    }
 }
 
 fn rejections(list: &DatabaseList) -> Vec<String> {
