@@ -4,6 +4,7 @@ package synodgorm
 
 import (
 	"database/sql"
+	"runtime"
 
 	"gorm.io/gorm"
 
@@ -12,11 +13,40 @@ import (
 
 func init() {
 	standin.Locators = append(standin.Locators, func(tx any) *standin.Redirection {
-		if db, ok := tx.(*gorm.DB); ok {
-			return standin.Locate(transactionOf(db))
+		db, ok := tx.(*gorm.DB)
+		if !ok {
+			return nil
 		}
-		return nil
+		redirection := standin.Locate(transactionOf(db))
+		if redirection != nil {
+			redirection.Wrapper = testSession{db: db, depth: transactionDepth()}
+		}
+		return redirection
 	})
+}
+
+// testSession is what a test has passed to Redirect.
+type testSession struct {
+	db *gorm.DB
+	// The result of transactionDepth at that time, which is 1 if the test itself uses Transaction.
+	depth int
+}
+
+// transactionDepth counts the calls of [gorm.DB.Transaction] that enclose its caller. Only the stack shows a nested
+// transaction: its session equals any other one, and GORM sends no statement when it succeeds.
+func transactionDepth() (depth int) {
+	const maxFrames = 1024
+	callers := make([]uintptr, maxFrames)
+	frames := runtime.CallersFrames(callers[:runtime.Callers(0, callers)])
+	for {
+		frame, hasMore := frames.Next()
+		if frame.Function == "gorm.io/gorm.(*DB).Transaction" {
+			depth++
+		}
+		if !hasMore {
+			return depth
+		}
+	}
 }
 
 // transactionOf returns the connection pool of db, which is an [sql.Tx] in a local transaction.
@@ -27,13 +57,18 @@ func transactionOf(db *gorm.DB) any {
 	return db.Statement.ConnPool
 }
 
-// poolOfTestTx returns nil unless db runs in a transaction to which a test has redirected its pool.
+// poolOfTestTx returns nil unless db runs in a transaction to which a test has redirected its pool, and not in one that
+// the application has nested in that.
 func poolOfTestTx(db *gorm.DB) *sql.DB {
 	pool := openedPool(db)
-	if test := standin.RedirectionOf(pool); test != nil && test.Tx == transactionOf(db) {
-		return pool
+	test := standin.RedirectionOf(pool)
+	if test == nil || test.Tx != transactionOf(db) {
+		return nil
 	}
-	return nil
+	if session, ok := test.Wrapper.(testSession); ok && db != session.db && transactionDepth() > session.depth {
+		return nil
+	}
+	return pool
 }
 
 func isMock(db *gorm.DB) bool {

@@ -84,9 +84,15 @@ func (b *testBranch) End(context.Context, []string, string) (string, error) {
 		return "", err
 	}
 	err := b.tx.Commit()
-	if _, isSavepoint := b.tx.(standin.Savepoint); err == nil || !isSavepoint {
-		b.tx = nil
+	if _, isSavepoint := b.tx.(standin.Savepoint); err != nil && isSavepoint {
+		// Close rolls it back.
+		return "", err
 	}
+	if err != nil {
+		// Some drivers, such as go-txdb, leave the transaction open. The others return an error, which is harmless.
+		b.tx.Rollback()
+	}
+	b.tx = nil
 	return "", err
 }
 

@@ -25,6 +25,8 @@ type agent struct {
 	committed map[string]bool
 	// The transactions whose next `resolve` fails, so that the application sees them in doubt.
 	unresolvable map[string]bool
+	// The ids of the calls of open scopes that have no response yet.
+	runningCalls map[string]bool
 	// What the test has ordered for the coming commits.
 	faults       []fault
 	fencingToken uint64
@@ -57,6 +59,7 @@ func newAgent() *agent {
 		barriers:     map[string]barrierRecord{},
 		committed:    map[string]bool{},
 		unresolvable: map[string]bool{},
+		runningCalls: map[string]bool{},
 	}
 }
 

@@ -64,6 +64,9 @@ type session struct {
 	client  any
 	replies bytes.Buffer
 
+	// The route is optional, and began during a call. A call carries no header here, so it is taken for that call's callee.
+	hasCaller bool
+
 	opening       request
 	gtid          string
 	obstacles     []obstacle
@@ -129,6 +132,7 @@ func (s *session) serve(req request) fields {
 	case "result":
 		s.onResult(req)
 	case "discard":
+		delete(s.agent.runningCalls, req.Call)
 		s.removeObstacle(req.Call)
 	case "try":
 		return s.onTry(req)
@@ -157,6 +161,7 @@ func (s *session) serve(req request) fields {
 func (s *session) onBegin(req request) fields {
 	s.opening = req
 	s.gtid = newID()
+	s.hasCaller = req.Mode == "optional" && len(s.agent.runningCalls) > 0
 	deadlineMS := cmp.Or(req.DeadlineMS, defaultDeadlineMS)
 	timeoutMS := min(deadlineMS, cmp.Or(req.TimeoutMS, deadlineMS))
 	return fields{"gtid": s.gtid, "timeout_ms": timeoutMS, "lock_timeout_ms": lockTimeoutMS}
@@ -176,12 +181,14 @@ func (s *session) onBranch(req request) fields {
 
 func (s *session) onCall(req request) fields {
 	id := newID()
+	s.agent.runningCalls[id] = true
 	unfinished := failure(http.StatusConflict, "the call "+req.Target+" has not finished")
 	s.obstacles = append(s.obstacles, obstacle{id: id, target: req.Target, failure: unfinished})
 	return fields{"call": id}
 }
 
 func (s *session) onResult(req request) {
+	delete(s.agent.runningCalls, req.Call)
 	call, wasOpen := s.removeObstacle(req.Call)
 	isSuccess := req.Error == nil && req.Status >= 200 && req.Status < 300
 	if !wasOpen || isSuccess && req.Votes != abortVote {
@@ -280,7 +287,7 @@ func (s *session) decide() {
 	switch faults := s.agent.faults; {
 	case len(s.obstacles) > 0:
 		s.failure = s.obstacles[0].failure
-	case s.gtid != "" && !s.isCallee() && len(faults) > 0:
+	case s.gtid != "" && !s.isCallee() && !s.hasCaller && len(faults) > 0:
 		s.agent.faults = faults[1:]
 		s.commits = faults[0].commits
 		s.failure = failure(http.StatusServiceUnavailable, "the test has made this commit fail")
@@ -323,6 +330,9 @@ func (s *session) apply(hasCommitted bool) {
 	}
 	s.hasEnded = true
 	a := s.agent
+	for _, unfinished := range s.obstacles {
+		delete(a.runningCalls, unfinished.id)
+	}
 	if !hasCommitted {
 		a.outbox.remove(s.messageIDs)
 		slices.Reverse(s.steps)

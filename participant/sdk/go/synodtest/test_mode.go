@@ -99,7 +99,7 @@ func (m *TestMode) FinishSteps(ctx context.Context, client *synod.Client) error 
 }
 
 // AbortNextCommit makes the next transaction that would commit abort with [synod.ErrRetryable], as after a conflict. It
-// does not affect a route that requires a caller's transaction.
+// does not affect a route that joins a caller's transaction.
 func (m *TestMode) AbortNextCommit() {
 	m.checkOn()
 	m.agent.addFault(fault{kind: "retry"})

@@ -57,9 +57,11 @@ func TestNextCommitCanAbortOrBeInDoubt(t *testing.T) {
 
 func TestCalleeLeavesAFaultToItsInitiator(t *testing.T) {
 	w := newWorld(t, libraries[0], testMode)
-	call := w.serve("http", synod.Required, func(context.Context, string) error { return nil })
-	w.mode.LeaveNextCommitInDoubt(true)
-	w.expectError(w.run(func(ctx context.Context) error { return call(ctx, "bolt") }), synod.ErrInDoubt, "")
+	for _, mode := range []synod.Mode{synod.Required, synod.Optional} {
+		call := w.serve("http", mode, func(context.Context, string) error { return nil })
+		w.mode.LeaveNextCommitInDoubt(true)
+		w.expectError(w.run(func(ctx context.Context) error { return call(ctx, "bolt") }), synod.ErrInDoubt, "")
+	}
 }
 
 // fatalRecorder keeps a helper from failing the test.
@@ -182,18 +184,33 @@ func TestRedirectionEndsWithTheTestsTransaction(t *testing.T) {
 }
 
 func TestApplicationsOwnTransactionCannotBeEnlisted(t *testing.T) {
-	w := newWorld(t, libraries[0], testMode)
-	w.store.pool().transaction(t.Context(), func(tx handle) error {
-		w.expectMisuse(w.run(func(ctx context.Context) error {
-			return errorOf(synodpgx.Enlist(ctx, tx.(pgxHandle).db))
-		}), "not registered")
-		return nil
+	withEachLibrary(t, func(w *world) {
+		w.expectSuccess(w.store.pool().transaction(w.Context(), func(tx handle) error {
+			// The type of an *sql.Tx does not fit Enlist.
+			switch tx := tx.(type) {
+			case pgxHandle:
+				w.expectMisuse(w.run(func(ctx context.Context) error { return errorOf(synodpgx.Enlist(ctx, tx.db)) }), "not registered")
+			case gormHandle:
+				w.expectMisuse(w.run(func(ctx context.Context) error { return errorOf(synodgorm.Enlist(ctx, tx.db)) }), "local transaction")
+			}
+			return nil
+		}))
+		w.expectSuccess(w.run(w.write("later")))
+		w.expectEffects("later")
 	})
-	openGORMStore(w.fixture).pool().transaction(t.Context(), func(tx handle) error {
-		w.expectMisuse(w.run(func(ctx context.Context) error {
-			return errorOf(synodgorm.Enlist(ctx, tx.(gormHandle).db))
-		}), "local transaction")
-		return nil
+}
+
+func TestGORMTestCanRunInItsOwnTransactionCallback(t *testing.T) {
+	w := newWorld(t, library{driver: "pgx", open: openGORMStore}, testMode)
+	w.store.pool().transaction(t.Context(), func(tx handle) error {
+		db := tx.(gormHandle).db
+		w.mode.Redirect(db)
+		w.expectSuccess(w.run(func(ctx context.Context) error {
+			session := internal.Must(synodgorm.Enlist(ctx, db.WithContext(ctx)))
+			// A helper may enlist again inside a local transaction of the scope.
+			return session.Transaction(func(*gorm.DB) error { return errorOf(synodgorm.Enlist(ctx, db)) })
+		}))
+		return errFailed
 	})
 }
 

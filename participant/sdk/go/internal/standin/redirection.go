@@ -11,6 +11,8 @@ import (
 type Redirection struct {
 	// Pool is the registered pool, Tx the driver's transaction on it, and Conn that transaction's connection.
 	Pool, Tx, Conn any
+	// Wrapper belongs to the integration of a library that wraps Tx, if the test has passed that library's handle.
+	Wrapper any
 
 	// Holds a value while a scope uses the connection.
 	turn chan struct{}
