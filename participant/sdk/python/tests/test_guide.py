@@ -71,6 +71,7 @@ def test_order_that_is_repeated_after_a_kill_returns_its_first_result(request, d
     agent, url = map(request.getfixturevalue, fixtures)
     engine = create_engine(make_url(url).set(drivername=driver), poolclass=NullPool)
     with engine.begin() as connection:
+        connection.exec_driver_sql("DROP TABLE IF EXISTS orders")
         connection.exec_driver_sql("CREATE TABLE orders (id VARCHAR(20) PRIMARY KEY, item TEXT)")
     shop = [sys.executable, "-c", block_with("place").replace("postgresql+psycopg", driver) + PLACE_ORDER]
 
@@ -87,4 +88,3 @@ def test_order_that_is_repeated_after_a_kill_returns_its_first_result(request, d
         assert subprocess.check_output([*shop, "/orders/A1/nut"], env=env, text=True) == "placed bolt\n"
     with engine.begin() as connection:
         assert connection.exec_driver_sql("SELECT * FROM orders").all() == [("A1", "bolt")]
-        connection.exec_driver_sql("DROP TABLE orders")
