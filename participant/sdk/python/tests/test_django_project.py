@@ -49,8 +49,11 @@ def order(request, status):
 urlpatterns = [path("<int:status>", order)]
 """,
     "test_without_agent.py": """
+from concurrent.futures import ThreadPoolExecutor
+from threading import Event
+
 import synod
-from django.db import IntegrityError, transaction
+from django.db import IntegrityError, connections, transaction
 from django.test import SimpleTestCase, TestCase, TransactionTestCase
 from shop.models import Order
 from shop.urls import client, emails, place
@@ -89,6 +92,29 @@ class InTransaction(TestCase):
                 Order.objects.create(item=None)
             self.assertEqual(self.client.post("/201").status_code, 201)
         self.assertEqual(Order.objects.count(), 3)
+
+    def test_scopes_of_two_threads_that_overlap_on_one_connection_fail(self):
+        # LiveServerTestCase shares a connection to SQLite in this way.
+        connection = connections["default"]
+        connection.inc_thread_sharing()
+        self.addCleanup(connection.dec_thread_sharing)
+        opened, written = Event(), Event()
+
+        @client.transactional
+        def place_later():
+            opened.set()
+            written.wait()
+            place("lost")
+
+        with ThreadPoolExecutor(1, initializer=connections.__setitem__, initargs=["default", connection]) as thread:
+            attempts = [thread.submit(place_later), thread.submit(place, "lost")]
+            opened.wait()
+            with self.assertRaises(synod.UsageError), client.transaction():
+                place("lost")
+                written.set()
+                errors = [type(attempt.exception()) for attempt in attempts]
+        self.assertEqual(errors, [synod.UsageError, synod.UsageError])
+        self.assertQuerySetEqual(Order.objects.values_list("item", flat=True), ["nut"])
 
 class WithoutTransaction(TransactionTestCase):
     def test_hooks_run(self):
