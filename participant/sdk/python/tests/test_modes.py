@@ -273,6 +273,32 @@ def test_scope_runs_in_the_session_of_a_test_with_its_own_database(mode):
     assert balances_of(engine) == [100]
 
 
+@pytest.mark.parametrize(
+    ("of_test", "of_application"),
+    [("connection", "begin_nested"), ("begin", "begin_nested"), ("begin_nested", "begin_nested"), ("close", "begin")],
+)
+def test_applications_transaction_on_the_session_of_the_test_is_rejected(mode, engine, of_test, of_application):
+    work = synod.Client().transactional(lambda: enlist(engine).execute(text("SELECT 1")).close())
+    with engine.connect() as connection, connection.begin(), Session(connection) as session:
+        getattr(session, of_test)()
+        mode.redirect(engine, to=session)
+        with getattr(session, of_application)(), pytest.raises(synod.UsageError, match="opened inside"):
+            work()
+        work()
+
+
+def test_scope_in_outside_opens_on_the_connection_of_the_test(mode, sqlite):
+    client = synod.Client()
+    open_account = client.transactional(lambda balance: enlist(sqlite).add(Account(balance=balance)))
+    with sqlite.connect() as connection:
+        mode.redirect(sqlite, to=connection)
+        with client.transaction():
+            open_account(1)
+            with synod.outside():
+                open_account(2)
+        assert sorted(balances_of(connection)) == [1, 2, 100]
+
+
 def test_engine_of_the_test_gets_the_guards(mode):
     production = create_engine("postgresql+psycopg://127.0.0.1:1/shop")
     register(production)
@@ -491,3 +517,23 @@ def test_flask_sqlalchemy_accepts_the_reads_of_a_test(mode):
         app.test_client().get("/")
         db.session.rollback()
         assert account.balance == 8
+
+
+def test_flask_sqlalchemy_rejects_the_applications_own_transaction(mode):
+    app = flask.Flask(__name__)
+    app.testing = True
+    app.config["SQLALCHEMY_DATABASE_URI"] = "sqlite://"
+    db = flask_sqlalchemy.SQLAlchemy(app)
+    synod.flask_sqlalchemy.register(db, app)
+
+    @app.post("/<begin>")
+    def open_scope_inside(begin):
+        with getattr(db.session, begin)(), synod.Client().transaction():
+            return ""
+
+    with app.app_context():
+        with pytest.raises(synod.UsageError, match="began a transaction before the scope"):
+            open_scope_inside("begin")
+        db.session.execute(text("SELECT 1"))
+        with pytest.raises(synod.UsageError, match="began a transaction before the scope"):
+            app.test_client().post("/begin_nested")

@@ -74,6 +74,13 @@ def test_scope_cannot_open_in_a_sessions_transaction(client, engine):
         raise Abort
 
 
+def test_scope_cannot_open_in_a_savepoint_that_follows_a_read(client, engine):
+    with Session(engine) as session:
+        session.execute(text("SELECT 1"))
+        with session.begin_nested(), pytest.raises(synod.UsageError, match="opened inside"), client.transaction():
+            pass
+
+
 def test_tenant_never_gets_the_session_of_another(client, engine):
     def session_of(tenant):
         return enlist(sessionmaker(engine.execution_options(schema_translate_map={None: tenant})))

@@ -9,7 +9,7 @@ from typing import Any
 import flask
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import event
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 from sqlalchemy.util import ScopedRegistry
 
 from . import UsageError, in_scope, sqlalchemy
@@ -89,12 +89,18 @@ class _LocalSessions(Database[Any]):
     def _remember_test_transaction(self, *_: object) -> None:
         """A test often shares its application context with its requests, and so leaves them its session."""
         if stand_in() and self._registry.has():
-            vars(flask.g)["_synod_test_transaction"] = self._registry().get_transaction()
+            vars(flask.g)["_synod_test_transaction"] = _innermost_transaction(self._registry())
 
     def _commit_test_transaction(self) -> None:
         """Commit what the test has done so far, as the `commit` of the converted code used to."""
         session = self._registry()
-        if not flask.has_request_context() or session.get_transaction() is flask.g.get("_synod_test_transaction"):
+        transaction = _innermost_transaction(session)
+        if flask.has_request_context():
+            belongs_to_test = transaction is flask.g.get("_synod_test_transaction")
+        else:
+            # The test has called a function directly, and that function may have called `begin`.
+            belongs_to_test = transaction is None or transaction.origin is not SessionTransactionOrigin.BEGIN
+        if belongs_to_test:
             session.commit()
 
     def check_opening(self) -> None:
@@ -124,6 +130,10 @@ class _LocalSessions(Database[Any]):
                 self._registry.set(original)
             _reattach_changed_objects(self._db, substitute)
             substitute.close()
+
+
+def _innermost_transaction(session: Session) -> SessionTransaction | None:
+    return session.get_nested_transaction() or session.get_transaction()
 
 
 def _create_enlisted_session(db: SQLAlchemy, **options: Any) -> Session:

@@ -53,6 +53,8 @@ class RegisteredEngine(Database[SessionBranch]):
         super().__init__(name, max_connections=max_connections, is_async=engine.dialect.is_async)
         self._engine = engine
         self._local_branches: weakref.WeakSet[LocalBranch] = weakref.WeakSet()
+        # The `_transaction_depth` that a test's session had when it was passed to `TestMode.redirect`.
+        self._test_depths: weakref.WeakKeyDictionary[Session, int] = weakref.WeakKeyDictionary()
 
     def install(self) -> None:
         _listen_to_orm()
@@ -68,6 +70,8 @@ class RegisteredEngine(Database[SessionBranch]):
         engine = (target.get_bind() if isinstance(target, Session) else target).engine
         if database_of(engine) is None:
             self._guard(engine)
+        if isinstance(target, Session):
+            self._test_depths[target] = _transaction_depth(target)
         return True
 
     @contextlib.contextmanager
@@ -102,16 +106,15 @@ class RegisteredEngine(Database[SessionBranch]):
         return blocking_side(replacement.redirection(self)) if replacement else None
 
     def check_opening(self) -> None:
-        for session in _own_sessions() - {self._redirection()}:
-            transaction = session.get_transaction()
-            # Any read begins a transaction implicitly, so only `begin` shows that the application relies on one.
-            if transaction is None or transaction.origin is not SessionTransactionOrigin.BEGIN:
+        for session in _own_sessions():
+            test_depth = self._test_depths.get(session, 0) if session is self._redirection() else 0
+            if _transaction_depth(session) <= test_depth:
                 continue
             if session.bind is not None and not branch_of(session.bind) and database_of(session.bind) is self:
                 raise UsageError(
-                    "a scope was opened inside a session's `begin`, whose rollback could not undo it; "
-                    "open the scope first, and use the session that `enlist` returns. If the transaction is a test's, "
-                    "pass its session to `TestMode.redirect`"
+                    "a scope was opened inside a session's `begin` or `begin_nested`, whose rollback could not undo "
+                    "it; open the scope first, and use the session that `enlist` returns. If the transaction is a "
+                    "test's, pass its session to `TestMode.redirect` after it has begun"
                 )
 
     def check_work(self, arguments: Sequence[object]) -> None:
@@ -244,6 +247,9 @@ def _intercept_changes() -> None:
 
 
 def _remember_session(session: Session, _: object) -> None:
+    # While the test mode lends a branch's connection to `outside`, its session would look like the application's own.
+    if branch_of(session.bind):
+        return
     with _sessions_lock:
         _sessions.setdefault(current_owner(), weakref.WeakSet()).add(session)
 
@@ -251,6 +257,20 @@ def _remember_session(session: Session, _: object) -> None:
 def _own_sessions() -> set[Session]:
     with _sessions_lock:
         return set(_sessions.get(current_owner(), ()))
+
+
+def _transaction_depth(session: Session) -> int:
+    """Return the number of a session's open transactions and savepoints, or 0 if it has begun none explicitly.
+
+    Any read begins a transaction implicitly, which does not show that the application relies on one.
+    """
+    transaction = session.get_nested_transaction() or session.get_transaction()
+    if transaction is None or transaction.origin is SessionTransactionOrigin.AUTOBEGIN:
+        return 0
+    depth = 1
+    while transaction := transaction.parent:
+        depth += 1
+    return depth
 
 
 def _check_change(session: Session, instance: object) -> None:
