@@ -13,6 +13,7 @@ import {
   type Enlistable,
   type Guard,
   isMock,
+  isTestTransaction,
   originalMethod,
   type PublishOptions,
   publishStatement,
@@ -105,7 +106,8 @@ function branchOf(options: { transaction?: Transaction | null } | undefined): Br
 /** Sequelize knows its current transaction only after `useCLS`. */
 function isInLocalTransaction(sequelize: Sequelize): boolean {
   const current = Object(sequelize.constructor)._cls?.get('transaction');
-  return current?.sequelize === sequelize && !current.finished && !branches.has(current);
+  const isOpen = current?.sequelize === sequelize && !current.finished;
+  return isOpen && !branches.has(current) && !isTestTransaction(current);
 }
 
 function guardInstance(sequelize: Sequelize, guard: Guard): void {

@@ -31,7 +31,10 @@ export function isMock(target: unknown): boolean {
   return standIn()?.poolForMock(target) !== undefined;
 }
 
-/** For integrations: whether a test has passed this to `TestMode.redirect`, so that a scope may open inside it. */
+/**
+ * For integrations: whether a test has passed this to `TestMode.redirect`, and no transaction has been nested in it since.
+ * A scope may then open inside it.
+ */
 export function isTestTransaction(transaction: object): boolean {
   return standIn()?.isRedirected(transaction) ?? false;
 }

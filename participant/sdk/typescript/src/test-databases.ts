@@ -6,6 +6,7 @@ import type { Agent } from './agent.ts';
 import { ambient, withoutScope } from './ambient.ts';
 import { type Branch, type BranchConnection, RegisteredPool } from './database.ts';
 import { UsageError } from './errors.ts';
+import { originalMethod } from './patching.ts';
 import type { ScopeState } from './scope.ts';
 import type { StandIn } from './stand-in.ts';
 import { type Completion, Memory, MemoryChannel } from './test-agent.ts';
@@ -35,18 +36,35 @@ interface BranchSavepoint {
 const sharedConnections = new WeakMap<object, BranchSavepoint[]>();
 const branchSavepoints = new WeakMap<Branch, BranchSavepoint>();
 
+/** The part of TypeORM's `QueryRunner` that the test mode uses. */
+interface QueryRunner {
+  readonly isTransactionActive: boolean;
+  connect(): Promise<object>;
+  startTransaction(isolationLevel?: string): Promise<void>;
+  commitTransaction(): Promise<void>;
+  rollbackTransaction(): Promise<void>;
+}
+
+/** For each query runner of a test, the number of open transactions that were nested in it after `redirect`. */
+const nestedCounts = new WeakMap<object, number>();
+
 let savepointCount = 0;
 
 export class TestStandIn implements StandIn {
   readonly memory = new Memory();
   readonly messages = new Map<string, Message>();
   /** The connection of the test's transaction, for each pool that has one. */
-  readonly redirects: Map<RegisteredPool, object>;
+  readonly #redirects: Map<RegisteredPool, object>;
   readonly #mockPools = new WeakMap<object, RegisteredPool>();
   readonly #undoActions = new WeakMap<Branch, (() => void)[]>();
 
   constructor(outer: TestStandIn | undefined) {
-    this.redirects = new Map(outer?.redirects);
+    this.#redirects = new Map(outer ? outer.#redirects : []);
+  }
+
+  redirect(pool: RegisteredPool, connection: object): void {
+    this.#redirects.set(pool, connection);
+    if (isQueryRunner(connection)) countNestedTransactions(connection);
   }
 
   connect(agent: Agent): MemoryChannel {
@@ -56,9 +74,8 @@ export class TestStandIn implements StandIn {
   async checkOut(scope: ScopeState, pool: RegisteredPool, branch: Branch): Promise<BranchConnection<object>> {
     const { driver } = pool;
     // A query runner of TypeORM stands for its connection.
-    const passed = Object(this.redirects.get(pool));
-    const testConnection: object | undefined =
-      'isTransactionActive' in passed ? await passed.connect() : this.redirects.get(pool);
+    const passed = this.#redirects.get(pool);
+    const testConnection = passed && isQueryRunner(passed) ? await passed.connect() : passed;
     const connection = await (testConnection && driver.connectInTest
       ? driver.connectInTest(branch, testConnection)
       : driver.connect(branch));
@@ -139,7 +156,7 @@ export class TestStandIn implements StandIn {
   }
 
   isRedirected(transaction: object): boolean {
-    return [...this.redirects.values()].includes(transaction);
+    return [...this.#redirects.values()].includes(transaction) && !nestedCounts.get(transaction);
   }
 
   poolForMock(target: unknown): RegisteredPool | undefined {
@@ -153,6 +170,32 @@ export class TestStandIn implements StandIn {
 export function createMessage(fields: Pick<Message, 'topic' | 'key' | 'body' | 'headers'>): Message {
   const json = () => JSON.parse(fields.body.toString());
   return { ...fields, source: 'test', id: randomUUID(), time: new Date(), attempt: 1, json };
+}
+
+function isQueryRunner(connection: object): connection is QueryRunner {
+  return 'isTransactionActive' in connection;
+}
+
+/** TypeORM nests a transaction on the same runner, and does not expose the depth. */
+function countNestedTransactions(runner: QueryRunner): void {
+  const isCounting = nestedCounts.has(runner);
+  nestedCounts.set(runner, 0);
+  if (isCounting) return;
+  const add = (change: number) =>
+    nestedCounts.set(runner, Math.max(0, (nestedCounts.get(runner) ?? 0) + change));
+  const start = originalMethod(runner, 'startTransaction');
+  runner.startTransaction = async (isolationLevel) => {
+    const isNested = runner.isTransactionActive;
+    await start(isolationLevel);
+    if (isNested) add(1);
+  };
+  for (const name of ['commitTransaction', 'rollbackTransaction'] as const) {
+    const end = originalMethod(runner, name);
+    runner[name] = async () => {
+      await end();
+      add(-1);
+    };
+  }
 }
 
 async function begin(connection: BranchConnection<object>): Promise<Completion> {

@@ -40,10 +40,11 @@ export class TestMode implements Disposable {
   /**
    * Makes the scopes of a registered pool or library savepoints in the test's open transaction. `connection` is that
    * transaction's client of pg, its connection of mysql2, its `QueryRunner` of TypeORM, or Sequelize's `Transaction`.
+   * A transaction that is nested in it later counts as the application's.
    */
   redirect(target: Enlistable<unknown>, connection: object): void {
     this.#checkOn();
-    this.#standIn.redirects.set(registrationOf(target).pool, connection);
+    this.#standIn.redirect(registrationOf(target).pool, connection);
   }
 
   /** Returns the messages that `publish` was given and that no rollback has undone, oldest first. */

@@ -1,6 +1,7 @@
 /** The test mode. One list of cases runs both with a real agent and without, so that the two cannot drift apart. */
 
 import assert from 'node:assert/strict';
+import { AsyncLocalStorage } from 'node:async_hooks';
 import { execFileSync } from 'node:child_process';
 import { randomUUID } from 'node:crypto';
 import { once } from 'node:events';
@@ -8,6 +9,7 @@ import { createServer, type RequestListener } from 'node:http';
 import type { AddressInfo } from 'node:net';
 import { describe, mock, type TestContext, test } from 'node:test';
 import pg from 'pg';
+import { Sequelize } from 'sequelize';
 import {
   AbortedError,
   type BarrierError,
@@ -25,6 +27,7 @@ import { join, middleware } from 'synod-sdk/http';
 import * as withPg from 'synod-sdk/pg';
 import { callRoute, startDevAgent, startTestMode, type TestMode, vote } from 'synod-sdk/testing';
 import * as withTypeorm from 'synod-sdk/typeorm';
+import type { EntityManager } from 'typeorm';
 import { openMysql, openPg, openPrisma, openSequelize, openTypeorm, type Store } from './stores.ts';
 import {
   callInProcess,
@@ -506,5 +509,58 @@ test("a scope opens inside TypeORM's runner of the test", async (t) => {
   replaced.mock.restore();
   assert.deepEqual(await runner.query('SELECT n FROM numbers'), [{ n: 1 }]);
   await runner.rollbackTransaction().finally(() => runner.release());
+  assert.deepEqual(await numbers(), []);
+});
+
+for (const library of ['TypeORM', 'TypeORM on SQLite']) {
+  test(`no scope opens in a transaction that is nested in the test's, with ${library}`, async (t) => {
+    const mode = startTestMode();
+    const { synod, store } = await createWorld(t, (await subjects[library]?.open()) as Store, mode);
+    const source = store.target as withTypeorm.RegisteredDataSource;
+    const runner = source.createQueryRunner();
+    // A fixture may have a transaction for the suite, and a savepoint for each test.
+    await runner.startTransaction();
+    mode.redirect(source, runner);
+    await runner.startTransaction();
+    mode.redirect(source, runner);
+    const enlist = (manager: EntityManager) => synod.transaction((txn) => withTypeorm.enlist(txn, manager));
+    try {
+      await assert.rejects(runner.manager.transaction(enlist), /open local transaction/);
+      // With typeorm-transactional, `manager` is that of the current transaction.
+      Object.assign(source, { manager: runner.manager });
+      await runner.manager.transaction(() =>
+        assert.rejects(synod.transaction(ignore), /inside a local transaction/),
+      );
+      await enlist(runner.manager);
+    } finally {
+      await runner.rollbackTransaction();
+      await runner.rollbackTransaction().finally(() => runner.release());
+    }
+  });
+}
+
+test("with `useCLS`, a scope opens in the test's transaction, but not in one that is nested in it", async (t) => {
+  const mode = startTestMode();
+  const { synod, store, insert, numbers } = await createWorld(t, openSequelize(postgres.url), mode);
+  const sequelize = store.target as unknown as Sequelize;
+  const storage = new AsyncLocalStorage<Map<string, unknown>>();
+  Sequelize.useCLS({
+    run: (work: () => unknown) => storage.run(new Map(), work),
+    bind: AsyncLocalStorage.bind,
+    get: (name: string) => storage.getStore()?.get(name),
+    set: (name: string, value: unknown) => storage.getStore()?.set(name, value),
+  });
+  t.after(() => Reflect.deleteProperty(Sequelize, '_cls'));
+  const testing = sequelize.transaction(async (transaction) => {
+    mode.redirect(store.target, transaction);
+    await synod.transaction((txn) => insert(txn, 1));
+    await assert.rejects(
+      sequelize.transaction({ transaction }, () => synod.transaction(ignore)),
+      /inside a local transaction/,
+    );
+    assert.deepEqual(await numbers(), [1]);
+    await fail();
+  });
+  await assert.rejects(testing, /declined/);
   assert.deepEqual(await numbers(), []);
 });
