@@ -299,7 +299,9 @@ create_python_environment() {
     [ "${SYNOD_TEST_NEWEST_LIBRARIES:-}" = 1 ] || return 0
     # The next ordinary run then restores the pinned versions.
     rm "$1/requirements-$2.txt"
-    "$1/bin/pip" install --quiet --upgrade Django djangorestframework Flask-SQLAlchemy 'psycopg[binary,pool]' SQLAlchemy sqlmodel
+    "$1/bin/pip" install --quiet --upgrade djangorestframework Flask-SQLAlchemy sqlmodel
+    # In the same command, a package's upper bound would hold these back. SQLModel excludes SQLAlchemy's next minor version.
+    "$1/bin/pip" install --quiet --upgrade Django 'psycopg[binary,pool]' SQLAlchemy
     "$1/bin/pip" list --format freeze | grep -iE '^(django|flask-sqlalchemy|psycopg|sqlalchemy)=='
 }
 
