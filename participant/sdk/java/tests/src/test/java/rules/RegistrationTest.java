@@ -3,6 +3,7 @@ package rules;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatNoException;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.awaitility.Awaitility.await;
 
 import com.alibaba.druid.pool.DruidDataSource;
 import com.zaxxer.hikari.HikariDataSource;
@@ -31,6 +32,7 @@ import org.junit.jupiter.api.function.Executable;
 import org.junit.jupiter.api.io.TempDir;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
+import org.postgresql.jdbc.PgConnection;
 import org.springframework.beans.factory.annotation.Value;
 import org.springframework.beans.factory.config.BeanPostProcessor;
 import org.springframework.boot.context.properties.ConfigurationProperties;
@@ -106,6 +108,18 @@ class RegistrationTest {
                     context.close();
                     assertThat(pool.isClosed()).isTrue();
                 });
+    }
+
+    @Test
+    void injectedPoolEvictsAConnection() {
+        application("").run(context -> {
+            HikariDataSource pool = context.getBean(HikariDataSource.class);
+            try (Connection borrowed = pool.getConnection()) {
+                PgConnection physical = borrowed.unwrap(PgConnection.class);
+                pool.evictConnection(borrowed);
+                await().until(physical::isClosed);
+            }
+        });
     }
 
     @Test

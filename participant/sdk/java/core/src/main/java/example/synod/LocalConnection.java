@@ -3,6 +3,7 @@ package example.synod;
 import java.lang.System.Logger.Level;
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Method;
+import java.lang.reflect.Proxy;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.SQLTimeoutException;
@@ -25,6 +26,14 @@ final class LocalConnection implements InvocationHandler {
 
     static Connection guard(RegisteredPool pool, Connection connection) {
         return JdbcProxies.create(Connection.class, new LocalConnection(pool, connection));
+    }
+
+    /** Returns the connection behind a result of {@link #guard}, and any other as it is. */
+    static Connection originalOf(Connection connection) {
+        boolean isProxy = Proxy.isProxyClass(connection.getClass());
+        return isProxy && Proxy.getInvocationHandler(connection) instanceof LocalConnection guard
+                ? guard.connection
+                : connection;
     }
 
     @Override

@@ -137,6 +137,14 @@ public final class RegisteredPool implements DataSource, Closeable {
         return LocalConnection.guard(this, original.getConnection(user, password));
     }
 
+    /**
+     * Returns the original pool's object for a connection that was borrowed outside a scope, and any other connection as
+     * it is. A method such as HikariCP's {@code evictConnection} recognizes only that object, which is not guarded.
+     */
+    public Connection originalOf(Connection connection) {
+        return LocalConnection.originalOf(connection);
+    }
+
     /** Returns an unguarded connection that belongs to no scope. */
     Connection borrowAlone() throws SQLException {
         StandIn standIn = StandIn.current();

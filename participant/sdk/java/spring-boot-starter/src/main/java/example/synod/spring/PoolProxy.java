@@ -61,7 +61,12 @@ record PoolProxy(RegisteredPool pool) implements MethodInterceptor {
                         : pool.getConnection((String) arguments[0], (String) arguments[1]);
             case "unwrap" -> ((Class<?>) arguments[0]).isInstance(proxy) ? proxy : pool.unwrap((Class<?>) arguments[0]);
             case "isWrapperFor" -> pool.isWrapperFor((Class<?>) arguments[0]);
-            default -> invocation.proceed();
+            default -> {
+                for (int index = 0; index < arguments.length; index++) {
+                    if (arguments[index] instanceof Connection guarded) arguments[index] = pool.originalOf(guarded);
+                }
+                yield invocation.proceed();
+            }
         };
     }
 }
