@@ -18,6 +18,7 @@ import java.sql.Connection;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import javax.sql.DataSource;
@@ -49,6 +50,7 @@ import org.springframework.core.env.MapPropertySource;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DataSourceTransactionManager;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
+import org.springframework.jdbc.datasource.DriverManagerDataSource;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.support.TransactionTemplate;
@@ -348,6 +350,59 @@ class RegistrationTest {
             assertThatThrownBy(() -> jobs.withoutLocal(() -> own.execute(status -> jdbc.update("DELETE FROM log"))))
                     .hasMessageContaining("Synod.outside");
             assertThat(log(jdbc)).hasSize(2);
+        });
+    }
+
+    /** Runs work in a transaction of a manager that is not a bean. */
+    static void withOwnManager(DataSource source, int propagation, Executable work) {
+        var template = new TransactionTemplate(new DataSourceTransactionManager(source));
+        template.setPropagationBehavior(propagation);
+        template.executeWithoutResult(status -> assertThatNoException().isThrownBy(work::execute));
+    }
+
+    @Test
+    void suspensionByAManagerThatIsNotABeanAppliesBeforeItsFirstStatement() {
+        application("").withUserConfiguration(Locks.class, Jobs.class).run(context -> {
+            Jobs jobs = context.getBean(Jobs.class);
+            JdbcTemplate jdbc = context.getBean(JdbcTemplate.class);
+            List<Optional<String>> gtids = new ArrayList<>();
+            Runnable record = () -> gtids.add(Transaction.current().map(Transaction::gtid));
+            assertThatThrownBy(() -> jobs.unlocked(() -> {
+                        record.run();
+                        withOwnManager(jdbc.getDataSource(), TransactionDefinition.PROPAGATION_NOT_SUPPORTED, () -> {
+                            jobs.unlocked(() -> {
+                                jdbc.update("INSERT INTO log VALUES ('inner')");
+                                record.run();
+                            });
+                            jdbc.update("INSERT INTO log VALUES ('alone')");
+                        });
+                        record.run();
+                        throw new IOException();
+                    }))
+                    .isInstanceOf(IOException.class);
+            assertThat(gtids.get(1)).isPresent().isNotEqualTo(gtids.get(0));
+            assertThat(gtids.get(2)).isEqualTo(gtids.get(0));
+            assertThat(log(jdbc)).containsExactly("alone", "inner");
+        });
+    }
+
+    @Test
+    void suspensionEndsInsideATransactionOnAnotherDataSource() {
+        application("").withUserConfiguration(Locks.class, Jobs.class).run(context -> {
+            DataSource pool = context.getBean(DataSource.class);
+            DataSource other = new DriverManagerDataSource("jdbc:h2:mem:");
+            Executable work = () -> {
+                withOwnManager(pool, TransactionDefinition.PROPAGATION_REQUIRES_NEW, () -> {});
+                try (Connection later = pool.getConnection()) {
+                    later.createStatement().execute("INSERT INTO log VALUES ('aborted')");
+                }
+            };
+            assertThatThrownBy(() -> context.getBean(Jobs.class).unlocked(() -> {
+                        withOwnManager(other, TransactionDefinition.PROPAGATION_REQUIRED, work);
+                        throw new IOException();
+                    }))
+                    .isInstanceOf(IOException.class);
+            assertThat(log(context.getBean(JdbcTemplate.class))).isEmpty();
         });
     }
 }

@@ -115,7 +115,6 @@ public final class RegisteredPool implements DataSource, Closeable {
     @Override
     public Connection getConnection() throws SQLException {
         if (isMock) return original.getConnection();
-        if (Scope.current() != null) Scope.current().synod.framework.beforeGetConnection();
         Scope scope = ThreadState.get().scopeOf(this);
         if (scope == null || scope.isInCommitCallbacks()) return LocalConnection.guard(this, borrowAlone());
         TransactionFramework framework = scope.synod.framework;

@@ -135,7 +135,9 @@ public final class Scope {
 
     /** Returns this thread's scope, or null. */
     public static Scope current() {
-        return ThreadState.get().current;
+        ThreadState thread = ThreadState.get();
+        thread.detectSuspension();
+        return thread.current;
     }
 
     /**

@@ -194,7 +194,7 @@ public final class Synod implements AutoCloseable {
     public <T, E extends Throwable> T outside(Work<T, E> work) throws E {
         requireEnabled();
         ThreadState thread = ThreadState.get();
-        Scope scope = thread.current;
+        Scope scope = Scope.current();
         Runnable resumeFramework = framework.suspend();
         Runnable resumeScope = thread.suspend();
         Runnable restorePins = thread.unpinAll();

@@ -16,13 +16,28 @@ final class ThreadState {
     final Deque<Scope> suspended = new ArrayDeque<>();
 
     private Map<RegisteredPool, Scope> pins = Map.of();
+    /** The framework's check reads the current scope itself. */
+    private boolean isDetectingSuspension;
 
     static ThreadState get() {
         return STATE.get();
     }
 
+    /** Lets the innermost scope's framework suspend or resume it; see {@link TransactionFramework#detectSuspension}. */
+    void detectSuspension() {
+        Scope innermost = current != null ? current : suspended.peek();
+        if (innermost == null || isDetectingSuspension) return;
+        isDetectingSuspension = true;
+        try {
+            innermost.synod.framework.detectSuspension();
+        } finally {
+            isDetectingSuspension = false;
+        }
+    }
+
     /** Returns the scope to which a new connection of this pool belongs, or null. */
     Scope scopeOf(RegisteredPool pool) {
+        detectSuspension();
         return current != null ? current : pins.get(pool);
     }
 

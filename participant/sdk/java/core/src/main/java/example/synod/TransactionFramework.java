@@ -14,10 +14,11 @@ public interface TransactionFramework {
     }
 
     /**
-     * Runs in a scope, before a registered pool decides to which scope a new connection belongs. It may
-     * {@linkplain Scope#suspend suspend} the scope, if the library has suspended its local transaction unnoticed.
+     * Runs before each use of the thread's scope, also while that is suspended, so it must be fast. It may
+     * {@linkplain Scope#suspend suspend} or resume the scope, if the library has done so with its local transaction
+     * unnoticed.
      */
-    default void beforeGetConnection() {}
+    default void detectSuspension() {}
 
     /**
      * Returns whether the connection that the library is requesting must commit on its own, although a scope is open.

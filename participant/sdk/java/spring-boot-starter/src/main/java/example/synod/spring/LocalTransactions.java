@@ -113,10 +113,11 @@ final class LocalTransactions implements MethodInterceptor {
         return error;
     }
 
-    /** Suspends the thread's scope if a manager that is not a bean has suspended its innermost local transaction. */
+    /** Follows a manager that is not a bean, which may have suspended or resumed the innermost local transaction. */
     static void detectSuspension() {
         for (OpenTransaction open : OPEN.get()) {
-            if (open.scope != Scope.current()) return;
+            // Its completion unbinds the connection too.
+            if (open.status.isCompleted()) return;
             if (open.detector != null) open.detector.check();
             if (open.status.isNewTransaction()) return;
         }

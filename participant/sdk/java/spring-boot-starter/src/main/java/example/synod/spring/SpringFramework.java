@@ -27,7 +27,7 @@ final class SpringFramework implements TransactionFramework {
     }
 
     @Override
-    public void beforeGetConnection() {
+    public void detectSuspension() {
         LocalTransactions.detectSuspension();
     }
 

@@ -17,6 +17,7 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
  * a real suspension then unbinds the connection, so {@link #check} decides later.
  */
 final class SuspensionDetector implements TransactionSynchronization {
+    private final Scope scope = Scope.current();
     private final DataSource dataSource;
     private final List<RegisteredPool> pools;
     private final Object connectionHolder;
@@ -37,18 +38,29 @@ final class SuspensionDetector implements TransactionSynchronization {
         maySuspend = true;
     }
 
-    /** Runs before the transaction's scope provides a connection. */
+    /** Suspends or resumes the scope, so that it matches the transaction. */
     void check() {
-        if (!maySuspend || TransactionSynchronizationManager.getResource(dataSource) == connectionHolder) return;
+        if (!maySuspend) return;
+        boolean isBound = TransactionSynchronizationManager.getResource(dataSource) == connectionHolder;
+        // Inside a transaction on another data source, Spring calls `resume` only when that one ends.
+        if (isBound) resumeScope();
+        else if (Scope.current() == scope) suspendScope();
+    }
+
+    @Override
+    public void resume() {
+        maySuspend = false;
+        resumeScope();
+    }
+
+    private void suspendScope() {
         HibernateSupport.disconnect();
         cleanup.push(HibernateSupport::disconnect);
         cleanup.push(Scope.suspend());
         pools.forEach(pool -> cleanup.push(pool.pin()));
     }
 
-    @Override
-    public void resume() {
-        maySuspend = false;
+    private void resumeScope() {
         while (!cleanup.isEmpty()) cleanup.pop().run();
     }
 }
