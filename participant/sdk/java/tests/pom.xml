@@ -42,6 +42,8 @@
                 <exclude>**/CommitTest.java</exclude>
                 <!-- @ImportHttpServices is new in Spring Boot 4. -->
                 <exclude>**/HttpServiceTest.java</exclude>
+                <!-- The annotations of the slices have other packages in Spring Boot 3. -->
+                <exclude>**/TestModeSliceTest.java</exclude>
               </testExcludes>
             </configuration>
           </plugin>
@@ -60,6 +62,8 @@
       <dependencies>
         <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-webmvc</artifactId></dependency>
         <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-flyway</artifactId></dependency>
+        <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-data-jpa-test</artifactId></dependency>
+        <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-webmvc-test</artifactId></dependency>
       </dependencies>
     </profile>
     <profile>
