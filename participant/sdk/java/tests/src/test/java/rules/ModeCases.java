@@ -48,6 +48,7 @@ import org.springframework.test.context.transaction.TestTransaction;
 import org.springframework.test.web.servlet.request.MockMvcRequestBuilders;
 import org.springframework.test.web.servlet.setup.MockMvcBuilders;
 import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.interceptor.TransactionAspectSupport;
 import org.springframework.web.bind.annotation.ExceptionHandler;
 import org.springframework.web.bind.annotation.PathVariable;
 import org.springframework.web.bind.annotation.PostMapping;
@@ -453,6 +454,40 @@ abstract class ModeCases {
         });
         runHandlers(() -> log().contains("local"));
         assertThat(log()).containsExactly("global", "local");
+    }
+
+    @Test
+    void savepointInSqlUndoesAMessage() throws Throwable {
+        Function<String, Executable> work = name -> () -> {
+            jdbc.execute("SAVEPOINT before_message");
+            publish("undone " + name);
+            jdbc.update("rollback to savepoint BEFORE_MESSAGE", statement -> {});
+            publish(name);
+        };
+        service.global(work.apply("global"));
+        service.local(work.apply("local"));
+        runHandlers(() -> log().contains("local"));
+        assertThat(log()).containsExactly("global", "local");
+    }
+
+    @Test
+    void failedLocalTransactionPublishesNothing() throws Throwable {
+        Executable failing = () -> service.local(() -> {
+            publish("thrown");
+            throw new IllegalStateException();
+        });
+        catchThrowable(failing::execute);
+        catchThrowable(() -> service.local(() -> {
+            publish("caught");
+            catchThrowable(failing::execute);
+        }));
+        service.local(() -> {
+            publish("marked");
+            TransactionAspectSupport.currentTransactionStatus().setRollbackOnly();
+        });
+        service.local(() -> publish("last"));
+        runHandlers(() -> log().contains("last"));
+        assertThat(log()).containsExactly("last");
     }
 
     @Test

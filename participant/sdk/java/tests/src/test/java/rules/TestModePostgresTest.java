@@ -1,6 +1,7 @@
 package rules;
 
 import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
 import jakarta.persistence.EntityManager;
 import javax.sql.DataSource;
@@ -9,6 +10,9 @@ import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
 import org.springframework.test.context.TestPropertySource;
+import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.support.TransactionTemplate;
 import rules.SpringRules.Account;
 
 /** Each scope is a local transaction of JPA. */
@@ -35,5 +39,20 @@ class TestModePostgresTest extends TestModeCases {
             entities.flush();
         });
         assertThat(account.id).isNull();
+    }
+
+    @Test
+    void localTransactionThatCannotWritePublishesNothing(@Autowired PlatformTransactionManager manager) {
+        var separate = new TransactionTemplate(manager);
+        separate.setPropagationBehavior(TransactionDefinition.PROPAGATION_REQUIRES_NEW);
+        separate.executeWithoutResult(status -> {
+            publish("before an ignored error");
+            assertThatThrownBy(() -> jdbc.execute("SELECT 1 / 0"));
+        });
+        assertThat(mode.published()).isEmpty();
+
+        separate.setReadOnly(true);
+        assertThatThrownBy(() -> separate.executeWithoutResult(status -> publish("read-only")))
+                .hasMessageContaining("25006");
     }
 }

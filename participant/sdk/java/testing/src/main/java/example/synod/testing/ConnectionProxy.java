@@ -25,6 +25,10 @@ abstract class ConnectionProxy implements InvocationHandler {
     abstract Object intercept(Method method, Object[] arguments) throws Throwable;
 
     final Object forward(Method method, Object[] arguments) throws Throwable {
+        return call(target, method, arguments);
+    }
+
+    static Object call(Object target, Method method, Object[] arguments) throws Throwable {
         try {
             return method.invoke(target, arguments);
         } catch (InvocationTargetException error) {

@@ -7,6 +7,7 @@ import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.Deque;
 import java.util.List;
+import java.util.Objects;
 import java.util.function.Consumer;
 import javax.sql.DataSource;
 import org.aopalliance.intercept.MethodInterceptor;
@@ -20,6 +21,7 @@ import org.springframework.test.context.transaction.TestTransaction;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.TransactionStatus;
+import org.springframework.transaction.support.AbstractTransactionStatus;
 import org.springframework.transaction.support.DefaultTransactionDefinition;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
@@ -40,8 +42,23 @@ final class SpringTransactions implements MethodInterceptor {
     /** The test's persistence context, while a scope uses it. */
     private static final ThreadLocal<SharedSession> SHARED_SESSION = new ThreadLocal<>();
 
+    /** {@code name} is the one that Spring reports inside the transaction. */
     private record OpenTransaction(
-            PlatformTransactionManager manager, TransactionStatus status, int propagation, Runnable afterCompletion) {}
+            PlatformTransactionManager manager,
+            TransactionStatus status,
+            int propagation,
+            String name,
+            JoinedMessages messages,
+            Runnable afterCompletion) {}
+
+    /**
+     * The messages of an application's transaction that has joined the test's. Its rollback only marks the test's
+     * transaction, so no connection reports it.
+     */
+    private static final class JoinedMessages {
+        final List<Runnable> undo = new ArrayList<>();
+        boolean hasFailed;
+    }
 
     /** Adds the interceptor to the starter's proxy of each transaction manager. */
     static final class Installer implements BeanPostProcessor {
@@ -72,7 +89,9 @@ final class SpringTransactions implements MethodInterceptor {
         try {
             var status = (TransactionStatus) invocation.proceed();
             var manager = (PlatformTransactionManager) invocation.getThis();
-            OPEN.get().push(new OpenTransaction(manager, status, propagation, restoreRedirects));
+            String name = TransactionSynchronizationManager.getCurrentTransactionName();
+            JoinedMessages messages = messagesOf(status, propagation);
+            OPEN.get().push(new OpenTransaction(manager, status, propagation, name, messages, restoreRedirects));
             return status;
         } catch (Throwable error) {
             restoreRedirects.run();
@@ -80,7 +99,34 @@ final class SpringTransactions implements MethodInterceptor {
         }
     }
 
+    /** Returns null unless this transaction, which has just begun, is part of the test's. */
+    private static JoinedMessages messagesOf(TransactionStatus status, int propagation) {
+        OpenTransaction outer = OPEN.get().peek();
+        if (outer == null || status.isNewTransaction() || !status.hasTransaction()) return null;
+        if (outer.messages != null) return outer.messages;
+        boolean joinsTest = TestTransaction.isActive() && POSTPONED.get() == null && !hasLeftTest();
+        return joinsTest && propagation != TransactionDefinition.PROPAGATION_SUPPORTS ? new JoinedMessages() : null;
+    }
+
+    /** Runs an action if the application's transaction has joined the test's, and would roll back in production. */
+    static void onRollback(Runnable undo) {
+        OpenTransaction open = OPEN.get().peek();
+        if (open != null && open.messages != null) open.messages.undo.add(undo);
+    }
+
+    /** Notes the failure of a transaction that is about to complete. */
+    private static void noteFailure(MethodInvocation invocation) {
+        boolean isMarked = invocation.getArguments()[0] instanceof AbstractTransactionStatus status
+                && status.isLocalRollbackOnly();
+        if (!isMarked && invocation.getMethod().getName().equals("commit")) return;
+        // Inside a savepoint, the connection reports the rollback.
+        if (OPEN.get().stream().anyMatch(open -> open.status.hasSavepoint())) return;
+        OpenTransaction open = OPEN.get().peek();
+        if (open != null && open.messages != null) open.messages.hasFailed = true;
+    }
+
     private static Object complete(MethodInvocation invocation) throws Throwable {
+        noteFailure(invocation);
         try {
             return invocation.proceed();
         } finally {
@@ -93,6 +139,7 @@ final class SpringTransactions implements MethodInterceptor {
         for (OpenTransaction open : List.copyOf(OPEN.get())) {
             if (!open.status.isCompleted()) continue;
             OPEN.get().remove(open);
+            if (open.messages != null && open.messages.hasFailed) open.messages.undo.forEach(Runnable::run);
             open.afterCompletion.run();
         }
     }
@@ -134,6 +181,8 @@ final class SpringTransactions implements MethodInterceptor {
         boolean hasOwnTransaction = OPEN.get().stream()
                 .anyMatch(open -> open != test && open.propagation != TransactionDefinition.PROPAGATION_SUPPORTS);
         if (!isInTestTransaction || hasOwnTransaction) return () -> {};
+        // Only the name shows that a manager that is not a bean has begun another transaction.
+        if (!Objects.equals(test.name, TransactionSynchronizationManager.getCurrentTransactionName())) return () -> {};
 
         Deque<Runnable> undo = new ArrayDeque<>();
         try {

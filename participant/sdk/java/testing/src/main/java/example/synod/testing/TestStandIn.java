@@ -116,10 +116,14 @@ final class TestStandIn extends StandIn {
     @Override
     protected void publish(Connection connection, Event event, Message message) throws SQLException {
         TrackedConnection tracked = TrackedConnection.find(connection);
+        if (Scope.current() == null && connection.isReadOnly()) {
+            throw new SQLException("cannot publish in a read-only transaction", "25006");
+        }
         var publications = memory.publications;
         var publication = new Memory.Publication(event, message);
         publications.add(publication);
         Runnable undo = () -> publications.removeIf(known -> known == publication);
+        if (HAS_SPRING && Scope.current() == null) SpringTransactions.onRollback(undo);
         if (tracked != null) {
             tracked.onRollback(undo);
         } else if (Scope.current() != null) {
