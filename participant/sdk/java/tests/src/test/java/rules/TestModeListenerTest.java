@@ -8,12 +8,15 @@ import example.synod.testing.SynodTestMode;
 import example.synod.testing.TestModeListener;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.stream.Stream;
 import org.junit.jupiter.api.Nested;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.TestInstance;
 import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.boot.test.context.SpringBootTest;
 import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.test.context.BootstrapUtils;
+import org.springframework.test.context.ContextConfiguration;
 import org.springframework.test.context.TestContextManager;
 import org.springframework.test.context.TestExecutionListeners;
 import org.springframework.test.context.transaction.TestTransaction;
@@ -21,6 +24,7 @@ import org.springframework.transaction.annotation.Transactional;
 
 /** The listener that turns the test mode on for a whole module. Here an annotation registers it. */
 class TestModeListenerTest {
+    @ContextConfiguration(classes = Object.class)
     @TestExecutionListeners(TestModeListener.class)
     static class Plain {}
 
@@ -43,6 +47,16 @@ class TestModeListenerTest {
             manager.afterTestClass();
         }
         assertThat(inTestMode).containsExactly(Plain.class);
+    }
+
+    /** A context that starts in test mode has no workers, and any other has no adapter for the test's transaction. */
+    @Test
+    void classWithAnAgentGetsItsOwnContext() {
+        assertThat(Stream.of(Plain.class, WithAgent.class, InheritsAgent.class)
+                        .map(type -> BootstrapUtils.resolveTestContextBootstrapper(type)
+                                .buildMergedContextConfiguration())
+                        .distinct())
+                .hasSize(2);
     }
 
     @Nested

@@ -1,7 +1,6 @@
 package example.synod.testing;
 
 import example.synod.junit.SynodExtension;
-import java.util.stream.Stream;
 import org.springframework.core.Ordered;
 import org.springframework.test.context.TestContext;
 import org.springframework.test.context.TestContextAnnotationUtils;
@@ -56,10 +55,7 @@ public final class TestModeListener implements TestExecutionListener, Ordered {
     }
 
     private static boolean choosesItsLevel(Class<?> type) {
-        if (type == null) return false;
         return TestContextAnnotationUtils.hasAnnotation(type, SynodTestMode.class)
-                || Stream.of(type.getDeclaredFields()).anyMatch(field -> field.getType() == SynodExtension.class)
-                || choosesItsLevel(type.getSuperclass())
-                || (TestContextAnnotationUtils.searchEnclosingClass(type) && choosesItsLevel(type.getEnclosingClass()));
+                || AdapterCustomizer.hasAgentField(type);
     }
 }
