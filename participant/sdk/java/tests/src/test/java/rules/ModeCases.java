@@ -6,6 +6,7 @@ import static org.assertj.core.api.Assertions.catchThrowable;
 
 import example.synod.AbortedException;
 import example.synod.Event;
+import example.synod.JoinMode;
 import example.synod.RetryableException;
 import example.synod.Step;
 import example.synod.Synod;
@@ -169,6 +170,10 @@ abstract class ModeCases {
             Transaction.current().orElseThrow().setRollbackOnly();
             return "sold out";
         }
+
+        @SynodJoin(JoinMode.OPTIONAL)
+        @PostMapping("/optional")
+        void optional() {}
 
         @ExceptionHandler
         ResponseEntity<Void> fail(IllegalStateException error) {

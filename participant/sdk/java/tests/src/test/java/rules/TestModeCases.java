@@ -101,6 +101,14 @@ abstract class TestModeCases extends ModeCases {
     }
 
     @Test
+    void optionalRouteTakesAFaultOnlyWithoutACaller() throws Exception {
+        mode.abortNextCommit();
+        assertThatThrownBy(() -> postInTransaction("/optional")).hasMessageContaining("made this commit fail");
+        mode.abortNextCommit();
+        assertThat(callRoute("/optional").getStatus()).isEqualTo(503);
+    }
+
+    @Test
     void nextCommitCanEndInDoubt() {
         for (boolean commits : List.of(true, false)) {
             mode.leaveNextCommitInDoubt(commits);

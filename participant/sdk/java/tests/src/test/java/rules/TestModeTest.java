@@ -2,21 +2,28 @@ package rules;
 
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.assertj.core.api.Assertions.catchThrowable;
+import static org.junit.jupiter.api.Assertions.assertTimeoutPreemptively;
+import static org.mockito.Mockito.RETURNS_MOCKS;
 import static org.mockito.Mockito.mock;
 import static org.mockito.Mockito.verify;
 import static org.mockito.Mockito.verifyNoMoreInteractions;
 import static org.mockito.Mockito.when;
 
+import com.zaxxer.hikari.HikariDataSource;
 import example.synod.Event;
 import example.synod.RegisteredPool;
 import example.synod.Synod;
+import example.synod.TransactionOptions;
 import example.synod.Work;
+import example.synod.spring.Outbox;
 import example.synod.spring.SynodAutoConfiguration;
 import example.synod.testing.TestMode;
 import example.synod.testing.TestModeExtension;
 import java.io.IOException;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.time.Duration;
 import java.util.List;
 import java.util.UUID;
 import javax.sql.DataSource;
@@ -146,6 +153,47 @@ class TestModeTest {
             assertThat(mode.published()).map(Event::body).containsExactly("mocked");
             verify(connection).prepareStatement("SELECT 1");
             verifyNoMoreInteractions(connection);
+        }
+
+        @Test
+        void outboxAcceptsAMockedPool(TestMode mode) {
+            var outbox = new Outbox(synod, mock(DataSource.class, RETURNS_MOCKS));
+            synod.transaction(() -> {
+                outbox.publish(new Event("entries", null, "mocked"));
+                return null;
+            });
+            assertThat(mode.published()).map(Event::body).containsExactly("mocked");
+        }
+
+        /** Each connection to SQLite's {@code :memory:} has its own database. */
+        @Test
+        void poolOfOneConnectionIsAccepted(TestMode mode) throws SQLException {
+            try (HikariDataSource sqlite = new HikariDataSource()) {
+                sqlite.setJdbcUrl("jdbc:sqlite::memory:");
+                sqlite.setMaximumPoolSize(1);
+                RegisteredPool single = Synod.register(sqlite);
+                new JdbcTemplate(single).execute("CREATE TABLE log (name VARCHAR(50))");
+                synod.consume("entries", single, 1, message -> write(single.enlist(), "consumed"));
+                synod.transaction(() -> write(single.enlist(), "committed"));
+                mode.consume(synod, mode.published().get(0));
+                assertThat(mode.published()).map(Event::body).containsExactly("committed", "consumed");
+            }
+        }
+
+        /** With an agent, the second visit fails at once. */
+        @Test
+        void scopeThatWaitsForItsCallersLockFails() throws IOException {
+            try (RegisteredPool postgres = Synod.register(Databases.pool(Databases.postgres("blocked")))) {
+                Work<Boolean, SQLException> lock =
+                        () -> postgres.enlist().createStatement().execute("SELECT pg_advisory_xact_lock(1)");
+                var options = TransactionOptions.DEFAULTS.withDeadline(Duration.ofMillis(300));
+                Work<Throwable, SQLException> caller = () -> {
+                    lock.run();
+                    return synod.outside(() -> catchThrowable(() -> synod.transaction(options, lock)));
+                };
+                var result = assertTimeoutPreemptively(Duration.ofSeconds(30), () -> synod.transaction(caller));
+                assertThat(result.value()).hasMessageContaining("the deadline expired");
+            }
         }
 
         @Test

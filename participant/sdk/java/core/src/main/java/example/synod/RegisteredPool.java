@@ -47,14 +47,14 @@ public final class RegisteredPool implements DataSource, Closeable {
         this.database = database;
         this.isMock = StandIn.passesThrough(original);
         int limit = adapter.maxConnections();
-        if (limit < 2) {
+        if (limit < 2 && StandIn.current() == null) {
             throw new UsageException(this + " is limited to " + limit
                     + " connection, but Synod keeps one free for work outside the transaction; allow at least 2");
         }
         if (!isMock && (original instanceof RegisteredPool || !ORIGINALS.add(original))) {
             throw new UsageException(this + " is registered already; register it once, and share the result");
         }
-        this.slots = new SlotQueue(limit - 1, System::nanoTime);
+        this.slots = new SlotQueue(Math.max(limit - 1, 1), System::nanoTime);
     }
 
     /** Returns the registered pool that this data source is or wraps. */

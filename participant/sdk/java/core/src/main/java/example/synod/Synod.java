@@ -139,7 +139,8 @@ public final class Synod implements AutoCloseable {
 
     /**
      * Registers a configured HikariCP or Druid pool, once, at startup. Use only the result from then on: Synod cannot
-     * see statements on the original. In test mode, it also accepts a mock, or a data source such as that of H2.
+     * see statements on the original. In test mode, it also accepts a mock, a pool of one connection, or a data source
+     * such as that of H2.
      *
      * @param database the name at the agent, or null if the agent has only one database
      * @throws UsageException for any other data source, and for a pool with fewer than two connections

@@ -2,11 +2,13 @@ package example.synod.spring;
 
 import example.synod.Event;
 import example.synod.Scope;
+import example.synod.StandIn;
 import example.synod.Synod;
 import example.synod.UsageException;
 import javax.sql.DataSource;
 import org.springframework.jdbc.core.ConnectionCallback;
 import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.DataSourceUtils;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /**
@@ -31,7 +33,9 @@ public final class Outbox {
                     "publishing needs a transaction on the outbox's data source; make the method @Transactional");
         }
         jdbc.execute((ConnectionCallback<Void>) connection -> {
-            synod.publish(connection, event);
+            // The template's proxy would hide that the connection is a mock.
+            boolean isMock = StandIn.passesThrough(jdbc.getDataSource());
+            synod.publish(isMock ? DataSourceUtils.getTargetConnection(connection) : connection, event);
             return null;
         });
     }

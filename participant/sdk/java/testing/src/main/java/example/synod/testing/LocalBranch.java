@@ -4,12 +4,16 @@ import java.lang.reflect.Method;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
+import java.util.Set;
 
 /**
  * The local transaction that stands for a branch. Like a prepared one, it stays open when the SDK releases the
  * connection, until the outcome is known.
  */
 final class LocalBranch extends ConnectionProxy {
+    private static final Set<String> SERVER_PRODUCTS = Set.of("PostgreSQL", "MySQL", "MariaDB");
+
+    private final String product;
     private final boolean isSavepoint;
     private final boolean autoCommit;
     /** Null unless the branch has changed the level. */
@@ -21,6 +25,7 @@ final class LocalBranch extends ConnectionProxy {
         super(target);
         this.isSavepoint = isSavepoint;
         try {
+            product = target.getMetaData().getDatabaseProductName();
             autoCommit = target.getAutoCommit();
             target.setAutoCommit(false);
         } catch (SQLException error) {
@@ -47,11 +52,11 @@ final class LocalBranch extends ConnectionProxy {
                 hasRolledBack |= arguments == null;
                 forward(method, arguments);
             }
-            // Embedded databases have no network timeout.
-            case "getNetworkTimeout" -> {
-                return 0;
+            // The timeout ends a statement that is still blocked after the deadline. Embedded databases have none.
+            case "getNetworkTimeout", "setNetworkTimeout" -> {
+                return SERVER_PRODUCTS.contains(product) ? forward(method, arguments) : 0;
             }
-            case "setNetworkTimeout", "setAutoCommit", "close", "abort" -> {}
+            case "setAutoCommit", "close", "abort" -> {}
             default -> {
                 return forward(method, arguments);
             }
@@ -61,7 +66,7 @@ final class LocalBranch extends ConnectionProxy {
 
     /** Fails as PostgreSQL's prepare would, after an error that the work has ignored or for a deferred constraint. */
     private void check() throws SQLException {
-        if (hasRolledBack || !target.getMetaData().getDatabaseProductName().equals("PostgreSQL")) return;
+        if (hasRolledBack || !product.equals("PostgreSQL")) return;
         try (Statement statement = target.createStatement()) {
             // In a savepoint, the setting would also apply to the rest of the test.
             statement.execute(isSavepoint ? "SELECT 1" : "SET CONSTRAINTS ALL IMMEDIATE");

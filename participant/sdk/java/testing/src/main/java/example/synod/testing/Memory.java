@@ -28,6 +28,9 @@ final class Memory {
     final List<DueStep> dueSteps = new CopyOnWriteArrayList<>();
     final Map<String, BarrierRecord> barriers = new ConcurrentHashMap<>();
     final Queue<Fault> faults = new ConcurrentLinkedQueue<>();
+    /** The open transactions that no route has begun. While there is one, an optional route counts as its callee. */
+    final Set<String> callerGtids = ConcurrentHashMap.newKeySet();
+
     final Set<String> committedGtids = ConcurrentHashMap.newKeySet();
     /** The transactions whose next {@code resolve} fails, so that the application sees them in doubt. */
     final Set<String> withheldGtids = ConcurrentHashMap.newKeySet();

@@ -17,6 +17,7 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
 import java.util.UUID;
+import java.util.concurrent.TimeUnit;
 import javax.sql.DataSource;
 
 /** Serves the requests of one scope from memory. {@code participant/sdk/protocol.md} specifies them. */
@@ -68,6 +69,8 @@ final class MemorySession implements StandIn.Session {
     private Fields opening;
     /** Null in a handler. */
     private String gtid;
+    /** A value of {@link System#nanoTime}. A handler has none. */
+    private long deadlineNs;
     /** A failed call has no votes, which would show whether its callee has run a step. */
     private boolean mayHaveRunStep;
 
@@ -115,14 +118,17 @@ final class MemorySession implements StandIn.Session {
 
     @Override
     public synchronized void close() {
+        if (gtid != null) memory.callerGtids.remove(gtid);
         completeBranches(false);
     }
 
     private Map<String, Object> onBegin(Fields request) {
         opening = request;
         gtid = UUID.randomUUID().toString();
+        if (!isRoute()) memory.callerGtids.add(gtid);
         long deadlineMs = request.number("deadline_ms", DEFAULT_DEADLINE_MS);
         long timeoutMs = Math.min(deadlineMs, request.number("timeout_ms", Long.MAX_VALUE));
+        deadlineNs = System.nanoTime() + TimeUnit.MILLISECONDS.toNanos(timeoutMs);
         return Map.of("gtid", gtid, "timeout_ms", timeoutMs, "lock_timeout_ms", LOCK_TIMEOUT_MS);
     }
 
@@ -229,10 +235,15 @@ final class MemorySession implements StandIn.Session {
 
     private Map<String, Object> onEnd(Fields error) {
         Map<String, Object> failure = failures.values().stream().findFirst().orElse(null);
+        // The lost connection of a statement that has outlasted the deadline is no reason to retry.
+        boolean hasExpired = gtid != null && System.nanoTime() - deadlineNs > 0;
+        if (failure == null && error != null && hasExpired) failure = failure("the deadline has expired", 504);
         if (failure == null && error != null) failure = failureFor(error, "the work failed", 500);
         boolean commits = failure == null;
 
-        Memory.Fault fault = commits && isInitiator() ? memory.faults.poll() : null;
+        if (gtid != null) memory.callerGtids.remove(gtid);
+        boolean hasCaller = isRoute() && !memory.callerGtids.isEmpty();
+        Memory.Fault fault = commits && isInitiator() && !hasCaller ? memory.faults.poll() : null;
         if (fault != null) {
             commits = fault.commits();
             failure = failure("the test has made this commit fail", 503);
@@ -250,8 +261,7 @@ final class MemorySession implements StandIn.Session {
         Map<String, Object> reply = new HashMap<>();
         reply.putAll(failure == null ? Map.of("visible", true, "output", barrierOutput) : failure);
         reply.put("ran_step", mayHaveRunStep);
-        boolean isRoute = opening.is("op", "join") || opening.text("mode") != null;
-        if (isRoute && !commits) reply.put("headers", Map.of(Transaction.VOTES_HEADER, ABORT_VOTE));
+        if (isRoute() && !commits) reply.put("headers", Map.of(Transaction.VOTES_HEADER, ABORT_VOTE));
         return reply;
     }
 
@@ -305,6 +315,10 @@ final class MemorySession implements StandIn.Session {
 
     private boolean isInitiator() {
         return opening.is("op", "begin");
+    }
+
+    private boolean isRoute() {
+        return opening.is("op", "join") || opening.text("mode") != null;
     }
 
     private boolean isReadOnly() {
