@@ -433,6 +433,8 @@ install_musl() {
 # Builds the documentation site.
 install_mdbook() { prepend_from_conda_forge mdbook-0.5.2 mdbook=0.5.2 mdbook-mermaid=0.17.0; }
 
+install_lychee() { prepend_from_conda_forge lychee-0.23.0 lychee=0.23.0; }
+
 install_script_linters() { prepend_from_conda_forge actionlint-1.7.12 actionlint=1.7.12 shellcheck=0.11.0; }
 
 install_cargo_deny() { prepend_from_conda_forge cargo-deny-0.19.0 cargo-deny=0.19.0; }

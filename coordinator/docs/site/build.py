@@ -1,4 +1,4 @@
-"""Builds the pages that SUMMARY.md lists with mdBook, and checks the links of the result. `.ci/site` runs this.
+"""Builds the pages that SUMMARY.md lists with mdBook. `.ci/site` runs this.
 
 mdBook needs all pages in one directory, so they are copied there, and their links are adjusted.
 """
@@ -10,9 +10,8 @@ import subprocess
 import sys
 import tempfile
 import tomllib
-from html.parser import HTMLParser
 from pathlib import Path
-from urllib.parse import unquote, urlsplit
+from urllib.parse import urlsplit
 
 SITE = Path(__file__).resolve().parent
 DOCS = SITE.parent
@@ -36,8 +35,6 @@ def main(output: Path) -> None:
         shutil.copy(SITE / "book.toml", book)
         environment = os.environ | {"MDBOOK_BOOK__TITLE": f"Synod {version}", "MDBOOK_LOG": "warn"}
         subprocess.run(["mdbook", "build", book, "--dest-dir", output], check=True, env=environment)
-    if errors := broken_links(output):
-        sys.exit("\n".join(errors))
     print(f"{len(pages)} pages: {output / 'index.html'}")
 
 
@@ -72,32 +69,6 @@ def stage(page: Path, pages: set[Path], source: Path) -> None:
         return f"{link['label']}({os.path.relpath(site_path(file), site_path(page).parent)}{anchor})"
 
     destination(page).write_text(LINK.sub(adjust, page.read_text()))
-
-
-class HtmlPage(HTMLParser):
-    """The anchors of a built page, and the URLs that it refers to."""
-
-    def __init__(self, file: Path) -> None:
-        super().__init__()
-        self.anchors: set[str | None] = {""}
-        self.urls: list[str] = []
-        self.feed(file.read_text())
-
-    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        self.anchors.update(value for name, value in attrs if name == "id")
-        self.urls += [value for name, value in attrs if value and name in ("href", "src")]
-
-
-def broken_links(output: Path) -> list[str]:
-    pages = {file: HtmlPage(file) for file in output.rglob("*.html")}
-    errors = []
-    for file, page in pages.items():
-        for url in map(urlsplit, page.urls):
-            target = (file.parent / unquote(url.path)).resolve() if url.path else file
-            exists = unquote(url.fragment) in pages[target].anchors if target in pages else target.is_file()
-            if not url.scheme and not exists:
-                errors.append(f"{file}: broken link: {url.geturl()}")
-    return errors
 
 
 main(Path(sys.argv[1]).resolve())
