@@ -11,9 +11,9 @@ use synod_proto::v1;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::ConsoleState;
-use crate::pages::decode;
 use crate::poller::{ClusterView, leader_response};
+use crate::responses::decode;
+use crate::state::ConsoleState;
 use crate::store::{HistoryReader, StoreResult};
 
 /// A leader's crash loses up to this much of its history.

@@ -3,30 +3,14 @@
 use synod_proto::v1::{DatabaseStatus, StatusResponse};
 
 use crate::poller::ClusterView;
+use crate::problem::{OVERDUE_MS, Problem};
 use crate::text::duration;
 use crate::widgets::{Tone, counted, database_name};
-
-/// Time after which an unacknowledged commit or a pending message is a problem. Each normally takes milliseconds.
-pub(crate) const OVERDUE_MS: u64 = 10_000;
 
 pub(crate) struct Health {
     pub(crate) tone: Tone,
     /// The coordinator's most serious problem, followed by those of each database. If there is none, a summary.
     pub(crate) statements: Vec<Problem>,
-}
-
-#[derive(Clone)]
-pub(crate) struct Problem {
-    pub(crate) text: String,
-    /// The title and the address of a page with details.
-    pub(crate) link: Option<(&'static str, String)>,
-}
-
-impl Problem {
-    pub(crate) fn in_outboxes(text: String) -> Self {
-        let link = Some(("Show the messages", "/outboxes".to_owned()));
-        Self { text, link }
-    }
 }
 
 impl Health {

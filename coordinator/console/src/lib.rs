@@ -17,6 +17,9 @@ mod outbox;
 mod outbox_monitor;
 mod pages;
 mod poller;
+mod problem;
+mod responses;
+mod state;
 mod store;
 pub mod story;
 pub mod text;
@@ -36,6 +39,7 @@ pub use commands::ConnectionFlags;
 pub use outbox::OutboxSource;
 use outbox_monitor::OutboxMonitor;
 use poller::ClusterPoller;
+use state::ConsoleState;
 pub use store::{HistoryLimits, HistoryStore};
 
 /// What a console shows, and how it connects.
@@ -53,15 +57,6 @@ pub struct Console {
     pub history: Option<HistoryStore>,
     /// Whether the bodies of dead letters are shown.
     pub shows_bodies: bool,
-}
-
-/// The state that all pages share.
-struct ConsoleState {
-    poller: ClusterPoller,
-    flags: ConnectionFlags,
-    outboxes: Vec<OutboxSource>,
-    history: HistoryStore,
-    shows_bodies: bool,
 }
 
 impl Console {

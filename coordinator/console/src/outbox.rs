@@ -14,8 +14,8 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use crate::commands::ConnectionFlags;
-use crate::health::OVERDUE_MS;
-use crate::poller::response_within;
+use crate::problem::OVERDUE_MS;
+use crate::responses::response_within;
 
 /// Timeout of a query. Counting a large backlog takes seconds.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);

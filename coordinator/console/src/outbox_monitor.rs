@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use synod_proto::environment::WallClock;
+use synod_proto::history::STEPS_CONSUMER;
 use synod_proto::ids::Gtid;
 use synod_proto::v1;
 use tokio::time::{Instant, sleep};
 
-use crate::health::{OVERDUE_MS, Problem};
 use crate::outbox::{OutboxSource, is_overdue, parse_gtid};
+use crate::problem::{OVERDUE_MS, Problem};
 use crate::story::MessageFlag;
 use crate::text::duration;
 use crate::widgets::counted;
@@ -25,9 +26,6 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// Maximum number of pages of dead letters, and of pending messages, that one check reads: 100,000 messages.
 const MAX_PAGES: usize = 100;
-
-/// The consumer of confirms and cancels.
-const STEPS_CONSUMER: &str = "steps";
 
 /// The latest check of each database. Cheap to clone.
 #[derive(Clone, Default)]

@@ -13,13 +13,14 @@ use synod_proto::v1::admin_client::AdminClient;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
 use synod_proto::v1::{MemberStatus, StatusRequest, StatusResponse};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
 
 use crate::chart::{ChartSample, MAX_WINDOW};
 use crate::outbox_monitor::OutboxMonitor;
-use crate::text::{format_status, missing_leader};
+use crate::responses::response_within;
+use crate::text::missing_leader;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -266,17 +267,4 @@ pub(crate) async fn leader_response<T>(
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, String> {
     response_within(LEADER_TIMEOUT, call).await
-}
-
-/// Awaits a response, and turns a failure into a message for a page.
-pub(crate) async fn response_within<T>(
-    limit: Duration,
-    call: impl Future<Output = Result<Response<T>, Status>>,
-) -> Result<T, String> {
-    match timeout(limit, call).await {
-        Ok(response) => response
-            .map(Response::into_inner)
-            .map_err(|status| format_status(&status)),
-        Err(_) => Err(format!("no response within {} s", limit.as_secs())),
-    }
 }

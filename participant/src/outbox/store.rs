@@ -38,7 +38,7 @@ use crate::resource::{Connection, DeliveryReporter, ResourceError, ResourceManag
 pub const INBOX_PREFIX: &str = "inbox:";
 
 /// The consumer of the confirms and cancels of steps.
-pub const STEPS_CONSUMER: &str = "steps";
+pub const STEPS_CONSUMER: &str = synod_proto::history::STEPS_CONSUMER;
 
 /// Size of the bodies at which a read stops early, in bytes.
 pub const MAX_READ_BYTES: usize = 8 << 20;
@@ -93,30 +93,17 @@ impl Queue {
     #[doc(hidden)]
     #[must_use]
     pub fn published_message(&self, gtid: Option<Gtid>, id: &str, key: &[u8]) -> Option<PublishedMessage> {
-        Some(PublishedMessage {
-            gtid: gtid?,
-            id: id.parse().ok()?,
-            consumer: self.consumer.clone(),
-            topic: self.topic.clone(),
-            purpose: match self.step_phase(key) {
-                Some((_, Phase::Confirm)) => MessagePurpose::Confirm,
-                Some(_) => MessagePurpose::Cancel,
-                None => MessagePurpose::Application,
-            },
-        })
+        PublishedMessage::of_row(gtid?, id, &self.consumer, &self.topic, key)
     }
 
     /// Returns the step and the phase of this queue's message with the given key, if it is a confirm or a cancel.
     pub(crate) fn step_phase(&self, key: &[u8]) -> Option<(&str, Phase)> {
-        let step = step_of_topic(&self.topic).filter(|_| self.consumer == STEPS_CONSUMER)?;
-        Some((
-            step,
-            if key.is_empty() {
-                Phase::Confirm
-            } else {
-                Phase::Cancel
-            },
-        ))
+        let phase = match MessagePurpose::of_row(&self.consumer, &self.topic, key) {
+            MessagePurpose::Application => return None,
+            MessagePurpose::Confirm => Phase::Confirm,
+            MessagePurpose::Cancel => Phase::Cancel,
+        };
+        Some((step_of_topic(&self.topic)?, phase))
     }
 }
 

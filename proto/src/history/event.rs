@@ -18,6 +18,9 @@ pub const MAX_SIMILAR_EVENTS: usize = 100;
 /// Maximum number of [`DeliveryReport`]s in a request, which is then smaller than the largest command.
 pub const MAX_DELIVERY_REPORTS: usize = 128;
 
+/// The consumer of confirms and cancels.
+pub const STEPS_CONSUMER: &str = "steps";
+
 /// A database's report of progress after a transaction's outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct HistoryEvent {
@@ -92,6 +95,33 @@ impl HistoryEventKind {
         match self {
             Self::BranchCommitted(_) => None,
             Self::Delivered(message) => Some(message),
+        }
+    }
+}
+
+impl PublishedMessage {
+    /// Describes a row of an outbox. Returns `None` if its id is not one of Synod's.
+    #[must_use]
+    pub fn of_row(gtid: Gtid, id: &str, consumer: &str, topic: &str, key: &[u8]) -> Option<Self> {
+        Some(Self {
+            gtid,
+            id: id.parse().ok()?,
+            consumer: consumer.into(),
+            topic: topic.into(),
+            purpose: MessagePurpose::of_row(consumer, topic, key),
+        })
+    }
+}
+
+impl MessagePurpose {
+    /// Classifies a row of an outbox. Of a step's messages, only cancels have a key, because only they have an order.
+    #[must_use]
+    pub fn of_row(consumer: &str, topic: &str, key: &[u8]) -> Self {
+        let is_of_step = consumer == STEPS_CONSUMER && step_of_topic(topic).is_some();
+        match is_of_step {
+            false => Self::Application,
+            true if key.is_empty() => Self::Confirm,
+            true => Self::Cancel,
         }
     }
 }

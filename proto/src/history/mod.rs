@@ -12,7 +12,7 @@ mod timeline;
 
 pub use event::{
     DeliveryReport, HistoryEvent, HistoryEventKind, MAX_DELIVERY_REPORTS, MAX_EVENTS, MAX_SIMILAR_EVENTS,
-    MessagePurpose, PublishedMessage, step_of_topic,
+    MessagePurpose, PublishedMessage, STEPS_CONSUMER, step_of_topic,
 };
 pub use record::{Blocker, HistoryRecord, LockWait, MAX_ATTEMPTS, MAX_LOCK_WAITS};
 pub use report::{EncodedReport, Label, MAX_LABELS, MAX_REPORT_BYTES, ReportSummary, TransactionReport};

@@ -10,11 +10,13 @@ use synod_proto::history::PublishedMessage;
 use synod_proto::ids::UnixMillis;
 use synod_proto::v1;
 
-use super::{PAGE_SIZE, decode, history, respond};
+use super::{PAGE_SIZE, history, respond};
+use crate::layout;
 use crate::poller::{ClusterView, leader_response};
+use crate::responses::decode;
+use crate::state::ConsoleState;
 use crate::story::{MessageFlag, message_title};
 use crate::widgets::{Column, Row, card, empty, failure, prose, table, time};
-use crate::{ConsoleState, layout};
 
 /// Selects an older page of one log.
 #[derive(Default, serde::Deserialize)]

@@ -13,10 +13,10 @@ use synod_proto::session::{
     AbortCause, AbortKind, BranchStatus, CompletionStatus, InDoubtPage, Outcome, TransactionStatus,
 };
 use synod_proto::v1;
-use synod_proto::wire::MalformedMessage;
 
 use super::timeline;
 use crate::poller::{ClusterView, leader_response};
+use crate::responses::decode;
 use crate::store::{Coverage, HistoryReader, StoreResult};
 use crate::widgets::{Tone, badge, counted, elapsed, notice, prose, query_value, time};
 
@@ -245,10 +245,4 @@ pub(super) fn databases(status: Option<&TransactionStatus>, record: Option<&Hist
     names.sort_unstable();
     names.dedup();
     names.join(", ")
-}
-
-pub(crate) fn decode<T>(message: impl TryInto<T, Error = MalformedMessage>) -> Result<T, String> {
-    message.try_into().map_err(|malformed| {
-        format!("cannot decode the coordinator's response: {malformed}; use the same version for client and server")
-    })
 }

@@ -9,12 +9,13 @@ use synod_proto::v1;
 
 use super::{PAGE_SIZE, respond};
 use crate::commands::{ConnectionFlags, action};
+use crate::layout;
 use crate::poller::{ClusterView, leader_response};
+use crate::state::ConsoleState;
 use crate::text::{duration, lock_mode, uuid};
 use crate::widgets::{
     Column, Row, Tone, badge, card, counted, empty, failure, highlighted, prose, query_value, table,
 };
-use crate::{ConsoleState, layout};
 
 #[derive(serde::Deserialize)]
 pub(crate) struct LockCursor {

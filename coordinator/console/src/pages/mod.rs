@@ -19,10 +19,9 @@ use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse as _, Response};
 use maud::{Markup, html};
 
-pub(crate) use history::decode;
-
+use crate::layout;
+use crate::state::ConsoleState;
 use crate::widgets::empty;
-use crate::{ConsoleState, layout};
 
 /// Number of rows per page of a list.
 const PAGE_SIZE: u32 = 50;

@@ -11,15 +11,16 @@ use synod_proto::v1;
 
 use super::{PAGE_SIZE, history, respond};
 use crate::commands::{action, command};
-use crate::health::OVERDUE_MS;
+use crate::layout;
 use crate::outbox::{OutboxSource, parse_gtid};
+use crate::problem::OVERDUE_MS;
+use crate::state::ConsoleState;
 use crate::story::{MessageFlag, message_title, published};
 use crate::text::{duration, queue_notes};
 use crate::widgets::{
     Column, Row, Tone, badge, card, empty, failure, highlighted, number, prose, query_value, sentence, table,
     time,
 };
-use crate::{ConsoleState, layout};
 
 /// A longer body is cut off.
 const MAX_BODY_BYTES: usize = 2 << 10;

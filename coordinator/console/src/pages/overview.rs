@@ -13,13 +13,14 @@ use super::selection::search_field;
 use crate::chart::charts;
 use crate::commands::{ConnectionFlags, action, command};
 use crate::health::{Health, is_stalled};
+use crate::layout;
 use crate::poller::{ClusterView, ReplicaView};
+use crate::state::ConsoleState;
 use crate::text::{age, uuid};
 use crate::widgets::{
     Column, Row, Tone, badge, card, counted, database_name, empty, highlighted, notice, number, prose,
     sentence, table,
 };
-use crate::{ConsoleState, layout};
 
 /// The commands that replicas suggest in their warnings, and that take the connection flags.
 const SUGGESTED_COMMANDS: [&str; 5] = [

@@ -5,7 +5,7 @@ use synod_proto::history::HistoryRecord;
 use synod_proto::ids::Gtid;
 
 use super::outboxes::message_detail;
-use crate::ConsoleState;
+use crate::state::ConsoleState;
 use crate::story::{DeliveryState, MessageFlag, MessageStory, StepState, StepStory, Story, message_title};
 use crate::widgets::{
     Column, Row, Tone, badge, capitalized, card, notice, prose, query_value, sentence, table, time,

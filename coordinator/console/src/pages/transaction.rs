@@ -14,10 +14,11 @@ use super::history::{self, Blockers};
 use super::{not_found, respond, story, timeline};
 use crate::commands::{ConnectionFlags, action};
 use crate::health::is_stalled;
+use crate::layout;
 use crate::poller::ClusterView;
+use crate::state::ConsoleState;
 use crate::story::{Story, is_branch_of_steps};
 use crate::widgets::{Column, Row, Tone, badge, card, counted, failure, notice, table, time};
-use crate::{ConsoleState, layout};
 
 /// Number of in-doubt transactions that are searched for an undecided one. It is the RPC's largest page.
 const IN_DOUBT_SEARCH_COUNT: u32 = 1000;

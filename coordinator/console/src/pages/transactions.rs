@@ -17,14 +17,15 @@ use super::selection::{Filter, Selection};
 use super::transaction::waiting_reason;
 use super::{PAGE_SIZE, respond, timeline};
 use crate::health::Health;
+use crate::layout;
 use crate::outbox::is_overdue;
 use crate::poller::ClusterView;
+use crate::state::ConsoleState;
 use crate::store::{HistoryReader, LabelPattern, Search, StoreResult};
 use crate::story::MessageFlag;
 use crate::widgets::{
     Column, Row, Tone, badge, card, counted, failure, notice, prose, sentence, table, time,
 };
-use crate::{ConsoleState, layout};
 
 /// A page of the history.
 struct SearchResult {

@@ -16,7 +16,7 @@ use synod_proto::session::{BranchStatus, Outcome};
 use synod_proto::v1;
 
 use crate::outbox::{OutboxSource, is_overdue};
-use crate::pages::decode;
+use crate::responses::decode;
 
 /// The steps and messages of one transaction.
 #[derive(Debug, Default)]
@@ -430,17 +430,7 @@ pub(crate) fn message_title(message: &PublishedMessage) -> String {
 
 /// Describes a transaction's row in the outbox. Returns `None` if its id is not one of Synod's.
 pub(crate) fn published(gtid: Gtid, row: &v1::StoredMessage) -> Option<PublishedMessage> {
-    Some(PublishedMessage {
-        gtid,
-        id: row.id.parse().ok()?,
-        consumer: row.consumer.clone(),
-        topic: row.topic.clone(),
-        purpose: match &row.step {
-            Some(step) if step.phase == "confirm" => MessagePurpose::Confirm,
-            Some(_) => MessagePurpose::Cancel,
-            None => MessagePurpose::Application,
-        },
-    })
+    PublishedMessage::of_row(gtid, &row.id, &row.consumer, &row.topic, &row.key)
 }
 
 fn phase_of(message: &PublishedMessage) -> Option<&'static str> {
