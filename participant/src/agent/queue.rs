@@ -9,7 +9,8 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::value::RawValue;
-use synod_participant_core::inbox::{FREE_TRANSIENT_ATTEMPTS, admit};
+use synod_participant_core::inbox::{DeduplicationRow, HandlerFailure, InboxAction, decide};
+use synod_proto::ids::UnixMillis;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -20,7 +21,7 @@ use super::reply::JobDescription;
 use super::workers::{CountGuard, WorkerTracker};
 use crate::error::BoxError;
 use crate::inbox::store::digest;
-use crate::inbox::{Delivery, ExternalHandler, variant};
+use crate::inbox::{Delivery, ExternalHandler, database_unavailable, variant};
 use crate::outbox::{SendError, SendErrorKind, Sink, sink_fn};
 use crate::steps::{Phase, StepId};
 
@@ -256,31 +257,15 @@ impl TopicHandler {
 
     /// Only the deduplication row proves that a worker has applied the message (T24).
     async fn apply_unless_duplicate(&self, delivery: Delivery) -> Result<bool, SendError> {
-        let find = async |record: &Delivery| {
-            let found = self
-                .queue
-                .database
-                .scripts()
-                .find_applied(&self.inbox, record)
-                .await;
-            found.map_err(|error| {
-                SendError::unavailable(format!("the inbox's database is unavailable: {error}"))
-            })
-        };
-        let (mut stored, horizon) = find(&delivery).await?;
-        let is_conflict = !delivery.is_id_trusted && stored.is_some_and(|stored| stored != digest(&delivery));
-        let record = if is_conflict {
-            variant(&delivery)
-        } else {
-            delivery.clone()
-        };
-        if is_conflict {
-            (stored, _) = find(&record).await?;
+        let (mut record, mut is_variant) = (delivery.clone(), false);
+        loop {
+            let (row, horizon) = self.look_up(&record).await?;
+            match decide(&delivery, row, horizon, is_variant)? {
+                InboxAction::Apply => break,
+                InboxAction::Skip => return Ok(true),
+                InboxAction::LookUpVariant => (record, is_variant) = (variant(&delivery), true),
+            }
         }
-        if stored.is_some() {
-            return Ok(true);
-        }
-        admit(&delivery, horizon, is_conflict)?;
         let message = JobDescription::Message {
             source: delivery.source,
             id: delivery.id,
@@ -292,21 +277,39 @@ impl TopicHandler {
             attempt: delivery.attempt,
         };
         let result = self.queue.run(message, Some(record.clone())).await;
-        let (stored, _) = find(&record).await?;
-        if stored.is_some_and(|stored| record.is_id_trusted || stored == digest(&record)) {
+        let (row, _) = self.look_up(&record).await?;
+        if row.proves_applied(&record) {
             return Ok(false);
         }
-        Err(match result? {
-            None => SendError::rejected(
+        let Some(error) = result? else {
+            return Err(SendError::rejected(
                 "the handler reported success, but committed nothing; it must enlist its database",
-            ),
-            Some(error) if error.is_outage() => SendError::unavailable(error),
-            Some(error) if error.permanent => SendError::permanent(error),
-            Some(error) if error.is_transient() && delivery.attempt <= FREE_TRANSIENT_ATTEMPTS => {
-                SendError::unavailable(error)
-            }
-            Some(error) => SendError::rejected(error),
-        })
+            ));
+        };
+        let failure = match &error {
+            error if error.is_outage() => HandlerFailure::Outage,
+            error if error.permanent => HandlerFailure::Permanent,
+            error if error.is_transient() => HandlerFailure::Transient,
+            _ => HandlerFailure::Other,
+        };
+        Err(SendError::new(failure.error_kind(delivery.attempt), error))
+    }
+
+    /// Returns the row under a delivery's identity, and the inbox's horizon.
+    async fn look_up(&self, record: &Delivery) -> Result<(DeduplicationRow, UnixMillis), SendError> {
+        let found = self
+            .queue
+            .database
+            .scripts()
+            .find_applied(&self.inbox, record)
+            .await;
+        let (stored, horizon) = found.map_err(|error| database_unavailable(&error))?;
+        let row = match stored {
+            None => DeduplicationRow::Missing,
+            Some(stored) if stored == digest(record) => DeduplicationRow::SameContent,
+            Some(_) => DeduplicationRow::OtherContent,
+        };
+        Ok((row, horizon))
     }
 
     fn running(&self) -> MutexGuard<'_, BTreeMap<MessageIdentity, CancellationToken>> {

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
-use synod_participant_core::inbox::{BatchError, FREE_TRANSIENT_ATTEMPTS, HandlerInput, admit};
+use synod_participant_core::inbox::{
+    BatchError, DeduplicationRow, HandlerFailure, HandlerInput, InboxAction, decide,
+};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
@@ -15,7 +17,7 @@ use super::store::{InboxStore, digest};
 use super::{Delivery, ExternalHandler, HandlerTransaction, KEPT_TRANSACTION};
 use crate::error::BoxError;
 use crate::error::text::error_message;
-use crate::outbox::SendError;
+use crate::outbox::{SendError, SendErrorKind};
 use crate::resource::{ResourceError, RetryAdvice};
 use crate::trace::{PendingSpan, spans};
 
@@ -147,13 +149,13 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), SendError>>>(
     }
     let begun = store.begin_deliveries(inbox, &distinct, timeout).await;
     let (mut tx, mut found) = begun.map_err(|error| failed(None, database_unavailable(&error)))?;
-    let is_conflict = found.conflict.is_some();
+    let is_variant = found.conflict.is_some();
     if let Some(position) = found.conflict {
         let [delivery] = deliveries else {
             return Err(conflict(indexes[position]));
         };
         drop(tx);
-        if delivery.is_id_trusted {
+        if decide(delivery, DeduplicationRow::OtherContent, found.horizon, false) == Ok(InboxAction::Skip) {
             return Ok(1);
         }
         let begun = store
@@ -164,7 +166,13 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), SendError>>>(
     let mut is_new = found.is_new.into_iter();
     indexes.retain(|_| is_new.next() == Some(true));
     for &index in &indexes {
-        admit(deliveries[index], found.horizon, is_conflict).map_err(|error| failed(Some(index), error))?;
+        let action = decide(
+            deliveries[index],
+            DeduplicationRow::Missing,
+            found.horizon,
+            is_variant,
+        );
+        action.map_err(|error| failed(Some(index), error))?;
     }
     let (duplicate_count, attempt) = (deliveries.len() - indexes.len(), deliveries[0].attempt);
     let calls = indexes.chunks(match input {
@@ -231,9 +239,15 @@ pub fn classify_handler_error(error: BoxError, attempt: u32) -> SendError {
     {
         return SendError::unavailable(format!("the handler cannot log in to a database: {reason}"));
     }
-    match is_transient(&*error) && attempt <= FREE_TRANSIENT_ATTEMPTS {
-        true => SendError::unavailable(format!("the handler got a transient database error: {reason}")),
-        false => SendError::rejected(reason),
+    let failure = match is_transient(&*error) {
+        true => HandlerFailure::Transient,
+        false => HandlerFailure::Other,
+    };
+    match failure.error_kind(attempt) {
+        SendErrorKind::Unavailable => {
+            SendError::unavailable(format!("the handler got a transient database error: {reason}"))
+        }
+        kind => SendError::new(kind, reason),
     }
 }
 
@@ -243,14 +257,19 @@ fn classify_commit_error(error: &ResourceError, attempt: u32) -> SendError {
     let may_be_handler = crate::error::caused_by::<sqlx::Error>(error).is_some();
     #[cfg(not(any(feature = "postgres", feature = "mysql")))]
     let may_be_handler = false;
-    match is_transient(error) && !(may_be_handler && attempt > FREE_TRANSIENT_ATTEMPTS) {
-        true => database_unavailable(error),
+    let failure = match is_transient(error) {
+        true if may_be_handler => HandlerFailure::Transient,
+        true => HandlerFailure::Outage,
         // The handler violated a deferred constraint, ended the transaction, or ignored an error that had ended it.
-        false => SendError::rejected(format!("cannot commit the handler's transaction: {error}")),
+        false => HandlerFailure::Other,
+    };
+    match failure.error_kind(attempt) {
+        SendErrorKind::Unavailable => database_unavailable(error),
+        kind => SendError::new(kind, format!("cannot commit the handler's transaction: {error}")),
     }
 }
 
-fn database_unavailable(error: &ResourceError) -> SendError {
+pub(crate) fn database_unavailable(error: &ResourceError) -> SendError {
     SendError::unavailable(format!("the inbox's database is unavailable: {error}"))
 }
 

@@ -111,7 +111,7 @@ pub use synod_proto::message::Delivery;
 pub use transaction::HandlerTransaction;
 
 #[cfg(feature = "agent")]
-pub(crate) use apply::variant;
+pub(crate) use apply::{database_unavailable, variant};
 pub(crate) use external::ExternalHandler;
 pub(crate) use transaction::KEPT_TRANSACTION;
 

@@ -21,7 +21,7 @@ use synod_proto::time::Timestamp;
 /// an id. Its value is the cause. The inbox makes the message a dead letter, and applies it only if it is forced.
 pub const DEFECT_HEADER: &str = "synod-defect";
 
-/// Ends the reason of a delivery that is not [admitted](admit).
+/// Ends the reason of a delivery that [could be a duplicate](decide).
 pub const FORCE_ADVICE: &str = "discard it, or apply it with `requeue --force`";
 
 /// The reason for a delivery that repeats an id with other content.
@@ -30,7 +30,7 @@ pub const ID_CONFLICT: &str =
 
 /// A handler's lock timeout, deadlock or broken connection costs no attempt in a message's first attempts. Later ones
 /// count: the database has begun each of their transactions, so it is not down, and the handler may be the cause.
-pub const FREE_TRANSIENT_ATTEMPTS: u32 = 5;
+const FREE_TRANSIENT_ATTEMPTS: u32 = 5;
 
 /// Maximum number of messages in one transaction.
 pub const MAX_BATCH_LEN: usize = 256;
@@ -65,12 +65,60 @@ pub fn shared_batch_count(connection_count: usize, topic_count: usize) -> usize 
         .max(connection_count / 4)
 }
 
+/// What the inbox's database holds under a delivery's topic, source and id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeduplicationRow {
+    Missing,
+    /// The row of a message with the same key and body.
+    SameContent,
+    OtherContent,
+}
+
+impl DeduplicationRow {
+    /// Returns whether the row shows that this delivery has been applied.
+    #[must_use]
+    pub fn proves_applied(self, delivery: &Delivery) -> bool {
+        match self {
+            Self::Missing => false,
+            Self::SameContent => true,
+            Self::OtherContent => delivery.is_id_trusted,
+        }
+    }
+}
+
+/// What an inbox does with a delivery after it has looked up its row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InboxAction {
+    Apply,
+    /// It is a duplicate.
+    Skip,
+    /// Another message has taken its id. Look up its *variant*, an identity derived from its content, and decide again.
+    LookUpVariant,
+}
+
+/// Decides what to do with a delivery. `is_variant` says that `row` is that of its variant.
+///
+/// # Errors
+/// It has no row, but could be a duplicate. The error is permanent.
+pub fn decide(
+    delivery: &Delivery,
+    row: DeduplicationRow,
+    horizon: UnixMillis,
+    is_variant: bool,
+) -> Result<InboxAction, SendError> {
+    match row {
+        DeduplicationRow::Missing => admit(delivery, horizon, is_variant).map(|()| InboxAction::Apply),
+        _ if is_variant || row.proves_applied(delivery) => Ok(InboxAction::Skip),
+        _ => Ok(InboxAction::LookUpVariant),
+    }
+}
+
 /// Decides whether a delivery that has no deduplication row may be applied. `is_conflict` says that a message with the
 /// same topic, source and id, but another key or body, was applied.
 ///
 /// # Errors
 /// It may not, because it could be a duplicate. The error is permanent.
-pub fn admit(delivery: &Delivery, horizon: UnixMillis, is_conflict: bool) -> Result<(), SendError> {
+fn admit(delivery: &Delivery, horizon: UnixMillis, is_conflict: bool) -> Result<(), SendError> {
     if delivery.is_forced {
         return Ok(());
     }
@@ -85,6 +133,31 @@ pub fn admit(delivery: &Delivery, horizon: UnixMillis, is_conflict: bool) -> Res
         (None, _) => return Ok(()),
     };
     Err(SendError::permanent(format!("{cause}; {FORCE_ADVICE}")))
+}
+
+/// Why a handler, or the commit of its transaction, has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HandlerFailure {
+    /// Its database is down, or rejects its login.
+    Outage,
+    /// A lock timeout, a deadlock or a broken connection.
+    Transient,
+    /// The handler has reported that no retry can succeed.
+    Permanent,
+    Other,
+}
+
+impl HandlerFailure {
+    /// Decides whether the failure costs the message an attempt. `attempt` starts at 1.
+    #[must_use]
+    pub fn error_kind(self, attempt: u32) -> SendErrorKind {
+        match self {
+            Self::Outage => SendErrorKind::Unavailable,
+            Self::Transient if attempt <= FREE_TRANSIENT_ATTEMPTS => SendErrorKind::Unavailable,
+            Self::Transient | Self::Other => SendErrorKind::Rejected,
+            Self::Permanent => SendErrorKind::Permanent,
+        }
+    }
 }
 
 /// What one call of a topic's handler receives.

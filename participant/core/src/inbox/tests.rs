@@ -105,6 +105,26 @@ fn h8_message_from_before_the_horizon_or_with_a_defect_is_applied_only_if_forced
 }
 
 #[test]
+fn other_content_is_a_conflict_unless_the_id_is_trusted() {
+    use DeduplicationRow::{Missing, OtherContent, SameContent};
+    let mut delivery = run("a").remove(0);
+    let decide = |delivery: &Delivery, row, is_variant| decide(delivery, row, UnixMillis(0), is_variant);
+    assert_eq!(decide(&delivery, Missing, false), Ok(InboxAction::Apply));
+    assert_eq!(decide(&delivery, SameContent, false), Ok(InboxAction::Skip));
+    assert_eq!(
+        decide(&delivery, OtherContent, false),
+        Ok(InboxAction::LookUpVariant)
+    );
+    assert_eq!(decide(&delivery, SameContent, true), Ok(InboxAction::Skip));
+    assert!(decide(&delivery, Missing, true).is_err_and(|error| error.reason.contains(ID_CONFLICT)));
+
+    delivery.is_forced = true;
+    assert_eq!(decide(&delivery, Missing, true), Ok(InboxAction::Apply));
+    delivery.is_id_trusted = true;
+    assert_eq!(decide(&delivery, OtherContent, false), Ok(InboxAction::Skip));
+}
+
+#[test]
 fn h10_run_is_in_one_batch_at_a_time_and_batches_double() {
     let mut driver = Driver::default();
     driver.submit("abcdefgh");
