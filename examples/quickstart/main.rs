@@ -1,4 +1,4 @@
-//! The README's example: one atomic transaction across two databases. Run these commands in two terminals:
+//! One atomic transaction across two databases. Run these commands in two terminals:
 //!
 //! ```text
 //! synod dev

@@ -273,7 +273,8 @@ impl<S: Sync> FromRequestParts<S> for IncomingCall {
         call.ok_or_else(|| {
             Error::InvalidContext(format!(
                 "missing header `{CONTEXT_HEADER}`: this route must be called inside a global transaction, for \
-                 example with `txn.send(request)`"
+                 example with `txn.send(request)`; \
+                 see https://synod.example/blob/main/coordinator/docs/develop/calls.md#what-a-call-needs"
             ))
         })
     }

@@ -2,7 +2,7 @@
 //! [`outbox`] and [`inbox`], and distributed [`locks`]. A service starts with a [`Participant`].
 //!
 //! This is the API reference: each item documents its guarantees and how to handle its errors. In the repository,
-//! `participant/README.md` is the guide, and `coordinator/docs/guarantees.md` states the guarantees of the whole system.
+//! `coordinator/docs/develop/rust/README.md` begins the guide, and `coordinator/docs/guarantees.md` states the guarantees of the whole system.
 //!
 //! # Cargo features
 //! | feature | enables |
@@ -85,7 +85,7 @@
 //!
 //! With the feature `opentelemetry` and a `tracing-opentelemetry` 0.34 layer, calls and messages carry the headers
 //! `traceparent` and `tracestate`, so a trace continues in the called service and in the consumer. In the repository,
-//! `coordinator/docs/monitoring.md` lists the spans, and `examples/shop/traces.rs` exports them with OTLP.
+//! `coordinator/docs/metrics.md` lists the spans, and `examples/shop/traces.rs` exports them with OTLP.
 //!
 //! # Supported databases
 //! [`stores::redb`] is embedded. The `postgres` and `mysql` features enable `stores::postgres` for PostgreSQL

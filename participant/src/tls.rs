@@ -2,7 +2,7 @@
 //! the outbox.
 //!
 //! A process has one certificate, which is its identity. `synod cert` issues one, and so can openssl or
-//! cert-manager. In the repository, `coordinator/docs/security.md` has the setup and the threat model.
+//! cert-manager. In the repository, `coordinator/docs/operate/security.md` has the setup and the threat model.
 //!
 //! ```no_run
 //! use synod::{Participant, tls::Tls};

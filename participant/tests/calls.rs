@@ -26,7 +26,8 @@ async fn a_call_without_context_is_rejected() {
     let service = TestService::start(&coordinator).await;
     let channel = service.serve(adding(&service)).await;
     let rejected = ShopClient::new(channel).call(item("bolt", 1)).await;
-    let expected = "this method must be called inside a global transaction; create the client with `txn.client(&channel, ..)`";
+    let expected = "this method must be called inside a global transaction; create the client with `txn.client(&channel, ..)`; \
+                    see https://synod.example/blob/main/coordinator/docs/develop/calls.md#what-a-call-needs";
     assert_eq!(
         code_and_message(&rejected.unwrap_err()),
         (Code::FailedPrecondition, expected)

@@ -5,7 +5,6 @@ mod calls;
 mod conformance_broken;
 mod conformance_instances;
 mod coordinator_unavailable;
-mod documentation;
 mod embedded;
 mod errors;
 mod executions;

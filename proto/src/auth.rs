@@ -1,7 +1,7 @@
 //! Identities, roles, and the mapping from one to the other.
 //!
 //! The transport authenticates a connection and derives a [`Principal`] from its certificate and the
-//! [`RoleMap`]. The leader's core then authorizes each of its requests. `coordinator/docs/security.md` has the
+//! [`RoleMap`]. The leader's core then authorizes each of its requests. `coordinator/docs/operate/security.md` has the
 //! threat model.
 #![warn(missing_docs)]
 

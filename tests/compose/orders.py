@@ -44,7 +44,9 @@ def main(directory):
     os.environ["PYTHONPATH"] = str(SDK / "src")
     os.chdir(directory)
 
-    blocks = re.findall(r"^```(\w+)\n(.*?)^```", (SDK / "README.md").read_text(), re.MULTILINE | re.DOTALL)
+    names = ["service", "steps", "messages", "locks", "running"]
+    pages = "".join((ROOT / f"coordinator/docs/develop/python/{name}.md").read_text() for name in names)
+    blocks = re.findall(r"^```(\w+)\n(.*?)^```", pages, re.MULTILINE | re.DOTALL)
     Path("shop.py").write_text("".join(code for _, code in blocks if code.startswith("# shop.py\n")))
     [transcript] = [code for language, code in blocks if language == "console" and "uvicorn shop:app" in code]
     start, *exchanges = re.split(r"^\$ ", transcript, flags=re.MULTILINE)[1:]

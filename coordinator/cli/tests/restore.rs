@@ -1,4 +1,4 @@
-//! A restore drill that runs the commands documented in `coordinator/docs/operations.md`.
+//! A restore drill that runs the commands documented in `coordinator/docs/operate/backup.md`.
 
 use crate::cli::{dev, directory, json, run, run_json};
 use crate::support::{
@@ -23,10 +23,10 @@ async fn run_documented(
     replaced: &[(&str, &[&str])],
     added: &[&str],
 ) -> std::process::Output {
-    let guide = include_str!("../../docs/operations.md");
-    let (_, section) = guide.split_once("## Backup and restore").expect("a section");
+    let guide = include_str!("../../docs/operate/backup.md");
+    let (_, section) = guide.split_once("# Backup and restore").expect("a section");
     let line = section.lines().find(|line| line.starts_with(beginning));
-    let line = line.unwrap_or_else(|| panic!("the operations guide has no `{beginning}`"));
+    let line = line.unwrap_or_else(|| panic!("the runbook has no `{beginning}`"));
     let mut words = Vec::new();
     for (index, part) in line.split('"').enumerate() {
         match index % 2 {

@@ -14,8 +14,9 @@ use synod_tls::issue::{Authority, KeyedCertificate};
 use synod_tls::{Roles, Tls};
 use tokio::net::TcpListener;
 
-const OPERATIONS: &str = include_str!("../../docs/operations.md");
-const SECURITY: &str = include_str!("../../docs/security.md");
+const SETUP: &str = include_str!("../../docs/operate/set-up-a-cluster.md");
+const SECURITY: &str = include_str!("../../docs/operate/security.md");
+const CERTIFICATE_RUNBOOKS: &str = include_str!("../../docs/operate/certificates.md");
 
 const CERTIFICATES: &str = "
     synod cert init shop
@@ -56,9 +57,8 @@ async fn commands_of_the_guides_set_up_a_cluster_and_rotate_its_ca() {
             text.replace(&format!("10.0.0.{id}"), "127.0.0.1")
         })
     };
-    let [certificates, start, status, action] =
-        code_blocks(OPERATIONS, "Set up a cluster", "sh").map(localize);
-    let [config] = code_blocks(OPERATIONS, "Set up a cluster", "toml").map(localize);
+    let [certificates, start, status, action] = code_blocks(SETUP, "Set up a cluster", "sh").map(localize);
+    let [config] = code_blocks(SETUP, "Set up a cluster", "toml").map(localize);
 
     shell.prepare(&certificates).await;
     let mut replicas = Vec::new();
@@ -80,8 +80,8 @@ async fn commands_of_the_guides_set_up_a_cluster_and_rotate_its_ca() {
     shell.wait_for(&format!("{status}\n{action}"), is_audited).await;
 
     shell.prepare("cp -r certs/operator/ada old").await;
-    let [renewal] = code_blocks(SECURITY, "Renew a certificate", "sh");
-    let [rotation] = code_blocks(SECURITY, "Rotate the CA", "sh");
+    let [renewal] = code_blocks(CERTIFICATE_RUNBOOKS, "Renew a certificate", "sh");
+    let [rotation] = code_blocks(CERTIFICATE_RUNBOOKS, "Rotate the CA", "sh");
     shell
         .expect(&format!("{renewal}\n{rotation}"), 0, "removed the old CA")
         .await;
@@ -98,7 +98,7 @@ async fn commands_of_the_guides_set_up_a_cluster_and_rotate_its_ca() {
 #[tokio::test]
 async fn openssl_commands_of_the_guide_create_a_replica_certificate() {
     let shell = Shell::new();
-    let [openssl] = code_blocks(SECURITY, "Certificates from another CA", "sh");
+    let [openssl] = code_blocks(CERTIFICATE_RUNBOOKS, "Certificates from another CA", "sh");
     shell.prepare(&openssl.replace("10.0.0.1", "127.0.0.1")).await;
     let [roles] = code_blocks(SECURITY, "Identities and roles", "toml");
     fs::write(shell.path("roles.toml"), roles).unwrap();

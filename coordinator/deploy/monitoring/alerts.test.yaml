@@ -17,7 +17,7 @@ tests:
           - exp_labels: { severity: critical, job: synod, cluster_name: synod }
             exp_annotations:
               summary: The cluster synod has no leader, or none that Prometheus can reach.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodnoleader
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodnoleader
 
   # Another cluster's leader under the same job does not count.
   - interval: 1m
@@ -33,7 +33,7 @@ tests:
           - exp_labels: { severity: critical, job: synod, cluster_name: us }
             exp_annotations:
               summary: The cluster us has no leader, or none that Prometheus can reach.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodnoleader
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodnoleader
 
   # Every replica has disappeared.
   - interval: 1m
@@ -48,7 +48,7 @@ tests:
           - exp_labels: { severity: critical, job: synod, cluster_name: synod }
             exp_annotations:
               summary: The cluster synod has no leader, or none that Prometheus can reach.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodnoleader
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodnoleader
 
   # One peer that reaches the replica is enough.
   - interval: 1m
@@ -63,7 +63,7 @@ tests:
           - exp_labels: { severity: warning, job: synod, cluster_name: synod, peer: "3" }
             exp_annotations:
               summary: No replica of synod is connected to replica 3.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodreplicadown
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodreplicadown
 
   # It is not reported while the cluster has no leader.
   - interval: 1m
@@ -79,7 +79,7 @@ tests:
           - exp_labels: { severity: warning, job: synod, cluster_name: synod, instance: r2 }
             exp_annotations:
               summary: The replica r2 runs, but is not ready.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodreplicanotready
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodreplicanotready
 
   # A warning persists.
   - interval: 1m
@@ -94,7 +94,7 @@ tests:
           - exp_labels: { severity: warning, job: synod, cluster_name: synod, instance: r1 }
             exp_annotations:
               summary: The replica r1 reports a warning; run synod status.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodreplicawarning
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodreplicawarning
 
   # A rolling restart is ignored.
   - interval: 1m
@@ -108,7 +108,7 @@ tests:
           - exp_labels: { severity: warning, job: synod, cluster_name: synod }
             exp_annotations:
               summary: The leader of synod changes frequently.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodfrequentleaderchanges
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodfrequentleaderchanges
 
   # A replica that is down is left to SynodReplicaDown.
   - interval: 1m
@@ -125,7 +125,7 @@ tests:
           - exp_labels: { severity: warning, job: synod, cluster_name: synod, instance: r1, peer: "2" }
             exp_annotations:
               summary: Replica 2 of synod does not keep up with the leader.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodreplicationlag
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodreplicationlag
 
   # 5% of the syncs are slow on one replica, and 0.5% on another.
   - interval: 1m
@@ -144,7 +144,7 @@ tests:
           - exp_labels: { severity: warning, job: synod, cluster_name: synod, instance: r1 }
             exp_annotations:
               summary: More than 1% of the syncs of r1 take over 250 ms.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodslowdisk
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodslowdisk
 
   # The disk fills up.
   - interval: 1m
@@ -159,7 +159,7 @@ tests:
           - exp_labels: { severity: warning, job: synod, cluster_name: synod, instance: r1 }
             exp_annotations:
               summary: The disk of r1 has 5% of its space left.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synoddiskalmostfull
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synoddiskalmostfull
 
   # The table fills up.
   - interval: 1m
@@ -174,7 +174,7 @@ tests:
           - exp_labels: { severity: warning, job: synod, cluster_name: synod }
             exp_annotations:
               summary: The outcome table of synod is 90% full.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodoutcometablealmostfull
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodoutcometablealmostfull
 
   # The certificate expires in 6 days, and its CA in 8.
   - interval: 1m
@@ -189,7 +189,7 @@ tests:
           - exp_labels: { severity: warning, job: synod, cluster_name: synod, instance: r1, certificate: replica }
             exp_annotations:
               summary: The replica certificate of r1 expires within 7 days.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodcertificateexpiring
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodcertificateexpiring
 
   # A single denial is ignored.
   - interval: 1m
@@ -204,7 +204,7 @@ tests:
           - exp_labels: { severity: warning, job: synod, cluster_name: synod, kind: connection }
             exp_annotations:
               summary: The cluster synod keeps denying a connection.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodaccessdenied
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodaccessdenied
 
   # It fires at once, and through a leader change.
   - interval: 1m
@@ -219,14 +219,14 @@ tests:
           - exp_labels: { severity: critical, job: synod, cluster_name: synod, database: stock }
             exp_annotations:
               summary: A branch of a committed transaction did not commit in the database stock.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodheuristichazard
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodheuristichazard
       - alertname: SynodHeuristicHazard
         eval_time: 3m
         exp_alerts:
           - exp_labels: { severity: critical, job: synod, cluster_name: synod, database: stock }
             exp_annotations:
               summary: A branch of a committed transaction did not commit in the database stock.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodheuristichazard
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodheuristichazard
       - { alertname: SynodHeuristicHazard, eval_time: 10m, exp_alerts: [] }
 
   # An idle service may stop.
@@ -242,7 +242,7 @@ tests:
           - exp_labels: { severity: critical, job: synod, cluster_name: synod, database: stock }
             exp_annotations:
               summary: Commits wait for the database stock, and no instance of its service is connected.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodservicedown
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodservicedown
 
   # Only the leader counts, since a follower may lag.
   - interval: 1m
@@ -259,7 +259,7 @@ tests:
           - exp_labels: { severity: warning, job: synod, cluster_name: synod }
             exp_annotations:
               summary: A commit in synod is unfinished 8m 0s after its transaction began.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodcommitnotdelivered
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodcommitnotdelivered
 
   # The share of aborts rises from 10% to 50%.
   - interval: 1m
@@ -274,7 +274,7 @@ tests:
           - exp_labels: { severity: warning, job: synod, cluster_name: synod }
             exp_annotations:
               summary: 50% of the transactions in synod abort.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodhighabortrate
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodhighabortrate
 
   # A few aborts in an idle cluster are ignored.
   - interval: 1m
@@ -296,7 +296,7 @@ tests:
           - exp_labels: { severity: warning, job: orders, instance: a }
             exp_annotations:
               summary: The instance a of orders cannot reach a leader.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodservicedisconnected
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodservicedisconnected
 
   # A disconnected instance is left to SynodServiceDisconnected.
   - interval: 1m
@@ -313,7 +313,7 @@ tests:
           - exp_labels: { severity: warning, job: orders, instance: a, database: orders }
             exp_annotations:
               summary: The coordinator does not accept the database orders from a.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synoddatabasenotattached
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synoddatabasenotattached
 
   # 10% of the branches are slow on one database, and 2% on another.
   - interval: 1m
@@ -332,7 +332,7 @@ tests:
           - exp_labels: { severity: warning, job: orders, database: stock }
             exp_annotations:
               summary: More than 5% of the branches on the database stock take over 1 s.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodslowbranches
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodslowbranches
 
   # An idle database is not slow.
   - interval: 1m
@@ -356,7 +356,7 @@ tests:
           - exp_labels: { severity: warning, job: orders, database: orders }
             exp_annotations:
               summary: A prepared branch has held its locks in the database orders for 3m 0s.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodbranchindoubt
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodbranchindoubt
 
   # A backlog that keeps moving is ignored.
   - interval: 1m
@@ -372,11 +372,11 @@ tests:
           - exp_labels: { severity: warning, job: orders, database: orders, consumer: billing, side: inbox }
             exp_annotations:
               summary: Messages for billing are waiting in the inbox of the database orders.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodmessagesstalled
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodmessagesstalled
           - exp_labels: { severity: warning, job: orders, database: orders, consumer: billing, side: outbox }
             exp_annotations:
               summary: Messages for billing are waiting in the outbox of the database orders.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodmessagesstalled
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodmessagesstalled
 
   # Two instances report the same dead letters, until they are requeued.
   - interval: 1m
@@ -392,18 +392,18 @@ tests:
           - exp_labels: { severity: warning, job: orders, database: orders, consumer: billing, side: outbox }
             exp_annotations:
               summary: The outbox of the database orders has dead letters for billing.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synoddeadletters
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synoddeadletters
       - alertname: SynodDeadLetters
         eval_time: 3m
         exp_alerts:
           - exp_labels: { severity: warning, job: orders, database: orders, consumer: billing, side: inbox }
             exp_annotations:
               summary: The inbox of the database orders has dead letters for billing.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synoddeadletters
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synoddeadletters
           - exp_labels: { severity: warning, job: orders, database: orders, consumer: billing, side: outbox }
             exp_annotations:
               summary: The outbox of the database orders has dead letters for billing.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synoddeadletters
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synoddeadletters
       - { alertname: SynodDeadLetters, eval_time: 4m, exp_alerts: [] }
 
   # A gap is reported until an operator discards it.
@@ -417,7 +417,7 @@ tests:
           - exp_labels: { severity: critical, job: billing, database: billing, consumer: billing }
             exp_annotations:
               summary: A broker deleted messages before the inbox billing had consumed them.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodinboxsourcegap
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodinboxsourcegap
       - { alertname: SynodInboxSourceGap, eval_time: 2m, exp_alerts: [] }
 
   # One instance that reads the database is enough.
@@ -433,7 +433,7 @@ tests:
           - exp_labels: { severity: warning, job: orders, database: orders }
             exp_annotations:
               summary: No instance of orders can read the outbox of the database orders.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodmessagemetricsstale
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodmessagemetricsstale
 
   # One agent that lacks one database is enough.
   - interval: 1m
@@ -449,4 +449,4 @@ tests:
           - exp_labels: { severity: warning, job: orders, database: acme }
             exp_annotations:
               summary: An agent of orders cannot use the database acme.
-              runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodagentdatabasedown
+              runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodagentdatabasedown

@@ -12,7 +12,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: The cluster {{ $labels.cluster_name }} has no leader, or none that Prometheus can reach.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodnoleader
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodnoleader
 
       - alert: SynodReplicaDown
         expr: max by (job, cluster_name, peer) (synod_peer_connected) == 0
@@ -20,7 +20,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: No replica of {{ $labels.cluster_name }} is connected to replica {{ $labels.peer }}.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodreplicadown
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodreplicadown
 
       - alert: SynodReplicaNotReady
         expr: synod_ready == 0 and on (job, cluster_name) synod_is_leader == 1
@@ -28,7 +28,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The replica {{ $labels.instance }} runs, but is not ready.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodreplicanotready
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodreplicanotready
 
       - alert: SynodReplicaWarning
         expr: synod_warnings > 0
@@ -36,7 +36,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The replica {{ $labels.instance }} reports a warning; run synod status.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodreplicawarning
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodreplicawarning
 
       - alert: SynodFrequentLeaderChanges
         expr: max by (job, cluster_name) (increase(synod_leader_changes_total[15m])) > 6
@@ -44,7 +44,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The leader of {{ $labels.cluster_name }} changes frequently.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodfrequentleaderchanges
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodfrequentleaderchanges
 
       - alert: SynodReplicationLag
         expr: |
@@ -54,7 +54,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Replica {{ $labels.peer }} of {{ $labels.cluster_name }} does not keep up with the leader.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodreplicationlag
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodreplicationlag
 
       - alert: SynodSlowDisk
         expr: histogram_quantile(0.99, rate(synod_fsync_duration_seconds_bucket[5m])) > 0.25
@@ -62,7 +62,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: More than 1% of the syncs of {{ $labels.instance }} take over 250 ms.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodslowdisk
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodslowdisk
 
       - alert: SynodDiskAlmostFull
         expr: synod_disk_available_bytes / synod_disk_size_bytes < 0.1
@@ -70,7 +70,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} of its space left.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synoddiskalmostfull
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synoddiskalmostfull
 
       - alert: SynodOutcomeTableAlmostFull
         expr: max by (job, cluster_name) (synod_outcome_table_used / synod_outcome_table_capacity) > 0.8
@@ -78,7 +78,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The outcome table of {{ $labels.cluster_name }} is {{ $value | humanizePercentage }} full.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodoutcometablealmostfull
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodoutcometablealmostfull
 
       - alert: SynodCertificateExpiring
         expr: synod_certificate_expiry_timestamp_seconds - time() < 7 * 86400
@@ -86,7 +86,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 7 days.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodcertificateexpiring
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodcertificateexpiring
 
       - alert: SynodAccessDenied
         expr: sum by (job, cluster_name, kind) (rate(synod_denials_total[5m])) > 0
@@ -94,7 +94,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The cluster {{ $labels.cluster_name }} keeps denying a {{ $labels.kind }}.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodaccessdenied
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodaccessdenied
 
   - name: synod-transactions
     rules:
@@ -104,7 +104,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: A branch of a committed transaction did not commit in the database {{ $labels.database }}.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodheuristichazard
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodheuristichazard
 
       - alert: SynodServiceDown
         expr: max by (job, cluster_name, database) (synod_database_stalled_branches) > 0
@@ -112,7 +112,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Commits wait for the database {{ $labels.database }}, and no instance of its service is connected.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodservicedown
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodservicedown
 
       # The age counts from the begin, and a transaction may work for 5 minutes.
       - alert: SynodCommitNotDelivered
@@ -123,7 +123,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: A commit in {{ $labels.cluster_name }} is unfinished {{ $value | humanizeDuration }} after its transaction began.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodcommitnotdelivered
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodcommitnotdelivered
 
       - alert: SynodHighAbortRate
         expr: |
@@ -134,7 +134,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $value | humanizePercentage }} of the transactions in {{ $labels.cluster_name }} abort."
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodhighabortrate
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodhighabortrate
 
   - name: synod-services
     rules:
@@ -144,7 +144,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The instance {{ $labels.instance }} of {{ $labels.job }} cannot reach a leader.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodservicedisconnected
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodservicedisconnected
 
       - alert: SynodDatabaseNotAttached
         expr: |
@@ -154,7 +154,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The coordinator does not accept the database {{ $labels.database }} from {{ $labels.instance }}.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synoddatabasenotattached
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synoddatabasenotattached
 
       - alert: SynodSlowBranches
         expr: |
@@ -165,7 +165,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: More than 5% of the branches on the database {{ $labels.database }} take over 1 s.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodslowbranches
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodslowbranches
 
       - alert: SynodBranchInDoubt
         expr: max by (job, database) (synod_participant_oldest_prepared_branch_age_seconds) > 60
@@ -173,7 +173,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: A prepared branch has held its locks in the database {{ $labels.database }} for {{ $value | humanizeDuration }}.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodbranchindoubt
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodbranchindoubt
 
   - name: synod-messages
     rules:
@@ -188,7 +188,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Messages for {{ $labels.consumer }} are waiting in the {{ $labels.side }} of the database {{ $labels.database }}.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodmessagesstalled
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodmessagesstalled
 
       - alert: SynodDeadLetters
         expr: |
@@ -200,14 +200,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The {{ $labels.side }} of the database {{ $labels.database }} has dead letters for {{ $labels.consumer }}.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synoddeadletters
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synoddeadletters
 
       - alert: SynodInboxSourceGap
         expr: max by (job, database, consumer) (synod_inbox_source_gaps) > 0
         labels: { severity: critical }
         annotations:
           summary: A broker deleted messages before the inbox {{ $labels.consumer }} had consumed them.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodinboxsourcegap
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodinboxsourcegap
 
       - alert: SynodMessageMetricsStale
         expr: min by (job, database) (synod_outbox_sample_age_seconds) > 300
@@ -215,7 +215,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: No instance of {{ $labels.job }} can read the outbox of the database {{ $labels.database }}.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodmessagemetricsstale
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodmessagemetricsstale
 
       - alert: SynodAgentDatabaseDown
         expr: min by (job, database) (synod_agent_database_up) == 0
@@ -223,4 +223,4 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: An agent of {{ $labels.job }} cannot use the database {{ $labels.database }}.
-          runbook_url: https://synod.example/blob/main/coordinator/docs/monitoring.md#synodagentdatabasedown
+          runbook_url: https://synod.example/blob/main/coordinator/docs/operate/alerts.md#synodagentdatabasedown

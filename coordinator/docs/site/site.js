@@ -11,4 +11,4 @@ for (const code of document.querySelectorAll('.content td code')) {
   else if (text.length > 32) code.replaceChildren(...text.split(/(?<=_)/).flatMap((part) => [part, document.createElement('wbr')]));
 }
 
-mermaid.initialize({ startOnLoad: true, theme: 'neutral' });
+mermaid.initialize({ startOnLoad: true, theme: 'neutral', sequence: { noteMargin: 16 } });

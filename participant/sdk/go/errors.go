@@ -137,7 +137,8 @@ var (
 	errRollbackOnly = &Error{Kind: ErrAborted, Status: http.StatusInternalServerError,
 		Message: "the work has set the transaction to rollback-only"}
 	errEnded = misuse("a context or an enlisted handle was used after its scope had ended; " +
-		"wait for the scope's goroutines, or give independent work context.WithoutCancel(synod.Outside(ctx))")
+		"wait for the scope's goroutines, or give independent work context.WithoutCancel(synod.Outside(ctx))" +
+		"; see https://synod.example/blob/main/coordinator/docs/develop/go/mistakes.md#not-waiting-for-a-goroutine")
 	errStillRunning = misuse("the work returned while a nested Transact or a statement was still running; " +
 		"wait for the goroutines that it starts")
 	errNoScope = misuse("the context has no transaction; use that of Transact, a route that joins, a consumer or a barrier")

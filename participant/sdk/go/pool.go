@@ -57,7 +57,8 @@ type Branch interface {
 }
 
 var errNotEnlisted = misuse("a statement ran on a registered pool inside a scope, where it would commit on its own; " +
-	"use the handle that Enlist returns, or the context from synod.Outside if it is meant to commit alone")
+	"use the handle that Enlist returns, or the context from synod.Outside if it is meant to commit alone" +
+	"; see https://synod.example/blob/main/coordinator/docs/develop/go/mistakes.md#using-the-pool-without-enlisting-it")
 
 // Admit checks a statement that is not enlisted. If ctx belongs to a scope, it aborts that and returns an error. Otherwise
 // it returns the context with which to run the statement.

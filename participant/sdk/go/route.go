@@ -142,7 +142,8 @@ func StatusError(status int) error {
 // responds with it instead of running the handler. remedy says how to make the route join.
 func NotJoined(route, remedy string) error {
 	err := misuse("the request carries a transaction, but " + route + " does not join it; " + remedy +
-		", or make the call outside the transaction")
+		", or make the call outside the transaction" +
+		"; see https://synod.example/blob/main/coordinator/docs/develop/go/mistakes.md#not-listing-a-route")
 	err.Status = http.StatusBadRequest
 	return err
 }

@@ -155,7 +155,8 @@ pub(super) async fn join(
             .accept_call(&method, &header_map(&headers))?
             .ok_or_else(|| {
                 let text = format!(
-                    "missing header `{CONTEXT_HEADER}`: this route must be called inside a global transaction"
+                    "missing header `{CONTEXT_HEADER}`: this route must be called inside a global transaction; \
+                     see https://synod.example/blob/main/coordinator/docs/develop/calls.md#what-a-call-needs"
                 );
                 Error::InvalidContext(text).into()
             })

@@ -14,7 +14,8 @@ use crate::trace::{self, PendingSpan, spans};
 use crate::transaction::{Error, PendingCall, TransactionHandle};
 
 const NO_VOTE: &str = "the response carries no vote, so the callee may have committed on its own: its route \
-     does not join the transaction, its server lacks Synod's middleware, or a proxy removed the header";
+     does not join the transaction, its server lacks Synod's middleware, or a proxy removed the header; \
+     see https://synod.example/blob/main/coordinator/docs/develop/calls.md#what-a-call-needs";
 
 impl TransactionHandle {
     /// Starts a call to another service over a transport that has no adapter; see [`call`](crate::call).

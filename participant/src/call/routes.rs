@@ -40,7 +40,8 @@ impl JoiningRoutes {
             None if self.is_complete && headers.contains_key(CONTEXT_HEADER) => {
                 Err(Error::InvalidContext(format!(
                     "`{route}` does not join transactions, but this request carries one; have its handler use `IncomingCall` and \
-                 list it in the layer's `joining`, or call it outside the transaction"
+                 list it in the layer's `joining`, or call it outside the transaction; \
+                 see https://synod.example/blob/main/coordinator/docs/develop/calls.md#what-a-call-needs"
                 )))
             }
             None => Ok((route, RouteMode::Required)),

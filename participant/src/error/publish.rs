@@ -11,7 +11,10 @@ impl_debug_as_display!(PublishError);
 #[non_exhaustive]
 pub enum PublishError {
     /// No consumer subscribes to the topic, so the message would be lost.
-    #[error("no consumer subscribes to the topic `{topic}`; start one, or run `synod outbox subscribe`")]
+    #[error(
+        "no consumer subscribes to the topic `{topic}`; start one, or run `synod outbox subscribe`; \
+         see https://synod.example/blob/main/coordinator/docs/concepts/messages.md#who-receives-a-message"
+    )]
     NoRoute {
         /// The topic.
         topic: String,

@@ -33,7 +33,8 @@ impl Participant {
 }
 
 const NO_CONTEXT: &str = "this method must be called inside a global transaction; create the client with \
-     `txn.client(&channel, ..)`";
+     `txn.client(&channel, ..)`; \
+     see https://synod.example/blob/main/coordinator/docs/develop/calls.md#what-a-call-needs";
 const NO_LAYER: &str =
     "this server lacks `Server::builder().layer(participant.grpc_layer())`, so it cannot return votes";
 

@@ -21,7 +21,7 @@
 //! The label `database` is the database's [name](crate::resource::ResourceManager::name), or its id if it has none.
 //! Databases with the same name are reported as one. No label holds a gtid, a topic, a key or a transaction's labels.
 //!
-//! In the repository, `coordinator/docs/monitoring.md` describes each metric, and has the runbook of the alerts.
+//! In the repository, `coordinator/docs/metrics.md` describes each metric.
 
 mod messages;
 mod participant;

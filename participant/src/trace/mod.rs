@@ -1,5 +1,5 @@
 //! The library's `tracing` spans, and the trace context that connects them across processes.
-//! `coordinator/docs/monitoring.md` lists the spans and their fields.
+//! `coordinator/docs/metrics.md` lists the spans and their fields.
 //!
 //! | file | contents |
 //! |---|---|

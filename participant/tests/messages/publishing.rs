@@ -96,7 +96,8 @@ async fn h6_invalid_or_unroutable_messages_are_rejected() {
     let mut cases = vec![
         (
             Message::new("orders", "x").key("a"),
-            "no consumer subscribes to the topic `orders`; start one, or run `synod outbox subscribe`"
+            "no consumer subscribes to the topic `orders`; start one, or run `synod outbox subscribe`; \
+             see https://synod.example/blob/main/coordinator/docs/concepts/messages.md#who-receives-a-message"
                 .to_owned(),
         ),
         (

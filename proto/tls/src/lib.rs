@@ -2,7 +2,7 @@
 //!
 //! [`Tls`] holds a process's certificate, key and CA bundle, and opens and accepts connections with them.
 //! [`Roles`] maps the identities in a [`Certificate`] to roles. Both reload their files when these change.
-//! The `issue` feature adds a certificate authority. `coordinator/docs/security.md` has the threat model.
+//! The `issue` feature adds a certificate authority. `coordinator/docs/operate/security.md` has the threat model.
 //!
 //! This is a separate crate so that applications without TLS do not compile it.
 #![warn(missing_docs)]

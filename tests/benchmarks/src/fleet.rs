@@ -42,7 +42,7 @@ const SPREAD_TIME: Duration = Duration::from_secs(10);
 
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The keys of the results, which the README describes.
+/// The keys of the results. One that ends in `older` is of the build of `--older`, or a ratio to it.
 const KEYS: [&str; 10] = [
     "fleet_start_connections",
     "fleet_idle_connections",

@@ -133,7 +133,7 @@ impl Deployment {
     }
 }
 
-/// Follows "Migrate a service's database" in the operations guide. `waiting` lists the statements that are
+/// Follows the runbook "Migrate a service's database". `waiting` lists the statements that are
 /// waiting for a lock.
 async fn check_recipe(server: &PrivateServer, waiting: &str) {
     let deployment = Deployment::start(server).await;
@@ -157,7 +157,7 @@ async fn check_recipe(server: &PrivateServer, waiting: &str) {
     assert!(gtids.iter().all(|gtid| listed.contains(gtid)), "{listed}");
     assert!(!migration.is_finished(), "the migration waits for the branches");
 
-    let guide = include_str!("../../../coordinator/docs/operations.md");
+    let guide = include_str!("../../../coordinator/docs/operate/migrate-a-database.md");
     let recipe = guide
         .lines()
         .find_map(|line| line.strip_prefix("synod database recover"));

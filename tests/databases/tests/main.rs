@@ -16,6 +16,7 @@ mod markdown;
 mod message_cli;
 mod message_tables;
 mod messages;
+mod mistakes;
 mod mysql;
 mod postgres;
 mod proxy;

@@ -1,5 +1,5 @@
-//! Follows the guide in `participant/README.md`: builds its code in an empty crate, runs its SQL, starts its
-//! services and replays its transcript. Only the addresses and the path to the library are replaced.
+//! Follows the pages in `coordinator/docs/develop/rust`: builds their code in an empty crate, runs their SQL, starts their
+//! services and replays their transcripts. Only the addresses and the path to the library are replaced.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,29 +11,31 @@ use synod::testing::Coordinator;
 use synod_conformance::PrivateServer;
 use synod_processes::eventually;
 use synod_processes::process::{self, ChildProcess, ReservedPort, command};
-use synod_sdk_tests::tutorial::{DevCluster, RunningShop, code, files};
+use synod_sdk_tests::dev::DevCluster;
+use synod_sdk_tests::tutorial::{RunningShop, code, exchanges, files, guide, wait_for_rows};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::sync::Mutex;
 
-use crate::markdown::curl;
-
-const TUTORIAL: &str = include_str!("../../../participant/README.md");
+use crate::markdown::{blocks, curl};
 
 #[tokio::test]
 #[ignore = "tutorial"]
 async fn http_services_build_without_grpc_and_match_the_transcript() {
-    let dependencies = &code(TUTORIAL, "toml");
+    let mut page = guide("rust");
+    let dependencies = &code(&page, "toml");
     for name in ["tonic", "prost", "grpc"] {
         assert!(!dependencies.contains(name), "the manifest names {name}");
     }
     let directory = tempfile::tempdir().unwrap();
     let dev = DevCluster::start(directory.path(), &[]).await;
-    let (_, database_address) = dev.database_url.split_once('@').unwrap();
+    let (_, database_address) = dev.database_url().split_once('@').unwrap();
     let (inventory, orders) = (ReservedPort::take(), ReservedPort::take());
-    let mut page = TUTORIAL.to_owned();
     for (documented, actual) in [
-        ("127.0.0.1:7401", dev.coordinators.split(',').next().unwrap()),
+        (
+            "127.0.0.1:7401",
+            dev.output.coordinators.split(',').next().unwrap(),
+        ),
         ("127.0.0.1:7405", database_address.trim_end_matches("/app")),
         ("127.0.0.1:9001", &inventory.address()),
         ("127.0.0.1:8080", &orders.address()),
@@ -51,13 +53,26 @@ async fn http_services_build_without_grpc_and_match_the_transcript() {
     let binaries = build("tutorial", dependencies, sources).await;
     run_psql_script(&dev, &code(&page, "sql")).await;
     let _inventory = start(&binaries.join("inventory"), &inventory).await;
+    let [quickstart, orders_transcript] = Vec::from_iter(blocks(&page, "console"))[..] else {
+        panic!("expected two transcripts");
+    };
+    for (line, expected) in exchanges(quickstart) {
+        let Some(sku) = line.strip_prefix("cargo run --quiet --bin buy ") else {
+            wait_for_rows(&dev.url_of("orders"), line, expected).await;
+            continue;
+        };
+        let mut buy = command(binaries.join("buy").to_str().unwrap());
+        buy.arg(sku);
+        let printed = process::run(buy).await.stdout;
+        assert_eq!(String::from_utf8_lossy(&printed).trim_end(), expected);
+    }
     let shop = RunningShop {
         service: start(&binaries.join("orders"), &orders).await,
         address: &orders.address(),
         database_url: &dev.url_of("orders"),
-        coordinators: &dev.coordinators,
+        coordinators: &dev.output.coordinators,
     };
-    shop.check(&code(&page, "console"), curl).await;
+    shop.check(orders_transcript, curl).await;
 }
 
 #[tokio::test]
@@ -148,7 +163,7 @@ pub(crate) async fn build(
 
 /// Runs a script that has one statement or `\c DATABASE` per line.
 async fn run_psql_script(dev: &DevCluster, script: &str) {
-    let mut connection = PgConnection::connect(&dev.database_url).await.unwrap();
+    let mut connection = PgConnection::connect(dev.database_url()).await.unwrap();
     for line in script.lines() {
         if let Some(database) = line.strip_prefix("\\c ") {
             connection = PgConnection::connect(&dev.url_of(database)).await.unwrap();

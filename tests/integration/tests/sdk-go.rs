@@ -1,17 +1,18 @@
 //! The Go SDK. With the newest Go, its adapter runs under the race detector.
 
 use std::path::Path;
+use std::sync::LazyLock;
 use std::sync::Once;
 
 use synod_conformance::PrivateServer;
 use synod_processes::process::{binary, command};
-use synod_sdk_tests::tutorial::{Tutorial, shell, succeed};
+use synod_sdk_tests::tutorial::{Tutorial, guide, shell, succeed};
 use synod_sdk_tests::{World, grpc, sdk_tests};
 use tokio::process::Command;
 use tokio::sync::Mutex;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-const README: &str = include_str!("../../../participant/sdk/go/README.md");
+static GUIDE: LazyLock<String> = LazyLock::new(|| guide("go"));
 
 fn installed(name: &str) -> String {
     let directory = std::env::var("SDK_GO").expect("`./tests/run --integration` sets it");
@@ -42,7 +43,7 @@ fn oldest() -> Command {
 }
 
 sdk_tests! {
-    README;
+    &GUIDE;
     pgx_with_sqlc: Postgres "pgx" newest [Application],
     pq_with_sqlc: Postgres "pq chi" newest,
     gorm_on_postgres: Postgres "gorm gin" newest [Agent],
@@ -97,7 +98,7 @@ async fn public_api_matches_its_listing() {
 #[tokio::test]
 async fn tutorial_works_in_an_empty_project() {
     let tutorial = Tutorial {
-        readme: README,
+        pages: &GUIDE,
         package: &Path::new(ROOT).join("participant/sdk/go"),
         prepare: "",
         activate: "",

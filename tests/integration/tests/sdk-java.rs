@@ -1,17 +1,18 @@
 //! The Java SDK, from its built jars.
 
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use synod_conformance::PrivateServer;
 use synod_processes::cluster::Cluster;
 use synod_processes::process::{ChildProcess, ReservedPort, binary, command, command_in_path};
 use synod_processes::{eventually, wait_for_listener};
 use synod_sdk_tests::sql::Sql;
-use synod_sdk_tests::tutorial::{Tutorial, code, jdbc_url, shell, succeed};
+use synod_sdk_tests::tutorial::{Tutorial, code, guide, jdbc_url, shell, succeed};
 use synod_sdk_tests::{Adapter, Engine, World, grpc, sdk_tests};
 use tokio::process::Command;
 
-const README: &str = include_str!("../../../participant/sdk/java/README.md");
+static GUIDE: LazyLock<String> = LazyLock::new(|| guide("java"));
 
 /// These processes run briefly, so the optimizing compiler would only take CPU time.
 const JAVA_OPTIONS: &str = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Xmx400m";
@@ -43,7 +44,7 @@ fn boot4() -> Command {
 }
 
 sdk_tests! {
-    README;
+    &GUIDE;
     jdbc_on_postgres: Postgres "jdbc-postgresql" plain [Application],
     jdbc_template_on_mariadb: MariaDb "template-mariadb feign" boot4,
     jooq_on_postgres: Postgres "jooq-postgresql druid dynamic interface" boot4,
@@ -133,7 +134,7 @@ async fn public_api_matches_its_listing() {
 async fn tutorial_works_in_an_empty_project() {
     let export_options = format!("export JAVA_TOOL_OPTIONS='{JAVA_OPTIONS}'");
     let tutorial = Tutorial {
-        readme: README,
+        pages: &GUIDE,
         package: &installed("sdk"),
         prepare: &export_options,
         activate: &export_options,
@@ -144,7 +145,7 @@ async fn tutorial_works_in_an_empty_project() {
 
 #[tokio::test]
 async fn plain_jpa_service_joins_after_the_patch_in_the_readme() {
-    let (project, patch) = (installed("boot3/plain"), code(README, "diff"));
+    let (project, patch) = (installed("boot3/plain"), code(&GUIDE, "diff"));
     let changes = patch
         .lines()
         .filter(|line| !line.starts_with("+++") && !line.starts_with("---"));

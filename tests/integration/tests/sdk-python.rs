@@ -1,15 +1,16 @@
 //! The Python SDK, from its built wheel.
 
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use synod_conformance::PrivateServer;
 use synod_processes::process::{binary, command};
 use synod_sdk_tests::sdk_tests;
-use synod_sdk_tests::tutorial::{Tutorial, shell, succeed};
+use synod_sdk_tests::tutorial::{Tutorial, guide, shell, succeed};
 use tokio::process::Command;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-const README: &str = include_str!("../../../participant/sdk/python/README.md");
+static GUIDE: LazyLock<String> = LazyLock::new(|| guide("python"));
 
 // The virtual environments of the oldest and the newest supported Python.
 const OLDEST: &str = "venv";
@@ -34,7 +35,7 @@ fn newest() -> Command {
 }
 
 sdk_tests! {
-    README;
+    &GUIDE;
     psycopg: Postgres "psycopg" oldest [Agent],
     async_psycopg: Postgres "async-psycopg" oldest [Application],
     django: Postgres "django" oldest [],
@@ -97,7 +98,7 @@ async fn public_api_matches_its_listing() {
 async fn tutorial_works_in_an_empty_project() {
     let version = env!("CARGO_PKG_VERSION").replace("-rc.", "rc");
     let tutorial = Tutorial {
-        readme: README,
+        pages: &GUIDE,
         package: &installed(&format!("synod_sdk-{version}-py3-none-any.whl")),
         prepare: &format!(
             "export PIP_CONSTRAINT={ROOT}/participant/sdk/python/tests/requirements.txt PIP_NO_COMPILE=0"

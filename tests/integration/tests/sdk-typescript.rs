@@ -1,14 +1,15 @@
 //! The TypeScript SDK, from its built tarball.
 
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use synod_processes::process::{binary, command, command_in_path};
-use synod_sdk_tests::tutorial::{Tutorial, files, shell, succeed};
+use synod_sdk_tests::tutorial::{Tutorial, files, guide, shell, succeed};
 use synod_sdk_tests::{Adapter, Engine, World, rules, sdk_tests};
 use tokio::process::Command;
 use tokio::sync::Mutex;
 
-const README: &str = include_str!("../../../participant/sdk/typescript/README.md");
+static GUIDE: LazyLock<String> = LazyLock::new(|| guide("typescript"));
 
 /// The scripts for tests and lints each rebuild the SDK in the same directory.
 static SDK_DIRECTORY: Mutex<()> = Mutex::const_new(());
@@ -32,7 +33,7 @@ fn adapter_on(runtime: &str) -> Command {
 }
 
 sdk_tests! {
-    README;
+    &GUIDE;
     pg: Postgres "pg express fetch" oldest [Agent],
     drizzle: Postgres "pg+drizzle express fetch" oldest [Application],
     prisma: Postgres "pg+prisma express fetch" oldest [Database],
@@ -90,7 +91,7 @@ async fn lints_pass() {
     let _directory = SDK_DIRECTORY.lock().await;
     // Node.js runs the guide's files without checking their types.
     std::fs::create_dir_all(installed("adapter/tutorial")).unwrap();
-    for (path, source) in files(README) {
+    for (path, source) in files(&GUIDE) {
         std::fs::write(installed("adapter/tutorial").join(path), source).unwrap();
     }
     let script = "npm run lint; cd ../adapter; ../sdk/node_modules/.bin/tsc";
@@ -105,7 +106,7 @@ async fn public_api_matches_its_listing() {
 #[tokio::test]
 async fn tutorial_works_in_an_empty_project() {
     let tutorial = Tutorial {
-        readme: README,
+        pages: &GUIDE,
         package: &installed(concat!("sdk/synod-sdk-", env!("CARGO_PKG_VERSION"), ".tgz")),
         prepare: &format!(
             "[ -e package.json ] || {{ echo '{{}}' > package.json; cp {:?} .; }}",

@@ -182,7 +182,7 @@ async fn check_security(cluster: &Cluster, expires_at: SystemTime) {
 
 /// The reference lists exactly the exported metrics, with their types and labels.
 async fn check_documentation(cluster: &Cluster) {
-    let reference = include_str!("../../../coordinator/docs/monitoring.md");
+    let reference = include_str!("../../../coordinator/docs/metrics.md");
     let (_, section) = reference.split_once("\n## Replica metrics\n").expect("a section");
     let rows = section.lines().take_while(|line| !line.starts_with("## "));
     let rows = rows.filter(|row| row.starts_with("| `synod_") || row.starts_with("| `process_"));

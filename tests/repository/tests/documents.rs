@@ -62,28 +62,31 @@ fn every_error_code_is_documented() {
     assert_no_errors(&errors);
 }
 
-/// The member `sdk-python` runs the guide's code.
+/// A reader searches that page for the text of an error, so its quotations must follow the messages.
 #[test]
-fn readme_snippet_is_from_the_python_guide() {
-    let readme = read("README.md");
-    let (_, rest) = readme.split_once("\n```python\n").expect("a snippet");
-    let (snippet, _) = rest.split_once("```").expect("the snippet ends");
-    assert!(read("participant/sdk/python/README.md").contains(snippet));
+fn troubleshooting_quotes_messages_that_exist() {
+    let page = read("coordinator/docs/operate/troubleshooting.md");
+    let headings = page.lines().filter_map(|line| line.strip_prefix("### "));
+    let quotations = Vec::from_iter(headings.map(|heading| heading.trim_matches('"')));
+    assert!(quotations.len() > 15, "parsed only {quotations:?}");
+    let sources = ["participant/src", "participant/core/src"].map(|path| files(&root().join(path), "rs"));
+    let mut source = String::from_iter(sources.iter().flatten().map(read));
+    source += &read("participant/sdk/python/src/synod/_agent.py");
+    // PostgreSQL's own message.
+    source += "maximum number of prepared transactions reached";
+    let missing = Vec::from_iter(quotations.into_iter().filter(|text| !source.contains(text)));
+    assert!(missing.is_empty(), "no message contains {missing:?}");
 }
 
 /// `./tests/run --long` runs the command.
 #[test]
-fn readme_and_every_guide_give_the_installation_command() {
-    let page = read("coordinator/docs/installation.md");
+fn every_quickstart_gives_the_installation_command() {
+    let page = read("coordinator/docs/start/installation.md");
     let command = page.lines().find(|line| line.starts_with("cargo install "));
     let command = command.expect("a command");
-    let guides = ["", "/sdk/go", "/sdk/java", "/sdk/python", "/sdk/typescript"];
-    let guides = guides.map(|directory| format!("participant{directory}/README.md"));
-    for path in guides
-        .iter()
-        .map(String::as_str)
-        .chain(["README.md", "tests/run"])
-    {
+    let languages = ["rust", "go", "java", "python", "typescript"];
+    let pages = languages.map(|language| format!("coordinator/docs/develop/{language}/quickstart.md"));
+    for path in pages.iter().map(String::as_str).chain(["tests/run"]) {
         assert!(read(path).contains(command), "{path} lacks `{command}`");
     }
 }
@@ -96,9 +99,8 @@ fn sdks_and_image_tags_have_the_version_of_the_workspace() {
 
 #[test]
 fn compatibility_table_has_the_protocol_version_of_the_agent_and_of_each_sdk() {
-    let page = read("coordinator/docs/operations.md");
-    let (_, rest) = page.split_once("\n### SDKs and agents\n").expect("a section");
-    let (table, _) = rest.split_once("\n#").expect("the section ends");
+    let page = read("coordinator/docs/compatibility.md");
+    let (_, table) = page.split_once("\n## SDKs and agents\n").expect("a section");
     let version = table_rows(table).last().expect("a row")[1];
     for path in [
         "src/agent/protocol.rs",

@@ -4,6 +4,7 @@
 pub mod application;
 mod calls;
 pub mod deadlocks;
+pub mod dev;
 pub mod faults;
 pub mod grpc;
 pub mod logins;

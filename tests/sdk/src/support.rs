@@ -38,8 +38,8 @@ pub async fn check_guide(guide: &str, adapters: &[Adapter]) {
 
 fn parse_table(guide: &str) -> BTreeMap<String, Coverage> {
     let (_, section) = guide
-        .split_once("\n## Supported libraries\n")
-        .expect("the guide has the section \"Supported libraries\"");
+        .split_once("\n# Supported libraries\n")
+        .expect("the guide has the page \"Supported libraries\"");
     let rows = section
         .lines()
         .skip_while(|line| !line.starts_with("|-"))

@@ -6,32 +6,43 @@ use std::time::Duration;
 
 use synod::Participant;
 use synod_processes::process::{ChildProcess, ReservedPort, Signal, binary, command, command_in_path, run};
-use synod_processes::{STARTUP_TIMEOUT, eventually, wait_for_listener};
+use synod_processes::{eventually, wait_for_listener};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
+use crate::dev::{DevCluster, VISIBILITY_TIMEOUT, with_database};
 use crate::sql::Sql;
 
-/// A guide reads right after a commit, for which a busy machine can need more than the default of 1 s.
-const VISIBILITY_TIMEOUT: (&str, &str) = ("SYNOD_VISIBILITY_TIMEOUT_MS", "10000");
+/// Returns all pages about a language, in the order of the site's contents.
+pub fn guide(language: &str) -> String {
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../coordinator/docs");
+    let read = |path: &str| std::fs::read_to_string(docs.join(path)).expect(path);
+    let (summary, directory) = (read("SUMMARY.md"), format!("develop/{language}/"));
+    let targets = summary
+        .lines()
+        .filter_map(|line| line.split_once("](")?.1.strip_suffix(')'));
+    let pages = Vec::from_iter(targets.filter(|path| path.starts_with(&directory)).map(read));
+    assert!(!pages.is_empty(), "SUMMARY.md has no page in {directory}");
+    pages.join("\n")
+}
 
 /// Returns the language and the contents of each code block.
-fn blocks(readme: &str) -> impl Iterator<Item = (&str, &str)> {
-    let fenced = readme.split("```").skip(1).step_by(2);
+fn blocks(pages: &str) -> impl Iterator<Item = (&str, &str)> {
+    let fenced = pages.split("```").skip(1).step_by(2);
     fenced.map(|block| block.split_once('\n').unwrap())
 }
 
 /// Returns the contents of all code blocks in this language.
-pub fn code(readme: &str, language: &str) -> String {
-    let matching = blocks(readme).filter(|block| block.0 == language);
+pub fn code(pages: &str, language: &str) -> String {
+    let matching = blocks(pages).filter(|block| block.0 == language);
     matching.map(|block| block.1).collect()
 }
 
 /// Returns the files that the reader saves, by path. A block that starts with a path in a comment is appended to that
 /// file.
-pub fn files(readme: &str) -> BTreeMap<&str, String> {
+pub fn files(pages: &str) -> BTreeMap<&str, String> {
     let mut files = BTreeMap::<_, String>::new();
-    for (_, block) in blocks(readme) {
+    for (_, block) in blocks(pages) {
         if let Some(path) = path_of(block) {
             files.entry(path).or_default().push_str(block);
         }
@@ -48,7 +59,7 @@ fn path_of(block: &str) -> Option<&str> {
 }
 
 /// Returns each command of a transcript, and what it prints.
-fn exchanges(transcript: &str) -> Vec<(&str, &str)> {
+pub fn exchanges(transcript: &str) -> Vec<(&str, &str)> {
     let commands = transcript
         .trim_start_matches("$ ")
         .split("\n$ ")
@@ -88,58 +99,9 @@ pub fn jdbc_url(url: &str) -> String {
     )
 }
 
-/// `synod dev --postgres`, with which every guide begins, on free ports.
-pub struct DevCluster {
-    /// The `export` lines that it has printed.
-    pub exports: String,
-    pub database_url: String,
-    /// Separated by commas.
-    pub coordinators: String,
-    _process: ChildProcess,
-}
-
-impl DevCluster {
-    /// Keeps its log in `directory`.
-    pub async fn start(directory: &Path, services: &[&str]) -> Self {
-        let mut dev = command("synod");
-        dev.args(["dev", "--postgres", "--ports=0,0,0", "--listen=127.0.0.1:0"]);
-        dev.args(services);
-        dev.envs([VISIBILITY_TIMEOUT]);
-        let mut dev = ChildProcess::start("dev", dev, directory);
-        let (mut exports, mut database_url, mut coordinators) = (String::new(), None, None);
-        // The first named service also has the variable without a prefix.
-        while coordinators.is_none() || exports.matches("SYNOD_AGENT=").count() <= services.len() {
-            let line = dev.line_within(STARTUP_TIMEOUT, "").await;
-            if let Some(addresses) = line.strip_prefix("ready ") {
-                coordinators = Some(addresses.to_owned());
-            }
-            if let Some(url) = line.strip_prefix("export DATABASE_URL=") {
-                database_url = Some(url.to_owned());
-            }
-            if line.starts_with("export ") {
-                exports += &format!("{line}\n");
-            }
-        }
-        Self {
-            exports,
-            database_url: database_url.unwrap(),
-            coordinators: coordinators.unwrap(),
-            _process: dev,
-        }
-    }
-
-    /// Returns the URL of another database on its server.
-    pub fn url_of(&self, database: &str) -> String {
-        with_database(&self.database_url, database)
-    }
-}
-
-fn with_database(url: &str, database: &str) -> String {
-    format!("{}/{database}", url.rsplit_once('/').unwrap().0)
-}
-
 pub struct Tutorial<'a> {
-    pub readme: &'a str,
+    /// The result of [`guide`].
+    pub pages: &'a str,
     /// The built package.
     pub package: &'a Path,
     /// Shell commands that precede each `sh` block.
@@ -162,10 +124,10 @@ impl Tutorial<'_> {
             .map(|address| address.rsplit_once(':').unwrap().1);
         // In one pass, because a free port may contain the other number.
         let parts = self
-            .readme
+            .pages
             .split("8001")
             .map(|part| part.replace("8000", shop_port));
-        let readme = Vec::from_iter(parts).join(inventory_port);
+        let pages = Vec::from_iter(parts).join(inventory_port);
 
         let mut terminal = Terminal {
             directory: project.path(),
@@ -174,10 +136,10 @@ impl Tutorial<'_> {
             addresses: &addresses,
             services: Vec::new(),
         };
-        let mut transcripts_left = blocks(&readme).filter(|block| block.0 == "console").count();
+        let mut transcripts_left = blocks(&pages).filter(|block| block.0 == "console").count();
         assert!(transcripts_left > 0, "the guide has no transcript to check");
         let mut printed = String::new();
-        for (language, block) in blocks(&readme) {
+        for (language, block) in blocks(&pages) {
             if let Some(path) = path_of(block) {
                 append(&project.path().join(path), block);
             } else if language == "sh" {
@@ -221,7 +183,7 @@ impl Terminal<'_> {
     fn command(&self, script: &str) -> Command {
         let mut command = shell(
             self.directory,
-            &[self.activate, &self.dev.exports, script].join("\n"),
+            &[self.activate, &self.dev.output.exports(), script].join("\n"),
         );
         command.env("SYNOD_BINARY", binary("synod"));
         command.envs([VISIBILITY_TIMEOUT]);
@@ -240,7 +202,7 @@ impl Terminal<'_> {
                 let service = self.services[job.parse::<usize>().unwrap() - 1].take();
                 service.unwrap().terminate().await;
             } else if line.starts_with("psql ") {
-                wait_for_rows(&self.dev.database_url, line, expected).await;
+                wait_for_rows(self.dev.database_url(), line, expected).await;
             } else if line.starts_with("curl ") {
                 assert_eq!(post(line).await, expected, "{line}: {}", self.logs());
             } else {
@@ -258,8 +220,8 @@ impl Terminal<'_> {
         let shop = RunningShop {
             service: self.services.pop().flatten().unwrap(),
             address: &self.addresses[1],
-            database_url: &self.dev.database_url,
-            coordinators: &self.dev.coordinators,
+            database_url: self.dev.database_url(),
+            coordinators: &self.dev.output.coordinators,
         };
         shop.check(requests, post).await;
     }
@@ -285,7 +247,7 @@ async fn post(line: &str) -> String {
 }
 
 /// Repeats the query of a `psql` command, because messages, confirms and cancels follow in the background.
-async fn wait_for_rows(database_url: &str, line: &str, expected: &str) {
+pub async fn wait_for_rows(database_url: &str, line: &str, expected: &str) {
     let select = line.split('"').nth(1).unwrap();
     let database_url = &match line.contains("$INVENTORY_DATABASE_URL") {
         true => with_database(database_url, "inventory"),

@@ -1,6 +1,5 @@
 //! The agent of `synod dev`, and its temporary PostgreSQL server.
 
-use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -11,8 +10,8 @@ use synod_conformance::PrivateServer;
 use synod_processes::process::{self, ChildProcess, ReservedPort, Signal, binary, command, command_in_path};
 use synod_processes::{STARTUP_TIMEOUT, eventually};
 use synod_sdk_tests::Engine;
+use synod_sdk_tests::dev::{DevCluster, DevOutput};
 use synod_sdk_tests::sql::Sql;
-use synod_sdk_tests::tutorial::DevCluster;
 use synod_sdk_tests::wire::Wire;
 use tokio::net::TcpStream;
 
@@ -30,7 +29,11 @@ async fn dev_agent_serves_the_same_database_twice() {
         dev.args(["dev", "--ports=0,0,0", "--database", &url, "--listen"])
             .arg(&socket);
         let mut dev = ChildProcess::start("dev", dev, directory.path());
-        while dev.line("").await != format!("export SYNOD_AGENT=unix://{}", socket.display()) {}
+        let printed = DevOutput::read(&mut dev, &[]).await;
+        assert_eq!(
+            printed.variables["SYNOD_AGENT"],
+            format!("unix://{}", socket.display())
+        );
         wait_until_a_branch_begins(&socket).await;
         assert_eq!(dev.terminate().await, Some(0));
     }
@@ -102,14 +105,9 @@ async fn check_only_dev_accepts(server: &PrivateServer, problems: &[&str]) {
     dev.args(["dev", "--ports=0,0,0", "--database", &url, "--listen"])
         .arg(&socket);
     let mut dev = ChildProcess::start("dev", dev, directory.path());
-    let (mut console, mut has_agent) = (None, false);
-    while console.is_none() || !has_agent {
-        let line = dev.line_within(STARTUP_TIMEOUT, "").await;
-        console = console.or(line.strip_prefix("console ").map(str::to_owned));
-        has_agent |= line.starts_with("export SYNOD_AGENT=");
-    }
+    let console_url = DevOutput::read(&mut dev, &[]).await.console_url;
     wait_until_a_branch_begins(&socket).await;
-    let outboxes = reqwest::Url::parse(&console.unwrap())
+    let outboxes = reqwest::Url::parse(&console_url)
         .unwrap()
         .join("outboxes")
         .unwrap();
@@ -149,7 +147,7 @@ async fn temporary_postgres_can_prepare_needs_its_password_and_leaves_nothing_be
         .env("PGSSLMODE", "require")
         .envs(["PGDATA", "PGDATABASE", "PGPASSWORD", "PGSERVICE"].map(|name| (name, "other")));
         let mut dev = ChildProcess::start("dev", dev, logs.path());
-        let exports = read_exports(&mut dev).await;
+        let exports = DevOutput::read(&mut dev, &[]).await.variables;
         let url = &exports["DATABASE_URL"];
         let prepare = "BEGIN; CREATE TABLE orders (); PREPARE TRANSACTION 'a'";
         Sql::connect(url).await.unwrap().run(prepare).await.unwrap();
@@ -179,15 +177,11 @@ async fn temporary_postgres_can_prepare_needs_its_password_and_leaves_nothing_be
 async fn each_named_service_gets_a_database_and_an_agent() {
     let logs = tempfile::tempdir().unwrap();
     let dev = DevCluster::start(logs.path(), &["order", "gift-cards"]).await;
-    let exports = dev
-        .exports
-        .lines()
-        .filter_map(|line| line.strip_prefix("export ")?.split_once('='));
-    let exports = BTreeMap::from_iter(exports);
+    let exports = &dev.output.variables;
     assert_eq!(exports["SYNOD_AGENT"], exports["ORDER_SYNOD_AGENT"]);
     assert_ne!(exports["SYNOD_AGENT"], exports["GIFT_CARDS_SYNOD_AGENT"]);
     for (prefix, name) in [("", "order"), ("ORDER_", "order"), ("GIFT_CARDS_", "gift_cards")] {
-        let mut database = Sql::connect(exports[&*format!("{prefix}DATABASE_URL")])
+        let mut database = Sql::connect(&exports[&format!("{prefix}DATABASE_URL")])
             .await
             .unwrap();
         let with_tables = "SELECT current_database() FROM pg_namespace WHERE nspname = 'synod'";
@@ -226,16 +220,4 @@ async fn wait_until_a_branch_begins(socket: &Path) {
 fn has_server_directory(parent: &Path) -> bool {
     let mut entries = fs::read_dir(parent).unwrap().flatten();
     entries.any(|entry| entry.file_name().to_string_lossy().starts_with("synod-"))
-}
-
-/// Returns the variables that `synod dev` prints, up to `SYNOD_AGENT`.
-async fn read_exports(dev: &mut ChildProcess) -> BTreeMap<String, String> {
-    let mut exports = BTreeMap::new();
-    while !exports.contains_key("SYNOD_AGENT") {
-        let line = dev.line_within(STARTUP_TIMEOUT, "").await;
-        if let Some((name, value)) = line.strip_prefix("export ").and_then(|rest| rest.split_once('=')) {
-            exports.insert(name.to_owned(), value.to_owned());
-        }
-    }
-    exports
 }

@@ -1,6 +1,6 @@
 //! The agent's configuration: a TOML file, and environment variables that override it.
 //!
-//! `coordinator/docs/agent.md` describes the keys. A variable is `SYNOD_` and the key in upper case, with `__` between the
+//! `coordinator/docs/agent-configuration.md` describes the keys. A variable is `SYNOD_` and the key in upper case, with `__` between the
 //! parts of a nested key.
 
 use crate::config::LogFormat;

@@ -1,5 +1,5 @@
 //! A replica's metrics: their names, labels and sources. A test compares them with the table in
-//! `coordinator/docs/monitoring.md`.
+//! `coordinator/docs/metrics.md`.
 
 use super::health::HealthProbes;
 use super::host::HostSample;

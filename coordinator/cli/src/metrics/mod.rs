@@ -1,4 +1,4 @@
-//! The metrics port of a replica or an agent: `/metrics`, `/livez` and `/readyz`. `coordinator/docs/monitoring.md` is its reference.
+//! The metrics port of a replica or an agent: `/metrics`, `/livez` and `/readyz`. `coordinator/docs/metrics.md` is its reference.
 //!
 //! The port is unauthenticated, so nothing that arrives on it reaches the replica. It has its own thread, and
 //! its responses are built from samples that are taken at a fixed rate. It therefore also responds while the

@@ -194,7 +194,8 @@ impl Access {
         };
         Some(format!(
             "overlapping branches: `{}` and `{}` use the same database in one transaction, and cannot see each other's \
-             writes; {remedies}",
+             writes; {remedies}; \
+             see https://synod.example/blob/main/coordinator/docs/develop/calls.md#one-branch-per-database",
             self.route_name(),
             later.route_name()
         ))

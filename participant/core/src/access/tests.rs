@@ -215,7 +215,7 @@ fn t26_overlap_names_both_routes_and_cannot_be_discarded() {
         scope.votes.overlap().unwrap(),
         "overlapping branches: `Keyed(1)` and `Write` use the same database in one transaction, and cannot see each other's \
          writes; do the work in one call, declare both independent by different keys, or declare a lookup read-only and call \
-         it first"
+         it first; see https://synod.example/blob/main/coordinator/docs/develop/calls.md#one-branch-per-database"
     );
 }
 

@@ -75,7 +75,8 @@ func Enlist(ctx context.Context, pool Pool) (pgx.Tx, error) {
 	guard := guardOf(pool)
 	if guard == nil {
 		return nil, synod.Reject(ctx, fmt.Sprintf("cannot enlist a %T that is not registered; open a pool with "+
-			"synodpgx.Register, and pass that itself", pool))
+			"synodpgx.Register, and pass that itself"+
+			"; see https://synod.example/blob/main/coordinator/docs/develop/go/mistakes.md#not-registering-the-pool", pool))
 	}
 	enlisted, err := guard.registration.Enlist(ctx)
 	if err != nil {

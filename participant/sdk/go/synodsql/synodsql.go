@@ -102,7 +102,8 @@ func Enlist(ctx context.Context, db *sql.DB) (*sql.DB, error) {
 	}
 	if !ok {
 		return nil, synod.Reject(ctx, fmt.Sprintf("cannot enlist a *sql.DB (with a %T) that is not a registered pool; "+
-			"open it with synodsql.Register or synodmysql.Register", db.Driver()))
+			"open it with synodsql.Register or synodmysql.Register"+
+			"; see https://synod.example/blob/main/coordinator/docs/develop/go/mistakes.md#not-registering-the-pool", db.Driver()))
 	}
 	enlisted, err := registered.(*pool).registration.Enlist(ctx)
 	if err != nil {

@@ -32,7 +32,7 @@ FAILING = "SELECT * FROM no_such_table"
 
 WITHHOLD = object()
 
-GUIDE = (Path(__file__).parents[1] / "README.md").read_text()
+PAGES = Path(__file__).parents[4] / "coordinator/docs/develop/python"
 
 
 class Base(DeclarativeBase):

@@ -1,4 +1,4 @@
-"""Follows the guide's section on Django in a new project."""
+"""Follows the page on Django in a new project."""
 
 import os
 import re
@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 import httpx
-from support import DJANGO_DRIVER, GUIDE, django_database, running
+from support import DJANGO_DRIVER, PAGES, django_database, running
 
 CONSUMER = """
 from stock.models import Purchase
@@ -30,7 +30,8 @@ def create_project(directory, database_url):
     append("mysite/settings.py", f"DATABASES['default'] = {django_database(database_url) | {'ATOMIC_REQUESTS': True}}")
     if DJANGO_DRIVER == "pymysql":
         append("mysite/__init__.py", "import pymysql; pymysql.install_as_MySQLdb()")
-    for name, code in re.findall(r"```python\n# ((?:mysite|stock)/\S+)\n(.*?)```", GUIDE, re.DOTALL):
+    page = (PAGES / "django.md").read_text()
+    for name, code in re.findall(r"```python\n# ((?:mysite|stock)/\S+)\n(.*?)```", page, re.DOTALL):
         append(name, code)
     append("stock/__init__.py", "")
     append("stock/consumers.py", CONSUMER)

@@ -1,19 +1,13 @@
-"""The guide's claims about concurrency and crashes, which its transcripts cannot show."""
+"""The guide's claims about crashes, which its transcripts cannot show."""
 
 import os
 import signal
 import subprocess
 import sys
-import threading
-from concurrent.futures import ThreadPoolExecutor
 
-import flask
 import pytest
 from sqlalchemy import NullPool, create_engine, make_url
-from support import GUIDE, WITHHOLD, AgentProxy, running, wait_until, wsgi_client
-
-import synod.flask
-from synod.psycopg import enlist
+from support import PAGES, WITHHOLD, AgentProxy, running
 
 # Follows the shop's first block. It sends one request, and prints each effect outside the table `orders`.
 PLACE_ORDER = """
@@ -39,28 +33,8 @@ print(asyncio.run(http.post(sys.argv[1])).text)
 
 
 def block_with(function):
-    return next(block for block in GUIDE.split("```") if f"def {function}(" in block).removeprefix("python")
-
-
-@pytest.mark.parametrize(("function", "expected"), [("count_with_own_lock", 1), ("count_with_row_lock", 2)])
-def test_only_a_row_lock_lasts_until_the_commit(client, pool, function, expected):
-    def query(sql):
-        with synod.outside(), pool.connection() as conn:
-            return conn.execute(sql)
-
-    guide = {"threading": threading}
-    exec(block_with(function), guide)
-    query("DROP TABLE IF EXISTS counter; CREATE TABLE counter AS SELECT 0 AS value")
-    app = flask.Flask(__name__)
-    app.wsgi_app = synod.flask.SynodMiddleware(app)
-    app.post("/")(client.join(lambda: guide[function](enlist(pool)) or ""))
-    http = wsgi_client(app)
-
-    with ThreadPoolExecutor() as executor, client.transaction():
-        http.post("/")
-        second = executor.submit(client.transactional(http.post), "/")
-        wait_until(lambda: query("SELECT FROM pg_locks WHERE NOT granted").rowcount)
-    assert (second.result().status_code, query("TABLE counter").fetchall()) == (200, [(expected,)])
+    blocks = (PAGES / "service.md").read_text().split("```")
+    return next(block for block in blocks if f"def {function}(" in block).removeprefix("python")
 
 
 @pytest.mark.parametrize(

@@ -187,7 +187,10 @@ export class Agent {
         problems.push(`${url?.host || url?.pathname}: ${error.message}`);
       }
     }
-    throw new AgentLostError(`cannot reach the agent; check SYNOD_AGENT (${problems.join('; ')})`);
+    throw new AgentLostError(
+      `cannot reach the agent; check SYNOD_AGENT (${problems.join('; ')}); see ` +
+        'https://synod.example/blob/main/coordinator/docs/develop/typescript/running.md#reaching-the-agent',
+    );
   }
 
   #dial(url: URL | null): net.Socket {

@@ -71,7 +71,8 @@ export function findMisuse(action: string, remedy: string): UsageError | undefin
   return new UsageError(
     `${action} inside a transaction or handler, and would commit on its own; ${remedy}, ` +
       'or run it in `outside` to commit it alone. If this code is unrelated to the transaction, a shared queue or an ' +
-      "event emitter has started it in the transaction's asynchronous context; run each of its jobs in `outside`",
+      "event emitter has started it in the transaction's asynchronous context; run each of its jobs in `outside`; see " +
+      'https://synod.example/blob/main/coordinator/docs/develop/typescript/mistakes.md#using-the-pool-without-enlisting-it',
   );
 }
 

@@ -155,7 +155,8 @@ export function checkNoLocalTransaction(): void {
     } else if (transactionChecks.get(library)?.()) {
       throw new UsageError(
         `a Synod transaction or handler was started inside a local transaction of a ${nameOf(library)}, whose rollback ` +
-          'could not undo it; remove that local transaction, and enlist the database instead',
+          'could not undo it; remove that local transaction, and enlist the database instead; see ' +
+          'https://synod.example/blob/main/coordinator/docs/develop/typescript/mistakes.md#beginning-a-transaction-inside-a-local-one',
       );
     }
   }
@@ -176,7 +177,8 @@ export function registrationOf(target: object): Registration {
   if (isMikroOrm(target)) throw new UsageError(mikroOrmMessage);
   throw new UsageError(
     `this ${nameOf(target)} is not registered; at startup, pass it to \`register\` of its library's module, ` +
-      "such as 'synod-sdk/pg' or 'synod-sdk/typeorm'",
+      "such as 'synod-sdk/pg' or 'synod-sdk/typeorm'; see " +
+      'https://synod.example/blob/main/coordinator/docs/develop/typescript/mistakes.md#forgetting-to-register-a-pool',
   );
 }
 

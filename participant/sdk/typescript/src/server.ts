@@ -84,7 +84,8 @@ export function unjoinedError(
   remedy = "make the route join and list it in Synod's middleware",
 ): SynodError {
   const error = new UsageError(
-    `${route} does not join transactions, but this request carries one; ${remedy}, or call it outside the transaction`,
+    `${route} does not join transactions, but this request carries one; ${remedy}, or call it outside the transaction; see ` +
+      'https://synod.example/blob/main/coordinator/docs/develop/typescript/mistakes.md#not-listing-a-route-that-joins',
   );
   error.status = 400;
   return error;

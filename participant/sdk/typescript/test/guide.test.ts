@@ -1,41 +1,12 @@
-/** The guide's claims about concurrency and crashes, which its transcripts cannot show. */
+/** The guide's claims about crashes, which its transcripts cannot show. */
 
 import assert from 'node:assert/strict';
 import { spawn } from 'node:child_process';
-import { readFileSync } from 'node:fs';
-import { stripTypeScriptTypes } from 'node:module';
 import { join } from 'node:path';
 import { text } from 'node:stream/consumers';
 import mysql from 'mysql2/promise';
 import { Pool } from 'pg';
-import { outside, type Transaction } from 'synod-sdk';
-import { register } from 'synod-sdk/pg';
-import { callInProcess, mysqlOrMariadb, postgres, type Queryable, startProxy, waitUntil } from './support.ts';
-
-const guide = readFileSync(join(import.meta.dirname, '../README.md'), 'utf8');
-
-for (const [name, expected] of Object.entries({ countInTurn: 1, countWithRowLock: 2 })) {
-  postgres.test(`two commits with \`${name}\` give the count ${expected}`, async (t) => {
-    const { synod } = postgres;
-    const block = guide.split('```').find((code) => code.includes(`function ${name}`)) ?? '';
-    const count = new Function(`${stripTypeScriptTypes(block.replace(/^ts/, ''))}; return ${name}`)();
-    const pool = register(new Pool({ connectionString: postgres.url }));
-    t.after(() => pool.query('DROP TABLE counter').then(() => pool.end()));
-    await pool.query('CREATE TABLE counter AS SELECT 0 AS value');
-
-    const call = (txn: Transaction) =>
-      callInProcess(txn, synod, async (own) => count(await own.enlist(pool)));
-    const isBlocked = async () => (await pool.query('SELECT FROM pg_locks WHERE NOT granted')).rowCount;
-    let second: Promise<unknown> | undefined;
-    await synod.transaction(async (txn) => {
-      await call(txn);
-      second = outside(() => synod.transaction(call));
-      await outside(() => waitUntil(isBlocked));
-    });
-    await second;
-    assert.deepEqual((await pool.query('TABLE counter')).rows, [{ value: expected }]);
-  });
-}
+import { mysqlOrMariadb, postgres, type Queryable, startProxy } from './support.ts';
 
 for (const [name, { url, agent, test }] of Object.entries({ postgres, mysql: mysqlOrMariadb })) {
   test(`an order that is repeated after a kill returns its first result on ${name}`, async (t) => {

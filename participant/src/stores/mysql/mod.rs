@@ -109,7 +109,7 @@
 //! of individual tables (`FLUSH TABLES … FOR EXPORT`, `mariadb-backup --export`) include the changes of
 //! in-doubt branches as if they were committed.
 //!
-//! **While the service runs, make only the schema changes that the operations guide lists** under "Schema changes on MySQL
+//! **While the service runs, make only the schema changes that `coordinator/docs/databases/mysql.md` lists** under "Schema changes on MySQL
 //! and MariaDB". Those wait for a prepared branch, or time out. On MySQL they do so even
 //! for a table that the branch has only read, and killing the connection that `sys` blames does not help. Other changes
 //! can lose data:
@@ -178,7 +178,7 @@
 //!
 //! # Rebinding and copying a database
 //! A database is bound to the first coordinator it is attached to. To move it to another one, stop all
-//! processes of the service and run `synod database rebind URL`, as the operations guide describes.
+//! processes of the service and run `synod database rebind URL`, as `coordinator/docs/operate/services.md` describes.
 //!
 //! A copy needs its own identity before it is attached: run `synod database identify URL --as copy`. Attaching
 //! rejects a copy with another name. One with the same name on another server looks like a promoted replica, and is

@@ -35,7 +35,7 @@
 //! for phase 2, two for steps, six for leases and relays, and those of the pool: 52 with the defaults. The server's
 //! `max_connections` must exceed the total for all processes. A prepared branch needs no connection, but counts
 //! against `max_prepared_transactions` until its outcome is known. During a coordinator failover, every request may
-//! leave a prepared branch. `coordinator/docs/databases.md` in the repository has the formulas. If the server requires
+//! leave a prepared branch. `coordinator/docs/databases/postgresql.md` in the repository has the formulas. If the server requires
 //! TLS, enable one of sqlx's `tls-rustls-…` features.
 //!
 //! # Connections
@@ -162,7 +162,7 @@
 //!
 //! # Rebinding and copying a database
 //! A database is bound to the first coordinator it is attached to. To move it to another one, stop all
-//! processes of the service and run `synod database rebind URL`, as the operations guide describes.
+//! processes of the service and run `synod database rebind URL`, as `coordinator/docs/operate/services.md` describes.
 //!
 //! A copy needs its own identity before it is attached: run `synod database identify URL --as copy`. Attaching
 //! rejects a copy made with `TEMPLATE` or from a dump, unless it replaces the original on the same server. A clone of

@@ -6,7 +6,8 @@ use crate::sdk_setup::ServerKind;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
-/// The keys whose value is the median of the rounds. The README describes them.
+/// The keys whose value is the median of the rounds. Each starts with its workload. `older` is relative to the build of
+/// `--older`, and `ordered` to the same workload without deadlocks. `timely` counts only transactions of at most 1 s.
 const MEDIAN_KEYS: [&str; 13] = [
     "bank_ratio_older",
     "cart_ratio_older",

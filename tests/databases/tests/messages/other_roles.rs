@@ -9,7 +9,7 @@ use super::{CREATE_TRIGGER, Connection, LOCK_TOPIC};
 use crate::markdown;
 use crate::messages::{TOPIC, publisher_grants};
 
-const GUIDE: &str = include_str!("../../../../coordinator/docs/databases.md");
+const GUIDE: &str = include_str!("../../../../coordinator/docs/develop/publishing-from-sql.md");
 
 const INSERT: &str = "INSERT INTO sent VALUES (1, 'key', '')";
 

@@ -1,4 +1,4 @@
-//! The schema changes that the operations guide allows while a service runs (E12). The statements are read from the guide.
+//! The schema changes that the page for MySQL allows while a service runs (E12). The statements are read from the guide.
 //!
 //! Each case has its own tables. They must end up as if the statement and the branch had run one after the other.
 
@@ -24,7 +24,7 @@ use super::newer_mariadb::is_at_least;
 use super::{connect, run};
 use crate::{CLUSTER_ID, COUNT, is_mariadb, markdown, retry_until_ok};
 
-const GUIDE: &str = include_str!("../../../../coordinator/docs/operations.md");
+const GUIDE: &str = include_str!("../../../../coordinator/docs/databases/mysql.md");
 
 const TABLES: &str = "CREATE TABLE customers (id INT PRIMARY KEY); INSERT INTO customers VALUES (1), (2); \
      CREATE TABLE orders (id INT PRIMARY KEY, note VARCHAR(20) DEFAULT 'none', quantity INT, customer_id INT); \

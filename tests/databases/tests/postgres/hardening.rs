@@ -14,7 +14,7 @@ use synod_processes::process::{ChildProcess, command};
 use super::{PostgresShop, SELL, SERVER, connect, open, run};
 use crate::{CLUSTER_ID, branch};
 
-const GUIDE: &str = include_str!("../../../../coordinator/docs/databases.md");
+const GUIDE: &str = include_str!("../../../../coordinator/docs/databases/postgresql.md");
 
 /// Revokes all system catalogs and views, and the functions that reveal or change the state of the server.
 const REVOKE_ALL: &str = "REVOKE ALL ON ALL TABLES IN SCHEMA pg_catalog, information_schema FROM PUBLIC; \

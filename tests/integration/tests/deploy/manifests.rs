@@ -16,7 +16,7 @@ const KUBERNETES: &str = include_str!("../../../../coordinator/deploy/kubernetes
 const AGENT: &str = include_str!("../../../../coordinator/deploy/agent.yaml");
 const COMPOSE: &str = include_str!("../../../../coordinator/deploy/compose.yaml");
 const UNIT: &str = include_str!("../../../../coordinator/deploy/synod.service");
-const OPERATIONS: &str = include_str!("../../../../coordinator/docs/operations.md");
+const SETUP: &str = include_str!("../../../../coordinator/docs/operate/set-up-a-cluster.md");
 
 /// What the guide's reader types at the prompt.
 pub(crate) const PASSWORD: &str = "lovelace";
@@ -221,11 +221,11 @@ fn compose_services(directory: &Path, is_selected: fn(&str) -> bool) -> Vec<Repl
         .collect()
 }
 
-/// Returns the unit on each machine of the operations guide, which get these addresses.
+/// Returns the unit on each machine of "Set up a cluster", which get these addresses.
 pub(crate) async fn systemd(directory: &Path, machines: &[Ipv4Addr]) -> Vec<ReplicaSpec> {
     let guide = (1..)
         .zip(machines)
-        .fold(OPERATIONS.to_owned(), |guide, (id, machine)| {
+        .fold(SETUP.to_owned(), |guide, (id, machine)| {
             guide.replace(&format!("10.0.0.{id}"), &machine.to_string())
         });
     run_guide(&guide, "Set up a cluster", directory).await;
@@ -293,7 +293,7 @@ async fn run_guide(guide: &str, heading: &str, directory: &Path) -> String {
 
 /// Returns the code blocks in one language, from a heading to the next one.
 fn code(guide: &str, heading: &str, language: &str) -> String {
-    let (_, rest) = guide.split_once(&format!("## {heading}\n")).expect(heading);
+    let (_, rest) = guide.split_once(&format!("# {heading}\n")).expect(heading);
     let blocks = rest.split("\n##").next().unwrap().split("```").skip(1).step_by(2);
     blocks.filter_map(|block| block.strip_prefix(language)).collect()
 }

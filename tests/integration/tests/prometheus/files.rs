@@ -7,7 +7,8 @@ use serde_json::Value;
 use crate::server::promtool;
 
 pub(crate) const RULES: &str = "coordinator/deploy/monitoring/alerts.yaml";
-pub(crate) const MONITORING_GUIDE: &str = "coordinator/docs/monitoring.md";
+pub(crate) const METRICS_REFERENCE: &str = "coordinator/docs/metrics.md";
+const RUNBOOK: &str = "coordinator/docs/operate/alerts.md";
 const RULE_TESTS: &str = "coordinator/deploy/monitoring/alerts.test.yaml";
 const DASHBOARD: &str = "coordinator/deploy/monitoring/dashboard.json";
 
@@ -35,16 +36,14 @@ async fn every_rule_is_valid_and_fires_in_a_unit_test() {
 
 #[test]
 fn every_rule_links_to_its_own_section_of_the_runbook() {
-    let guide = read(MONITORING_GUIDE);
-    let (_, runbook) = guide.split_once("\n## Runbook\n").unwrap();
     let names = alert_names();
-    assert_eq!(values(runbook, "### "), names);
+    assert_eq!(values(&read(RUNBOOK), "## "), names);
     let repository = values(&read("Cargo.toml"), "repository = ").remove(0);
     let repository = repository.trim_matches('"');
-    let page = format!("{repository}/blob/main/{MONITORING_GUIDE}");
+    let page = format!("{repository}/blob/main/{RUNBOOK}");
     let urls = names.iter().map(|name| format!("{page}#{}", name.to_lowercase()));
     assert_eq!(values(&read(RULES), "runbook_url: "), Vec::from_iter(urls));
-    assert_eq!(dashboard()["links"][0]["url"], format!("{page}#runbook"));
+    assert_eq!(dashboard()["links"][0]["url"], page);
 }
 
 #[test]

@@ -160,7 +160,7 @@ async fn every_endpoint_passes_promtool_and_every_rule_and_dashboard_query_has_d
         }
     }
 
-    let reference = files::read(files::MONITORING_GUIDE);
+    let reference = files::read(files::METRICS_REFERENCE);
     for address in shop.targets.iter().flat_map(|(_, addresses)| addresses) {
         let exposition = shop.get(&format!("http://{address}/metrics")).await.unwrap();
         promtool(&["check", "metrics"], &exposition).await;

@@ -149,7 +149,10 @@ class Agent:
                 if number != first:
                     self._failure_count = number
                 return channel
-        raise AgentLostError(f"cannot reach the agent; check SYNOD_AGENT ({'; '.join(problems)})")
+        raise AgentLostError(
+            f"cannot reach the agent; check SYNOD_AGENT ({'; '.join(problems)}); see "
+            "https://synod.example/blob/main/coordinator/docs/develop/python/running.md#reaching-the-agent"
+        )
 
     def _parse(self, url: str) -> Endpoint:
         if "?" in url or "#" in url:

@@ -306,7 +306,8 @@ def reject_in_scope(action: str) -> None:
         scope.reject(
             f"{action} {place} without being enlisted, so its work would commit on its own; use the handle that "
             "`enlist` returns while the scope is open, or `with synod.outside():` for work that is independent of it. "
-            "If an ORM object was loaded before the scope, load it again inside"
+            "If an ORM object was loaded before the scope, load it again inside; see "
+            "https://synod.example/blob/main/coordinator/docs/develop/python/mistakes.md#using-the-pool-without-enlisting-it"
         )
 
 

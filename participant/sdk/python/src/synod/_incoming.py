@@ -150,7 +150,8 @@ class IncomingRequest:
             remedy += " and list the route in the middleware's `joins`"
         error = UsageError(
             f"the request carries a transaction, but its route does not join; {remedy}, "
-            "or call it outside the transaction"
+            "or call it outside the transaction; see "
+            "https://synod.example/blob/main/coordinator/docs/develop/python/mistakes.md#calling-a-view-that-does-not-join"
         )
         error.status = 400
         return Verdict([], error)

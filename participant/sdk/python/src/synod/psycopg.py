@@ -99,7 +99,10 @@ async def _enlist(pool: Any, *, is_async: bool) -> Any:
         return await pool.connection().__aenter__() if is_async else pool.connection().__enter__()
     database: _RegisteredPool | None = getattr(pool, "__dict__", {}).get("_synod_database")
     if database is None:
-        raise UsageError(f"this {type(pool).__name__} is not registered; call `synod.psycopg.register` at startup")
+        raise UsageError(
+            f"this {type(pool).__name__} is not registered; call `synod.psycopg.register` at startup; see "
+            "https://synod.example/blob/main/coordinator/docs/develop/python/mistakes.md#forgetting-to-register-a-pool"
+        )
     if database.is_async != is_async:
         raise UsageError("`enlist` takes a ConnectionPool, and `async_enlist` an AsyncConnectionPool")
     open_branch = functools.partial(_LocalBranch.open_local, replacement) if replacement else _PsycopgBranch.open

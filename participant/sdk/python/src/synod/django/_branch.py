@@ -143,7 +143,8 @@ def check_no_transaction(connection: Any) -> None:
         raise UsageError(
             "a scope was opened inside `atomic`, whose rollback could not undo it. Open the scope first. With "
             "ATOMIC_REQUESTS, install SynodMiddleware and put `@client.transactional` on the view or its handler "
-            "method, above `api_view`. In tests, turn on `synod.testing.TestMode`, or use TransactionTestCase"
+            "method, above `api_view`. In tests, turn on `synod.testing.TestMode`, or use TransactionTestCase; see "
+            "https://synod.example/blob/main/coordinator/docs/develop/python/mistakes.md#opening-a-scope-inside-a-local-transaction"
         )
     if connection.connection is not None and not connection.autocommit:
         raise UsageError("a scope was opened after `set_autocommit(False)`; end that transaction first")

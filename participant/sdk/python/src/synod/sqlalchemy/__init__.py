@@ -171,7 +171,8 @@ async def _enlist(engine: Any, factory: Any) -> Any:
     database = database_of(engine)
     if database is None:
         raise UsageError(
-            f"the engine for {engine.engine.url} is not registered; call `synod.sqlalchemy.register` at startup"
+            f"the engine for {engine.engine.url} is not registered; call `synod.sqlalchemy.register` at startup; see "
+            "https://synod.example/blob/main/coordinator/docs/develop/python/mistakes.md#forgetting-to-register-a-pool"
         )
     branch = await database.enlist(lambda timeout: database.open_branch(engine, factory, timeout))
     # Another factory or derived engine may have other options or listeners, such as a tenant's schema.

@@ -114,7 +114,8 @@ class RegisteredEngine(Database[SessionBranch]):
                 raise UsageError(
                     "a scope was opened inside a session's `begin` or `begin_nested`, whose rollback could not undo "
                     "it; open the scope first, and use the session that `enlist` returns. If the transaction is a "
-                    "test's, pass its session to `TestMode.redirect` after it has begun"
+                    "test's, pass its session to `TestMode.redirect` after it has begun; see "
+                    "https://synod.example/blob/main/coordinator/docs/develop/python/mistakes.md#opening-a-scope-inside-a-local-transaction"
                 )
 
     def check_work(self, arguments: Sequence[object]) -> None:

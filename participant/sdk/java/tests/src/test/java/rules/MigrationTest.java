@@ -11,7 +11,7 @@ import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.support.TransactionTemplate;
 
-/** The habits from Seata that {@code coordinator/docs/migrating.md} lists. */
+/** The habits from Seata that {@code coordinator/docs/start/migrating.md} lists. */
 class MigrationTest extends CloudApplication {
     @Autowired
     TransactionTemplate local;

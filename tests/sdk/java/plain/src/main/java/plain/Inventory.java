@@ -8,7 +8,7 @@ import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.data.jpa.repository.JpaRepository;
 import org.springframework.transaction.annotation.Transactional;
 
-/** A service that knows nothing of Synod. A test applies the patch in the SDK's README to it. */
+/** A service that knows nothing of Synod. A test applies the patch in the Java guide to it. */
 @SpringBootApplication
 public class Inventory {
     private final Reservations reservations;

@@ -122,7 +122,10 @@ final class Agent {
                 if (wasInterrupted) Thread.currentThread().interrupt();
             }
         }
-        throw new RetryableException("cannot reach the agent; check its address " + problems, null);
+        throw new RetryableException(
+                "cannot reach the agent; check its address " + problems
+                        + "; see https://synod.example/blob/main/coordinator/docs/develop/java/running.md#connecting-to-the-agent",
+                null);
     }
 
     private Channel dial(URI address) throws IOException {

@@ -129,8 +129,10 @@ final class ConnectionHandle implements InvocationHandler {
 
     private void rollback() {
         if (hasOnlyRead()) return;
-        scope.reject("a local transaction has rolled back, so the global one cannot commit; "
-                + "use a savepoint to undo only a part of the work");
+        scope.reject(
+                "a local transaction has rolled back, so the global one cannot commit; "
+                        + "use a savepoint to undo only a part of the work"
+                        + "; see https://synod.example/blob/main/coordinator/docs/develop/java/mistakes.md#catching-the-exception-of-a-transactional-method");
     }
 
     private boolean hasOnlyRead() {

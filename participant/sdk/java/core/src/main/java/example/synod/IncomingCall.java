@@ -37,7 +37,8 @@ public final class IncomingCall {
     public static void checkUnmarkedRoute(String route, UnaryOperator<String> header, String remedy) {
         if (header.apply(Transaction.CONTEXT_HEADER) == null) return;
         String message = "the request carries a transaction, but " + route + " does not join; " + remedy
-                + ", or call it outside the transaction";
+                + ", or call it outside the transaction"
+                + "; see https://synod.example/blob/main/coordinator/docs/develop/java/mistakes.md#not-marking-a-route";
         throw new AbortedException(message, 400, null, null);
     }
 

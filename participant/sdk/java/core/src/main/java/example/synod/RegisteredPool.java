@@ -120,7 +120,8 @@ public final class RegisteredPool implements DataSource, Closeable {
         TransactionFramework framework = scope.synod.framework;
         if (!framework.enlistsAutomatically()) {
             throw scope.reject("getConnection was called on " + this + " in a transaction or handler; "
-                    + "call enlist to take part in it, or use Synod.outside for work that must commit alone");
+                    + "call enlist to take part in it, or use Synod.outside for work that must commit alone"
+                    + "; see https://synod.example/blob/main/coordinator/docs/develop/java/jdbc.md#enlisting-a-pool");
         }
         if (framework.needsLocalConnection()) return original.getConnection();
         return new ConnectionHandle(scope, this).proxy;

@@ -244,7 +244,8 @@ final class DataSources {
                 Declare each pool as a bean that no post-processor depends on.
                 For a wrapper or router, name those beans in synod.pools-behind.BEAN.
                 For a pool other than HikariCP or Druid, declare Synod.register(ConnectionPool.of(pool, limit), name).
-                If it never takes part in a transaction, list its bean in synod.local-data-sources.""";
+                If it never takes part in a transaction, list its bean in synod.local-data-sources.
+                See https://synod.example/blob/main/coordinator/docs/develop/java/pools.md#wrappers-and-routers""";
         return new UsageException(message.formatted(name, type));
     }
 }

@@ -251,8 +251,10 @@ final class LocalTransactions implements MethodInterceptor {
         if (abortsScope) {
             // Spring's commit rolls back without an exception only after the method's own setRollbackOnly.
             if (commits) Transaction.current().ifPresent(Transaction::setRollbackOnly);
-            scope.reject("a local transaction has rolled back, so the global one cannot commit; "
-                    + "use NESTED to undo only a part of the work");
+            scope.reject(
+                    "a local transaction has rolled back, so the global one cannot commit; "
+                            + "use NESTED to undo only a part of the work"
+                            + "; see https://synod.example/blob/main/coordinator/docs/develop/java/mistakes.md#catching-the-exception-of-a-transactional-method");
         }
     }
 

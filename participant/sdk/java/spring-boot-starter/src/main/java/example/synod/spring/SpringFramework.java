@@ -47,9 +47,11 @@ final class SpringFramework implements TransactionFramework {
         boolean holdsConnection = TransactionSynchronizationManager.getResourceMap().values().stream()
                 .anyMatch(ConnectionHolder.class::isInstance);
         if (holdsConnection || TransactionSynchronizationManager.isActualTransactionActive()) {
-            throw new UsageException("a global transaction cannot begin inside a local one; "
-                    + "annotate the outermost @Transactional method, use REQUIRES_NEW with its manager, "
-                    + "or remove @Transactional from the test unless it has @SynodTestMode");
+            throw new UsageException(
+                    "a global transaction cannot begin inside a local one; "
+                            + "annotate the outermost @Transactional method, use REQUIRES_NEW with its manager, "
+                            + "or remove @Transactional from the test unless it has @SynodTestMode"
+                            + "; see https://synod.example/blob/main/coordinator/docs/develop/java/mistakes.md#beginning-inside-a-local-transaction");
         }
         HibernateSupport.disconnect();
     }
