@@ -17,6 +17,7 @@ import * as withPrisma from 'synod-sdk/prisma';
 import * as withSequelize from 'synod-sdk/sequelize';
 import * as withTypeorm from 'synod-sdk/typeorm';
 import { DataSource, type EntityManager, EntitySchema, Repository } from 'typeorm';
+import { useCls } from './sequelize-cls.ts';
 import { callInProcess, mysqlOrMariadb, postgres, type TestDatabase, waitUntil } from './support.ts';
 
 const databases = { postgres, mysql: mysqlOrMariadb };
@@ -473,14 +474,7 @@ for (const database of ['postgres', 'mysql'] as const) {
 
     test('no scope opens in the transaction of `useCLS`, which is in the private `_cls`', async (t) => {
       const { sequelize } = await open(t);
-      const storage = new AsyncLocalStorage<Map<string, unknown>>();
-      Sequelize.useCLS({
-        run: (work: () => unknown) => storage.run(new Map(), work),
-        bind: AsyncLocalStorage.bind,
-        get: (name: string) => storage.getStore()?.get(name),
-        set: (name: string, value: unknown) => storage.getStore()?.set(name, value),
-      });
-      t.after(() => Reflect.deleteProperty(Sequelize, '_cls'));
+      useCls(t);
       await assert.rejects(
         sequelize.transaction(() => synod.transaction(ignore)),
         /inside a local transaction of a \w*Sequelize/,

@@ -1,7 +1,6 @@
 /** The test mode. One list of cases runs both with a real agent and without, so that the two cannot drift apart. */
 
 import assert from 'node:assert/strict';
-import { AsyncLocalStorage } from 'node:async_hooks';
 import { execFileSync } from 'node:child_process';
 import { randomUUID } from 'node:crypto';
 import { once } from 'node:events';
@@ -9,7 +8,7 @@ import { createServer, type RequestListener } from 'node:http';
 import type { AddressInfo } from 'node:net';
 import { describe, mock, type TestContext, test } from 'node:test';
 import pg from 'pg';
-import { Sequelize } from 'sequelize';
+import type { Sequelize } from 'sequelize';
 import {
   AbortedError,
   type BarrierError,
@@ -28,6 +27,7 @@ import * as withPg from 'synod-sdk/pg';
 import { callRoute, startDevAgent, startTestMode, type TestMode, vote } from 'synod-sdk/testing';
 import * as withTypeorm from 'synod-sdk/typeorm';
 import type { EntityManager } from 'typeorm';
+import { useCls } from './sequelize-cls.ts';
 import { openMysql, openPg, openPrisma, openSequelize, openTypeorm, type Store } from './stores.ts';
 import {
   callInProcess,
@@ -543,14 +543,7 @@ test("with `useCLS`, a scope opens in the test's transaction, but not in one tha
   const mode = startTestMode();
   const { synod, store, insert, numbers } = await createWorld(t, openSequelize(postgres.url), mode);
   const sequelize = store.target as unknown as Sequelize;
-  const storage = new AsyncLocalStorage<Map<string, unknown>>();
-  Sequelize.useCLS({
-    run: (work: () => unknown) => storage.run(new Map(), work),
-    bind: AsyncLocalStorage.bind,
-    get: (name: string) => storage.getStore()?.get(name),
-    set: (name: string, value: unknown) => storage.getStore()?.set(name, value),
-  });
-  t.after(() => Reflect.deleteProperty(Sequelize, '_cls'));
+  useCls(t);
   const testing = sequelize.transaction(async (transaction) => {
     mode.redirect(store.target, transaction);
     await synod.transaction((txn) => insert(txn, 1));
