@@ -132,7 +132,6 @@ func (s *session) serve(req request) fields {
 	case "result":
 		s.onResult(req)
 	case "discard":
-		delete(s.agent.runningCalls, req.Call)
 		s.removeObstacle(req.Call)
 	case "try":
 		return s.onTry(req)
@@ -188,7 +187,6 @@ func (s *session) onCall(req request) fields {
 }
 
 func (s *session) onResult(req request) {
-	delete(s.agent.runningCalls, req.Call)
 	call, wasOpen := s.removeObstacle(req.Call)
 	isSuccess := req.Error == nil && req.Status >= 200 && req.Status < 300
 	if !wasOpen || isSuccess && req.Votes != abortVote {
@@ -207,6 +205,7 @@ func (s *session) onResult(req request) {
 }
 
 func (s *session) removeObstacle(id string) (removed obstacle, found bool) {
+	delete(s.agent.runningCalls, id)
 	index := slices.IndexFunc(s.obstacles, func(other obstacle) bool { return other.id == id })
 	if index < 0 {
 		return removed, false
