@@ -50,8 +50,10 @@ pub fn truncate_to(mut text: String, max_bytes: usize) -> String {
     text
 }
 
-/// Removes the credentials and query of each URL in a message that leaves the process. It works on
+/// Removes the credentials, query and fragment of each URL in a message that leaves the process. It works on
 /// the message because reqwest's errors print their URL, whichever type or service wraps them.
+///
+/// A link to a heading of a Markdown page keeps that heading, because Synod's own errors end with such links.
 #[must_use]
 pub fn redact_urls(message: &str) -> String {
     let is_url_end = |c: char| c.is_whitespace() || c == '"';
@@ -67,10 +69,19 @@ pub fn redact_urls(message: &str) -> String {
         rest = &url[path.len()..];
         if rest.starts_with(['?', '#']) {
             let query = prefix_before(rest, is_url_end).trim_end_matches([')', ',', ':', ';']);
+            if is_link_to_heading(path, query) {
+                redacted.push_str(query);
+            }
             rest = &rest[query.len()..];
         }
     }
     redacted + rest
+}
+
+fn is_link_to_heading(path: &str, suffix: &str) -> bool {
+    let is_markdown = path.rsplit('.').next() == Some("md");
+    let is_heading = |anchor: &str| anchor.bytes().all(|c| c.is_ascii_lowercase() || c == b'-');
+    is_markdown && suffix.strip_prefix('#').is_some_and(is_heading)
 }
 
 fn prefix_before(text: &str, is_end: impl Fn(char) -> bool) -> &str {
@@ -94,6 +105,9 @@ mod tests {
                 "amqp://a/,amqp://b,amqp://c",
             ),
             ("http://a/?next=http://b/key failed", "http://a/ failed"),
+            ("http://a/callback#secret failed", "http://a/callback failed"),
+            ("http://a/calls.md#key=1 failed", "http://a/calls.md failed"),
+            ("see http://a/calls.md#no-vote", "see http://a/calls.md#no-vote"),
             (
                 r#"{"type":"http://a/x","url":"http://ada:pw@b/?id=1","error":"declined"}"#,
                 r#"{"type":"http://a/x","url":"http://b/","error":"declined"}"#,

@@ -167,7 +167,7 @@ async fn check_server(
             "`max_prepared_transactions` is {found}, but {max_branches} concurrent branches need {needed}; run \
              `ALTER SYSTEM SET max_prepared_transactions = {needed};` and restart the server (if \
              services share the server, add up their requirements); \
-             see https://synod.example/blob/main/coordinator/docs/databases/postgresql.md"
+             see https://synod.example/blob/main/coordinator/docs/databases/postgresql.md#settings"
         )));
     }
     let access = match read_only.text() {
