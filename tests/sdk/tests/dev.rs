@@ -12,7 +12,9 @@ use synod_processes::{STARTUP_TIMEOUT, eventually};
 use synod_sdk_tests::Engine;
 use synod_sdk_tests::dev::{DevCluster, DevOutput};
 use synod_sdk_tests::sql::Sql;
+use synod_sdk_tests::tutorial;
 use synod_sdk_tests::wire::Wire;
+use synod_sdk_tests::worker::Worker;
 use tokio::net::TcpStream;
 
 /// The second cluster has new data, and must still be able to use the database.
@@ -187,6 +189,48 @@ async fn each_named_service_gets_a_database_and_an_agent() {
         let with_tables = "SELECT current_database() FROM pg_namespace WHERE nspname = 'synod'";
         assert_eq!(database.run(with_tables).await.unwrap(), [name]);
     }
+}
+
+/// Follows the page's recipe for a laptop, with other ports and sockets.
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn documented_agents_beside_dev_deliver_a_message_to_another_service() {
+    let (temporary, source_port) = (tempfile::tempdir().unwrap(), ReservedPort::take());
+    let directory = temporary.path();
+    let dev = DevCluster::start(directory, &[]).await;
+    let page = include_str!("../../../coordinator/docs/develop/delivering-messages.md")
+        .replace("/tmp/", &format!("{}/", directory.display()))
+        .replace("127.0.0.1:8081", &source_port.address())
+        .replace("127.0.0.1:7401", &dev.output.coordinators);
+    for (path, contents) in tutorial::files(&page) {
+        fs::write(directory.join(path), contents).unwrap();
+    }
+
+    // The guard ends the agents together with their shell.
+    let (guard, synod) = (binary("test_service"), binary("synod"));
+    let function = format!(
+        r#"synod() {{ exec '{}' guard -- '{}' "$@"; }}"#,
+        guard.display(),
+        synod.display()
+    );
+    let recipe = tutorial::code(&page, "sh");
+    let script = [&function, &dev.output.exports(), &recipe, "wait"].join("\n");
+    let mut agents = ChildProcess::start("agents", tutorial::shell(directory, &script), directory);
+    for _ in ["orders", "shipping"] {
+        let mut line = String::new();
+        while !line.starts_with("listening") {
+            line = agents.line_within(STARTUP_TIMEOUT, "").await;
+        }
+    }
+
+    let mut orders = Sql::connect(&dev.url_of("orders")).await.unwrap();
+    let publish = "SELECT synod.publish('orders.placed', 'A1')";
+    orders.run(publish).await.unwrap();
+    let subscription = json!({ "topic": "orders.placed" });
+    let mut worker = Worker::subscribe(&directory.join("shipping.sock"), subscription).await;
+    assert_eq!(worker.next().await, "A1");
+    worker.commit(&dev.url_of("shipping")).await;
+    wait_until_a_branch_begins(&directory.join("orders.sock")).await;
 }
 
 /// A `postgres` in `PATH` hides Debian's, and this one has no `initdb` beside it.
