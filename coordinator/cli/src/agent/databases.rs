@@ -60,30 +60,18 @@ fn find<'a>(
 /// Waits until the agent has something to serve. Unavailable databases are retried, so that everything can start in any order.
 ///
 /// # Errors
-/// Fails if every database has rejected the agent, since its configuration is then probably wrong. Unless `may_fail_alone`, one is
-/// enough, and so is one that stays unavailable.
+/// Fails if every database has rejected the agent, since its configuration is then probably wrong.
 pub(super) async fn wait_for_first(
     mut databases: watch::Receiver<Arc<DatabaseList>>,
-    may_fail_alone: bool,
 ) -> Result<(), CliError> {
-    let has_failed = |list: &DatabaseList| match may_fail_alone {
-        true => rejections(list).len() == list.health().count(),
-        false => !rejections(list).is_empty(),
+    let have_all_rejected = |list: &DatabaseList| rejections(list).len() == list.health().count();
+    let can_serve = |list: &DatabaseList| {
+        list.health()
+            .any(|(_, health)| *health == DatabaseHealth::Available)
     };
-    let can_serve = |list: &DatabaseList| match may_fail_alone {
-        true => list
-            .health()
-            .any(|(_, health)| *health == DatabaseHealth::Available),
-        false => list.is_ready(),
-    };
-    let giving_up = fail_if_still_unavailable(databases.clone());
-    let list = tokio::select! {
-        list = databases.wait_for(|list| has_failed(list) || can_serve(list)) => {
-            list.expect("the agent keeps its list").clone()
-        }
-        error = giving_up, if !may_fail_alone => return Err(error),
-    };
-    if has_failed(&list) {
+    let settled = databases.wait_for(|list| have_all_rejected(list) || can_serve(list));
+    let list = settled.await.expect("the agent keeps its list").clone();
+    if have_all_rejected(&list) {
         return Err(invalid(rejections(&list).join("; ")));
     }
     let have_all_tried = |list: &Arc<DatabaseList>| {
@@ -92,6 +80,24 @@ pub(super) async fn wait_for_first(
     };
     _ = timeout(FIRST_ATTEMPT_WAIT, databases.wait_for(have_all_tried)).await;
     Ok(())
+}
+
+/// Waits until every database of `synod dev` has opened.
+///
+/// # Errors
+/// Fails if a database rejects the agent, or is still unavailable after [`DEV_RETRY_TIMEOUT`].
+pub(super) async fn wait_for_all(mut databases: watch::Receiver<Arc<DatabaseList>>) -> Result<(), CliError> {
+    let giving_up = fail_if_still_unavailable(databases.clone());
+    let problems = tokio::select! {
+        list = databases.wait_for(|list| list.is_ready() || !rejections(list).is_empty()) => {
+            rejections(&list.expect("the agent keeps its list"))
+        }
+        error = giving_up => return Err(error),
+    };
+    match problems.is_empty() {
+        true => Ok(()),
+        false => Err(invalid(problems.join("; "))),
+    }
 }
 
 /// A test that waits for `synod dev` would otherwise hang on a wrong URL. A database that is only slow to open is not an error.

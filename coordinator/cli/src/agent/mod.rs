@@ -156,10 +156,13 @@ pub(crate) async fn serve(
         announce(format!("metrics {bound}\n"));
     }
     let managing = async {
-        let may_fail_alone = reloader.is_some();
+        let can_reload = reloader.is_some();
         set_databases(&agent, &config, participant.as_ref()).await?;
         let starting = async {
-            databases::wait_for_first(agent.databases(), may_fail_alone).await?;
+            match can_reload {
+                true => databases::wait_for_first(agent.databases()).await?,
+                false => databases::wait_for_all(agent.databases()).await?,
+            }
             wait_for_coordinator(participant.as_ref()).await;
             let announce_ready = || {
                 started.cancel();
