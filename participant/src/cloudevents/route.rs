@@ -22,6 +22,9 @@ use crate::outbox::{SendErrorKind, Sink as _, check_name};
 pub(super) const ATTEMPT_HEADER: &str = "synod-attempt";
 pub(super) const FORCED_HEADER: &str = "synod-forced";
 
+/// Marks an inbox's 422, which no retry can fix. Another webhook may mean anything by that status.
+pub(super) const PERMANENT_HEADER: &str = "synod-permanent";
+
 /// The headers that describe a request or its sender, and not the message.
 pub(super) const TRANSPORT_HEADERS: [&str; 10] = [
     "authorization",
@@ -56,7 +59,7 @@ const MAX_REQUEST_BYTES: usize = 4 * MAX_MESSAGE_BODY_BYTES;
 /// | 204 | The message's effect has committed, now or earlier. |
 /// | 400, 413, 415 | The request is not a CloudEvent with an id, exceeds 2 MiB, or is a batch or in another format than JSON. |
 /// | 401, 403 | The sender is not authorized. |
-/// | 422 | The message needs an operator, for example because it repeats an id with another body; see [`trust_id`](Self::trust_id). |
+/// | 422, with `synod-permanent` | The message needs an operator, for example because its handler's error is permanent, or it repeats an id with another body; see [`trust_id`](Self::trust_id). |
 /// | 500 | The handler has failed. |
 /// | 503, with `Retry-After` | The inbox's database is unavailable, or its queue is full. |
 ///
@@ -130,6 +133,9 @@ impl InboxRoute {
         match (status, origin) {
             (StatusCode::UNAUTHORIZED, _) => {
                 _ = headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+            }
+            (StatusCode::UNPROCESSABLE_ENTITY, _) => {
+                _ = headers.insert(PERMANENT_HEADER, HeaderValue::from_static("true"));
             }
             (StatusCode::SERVICE_UNAVAILABLE, _) => _ = headers.insert(RETRY_AFTER, 1.into()),
             (StatusCode::NO_CONTENT, Some(origin)) if is_handshake => {

@@ -13,7 +13,7 @@ use reqwest::{Client, ClientBuilder, Url, redirect};
 use synod_proto::secrets;
 use tokio::time::Instant;
 
-use super::route::{ATTEMPT_HEADER, FORCED_HEADER, TRANSPORT_HEADERS};
+use super::route::{ATTEMPT_HEADER, FORCED_HEADER, PERMANENT_HEADER, TRANSPORT_HEADERS};
 use super::wire;
 use crate::error::BoxError;
 use crate::error::text::error_message;
@@ -46,6 +46,7 @@ const ESCAPED_IN_URL: &AsciiSet = &NON_ALPHANUMERIC
 /// |---|---|
 /// | 2xx | is delivered. That is all a sink can know: some frameworks respond so even if their handler failed |
 /// | none, 3xx, 401, 403, 404, 405, 408, 410, 429, 502, 503, 504 | is retried without limit. Redirects are not followed |
+/// | 422 from an [`InboxRoute`](super::InboxRoute), which adds the header `synod-permanent` | becomes a dead letter at once |
 /// | any other | uses up its attempts, and becomes a dead letter |
 ///
 /// After a response of the second kind with `Retry-After`, this process sends nothing to the URL for that long, at most
@@ -145,6 +146,7 @@ impl HttpSink {
         let kind = match status.as_u16() {
             200..=299 => return Ok(()),
             300..=399 | 401 | 403..=405 | 408 | 410 | 429 | 502..=504 => SendErrorKind::Unavailable,
+            422 if response.headers().contains_key(PERMANENT_HEADER) => SendErrorKind::Permanent,
             _ => SendErrorKind::Rejected,
         };
         let pause = retry_after(response.headers()).or((status == StatusCode::GONE).then_some(MAX_PAUSE));

@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use synod::UnixMillis;
 use synod::cloudevents::{HttpAccess, HttpSink, InboxRoute, SourceOptions};
 use synod::inbox::Inbox;
-use synod::outbox::{Delivery, SendErrorKind, Sink as _};
+use synod::outbox::{Delivery, SendError, SendErrorKind, Sink as _};
 use tokio::net::TcpListener;
 
 use super::support::{Receiver, TOPIC, delivery, memory};
@@ -154,6 +154,23 @@ async fn only_a_route_that_trusts_ids_takes_another_body_for_a_duplicate() {
     );
 }
 
+/// A permanent error used to cost the sender all its attempts.
+#[tokio::test]
+async fn sender_gets_the_kind_of_a_handlers_error() {
+    for kind in [
+        SendErrorKind::Permanent,
+        SendErrorKind::Rejected,
+        SendErrorKind::Unavailable,
+    ] {
+        let fail = move |_, _| async move { Err(SendError::new(kind, "bad ticket").into()) };
+        let inbox = Inbox::builder(&memory(), "billing").handle(TOPIC, fail);
+        let route = InboxRoute::new(&inbox.open().await.unwrap(), TOPIC, HttpAccess::Insecure).unwrap();
+        let url = serve(Router::new().route_service("/", route)).await;
+        let error = sink(&url).send(vec![delivery("a", "1")]).await.unwrap_err();
+        assert_eq!(error.kind, kind, "{error}");
+    }
+}
+
 #[tokio::test]
 async fn sink_classifies_responses_follows_no_redirect_and_pauses_on_request() {
     let respond = async |Path(status): Path<u16>| {
@@ -181,6 +198,7 @@ async fn sink_classifies_responses_follows_no_redirect_and_pauses_on_request() {
         ("400", rejected, false),
         ("404", unavailable, false),
         ("410", unavailable, true),
+        ("422", rejected, false),
         ("500", rejected, false),
         ("503", unavailable, true),
     ] {
