@@ -206,16 +206,24 @@ async fn dump_shows_decided_slots_and_reports_corruption() {
     // Find the slot that holds the commit.
     let mut found = None;
     for slot in list(&first["slots"]) {
-        let slot = slot["slot"].to_string();
-        let (code, content, text) = dump(&fixture.cluster.data(1), &["--slot", &slot]).await;
+        let number = slot["slot"].to_string();
+        let (code, content, text) = dump(&fixture.cluster.data(1), &["--slot", &number]).await;
         assert_eq!(code, Some(0), "{text}");
         let commands = list(&content["commands"]).clone();
         found = commands
             .into_iter()
             .find(|command| command["gtid"] == json!(reply.gtid))
+            .map(|command| (slot, command))
             .or(found);
     }
-    let commit = found.expect("one slot holds the commit");
+    let (commit_slot, commit) = found.expect("one slot holds the commit");
+    // An operator searches a dump for a gtid, and must find it even if the slot cannot be applied.
+    let proposal = json!({ "gtid": reply.gtid, "proposal": "commit", "slot": commit_slot["slot"] });
+    let names_commit = |dump: &Value| {
+        let mut outcomes = list(&dump["outcomes"]).iter();
+        outcomes.any(|one| one["gtid"] == json!(reply.gtid)) || list(&dump["proposals"]).contains(&proposal)
+    };
+    assert!(names_commit(&first), "{first}");
     assert_eq!(
         (
             &commit["kind"],
@@ -249,6 +257,10 @@ async fn dump_shows_decided_slots_and_reports_corruption() {
         "{text}{corrupt}"
     );
     assert!(!list(&corrupt["slots"]).is_empty(), "the intact slots are shown");
+    let is_commit_intact = list(&corrupt["slots"])
+        .iter()
+        .any(|slot| slot["slot"] == commit_slot["slot"]);
+    assert!(!is_commit_intact || names_commit(&corrupt), "{corrupt}");
 
     // Without a readable identity file, only the segments identify the directory's owner.
     std::fs::write(copy.join("identity"), "format = what").unwrap();

@@ -20,9 +20,11 @@ use synod_coordinator::log::report::LogCorruption;
 use synod_coordinator::log::{FileDisk, LogIdentity};
 use synod_coordinator::server::RunError;
 use synod_coordinator_core::durable::PeerIdentity;
+use synod_coordinator_core::entry::{LogEntry, decode};
 use synod_coordinator_core::paxos::{Ballot, Slot};
 use synod_coordinator_core::state_machine::StateMachine;
 use synod_coordinator_core::state_machine::outcomes::{OutcomeRecord, RecordedOutcome};
+use synod_proto::command::{Command, Proposal};
 use synod_proto::ids::{Gtid, ReplicaId, UnixMillis};
 use synod_proto::session::TransactionFilter;
 
@@ -54,6 +56,9 @@ struct Dump<'a> {
     machine: StateMachine,
     /// The reason why `machine` does not include all decided entries.
     stopped_by: Option<String>,
+    /// The outcomes that are proposed in slots after those of `machine`. A replica records that a slot is decided only with a
+    /// later write, so its last commits are often among these.
+    proposals: Vec<ProposalRow>,
     /// Slot of the checkpoint that was read. Earlier slots may have been compacted.
     checkpoint_up_to: Slot,
     readable_count: usize,
@@ -77,6 +82,13 @@ struct OutcomeRow {
     unfinished: bool,
     branch_count: usize,
     cause: Option<String>,
+}
+
+#[derive(Serialize)]
+struct ProposalRow {
+    gtid: Gtid,
+    proposal: &'static str,
+    slot: Slot,
 }
 
 #[derive(Serialize)]
@@ -133,6 +145,7 @@ impl<'a> Dump<'a> {
         let checkpoint_up_to = machine.applied_up_to();
         let mut stopped_by = None;
         let mut slots = Vec::new();
+        let mut proposals = Vec::new();
         let indexed: Vec<_> = log.slots().collect();
         for (slot, ballot) in &indexed {
             let value = match log.read(*slot) {
@@ -161,6 +174,12 @@ impl<'a> Dump<'a> {
             {
                 stopped_by = Some(format!("slot {slot}: {error}"));
             }
+            if *slot > machine.applied_up_to() {
+                match decode(&value) {
+                    Ok(entry) => proposals.extend(entry.iter().flat_map(|entry| proposals_in(entry, *slot))),
+                    Err(error) => problems.push(format!("slot {slot}: {error}")),
+                }
+            }
         }
         if machine.applied_up_to() < decided_up_to && stopped_by.is_none() {
             stopped_by = Some(format!("slot {} cannot be read", machine.applied_up_to().next()));
@@ -172,6 +191,7 @@ impl<'a> Dump<'a> {
             problems,
             machine,
             stopped_by,
+            proposals,
             checkpoint_up_to,
             readable_count: indexed.len(),
             slots,
@@ -249,6 +269,7 @@ impl<'a> Dump<'a> {
             "timestamp_unix_ms": machine.timestamp(),
             "watermark_unix_ms": machine.watermark(),
             "outcomes": self.outcomes(),
+            "proposals": self.proposals,
             "slots": self.slots,
         })
     }
@@ -344,7 +365,7 @@ impl<'a> Dump<'a> {
             ]
         };
         format!(
-            "{}\n\nOutcome table after slots 1 to {applied_up_to}, {}:\n{}\nSlots, {} of {} \
+            "{}\n\nOutcome table after slots 1 to {applied_up_to}, {}:\n{}\n{}Slots, {} of {} \
              readable:\n{}",
             lines.join("\n"),
             outcomes.len(),
@@ -352,6 +373,7 @@ impl<'a> Dump<'a> {
                 &["GTID", "STATUS", "BRANCHES", "DELIVERY", "CAUSE"],
                 outcomes.iter().map(outcome)
             ),
+            self.render_proposals(),
             self.slots.len(),
             self.readable_count,
             table(
@@ -360,6 +382,38 @@ impl<'a> Dump<'a> {
             ),
         )
     }
+
+    fn render_proposals(&self) -> String {
+        if self.proposals.is_empty() {
+            return String::new();
+        }
+        let row = |one: &ProposalRow| {
+            vec![
+                one.gtid.to_string(),
+                one.proposal.to_owned(),
+                one.slot.to_string(),
+            ]
+        };
+        format!(
+            "Outcomes proposed in later slots, which may have been decided, {}:\n{}\n",
+            self.proposals.len(),
+            table(&["GTID", "PROPOSAL", "SLOT"], self.proposals.iter().map(row)),
+        )
+    }
+}
+
+fn proposals_in(entry: &LogEntry, slot: Slot) -> impl Iterator<Item = ProposalRow> {
+    entry.commands.iter().filter_map(move |command| {
+        let (gtid, proposal) = match command {
+            Command::Decide(decide) => match decide.proposal {
+                Proposal::Commit { .. } => (decide.gtid, "commit"),
+                Proposal::Abort { .. } => (decide.gtid, "abort"),
+            },
+            Command::CommitLost(gtid, ..) => (*gtid, "commit"),
+            _ => return None,
+        };
+        Some(ProposalRow { gtid, proposal, slot })
+    })
 }
 
 fn ranges(slots: &BTreeSet<Slot>) -> Vec<SlotRange> {
