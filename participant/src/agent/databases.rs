@@ -288,7 +288,7 @@ impl DatabaseTask {
                 false => (DatabaseHealth::Rejected(error.to_string()), REJECTED_RETRY_DELAY),
             };
             if self.set_health(health).is_some() {
-                tracing::warn!(database = self.settings.name, %error, "cannot open the database; retrying");
+                tracing::warn!(database = self.settings.name, %error, "cannot open the database");
             }
             sleep(delay).await;
         }

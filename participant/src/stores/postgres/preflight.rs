@@ -23,6 +23,10 @@ pub(super) const DEFAULT_SCHEMA: &str = "synod";
 /// First version with `xid8`, the 64-bit transaction ids that never wrap around.
 const MIN_SERVER_VERSION: u64 = 130_000;
 
+/// The least `max_prepared_transactions` that an error recommends. A prepared branch holds no connection, so a busy service
+/// needs more than the startup check requires, and each correction takes a restart of the server.
+const RECOMMENDED_PREPARED_TRANSACTIONS: u64 = 200;
+
 /// Validates the server and role, and creates or migrates the tables.
 pub(super) async fn open(
     connections: &Arc<ConnectionPool<PgConnection>>,
@@ -159,13 +163,13 @@ async fn check_server(
              database created with `CREATE DATABASE … TEMPLATE template0 ENCODING 'UTF8'`"
         )));
     }
-    let max_branches = max_branches.unwrap_or(0);
-    let needed = 2 * u64::from(max_branches);
+    let needed = 2 * u64::from(max_branches.unwrap_or(0));
     let found = max_prepared.integer();
     if found < needed {
+        let recommended = needed.max(RECOMMENDED_PREPARED_TRANSACTIONS);
         return Err(Invalid(format!(
-            "`max_prepared_transactions` is {found}, but {max_branches} concurrent branches need {needed}; run \
-             `ALTER SYSTEM SET max_prepared_transactions = {needed};` and restart the server (if \
+            "`max_prepared_transactions` is {found}, but this process needs at least {needed}; run \
+             `ALTER SYSTEM SET max_prepared_transactions = {recommended};` and restart the server (if \
              services share the server, add up their requirements); \
              see https://synod.example/blob/main/coordinator/docs/databases/postgresql.md#settings"
         )));
