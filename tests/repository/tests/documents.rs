@@ -67,11 +67,25 @@ fn every_error_code_is_documented() {
 fn troubleshooting_quotes_messages_that_exist() {
     let page = read("coordinator/docs/operate/troubleshooting.md");
     let headings = page.lines().filter_map(|line| line.strip_prefix("### "));
-    let quotations = Vec::from_iter(headings.map(|heading| heading.trim_matches('"')));
+    let quotations = Vec::from_iter(headings.flat_map(|heading| heading.split('"').skip(1).step_by(2)));
     assert!(quotations.len() > 15, "parsed only {quotations:?}");
-    let sources = ["participant/src", "participant/core/src"].map(|path| files(&root().join(path), "rs"));
+    let directories = [
+        "coordinator/core/src",
+        "participant/core/src",
+        "participant/src",
+        "proto",
+    ];
+    let sources = directories.map(|path| files(&root().join(path), "rs"));
     let mut source = String::from_iter(sources.iter().flatten().map(read));
-    source += &read("participant/sdk/python/src/synod/_agent.py");
+    source.extend(
+        [
+            "participant/sdk/go/commit.go",
+            "participant/sdk/go/errors.go",
+            "participant/sdk/python/src/synod/_agent.py",
+            "participant/src/stores/postgres/migrations/0001_initial.sql",
+        ]
+        .map(read),
+    );
     // PostgreSQL's own message.
     source += "maximum number of prepared transactions reached";
     let missing = Vec::from_iter(quotations.into_iter().filter(|text| !source.contains(text)));
