@@ -217,13 +217,6 @@ async fn dump_shows_decided_slots_and_reports_corruption() {
             .or(found);
     }
     let (commit_slot, commit) = found.expect("one slot holds the commit");
-    // An operator searches a dump for a gtid, and must find it even if the slot cannot be applied.
-    let proposal = json!({ "gtid": reply.gtid, "proposal": "commit", "slot": commit_slot["slot"] });
-    let names_commit = |dump: &Value| {
-        let mut outcomes = list(&dump["outcomes"]).iter();
-        outcomes.any(|one| one["gtid"] == json!(reply.gtid)) || list(&dump["proposals"]).contains(&proposal)
-    };
-    assert!(names_commit(&first), "{first}");
     assert_eq!(
         (
             &commit["kind"],
@@ -257,10 +250,6 @@ async fn dump_shows_decided_slots_and_reports_corruption() {
         "{text}{corrupt}"
     );
     assert!(!list(&corrupt["slots"]).is_empty(), "the intact slots are shown");
-    let is_commit_intact = list(&corrupt["slots"])
-        .iter()
-        .any(|slot| slot["slot"] == commit_slot["slot"]);
-    assert!(!is_commit_intact || names_commit(&corrupt), "{corrupt}");
 
     // Without a readable identity file, only the segments identify the directory's owner.
     std::fs::write(copy.join("identity"), "format = what").unwrap();
@@ -286,6 +275,29 @@ async fn dump_shows_decided_slots_and_reports_corruption() {
         (Some(1), true),
         "{problems}"
     );
+
+    // A crash right after the commit's write leaves its slot undecided, and an operator must still find the gtid.
+    let mut sector_count = 5;
+    let crashed = loop {
+        std::fs::write(copy.join(segment), &before[segment][..sector_count * 4096]).unwrap();
+        let (_, crashed, _) = dump(&copy, &[]).await;
+        if list(&crashed["slots"])
+            .iter()
+            .any(|slot| slot["slot"] == commit_slot["slot"])
+        {
+            break crashed;
+        }
+        sector_count += 1;
+    };
+    let proposal = json!({ "gtid": reply.gtid, "proposal": "commit", "slot": commit_slot["slot"] });
+    let is_applied = list(&crashed["outcomes"])
+        .iter()
+        .any(|one| one["gtid"] == json!(reply.gtid));
+    assert!(
+        is_applied || list(&crashed["proposals"]).contains(&proposal),
+        "{crashed}"
+    );
+
     std::fs::remove_file(copy.join(segment)).unwrap();
     let (code, _, text) = dump(&copy, &[]).await;
     assert_eq!(code, Some(3), "{text}");
