@@ -6,9 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
-use synod_participant_core::inbox::{
-    BatchError, DeduplicationRow, HandlerFailure, HandlerInput, InboxAction, decide,
-};
+use synod_participant_core::inbox::{BatchError, DeduplicationRow, HandlerFailure, HandlerInput, admit};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
@@ -149,13 +147,13 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), SendError>>>(
     }
     let begun = store.begin_deliveries(inbox, &distinct, timeout).await;
     let (mut tx, mut found) = begun.map_err(|error| failed(None, database_unavailable(&error)))?;
-    let is_variant = found.conflict.is_some();
+    let is_conflict = found.conflict.is_some();
     if let Some(position) = found.conflict {
         let [delivery] = deliveries else {
             return Err(conflict(indexes[position]));
         };
         drop(tx);
-        if decide(delivery, DeduplicationRow::OtherContent, found.horizon, false) == Ok(InboxAction::Skip) {
+        if DeduplicationRow::OtherContent.proves_applied(delivery) {
             return Ok(1);
         }
         let begun = store
@@ -166,13 +164,7 @@ pub async fn apply<S: InboxStore, Fut: Future<Output = Result<(), SendError>>>(
     let mut is_new = found.is_new.into_iter();
     indexes.retain(|_| is_new.next() == Some(true));
     for &index in &indexes {
-        let action = decide(
-            deliveries[index],
-            DeduplicationRow::Missing,
-            found.horizon,
-            is_variant,
-        );
-        action.map_err(|error| failed(Some(index), error))?;
+        admit(deliveries[index], found.horizon, is_conflict).map_err(|error| failed(Some(index), error))?;
     }
     let (duplicate_count, attempt) = (deliveries.len() - indexes.len(), deliveries[0].attempt);
     let calls = indexes.chunks(match input {

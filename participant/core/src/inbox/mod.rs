@@ -21,7 +21,7 @@ use synod_proto::time::Timestamp;
 /// an id. Its value is the cause. The inbox makes the message a dead letter, and applies it only if it is forced.
 pub const DEFECT_HEADER: &str = "synod-defect";
 
-/// Ends the reason of a delivery that [could be a duplicate](decide).
+/// Ends the reason of a delivery that is not [admitted](admit).
 pub const FORCE_ADVICE: &str = "discard it, or apply it with `requeue --force`";
 
 /// The reason for a delivery that repeats an id with other content.
@@ -118,7 +118,7 @@ pub fn decide(
 ///
 /// # Errors
 /// It may not, because it could be a duplicate. The error is permanent.
-fn admit(delivery: &Delivery, horizon: UnixMillis, is_conflict: bool) -> Result<(), SendError> {
+pub fn admit(delivery: &Delivery, horizon: UnixMillis, is_conflict: bool) -> Result<(), SendError> {
     if delivery.is_forced {
         return Ok(());
     }
