@@ -24,8 +24,7 @@ async fn run_documented(
     added: &[&str],
 ) -> std::process::Output {
     let guide = include_str!("../../docs/operate/backup.md");
-    let (_, section) = guide.split_once("# Backup and restore").expect("a section");
-    let line = section.lines().find(|line| line.starts_with(beginning));
+    let line = guide.lines().find(|line| line.starts_with(beginning));
     let line = line.unwrap_or_else(|| panic!("the runbook has no `{beginning}`"));
     let mut words = Vec::new();
     for (index, part) in line.split('"').enumerate() {
