@@ -51,6 +51,30 @@ struct FleetAgent {
     leader: Proxy,
 }
 
+/// What an agent has sent to the database in a period.
+#[derive(Debug)]
+struct Traffic {
+    login_count: usize,
+    round_trip_count: usize,
+}
+
+impl FleetAgent {
+    /// Returns whether a lease with this holder belongs to the agent.
+    fn is_named(&self, holder: &str) -> bool {
+        holder.starts_with(&format!("pid {} ", self.process.id()))
+    }
+
+    async fn traffic_during(&self, period: Duration) -> Traffic {
+        let logins_before = self.database.connection_count();
+        let round_trips_before = self.database.round_trip_count();
+        sleep(period).await;
+        Traffic {
+            login_count: self.database.connection_count() - logins_before,
+            round_trip_count: self.database.round_trip_count() - round_trips_before,
+        }
+    }
+}
+
 impl Fleet {
     async fn new(engine: Engine, settings: &[(&str, &str)]) -> Self {
         let server = match engine {
@@ -150,6 +174,15 @@ impl Fleet {
         (wire, scripts)
     }
 
+    /// Returns the agents that run no periodic task. Any agent can win a task's lease: the first listing has a random delay, and
+    /// a lease expires whenever the machine stalls.
+    async fn standby_agents(&self) -> Vec<&FleetAgent> {
+        let select = format!("SELECT holder FROM {}", self.table("synod_lease"));
+        let holders = self.query(&select).await;
+        let has_lease = |agent: &FleetAgent| holders.iter().any(|holder| agent.is_named(holder));
+        self.agents.iter().filter(|agent| !has_lease(agent)).collect()
+    }
+
     /// Waits until exactly these agents have received the last jobs.
     async fn wait_for_jobs_at(&mut self, agents: &[usize]) {
         let expected = BTreeSet::from_iter(agents.iter().map(|index| &self.agents[*index].socket));
@@ -183,30 +216,24 @@ async fn check_idle_fleet(engine: Engine) {
     );
     let has_holders = async |fleet: &Fleet, count| (fleet.query(&holders).await.len() == count).then_some(());
     eventually("each agent holds a queue", async || has_holders(&fleet, 3).await).await;
-    for index in 0..5 {
-        if index >= fleet.agents.len() {
-            fleet.add_agent().await;
-        }
+    let subscribe_to_all = async |fleet: &mut Fleet, index| {
         for subscription in &subscriptions {
             fleet
                 .add_worker(index, subscription.clone(), Duration::ZERO)
                 .await;
         }
+    };
+    for index in 0..5 {
+        if index >= fleet.agents.len() {
+            fleet.add_agent().await;
+        }
+        subscribe_to_all(&mut fleet, index).await;
     }
     eventually_within(SETTLE_TIMEOUT, "one agent holds all queues", async || {
         has_holders(&fleet, 1).await
     })
     .await;
 
-    // The first agents may run the periodic tasks. The last two have only a lease to read every few seconds, and a check.
-    let traffic = || {
-        fleet.agents[3..].iter().map(|agent| {
-            (
-                agent.database.connection_count(),
-                agent.database.round_trip_count(),
-            )
-        })
-    };
     let connections = match engine {
         Engine::Postgres => {
             "SELECT pid FROM pg_stat_activity WHERE datname = 'shop' AND backend_type = 'client backend'"
@@ -214,13 +241,28 @@ async fn check_idle_fleet(engine: Engine) {
         Engine::MariaDb | Engine::MySql => "SELECT id FROM information_schema.processlist WHERE db = 'shop'",
     };
     eventually_within(SETTLE_TIMEOUT, "the fleet is idle", async || {
-        let before = Vec::from_iter(traffic());
-        sleep(Duration::from_secs(10)).await;
-        let is_quiet = traffic()
-            .zip(before)
-            .all(|(now, before)| now.0 == before.0 && now.1 - before.1 <= 20);
-        // One for each agent, one for the poller, one for the canceller and the metrics, and this query's.
-        (is_quiet && fleet.query(connections).await.len() <= 5 + 3).then_some(())
+        // If the tasks are spread over nearly all agents, a new one finds their leases taken.
+        while fleet.standby_agents().await.len() < 2 {
+            fleet.add_agent().await;
+            let index = fleet.agents.len() - 1;
+            subscribe_to_all(&mut fleet, index).await;
+        }
+        let standbys = fleet.standby_agents().await;
+        let measuring = standbys
+            .iter()
+            .map(|agent| agent.traffic_during(Duration::from_secs(10)));
+        let traffic = join_all(measuring).await;
+        let connection_count = fleet.query(connections).await.len();
+        let holder_count = fleet.agents.len() - standbys.len();
+        println!("{holder_count} agents run tasks, {connection_count} connections, standbys: {traffic:?}");
+
+        // A standby has only the leases to read every few seconds, and a check.
+        let is_quiet = |traffic: &Traffic| traffic.login_count == 0 && traffic.round_trip_count <= 20;
+        // The poller needs a connection of its own. The canceller and the metrics share one, unless different agents run them.
+        let task_connection_count = holder_count.clamp(2, 3);
+        // Each agent keeps one, and the query has one too.
+        let max_connection_count = fleet.agents.len() + task_connection_count + 1;
+        (traffic.iter().all(is_quiet) && connection_count <= max_connection_count).then_some(())
     })
     .await;
 
@@ -241,8 +283,7 @@ async fn check_idle_fleet(engine: Engine) {
 
     // The dead agent's lease for polling outlasts those of its queues, which must not be handed back to it.
     let dead = fleet.query(&holders).await.remove(0);
-    let is_dead = |agent: &FleetAgent| dead.starts_with(&format!("pid {} ", agent.process.id()));
-    fleet.agents.retain(|agent| !is_dead(agent));
+    fleet.agents.retain(|agent| !agent.is_named(&dead));
     let expiries = format!(
         "SELECT concat(lease_until, '') FROM {} WHERE relay = '{dead}'",
         fleet.table("synod_outbox_subscription")
