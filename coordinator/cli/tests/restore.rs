@@ -1,20 +1,82 @@
 //! A restore drill that runs the commands documented in `coordinator/docs/operate/backup.md`.
 
-use crate::cli::{dev, directory, json, run, run_json};
+use crate::cli::{command, directory, json, run, run_json};
 use crate::support::{
     RawSession, STEP_TIMEOUT, client, commit_call, eventually, gtid, named, resource, within,
 };
+use futures::future::join_all;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
 use std::time::Duration;
+use synod_processes::process::{ChildProcess, ReservedPort};
 use synod_proto::ids::{BranchId, ClusterId, Gtid, ResourceId};
 use synod_proto::session::{InquiryResult, Outcome, SessionRequest, SessionResponse};
 use synod_proto::v1;
 use synod_proto::v1::coordinator_client::CoordinatorClient;
+use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
+
+/// Three replicas whose leader stays the same on a busy machine. The drill's raw sessions do not follow a new leader, and the
+/// election timeout of `synod dev` is so short that a stall of half a second elects one.
+struct StableCluster {
+    directory: TempDir,
+    ports: [ReservedPort; 3],
+    replicas: Vec<ChildProcess>,
+}
+
+impl StableCluster {
+    const REPLICAS: [u32; 3] = [1, 2, 3];
+
+    fn new() -> Self {
+        Self {
+            directory: directory(),
+            ports: Self::REPLICAS.map(|_| ReservedPort::take()),
+            replicas: Vec::new(),
+        }
+    }
+
+    fn data(&self, replica: u32) -> PathBuf {
+        self.directory.path().join(format!("replica-{replica}"))
+    }
+
+    /// Returns the flags that stand for a replica's configuration file.
+    fn flags(&self, replica: u32) -> Vec<String> {
+        let mut flags = vec![
+            "--cluster=drill".to_owned(),
+            format!("--replica={replica}"),
+            format!("--data={}", self.data(replica).display()),
+        ];
+        for (peer, port) in Self::REPLICAS.iter().zip(&self.ports) {
+            flags.push(format!("--peer={peer}={}", port.address()));
+        }
+        flags
+    }
+
+    /// Starts the replicas, and returns their addresses.
+    async fn start(&mut self) -> String {
+        let mut addresses = Vec::new();
+        for replica in Self::REPLICAS {
+            let mut start = command(&["start"]);
+            start
+                .args(self.flags(replica))
+                .env("SYNOD_MIN_ELECTION_TIMEOUT_MS", "2000")
+                .stderr(Stdio::null());
+            let mut process = ChildProcess::spawn("synod start", start);
+            addresses.push(process.line("listening ").await);
+            self.replicas.push(process);
+        }
+        addresses.join(",")
+    }
+
+    async fn stop(&mut self) {
+        let exit_codes = join_all(self.replicas.drain(..).map(ChildProcess::terminate)).await;
+        assert_eq!(exit_codes, [Some(0); 3]);
+    }
+}
 
 /// Runs the documented command that starts with `beginning`, with some arguments replaced and others added.
 /// Retries until it succeeds, since a new leader must first receive the services' reports.
@@ -63,7 +125,7 @@ async fn leader(addresses: &str) -> (CoordinatorClient<Channel>, v1::StatusRespo
         for address in addresses.split(',') {
             let mut one = client(address).await;
             let status = one.status(v1::StatusRequest {}).await.ok()?.into_inner();
-            if status.role == "leader" {
+            if status.role == "leader" && !status.cluster_id.is_empty() {
                 return Some((one, status));
             }
         }
@@ -91,9 +153,9 @@ async fn prove(session: &mut RawSession, branch: BranchId, resource: ResourceId)
 #[tokio::test]
 async fn restore_keeps_backed_up_outcomes_and_recovers_later_ones() {
     within(async {
-        let (old, new) = (directory(), directory());
-        let (daemon, addresses) = dev(old.path()).await;
-        let file = old.path().join("synod.state");
+        let (mut old, mut new) = (StableCluster::new(), StableCluster::new());
+        let addresses = old.start().await;
+        let file = old.directory.path().join("synod.state");
         let file = file.to_str().expect("UTF-8");
         let [before, behind, known, undone] = [gtid(), gtid(), gtid(), gtid()];
         let (stock, orders) = (named(7, resource(2)), named(8, resource(3)));
@@ -112,7 +174,7 @@ async fn restore_keeps_backed_up_outcomes_and_recovers_later_ones() {
         )
         .await;
         let mode = |path: &Path| std::fs::metadata(path).expect("exists").permissions().mode() & 0o777;
-        let modes = (mode(Path::new(file)), mode(&old.path().join("replica-1")));
+        let modes = (mode(Path::new(file)), mode(&old.data(1)));
         assert_eq!(modes, (0o600, 0o700), "other users cannot read the outcomes");
         let again = run(&["backup", "--to", file, "--endpoints", &addresses]).await;
         assert_eq!(again.status.code(), Some(1), "a backup never overwrites a file");
@@ -122,21 +184,20 @@ async fn restore_keeps_backed_up_outcomes_and_recovers_later_ones() {
             .expect("committed");
         assert_eq!(status_of(behind, &addresses).await, "committed");
         drop(session);
-        assert_eq!(daemon.terminate().await, Some(0));
+        old.stop().await;
 
-        for replica in ["1", "2", "3"] {
-            let data = new.path().join(format!("replica-{replica}"));
-            let data = data.to_str().expect("UTF-8");
-            let own = ["--cluster", "dev", "--replica", replica, "--data", data];
-            let own = [&own[..], &["--peer=1=a:1", "--peer=2=b:1", "--peer=3=c:1"]].concat();
+        for replica in StableCluster::REPLICAS {
+            let flags = new.flags(replica);
+            let flags = Vec::from_iter(flags.iter().map(String::as_str));
             let replaced: [(&str, &[&str]); 3] = [
                 ("/backup/synod.state", &[file]),
-                ("--config", &own),
+                ("--config", &flags),
                 ("/etc/synod.toml", &[]),
             ];
             run_documented("synod restore directory", &replaced, &[]).await;
         }
-        let (daemon, addresses) = dev(new.path()).await;
+        let addresses = new.start().await;
+        let (mut at_leader, status) = leader(&addresses).await;
         assert_eq!(status_of(before, &addresses).await, "committed");
         assert_eq!(
             status_of(behind, &addresses).await,
@@ -146,7 +207,6 @@ async fn restore_keeps_backed_up_outcomes_and_recovers_later_ones() {
 
         // One database has committed `behind`, and only the operator knows that `known` committed. Another
         // database is in doubt about all three.
-        let (mut at_leader, status) = leader(&addresses).await;
         assert!(
             status.warnings.concat().contains("restored from a backup"),
             "{:?}",
@@ -219,7 +279,7 @@ async fn restore_keeps_backed_up_outcomes_and_recovers_later_ones() {
                 _ => {}
             }
         }
-        assert_eq!(daemon.terminate().await, Some(0));
+        new.stop().await;
     })
     .await;
 }
