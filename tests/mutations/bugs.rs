@@ -126,6 +126,7 @@ bugs! {
     WatermarkCheckedBeforeRecord: "T9", "below the watermark, an inquiry returns aborted before the record is looked up", Scenario("branch-returns-after-watermark");
     LostDecidedAgain: "T9", "after a restore, a transaction is committed that the lost log may have decided differently", Scenario("restored-after-a-month");
     ReleasedDespiteProof: "T5", "restore recovery ends while one database has committed a transaction that is in doubt in another", Scenario("restored-with-proofs");
+    AbortedBeforeProofs: "T5", "after a restore, a new leader accepts an operator's abort before it has collected the proofs of commits", Scenario("restored-with-proofs");
     AbortWithoutRecordForgotten: "T9", "an outcome is recorded for a transaction that was aborted without a record", Scenario("full-outcome-table");
     AbortsNeedRecords: "T14", "a full outcome table cannot abort the transactions that it rejects", Scenario("full-outcome-table");
     AbortSentBeforeDecided: "T6", "a branch is notified of an abort as soon as it is proposed", Seeds(20);

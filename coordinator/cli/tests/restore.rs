@@ -240,7 +240,9 @@ async fn restore_keeps_backed_up_outcomes_and_recovers_later_ones() {
             "txn", "resolve", &gtid_text, "--abort", "--author", "ada", "--reason", "no",
         ];
         let rejected = run(&[&abort[..], &endpoints].concat()).await;
-        assert_eq!(rejected.status.code(), Some(1), "a database has committed it");
+        let stderr = String::from_utf8_lossy(&rejected.stderr);
+        assert_eq!(rejected.status.code(), Some(1), "{stderr}");
+        assert!(stderr.contains("has already committed"), "{stderr}");
         let gtid_text = known.to_string();
         run_documented(
             "synod txn resolve GTID --commit",

@@ -203,12 +203,8 @@ impl LeaderState {
                 return Err(maybe_lost());
             }
         }
-        if is_operator_abort(decide) && self.inquiries.unresolved.is_proven(decide.gtid) {
-            return Err(invalid(format!(
-                "{} has already committed in another database; use `--commit` to commit its in-doubt \
-                 branches",
-                decide.gtid
-            )));
+        if known.is_none() && is_operator_abort(decide) {
+            self.check_operator_abort(cx, decide.gtid)?;
         }
         let began_at = decide.gtid.began_at();
         if decide.deadline > began_at.plus(MAX_DEADLINE_MS) {

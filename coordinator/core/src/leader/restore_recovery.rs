@@ -173,6 +173,21 @@ impl LeaderState {
         ))
     }
 
+    /// Checks that an operator may abort a transaction that has no record. Proofs are not in the log, so a new
+    /// leader must first have had time to collect them again.
+    pub(super) fn check_operator_abort(&self, cx: &LeaderContext<'_>, gtid: Gtid) -> Result<(), Rejection> {
+        if self.inquiries.unresolved.is_proven(gtid) {
+            return Err(invalid(format!(
+                "{gtid} has already committed in another database; use `--commit` to commit its in-doubt \
+                 branches"
+            )));
+        }
+        if cx.machine.outcomes().may_be_lost(gtid) {
+            self.check_inquiry_grace_elapsed(cx)?;
+        }
+        Ok(())
+    }
+
     /// Checks that the restore can end. Ending it aborts all undecided transactions, so none may be committed
     /// in any database.
     pub(super) fn check_release(&self, cx: &LeaderContext<'_>) -> Result<(), Rejection> {

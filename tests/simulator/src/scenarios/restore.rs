@@ -9,13 +9,16 @@ use crate::disk_model::{DiskModel, UnsyncedWrite};
 use crate::faults::Fault;
 use crate::identities::{intruder, service_of, successor};
 use crate::run::{converge_after, populate, resource};
-use crate::script::{ELECTION_US, TestSession, abort, branch, commit, gtid, named, prepare, start, started};
+use crate::script::{
+    ELECTION_US, TestSession, abort, branch, commit, gtid, named, prepare, propose, start, started,
+};
 use crate::world::{World, WorldSetup};
 use synod_proto::auth::Role;
+use synod_proto::command::Proposal;
 use synod_proto::ids::{BranchId, Gtid, ReplicaId, RequestId, ResourceId};
 use synod_proto::session::{
-    Decision, InDoubtState, InquiryResult, OperatorAction, Outcome, Rejection, SessionRequest,
-    SessionResponse,
+    AbortCause, AbortKind, Decision, InDoubtState, InquiryResult, OperatorAction, Outcome, Rejection,
+    SessionRequest, SessionResponse,
 };
 use synod_proto::text::AuditInfo;
 
@@ -59,6 +62,23 @@ fn operator(world: &mut World, action: OperatorAction) -> Result<SessionResponse
         request,
         action,
         audit_info: AuditInfo::new("ada", "the test"),
+    })
+}
+
+/// Does what `synod txn resolve --abort` does.
+fn operator_abort(world: &mut World, gtid: Gtid) -> Result<SessionResponse, Violation> {
+    let proposal = Proposal::Abort {
+        cause: AbortCause::new(AbortKind::Operator, "ada: the test"),
+        branches: Vec::new(),
+    };
+    let decide = propose(world, gtid, proposal);
+    TestSession::at_leader(world).decide(world, &decide)
+}
+
+fn check_abort_rejected(world: &mut World, committed: Gtid, when: &str) -> CheckKind {
+    let reply = operator_abort(world, committed)?;
+    require(matches!(reply, SessionResponse::Rejected { .. }), || {
+        format!("{when}, an operator's abort of a committed transaction got the response {reply:?}")
     })
 }
 
@@ -158,13 +178,13 @@ pub(super) fn restored_with_stale_replica() -> CheckKind {
 }
 
 /// A commit was delivered to one database, and the cluster was lost before it reached the other. The first
-/// database proves the commit to the restored cluster. A second transaction has no proof of commit.
+/// database proves the commit to the restored cluster. Two other transactions have no proof of commit.
 pub(super) fn restored_with_proofs() -> CheckKind {
     let (old, _) = started(WorldSetup::scripted(38, 3), 2)?;
     let backup = old.checkers.log.reference().clone();
     let mut world = World::new(WorldSetup::scripted(39, 3))?;
     world.restore(&backup, 0)?;
-    let [proven, unknown] = [1, 2].map(|number| gtid(&world, number, 1_000));
+    let [proven, unknown, unwanted] = [1, 2, 3].map(|number| gtid(&world, number, 1_000));
     let (delivered, waiting) = (named(1, resource(DATABASES[0])), named(2, resource(DATABASES[1])));
     for (gtid, part) in [(proven, &delivered), (proven, &waiting), (unknown, &waiting)] {
         prepare(&mut world, gtid, part);
@@ -182,7 +202,18 @@ pub(super) fn restored_with_proofs() -> CheckKind {
         (0, &profile),
     );
     world.wait_until(ELECTION_US, "a leader", |world| world.serving().is_some())?;
+    check_abort_rejected(&mut world, proven, "before any database has reported")?;
     world.run_for(15_000_000)?;
+    check_abort_rejected(&mut world, proven, "after the proof")?;
+
+    // Only the leader knows the proofs, so its successor must collect them again.
+    let leader = world.serving().expect("a leader is serving");
+    world.on_fault(Fault::Crash(leader, UnsyncedWrite::Lost))?;
+    world.wait_until(ELECTION_US, "a new leader", |world| world.serving().is_some())?;
+    check_abort_rejected(&mut world, proven, "right after a failover")?;
+    world.on_fault(Fault::Start(leader))?;
+    world.run_for(15_000_000)?;
+    check_abort_rejected(&mut world, proven, "after the second proof")?;
 
     let reply = operator(&mut world, OperatorAction::EndRestore)?;
     // If the request was not rejected, this lets the checkers see the effect on the branch.
@@ -194,6 +225,10 @@ pub(super) fn restored_with_proofs() -> CheckKind {
         )
     })?;
     operator(&mut world, OperatorAction::CommitLost(proven))?;
+    let reply = operator_abort(&mut world, unwanted)?;
+    require(matches!(reply, SessionResponse::Recorded { .. }), || {
+        format!("an operator's abort of a transaction without a proof got the response {reply:?}")
+    })?;
     // Ending restore recovery moves the watermark past every transaction that may be lost; wait until log
     // time is beyond that.
     world.run_for(700_000_000)?;
