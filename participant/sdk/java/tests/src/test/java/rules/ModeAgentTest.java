@@ -1,11 +1,15 @@
 package rules;
 
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.awaitility.Awaitility.await;
 
+import example.synod.Event;
 import java.time.Duration;
 import java.util.concurrent.Callable;
 import javax.sql.DataSource;
+import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.RegisterExtension;
+import org.junit.jupiter.api.function.Executable;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
 import org.springframework.mock.web.MockHttpServletResponse;
@@ -35,5 +39,13 @@ class ModeAgentTest extends ModeCases {
     @Override
     MockHttpServletResponse callRoute(String path) throws Exception {
         return postInTransaction(path);
+    }
+
+    @Test
+    void publishingWithoutAConsumerNamesTheTopic() {
+        Executable publishing = () -> outbox.publish(new Event("unread", "key", "body"));
+        String reason = "no consumer subscribes to the topic `unread`";
+        assertThatThrownBy(() -> service.local(publishing)).hasMessageContaining(reason);
+        assertThatThrownBy(() -> service.global(publishing)).hasMessageContaining(reason);
     }
 }

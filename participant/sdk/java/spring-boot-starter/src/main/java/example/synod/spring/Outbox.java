@@ -6,6 +6,8 @@ import example.synod.StandIn;
 import example.synod.Synod;
 import example.synod.UsageException;
 import javax.sql.DataSource;
+import org.springframework.dao.InvalidDataAccessResourceUsageException;
+import org.springframework.jdbc.BadSqlGrammarException;
 import org.springframework.jdbc.core.ConnectionCallback;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DataSourceUtils;
@@ -32,11 +34,16 @@ public final class Outbox {
             throw new UsageException(
                     "publishing needs a transaction on the outbox's data source; make the method @Transactional");
         }
-        jdbc.execute((ConnectionCallback<Void>) connection -> {
-            // The template's proxy would hide that the connection is a mock.
-            boolean isMock = StandIn.passesThrough(jdbc.getDataSource());
-            synod.publish(isMock ? DataSourceUtils.getTargetConnection(connection) : connection, event);
-            return null;
-        });
+        try {
+            jdbc.execute((ConnectionCallback<Void>) connection -> {
+                // The template's proxy would hide that the connection is a mock.
+                boolean isMock = StandIn.passesThrough(jdbc.getDataSource());
+                synod.publish(isMock ? DataSourceUtils.getTargetConnection(connection) : connection, event);
+                return null;
+            });
+        } catch (BadSqlGrammarException error) {
+            // Its message is only "bad SQL grammar", and omits the reason, such as a topic without a consumer.
+            throw new InvalidDataAccessResourceUsageException(error.getCause().getMessage(), error.getCause());
+        }
     }
 }
