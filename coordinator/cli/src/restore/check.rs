@@ -186,6 +186,15 @@ fn advice(lost: &[LostTransaction]) -> Vec<String> {
             "{open_count} have no proof of commit in any database: check whether their other changes were \
              committed, then run `synod txn resolve GTID --commit` or `--abort`; `synod restore release` aborts the rest"
         ));
+        lines.push(
+            "start every service before you abort one: a database that was first attached after the backup is \
+             unknown until its service connects, so it is not reported as missing"
+                .to_owned(),
+        );
+        lines.push(
+            "never commit one that began after the restored cluster's start: its work may have been repeated"
+                .to_owned(),
+        );
     }
     lines
 }
@@ -288,7 +297,7 @@ mod tests {
         assert_eq!(rows[2][rows[2].len() - 2..], ["orders", "-"], "{text}");
         let lines = advice(&all);
         assert!(
-            lines.len() == 2 && lines[0].starts_with("1 have committed"),
+            lines.len() == 4 && lines[0].starts_with("1 have committed"),
             "{lines:?}"
         );
         let found = RestoreReport {
