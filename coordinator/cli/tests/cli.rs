@@ -20,7 +20,7 @@ const GTID: &str = "01932f5e-7a3b-7000-8000-000000000001";
 /// Timeout for a single command.
 pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(crate) fn command(arguments: &[&str]) -> Command {
+fn command(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_synod"));
     command
         .args(arguments)

@@ -1,82 +1,16 @@
 //! A restore drill that runs the commands documented in `coordinator/docs/operate/backup.md`.
 
-use crate::cli::{command, directory, json, run, run_json};
-use crate::support::{
-    RawSession, STEP_TIMEOUT, client, commit_call, eventually, gtid, named, resource, within,
-};
-use futures::future::join_all;
+use crate::cli::{directory, json, run, run_json};
+use crate::support::{RawSession, STEP_TIMEOUT, commit_call, eventually, gtid, named, resource, within};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::path::Path;
 use std::time::Duration;
-use synod_processes::process::{ChildProcess, ReservedPort};
-use synod_proto::ids::{BranchId, ClusterId, Gtid, ResourceId};
+use synod_processes::cluster::{Cluster, REPLICAS};
+use synod_proto::ids::{BranchId, Gtid, ResourceId};
 use synod_proto::session::{InquiryResult, Outcome, SessionRequest, SessionResponse};
-use synod_proto::v1;
-use synod_proto::v1::coordinator_client::CoordinatorClient;
-use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
-use tonic::transport::Channel;
-
-/// Three replicas whose leader stays the same on a busy machine. The drill's raw sessions do not follow a new leader, and the
-/// election timeout of `synod dev` is so short that a stall of half a second elects one.
-struct StableCluster {
-    directory: TempDir,
-    ports: [ReservedPort; 3],
-    replicas: Vec<ChildProcess>,
-}
-
-impl StableCluster {
-    const REPLICAS: [u32; 3] = [1, 2, 3];
-
-    fn new() -> Self {
-        Self {
-            directory: directory(),
-            ports: Self::REPLICAS.map(|_| ReservedPort::take()),
-            replicas: Vec::new(),
-        }
-    }
-
-    fn data(&self, replica: u32) -> PathBuf {
-        self.directory.path().join(format!("replica-{replica}"))
-    }
-
-    /// Returns the flags that stand for a replica's configuration file.
-    fn flags(&self, replica: u32) -> Vec<String> {
-        let mut flags = vec![
-            "--cluster=drill".to_owned(),
-            format!("--replica={replica}"),
-            format!("--data={}", self.data(replica).display()),
-        ];
-        for (peer, port) in Self::REPLICAS.iter().zip(&self.ports) {
-            flags.push(format!("--peer={peer}={}", port.address()));
-        }
-        flags
-    }
-
-    /// Starts the replicas, and returns their addresses.
-    async fn start(&mut self) -> String {
-        let mut addresses = Vec::new();
-        for replica in Self::REPLICAS {
-            let mut start = command(&["start"]);
-            start
-                .args(self.flags(replica))
-                .env("SYNOD_MIN_ELECTION_TIMEOUT_MS", "2000")
-                .stderr(Stdio::null());
-            let mut process = ChildProcess::spawn("synod start", start);
-            addresses.push(process.line("listening ").await);
-            self.replicas.push(process);
-        }
-        addresses.join(",")
-    }
-
-    async fn stop(&mut self) {
-        let exit_codes = join_all(self.replicas.drain(..).map(ChildProcess::terminate)).await;
-        assert_eq!(exit_codes, [Some(0); 3]);
-    }
-}
 
 /// Runs the documented command that starts with `beginning`, with some arguments replaced and others added.
 /// Retries until it succeeds, since a new leader must first receive the services' reports.
@@ -119,19 +53,10 @@ async fn status_of(gtid: Gtid, addresses: &str) -> Value {
     run_json(&["txn", "get", &gtid.to_string()], addresses).await["status"].clone()
 }
 
-/// Returns a client for the leader, and the leader's status.
-async fn leader(addresses: &str) -> (CoordinatorClient<Channel>, v1::StatusResponse) {
-    eventually("a replica leads", async || {
-        for address in addresses.split(',') {
-            let mut one = client(address).await;
-            let status = one.status(v1::StatusRequest {}).await.ok()?.into_inner();
-            if status.role == "leader" && !status.cluster_id.is_empty() {
-                return Some((one, status));
-            }
-        }
-        None
-    })
-    .await
+async fn stop(cluster: &mut Cluster) {
+    for replica in REPLICAS {
+        assert_eq!(cluster.terminate(replica).await, Some(0));
+    }
 }
 
 /// Waits for a proof request that covers the branch's transaction, and reports the branch as committed.
@@ -153,14 +78,18 @@ async fn prove(session: &mut RawSession, branch: BranchId, resource: ResourceId)
 #[tokio::test]
 async fn restore_keeps_backed_up_outcomes_and_recovers_later_ones() {
     within(async {
-        let (mut old, mut new) = (StableCluster::new(), StableCluster::new());
-        let addresses = old.start().await;
-        let file = old.directory.path().join("synod.state");
+        let directories = [directory(), directory()];
+        // Raw sessions do not follow a new leader.
+        let [mut old, mut new] = directories
+            .each_ref()
+            .map(|one| Cluster::new("drill", one.path()).with_stable_leader());
+        old.start_all().await;
+        let addresses = old.addresses();
+        let file = old.directory().join("synod.state");
         let file = file.to_str().expect("UTF-8");
         let [before, behind, known, undone] = [gtid(), gtid(), gtid(), gtid()];
         let (stock, orders) = (named(7, resource(2)), named(8, resource(3)));
-        let (mut at_leader, status) = leader(&addresses).await;
-        let cluster_id = ClusterId(status.cluster_id[..].try_into().expect("16 bytes"));
+        let (mut at_leader, cluster_id) = old.leader_client().await;
         let (session, _) = RawSession::attached(&mut at_leader, stock.resource).await;
         let branches = std::slice::from_ref(&stock);
         at_leader
@@ -184,10 +113,10 @@ async fn restore_keeps_backed_up_outcomes_and_recovers_later_ones() {
             .expect("committed");
         assert_eq!(status_of(behind, &addresses).await, "committed");
         drop(session);
-        old.stop().await;
+        stop(&mut old).await;
 
-        for replica in StableCluster::REPLICAS {
-            let flags = new.flags(replica);
+        for replica in REPLICAS {
+            let flags = new.replica_args(replica, &new.data(replica));
             let flags = Vec::from_iter(flags.iter().map(String::as_str));
             let replaced: [(&str, &[&str]); 3] = [
                 ("/backup/synod.state", &[file]),
@@ -196,8 +125,9 @@ async fn restore_keeps_backed_up_outcomes_and_recovers_later_ones() {
             ];
             run_documented("synod restore directory", &replaced, &[]).await;
         }
-        let addresses = new.start().await;
-        let (mut at_leader, status) = leader(&addresses).await;
+        new.start_all().await;
+        let addresses = new.addresses();
+        let (mut at_leader, _) = new.leader_client().await;
         assert_eq!(status_of(before, &addresses).await, "committed");
         assert_eq!(
             status_of(behind, &addresses).await,
@@ -207,6 +137,7 @@ async fn restore_keeps_backed_up_outcomes_and_recovers_later_ones() {
 
         // One database has committed `behind`, and only the operator knows that `known` committed. Another
         // database is in doubt about all three.
+        let status = new.status(new.leader().await).await.expect("a status");
         assert!(
             status.warnings.concat().contains("restored from a backup"),
             "{:?}",
@@ -281,7 +212,7 @@ async fn restore_keeps_backed_up_outcomes_and_recovers_later_ones() {
                 _ => {}
             }
         }
-        new.stop().await;
+        stop(&mut new).await;
     })
     .await;
 }

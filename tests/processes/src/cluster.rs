@@ -129,7 +129,7 @@ impl Cluster {
     pub fn command_on(&self, id: u32, data: &Path) -> Command {
         let mut start = self.synod();
         start.arg("start");
-        self.add_replica_args(&mut start, id, data);
+        start.args(self.replica_args(id, data));
         if self.advertised.contains_key(&id) {
             start.args(["--listen", &self.address(id)]);
         }
@@ -153,7 +153,7 @@ impl Cluster {
     pub fn restore_command(&self, id: u32, backup: &Path) -> Command {
         let mut restore = self.synod();
         restore.args(["restore", "directory", "--from"]).arg(backup);
-        self.add_replica_args(&mut restore, id, &self.data(id));
+        restore.args(self.replica_args(id, &self.data(id)));
         restore
     }
 
@@ -163,13 +163,18 @@ impl Cluster {
             .map_or_else(|| command("synod"), Command::new)
     }
 
-    fn add_replica_args(&self, command: &mut Command, id: u32, data: &Path) {
-        command.args(["--cluster", &self.name, "--replica", &id.to_string()]);
-        command.arg("--data").arg(data);
+    /// Returns the flags that stand for a replica's configuration file.
+    pub fn replica_args(&self, id: u32, data: &Path) -> Vec<String> {
+        let mut args = vec![
+            format!("--cluster={}", self.name),
+            format!("--replica={id}"),
+            format!("--data={}", data.display()),
+        ];
         for (peer, port) in &self.ports {
             let address = self.advertised.get(peer).cloned().unwrap_or(port.address());
-            command.args(["--peer", &format!("{peer}={address}")]);
+            args.push(format!("--peer={peer}={address}"));
         }
+        args
     }
 
     pub fn data(&self, id: u32) -> PathBuf {

@@ -174,11 +174,16 @@ impl Fleet {
         (wire, scripts)
     }
 
+    /// Returns the holder of each periodic task's lease.
+    async fn task_holders(&self) -> Vec<String> {
+        let select = format!("SELECT holder FROM {}", self.table("synod_lease"));
+        self.query(&select).await
+    }
+
     /// Returns the agents that run no periodic task. Any agent can win a task's lease: the first listing has a random delay, and
     /// a lease expires whenever the machine stalls.
     async fn standby_agents(&self) -> Vec<&FleetAgent> {
-        let select = format!("SELECT holder FROM {}", self.table("synod_lease"));
-        let holders = self.query(&select).await;
+        let holders = self.task_holders().await;
         let has_lease = |agent: &FleetAgent| holders.iter().any(|holder| agent.is_named(holder));
         self.agents.iter().filter(|agent| !has_lease(agent)).collect()
     }
@@ -324,14 +329,11 @@ async fn check_termination(engine: Engine) {
     for fail in [pause, cut_off_from_leader] {
         fleet.agents.clear();
         fleet.add_agent().await;
-        let own_leases = format!(
-            "SELECT task FROM {} WHERE holder LIKE 'pid {} %'",
-            fleet.table("synod_lease"),
-            fleet.agents[0].process.id()
-        );
         // It terminates, lists, cancels, samples the metrics and tests the login.
         eventually("the first agent has the leases", async || {
-            (fleet.query(&own_leases).await.len() >= 5).then_some(())
+            let holders = fleet.task_holders().await;
+            let own = holders.iter().filter(|holder| fleet.agents[0].is_named(holder));
+            (own.count() >= 5).then_some(())
         })
         .await;
         fleet.add_agent().await;
