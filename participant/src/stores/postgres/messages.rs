@@ -26,10 +26,10 @@ pub(super) static DIALECT: Dialect = Dialect {
     begin: "BEGIN ISOLATION LEVEL READ COMMITTED, READ WRITE; SET LOCAL bytea_output = hex; \
             SELECT 1 WHERE set_config('transaction_read_only', set_config('default_transaction_read_only', NULL, true), true) = ''",
     bytes: ("decode('", "', 'hex')"),
-    // Without `COLLATE`, the text has the collation of the name 'UTF8', which may not be that of an index.
+    // An index serves only comparisons in its own collation, which is "C" for every indexed text column.
     text: (
         "(convert_from(decode('",
-        "', 'hex'), 'UTF8') COLLATE pg_catalog.\"default\")",
+        "', 'hex'), 'UTF8') COLLATE pg_catalog.\"C\")",
     ),
     name: |text| SqlValue::Text(escape_nul(text.to_owned())),
     lease_settings: "SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = '1s';",
