@@ -23,7 +23,9 @@ def find(file: str, prefix: str) -> Spread | None:
     return tuple(map(float, match.groups())) if match else None
 
 
-def draw(name: str, label: str, rows: list[str], series: dict[str, list[Spread | None]], number_format: str, limit: float) -> None:
+def draw(
+    name: str, label: str, rows: list[str], series: dict[str, list[Spread | None]], number_format: str, limit: float
+) -> None:
     """Draw one group of bars for each row, with one bar for each series."""
     figure, axes = plt.subplots(figsize=(8, 1.1 + 0.27 * len(rows) * (len(series) + 0.6)), layout="constrained")
     height = 0.8 / len(series)
@@ -35,12 +37,14 @@ def draw(name: str, label: str, rows: list[str], series: dict[str, list[Spread |
             position = row + (index - (len(series) - 1) / 2) * height
             axes.barh(position, median, height * 0.9, color=COLORS[index], label=title)
             axes.plot([lowest, highest], [position, position], color="black", linewidth=0.8)
-            axes.text(highest + limit / 100, position, number_format.format(median), verticalalignment="center", fontsize=9)
+            axes.text(
+                highest + limit / 100, position, number_format.format(median), verticalalignment="center", fontsize=9
+            )
     axes.set(xlabel=label, xlim=(0, limit), yticks=range(len(rows)), yticklabels=rows)
     axes.invert_yaxis()
     axes.spines[["top", "right"]].set_visible(False)
     bars, titles = axes.get_legend_handles_labels()
-    legend = dict(zip(titles, bars))
+    legend = dict(zip(titles, bars, strict=True))
     figure.legend(legend.values(), legend.keys(), loc="outside upper center", ncols=len(series), frameon=False)
     figure.savefig(RESULTS / name, metadata={"Date": None})
 
@@ -50,7 +54,10 @@ def draw_two_databases() -> None:
     series = {}
     for server, suffix in SERVERS.items():
         rust = find("postgres.txt", rf"\| {server} \| Bare .*\n.*\n\| per second \|[^|]*\|[^|]*\| ")
-        series[server] = [rust, *(find("sdk.txt", f"- {language.lower()}_ratio_16{suffix}: ") for language in languages)]
+        series[server] = [
+            rust,
+            *(find("sdk.txt", f"- {language.lower()}_ratio_16{suffix}: ") for language in languages),
+        ]
     label = "Throughput, as a fraction of two-phase commit without a coordinator"
     draw("two-databases.svg", label, ["Rust", *languages], series, "{:.2f}", 1)
 
@@ -70,7 +77,12 @@ def draw_contention() -> None:
 
 
 def draw_coordinator() -> None:
-    rows = ["1 in flight, 1 session", "64 in flight, 4 sessions", "256 in flight, 4 sessions", "256 in flight, 64 sessions"]
+    rows = [
+        "1 in flight, 1 session",
+        "64 in flight, 4 sessions",
+        "256 in flight, 4 sessions",
+        "256 in flight, 64 sessions",
+    ]
     series = {
         title: [find("coordinator.txt", rf"\| {row} \| {system} \| ") for row in rows]
         for title, system in [("Synod, which batches requests", "Synod"), ("etcd, without batching", "etcd")]

@@ -1,4 +1,4 @@
-"""orders.py DIRECTORY: runs the shop of the Python tutorial against compose.dev.yaml, and replays the tutorial's transcript.
+"""orders.py DIRECTORY: runs the Python tutorial's shop against compose.dev.yaml, and replays its transcript.
 
 The Compose file has one database and one agent, so a stub stands for the inventory service.
 """
@@ -12,6 +12,7 @@ import threading
 import time
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from typing import ClassVar
 
 ROOT = Path(__file__).resolve().parents[2]
 SDK = ROOT / "participant/sdk/python"
@@ -24,7 +25,7 @@ from synod.testing import vote  # noqa: E402
 class InventoryStub(BaseHTTPRequestHandler):
     """Reserves each item once, as the tutorial's inventory service does."""
 
-    reserved = set()
+    reserved: ClassVar[set[str]] = set()
 
     def do_POST(self):
         if self.path in self.reserved:

@@ -1,6 +1,6 @@
 // Live refresh and the copy buttons. Every page also works without this script.
 
-const live = document.getElementById("live");
+const live = document.getElementById('live');
 let isPaused = false;
 
 // Updates `node` in place to match `next`, so that focus, scroll positions and open details survive. Children
@@ -10,30 +10,32 @@ function patch(node, next) {
     if (node.data !== next.data) node.data = next.data;
     return;
   }
-  if (node.matches("form, button")) return;
+  if (node.matches('form, button')) return;
   for (const name of new Set([...node.getAttributeNames(), ...next.getAttributeNames()])) {
     const value = next.getAttribute(name);
-    if (name === "open" || value === node.getAttribute(name)) continue;
+    if (name === 'open' || value === node.getAttribute(name)) continue;
     if (value === null) node.removeAttribute(name);
     else node.setAttribute(name, value);
   }
   const remaining = [...node.childNodes];
   for (const wanted of [...next.childNodes]) {
-    const index = remaining.findIndex((child) => child.nodeName === wanted.nodeName && child.id === wanted.id);
+    const index = remaining.findIndex(
+      (child) => child.nodeName === wanted.nodeName && child.id === wanted.id,
+    );
     if (index < 0) {
       node.insertBefore(wanted, remaining[0] ?? null);
       continue;
     }
-    remaining.splice(0, index).forEach((child) => child.remove());
+    for (const child of remaining.splice(0, index)) child.remove();
     patch(remaining.shift(), wanted);
   }
-  remaining.forEach((child) => child.remove());
+  for (const child of remaining) child.remove();
 }
 
 // Whether a refresh could move or remove what the user is selecting or about to activate.
 function isInUse() {
-  const isSelecting = getSelection().toString() !== "" && !document.activeElement.matches("input");
-  return isSelecting || document.querySelector("tbody :focus-visible, tbody a:hover") !== null;
+  const isSelecting = getSelection().toString() !== '' && !document.activeElement.matches('input');
+  return isSelecting || document.querySelector('tbody :focus-visible, tbody a:hover') !== null;
 }
 
 function show(state) {
@@ -45,45 +47,46 @@ async function refresh() {
   try {
     if (!isHeld() && !document.hidden) {
       const response = await fetch(location.href, { signal: AbortSignal.timeout(30_000) });
-      const next = new DOMParser().parseFromString(await response.text(), "text/html");
-      if (!isHeld()) for (const id of ["cluster", "main"]) patch(document.getElementById(id), next.getElementById(id));
+      const next = new DOMParser().parseFromString(await response.text(), 'text/html');
+      if (!isHeld())
+        for (const id of ['cluster', 'main']) patch(document.getElementById(id), next.getElementById(id));
     }
-    show(isHeld() ? "Paused" : "Live");
+    show(isHeld() ? 'Paused' : 'Live');
   } catch {
-    show("Offline");
+    show('Offline');
   }
-  document.getElementById("offline").hidden = live.dataset.state !== "Offline";
+  document.getElementById('offline').hidden = live.dataset.state !== 'Offline';
   setTimeout(refresh, live.dataset.intervalMs);
 }
 
 live.hidden = false;
-live.addEventListener("click", () => {
+live.addEventListener('click', () => {
   isPaused = !isPaused;
-  live.setAttribute("aria-pressed", isPaused);
-  show(isPaused ? "Paused" : "Live");
+  live.setAttribute('aria-pressed', isPaused);
+  show(isPaused ? 'Paused' : 'Live');
 });
 setTimeout(refresh, live.dataset.intervalMs);
 
-document.addEventListener("click", async ({ target }) => {
-  if (!target.matches(".command button")) return;
+document.addEventListener('click', async ({ target }) => {
+  if (!target.matches('.command button')) return;
   const command = target.previousElementSibling;
   try {
     await navigator.clipboard.writeText(command.textContent);
-    target.textContent = "Copied";
-    setTimeout(() => (target.textContent = "Copy"), 1500);
+    target.textContent = 'Copied';
+    setTimeout(() => (target.textContent = 'Copy'), 1500);
   } catch {
     getSelection().selectAllChildren(command);
   }
 });
 
-document.addEventListener("keydown", (event) => {
-  const search = document.getElementById("search");
-  if (event.key !== "/" || !search || event.target === search) return;
+document.addEventListener('keydown', (event) => {
+  const search = document.getElementById('search');
+  if (event.key !== '/' || !search || event.target === search) return;
   event.preventDefault();
   search.focus();
 });
 
 // Only the browser knows the user's time zone.
-document.addEventListener("mouseover", ({ target }) => {
+document.addEventListener('mouseover', ({ target }) => {
   if (target.dataset.unixMs) target.title = new Date(Number(target.dataset.unixMs)).toString();
 });

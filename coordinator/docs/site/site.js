@@ -8,7 +8,8 @@ for (const table of document.querySelectorAll('.content table')) {
 for (const code of document.querySelectorAll('.content td code')) {
   const text = code.textContent;
   if (text.length <= 24) code.style.whiteSpace = 'nowrap';
-  else if (text.length > 32) code.replaceChildren(...text.split(/(?<=_)/).flatMap((part) => [part, document.createElement('wbr')]));
+  else if (text.length > 32)
+    code.replaceChildren(...text.split(/(?<=_)/).flatMap((part) => [part, document.createElement('wbr')]));
 }
 
 mermaid.initialize({ startOnLoad: true, theme: 'neutral', sequence: { noteMargin: 16 } });

@@ -6,11 +6,12 @@ import contextvars
 import urllib.request
 
 import httpx
-import synod
-import synod.httpx
 from common import JOINING_ROUTES, PEER, POOL_SIZE, URLS, Undo, failure, insert, options, reset, sqlalchemy_url
 from fastapi import FastAPI, Request, Response
 from stack import LIBRARY
+
+import synod
+import synod.httpx
 from synod.fastapi import SynodMiddleware, SynodRoute
 
 client = synod.AsyncClient()
@@ -19,8 +20,9 @@ kept = {}
 http = httpx.AsyncClient(transport=synod.httpx.AsyncTransport(), timeout=30, follow_redirects=True)
 
 if LIBRARY == "psycopg":
-    import synod.psycopg
     from psycopg_pool import AsyncConnectionPool
+
+    import synod.psycopg
 
     pools = {name: AsyncConnectionPool(url, min_size=POOL_SIZE, open=False) for name, url in URLS.items()}
     for name, pool in pools.items():
@@ -41,10 +43,11 @@ if LIBRARY == "psycopg":
 
     publish, text = synod.psycopg.async_publish, str
 else:
-    import synod.sqlalchemy
     from sqlalchemy import event, text
     from sqlalchemy.ext.asyncio import create_async_engine
     from sqlalchemy.util import await_only
+
+    import synod.sqlalchemy
 
     if LIBRARY == "sqlmodel":
         from sqlmodel import Field, SQLModel

@@ -10,9 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 import requests
-import synod
-import synod.httpx
-import synod.requests
 from common import (
     JOINING_ROUTES,
     MULTI_STATEMENTS,
@@ -29,6 +26,10 @@ from common import (
 )
 from stack import DRIVER, HTTP_CLIENT, LIBRARY, USES_REST_FRAMEWORK
 
+import synod
+import synod.httpx
+import synod.requests
+
 client = synod.Client()
 # What one request leaves for a later one.
 kept = {}
@@ -43,8 +44,9 @@ if LIBRARY != "django":
     app = Flask(__name__)
 
 if LIBRARY == "psycopg":
-    import synod.psycopg
     from psycopg_pool import ConnectionPool
+
+    import synod.psycopg
 
     pools = {name: ConnectionPool(url, min_size=POOL_SIZE, open=False) for name, url in URLS.items()}
     for name, pool in pools.items():
@@ -76,9 +78,10 @@ elif LIBRARY == "django":
     from urllib.parse import urlsplit
 
     import django
-    import synod.django
     from django.conf import settings
     from django.db import connections, models, transaction
+
+    import synod.django
 
     if DRIVER == "psycopg":
         backend = {"ENGINE": "django.db.backends.postgresql", "OPTIONS": {"pool": {"min_size": POOL_SIZE}}}
@@ -145,13 +148,15 @@ elif LIBRARY == "django":
         transaction.on_commit(hook, aliases[name])
 
 else:
-    import synod.sqlalchemy
     from sqlalchemy import create_engine, event, text
+
+    import synod.sqlalchemy
 
     pool_options = {"pool_size": POOL_SIZE, "max_overflow": 0}
     if LIBRARY == "flask-sqlalchemy":
-        import synod.flask_sqlalchemy
         from flask_sqlalchemy import SQLAlchemy
+
+        import synod.flask_sqlalchemy
 
         app.config.update(SQLALCHEMY_DATABASE_URI=sqlalchemy_url("a"), SQLALCHEMY_BINDS={"b": sqlalchemy_url("b")})
         db = SQLAlchemy(app, engine_options=pool_options)
@@ -296,11 +301,10 @@ def run_local_transaction(handle, sql, end):
         begin_local(handle).__enter__()
         execute(handle, sql)
         return
-    with contextlib.suppress(Undo):
-        with begin_local(handle):
-            execute(handle, sql)
-            if end == "rollback":
-                raise Undo
+    with contextlib.suppress(Undo), begin_local(handle):
+        execute(handle, sql)
+        if end == "rollback":
+            raise Undo
 
 
 def call(url, ops, discards):

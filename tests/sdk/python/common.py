@@ -4,11 +4,12 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
-import synod
 from pymysql.constants import CLIENT
 from sqlalchemy import URL, String, make_url
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from stack import DRIVER
+
+import synod
 
 PEER = os.environ["PEER"]
 URLS = {"a": os.environ["DATABASE_A"], "b": os.environ["DATABASE_B"]}

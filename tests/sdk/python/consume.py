@@ -5,8 +5,9 @@ import os
 import sys
 import time
 
-import synod
 from psycopg_pool import AsyncConnectionPool
+
+import synod
 from synod.psycopg import async_enlist, register
 
 MESSAGES_PER_WORKER = 30
@@ -37,7 +38,7 @@ async def main():
             count = worker_count * MESSAGES_PER_WORKER
             await query(PUBLISH, f"workers-{worker_count}", count)
             began_at = time.monotonic()
-            while await query("SELECT FROM synod.synod_outbox LIMIT 1"):
+            while await query("SELECT FROM synod.synod_outbox LIMIT 1"):  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
             print([count, time.monotonic() - began_at], flush=True)
 

@@ -6,8 +6,9 @@ import os
 import sys
 import time
 
-import synod
 from psycopg_pool import AsyncConnectionPool
+
+import synod
 from synod.psycopg import async_enlist, register
 
 WORK = {

@@ -7,6 +7,7 @@ import signal
 import sys
 
 import stack
+
 import synod
 
 if sys.argv[1:] == ["--versions"]:
@@ -23,7 +24,9 @@ if stack.IS_ASYNC:
 
     host, port = listen.split(":")
     # By default, it closes an idle connection at the same age up to which httpx reuses one.
-    uvicorn.run("asynchronous:app", host=host, port=int(port), log_level="warning", access_log=False, timeout_keep_alive=600)
+    uvicorn.run(
+        "asynchronous:app", host=host, port=int(port), log_level="warning", access_log=False, timeout_keep_alive=600
+    )
 else:
     from gunicorn.app.base import BaseApplication
 

@@ -11,8 +11,8 @@ import {
   DeadlineExceededError,
   InDoubtError,
   OverlapError,
-  type Phase,
   outside,
+  type Phase,
   RetryableError,
   type Scope,
   Synod,
@@ -195,7 +195,12 @@ const routes: Record<string, (body: Body) => Promise<object | undefined>> = {
       return { outcome: first?.outcome, visible, gtid };
     } catch (error) {
       if (!first || first.outcome === 'aborted') throw error;
-      return { outcome: first.outcome, message: String(error), gtid: first.gtid, status: Object(error).status };
+      return {
+        outcome: first.outcome,
+        message: String(error),
+        gtid: first.gtid,
+        status: Object(error).status,
+      };
     }
   },
   async '/interrupt'() {

@@ -32,13 +32,17 @@ app.post('/authorize', async ({ body: { id, charge } }, response) => {
   const { reference, card, cents } = charge;
   await synod.barrier({ id, phase: 'try', input: { reference, card, cents } }, async (tx) => {
     if (card.endsWith('declined')) throw new Declined('card declined');
-    const sql = "INSERT INTO ledger (payment_id, reference, operation, cents) VALUES ($1, $2, 'authorize', $3)";
+    const sql =
+      "INSERT INTO ledger (payment_id, reference, operation, cents) VALUES ($1, $2, 'authorize', $3)";
     await (await tx.enlist(pool)).query(sql, [id, reference, cents]);
   });
   response.end();
 });
 
-for (const [operation, phase] of [['capture', 'confirm'], ['void', 'cancel']] as const) {
+for (const [operation, phase] of [
+  ['capture', 'confirm'],
+  ['void', 'cancel'],
+] as const) {
   app.post(`/${operation}`, async ({ body: { id } }, response) => {
     // The barrier guarantees that the authorization is the payment's only entry.
     await synod.barrier({ id, phase, input: null }, async (tx) => {
@@ -51,7 +55,10 @@ for (const [operation, phase] of [['capture', 'confirm'], ['void', 'cancel']] as
 }
 
 app.get('/ledger/:reference', async ({ params }, response) => {
-  const { rows } = await pool.query('SELECT operation, cents FROM ledger WHERE reference = $1 ORDER BY number', [params.reference]);
+  const { rows } = await pool.query(
+    'SELECT operation, cents FROM ledger WHERE reference = $1 ORDER BY number',
+    [params.reference],
+  );
   response.json(rows.map(({ operation, cents }) => [operation, Number(cents)]));
 });
 

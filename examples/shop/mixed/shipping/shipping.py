@@ -9,11 +9,12 @@ import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-import synod
 import uvicorn
 from fastapi import FastAPI
 from opentelemetry import propagate, trace
 from psycopg_pool import AsyncConnectionPool
+
+import synod
 from synod.fastapi import SynodMiddleware
 from synod.psycopg import async_enlist, register
 
@@ -34,7 +35,9 @@ async def ship(event: synod.Message) -> None:
     parent = propagate.extract(event.headers)
     with trace.get_tracer("shop").start_as_current_span(f"process {event.topic}", parent, trace.SpanKind.CONSUMER):
         db = await async_enlist(pool)
-        await db.execute("INSERT INTO shipments (order_id, sku, quantity) VALUES (%(id)s, %(sku)s, %(quantity)s)", event.json())
+        await db.execute(
+            "INSERT INTO shipments (order_id, sku, quantity) VALUES (%(id)s, %(sku)s, %(quantity)s)", event.json()
+        )
 
 
 @asynccontextmanager

@@ -1,3 +1,5 @@
+// biome-ignore-all lint/style/useImportType: NestJS reads the types of parameters at run time.
+
 /** An application as Nest 10 generates it: CommonJS, `moduleResolution: node` and Jest. The guide quotes it. */
 
 import { HttpModule, HttpService } from '@nestjs/axios';
