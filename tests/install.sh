@@ -326,24 +326,28 @@ install_other_runtimes_of_sdk-python() {
     "$SDK_PYTHON/newest/bin/pip" install --quiet --force-reinstall "$SDK_PYTHON"/*.whl
 }
 
-# Builds the SDK's tarball in SDK_TYPESCRIPT/sdk, and installs it with the locked packages in SDK_TYPESCRIPT/adapter.
-# The oldest supported Node.js is in PATH.
 install_sdk-typescript() {
-    local name
     export SDK_TYPESCRIPT
     SDK_TYPESCRIPT=$(realpath -m "${CARGO_TARGET_DIR:-target}/sdk/typescript")
     append_mysql_to_path
+    build_typescript_projects "$SDK_TYPESCRIPT"
+}
+
+# build_typescript_projects DIRECTORY: builds the SDK's tarball in DIRECTORY/sdk, and installs it with the locked packages in
+# DIRECTORY/adapter. Puts the oldest supported Node.js in PATH.
+build_typescript_projects() {
+    local name
     install_node
-    copy_node_project participant/sdk/typescript "$SDK_TYPESCRIPT/sdk"
-    copy_node_project tests/sdk/typescript "$SDK_TYPESCRIPT/adapter"
+    copy_node_project participant/sdk/typescript "$1/sdk"
+    copy_node_project tests/sdk/typescript "$1/adapter"
     for name in sdk adapter; do
-        cmp -s "$SDK_TYPESCRIPT/$name"/{package-lock.json,node_modules/.installed} || (
-            cd "$SDK_TYPESCRIPT/$name" && npm ci --silent --ignore-scripts && cp package-lock.json node_modules/.installed)
+        cmp -s "$1/$name"/{package-lock.json,node_modules/.installed} || (
+            cd "$1/$name" && npm ci --silent --ignore-scripts && cp package-lock.json node_modules/.installed)
     done
-    env -C "$SDK_TYPESCRIPT/sdk" npm pack --silent
-    mkdir -p "$SDK_TYPESCRIPT/adapter/node_modules/synod-sdk"
-    tar -xzf "$SDK_TYPESCRIPT"/sdk/*.tgz --strip-components 1 -C "$SDK_TYPESCRIPT/adapter/node_modules/synod-sdk"
-    env -C "$SDK_TYPESCRIPT/adapter" npm run --silent generate
+    env -C "$1/sdk" npm pack --silent
+    mkdir -p "$1/adapter/node_modules/synod-sdk"
+    tar -xzf "$1"/sdk/*.tgz --strip-components 1 -C "$1/adapter/node_modules/synod-sdk"
+    env -C "$1/adapter" npm run --silent generate
 }
 
 # NEWEST_NODE names the newest Node.js.

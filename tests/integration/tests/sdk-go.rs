@@ -9,7 +9,6 @@ use synod_processes::process::{binary, command};
 use synod_sdk_tests::tutorial::{Tutorial, guide, shell, succeed};
 use synod_sdk_tests::{World, grpc, sdk_tests};
 use tokio::process::Command;
-use tokio::sync::Mutex;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 static GUIDE: LazyLock<String> = LazyLock::new(|| guide("go"));
@@ -58,12 +57,8 @@ async fn grpc_calls_work_with_tonic() {
     grpc::check(&mut World::start(pgx_with_sqlc::ADAPTER).await).await;
 }
 
-/// Held by the tests that generate ent's client in the SDK's directory.
-static GENERATED_CODE: Mutex<()> = Mutex::const_new(());
-
 #[tokio::test]
 async fn own_tests_pass() {
-    let _generating = GENERATED_CODE.lock().await;
     let mariadb = PrivateServer::mariadb().unwrap();
     let mut tests = shell(
         &Path::new(ROOT).join("participant/sdk/go"),
@@ -82,17 +77,6 @@ async fn own_tests_pass() {
     ] {
         assert!(output.contains(&format!("--- PASS: {name} ")), "{output}");
     }
-}
-
-#[tokio::test]
-async fn lints_pass() {
-    let _generating = GENERATED_CODE.lock().await;
-    succeed(shell(&Path::new(ROOT).join("tests/sdk/go"), "./lint")).await;
-}
-
-#[tokio::test]
-async fn public_api_matches_its_listing() {
-    succeed(shell(Path::new("../sdk/api"), "./run go")).await;
 }
 
 #[tokio::test]

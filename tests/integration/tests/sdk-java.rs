@@ -120,17 +120,6 @@ async fn boot_2_is_rejected_by_name() {
 }
 
 #[tokio::test]
-async fn all_java_is_formatted() {
-    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    succeed(shell(&repository, "tests/sdk/java/formatter/run --check")).await;
-}
-
-#[tokio::test]
-async fn public_api_matches_its_listing() {
-    succeed(shell(Path::new("../sdk/api"), "./run java")).await;
-}
-
-#[tokio::test]
 async fn tutorial_works_in_an_empty_project() {
     let export_options = format!("export JAVA_TOOL_OPTIONS='{JAVA_OPTIONS}'");
     let tutorial = Tutorial {

@@ -81,20 +81,6 @@ async fn pass_with_mariadb(mut pytest: Command) {
 }
 
 #[tokio::test]
-async fn lints_pass() {
-    let script = format!(
-        "ruff check --no-cache; ruff format --check --no-cache; mypy --cache-dir {:?}",
-        installed("mypy"),
-    );
-    succeed(in_environment(OLDEST, &script)).await;
-}
-
-#[tokio::test]
-async fn public_api_matches_its_listing() {
-    succeed(shell(Path::new("../sdk/api"), "./run python")).await;
-}
-
-#[tokio::test]
 async fn tutorial_works_in_an_empty_project() {
     let version = env!("CARGO_PKG_VERSION").replace("-rc.", "rc");
     let tutorial = Tutorial {

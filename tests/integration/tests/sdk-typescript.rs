@@ -11,7 +11,7 @@ use tokio::sync::Mutex;
 
 static GUIDE: LazyLock<String> = LazyLock::new(|| guide("typescript"));
 
-/// The scripts for tests and lints each rebuild the SDK in the same directory.
+/// The scripts for tests each rebuild the SDK in the same directory.
 static SDK_DIRECTORY: Mutex<()> = Mutex::const_new(());
 
 fn installed(path: &str) -> PathBuf {
@@ -86,21 +86,14 @@ async fn applications_with_nest_and_next_pass_their_tests() {
     succeed(tests).await;
 }
 
+/// Node.js runs the guide's files without checking their types.
 #[tokio::test]
-async fn lints_pass() {
-    let _directory = SDK_DIRECTORY.lock().await;
-    // Node.js runs the guide's files without checking their types.
+async fn guide_passes_the_type_checker() {
     std::fs::create_dir_all(installed("adapter/tutorial")).unwrap();
     for (path, source) in files(&GUIDE) {
         std::fs::write(installed("adapter/tutorial").join(path), source).unwrap();
     }
-    let script = "npm run lint; cd ../adapter; ../sdk/node_modules/.bin/tsc";
-    succeed(shell(&installed("sdk"), script)).await;
-}
-
-#[tokio::test]
-async fn public_api_matches_its_listing() {
-    succeed(shell(Path::new("../sdk/api"), "./run typescript")).await;
+    succeed(shell(&installed("adapter"), "../sdk/node_modules/.bin/tsc")).await;
 }
 
 #[tokio::test]
