@@ -14,6 +14,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	mathrand "math/rand/v2"
 	"net"
 	"net/url"
@@ -26,7 +27,7 @@ import (
 )
 
 const (
-	protocolVersion = 4
+	protocolVersion = 5
 	maxIdleChannels = 32
 	// For connecting, and for a request that the agent answers from memory.
 	agentTimeout = 5 * time.Second
@@ -56,24 +57,27 @@ type reply struct {
 	Branches                                     map[string]*branchScripts
 	Headers                                      map[string]string
 	Output                                       *string
-	Delivery                                     *delivery `json:"-"`
+	Messages                                     []delivery
 	Step                                         *stepJob
 }
 
-// UnmarshalJSON decodes the field `message`, which is a string in an error and an object in a delivery.
-func (r *reply) UnmarshalJSON(data []byte) error {
-	type plain reply
-	both := struct {
-		*plain
-		Message json.RawMessage
-	}{plain: (*plain)(r)}
-	switch err := json.Unmarshal(data, &both); {
-	case err != nil || both.Message == nil:
+// read reads a reply's line, and then the bodies of its messages.
+func (r *reply) read(input *bufio.Reader) error {
+	line, err := input.ReadBytes('\n')
+	if err != nil {
 		return err
-	case r.Error != "":
-		return json.Unmarshal(both.Message, &r.Message)
 	}
-	return json.Unmarshal(both.Message, &r.Delivery)
+	if err := json.Unmarshal(line, r); err != nil {
+		return err
+	}
+	for index := range r.Messages {
+		message := &r.Messages[index]
+		message.Body = make([]byte, message.BodyBytes)
+		if _, err := io.ReadFull(input, message.Body); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 type channel struct {
@@ -105,9 +109,7 @@ func (ch *channel) request(ctx context.Context, req request, wait time.Duration)
 	ch.SetDeadline(time.Now().Add(wait))
 	// If the write fails, so does the read, unless an agent that has shut down has sent its reply in advance.
 	ch.Write(append(line, '\n'))
-	if line, err = ch.lines.ReadBytes('\n'); err == nil {
-		err = r.UnmarshalJSON(line)
-	}
+	err = r.read(ch.lines)
 	// An agent of protocol version 1 does not number the reply with which it rejects this SDK.
 	isRejectedHello := req["op"] == "hello" && r.Error != ""
 	if err == nil && r.Seq != ch.seq && !isRejectedHello {
@@ -148,7 +150,7 @@ func (c *Client) open(ctx context.Context, req request, wait time.Duration) (*ch
 		ch.Close()
 		if isLost(err) {
 			c.failureCount.Add(1)
-			c.Close()
+			c.closeIdleChannels()
 		}
 		if isNew || !isLost(err) {
 			return nil, r, err

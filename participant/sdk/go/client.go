@@ -7,7 +7,7 @@
 // from [Outside]. Synod cannot see a statement that does not have the scope's context.
 //
 // The integrations use only this package's public API, which has three parts for them:
-//   - for a database library: [Pool], [Branch] and [Guard]
+//   - for a database library: [Pool], [Branch], [Guard] and [PublishWith]
 //   - for a server framework: [Client.Serve], [NotJoined], [WithCarrier] and [RequestContextKey]
 //   - for an HTTP or RPC client: [Call]
 package synod
@@ -44,6 +44,7 @@ type Client struct {
 	// Selects the address to try first.
 	failureCount atomic.Uint64
 	hookSlots    hookSlots
+	hints        hintQueue
 
 	mu            sync.Mutex
 	subscriptions []subscription
@@ -52,6 +53,12 @@ type Client struct {
 
 // New returns a client, which connects when it is used.
 func New(config Config) *Client {
+	c := newClient(config)
+	hintReceivers.add(c)
+	return c
+}
+
+func newClient(config Config) *Client {
 	config.Agent = cmp.Or(config.Agent, os.Getenv("SYNOD_AGENT"), "unix:///run/synod/agent.sock")
 	config.Logger = cmp.Or(config.Logger, slog.Default())
 	return &Client{config: config, idle: make(chan *channel, maxIdleChannels)}
@@ -59,6 +66,11 @@ func New(config Config) *Client {
 
 // Close closes the idle connections to the agent.
 func (c *Client) Close() {
+	hintReceivers.remove(c)
+	c.closeIdleChannels()
+}
+
+func (c *Client) closeIdleChannels() {
 	for {
 		select {
 		case ch := <-c.idle:

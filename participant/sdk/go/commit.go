@@ -14,10 +14,15 @@ import (
 // How long a cancelled caller waits for the agent's rollback. Closing the channel aborts too.
 const cancelWait = 2 * time.Second
 
-// conclude takes the work's result, and ends the scope. It returns the agent's last reply, the failure for which the
-// scope has rolled back without attempting to commit, and the error for the application.
-func (s *scope) conclude(workErr error) (ending reply, failure, err error) {
+// conclude takes the work's result, and ends the scope. It returns the agent's last reply, and the error for the application.
+func (s *scope) conclude(workErr error) (ending reply, err error) {
 	defer s.releaseChannel()
+	return s.report(s.closeBranches(workErr))
+}
+
+// closeBranches takes the work's result, and runs the end scripts or rolls back. It returns the scope's failure, if any.
+func (s *scope) closeBranches(workErr error) (failure error) {
+	defer s.stopTimers()
 	failure = s.stopWork(workErr)
 	// This waits for an enlistment in progress. No other can follow.
 	s.enlisting.Lock()
@@ -29,15 +34,17 @@ func (s *scope) conclude(workErr error) (ending reply, failure, err error) {
 	if failure == nil {
 		failure = s.reserveHookSlot()
 	}
-	if failure == nil {
-		failure = s.endBranches()
-	} else {
-		failure = rollBack(failure, s.branches...)
+	if failure != nil {
+		return rollBack(failure, s.branches...)
 	}
-	s.stopTimers()
+	return s.endBranches()
+}
+
+// report takes the result of [scope.closeBranches], sends `end`, and records the outcome.
+func (s *scope) report(failure error) (ending reply, err error) {
 	ending, err = s.end(failure)
 	s.outcome = s.outcomeAfter(ending, failure, err)
-	return ending, failure, err
+	return ending, err
 }
 
 func (s *scope) checkBranches() error {
@@ -83,14 +90,7 @@ func (s *scope) end(failure error) (r reply, err error) {
 	} else if failure != nil {
 		wait = 2 * agentTimeout
 	}
-	req := request{"op": "end", "error": cmp.Or(s.enlistFailure.Load(), s.describe(failure))}
-	if s.offers != nil {
-		req["branches"] = s.reports
-	}
-	if s.holdsHookSlot && failure == nil {
-		req["hooks"] = true
-	}
-	r, err = s.sendEnd(req, wait)
+	r, err = s.sendEnd(s.endRequest(failure), wait)
 	if r.RanStep != nil {
 		s.ranStep.Store(*r.RanStep)
 	}
@@ -114,7 +114,18 @@ func (s *scope) end(failure error) (r reply, err error) {
 	return r, reported
 }
 
-// outcomeAfter takes the results of [scope.conclude], and returns what they prove about the scope's own writes.
+func (s *scope) endRequest(failure error) request {
+	req := request{"op": "end", "error": cmp.Or(s.enlistFailure.Load(), s.describe(failure))}
+	if s.offers != nil {
+		req["branches"] = s.reports
+	}
+	if s.holdsHookSlot && failure == nil {
+		req["hooks"] = true
+	}
+	return req
+}
+
+// outcomeAfter takes the scope's failure and the results of [scope.end], and returns what they prove about the scope's own writes.
 func (s *scope) outcomeAfter(ending reply, failure, err error) Outcome {
 	if s.gtid == "" {
 		return s.handlerOutcome(ending, failure)
@@ -199,10 +210,9 @@ func (s *scope) sendEnd(req request, wait time.Duration) (reply, error) {
 }
 
 func (s *scope) releaseChannel() {
-	belongsToWorker := s.kind == consumerScope || s.kind == stepScope
-	if !s.isChannelReusable {
-		s.channel.Close()
-	} else if !belongsToWorker {
+	if s.isChannelReusable {
 		s.client.release(s.channel)
+	} else {
+		s.channel.Close()
 	}
 }

@@ -41,6 +41,7 @@ func (e *enlistment) use(ctx context.Context, action func(context.Context) error
 		return s.fail(Reject(ctx, "an enlisted handle was used in another scope; call Enlist in each scope"))
 	}
 
+	noteDatabase(ctx, &e.scripts.Database)
 	ctx = cancelWith(ctx, s.ctx)
 	select {
 	case e.busy <- struct{}{}:
@@ -97,11 +98,15 @@ func (e *enlistment) runEndScript() (receipt string, err error) {
 	}
 	e.hasSentEnd = true
 	receipt, err = e.branch.End(e.scope.ctx, e.scripts.End, e.scripts.Receipt)
-	if isTransaction := e.scope.gtid != ""; isTransaction && err == nil {
-		// If the driver cancels PostgreSQL's wait for a synchronous standby, the script succeeds without being durable.
-		err = context.Cause(e.scope.ctx)
+	if err != nil || e.scope.ctx.Err() == nil {
+		return receipt, err
 	}
-	return receipt, err
+	// If the driver cancels PostgreSQL's wait for a synchronous standby, the script succeeds without being durable.
+	if isTransaction := e.scope.gtid != ""; isTransaction {
+		return "", context.Cause(e.scope.ctx)
+	}
+	// Without a receipt, the agent checks a handler's commit and the standbys itself.
+	return "", nil
 }
 
 func (e *enlistment) close(ctx context.Context, failure error) (wasLost bool) {

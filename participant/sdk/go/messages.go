@@ -3,12 +3,9 @@ package synod
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"maps"
 	"runtime/debug"
-	"strings"
 	"sync"
 	"time"
 
@@ -20,59 +17,6 @@ const (
 	pollTimeout    = 10 * time.Second
 	reconnectDelay = 250 * time.Millisecond
 )
-
-// Event is a message to publish. Publishing is one SQL statement, so it works in any local transaction.
-type Event struct {
-	Topic string
-	// Messages with the same topic and key are delivered in the order of their commits.
-	Key string
-	// Body is sent as it is if it is a []byte or a string, and otherwise as JSON.
-	Body    any
-	Headers map[string]string
-	// DeliverAt delays the message.
-	DeliverAt time.Time
-	// Schema is the PostgreSQL schema of Synod's tables, if it is not "synod".
-	Schema string
-}
-
-// SQL returns the statement that publishes the event. In a transaction, it adds the trace context. In the test mode, it
-// records the event, and returns a statement without an effect.
-func (e Event) SQL(ctx context.Context, engine Engine) (query string, args []any, err error) {
-	headers := map[string]string{}
-	if s := scopeOf(ctx); s != nil {
-		headers = s.client.traceHeaders(ctx)
-	}
-	var body []byte
-	switch value := e.Body.(type) {
-	case []byte:
-		body = append([]byte{}, value...)
-	case string:
-		body = []byte(value)
-	default:
-		headers["content-type"] = "application/json"
-		if body, err = json.Marshal(value); err != nil {
-			return "", nil, err
-		}
-	}
-	maps.Copy(headers, e.Headers)
-	if standIn := standin.Current(); standIn != nil {
-		return recordInTest(ctx, standIn, Message{Topic: e.Topic, Key: []byte(e.Key), Body: body, Headers: headers}), nil, nil
-	}
-	encoded, err := json.Marshal(headers)
-	var key, due any
-	if e.Key != "" {
-		key = e.Key
-	}
-	if !e.DeliverAt.IsZero() {
-		due = e.DeliverAt.UTC().Format("2006-01-02 15:04:05.999999")
-	}
-	query = "CALL synod_publish(?, ?, ?, ?, ?)"
-	if engine == Postgres {
-		query = `SELECT "` + strings.ReplaceAll(cmp.Or(e.Schema, "synod"), `"`, `""`) +
-			`".publish($1::text, $2::bytea, $3::text, $4::text::jsonb, $5::text::timestamp AT TIME ZONE 'UTC')`
-	}
-	return query, []any{e.Topic, body, key, string(encoded), due}, err
-}
 
 // Message is what a consumer receives.
 type Message struct {
@@ -89,39 +33,70 @@ type Message struct {
 
 type delivery struct {
 	Message
-	TimeMS *int64 `json:"time_ms"`
+	TimeMS    *int64 `json:"time_ms"`
+	BodyBytes uint32 `json:"body_bytes"`
 }
 
-// Consumer handles the messages of a topic.
+func (d *delivery) message() Message {
+	message := d.Message
+	if d.TimeMS != nil {
+		message.Time = time.UnixMilli(*d.TimeMS)
+	}
+	return message
+}
+
+// Consumer handles the messages of a topic. It has either Handle or HandleBatch.
 type Consumer struct {
 	Topic string
 	// Handle must enlist its database, also to ignore a message. What it writes there takes effect exactly once, in order
 	// per key. After an error, the message is retried, and in the end becomes a dead letter. See also [ErrPermanent].
 	Handle func(ctx context.Context, message Message) error
+	// HandleBatch is like Handle, but applies 1 to 256 messages in one local transaction. They have no duplicates, and are
+	// in order per key. Success means that all of them are applied. If a batch of several fails or takes over 1 s, it is
+	// rolled back, and each of its messages runs again as a batch of one. Only a message that fails alone spends an attempt.
+	HandleBatch func(ctx context.Context, messages []Message) error
 	// Database is the name of the database at the agent, if it has several.
 	Database string
 	// Concurrency is the number of handlers that run at once in this process. It defaults to 4. Their pool needs one
 	// connection more.
 	Concurrency int
-	// Timeout is how long Handle may run before it fails. It defaults to 20 s.
+	// Timeout is how long the handler may run before it fails. It defaults to 20 s.
 	Timeout time.Duration
 }
 
-// Consume registers a consumer for [Client.StartWorkers]. It panics if the topic has one already.
+// Consume registers a consumer for [Client.StartWorkers]. It panics if the topic has one already, or unless the consumer
+// has exactly one handler.
 func (c *Client) Consume(consumer Consumer) {
-	c.subscribe(subscription{"topic", consumer.Topic, consumer.Database, consumer.Concurrency, consumer.Timeout,
-		func(ctx context.Context, job reply) error {
-			if ms := job.Delivery.TimeMS; ms != nil {
-				job.Delivery.Time = time.UnixMilli(*ms)
-			}
-			return consumer.Handle(ctx, job.Delivery.Message)
-		}})
+	if (consumer.Handle == nil) == (consumer.HandleBatch == nil) {
+		panic(fmt.Sprintf("synod: the consumer of the topic %q needs either Handle or HandleBatch", consumer.Topic))
+	}
+	c.subscribe(subscription{
+		kind:         "topic",
+		name:         consumer.Topic,
+		database:     consumer.Database,
+		concurrency:  consumer.Concurrency,
+		timeout:      consumer.Timeout,
+		takesBatches: consumer.HandleBatch != nil,
+		handle:       consumer.handle,
+	})
+}
+
+func (consumer Consumer) handle(ctx context.Context, job reply) error {
+	if consumer.HandleBatch == nil {
+		return consumer.Handle(ctx, job.Messages[0].message())
+	}
+	messages := make([]Message, len(job.Messages))
+	for index := range messages {
+		messages[index] = job.Messages[index].message()
+	}
+	return consumer.HandleBatch(ctx, messages)
 }
 
 type subscription struct {
 	kind, name, database string
 	concurrency          int
 	timeout              time.Duration
+	takesBatches         bool
 	handle               func(ctx context.Context, job reply) error
 }
 
@@ -168,6 +143,9 @@ func (c *Client) StartWorkers(ctx context.Context) (stop func()) {
 
 func (c *Client) work(ctx context.Context, sub subscription, reportsOutages bool, started func()) {
 	subscribe := withTimeout(sub.timeout, withDatabase(sub.database, request{"op": "subscribe", sub.kind: sub.name}))
+	if sub.takesBatches {
+		subscribe["batch"] = true
+	}
 	for isReported := false; ; {
 		ch, _, err := c.open(ctx, subscribe, pollTimeout)
 		started()
@@ -187,34 +165,58 @@ func (c *Client) work(ctx context.Context, sub subscription, reportsOutages bool
 
 func (c *Client) handleJobs(ctx context.Context, ch *channel, sub subscription) error {
 	defer ch.Close()
+	handlerCtx := context.WithoutCancel(ctx)
+	// The scope of a job that has succeeded. Its `end` also asks for the next job.
+	var succeeded *scope
 	for ctx.Err() == nil {
-		job, err := ch.request(ctx, request{"op": "next"}, pollTimeout)
+		job, err := nextJob(ctx, ch, succeeded)
+		succeeded = nil
 		if err != nil {
 			return err
-		} else if job.Delivery == nil && job.Step == nil {
+		} else if len(job.Messages) == 0 && job.Step == nil {
 			continue
 		}
-		if err := c.runJob(context.WithoutCancel(ctx), ch, sub, job); err != nil {
+		if succeeded, err = c.runJob(handlerCtx, ch, sub, job); err != nil {
 			c.config.Logger.WarnContext(ctx, "a handler failed", sub.kind, sub.name, "error", err)
 		}
+	}
+	if succeeded != nil {
+		succeeded.report(nil)
 	}
 	return nil
 }
 
-// runJob runs the handler of a message or step in a scope, and returns its failure.
-func (c *Client) runJob(ctx context.Context, ch *channel, sub subscription, job reply) error {
+// nextJob waits for a job, and returns an empty reply if there is none yet. It also ends the previous scope, unless that is nil.
+func nextJob(ctx context.Context, ch *channel, previous *scope) (reply, error) {
+	if previous == nil {
+		return ch.request(ctx, request{"op": "next"}, pollTimeout)
+	}
+	req := previous.endRequest(nil)
+	req["next"] = true
+	job, err := ch.request(ctx, req, previous.remaining()+endGrace+pollTimeout)
+	if job.Error != "" {
+		// The error concerns the previous job, which the agent repeats if necessary.
+		return reply{}, nil
+	}
+	return job, err
+}
+
+// runJob runs the handler of messages or of a step in a scope. After a failure, it ends that scope and returns the error.
+// Otherwise it returns the scope, whose `end` the caller must send.
+func (c *Client) runJob(ctx context.Context, ch *channel, sub subscription, job reply) (*scope, error) {
 	kind := consumerScope
 	if job.Step != nil {
 		kind = stepScope
 	}
 	s := c.newScope(ctx, kind, ch, job)
 	handle := func(ctx context.Context) error { return sub.handle(ctx, job) }
-	_, failure, _ := s.conclude(protect(func() error { return s.perform(handle) }))
+	failure := s.closeBranches(protect(func() error { return s.perform(handle) }))
 	if failure == nil {
-		return nil
+		return s, nil
 	}
+	s.report(failure)
 	hookPanic := protect(func() error { s.runAbortHooks(); return nil })
-	return errors.Join(failure, hookPanic)
+	return nil, errors.Join(failure, hookPanic)
 }
 
 // protect turns a panic into an error, as net/http does, so that one message cannot stop the service.

@@ -69,6 +69,7 @@ func (p *Pool) Admit(ctx context.Context) (context.Context, error) {
 		}
 		return ctx, s.fail(errNotEnlisted)
 	}
+	noteDatabase(ctx, &p.Database)
 	if !p.MayWaitForScope(ctx) {
 		return ctx, nil
 	}

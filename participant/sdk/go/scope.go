@@ -122,7 +122,7 @@ func (c *Client) newScope(ctx context.Context, kind scopeKind, ch *channel, open
 func (s *scope) run(work func(context.Context) error) (ending reply, err error) {
 	err = errPanic
 	defer func() {
-		ending, _, err = s.conclude(err)
+		ending, err = s.conclude(err)
 		s.runAbortHooks()
 		s.dispatchCommitHooks(ending)
 	}()

@@ -4,6 +4,7 @@ package synod
 
 import (
 	"bufio"
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -49,11 +50,15 @@ func (s *scope) rollBackUnlessCommitted() (hasRolledBack bool, err error) {
 	return true, err
 }
 
-func recordInTest(ctx context.Context, standIn standin.StandIn, message Message) (query string) {
-	if s := scopeOf(ctx); s != nil {
-		return standIn.Record(message, s.channel.Conn)
+func recordInTest(ctx context.Context, standIn standin.StandIn, events []encodedEvent) (query string) {
+	messages := make([]Message, len(events))
+	for index, event := range events {
+		messages[index] = Message{Topic: event.Topic, Key: []byte(event.Key), Body: bytes.Clone(event.Body), Headers: event.Headers}
 	}
-	return standIn.Record(message, nil)
+	if s := scopeOf(ctx); s != nil {
+		return standIn.Record(messages, s.channel.Conn)
+	}
+	return standIn.Record(messages, nil)
 }
 
 func (c *Client) runTestJob(ctx context.Context, kind, name string, encoded []byte) error {
@@ -66,12 +71,19 @@ func (c *Client) runTestJob(ctx context.Context, kind, name string, encoded []by
 	}
 	sub := subscriptions[index]
 	job := reply{TimeoutMS: cmp.Or(sub.timeout, standInHandlerTimeout).Milliseconds()}
-	if err := job.UnmarshalJSON(encoded); err != nil {
+	if err := job.read(bufio.NewReader(bytes.NewReader(encoded))); err != nil {
 		return err
+	}
+	if len(job.Messages) > 1 && !sub.takesBatches {
+		return misuse(fmt.Sprintf("the consumer of the topic %q has no HandleBatch; pass it one message at a time", name))
 	}
 	ch := c.connectTo(standin.Current())
 	defer ch.Close()
-	return c.runJob(withoutScope(ctx), ch, sub, job)
+	succeeded, err := c.runJob(withoutScope(ctx), ch, sub, job)
+	if err == nil {
+		_, err = succeeded.report(nil)
+	}
+	return err
 }
 
 // mockPool stands for all mocks, whose statements Synod neither guards nor rolls back.

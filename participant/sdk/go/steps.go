@@ -59,7 +59,14 @@ func RegisterStep[Input, Output any](c *Client, step Step[Input, Output]) func(c
 	if step.Try == nil || step.Cancel == nil {
 		panic(fmt.Sprintf("synod: the step %q needs Try and Cancel", step.Name))
 	}
-	c.subscribe(subscription{"step", step.Name, step.Database, step.Concurrency, step.Timeout, step.finish})
+	c.subscribe(subscription{
+		kind:        "step",
+		name:        step.Name,
+		database:    step.Database,
+		concurrency: step.Concurrency,
+		timeout:     step.Timeout,
+		handle:      step.finish,
+	})
 	return func(ctx context.Context, input Input) (Output, error) {
 		output, err := step.try(ctx, c, input)
 		if err != nil {

@@ -66,7 +66,12 @@ func Enlist(ctx context.Context, db *gorm.DB) (*gorm.DB, error) {
 
 // Publish is [synodsql.Publish] for an enlisted session or a local transaction.
 func Publish(ctx context.Context, db *gorm.DB, event synod.Event) error {
-	return synodsql.Publish(ctx, db.Statement.ConnPool, synod.Engine(db.Dialector.Name()), event)
+	return PublishMany(ctx, db, []synod.Event{event})
+}
+
+// PublishMany is [synodsql.PublishMany] for an enlisted session or a local transaction.
+func PublishMany(ctx context.Context, db *gorm.DB, events []synod.Event) error {
+	return synodsql.PublishMany(ctx, db.Statement.ConnPool, synod.Engine(db.Dialector.Name()), events)
 }
 
 func poolOf(ctx context.Context, db *gorm.DB) (*sql.DB, error) {

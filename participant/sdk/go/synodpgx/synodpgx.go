@@ -109,16 +109,23 @@ type Execer interface {
 
 // Publish publishes a message if tx commits. In a scope, tx must come from [Enlist], or be a local transaction in that.
 func Publish(ctx context.Context, tx Execer, event synod.Event) error {
+	return PublishMany(ctx, tx, []synod.Event{event})
+}
+
+// PublishMany is like [Publish] for several messages, and takes one statement. It publishes all of them or none, in their
+// order.
+func PublishMany(ctx context.Context, tx Execer, events []synod.Event) error {
 	_, isEnlisted := tx.(*enlistedTx)
 	isMock := standin.IsMock(tx)
 	if synod.InScope(ctx) && !isEnlisted && !isMock {
 		return synod.Reject(ctx, fmt.Sprintf("Publish was given a %T that is not enlisted, so the message would survive "+
 			"an abort; pass the result of Enlist, or the context from synod.Outside if that is intended", tx))
 	}
-	query, args, err := event.SQL(ctx, synod.Postgres)
-	if err != nil || isMock {
-		return err
-	}
-	_, err = tx.Exec(ctx, query, args...)
-	return standin.Report(nil, query, err)
+	return synod.PublishWith(ctx, synod.Postgres, events, func(ctx context.Context, query string, args []any) error {
+		if isMock {
+			return nil
+		}
+		_, err := tx.Exec(ctx, query, args...)
+		return standin.Report(nil, query, err)
+	})
 }

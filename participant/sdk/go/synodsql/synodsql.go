@@ -134,18 +134,22 @@ type Execer interface {
 // Publish publishes a message if the transaction of db commits. In a scope, db must be an enlisted handle or a local
 // transaction on one. MySQL and MariaDB reject a message outside a transaction.
 func Publish(ctx context.Context, db Execer, engine synod.Engine, event synod.Event) error {
-	query, args, err := event.SQL(ctx, engine)
-	if err != nil {
+	return PublishMany(ctx, db, engine, []synod.Event{event})
+}
+
+// PublishMany is like [Publish] for several messages, and takes one statement. It publishes all of them or none, in their
+// order.
+func PublishMany(ctx context.Context, db Execer, engine synod.Engine, events []synod.Event) error {
+	return synod.PublishWith(ctx, engine, events, func(ctx context.Context, query string, args []any) error {
+		if standin.IsOn() {
+			return publishInTest(ctx, db, query)
+		}
+		if synod.InScope(ctx) {
+			args[0] = enlistedArgument{ctx, args[0]}
+		}
+		_, err := db.ExecContext(ctx, query, args...)
 		return err
-	}
-	if standin.IsOn() {
-		return publishInTest(ctx, db, query)
-	}
-	if synod.InScope(ctx) {
-		args[0] = enlistedArgument{ctx, args[0]}
-	}
-	_, err = db.ExecContext(ctx, query, args...)
-	return err
+	})
 }
 
 // enlistedArgument is an argument that only an enlisted handle can send. An [sql.Tx] does not show which pool it is from,

@@ -67,12 +67,12 @@ func (a *agent) Connect(client any) standin.Conn {
 	return &session{agent: a, client: client, fencingTokens: map[string]uint64{}}
 }
 
-func (a *agent) Record(message any, scope standin.Conn) string {
-	id, statement := a.outbox.add(message.(synod.Message))
+func (a *agent) Record(messages any, scope standin.Conn) string {
+	ids, statement := a.outbox.add(messages.([]synod.Message))
 	if s, ok := scope.(*session); ok {
 		s.agent.mu.Lock()
 		defer s.agent.mu.Unlock()
-		s.messageIDs = append(s.messageIDs, id)
+		s.messageIDs = append(s.messageIDs, ids...)
 	}
 	return statement
 }

@@ -14,7 +14,7 @@ import (
 const messageSource = "test"
 
 var (
-	publishStatement  = regexp.MustCompile(`^SELECT 1 /\* synod message (\S+) \*/$`)
+	publishStatement  = regexp.MustCompile(`^SELECT 1 /\* synod messages (\S+) \*/$`)
 	beginStatement    = regexp.MustCompile(`(?i)^(begin|start\s+transaction)\b`)
 	commitStatement   = regexp.MustCompile(`(?i)^commit\b`)
 	savepointCreation = regexp.MustCompile(`(?i)^savepoint\s+(\S+)$`)
@@ -33,16 +33,19 @@ type outbox struct {
 // undoEntry has one of its two fields.
 type undoEntry struct{ savepoint, messageID string }
 
-// add returns the message's id, and the statement that stands for it.
-func (o *outbox) add(message synod.Message) (id, statement string) {
-	message.Source = messageSource
-	message.ID = newID()
-	message.Time = time.Now()
-	message.Attempt = 1
+// add returns the messages' ids, and the statement that stands for them.
+func (o *outbox) add(messages []synod.Message) (ids []string, statement string) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	o.messages = append(o.messages, message)
-	return message.ID, "SELECT 1 /* synod message " + message.ID + " */"
+	for _, message := range messages {
+		message.Source = messageSource
+		message.ID = newID()
+		message.Time = time.Now().Truncate(time.Millisecond)
+		message.Attempt = 1
+		o.messages = append(o.messages, message)
+		ids = append(ids, message.ID)
+	}
+	return ids, "SELECT 1 /* synod messages " + strings.Join(ids, ",") + " */"
 }
 
 func (o *outbox) list() []synod.Message {
@@ -54,9 +57,14 @@ func (o *outbox) list() []synod.Message {
 func (o *outbox) remove(ids []string) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	for _, id := range ids {
-		o.undo(undoEntry{messageID: id})
+	o.undo(entriesOf(ids)...)
+}
+
+func entriesOf(messageIDs []string) (entries []undoEntry) {
+	for _, id := range messageIDs {
+		entries = append(entries, undoEntry{messageID: id})
 	}
+	return entries
 }
 
 // onScript takes the result of one or more statements. conn is nil if it is unknown.
@@ -79,7 +87,7 @@ func (o *outbox) onStatement(conn any, statement string, hasFailed bool) {
 	restored := savepointRollback.FindStringSubmatch(statement)
 	switch {
 	case published != nil && hasFailed:
-		o.undo(undoEntry{messageID: published[1]})
+		o.undo(entriesOf(strings.Split(published[1], ","))...)
 	case rollbackStatement.MatchString(statement), commitStatement.MatchString(statement) && hasFailed:
 		o.undo(log...)
 		delete(o.undoLogs, conn)
@@ -87,7 +95,7 @@ func (o *outbox) onStatement(conn any, statement string, hasFailed bool) {
 	case beginStatement.MatchString(statement), commitStatement.MatchString(statement):
 		delete(o.undoLogs, conn)
 	case published != nil:
-		o.undoLogs[conn] = append(log, undoEntry{messageID: published[1]})
+		o.undoLogs[conn] = append(log, entriesOf(strings.Split(published[1], ","))...)
 	case created != nil:
 		o.undoLogs[conn] = append(log, undoEntry{savepoint: created[1]})
 	case restored != nil:

@@ -72,10 +72,43 @@ func (m *TestMode) Published(topics ...string) []synod.Message {
 // Consume runs the client's consumer of the message's topic once, and returns its error after the rollback. The message is
 // one of [TestMode.Published], or the test's own, which needs only a Topic.
 func (m *TestMode) Consume(ctx context.Context, client *synod.Client, message synod.Message) error {
-	message.Source = cmp.Or(message.Source, messageSource)
-	message.ID = cmp.Or(message.ID, newID())
-	message.Attempt = max(message.Attempt, 1)
-	return m.run(ctx, client, "topic", message.Topic, fields{"message": message})
+	return m.ConsumeBatch(ctx, client, []synod.Message{message})
+}
+
+// ConsumeBatch is like [TestMode.Consume], and passes the messages to a consumer's HandleBatch in one call. They must have
+// the same topic. After an error, it does not run them again one at a time, as the agent would.
+func (m *TestMode) ConsumeBatch(ctx context.Context, client *synod.Client, messages []synod.Message) error {
+	if len(messages) == 0 {
+		return nil
+	}
+	topic := messages[0].Topic
+	var deliveries []fields
+	var bodies []byte
+	for _, message := range messages {
+		if message.Topic != topic {
+			return fmt.Errorf("synodtest: a batch has one topic, but this one has %q and %q", topic, message.Topic)
+		}
+		deliveries = append(deliveries, deliveryOf(message))
+		bodies = append(bodies, message.Body...)
+	}
+	return m.run(ctx, client, "topic", topic, fields{"messages": deliveries}, bodies)
+}
+
+// deliveryOf returns a message as the agent describes it in a job.
+func deliveryOf(message synod.Message) fields {
+	delivery := fields{
+		"source":     cmp.Or(message.Source, messageSource),
+		"id":         cmp.Or(message.ID, newID()),
+		"topic":      message.Topic,
+		"key":        message.Key,
+		"body_bytes": len(message.Body),
+		"headers":    message.Headers,
+		"attempt":    max(message.Attempt, 1),
+	}
+	if !message.Time.IsZero() {
+		delivery["time_ms"] = message.Time.UnixMilli()
+	}
+	return delivery
 }
 
 // FinishSteps runs the confirms and cancels that are due for the client's steps; a transaction's cancels in reverse order.
@@ -90,7 +123,7 @@ func (m *TestMode) FinishSteps(ctx context.Context, client *synod.Client) error 
 			"input":  step.input,
 			"output": step.output,
 		}
-		if err := m.run(ctx, client, "step", step.name, fields{"step": job}); err != nil {
+		if err := m.run(ctx, client, "step", step.name, fields{"step": job}, nil); err != nil {
 			return err
 		}
 		m.agent.finishStep(step)
@@ -112,13 +145,13 @@ func (m *TestMode) LeaveNextCommitInDoubt(commits bool) {
 	m.agent.addFault(fault{kind: "in_doubt", commits: commits})
 }
 
-func (m *TestMode) run(ctx context.Context, client *synod.Client, kind, name string, job fields) error {
+func (m *TestMode) run(ctx context.Context, client *synod.Client, kind, name string, job fields, bodies []byte) error {
 	m.checkOn()
 	encoded, err := json.Marshal(job)
 	if err != nil {
 		return err
 	}
-	return standin.RunJob(ctx, client, kind, name, encoded)
+	return standin.RunJob(ctx, client, kind, name, slices.Concat(encoded, []byte("\n"), bodies))
 }
 
 func (m *TestMode) checkOn() {

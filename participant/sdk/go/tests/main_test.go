@@ -67,6 +67,10 @@ func TestMain(m *testing.M) {
 	directory := internal.Must(os.MkdirTemp("", "synod"))
 	defer os.RemoveAll(directory)
 	agentSocket = filepath.Join(directory, "agent.sock")
+	// It gets the hints of a publish while no test has a client.
+	if err := os.Setenv("SYNOD_AGENT", "unix://"+agentSocket); err != nil {
+		log.Fatal(err)
+	}
 	stop := startAgent(endpoints)
 	defer stop()
 	awaitCoordinator()

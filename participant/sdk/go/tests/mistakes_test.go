@@ -18,6 +18,7 @@ import (
 	"synod-tests/internal"
 	"synod.example/synod"
 	"synod.example/synod/synodhttp"
+	"synod.example/synod/synodpgx"
 	"synod.example/synod/synodsql"
 )
 
@@ -422,6 +423,34 @@ func TestGuideMessageOptions(t *testing.T) {
 	if elapsed := time.Since(start); elapsed < delay {
 		t.Errorf("the message arrived after %v", elapsed)
 	}
+}
+
+func TestGuideBatches(t *testing.T) {
+	f := newFixture(t, "pgx")
+	ctx, client, topic := t.Context(), f.client, fmt.Sprint("orders.", rand.Uint32())
+	pool := internal.Must(synodpgx.Register(ctx, internal.DSN(urls[synod.Postgres]), "postgres"))
+	t.Cleanup(pool.Close)
+	client.Consume(synod.Consumer{Topic: topic, Database: "postgres", HandleBatch: func(ctx context.Context, messages []synod.Message) error {
+		ids := make([]string, len(messages))
+		for index, message := range messages {
+			ids[index] = string(message.Body)
+		}
+		tx, err := synodpgx.Enlist(ctx, pool)
+		if err == nil {
+			_, err = tx.Exec(ctx, "INSERT INTO log SELECT unnest($1::text[])", ids)
+		}
+		return err
+	}})
+	t.Cleanup(client.StartWorkers(context.Background()))
+
+	tx := internal.Must(pool.Begin(ctx))
+	err := synodpgx.PublishMany(ctx, tx, []synod.Event{
+		{Topic: topic, Key: "A1", Body: "placed"},
+		{Topic: topic, Key: "A1", Body: "paid"},
+	})
+	f.expectSuccess(errors.Join(err, tx.Commit(ctx)))
+	f.awaitRows(2)
+	f.expectRows("placed", "paid")
 }
 
 func (s shop) enlistedHandler(observe func(synod.Message)) func(context.Context, synod.Message) error {

@@ -24,6 +24,24 @@ var modeCases = map[string]func(*world){
 		w.expectEffects("kept")
 	},
 
+	"many messages share their transaction's outcome": func(w *world) {
+		writeMany := func(ids ...string) func(context.Context) error {
+			return func(ctx context.Context) error {
+				return w.writeMany(ctx, internal.Must(w.store.enlist(ctx)), ids...)
+			}
+		}
+		w.expectSuccess(w.run(all(writeMany("b", "a", "c"), writeMany())))
+		w.expectError(w.run(all(writeMany("undone", "too"), fail)), errFailed, "")
+		w.expectError(w.store.pool().transaction(w.Context(), func(tx handle) error {
+			return errors.Join(w.writeMany(w.Context(), tx, "local", "also"), errFailed)
+		}), errFailed, "")
+		w.expectMisuse(w.run(func(ctx context.Context) error {
+			w.store.pool().publishMany(ctx, []synod.Event{w.event("not"), w.event("enlisted")})
+			return nil
+		}), "synod.Outside")
+		w.expectEffects("b", "a", "c")
+	},
+
 	"a panic rolls back": func(w *world) {
 		func() {
 			defer func() { recover() }()

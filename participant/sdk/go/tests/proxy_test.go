@@ -1,7 +1,9 @@
 package tests
 
 import (
+	"bufio"
 	"encoding/json"
+	"io"
 	"net"
 	"os"
 	"path/filepath"
@@ -44,10 +46,13 @@ func forward(sdk net.Conn, filter replyFilter) {
 	defer sdk.Close()
 	agent := internal.Must(net.Dial("unix", agentSocket))
 	defer agent.Close()
-	requests, replies := json.NewDecoder(sdk), json.NewDecoder(agent)
+	requests, replies := json.NewDecoder(sdk), bufio.NewReader(agent)
 	for {
 		var request, reply message
-		if requests.Decode(&request) != nil || json.NewEncoder(agent).Encode(request) != nil || replies.Decode(&reply) != nil {
+		if requests.Decode(&request) != nil || json.NewEncoder(agent).Encode(request) != nil {
+			return
+		}
+		if line, err := replies.ReadBytes('\n'); err != nil || json.Unmarshal(line, &reply) != nil {
 			return
 		}
 		filtered := filter(request, reply)
@@ -56,6 +61,10 @@ func forward(sdk net.Conn, filter replyFilter) {
 		}
 		for _, reply := range filtered {
 			json.NewEncoder(sdk).Encode(reply)
+		}
+		deliveries, _ := reply["messages"].([]any)
+		for _, delivery := range deliveries {
+			io.CopyN(sdk, replies, int64(delivery.(message)["body_bytes"].(float64)))
 		}
 	}
 }

@@ -63,6 +63,7 @@ type store interface {
 type handle interface {
 	insert(ctx context.Context, id string) error
 	publish(ctx context.Context, event synod.Event) error
+	publishMany(ctx context.Context, events []synod.Event) error
 	transaction(ctx context.Context, work func(handle) error) error
 	rows() []string
 }
@@ -144,6 +145,18 @@ func (w *world) event(id string) synod.Event {
 	return synod.Event{Topic: w.topic, Key: "key", Body: id}
 }
 
+// writeMany inserts a row for each id, and publishes their messages in one statement.
+func (w *world) writeMany(ctx context.Context, db handle, ids ...string) error {
+	var events []synod.Event
+	for _, id := range ids {
+		if err := db.insert(ctx, id); err != nil {
+			return err
+		}
+		events = append(events, w.event(id))
+	}
+	return db.publishMany(ctx, events)
+}
+
 // write returns work that inserts a row and publishes a message.
 func (w *world) write(id string) func(context.Context) error {
 	return func(ctx context.Context) error {
@@ -190,7 +203,7 @@ func (w *world) expectPhases(phases ...string) {
 	expectEqual(w.T, receive(w.T, w.phases, len(phases)), phases...)
 }
 
-func receive(t *testing.T, values <-chan string, count int) (received []string) {
+func receive[T any](t *testing.T, values <-chan T, count int) (received []T) {
 	t.Helper()
 	for len(received) < count {
 		select {
@@ -253,6 +266,10 @@ func (h pgxHandle) publish(ctx context.Context, event synod.Event) error {
 	return synodpgx.Publish(ctx, h.db, event)
 }
 
+func (h pgxHandle) publishMany(ctx context.Context, events []synod.Event) error {
+	return synodpgx.PublishMany(ctx, h.db, events)
+}
+
 func (h pgxHandle) transaction(ctx context.Context, work func(handle) error) error {
 	return pgx.BeginFunc(ctx, h.db, func(tx pgx.Tx) error { return work(pgxHandle{tx}) })
 }
@@ -296,6 +313,10 @@ func (h sqlHandle) insert(ctx context.Context, id string) error { return insert(
 
 func (h sqlHandle) publish(ctx context.Context, event synod.Event) error {
 	return synodsql.Publish(ctx, h.db, h.engine, event)
+}
+
+func (h sqlHandle) publishMany(ctx context.Context, events []synod.Event) error {
+	return synodsql.PublishMany(ctx, h.db, h.engine, events)
 }
 
 func (h sqlHandle) transaction(ctx context.Context, work func(handle) error) error {
@@ -361,6 +382,10 @@ func (h gormHandle) insert(ctx context.Context, id string) error {
 
 func (h gormHandle) publish(ctx context.Context, event synod.Event) error {
 	return synodgorm.Publish(ctx, h.db, event)
+}
+
+func (h gormHandle) publishMany(ctx context.Context, events []synod.Event) error {
+	return synodgorm.PublishMany(ctx, h.db, events)
 }
 
 func (h gormHandle) transaction(ctx context.Context, work func(handle) error) error {

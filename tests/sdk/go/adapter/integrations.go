@@ -26,6 +26,7 @@ type handle interface {
 	execute(ctx context.Context, query string) error
 	save(ctx context.Context, id string) error
 	publish(ctx context.Context, event synod.Event) error
+	publishMany(ctx context.Context, events []synod.Event) error
 	begin(ctx context.Context) (handle, error)
 	// The action is "commit" or "rollback".
 	end(ctx context.Context, action string) error
@@ -98,6 +99,10 @@ func (h pgxHandle) publish(ctx context.Context, event synod.Event) error {
 	return synodpgx.Publish(ctx, h.db, event)
 }
 
+func (h pgxHandle) publishMany(ctx context.Context, events []synod.Event) error {
+	return synodpgx.PublishMany(ctx, h.db, events)
+}
+
 func (h pgxHandle) begin(ctx context.Context) (handle, error) {
 	tx, err := h.db.(pgx.Tx).Begin(ctx)
 	return pgxHandle{tx}, err
@@ -128,6 +133,10 @@ func (h sqlHandle) save(ctx context.Context, id string) error {
 
 func (h sqlHandle) publish(ctx context.Context, event synod.Event) error {
 	return synodsql.Publish(ctx, h.db, h.engine, event)
+}
+
+func (h sqlHandle) publishMany(ctx context.Context, events []synod.Event) error {
+	return synodsql.PublishMany(ctx, h.db, h.engine, events)
 }
 
 func (h sqlHandle) begin(ctx context.Context) (handle, error) {
@@ -171,6 +180,10 @@ func (h gormHandle) save(_ context.Context, id string) error {
 
 func (h gormHandle) publish(ctx context.Context, event synod.Event) error {
 	return synodgorm.Publish(ctx, h.db, event)
+}
+
+func (h gormHandle) publishMany(ctx context.Context, events []synod.Event) error {
+	return synodgorm.PublishMany(ctx, h.db, events)
 }
 
 func (h gormHandle) begin(context.Context) (handle, error) {

@@ -72,9 +72,8 @@ func main() {
 		Confirm: func(_ context.Context, _ synod.StepInfo, input string, _ any) error { return note("confirm", input) },
 		Cancel:  func(_ context.Context, _ synod.StepInfo, input string) error { return note("cancel", input) },
 	})
-	client.Consume(synod.Consumer{Topic: "events", Database: "a", Timeout: 21 * time.Second, Handle: func(ctx context.Context, message synod.Message) error {
-		return work(ctx, decode[[]operation](bytes.NewReader(message.Body)), message.Attempt)
-	}})
+	client.Consume(synod.Consumer{Topic: "events", Database: "a", Timeout: 21 * time.Second, Handle: handleMessage})
+	client.Consume(synod.Consumer{Topic: "batches", Database: "a", Timeout: 21 * time.Second, HandleBatch: handleBatch})
 	client.StartWorkers(context.Background())
 
 	server := grpc.NewServer(synodgrpc.ServerOptions(client, synod.Routes{grpcMethod: synod.Required})...)
@@ -84,6 +83,22 @@ func main() {
 	log.Fatal(http.ListenAndServe(os.Getenv("LISTEN"), http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		routers[router](current.Load()).ServeHTTP(w, r)
 	})))
+}
+
+func handleMessage(ctx context.Context, message synod.Message) error {
+	return work(ctx, decode[[]operation](bytes.NewReader(message.Body)), message.Attempt)
+}
+
+func handleBatch(ctx context.Context, messages []synod.Message) error {
+	if _, err := databases["a"].enlist(ctx); err != nil {
+		return err
+	}
+	for _, message := range messages {
+		if err := handleMessage(ctx, message); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // join returns the status with which to respond, or 0 for no response.

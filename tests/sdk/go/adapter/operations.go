@@ -25,12 +25,12 @@ import (
 type operation struct {
 	Database, On                       string
 	SQL, ORM, Native, Local, End, Keep string
-	Hook, Key, Call, GRPC              string
+	Hook, Topic, Key, Call, GRPC       string
 	Step, Lock, Note, Fail             string
 	Publish, Ops                       json.RawMessage
 	Spawn, Foreign                     []operation
 	Sleep                              int
-	Status                             *int
+	Status, Count                      *int
 	Ignore, Discard                    bool
 	Independent                        *string
 	RollbackOnly                       bool `json:"rollback_only"`
@@ -110,7 +110,15 @@ func useDatabase(ctx context.Context, op operation) (err error) {
 	case op.ORM != "":
 		return h.save(ctx, op.ORM)
 	case op.Publish != nil:
-		return h.publish(ctx, synod.Event{Topic: "events", Key: op.Key, Body: op.Publish})
+		event := synod.Event{Topic: cmp.Or(op.Topic, "events"), Key: op.Key, Body: op.Publish}
+		if op.Count == nil {
+			return h.publish(ctx, event)
+		}
+		copies := make([]synod.Event, *op.Count)
+		for index := range copies {
+			copies[index] = event
+		}
+		return h.publishMany(ctx, copies)
 	case op.Local != "":
 		local, err := h.begin(ctx)
 		if err != nil {

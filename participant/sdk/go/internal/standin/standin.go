@@ -14,8 +14,8 @@ import (
 type StandIn interface {
 	// Connect returns a connection that serves one scope of this *synod.Client, or one request outside any.
 	Connect(client any) Conn
-	// Record records a synod.Message, and returns the statement to run in its place. scope is nil outside a scope.
-	Record(message any, scope Conn) string
+	// Record records a []synod.Message, and returns the statement to run in its place. scope is nil outside a scope.
+	Record(messages any, scope Conn) string
 	// OnStatement takes the result of a statement on a database connection, and undoes the messages that it rolls back.
 	OnStatement(conn any, statement string, result error)
 	// Redirection returns the test's transaction on a registered pool, or nil.
